@@ -153,9 +153,10 @@ impl Run {
         let elapsed = start.elapsed();
         let events = std::mem::take(&mut self.events);
         self.abort();
-        match events.iter().any(|event| event["state"] == "interrupted") {
-            true => Ok(elapsed),
-            false => Err(format!("the run did not stop cleanly: {:?}", events.last())),
+        if events.iter().any(|event| event["state"] == "interrupted") {
+            Ok(elapsed)
+        } else {
+            Err(format!("the run did not stop cleanly: {:?}", events.last()))
         }
     }
 

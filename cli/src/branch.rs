@@ -92,9 +92,10 @@ impl Branch {
 
     /// Returns the way to resume a local run. The same command would not.
     pub(crate) fn resume_advice(&self) -> &'static str {
-        match self.request.parent.is_empty() {
-            true => "run the job's original command to resume",
-            false => "run the parent's command with the fork's name and changes to resume",
+        if self.request.parent.is_empty() {
+            "run the job's original command to resume"
+        } else {
+            "run the parent's command with the fork's name and changes to resume"
         }
     }
 

@@ -192,9 +192,10 @@ pub(crate) fn run(command: Command) -> Outcome {
         Command::Data(data) => return data.run(),
         Command::Plan(plan) => return plan.run(),
         Command::JobReference { program } => {
-            let schema = match program {
-                true => muster_program::jobs::schema(),
-                false => muster_models::schema(),
+            let schema = if program {
+                muster_program::jobs::schema()
+            } else {
+                muster_models::schema()
             };
             output::print_lines([schema.reference()]);
         }

@@ -92,9 +92,10 @@ impl ClusterArguments {
         connector: Connector,
         address: Option<String>,
     ) -> Result<Client, Failure> {
-        let addresses = match self.coordinator.is_empty() {
-            true => vec![address.unwrap_or_else(default_address)],
-            false => self.coordinator.clone(),
+        let addresses = if self.coordinator.is_empty() {
+            vec![address.unwrap_or_else(default_address)]
+        } else {
+            self.coordinator.clone()
         };
         Ok(Client::with_connector(
             addresses,

@@ -37,9 +37,10 @@ use commands::{Arguments, Command};
 use failure::Failure;
 
 fn main() -> ExitCode {
-    match rustix::process::getpid().is_init() {
-        true => reaper::reap_while(run),
-        false => run(),
+    if rustix::process::getpid().is_init() {
+        reaper::reap_while(run)
+    } else {
+        run()
     }
 }
 

@@ -111,13 +111,14 @@ pub(crate) async fn collect(
     // A job without a snapshot always runs in the submitter's folder.
     if spec.iter().all(|spec| spec.inputs().next().is_none()) {
         let workers: Vec<String> = workers.into_iter().map(str::to_owned).collect();
-        match workers.is_empty() || Path::new(folder).is_dir() {
-            true => collected.shared_workers = workers,
-            false => collected.problems.push(format!(
+        if workers.is_empty() || Path::new(folder).is_dir() {
+            collected.shared_workers = workers;
+        } else {
+            collected.problems.push(format!(
                 "job {job} was submitted without a snapshot and ran in {folder} on {}, which this \
                  machine does not have; copy its files from there",
                 name_some(&workers)
-            )),
+            ))
         }
         return Ok(collected);
     }
@@ -133,9 +134,10 @@ pub(crate) async fn collect(
     for (number, worker) in workers.into_iter().enumerate() {
         let report_missing = |problem: String, problems: &mut Vec<String>| {
             // A job on spot machines loses workers as a matter of course.
-            match last_ranks.iter().any(|rank| rank.worker == worker) {
-                true => problems.push(problem),
-                false => eprint_line(&format!("warning: {problem}; it had left the job earlier")),
+            if last_ranks.iter().any(|rank| rank.worker == worker) {
+                problems.push(problem)
+            } else {
+                eprint_line(&format!("warning: {problem}; it had left the job earlier"))
             }
         };
         let is_online = nodes.iter().any(|it| it.worker == worker && it.connected);
@@ -263,12 +265,13 @@ impl Source<'_> {
         let entries: Vec<&v1::StoredOutputs> = entries.collect();
         let is_current = view.outcome.is_some() && !view.is_storing_outputs;
         let is_stored = is_current && entries.first().is_some_and(|it| it.problem.is_empty());
-        let mut result = match is_online {
-            true => tokio::select! {
+        let mut result = if is_online {
+            tokio::select! {
                 fetched = Box::pin(self.read(None, into, problems)) => fetched,
                 () = Box::pin(self.until_offline()), if is_stored => Ok(Fetched::Offline),
-            },
-            false => Ok(Fetched::Offline),
+            }
+        } else {
+            Ok(Fetched::Offline)
         };
         let live_id = match &result {
             Ok(Fetched::Files { directory_id, .. }) => Some(*directory_id),
@@ -437,11 +440,12 @@ fn place(staged: &Path, destination: &Path, name: &Path, may_overwrite: bool) ->
     archive::create_dirs(destination, name.parent().unwrap_or(Path::new("")))?;
     let path = destination.join(name);
     if !may_overwrite && path.symlink_metadata().is_ok() {
-        return match hash_file(&path).ok() == Some(hash_file(staged)?) {
-            true => Ok(()),
-            false => Err(io::Error::other(
+        return if hash_file(&path).ok() == Some(hash_file(staged)?) {
+            Ok(())
+        } else {
+            Err(io::Error::other(
                 "a different file exists; pass --force to overwrite it, or another --output",
-            )),
+            ))
         };
     }
     fs::rename(staged, path)

@@ -265,11 +265,12 @@ impl JobName {
     /// # Errors
     /// Returns [`BadName`] for an invalid name.
     pub fn unqualified(text: &str) -> Result<Self, BadName> {
-        match text.contains('@') {
-            true => Err(BadName {
+        if text.contains('@') {
+            Err(BadName {
                 name: text.to_owned(),
-            }),
-            false => Self::new(text),
+            })
+        } else {
+            Self::new(text)
         }
     }
 

@@ -119,10 +119,11 @@ impl Policy {
             let Some((name, team)) = self.teams.get_key_value(name) else {
                 return self.teams.is_empty().then_some(name);
             };
-            let is_allowed = match team.members.is_empty() {
+            let is_allowed = if team.members.is_empty() {
                 // A member of a team must not escape its cap by naming the team for everyone else.
-                true => name != DEFAULT_TEAM,
-                false => team.members.contains(&spec.owner),
+                name != DEFAULT_TEAM
+            } else {
+                team.members.contains(&spec.owner)
             };
             is_allowed.then_some(name.as_str())
         });

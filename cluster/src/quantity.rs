@@ -17,9 +17,10 @@ pub const MAX_DURATION_MS: u64 = 36_500 * 86_400_000;
 /// Returns the expected format. A number without a unit is refused: Slurm reads it as minutes, and
 /// most other tools as seconds.
 pub fn parse_duration_ms(text: &str) -> Result<u64, &'static str> {
-    let ms = match text.contains(':') {
-        true => clock_time_ms(text),
-        false => sum_of_units_ms(text),
+    let ms = if text.contains(':') {
+        clock_time_ms(text)
+    } else {
+        sum_of_units_ms(text)
     };
     ms.filter(|ms| *ms <= MAX_DURATION_MS).ok_or(
         "expected a duration of at most 100 years, such as \"90s\", \"30m\", \"2h\", \"7d\" or \

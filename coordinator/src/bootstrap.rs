@@ -230,9 +230,10 @@ fn check_options(
     };
     if !peers.is_empty() && !peers_match {
         let requested = format_peers(&peers);
-        let recorded = match identity.initial_members.is_empty() {
-            true => "none (this member joined later)".to_owned(),
-            false => format_peers(&identity.initial_members),
+        let recorded = if identity.initial_members.is_empty() {
+            "none (this member joined later)".to_owned()
+        } else {
+            format_peers(&identity.initial_members)
         };
         return Err(BootstrapError::PeersMismatch {
             requested,

@@ -311,13 +311,14 @@ fn open_engine(
 
 /// Rejects a directory in formats 1 to 3, which used sled.
 fn reject_sled_format(folder: &Path) -> Result<(), StoreError> {
-    match folder.join("db").exists() && folder.join("conf").exists() {
-        true => Err(StoreError::Version {
+    if folder.join("db").exists() && folder.join("conf").exists() {
+        Err(StoreError::Version {
             folder: folder.to_owned(),
             found: format::LAST_VERSION_IN_SLED,
             expected: format::VERSION,
-        }),
-        false => Ok(()),
+        })
+    } else {
+        Ok(())
     }
 }
 

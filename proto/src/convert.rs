@@ -140,9 +140,10 @@ fn command_to_proto(stamped: &StampedCommand) -> v1::StampedCommand {
                 predecessor_progressed: *predecessor_progressed,
                 suspect_shards: suspect_shards.as_ref().map(Into::into),
             };
-            match digests_variables {
-                true => Wire::StartWorldWithDigests(start),
-                false => Wire::StartWorld(start),
+            if digests_variables {
+                Wire::StartWorldWithDigests(start)
+            } else {
+                Wire::StartWorld(start)
             }
         }
         Command::StartStandby {

@@ -63,9 +63,10 @@ pub async fn trusted_root(address: &str, token: &JoinToken) -> Result<Digest, St
         let proof = token.proof(&chain.root());
         let has_proof = EndEntityCert::try_from(&chain.certificates()[0])
             .is_ok_and(|leaf| leaf.valid_dns_names().any(|name| name == proof));
-        match has_proof {
-            true => Ok(root),
-            false => Err(BoxError::from(Mismatch::UnknownToken)),
+        if has_proof {
+            Ok(root)
+        } else {
+            Err(BoxError::from(Mismatch::UnknownToken))
         }
     };
     let found = tokio::time::timeout(PROBE_TIMEOUT, find).await;

@@ -237,17 +237,19 @@ fn extract(entry: &mut tar::Entry<'_, impl Read>, into: &Path, name: &Path) -> i
         .create_new(true)
         .mode(if is_executable { 0o777 } else { 0o666 })
         .open(into.join(name))?;
-    match io::copy(entry, &mut file)? == entry.size() {
-        true => Ok(()),
-        false => Err(invalid("the archive ends inside this file")),
+    if io::copy(entry, &mut file)? == entry.size() {
+        Ok(())
+    } else {
+        Err(invalid("the archive ends inside this file"))
     }
 }
 
 fn check_name(name: &Path) -> io::Result<()> {
     let is_inside = |part| matches!(part, Component::Normal(_) | Component::CurDir);
-    match name.components().all(is_inside) {
-        true => Ok(()),
-        false => Err(invalid("the path leaves its folder")),
+    if name.components().all(is_inside) {
+        Ok(())
+    } else {
+        Err(invalid("the path leaves its folder"))
     }
 }
 

@@ -156,9 +156,10 @@ fn parent(path: &Path) -> &Path {
 
 /// Replaces the empty path, which is the parent of a bare file name.
 pub(crate) fn or_current(folder: &Path) -> &Path {
-    match folder.as_os_str().is_empty() {
-        true => Path::new("."),
-        false => folder,
+    if folder.as_os_str().is_empty() {
+        Path::new(".")
+    } else {
+        folder
     }
 }
 

@@ -105,10 +105,11 @@ impl Children {
 
 /// Checks that a name stays inside its store.
 pub(crate) fn check_name(name: &str) -> io::Result<()> {
-    match name.split('/').any(|part| matches!(part, "" | "." | "..")) {
-        true => Err(invalid(
+    if name.split('/').any(|part| matches!(part, "" | "." | "..")) {
+        Err(invalid(
             "expected a relative name without empty, \".\" or \"..\" parts",
-        )),
-        false => Ok(()),
+        ))
+    } else {
+        Ok(())
     }
 }

@@ -68,9 +68,10 @@ fn start_webhook() -> (String, Receiver<Value>) {
             let lines = BufReader::new(&stream).lines().map_while(Result::ok);
             let body = lines.skip_while(|line| !line.is_empty()).nth(1)?;
             let message: Value = serde_json::from_str(&body).ok()?;
-            let status = match message["about"] == "a" {
-                true => 400,
-                false => temporary_errors.next().unwrap_or(204),
+            let status = if message["about"] == "a" {
+                400
+            } else {
+                temporary_errors.next().unwrap_or(204)
             };
             let response = format!("HTTP/1.1 {status} Status\r\nContent-Length: 0\r\n\r\n");
             (&stream).write_all(response.as_bytes()).ok()?;

@@ -280,9 +280,10 @@ fn metadata(path: &str) -> Message {
         "Token": "",
         "Expiration": "2025-01-01T00:00:00Z",
     });
-    match path.ends_with("/role") {
-        true => Message::response(200, credentials.to_string()),
-        false => Message::response(200, "role"),
+    if path.ends_with("/role") {
+        Message::response(200, credentials.to_string())
+    } else {
+        Message::response(200, "role")
     }
 }
 

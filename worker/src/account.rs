@@ -247,10 +247,13 @@ fn look_up(query: Query<'_>) -> io::Result<Option<Account>> {
             code => Err(io::Error::from_raw_os_error(code)),
         };
     };
-    let text = |field: *const c_char| match field.is_null() {
-        true => OsString::new(),
-        // SAFETY: the entry's fields are NUL-terminated strings in `strings`.
-        false => OsStr::from_bytes(unsafe { CStr::from_ptr(field) }.to_bytes()).to_owned(),
+    let text = |field: *const c_char| {
+        if field.is_null() {
+            OsString::new()
+        } else {
+            // SAFETY: the entry's fields are NUL-terminated strings in `strings`.
+            OsStr::from_bytes(unsafe { CStr::from_ptr(field) }.to_bytes()).to_owned()
+        }
     };
     Ok(Some(Account {
         name: text(found.pw_name).to_string_lossy().into_owned(),

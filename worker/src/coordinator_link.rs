@@ -202,9 +202,10 @@ async fn client(
         match (Mismatch::find(&error), identity) {
             // A wrong clock often corrects itself after a boot, so it is not a reason to exit.
             (Some(mismatch @ (Mismatch::Plaintext | Mismatch::ForeignCluster)), Some(identity)) => {
-                let code = match resolver.has_fallback() {
-                    true => Code::Unavailable,
-                    false => Code::Unauthenticated,
+                let code = if resolver.has_fallback() {
+                    Code::Unavailable
+                } else {
+                    Code::Unauthenticated
                 };
                 Status::new(
                     code,

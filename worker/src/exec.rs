@@ -129,9 +129,10 @@ impl ExecServer {
             () = reading => {}
         }
         drop((stdin, stdout));
-        match child.wait().await?.success() {
-            true => Ok(()),
-            false => Err(rank_ended()),
+        if child.wait().await?.success() {
+            Ok(())
+        } else {
+            Err(rank_ended())
         }
     }
 

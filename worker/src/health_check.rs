@@ -46,9 +46,10 @@ impl HealthCheck {
         let output = String::from_utf8_lossy(&output);
         let line = output.trim().lines().next_back().unwrap_or_default();
         let line: String = line.chars().take(MAX_LINE_CHARS).collect();
-        Err(match line.is_empty() {
-            true => error.to_string(),
-            false => format!("{error}: {}", line.replace(char::is_control, " ")),
+        Err(if line.is_empty() {
+            error.to_string()
+        } else {
+            format!("{error}: {}", line.replace(char::is_control, " "))
         })
     }
 

@@ -318,9 +318,10 @@ fn threads(pid: u32) -> Vec<String> {
         Some(format!("  {}: {state}{wait_channel}", read("comm").trim()))
     };
     let threads: Vec<String> = tasks.filter_map(thread).collect();
-    match threads.is_empty() {
-        true => vec!["  all threads are idle".to_owned()],
-        false => threads,
+    if threads.is_empty() {
+        vec!["  all threads are idle".to_owned()]
+    } else {
+        threads
     }
 }
 

@@ -210,9 +210,10 @@ fn claim_gpus(options: &Options) -> Result<GpuOffer, Error> {
     }
     for (index, gpu) in offered {
         // Either all workers on the machine are configured to share GPUs, or none is.
-        let claimed = match options.shares_gpus {
-            true => Ok(()),
-            false => offer.claims.add(index, &gpu),
+        let claimed = if options.shares_gpus {
+            Ok(())
+        } else {
+            offer.claims.add(index, &gpu)
         };
         match claimed {
             Ok(()) => {

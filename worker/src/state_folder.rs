@@ -131,9 +131,10 @@ fn open_lock(folder: &Path) -> io::Result<File> {
 /// Creates or removes the file that readiness probes test.
 pub(crate) fn set_ready(folder: &Path, is_ready: bool) {
     let path = folder.join(READY_FILE);
-    let result = match is_ready {
-        true => replace_file(&path, b""),
-        false => fs::remove_file(&path),
+    let result = if is_ready {
+        replace_file(&path, b"")
+    } else {
+        fs::remove_file(&path)
     };
     if let Err(error) = result
         && error.kind() != io::ErrorKind::NotFound

@@ -53,9 +53,10 @@ pub(crate) async fn run(
         num_failed += rounds.map(|round| round.num_failed).sum::<usize>();
         lines.push(row(in_flight, &results));
     }
-    let command = match is_secure {
-        true => "A secure group also records it in the audit log",
-        false => "An etcd command puts 256 bytes to one key",
+    let command = if is_secure {
+        "A secure group also records it in the audit log"
+    } else {
+        "An etcd command puts 256 bytes to one key"
     };
     lines.push(String::new());
     lines.push(format!(

@@ -29,9 +29,10 @@ pub(super) fn measure(num_rounds: usize) -> Result<String, String> {
         .output()
         .map_err(|error| format!("unshare: {error}"))?;
     let text = |bytes| String::from_utf8_lossy(bytes).trim_end().to_owned();
-    match output.status.success() {
-        true => Ok(text(&output.stdout)),
-        false => Err(format!("this needs root: {}", text(&output.stderr))),
+    if output.status.success() {
+        Ok(text(&output.stdout))
+    } else {
+        Err(format!("this needs root: {}", text(&output.stderr)))
     }
 }
 

@@ -27,12 +27,13 @@ pub(super) fn run_and_parse(command: &mut Command) -> Result<Vec<f64>, String> {
         .stdin(Stdio::null())
         .output()
         .map_err(|error| format!("{command:?}: {error}"))?;
-    match output.status.success() {
-        true => parse_numbers(&String::from_utf8_lossy(&output.stdout)),
-        false => Err(format!(
+    if output.status.success() {
+        parse_numbers(&String::from_utf8_lossy(&output.stdout))
+    } else {
+        Err(format!(
             "{command:?}: {}",
             String::from_utf8_lossy(&output.stderr)
-        )),
+        ))
     }
 }
 

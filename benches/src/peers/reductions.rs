@@ -241,9 +241,10 @@ fn time_muster(size: u32, transport: Transport, sizes: &[String]) -> Result<Vec<
         .into_iter()
         .map(|child| child.wait_with_output().map_err(error_string))
         .collect::<Result<_, _>>()?;
-    match outputs.iter().all(|output| output.status.success()) {
-        true => parse_numbers(&String::from_utf8_lossy(&outputs[0].stdout)),
-        false => Err("a rank failed".to_owned()),
+    if outputs.iter().all(|output| output.status.success()) {
+        parse_numbers(&String::from_utf8_lossy(&outputs[0].stdout))
+    } else {
+        Err("a rank failed".to_owned())
     }
 }
 

@@ -31,9 +31,10 @@ pub(super) fn time_limit_s(job: &TraceJob, min_gpus: u32) -> u64 {
 pub(super) fn min_gpus(job: &TraceJob, index: usize, elastic_percent: u64) -> u32 {
     const SEED: u64 = 1;
     let hash = mix((SEED + index as u64).wrapping_mul(GOLDEN_GAMMA));
-    match hash % 100 < elastic_percent {
-        true => job.num_gpus.div_ceil(4),
-        false => job.num_gpus,
+    if hash % 100 < elastic_percent {
+        job.num_gpus.div_ceil(4)
+    } else {
+        job.num_gpus
     }
 }
 

@@ -122,9 +122,10 @@ impl Planner {
             ));
         }
         self.plane.start_world(index, leaving, &added)?;
-        match is_running {
-            true => cluster.resize(index, gpus),
-            false => cluster.start(index, gpus, saved_work),
+        if is_running {
+            cluster.resize(index, gpus)
+        } else {
+            cluster.start(index, gpus, saved_work)
         }
     }
 }

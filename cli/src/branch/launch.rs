@@ -103,9 +103,10 @@ impl Options {
                 total_gpus: None,
             };
             let allocation = allocate(&job.spec.workers, options, num_cores(), || {
-                match job.is_program() {
-                    true => Inventory::of_this_machine(),
-                    false => Inventory::of_this_machine().for_built_in_models(),
+                if job.is_program() {
+                    Inventory::of_this_machine()
+                } else {
+                    Inventory::of_this_machine().for_built_in_models()
                 }
             });
             let allocation = allocation.map_err(Failure::bad_input)?;

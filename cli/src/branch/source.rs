@@ -191,11 +191,13 @@ impl Source {
                     .records
                     .get(&1)
                     .is_some_and(|it| it.history < oldest_history);
-        let step = match may_have_other_settings {
-            true => self.step,
+        let step = if may_have_other_settings {
+            self.step
+        } else if spec.is_program() && (self.is_local || from_step == 0) {
             // A program may have other data, or an initial state without a seed.
-            false if spec.is_program() && (self.is_local || from_step == 0) => from_step + 1,
-            false => from_step,
+            from_step + 1
+        } else {
+            from_step
         };
         if !self.allows_changes
             && self.step > 0

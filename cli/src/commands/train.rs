@@ -103,9 +103,12 @@ impl Train {
                 machines: rendezvous.map_or(1, |rendezvous| rendezvous.num_tasks),
                 total_gpus: pool.as_ref().map(GpuPool::size),
             };
-            let allocated = allocate(workers, options, num_cores, || match is_program {
-                true => Inventory::of_this_machine(),
-                false => Inventory::of_this_machine().for_built_in_models(),
+            let allocated = allocate(workers, options, num_cores, || {
+                if is_program {
+                    Inventory::of_this_machine()
+                } else {
+                    Inventory::of_this_machine().for_built_in_models()
+                }
             });
             let allocated = allocation.insert(allocated.map_err(to_failure)?);
             Ok(Some(allocated.ranks))

@@ -10,9 +10,10 @@ use muster_program::jobs::{self, quoted};
 /// Returns a job file that resolves to the settings of `spec`. Dependencies, holds and arrays are
 /// omitted, because they apply to one submission.
 pub(super) fn rebuild(spec: &JobSpec) -> Result<String, String> {
-    let schema = match spec.is_program() {
-        true => jobs::schema(),
-        false => muster_models::schema(),
+    let schema = if spec.is_program() {
+        jobs::schema()
+    } else {
+        muster_models::schema()
     };
     let table = spec.table();
     let stored = table.iter().map(|(path, entry)| (path, entry.text.clone()));

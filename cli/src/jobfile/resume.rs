@@ -151,16 +151,17 @@ impl JobRequest {
         {
             let other = &provenance.owner;
             let path = &newest.folder;
-            eprint_line(&match provenance.is_available_to(&self.job.spec, owner) {
-                true => format!(
+            eprint_line(&if provenance.is_available_to(&self.job.spec, owner) {
+                format!(
                     "warning: the checkpoints in {path} belong to user {other:?}; a job that has \
                      none of its own resumes from them, unless you pass --fresh"
-                ),
-                false => format!(
+                )
+            } else {
+                format!(
                     "ignoring the checkpoints in {path}, which belong to user {other:?}; to resume \
                      from them, set checkpoint.folder to {}",
                     folder.display()
-                ),
+                )
             });
         }
     }

@@ -106,9 +106,10 @@ async fn take(
         ));
     };
     let root = Path::new(folder);
-    let selection = match options.is_empty {
-        true => Ok(Selection::default()),
-        false => archive::select(root, &own_paths(request), options.max_snapshot),
+    let selection = if options.is_empty {
+        Ok(Selection::default())
+    } else {
+        archive::select(root, &own_paths(request), options.max_snapshot)
     };
     let selection = match selection {
         Ok(selection) => selection,
@@ -139,9 +140,10 @@ async fn take(
     let size = format_bytes(upload.bytes);
     let id = &upload.digest[..12];
     if !options.is_empty {
-        eprint_line(&match upload.was_sent {
-            true => format!("sent snapshot {id} of {folder}: {count}, {size}"),
-            false => format!("sent nothing: the cluster has snapshot {id} of {folder} ({count})"),
+        eprint_line(&if upload.was_sent {
+            format!("sent snapshot {id} of {folder}: {count}, {size}")
+        } else {
+            format!("sent nothing: the cluster has snapshot {id} of {folder} ({count})")
         });
     }
     inputs.insert(ARCHIVE_INPUT.to_owned(), upload.digest);
@@ -218,12 +220,13 @@ fn describe_excess(selection: &Selection, max_bytes: u64) -> String {
         }
         files.push((name, *bytes));
     }
-    let folders = match folders.is_empty() {
-        true => String::new(),
-        false => format!(
+    let folders = if folders.is_empty() {
+        String::new()
+    } else {
+        format!(
             "; largest folders: {}",
             largest(folders.into_iter().collect())
-        ),
+        )
     };
     format!(
         "it has {}{}, and the limit is {}; largest files: {}{folders}. List what the program does \

@@ -9,9 +9,10 @@ const CPU_FILE: &str = "cpu-only";
 
 /// Records whether the command hides the GPUs from its program.
 pub(super) fn record_devices(folder: &Path, hides_gpus: bool) {
-    let _ = match hides_gpus {
-        true => fs::write(folder.join(CPU_FILE), ""),
-        false => fs::remove_file(folder.join(CPU_FILE)),
+    let _ = if hides_gpus {
+        fs::write(folder.join(CPU_FILE), "")
+    } else {
+        fs::remove_file(folder.join(CPU_FILE))
     };
 }
 

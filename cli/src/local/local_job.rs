@@ -196,9 +196,10 @@ impl LocalJob<'_> {
             );
         }
         let shows_output = request.job.is_program() && !self.options.json;
-        let mut supervisor = Supervisor::new(match shows_output {
-            true => OUTPUT_TIMEOUT,
-            false => SHUTDOWN_TIMEOUT,
+        let mut supervisor = Supervisor::new(if shows_output {
+            OUTPUT_TIMEOUT
+        } else {
+            SHUTDOWN_TIMEOUT
         })?;
         // With one launcher per node, each prints the output of its own ranks.
         let prefix = self.rendezvous.map(|rendezvous| &rendezvous.worker_prefix);
@@ -248,11 +249,13 @@ impl LocalJob<'_> {
     }
 
     fn reporter(&self) -> Reporter {
-        let format = match self.options.json {
-            true => OutputFormat::Json,
+        let format = if self.options.json {
+            OutputFormat::Json
+        } else if self.request.job.is_program() {
             // A progress bar would interfere with the program's own output.
-            false if self.request.job.is_program() => OutputFormat::Lines,
-            false => OutputFormat::for_stderr(),
+            OutputFormat::Lines
+        } else {
+            OutputFormat::for_stderr()
         };
         let data = DataSpec::from_table(self.request.job.spec.table()).ok();
         let data = data.filter(|data| data.objective == Objective::Classification);

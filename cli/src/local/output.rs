@@ -238,9 +238,10 @@ impl OutputState {
         {
             return;
         }
-        let prefix = match self.has_many_ranks {
-            true => format!("[{}] ", line.rank),
-            false => String::new(),
+        let prefix = if self.has_many_ranks {
+            format!("[{}] ", line.rank)
+        } else {
+            String::new()
         };
         self.console.print(&prefix, &line.text);
     }

@@ -93,9 +93,10 @@ impl RequestHistory {
             // a warning is not urgent.
             Kind::HangUp | Kind::Warning => false,
         };
-        match is_forced {
-            true => Some(StopRequest::Immediate),
-            false => is_first.then_some(StopRequest::Graceful),
+        if is_forced {
+            Some(StopRequest::Immediate)
+        } else {
+            is_first.then_some(StopRequest::Graceful)
         }
     }
 }

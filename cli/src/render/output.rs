@@ -26,9 +26,10 @@ pub(crate) fn print_lines(lines: impl IntoIterator<Item = String>) -> bool {
 /// Like [`print_lines`], for plots and stored program output. A terminal receives their colors but
 /// no other control sequences. A file or pipe receives the text unchanged.
 pub(crate) fn print_colored(lines: impl IntoIterator<Item = String>) -> bool {
-    match io::stdout().is_terminal() {
-        true => print_verbatim(lines.into_iter().map(|line| escape_except_colors(&line))),
-        false => print_verbatim(lines),
+    if io::stdout().is_terminal() {
+        print_verbatim(lines.into_iter().map(|line| escape_except_colors(&line)))
+    } else {
+        print_verbatim(lines)
     }
 }
 
@@ -78,9 +79,12 @@ pub(crate) fn terminal_width() -> Option<usize> {
 
 /// Escapes the control characters in untrusted text, so that it is safe to print to a terminal.
 pub(crate) fn escape_control_chars(text: &str) -> String {
-    let escaped = |c: char| match c.is_control() {
-        true => c.escape_debug().to_string(),
-        false => c.to_string(),
+    let escaped = |c: char| {
+        if c.is_control() {
+            c.escape_debug().to_string()
+        } else {
+            c.to_string()
+        }
     };
     text.chars().map(escaped).collect()
 }

@@ -44,9 +44,12 @@ pub(crate) fn columns(jobs: &[Value], now_s: u64) -> Vec<Column> {
         column("TIME", "-", &|job| {
             time_used(job).map(|(used, limit)| format!("{used}/{limit}"))
         }),
-        column("POS", "-", &|job| match job["held"] == true {
-            true => Some("held".to_owned()),
-            false => position(job),
+        column("POS", "-", &|job| {
+            if job["held"] == true {
+                Some("held".to_owned())
+            } else {
+                position(job)
+            }
         }),
         column("START", "-", &|job| start(job, now_s)),
     ];

@@ -40,9 +40,10 @@ impl OutputFormat {
     /// Returns the human-readable format for stderr. A terminal without cursor control is treated
     /// as a file.
     pub(crate) fn for_stderr() -> Self {
-        match has_cursor_control() && std::io::stderr().is_terminal() {
-            true => Self::Terminal,
-            false => Self::Lines,
+        if has_cursor_control() && std::io::stderr().is_terminal() {
+            Self::Terminal
+        } else {
+            Self::Lines
         }
     }
 }

@@ -78,16 +78,20 @@ pub(crate) fn differing_keys<'a>(
 /// Returns a setting's value, shortened to fit a cell.
 pub(crate) fn cell(settings: &Settings, key: &str) -> String {
     let value = escape_control_chars(settings.get(key).map_or("", String::as_str));
-    match value.chars().count() > MAX_VALUE_LEN {
-        // `data.reading` holds the detected parse settings. Its values share a long prefix, so show
-        // a hash instead.
-        true if key == "data.reading" => format!("#{:08x}", crc32c::crc32c(value.as_bytes())),
-        true => value
-            .chars()
-            .take(MAX_VALUE_LEN - 3)
-            .chain("...".chars())
-            .collect(),
-        false => value,
+    if value.chars().count() > MAX_VALUE_LEN {
+        if key == "data.reading" {
+            // `data.reading` holds the detected parse settings. Its values share a long prefix, so show
+            // a hash instead.
+            format!("#{:08x}", crc32c::crc32c(value.as_bytes()))
+        } else {
+            value
+                .chars()
+                .take(MAX_VALUE_LEN - 3)
+                .chain("...".chars())
+                .collect()
+        }
+    } else {
+        value
     }
 }
 

@@ -16,9 +16,10 @@ pub(crate) fn lines(job: &v1::JobView) -> Vec<String> {
     let archives = job.outputs.iter().filter_map(|stored| {
         let worker = &stored.worker;
         let file = stored.file.as_ref()?;
-        let place = match file.holders.is_empty() {
-            true => format!("in {}", stored.folder),
-            false => format!("on {}", file.holders.join(" and ")),
+        let place = if file.holders.is_empty() {
+            format!("in {}", stored.folder)
+        } else {
+            format!("on {}", file.holders.join(" and "))
         };
         let line = format!("outputs of {worker}: {} {place}", format_bytes(file.bytes));
         Some(escape_control_chars(&line))

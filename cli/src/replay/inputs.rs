@@ -69,9 +69,10 @@ pub(super) fn choose_checkpoint(
         let earlier = manifests.iter().filter(|it| it.step <= latest_start);
         return Ok(earlier.max_by_key(|it| it.step).cloned());
     };
-    Err(Failure::bad_input(match first <= last {
-        true => format!("{problem}; choose a step from {first} to {last}"),
-        false => format!("{problem}, and has no step that can be replayed yet"),
+    Err(Failure::bad_input(if first <= last {
+        format!("{problem}; choose a step from {first} to {last}")
+    } else {
+        format!("{problem}, and has no step that can be replayed yet")
     }))
 }
 
@@ -146,9 +147,10 @@ impl Devices {
         let hides_gpus = job.folder.as_deref().is_some_and(hid_gpus);
         let mut visible = hides_gpus.then(Vec::<String>::new);
         if job.class_at(step).is_some_and(|it| !it.gpu.is_empty()) {
-            let inventory = match job.spec.is_program() {
-                true => Inventory::of_this_machine(),
-                false => Inventory::of_this_machine().for_built_in_models(),
+            let inventory = if job.spec.is_program() {
+                Inventory::of_this_machine()
+            } else {
+                Inventory::of_this_machine().for_built_in_models()
             };
             let count = job.spec.groups().map_or(1, |groups| groups.size as usize);
             let gpus = inventory.usable().get(..count).unwrap_or_default();

@@ -119,11 +119,12 @@ impl Client {
 }
 
 fn broken(status: &Status) -> Error {
-    Error::StreamRefused(match is_retryable(status) {
-        true => format!(
+    Error::StreamRefused(if is_retryable(status) {
+        format!(
             "lost the connection to the coordinator ({})",
             root_cause(status)
-        ),
-        false => status.message().to_owned(),
+        )
+    } else {
+        status.message().to_owned()
     })
 }

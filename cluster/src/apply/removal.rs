@@ -161,9 +161,10 @@ impl Job {
         folders.extend(ids.map(|id| format!("{name}-{id}")));
         let fork = branches().find(|it| it.branch.parent.is_some());
         for manifest in self.stored_checkpoints().chain(&self.replaced_checkpoints) {
-            let is_own = match manifest.is_imported() {
-                true => fork.is_some_and(|it| it.branch.from_step == manifest.step),
-                false => manifest.history >= first,
+            let is_own = if manifest.is_imported() {
+                fork.is_some_and(|it| it.branch.from_step == manifest.step)
+            } else {
+                manifest.history >= first
             };
             if is_own || folders.contains(folder_name(&manifest.folder)) {
                 folders.insert(manifest.folder.clone());

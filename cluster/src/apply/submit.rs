@@ -133,9 +133,10 @@ impl ClusterState {
                 .or(job.spec.checkpoint.keep_every);
         }
         let changes = job.spec.table().changed(spec.table());
-        let checkpoints = match !is_fresh && (job.has_ended() || has_no_processes) {
-            true => job.checkpoints_to_import(&spec, found),
-            false => None,
+        let checkpoints = if !is_fresh && (job.has_ended() || has_no_processes) {
+            job.checkpoints_to_import(&spec, found)
+        } else {
+            None
         };
         if is_fresh {
             if !job.has_ended() && !has_no_processes {

@@ -159,9 +159,12 @@ impl StoreFolder<'_> {
                 && record.is_seen(self.commits)
         };
         let has_complete = known.iter().chain(&unknown).any(|(_, it)| is_complete(it));
-        let is_obsolete = |record: &RecordName| match is_live {
-            true => record.step != step || has_complete && !is_complete(record),
-            false => !replaced.is_empty(),
+        let is_obsolete = |record: &RecordName| {
+            if is_live {
+                record.step != step || has_complete && !is_complete(record)
+            } else {
+                !replaced.is_empty()
+            }
         };
         let obsolete = known.iter().filter(|(_, record)| is_obsolete(record));
         cleanup

@@ -31,9 +31,10 @@ impl GroupSpec {
     /// Returns the size of the groups in a world of `num_ranks`; at least 1.
     #[must_use]
     pub fn size_in(self, num_ranks: u32) -> u32 {
-        match self.is_elastic {
-            true => self.size.min(num_ranks).max(1),
-            false => self.size,
+        if self.is_elastic {
+            self.size.min(num_ranks).max(1)
+        } else {
+            self.size
         }
     }
 

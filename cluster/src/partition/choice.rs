@@ -223,12 +223,13 @@ impl Choice {
         reason += &format!(", using {}", best.describe_peak_memory(resources));
         for other in self.others.iter().take(3) {
             let name = &other.arrangement;
-            reason += &match other.utilization > MemoryEstimate::SAFE_UTILIZATION {
-                true => format!(
+            reason += &if other.utilization > MemoryEstimate::SAFE_UTILIZATION {
+                format!(
                     "; {name} would use {:.0} % of a rank's memory",
                     100.0 * other.utilization
-                ),
-                false => format!("; {name} would take {}", format_duration(other.step_s)),
+                )
+            } else {
+                format!("; {name} would take {}", format_duration(other.step_s))
             };
         }
         reason
@@ -304,11 +305,12 @@ pub fn explain_memory_shortage(
     if model.fits(&without_redundancy, size, limit) {
         remedies.push("with workers.redundancy = \"none\"".to_owned());
     }
-    let suggestion = match remedies.is_empty() {
-        true => "give the ranks more memory, raise train.logical_shards to allow more ranks and \
+    let suggestion = if remedies.is_empty() {
+        "give the ranks more memory, raise train.logical_shards to allow more ranks and \
              smaller activations, or use a smaller model"
-            .to_owned(),
-        false => format!("it would fit {}", remedies.join(", or ")),
+            .to_owned()
+    } else {
+        format!("it would fit {}", remedies.join(", or "))
     };
     let ranks = if size == 1 { "rank" } else { "ranks" };
     Some(format!(

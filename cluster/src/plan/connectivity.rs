@@ -29,9 +29,12 @@ pub(super) fn count_broken_links<'a>(
         for other in lost.filter(|other| *other != rank && reports.contains_key(other)) {
             let is_whole_worker =
                 world.ranks.len() > MAX_FULLY_LINKED_RANKS && worker(*rank) != worker(*other);
-            let side = |rank: RankId| match is_whole_worker {
-                true => by_worker[worker(rank)].clone(),
-                false => vec![rank],
+            let side = |rank: RankId| {
+                if is_whole_worker {
+                    by_worker[worker(rank)].clone()
+                } else {
+                    vec![rank]
+                }
             };
             for from in side(*rank) {
                 pairs.extend(side(*other).iter().flat_map(|&to| [(from, to), (to, from)]));

@@ -194,9 +194,10 @@ impl<'a> NextWorld<'a> {
         let mut recovery = plan_recovery_step(&reports, joining.len(), self.step, &job.spec);
         // A world with too few ranks to fit the model exists only to stop the job. Its ranks need
         // their memory for the checkpoint, not for replicas.
-        let redundancy = match recovery.parts.len() < self.running.required_ranks() {
-            true => Redundancy::None,
-            false => job.spec.workers.redundancy,
+        let redundancy = if recovery.parts.len() < self.running.required_ranks() {
+            Redundancy::None
+        } else {
+            job.spec.workers.redundancy
         };
         let mut holders = Vec::new();
         if redundancy.shards_optimizer_state() {

@@ -409,9 +409,10 @@ fn unused_workers(pools: &[Candidate<'_>], best: &Candidate<'_>) -> String {
     let unreachable = unreachable.map(|candidate| {
         describe(
             candidate,
-            match candidate.is_local {
-                true => "reachable only from its own machine; set its address with --host",
-                false => "on another machine, which cannot reach workers started without --host",
+            if candidate.is_local {
+                "reachable only from its own machine; set its address with --host"
+            } else {
+                "on another machine, which cannot reach workers started without --host"
             },
         )
     });

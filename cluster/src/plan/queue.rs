@@ -143,9 +143,10 @@ pub(super) fn schedule_on<'a: 'w, 'w>(
         let mut inventory = Inventory::new((state, observed), &free, &distinctions, clock);
         let mut allocation = Allocation::new(&state.policy, &inventory, &free, wall_ms);
         claimants::add_all(&mut allocation, &mut inventory, &mut decisions);
-        let queue = match is_allotted {
-            true => service::serve(&mut allocation),
-            false => allocation.waiting().map(|job| (job, None)).collect(),
+        let queue = if is_allotted {
+            service::serve(&mut allocation)
+        } else {
+            allocation.waiting().map(|job| (job, None)).collect()
         };
         let estimates = estimate::start_times(&allocation, &queue);
         for ((position, (job, _)), estimate) in (1..).zip(&queue).zip(estimates) {

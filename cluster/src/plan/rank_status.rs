@@ -119,9 +119,10 @@ impl<'a> RunningJob<'a> {
         let workers = self.job.spec.workers;
         let required = self.required_ranks();
         // The queue's limit excludes draining and unreachable ranks, which stay until replaced.
-        let max = match self.limit.is_some_and(|limit| !limit.leaving.is_empty()) {
-            true => self.limited(workers.max),
-            false => workers.max,
+        let max = if self.limit.is_some_and(|limit| !limit.leaving.is_empty()) {
+            self.limited(workers.max)
+        } else {
+            workers.max
         };
         (
             required.max(workers.min as usize),

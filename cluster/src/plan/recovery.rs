@@ -73,9 +73,10 @@ pub(super) fn decide(running: &RunningJob<'_>) -> Verdict {
             ));
         }
         let is_abandoned = running.job.abandoned == Some(world.generation);
-        let reason = match is_abandoned {
-            true => format!("{reason}; an operator abandoned the unreachable ranks"),
-            false => reason,
+        let reason = if is_abandoned {
+            format!("{reason}; an operator abandoned the unreachable ranks")
+        } else {
+            reason
         };
         let suspect_shards = match last_step(running, world) {
             Some(step) => suspect_shards::next(running, world, &statuses, step, &[]),

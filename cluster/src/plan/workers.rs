@@ -78,9 +78,10 @@ pub(super) struct Pool<'a> {
 impl Ord for Pool<'_> {
     fn cmp(&self, other: &Self) -> Ordering {
         // In one table, equal classes are the same object, so their text need not be compared.
-        let by_class = match std::ptr::eq(self.class, other.class) {
-            true => Ordering::Equal,
-            false => self.class.cmp(other.class),
+        let by_class = if std::ptr::eq(self.class, other.class) {
+            Ordering::Equal
+        } else {
+            self.class.cmp(other.class)
         };
         by_class.then(self.is_local.cmp(&other.is_local))
     }

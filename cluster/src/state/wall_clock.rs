@@ -64,9 +64,10 @@ impl WallClock {
     pub fn past_wall_ms(&self, stamp_ms: u64) -> u64 {
         (self.steps.iter()).fold(stamp_ms, |wall_ms, (since_ms, step)| {
             let convert = |ms: u64| ms.saturating_add_signed(step.offset_ms);
-            match stamp_ms >= *since_ms || wall_ms > convert(*since_ms) {
-                true => convert(stamp_ms),
-                false => wall_ms,
+            if stamp_ms >= *since_ms || wall_ms > convert(*since_ms) {
+                convert(stamp_ms)
+            } else {
+                wall_ms
             }
         })
     }

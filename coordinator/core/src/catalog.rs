@@ -197,9 +197,10 @@ impl CatalogEntry {
                 continue;
             }
             for file in files {
-                let total = match file.holders.is_empty() {
-                    true => &mut entry.folder_bytes,
-                    false => &mut entry.store_bytes,
+                let total = if file.holders.is_empty() {
+                    &mut entry.folder_bytes
+                } else {
+                    &mut entry.store_bytes
                 };
                 *total = total.saturating_add(file.bytes);
                 entry.files.machines.extend(file.holders.iter().cloned());

@@ -93,9 +93,10 @@ impl Snapshot {
                     || job.queue.is_held
                     || job.queue.eviction.is_some()
             });
-        let (cluster_id, cluster_id_with_queue) = match uses_queue {
-            true => (Vec::new(), self.cluster_id.to_vec()),
-            false => (self.cluster_id.to_vec(), Vec::new()),
+        let (cluster_id, cluster_id_with_queue) = if uses_queue {
+            (Vec::new(), self.cluster_id.to_vec())
+        } else {
+            (self.cluster_id.to_vec(), Vec::new())
         };
         v1::Snapshot {
             cluster_id,

@@ -306,9 +306,10 @@ impl MetricsStore {
     /// samples are added in order.
     fn flush_buffered(&self, name: &KeyPrefix, worker: &str) -> Result<(), Error> {
         let buffered = lock(&self.buffered).remove(worker).unwrap_or_default();
-        match buffered.is_empty() {
-            true => Ok(()),
-            false => self.add(name, &buffered),
+        if buffered.is_empty() {
+            Ok(())
+        } else {
+            self.add(name, &buffered)
         }
     }
 

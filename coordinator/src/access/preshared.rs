@@ -38,13 +38,13 @@ impl PresharedTokens {
                 }
                 Err(error) => return Err(Error::Io { path, error }),
             };
-            let token =
-                JoinToken::parse_preshared(&text).and_then(|token| match tokens.contains(&token) {
-                    true => {
-                        Err("another role has the same token; generate one for each".to_owned())
-                    }
-                    false => Ok(token),
-                });
+            let token = JoinToken::parse_preshared(&text).and_then(|token| {
+                if tokens.contains(&token) {
+                    Err("another role has the same token; generate one for each".to_owned())
+                } else {
+                    Ok(token)
+                }
+            });
             let token = token.map_err(|reason| Error::BadFile { path, reason })?;
             tokens.0.push((role, token));
         }

@@ -24,11 +24,12 @@ pub(super) async fn send_events(
     let read_error = |error: io::Error| Status::internal(format!("{}: {error}", path.display()));
     let from = request.from;
     let may_skip = from > 0 && *length.borrow() >= EventFile::BLOCK_BYTES;
-    let (mut position, mut seq) = match may_skip {
-        false => (0, 0),
-        true => read(&path, move |file| file.skip_blocks_before(from))
+    let (mut position, mut seq) = if may_skip {
+        read(&path, move |file| file.skip_blocks_before(from))
             .await
-            .map_err(read_error)?,
+            .map_err(read_error)?
+    } else {
+        (0, 0)
     };
     // A line may span several chunks.
     let mut line = Vec::new();

@@ -104,9 +104,10 @@ impl DiskUse {
         // The size of each input and of each job's folder, until a job is charged for it.
         let mut sizes: BTreeMap<String, u64> = BTreeMap::new();
         for file in stored {
-            match names::is_inputs_folder(&file.key.folder) {
-                true => *sizes.entry(file.key.name).or_default() = file.bytes,
-                false => *sizes.entry(file.key.folder).or_default() += file.bytes,
+            if names::is_inputs_folder(&file.key.folder) {
+                *sizes.entry(file.key.name).or_default() = file.bytes;
+            } else {
+                *sizes.entry(file.key.folder).or_default() += file.bytes;
             }
         }
         let rows = entries.iter().zip(history).map(|(entry, history_bytes)| {
@@ -299,9 +300,10 @@ fn obstacle(
         return Some(format!("job {name} {obstacle}"));
     }
     let reader = catalog.reader_of(entry, selected)?;
-    let reader = match caller.can_access_job_of(&reader.owner) {
-        true => format!("job {}", reader.job),
-        false => "another user's job".to_owned(),
+    let reader = if caller.can_access_job_of(&reader.owner) {
+        format!("job {}", reader.job)
+    } else {
+        "another user's job".to_owned()
     };
     Some(format!(
         "job {name} has files that {reader} needs; remove it after that job"

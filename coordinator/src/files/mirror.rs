@@ -336,9 +336,10 @@ fn unused(coordinator: &Coordinator, files: Vec<StoredFile>) -> Vec<v1::FileKey>
     // The commit that lists a new file may not have been applied here yet.
     checkpoints.retain(|file| file.unused_for > MAINTENANCE_INTERVAL);
     let is_unused = |file: &StoredFile| {
-        let retention = match input_bytes > MAX_INPUT_BYTES {
-            true => MIN_INPUT_RETENTION,
-            false => INPUT_RETENTION,
+        let retention = if input_bytes > MAX_INPUT_BYTES {
+            MIN_INPUT_RETENTION
+        } else {
+            INPUT_RETENTION
         };
         let is_expired = file.unused_for > retention && !used.contains(&file.key.name);
         input_bytes -= if is_expired { file.bytes } else { 0 };

@@ -109,9 +109,10 @@ impl Records {
             (workers, is_registered)
         });
         let (workers, is_registered) = workers.await?;
-        let mut result = match is_registered {
-            true => Ok(None),
-            false => Err(Status::unavailable("a worker is still registering")),
+        let mut result = if is_registered {
+            Ok(None)
+        } else {
+            Err(Status::unavailable("a worker is still registering"))
         };
         for worker in workers {
             let download = self.download(&worker, &candidate.key);

@@ -325,9 +325,10 @@ impl Repair {
             (&mut self.copying, !plan.copies.is_empty()),
             (&mut self.incomplete, plan.is_incomplete),
         ] {
-            match is_member {
-                true => set.insert(folder.clone()),
-                false => set.remove(&folder),
+            if is_member {
+                set.insert(folder.clone())
+            } else {
+                set.remove(&folder)
             };
         }
         self.carry_out(job, &folder, plan).await

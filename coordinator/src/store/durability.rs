@@ -52,20 +52,22 @@ fn uses_store_thread(seed: u64) -> bool {
 /// Returns either the production file sizes, or sizes so small that the writer fills and removes
 /// many files.
 fn limits(seed: u64) -> SizeLimits {
-    match seed.is_multiple_of(3) {
-        true => DEFAULT_LIMITS,
-        false => SizeLimits {
+    if seed.is_multiple_of(3) {
+        DEFAULT_LIMITS
+    } else {
+        SizeLimits {
             file_bytes: 16 << 10,
             total_bytes: 64 << 10,
-        },
+        }
     }
 }
 
 fn workload_for(seed: u64, content: Recovered) -> Workload {
     let workload = Workload::new(seed, content);
-    match uses_store_thread(seed) {
-        true => workload.only_batches(),
-        false => workload,
+    if uses_store_thread(seed) {
+        workload.only_batches()
+    } else {
+        workload
     }
 }
 

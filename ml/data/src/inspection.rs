@@ -112,9 +112,10 @@ pub fn find(path: &Path, hints: &DataHints) -> Result<Inspection, DataError> {
         );
         return Err(DataError::unsuitable(path, problem));
     }
-    let (bytes, compression) = match hints.format.is_images() {
-        true => (Vec::new(), None),
-        false => read_head(path)?,
+    let (bytes, compression) = if hints.format.is_images() {
+        (Vec::new(), None)
+    } else {
+        read_head(path)?
     };
     let warnings = conversion_warnings(path)?;
     let mut result = (hints.format.inspect)(

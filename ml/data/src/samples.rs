@@ -424,9 +424,10 @@ impl Split {
 
     fn parts(&self) -> (&[u64], &[u64]) {
         let rows = cast::<u64>(self.rows.bytes());
-        match self.validates_on_training {
-            true => (rows, rows),
-            false => rows.split_at(self.num_training),
+        if self.validates_on_training {
+            (rows, rows)
+        } else {
+            rows.split_at(self.num_training)
         }
     }
 }

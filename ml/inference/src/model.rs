@@ -169,13 +169,14 @@ impl Model {
                 .get(index)
                 .into_vec()
                 .map_err(LearnerError::from)?;
-            match pytorch {
-                true => tensors.extend(for_pytorch(self.family, entry, values)),
-                false => tensors.push(NamedTensor::new(
+            if pytorch {
+                tensors.extend(for_pytorch(self.family, entry, values))
+            } else {
+                tensors.push(NamedTensor::new(
                     entry.name.clone(),
                     entry.shape.clone(),
                     values.into(),
-                )),
+                ))
             }
         }
         Ok(checkpoint::export(

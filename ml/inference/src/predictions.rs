@@ -111,9 +111,12 @@ impl<'a> Prediction<'a> {
     /// Returns the highest-scoring class. The first class wins a tie.
     pub(crate) fn class(self) -> usize {
         let logits = self.values();
-        (0..logits.len()).fold(0, |best, index| match logits[index] > logits[best] {
-            true => index,
-            false => best,
+        (0..logits.len()).fold(0, |best, index| {
+            if logits[index] > logits[best] {
+                index
+            } else {
+                best
+            }
         })
     }
 

@@ -16,9 +16,10 @@ pub(crate) enum Kind {
 impl Kind {
     /// Returns the kind of a job file with these top-level keys and sections.
     pub(crate) fn from_keys(top_level_keys: &[&str]) -> Self {
-        match top_level_keys.contains(&"program") {
-            true => Self::Program,
-            false => Self::Model,
+        if top_level_keys.contains(&"program") {
+            Self::Program
+        } else {
+            Self::Model
         }
     }
 
@@ -58,9 +59,10 @@ pub fn resolver() -> ResolveJob {
 }
 
 fn resolve(submission: &Submission, existing: Option<&JobSpec>) -> Result<JobSpec, job::Error> {
-    let spec = match programs::is_program(&submission.draft) {
-        true => programs::resolve_job(submission),
-        false => muster_models::resolve_job(submission, existing),
+    let spec = if programs::is_program(&submission.draft) {
+        programs::resolve_job(submission)
+    } else {
+        muster_models::resolve_job(submission, existing)
     };
     let spec = spec?.with_inputs(&submission.inputs)?;
     spec.with_source(&submission.source)
@@ -86,9 +88,10 @@ fn with_earlier_skips(
     let mut added = spec.table().strings(KEY).unwrap_or_default();
     added.retain(|range| !ranges.contains(range));
     ranges.extend(added);
-    let schema = match spec.is_program() {
-        true => Kind::Program.schema(),
-        false => Kind::Model.schema(),
+    let schema = if spec.is_program() {
+        Kind::Program.schema()
+    } else {
+        Kind::Model.schema()
     };
     let overrides = [Override::parse(&format!("{KEY}={ranges:?}"))?];
     let draft = JobDraft::parse(

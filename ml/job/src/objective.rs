@@ -45,9 +45,10 @@ pub(crate) fn implied(draft: &JobDraft) -> Option<Objective> {
         "data.window",
         "data.horizon",
     ];
-    match regression_keys.into_iter().any(is_set) {
-        true => Some(Objective::Regression),
-        false => is_set("data.num_classes").then_some(Objective::Classification),
+    if regression_keys.into_iter().any(is_set) {
+        Some(Objective::Regression)
+    } else {
+        is_set("data.num_classes").then_some(Objective::Classification)
     }
 }
 

@@ -134,9 +134,10 @@ fn load_pretrained(
     // An unsupervised model has no output layer.
     let has_output_layer =
         family.takes() != InputKind::Tokens && recipe.data.objective != Objective::Unsupervised;
-    let output_layer = match has_output_layer {
-        true => output_layer(model),
-        false => Vec::new(),
+    let output_layer = if has_output_layer {
+        output_layer(model)
+    } else {
+        Vec::new()
     };
     let mut matched = MatchedTensors::new(
         &saved,

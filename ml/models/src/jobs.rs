@@ -179,9 +179,10 @@ fn format_mismatch(table: &Table) -> Option<String> {
         return None;
     }
     let family = family.name();
-    let expected = match takes_tokens {
-        true => format!("a {family:?} trains on tokens: set format = \"text\" or \"tokens\""),
-        false => "it needs rows of features: set format = \"csv\", or family = \"gpt\"".to_owned(),
+    let expected = if takes_tokens {
+        format!("a {family:?} trains on tokens: set format = \"text\" or \"tokens\"")
+    } else {
+        "it needs rows of features: set format = \"csv\", or family = \"gpt\"".to_owned()
     };
     Some(format!(
         "family {family:?} cannot use format = {format:?}; {expected}"

@@ -51,16 +51,19 @@ impl MatchedTensors {
         optional: &[String],
     ) -> Result<Self, SavedError> {
         let mut tensors = renamed_tensors(saved, renames)?;
-        let expected = layout.entries().iter().map(|entry| match saved.is_pytorch {
-            true => (entry, family.in_pytorch(entry)),
-            false => (
-                entry,
-                PytorchMapping {
-                    name: entry.name.clone(),
-                    is_transposed: false,
-                    added_tensor: None,
-                },
-            ),
+        let expected = layout.entries().iter().map(|entry| {
+            if saved.is_pytorch {
+                (entry, family.in_pytorch(entry))
+            } else {
+                (
+                    entry,
+                    PytorchMapping {
+                        name: entry.name.clone(),
+                        is_transposed: false,
+                        added_tensor: None,
+                    },
+                )
+            }
         });
         let expected: Vec<_> = expected.collect();
         let is_muster_order = has_muster_order(&tensors, &expected);
@@ -252,9 +255,10 @@ fn apply_renames(name: &str, renames: &[(String, String)]) -> String {
 }
 
 fn shape_of(entry: &Entry, is_transposed: bool) -> Vec<usize> {
-    match is_transposed {
-        true => entry.shape.iter().rev().copied().collect(),
-        false => entry.shape.clone(),
+    if is_transposed {
+        entry.shape.iter().rev().copied().collect()
+    } else {
+        entry.shape.clone()
     }
 }
 

@@ -5,9 +5,10 @@ pub(crate) const NANOS_PER_DAY: i128 = 86_400_000_000_000;
 /// Formats a string, with quotes only if it needs them.
 pub(crate) fn string(text: &str) -> String {
     let needs_quotes = b",\"\n\r".iter().any(|byte| text.as_bytes().contains(byte));
-    match needs_quotes {
-        true => quoted(text),
-        false => text.to_owned(),
+    if needs_quotes {
+        quoted(text)
+    } else {
+        text.to_owned()
     }
 }
 

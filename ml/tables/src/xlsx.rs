@@ -133,12 +133,13 @@ impl Sheet {
                 sheet.text.push_str(&field);
             }
         }
-        match sheet
+        if sheet
             .cells
             .is_sorted_by(|a, b| (a.row, a.column) < (b.row, b.column))
         {
-            true => Ok(sheet),
-            false => Err(Error::damaged("its cells are out of order")),
+            Ok(sheet)
+        } else {
+            Err(Error::damaged("its cells are out of order"))
         }
     }
 

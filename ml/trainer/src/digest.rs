@@ -38,9 +38,10 @@ impl Method {
     /// Returns the method for a model that computes on `device`.
     #[must_use]
     pub fn for_device(device: &muster_tensor::Device) -> Self {
-        match *device == muster_tensor::Device::Host {
-            true => Self::WeightedSums,
-            false => Self::Blake3,
+        if *device == muster_tensor::Device::Host {
+            Self::WeightedSums
+        } else {
+            Self::Blake3
         }
     }
 

@@ -40,9 +40,10 @@ pub fn hash_segment(num_elements: usize, segment: u32, mut parameters: &[f32]) -
             hasher.set_input_offset(u64::from(subtree.start) * blake3::CHUNK_LEN as u64);
             hasher.update(bytemuck::cast_slice(&parameters[..len]));
             parameters = &parameters[len..];
-            match len == num_elements {
-                true => hasher.finalize().into(),
-                false => hasher.finalize_non_root(),
+            if len == num_elements {
+                hasher.finalize().into()
+            } else {
+                hasher.finalize_non_root()
             }
         });
     hashes.collect()

@@ -345,24 +345,28 @@ impl TrainSpec {
             logical_shards: table.value("train.logical_shards")?,
             stop: StopSpec::from_table(table)?,
             clip_norm: table.optional("train.clip_norm")?,
-            not_finite: match is_second("train.not_finite", ["stop", "skip"])? {
-                true => NotFinitePolicy::Skip,
-                false => NotFinitePolicy::Stop,
+            not_finite: if is_second("train.not_finite", ["stop", "skip"])? {
+                NotFinitePolicy::Skip
+            } else {
+                NotFinitePolicy::Stop
             },
             evaluate_every_steps: table.optional("train.evaluate_every_steps")?,
             selection: Selection::from_table(table)?,
             audit_every: table.optional("train.audit_every")?,
-            precision: match is_second("train.precision", ["f32", "bf16"])? {
-                true => Precision::Bf16,
-                false => Precision::F32,
+            precision: if is_second("train.precision", ["f32", "bf16"])? {
+                Precision::Bf16
+            } else {
+                Precision::F32
             },
-            reduction: match is_second("train.reduction", ["canonical", "fast"])? {
-                true => Reduction::Fast,
-                false => Reduction::Canonical,
+            reduction: if is_second("train.reduction", ["canonical", "fast"])? {
+                Reduction::Fast
+            } else {
+                Reduction::Canonical
             },
-            recompute: match is_second("train.recompute", ["none", "blocks"])? {
-                true => Recompute::Blocks,
-                false => Recompute::None,
+            recompute: if is_second("train.recompute", ["none", "blocks"])? {
+                Recompute::Blocks
+            } else {
+                Recompute::None
             },
         })
     }

@@ -87,9 +87,10 @@ impl Site {
         let machine = self.cluster.machine(machine);
         let mut command = network.command_on(machine, &self.muster(user, arguments));
         let output = command.output().unwrap();
-        match output.status.success() {
-            true => Ok(String::from_utf8(output.stdout).unwrap()),
-            false => Err(format!("{arguments:?}: {output:?}")),
+        if output.status.success() {
+            Ok(String::from_utf8(output.stdout).unwrap())
+        } else {
+            Err(format!("{arguments:?}: {output:?}"))
         }
     }
 
@@ -237,9 +238,10 @@ fn upload(s3: &S3, folder: &Path, prefix: &str) {
     for entry in fs::read_dir(folder).unwrap() {
         let entry = entry.unwrap();
         let key = format!("{prefix}{}", entry.file_name().to_str().unwrap());
-        match entry.path().is_dir() {
-            true => upload(s3, &entry.path(), &format!("{key}/")),
-            false => s3.put(&key, &fs::read(entry.path()).unwrap()),
+        if entry.path().is_dir() {
+            upload(s3, &entry.path(), &format!("{key}/"))
+        } else {
+            s3.put(&key, &fs::read(entry.path()).unwrap())
         }
     }
 }

@@ -181,9 +181,10 @@ impl Profile {
             _ => "none",
         };
         let is_optimizer_sharded = redundancy != "full";
-        let num_workers = to_u32(match is_optimizer_sharded {
-            true => rng.between(2, 5),
-            false => rng.between(1, 4),
+        let num_workers = to_u32(if is_optimizer_sharded {
+            rng.between(2, 5)
+        } else {
+            rng.between(1, 4)
         });
         let min = to_u32(rng.between(1, 2)).min(num_workers);
         // Each seed enables a subset of the faults, so that frequent ones do not mask rare ones.
@@ -199,9 +200,10 @@ impl Profile {
                 faults.extend((0..*weight).map(|_| *fault));
             }
         }
-        let (first_fault_at, interval) = match is_optimizer_sharded {
-            true => ((400 * MS, SECOND), (20 * MS, 500 * MS)),
-            false => ((SECOND, 3 * SECOND), (20 * MS, 1_500 * MS)),
+        let (first_fault_at, interval) = if is_optimizer_sharded {
+            ((400 * MS, SECOND), (20 * MS, 500 * MS))
+        } else {
+            ((SECOND, 3 * SECOND), (20 * MS, 1_500 * MS))
         };
         Self {
             num_workers,

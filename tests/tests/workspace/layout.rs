@@ -211,9 +211,10 @@ fn import_cycles_are_small() {
     let mut large = Vec::new();
     for target in targets.filter(|target| target.is_lib() || target.is_bin()) {
         let modules = Crate::read(target.src_path.as_std_path());
-        let reexports = match REGISTRIES.iter().any(|registry| modules.has_file(registry)) {
-            true => Reexports::Counted,
-            false => Reexports::Skipped,
+        let reexports = if REGISTRIES.iter().any(|registry| modules.has_file(registry)) {
+            Reexports::Counted
+        } else {
+            Reexports::Skipped
         };
         for files in modules.cycles(reexports) {
             let is_registry = |registry: &&str| {

@@ -62,12 +62,13 @@ impl Chunks {
     /// short stripe, some are empty.
     pub(crate) fn pieces(&self, stripe: usize) -> impl Iterator<Item = Range<usize>> + use<> {
         let stripe = self.stripe(stripe);
-        let num_slots = match self.is_flat {
-            true => self.num_owners,
-            false => stripe
+        let num_slots = if self.is_flat {
+            self.num_owners
+        } else {
+            stripe
                 .len()
                 .div_ceil(SHORT_PIECE_ELEMENTS)
-                .min(self.num_owners),
+                .min(self.num_owners)
         };
         (0..num_slots).map(move |slot| aligned_chunk(&stripe, slot, num_slots, BLOCK_ELEMENTS))
     }

@@ -158,9 +158,10 @@ impl Opener {
             } else if self.sealed.len() >= needed {
                 self.has_failed = self.open(needed).is_none();
             } else if self.receive(source, needed)? == 0 {
-                return match self.sealed.is_empty() && self.next_len.is_none() {
-                    true => Ok(0),
-                    false => Err(ErrorKind::UnexpectedEof.into()),
+                return if self.sealed.is_empty() && self.next_len.is_none() {
+                    Ok(0)
+                } else {
+                    Err(ErrorKind::UnexpectedEof.into())
                 };
             }
         }

@@ -111,9 +111,10 @@ impl GroupMember {
         let skip_policy = SkipPolicy::from_table(&spec.work.table).map_err(io::Error::other)?;
         connection::serve(listener, skip_policy.clone(), post.clone())?;
         let mut program = Program::new(options.binary, move |exit| post(Message::Exited(exit)))?;
-        let heap = match options.has_gpu {
-            true => HeapUse::General,
-            false => HeapUse::ShardedModel,
+        let heap = if options.has_gpu {
+            HeapUse::General
+        } else {
+            HeapUse::ShardedModel
         };
         let mut launch = launch_settings(program_spec, &name, heap);
         if std::env::var_os("NCCL_NVLS_ENABLE").is_none() {
@@ -197,9 +198,12 @@ impl GroupProgram for GroupMember {
         let store = Store::start(host)
             .map_err(|error| unavailable(format!("cannot listen on {host}: {error}")))?;
         let variable = |name| std::env::var(name).unwrap_or_default();
-        let gpu_variable = |name| match self.has_gpu {
-            true => variable(name),
-            false => String::new(),
+        let gpu_variable = |name| {
+            if self.has_gpu {
+                variable(name)
+            } else {
+                String::new()
+            }
         };
         Ok(Contact {
             host: host.to_string(),

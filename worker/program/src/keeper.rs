@@ -375,9 +375,10 @@ impl Keeper {
             .split_first()
             .ok_or(io::ErrorKind::NotFound)?;
         let may_be_wrapper = !is_python(Path::new(program));
-        let program = match program.contains('/') {
-            true => launch.folder.join(program),
-            false => program.into(),
+        let program = if program.contains('/') {
+            launch.folder.join(program)
+        } else {
+            program.into()
         };
         let mut child = Command::new(program)
             .args(arguments)

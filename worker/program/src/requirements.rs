@@ -86,9 +86,10 @@ impl Requirements {
             hasher: Sha256::new(),
         };
         requirements.add_optional_files(&requirements.folder.clone(), &SETTINGS_FILES);
-        match is_project {
-            true => requirements.add_project()?,
-            false => requirements.add_requirements_file(&file, false)?,
+        if is_project {
+            requirements.add_project()?
+        } else {
+            requirements.add_requirements_file(&file, false)?
         }
         Ok(requirements)
     }
@@ -110,14 +111,19 @@ impl Requirements {
             names.truncate(MAX_NAMES);
             names.push("...");
         }
-        let (problem, command) = match self.file.ends_with("pyproject.toml") {
-            true if self.is_locked => return None,
-            true => ("has no uv.lock".to_owned(), "uv lock"),
-            false if names.is_empty() => return None,
-            false => (
+        let (problem, command) = if self.file.ends_with("pyproject.toml") {
+            if self.is_locked {
+                return None;
+            } else {
+                ("has no uv.lock".to_owned(), "uv lock")
+            }
+        } else if names.is_empty() {
+            return None;
+        } else {
+            (
                 format!("does not pin {}", names.join(", ")),
                 "uv pip compile",
-            ),
+            )
         };
         Some(format!(
             "warning: {} {problem}; a machine that installs other versions than the running ranks \
@@ -271,9 +277,10 @@ impl Requirements {
 
 /// Reads a file, but not a device or a pipe, which might never end.
 fn read_regular_file(file: &Path) -> io::Result<Vec<u8>> {
-    match fs::metadata(file)?.is_file() {
-        true => fs::read(file),
-        false => Err(io::Error::other("it is not a regular file")),
+    if fs::metadata(file)?.is_file() {
+        fs::read(file)
+    } else {
+        Err(io::Error::other("it is not a regular file"))
     }
 }
 

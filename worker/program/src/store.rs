@@ -132,9 +132,10 @@ impl Shared {
             let [opcode] = read_array(&mut requests)?;
             // A legacy client starts with an `add` request that counts it as a worker, instead of
             // with a validation.
-            let opcode = match *is_legacy.get_or_insert(opcode != 0) {
-                true => from_legacy_opcode(opcode),
-                false => opcode,
+            let opcode = if *is_legacy.get_or_insert(opcode != 0) {
+                from_legacy_opcode(opcode)
+            } else {
+                opcode
             };
             self.handle_request(opcode, client, &mut requests, &writer, &mut response)?;
             if opcode != 0 {

@@ -60,9 +60,10 @@ pub(crate) fn prepare(
     let (entry, index) = fetch(shared, digest, is_archive)?;
     let root = entry.path().to_owned();
     let shown = folder.display();
-    let source_dir = match is_archive {
-        true => root.join(FILES_DIR),
-        false => folder.clone(),
+    let source_dir = if is_archive {
+        root.join(FILES_DIR)
+    } else {
+        folder.clone()
     };
     let (is_in_place, finding) = examine(shared, spec, &index, &folder)?;
     if is_in_place {

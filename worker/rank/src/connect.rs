@@ -119,9 +119,10 @@ impl Connector for WorldConnector {
         let spans_machines = addresses
             .iter()
             .any(|peer| peer.ip() != self.listener.addr().ip());
-        let device = match self.listener.is_encrypted() && spans_machines {
-            true => self.device.through_host(),
-            false => self.device,
+        let device = if self.listener.is_encrypted() && spans_machines {
+            self.device.through_host()
+        } else {
+            self.device
         };
         let mut links = device.connect(group, has_state, &self.shared, self.timeout)?;
         if let Some(on_sent) = failpoints::after_frames(&self.shared) {

@@ -95,15 +95,16 @@ impl PreparedDevice {
         }
         let reduction = self.reduction;
         let earlier_failure = shared.update(|control| control.device_link_failure());
-        let connect = match device.is_some() {
-            true => links::between_devices(
+        let connect = if device.is_some() {
+            links::between_devices(
                 prepare::gpu(assignment)?,
                 self.host,
                 token,
                 Duration::from_millis(assignment.detect_ms.max(1)),
                 earlier_failure.as_deref(),
-            ),
-            false => None,
+            )
+        } else {
+            None
         };
         Ok(Connector {
             connect,

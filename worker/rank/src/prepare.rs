@@ -87,10 +87,12 @@ pub(crate) fn new_trainer(
     let dataset = Dataset::load(&recipe.data).map_err(|error| fatal(error_chain(&error)))?;
     let device = Device::from_cuda_index(gpu(assignment)?);
     let learner = build(recipe, device).map_err(|error| fatal(error.to_string()))?;
-    let trainer = match partition.is_partitioned() {
-        false if needs_initial_values => Trainer::new(recipe, learner, dataset),
-        false => Trainer::uninitialized(recipe, learner, dataset),
-        true => Trainer::partitioned(recipe, learner, dataset),
+    let trainer = if partition.is_partitioned() {
+        Trainer::partitioned(recipe, learner, dataset)
+    } else if needs_initial_values {
+        Trainer::new(recipe, learner, dataset)
+    } else {
+        Trainer::uninitialized(recipe, learner, dataset)
     };
     trainer.map_err(|error| fatal(error_chain(&error)))
 }

@@ -146,10 +146,11 @@ pub(crate) fn run_lifecycle(
         .node
         .as_ref()
         .and_then(|node| node.log_files.as_ref());
-    let modules = match log_files.is_some_and(LogFiles::has_redirects) {
+    let modules = if log_files.is_some_and(LogFiles::has_redirects) {
         // A shell redirects the output, so the program cannot be forked from an interpreter.
-        true => Some(Vec::new()),
-        false => runner.program_spec.preload.clone(),
+        Some(Vec::new())
+    } else {
+        runner.program_spec.preload.clone()
     };
     let prepared = runner.program.prepare(&launch, modules.as_deref());
     prepared.map_err(|error| keeper_lost(&error))?;

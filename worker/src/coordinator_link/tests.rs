@@ -257,9 +257,12 @@ async fn log_lines_wait_until_a_coordinator_accepts_them() {
 
 #[tokio::test]
 async fn connection_that_the_worker_closes_stays_open_until_both_streams_end() {
-    let stream = async |has_ended: bool| match has_ended {
-        true => Status::unavailable("closed"),
-        false => std::future::pending().await,
+    let stream = async |has_ended: bool| {
+        if has_ended {
+            Status::unavailable("closed")
+        } else {
+            std::future::pending().await
+        }
     };
     for (control, bulk) in [(true, false), (false, true), (true, true)] {
         for is_closed_by_worker in [false, true] {

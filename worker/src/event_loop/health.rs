@@ -52,9 +52,10 @@ impl Health {
     /// Returns whether a check starts now.
     fn start(&mut self, is_idle: bool, now: Instant) -> bool {
         let elapsed = now.saturating_duration_since(self.checked_at);
-        let is_outdated = match self.failure.is_empty() {
-            true => is_idle && elapsed >= self.check.interval,
-            false => elapsed >= self.check.interval.min(MAX_RETRY_INTERVAL),
+        let is_outdated = if self.failure.is_empty() {
+            is_idle && elapsed >= self.check.interval
+        } else {
+            elapsed >= self.check.interval.min(MAX_RETRY_INTERVAL)
         };
         let starts = !self.is_running && (self.is_due || is_outdated);
         if starts {

@@ -69,9 +69,10 @@ impl Leader {
         let mut resolver = self.resolver().clone();
         loop {
             resolver.set_addresses(self.members.verified());
-            let endpoint = match is_transfer {
-                true => address::endpoint(resolver.current()),
-                false => resolver.endpoint(),
+            let endpoint = if is_transfer {
+                address::endpoint(resolver.current())
+            } else {
+                resolver.endpoint()
             };
             let endpoint = endpoint.map_err(Status::unavailable)?;
             let client = FilesClient::new(self.connector.connect_lazy(&endpoint));

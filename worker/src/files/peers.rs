@@ -143,9 +143,10 @@ fn call(
     };
     wire::write(&mut channel.writer, &request, file)?;
     let reply: v1::StoreReply = wire::read(&mut channel.reader)?;
-    match reply.error.is_empty() {
-        true => Ok((channel, reply.bytes)),
-        false => Err(io::Error::other(reply.error)),
+    if reply.error.is_empty() {
+        Ok((channel, reply.bytes))
+    } else {
+        Err(io::Error::other(reply.error))
     }
 }
 

@@ -180,9 +180,10 @@ impl Transfers {
                 Err(status) => failures.push(format!("the coordinators: {}", status.message())),
             }
         }
-        match failures.is_empty() {
-            true => Ok(None),
-            false => Err(io::Error::other(failures.join("; "))),
+        if failures.is_empty() {
+            Ok(None)
+        } else {
+            Err(io::Error::other(failures.join("; ")))
         }
     }
 

@@ -135,9 +135,10 @@ impl Create {
             uses: self.uses.0,
         };
         let v1::CreateTokenReply { token, id } = client.create_token(request).await?;
-        print_lines([match self.json {
-            true => json!({ "token": token, "id": id }).to_string(),
-            false => token,
+        print_lines([if self.json {
+            json!({ "token": token, "id": id }).to_string()
+        } else {
+            token
         }]);
         Ok(ExitCode::SUCCESS)
     }
@@ -330,15 +331,16 @@ impl Revoke {
                 name,
                 ..
             } = &entry;
-            match self.json {
-                true => json!(Entry {
+            if self.json {
+                json!(Entry {
                     state: "revoked",
                     ..entry
                 })
-                .to_string(),
-                false => format!("revoked {kind} {id} of {role} {name}")
+                .to_string()
+            } else {
+                format!("revoked {kind} {id} of {role} {name}")
                     .trim_end()
-                    .to_owned(),
+                    .to_owned()
             }
         }));
         Ok(ExitCode::SUCCESS)

@@ -139,9 +139,10 @@ impl Worker {
             Some(state) => state,
             None => muster_worker::worker_state_folder(&name, &state_folder(None)?)?,
         };
-        let name = match self.unique_name {
-            true => muster_worker::unique_name(&name, &state)?,
-            false => name,
+        let name = if self.unique_name {
+            muster_worker::unique_name(&name, &state)?
+        } else {
+            name
         };
         let machine = tokio::sync::watch::Sender::default();
         let options = muster_worker::Options {

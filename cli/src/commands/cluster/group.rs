@@ -118,9 +118,10 @@ impl TestHooks {
             "" => format!("ok    {hook}"),
             reason => format!("FAIL  {hook}: {reason}"),
         }));
-        match failures.values().all(String::is_empty) {
-            true => Ok(ExitCode::SUCCESS),
-            false => Ok(ExitCode::FAILURE),
+        if failures.values().all(String::is_empty) {
+            Ok(ExitCode::SUCCESS)
+        } else {
+            Ok(ExitCode::FAILURE)
         }
     }
 }
@@ -225,9 +226,10 @@ impl Restore {
 
 fn backup_failure(error: &muster_coordinator::BackupError) -> Failure {
     let text = error_chain(error);
-    match error.is_bad_input() {
-        true => Failure::bad_input(text),
-        false => Failure::failed(text),
+    if error.is_bad_input() {
+        Failure::bad_input(text)
+    } else {
+        Failure::failed(text)
     }
 }
 

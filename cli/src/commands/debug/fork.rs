@@ -54,9 +54,10 @@ pub(crate) struct Fork {
 impl Fork {
     pub(crate) async fn run(self) -> Outcome {
         let source = Box::pin(Source::open(&self.job, self.step, &self.options)).await?;
-        let start = match self.abandoned {
-            true => Some(self.find_abandoned(&source.job.ledger)?),
-            false => source.checkpoint()?.cloned(),
+        let start = if self.abandoned {
+            Some(self.find_abandoned(&source.job.ledger)?)
+        } else {
+            source.checkpoint()?.cloned()
         };
         let overrides = self.set.iter().map(|text| Override::parse(text));
         let mut overrides: Vec<Override> = overrides.collect::<Result<_, _>>()?;

@@ -158,9 +158,10 @@ impl Replay {
 
 fn describe_shard(shard: u32, rows: &[u64]) -> String {
     let rows: Vec<String> = rows.iter().map(u64::to_string).collect();
-    match rows.is_empty() {
-        true => format!("shard {shard}: empty, or read from a stream (inspect that with --pdb)"),
-        false => format!("shard {shard}: samples {}", rows.join(", ")),
+    if rows.is_empty() {
+        format!("shard {shard}: empty, or read from a stream (inspect that with --pdb)")
+    } else {
+        format!("shard {shard}: samples {}", rows.join(", "))
     }
 }
 

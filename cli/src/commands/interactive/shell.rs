@@ -104,9 +104,10 @@ impl Shell {
         };
         arguments.use_generated(draft(&PLACEHOLDER.map(str::to_owned), &keys));
         let mut request = prepare(&arguments, |_| Ok(None))?;
-        request.snapshot = Some(match self.no_snapshot {
-            true => self.snapshot.without_files(),
-            false => self.snapshot.for_current_directory(),
+        request.snapshot = Some(if self.no_snapshot {
+            self.snapshot.without_files()
+        } else {
+            self.snapshot.for_current_directory()
         });
         Ok(request)
     }

@@ -70,9 +70,10 @@ impl Download {
             lines = vec![result.to_string()];
         }
         print_lines(lines);
-        match collected.problems.is_empty() {
-            true => Ok(ExitCode::SUCCESS),
-            false => Err(Failure::failed(collected.problems.join("\n"))),
+        if collected.problems.is_empty() {
+            Ok(ExitCode::SUCCESS)
+        } else {
+            Err(Failure::failed(collected.problems.join("\n")))
         }
     }
 }

@@ -66,9 +66,10 @@ impl Du {
             &[&["USER", "JOBS"][..], &SIZE_TITLES].concat(),
             &Vec::from_iter(rows),
         );
-        print_lines([match reply.jobs.is_empty() {
-            true => "no jobs".to_owned(),
-            false => format!("{}\n\n{users}", job_table(&reply)),
+        print_lines([if reply.jobs.is_empty() {
+            "no jobs".to_owned()
+        } else {
+            format!("{}\n\n{users}", job_table(&reply))
         }]);
         print_lines(remaining_lines(&reply));
         Ok(ExitCode::SUCCESS)

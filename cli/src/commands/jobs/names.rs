@@ -106,9 +106,10 @@ impl<'a> Names<'a> {
         }
         members.sort_by_key(|job| (job.submitted_ms, job.job.len()));
         let is_current = |job: &v1::JobView| !has_ended(job) || job.submitted_ms > submitted_ms;
-        Ok(match members.iter().any(is_current) {
-            true => Target::Array(members),
-            false => Target::Job,
+        Ok(if members.iter().any(is_current) {
+            Target::Array(members)
+        } else {
+            Target::Job
         })
     }
 }
@@ -122,9 +123,10 @@ pub(super) async fn change_each(
     change: impl AsyncFn(&str) -> Result<String, Error>,
 ) -> Outcome {
     let print = |job: &str, message: String| {
-        print_lines([match is_json {
-            true => serde_json::json!({ "job": job, "message": message }).to_string(),
-            false => message,
+        print_lines([if is_json {
+            serde_json::json!({ "job": job, "message": message }).to_string()
+        } else {
+            message
         }]);
     };
     let name = &lookup::resolve(name, client).await?;

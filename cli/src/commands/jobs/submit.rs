@@ -385,9 +385,10 @@ impl Submit {
             1 => name(0).to_string(),
             _ => format!("{} to {}", name(0), name(index - 1)),
         };
-        let advice = match self.job.fresh {
-            true => "with --fresh, leave them out when you submit the rest",
-            false => "run the same command to submit the rest",
+        let advice = if self.job.fresh {
+            "with --fresh, leave them out when you submit the rest"
+        } else {
+            "run the same command to submit the rest"
         };
         Failure::failed(format!(
             "{}\nstopped at job {} after submitting {index} of {} jobs ({submitted}); {advice}",

@@ -78,9 +78,10 @@ impl Evaluate {
             }
         };
         let data = muster_job::local_data(location)?;
-        let samples = match self.held_out || self.data.is_none() {
-            true => Samples::HeldOut(&data),
-            false => Samples::All(&data),
+        let samples = if self.held_out || self.data.is_none() {
+            Samples::HeldOut(&data)
+        } else {
+            Samples::All(&data)
         };
         let num_ranks = self.workers.map_or(1, |number| number.get().into());
         let evaluate_rank = |rank| {
@@ -138,9 +139,10 @@ impl Evaluate {
         // Export once so that all ranks use the same parameters, even if the job is still training.
         let file = folder.path().join("model.safetensors");
         model.export(&file, false)?;
-        let data = match is_url(&location.to_string_lossy()) {
-            true => location.to_owned(),
-            false => std::path::absolute(location)?,
+        let data = if is_url(&location.to_string_lossy()) {
+            location.to_owned()
+        } else {
+            std::path::absolute(location)?
         };
         let mut command = ChildRun::command("run")?;
         command
@@ -218,9 +220,10 @@ impl Evaluate {
             eprint_line(&format!("warning: {}", escape_control_chars(&warning)));
         }
         self.analyses.run(&mut report, prepared)?;
-        print_lines([match self.json {
-            true => json::render(&report).to_string(),
-            false => text::render(&report),
+        print_lines([if self.json {
+            json::render(&report).to_string()
+        } else {
+            text::render(&report)
         }]);
         Ok(ExitCode::SUCCESS)
     }

@@ -203,9 +203,10 @@ impl Dashboard {
             ..Options::default()
         };
         // Without a login, the dashboard admits the same users as the coordinator.
-        let (users, open) = match owner.address.ip().is_loopback() {
-            true => (owner.users, Exposure::Loopback),
-            false => (AllowedUsers::All, Exposure::Open),
+        let (users, open) = if owner.address.ip().is_loopback() {
+            (owner.users, Exposure::Loopback)
+        } else {
+            (AllowedUsers::All, Exposure::Open)
         };
         let (connector, users, exposure) = match owner.keyring {
             None => (Connector::default(), users, open),
@@ -235,9 +236,12 @@ impl Dashboard {
         let client = Client::with_connector(vec![coordinator], options, connector).ok()?;
         let is_secure = matches!(exposure, Exposure::Secure);
         let filter = Arc::new(move |stream: &_| {
-            muster_coordinator::check_user(users, stream).map_err(|refusal| match is_secure {
-                true => SECURE_REFUSAL.to_owned(),
-                false => refusal,
+            muster_coordinator::check_user(users, stream).map_err(|refusal| {
+                if is_secure {
+                    SECURE_REFUSAL.to_owned()
+                } else {
+                    refusal
+                }
             })
         });
         spawn(muster_dashboard::serve(

@@ -126,8 +126,9 @@ fn summarize(
 }
 
 pub(crate) fn print(runs: &[RunSummary], is_json: bool) {
-    match is_json {
-        true => print_lines(runs.iter().map(|run| serde_json::json!(run).to_string())),
-        false => print_lines([table(runs)]),
+    if is_json {
+        print_lines(runs.iter().map(|run| serde_json::json!(run).to_string()))
+    } else {
+        print_lines([table(runs)])
     };
 }

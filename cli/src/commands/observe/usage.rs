@@ -28,9 +28,10 @@ pub(crate) struct Usage {
 impl Usage {
     pub(crate) async fn run(self) -> Outcome {
         let reply = self.cluster.client()?.usage().await?;
-        print_lines([match self.json {
-            true => json::usage(&reply).to_string(),
-            false => usage(&reply),
+        print_lines([if self.json {
+            json::usage(&reply).to_string()
+        } else {
+            usage(&reply)
         }]);
         Ok(ExitCode::SUCCESS)
     }

@@ -104,9 +104,10 @@ pub(crate) fn toml_value(value: &str) -> String {
     let is_toml = value.starts_with(['"', '['])
         || value.parse::<f64>().is_ok()
         || ["true", "false"].contains(&value);
-    match is_toml {
-        true => value.to_owned(),
-        false => json!(value).to_string(),
+    if is_toml {
+        value.to_owned()
+    } else {
+        json!(value).to_string()
     }
 }
 

@@ -70,9 +70,10 @@ impl Init {
             .unwrap_or_else(|| format!("{name}.toml").into());
         let data = muster_job::local_data(&self.data)?;
         let is_url = is_url(&self.data.to_string_lossy());
-        let source = match is_url || file.parent() == Some(Path::new("")) {
-            true => self.data.clone(),
-            false => std::path::absolute(&self.data)?,
+        let source = if is_url || file.parent() == Some(Path::new("")) {
+            self.data.clone()
+        } else {
+            std::path::absolute(&self.data)?
         };
         let options = draft::DraftOptions {
             name: &name,

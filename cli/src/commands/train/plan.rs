@@ -143,13 +143,14 @@ impl Plan {
             choice,
             is_timed,
         };
-        match self.json {
-            true => print_lines(
+        if self.json {
+            print_lines(
                 report
                     .candidates()
                     .map(|candidate| report.json(candidate).to_string()),
-            ),
-            false => print_lines([report.text()]),
+            )
+        } else {
+            print_lines([report.text()])
         };
         partition::explain_memory_shortage(&model, &resources, &workers)
             .map_or(Ok(ExitCode::SUCCESS), |reason| Err(Failure::failed(reason)))

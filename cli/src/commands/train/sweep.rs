@@ -144,13 +144,14 @@ fn variant_name(base: &str, values: &Values) -> String {
             words.join("x")
         );
     }
-    match name.len() > MAX_NAME_LEN {
-        true => format!(
+    if name.len() > MAX_NAME_LEN {
+        format!(
             "{name:.prefix_len$}-{:08x}",
             crc32c::crc32c(name.as_bytes()),
             prefix_len = MAX_NAME_LEN - 9
-        ),
-        false => name,
+        )
+    } else {
+        name
     }
 }
 

@@ -58,9 +58,10 @@ pub(crate) struct NodeOptions {
 
 impl NodeOptions {
     fn endpoint(&self) -> String {
-        match self.host.contains(':') {
-            true => format!("[{}]:{}", self.host, self.port),
-            false => format!("{}:{}", self.host, self.port),
+        if self.host.contains(':') {
+            format!("[{}]:{}", self.host, self.port)
+        } else {
+            format!("{}:{}", self.host, self.port)
         }
     }
 
@@ -154,9 +155,10 @@ async fn find_role(options: &NodeOptions, trust: &Trust, hello: &Hello) -> Resul
     let mut notice = None;
     loop {
         let addresses = resolve(&options.host).await;
-        let mut problem = match addresses.is_empty() {
-            true => "the name does not resolve".to_owned(),
-            false => "no launcher answers there".to_owned(),
+        let mut problem = if addresses.is_empty() {
+            "the name does not resolve".to_owned()
+        } else {
+            "no launcher answers there".to_owned()
         };
         let may_be_first = match is_first {
             Some(is_first) => is_first,
@@ -209,8 +211,9 @@ async fn find_role(options: &NodeOptions, trust: &Trust, hello: &Hello) -> Resul
 
 /// Listens on all interfaces, because the other nodes may know this one by another address.
 async fn listen(addresses: &[IpAddr], port: u16) -> io::Result<TcpListener> {
-    match !addresses.is_empty() && addresses.iter().all(IpAddr::is_ipv6) {
-        true => TcpListener::bind((Ipv6Addr::UNSPECIFIED, port)).await,
-        false => TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await,
+    if !addresses.is_empty() && addresses.iter().all(IpAddr::is_ipv6) {
+        TcpListener::bind((Ipv6Addr::UNSPECIFIED, port)).await
+    } else {
+        TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await
     }
 }

@@ -29,9 +29,10 @@ pub(crate) fn lines(curves: &[Curve], labels: [&str; 2], marker: Option<f64>) ->
         let line = downsample(points).map(|point| chart.position(point));
         let line: Vec<String> = line.map(|(x, y)| format!("{x:.1},{y:.1}")).collect();
         // A dense curve, such as the loss of every step, must not hide the others.
-        let (width, opacity) = match points.len() > 200 && points.len() == max_len {
-            true => (1.0, 0.55),
-            false => (2.0, 1.0),
+        let (width, opacity) = if points.len() > 200 && points.len() == max_len {
+            (1.0, 0.55)
+        } else {
+            (2.0, 1.0)
         };
         chart.parts.push(format!(
             r#"<polyline points="{}" fill="none" stroke="{color}" stroke-width="{width}" stroke-opacity="{opacity}" stroke-linejoin="round"/>"#,

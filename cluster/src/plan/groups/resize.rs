@@ -56,9 +56,10 @@ fn find_change(
     if let Some(first) = leaving.first()
         && num_ranks - leaving.len() + ready.len() >= sizes.min
     {
-        let reason = match running.is_preempted(first.process) {
-            true => scaling_reason(running, sizes),
-            false => running.leave_reason(&first.location.worker),
+        let reason = if running.is_preempted(first.process) {
+            scaling_reason(running, sizes)
+        } else {
+            running.leave_reason(&first.location.worker)
         };
         let groups = (0u32..).zip(world.ranks.chunks_exact(sizes.group));
         let mut staying = groups

@@ -89,9 +89,10 @@ impl<'a> NextWorld<'a> {
             disconnected,
             leaving: Vec::new(),
         };
-        let suspects = match state.active_groups.is_empty() && self.has_lost_a_rank() {
-            true => Some(suspect_shards::after_lost_group(job, self.step)),
-            false => job.suspect_shards.clone().filter(|it| it.step >= self.step),
+        let suspects = if state.active_groups.is_empty() && self.has_lost_a_rank() {
+            Some(suspect_shards::after_lost_group(job, self.step))
+        } else {
+            job.suspect_shards.clone().filter(|it| it.step >= self.step)
         };
         self.start(self.group_world(&ranks), &members, suspects)
     }

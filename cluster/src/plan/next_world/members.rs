@@ -73,9 +73,10 @@ impl<'a> NextWorld<'a> {
         joining.truncate(capacity.saturating_sub(survivors.len()));
         let size = survivors.len() + joining.len();
         if size < min {
-            let message = match size < self.running.required_ranks() {
-                true => "; the model does not fit in memory on fewer ranks",
-                false => "",
+            let message = if size < self.running.required_ranks() {
+                "; the model does not fit in memory on fewer ranks"
+            } else {
+                ""
             };
             return Err(format!(
                 "{}; waiting for workers: {size} of {min} required ranks are available and \
@@ -105,9 +106,10 @@ impl<'a> NextWorld<'a> {
     /// `gather_ms` is the time allowed for a device to become available.
     pub(super) fn expects_standbys(&self, gather_ms: u64) -> bool {
         let running = self.running;
-        let limit_ms = match running.ready_standbys().len() < running.job.standbys.len() {
-            true => running.timeouts.fallback_after_ms,
-            false => gather_ms + running.timeouts.report_timeout_ms(0),
+        let limit_ms = if running.ready_standbys().len() < running.job.standbys.len() {
+            running.timeouts.fallback_after_ms
+        } else {
+            gather_ms + running.timeouts.report_timeout_ms(0)
         };
         self.waited_ms() < limit_ms
     }

@@ -15,9 +15,10 @@ impl<'a> Pass<'a> {
     /// Starts or stops one standby. A job that is short of ranks may use any free device.
     pub(super) fn plan_standby(&mut self, running: &RunningJob<'a>, allotment: Option<&Allotment>) {
         let is_short = standby::is_short_of_ranks(running);
-        let available = match is_short {
-            true => self.reservations.free(),
-            false => self.reservations.unreserved(),
+        let available = if is_short {
+            self.reservations.free()
+        } else {
+            self.reservations.unreserved()
         };
         let command = standby::next(running, available, || {
             let since_ms = (running.observed_world).and_then(|it| it.standby_preempted_ms);

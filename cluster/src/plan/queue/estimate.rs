@@ -40,9 +40,10 @@ pub(super) fn start_times(allocation: &Allocation<'_>, queue: &Queue) -> Vec<Opt
             let depends_on_workers = job.footprint.num_devices > 1
                 || allocation.num_available_to(*id, &set.groups)
                     < allocation.num_available(&set.groups);
-            match depends_on_workers {
-                true => Timeline::new(),
-                false => initial_timeline(allocation, set),
+            if depends_on_workers {
+                Timeline::new()
+            } else {
+                initial_timeline(allocation, set)
             }
         });
         let start_ms = take(timeline, job.min)?;

@@ -158,9 +158,10 @@ impl Victims {
             return false;
         }
         let mut suspended = Vec::new();
-        let borrowers = match claim.is_guaranteed(allocation) {
-            true => &self.borrowers[..],
-            false => &[],
+        let borrowers = if claim.is_guaranteed(allocation) {
+            &self.borrowers[..]
+        } else {
+            &[]
         };
         self.num_examined += self.guaranteed.len() + borrowers.len() + self.running.len();
         // Jobs that have not started yet lose no work, so they go first.

@@ -157,9 +157,10 @@ impl<'a> Service<'_, 'a> {
         let set = sets.max_by_key(|set| self.allocation.num_available_to(job, &set.groups));
         if let Some(set) = set.cloned() {
             // A suspension cannot be taken back, so it needs more evidence than a silent worker.
-            let purpose = match claimant.may_be_intact {
-                true => Purpose::Grow(job),
-                false => Purpose::Start(job),
+            let purpose = if claimant.may_be_intact {
+                Purpose::Grow(job)
+            } else {
+                Purpose::Start(job)
             };
             let claim = self.claim(purpose, job, &set);
             self.allocation.count_lost_processes(job, 1);
@@ -212,9 +213,12 @@ impl<'a> Service<'_, 'a> {
         let is_fair = self.allocation.policy.fair_share;
         let start = requests.starts.front().copied();
         let growth = requests.growth.peek().map(|(_, Reverse((_, job)))| *job);
-        let grows_first = |(start, growth): (JobId, JobId)| match is_fair {
-            true => jobs[growth].priority > jobs[start].priority,
-            false => growth < start,
+        let grows_first = |(start, growth): (JobId, JobId)| {
+            if is_fair {
+                jobs[growth].priority > jobs[start].priority
+            } else {
+                growth < start
+            }
         };
         let (turn, job, num_ahead) = match start {
             Some(job) if !start.zip(growth).is_some_and(grows_first) => {
@@ -396,9 +400,10 @@ impl<'a> Service<'_, 'a> {
             return;
         }
         let claim = self.claim(Purpose::Grow(job), job, &set);
-        match self.take_unreserved(job, &set, claim) {
-            true => self.request_growth(job),
-            false => self.record_failure(job, Turn::Grow),
+        if self.take_unreserved(job, &set, claim) {
+            self.request_growth(job)
+        } else {
+            self.record_failure(job, Turn::Grow)
         }
     }
 

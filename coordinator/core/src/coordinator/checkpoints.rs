@@ -123,9 +123,10 @@ pub(super) fn checkpoint_folder(job: &Job, ids: StorageIds, default: &str) -> St
     let folder = job.spec.checkpoint.folder.as_ref();
     let folder = folder.map(|folder| folder.display().to_string());
     let folder = folder.as_deref().unwrap_or(default);
-    let folder = match is_url(folder) {
-        true => folder.trim_end_matches('/'),
-        false => folder,
+    let folder = if is_url(folder) {
+        folder.trim_end_matches('/')
+    } else {
+        folder
     };
     format!("{folder}/{}-{}", job.spec.name, ids.folder)
 }

@@ -133,11 +133,10 @@ impl Coordinator {
         }
         if id.0 <= highest_id || id.0 > highest_id.saturating_add(MAX_MEMBER_ID_GAP) {
             let id = id.0;
-            let problem = match id > highest_id {
-                true => format!("ID {id} is far above the existing member IDs"),
-                false => {
-                    format!("ID {id} was already assigned to a member, and IDs are not used twice")
-                }
+            let problem = if id > highest_id {
+                format!("ID {id} is far above the existing member IDs")
+            } else {
+                format!("ID {id} was already assigned to a member, and IDs are not used twice")
             };
             return Some(Reply::Refused(format!(
                 "{problem}; the next free ID is {}",

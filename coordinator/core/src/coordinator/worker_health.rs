@@ -42,9 +42,10 @@ impl Coordinator {
 
     /// Returns a clause about the workers that a waiting job cannot use because of their checks.
     pub(crate) fn health_note(&self) -> Option<String> {
-        let (workers, state) = match self.observed.unhealthy.is_empty() {
-            true => (&self.observed.checking, "is running"),
-            false => (&self.observed.unhealthy, "has failed"),
+        let (workers, state) = if self.observed.unhealthy.is_empty() {
+            (&self.observed.checking, "is running")
+        } else {
+            (&self.observed.unhealthy, "has failed")
         };
         let first = workers.first()?;
         let others = match workers.len() - 1 {

@@ -58,8 +58,9 @@ fn client(needs_certificates: bool) -> Result<Client, String> {
 }
 
 fn describe(error: reqwest::Error) -> String {
-    match error.is_timeout() {
-        true => format!("timed out after {} s", TIMEOUT.as_secs()),
-        false => error_chain(&error.without_url()),
+    if error.is_timeout() {
+        format!("timed out after {} s", TIMEOUT.as_secs())
+    } else {
+        error_chain(&error.without_url())
     }
 }

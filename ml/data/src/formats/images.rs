@@ -103,9 +103,10 @@ pub fn list(folder: &Path) -> Result<Vec<PathBuf>, DataError> {
 /// Returns the rules that a job's hints select.
 #[must_use]
 pub fn rules_for(hints: &DataHints) -> ImageRules {
-    match hints.parser_version >= Some(ParserVersion::V3) {
-        true => ImageRules::V3,
-        false => ImageRules::V1,
+    if hints.parser_version >= Some(ParserVersion::V3) {
+        ImageRules::V3
+    } else {
+        ImageRules::V1
     }
 }
 

@@ -157,9 +157,10 @@ impl Columns {
         name: Option<&str>,
         prediction: Option<Prediction<'_>>,
     ) -> io::Result<()> {
-        let (start, file, end) = match self.is_json {
-            true => (r#"{"row": "#, r#", "file": "#, "}"),
-            false => ("", ",", ""),
+        let (start, file, end) = if self.is_json {
+            (r#"{"row": "#, r#", "file": "#, "}")
+        } else {
+            ("", ",", "")
         };
         write!(out, "{start}{row}")?;
         name.map_or(Ok(()), |name| write!(out, "{file}{name}"))?;
@@ -266,16 +267,17 @@ fn select_outputs(model: &Model, requested: &[String]) -> Result<Vec<usize>, Err
     for name in requested {
         let index = names.iter().position(|other| other == name).ok_or_else(|| {
             let family = &model.card().family;
-            Error::Unsuitable(match names.is_empty() {
-                true => format!(
+            Error::Unsuitable(if names.is_empty() {
+format!(
                     "--outputs {name:?}: this {family:?} model has no outputs besides its \
                      prediction; remove the option"
-                ),
-                false => format!(
+                )
+} else {
+format!(
                     "--outputs {name:?}: this {family:?} model has no such output; available: {}",
                     names.join(", ")
-                ),
-            })
+                )
+})
         })?;
         if !indices.contains(&index) {
             indices.push(index);
@@ -302,8 +304,9 @@ fn make_unique(mut names: Vec<String>, mut taken: BTreeSet<String>) -> Vec<Strin
 /// Writes a value that varies by about `factor` around `offset`.
 fn write_number(out: &mut Vec<u8>, value: f64, (factor, offset): (f64, f64)) -> io::Result<()> {
     // A column with a large offset, such as a timestamp, needs more digits than f32 has.
-    match offset.abs() > 1e3 * factor.abs() || !(value as f32).is_finite() {
-        true => write!(out, "{:?}", value.clamp(f64::MIN, f64::MAX)),
-        false => write!(out, "{:?}", value as f32),
+    if offset.abs() > 1e3 * factor.abs() || !(value as f32).is_finite() {
+        write!(out, "{:?}", value.clamp(f64::MIN, f64::MAX))
+    } else {
+        write!(out, "{:?}", value as f32)
     }
 }

@@ -160,9 +160,10 @@ impl family::Family for Family {
 }
 
 fn initialize(layout: &Layout, entry: &Entry, seed: u64, values: &mut [f32]) {
-    match entry.name.ends_with(LOG_DEVIATION) {
-        true => values.fill(INITIAL_LOG_DEVIATION),
-        false => init::kaiming_uniform(layout, entry, seed, values),
+    if entry.name.ends_with(LOG_DEVIATION) {
+        values.fill(INITIAL_LOG_DEVIATION)
+    } else {
+        init::kaiming_uniform(layout, entry, seed, values)
     }
 }
 

@@ -123,15 +123,16 @@ impl family::Family for Family {
         _num_steps: u64,
     ) -> Result<Vec<String>, TableError> {
         let units = samples.num_features();
-        let (capacity, consequence) = match is_classic(options)? {
-            true => (
+        let (capacity, consequence) = if is_classic(options)? {
+            (
                 (CLASSIC_CAPACITY * units as f64) as u64,
                 "so recall will fail; use fewer patterns, or variant = \"modern\"",
-            ),
-            false => (
+            )
+        } else {
+            (
                 options.value("model.patterns")?,
                 "so it recalls prototypes; raise model.patterns to store every sample",
-            ),
+            )
         };
         let warning = format!(
             "the data has {num_samples} patterns, but this network stores at most {capacity}, {consequence}"
@@ -146,9 +147,10 @@ impl family::Family for Family {
             return Err(ConfigError::new("model.from", message.to_owned()));
         }
         let features = samples.num_features() as u64;
-        let width = match is_classic(options)? {
-            true => features,
-            false => options.value("model.patterns")?,
+        let width = if is_classic(options)? {
+            features
+        } else {
+            options.value("model.patterns")?
         };
         Ok(ModelSize::new(samples).with_layer(features * width, width))
     }
@@ -159,9 +161,10 @@ impl family::Family for Family {
         samples: &SampleShape,
         compute: &ComputeOptions,
     ) -> Result<Box<dyn Learner>, LearnerError> {
-        let network = match is_classic(options)? {
-            true => classic::network(samples.num_features()),
-            false => modern::network(options, samples.num_features())?,
+        let network = if is_classic(options)? {
+            classic::network(samples.num_features())
+        } else {
+            modern::network(options, samples.num_features())?
         };
         NetworkLearner::with_scores(network, &SCORES, options, samples, compute)
     }

@@ -107,9 +107,10 @@ impl Meaning {
 
 /// Formats a float with the fewest digits that identify it. NaN is a missing value.
 fn float(value: impl Copy + Debug + Into<f64>) -> String {
-    match value.into().is_nan() {
-        true => String::new(),
-        false => format!("{value:?}"),
+    if value.into().is_nan() {
+        String::new()
+    } else {
+        format!("{value:?}")
     }
 }
 

@@ -209,9 +209,10 @@ impl Kernels {
             let panel = left.panel(first_row).transposed();
             for (index, (column, width)) in blocks(block.columns, self.columns).enumerate() {
                 // Each of the first tiles prefetches two rows of the next panel.
-                let upcoming = match panel.column == 1 && 2 * index < self.rows {
-                    true => [0, 1].map(|row| panel.at(self.rows + 2 * index + row, 0).start),
-                    false => [panel.start; 2],
+                let upcoming = if panel.column == 1 && 2 * index < self.rows {
+                    [0, 1].map(|row| panel.at(self.rows + 2 * index + row, 0).start)
+                } else {
+                    [panel.start; 2]
                 };
                 let mut tile = Tile {
                     inner: block.inner,

@@ -195,9 +195,10 @@ unsafe fn add_rows<V: Vector, const ROWS: usize, const VECTORS: usize>(
             // SAFETY: the caller guarantees that the rows are valid.
             unsafe {
                 let source = source.add(row * stride + index * V::LANES);
-                *sum = sum.add(match index + 1 < VECTORS {
-                    true => V::load(source),
-                    false => V::load_first(source, last_len),
+                *sum = sum.add(if index + 1 < VECTORS {
+                    V::load(source)
+                } else {
+                    V::load_first(source, last_len)
                 });
             }
         }

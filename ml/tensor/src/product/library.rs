@@ -42,9 +42,10 @@ pub(super) unsafe fn multiply(product: &Product) {
         accumulate,
         bias,
     } = product;
-    let parallelism = match threads::should_parallelize(rows * inner * columns) {
-        true => Parallelism::Rayon(0),
-        false => Parallelism::None,
+    let parallelism = if threads::should_parallelize(rows * inner * columns) {
+        Parallelism::Rayon(0)
+    } else {
+        Parallelism::None
     };
     let stride = |stride: usize| stride as isize;
     // The `gemm` kernels write column by column, so compute the transposed product to get row-major

@@ -46,9 +46,10 @@ pub(super) unsafe fn pack<const WIDTH: usize>(
             }
             return;
         }
-        let [block_rows, block_columns] = match source.row == 1 && WIDTH.is_multiple_of(8) {
-            true => [inner / 8 * 8, columns / 8 * 8],
-            false => [0, 0],
+        let [block_rows, block_columns] = if source.row == 1 && WIDTH.is_multiple_of(8) {
+            [inner / 8 * 8, columns / 8 * 8]
+        } else {
+            [0, 0]
         };
         for column in (0..block_columns).step_by(8) {
             let to = target(0, column);

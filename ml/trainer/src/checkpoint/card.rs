@@ -165,11 +165,11 @@ impl ModelCard {
         }
         let card: Self = serde_json::from_value(json).map_err(|error| corrupt(&error))?;
         let fits = |images: ImagePreprocessing| images.is_valid() && card.shape == images.shape;
-        match card.inputs.as_ref().is_none_or(Preprocessing::is_valid)
-            && card.images.is_none_or(fits)
+        if card.inputs.as_ref().is_none_or(Preprocessing::is_valid) && card.images.is_none_or(fits)
         {
-            true => Ok(card),
-            false => Err(corrupt(&"its inputs are inconsistent")),
+            Ok(card)
+        } else {
+            Err(corrupt(&"its inputs are inconsistent"))
         }
     }
 }

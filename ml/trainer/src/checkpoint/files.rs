@@ -231,9 +231,12 @@ fn read_checked(
             load_checked(copy, &path, file, load)
         };
         // A fault in transit must not condemn an intact checkpoint.
-        return download().or_else(|error| match error.is_corruption() {
-            true => download(),
-            false => Err(error),
+        return download().or_else(|error| {
+            if error.is_corruption() {
+                download()
+            } else {
+                Err(error)
+            }
         });
     }
     if !fs::metadata(&path).map_err(&read)?.is_file() {

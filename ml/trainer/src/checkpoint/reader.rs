@@ -319,9 +319,10 @@ impl<'a> ParsedFile<'a> {
 
     /// Parses the `head` file if there is one, and otherwise `params`.
     fn primary(files: &'a Files) -> Result<Self, CheckpointError> {
-        match files.contains_key(&FileKind::Head.to_string()) {
-            true => Self::new(files, FileKind::Head),
-            false => Self::new(files, FileKind::Params),
+        if files.contains_key(&FileKind::Head.to_string()) {
+            Self::new(files, FileKind::Head)
+        } else {
+            Self::new(files, FileKind::Params)
         }
     }
 

@@ -99,11 +99,12 @@ impl<T> FoundSlices<T> {
         let len = shape
             .iter()
             .try_fold(1usize, |len, size| len.checked_mul(*size));
-        match end.is_some() && end == len {
-            true => Ok(slices),
-            false => Err(format!(
+        if end.is_some() && end == len {
+            Ok(slices)
+        } else {
+            Err(format!(
                 "slices of the tensor {name:?} are missing or overlap"
-            )),
+            ))
         }
     }
 }

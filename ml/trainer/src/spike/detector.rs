@@ -197,9 +197,10 @@ impl Baseline {
         let size = f64::from(self.level.abs());
         // A few values can be close together by chance.
         let spread = f64::from(self.spread) + 1.0 / f64::from(self.num_values);
-        let mut tail = match size > 0.0 && spread < MAX_SPREAD {
-            true => size * (exp2(SPREAD_FACTOR * spread) - 1.0),
-            false => f64::INFINITY,
+        let mut tail = if size > 0.0 && spread < MAX_SPREAD {
+            size * (exp2(SPREAD_FACTOR * spread) - 1.0)
+        } else {
+            f64::INFINITY
         };
         if is_complete && self.peak > 0.0 {
             tail = tail.min(PEAK_FACTOR * f64::from(self.peak));
@@ -227,9 +228,12 @@ impl Baseline {
         if self.deviation > 0.0 {
             deviation = deviation.min(MAX_INFLUENCE * f64::from(self.deviation));
         }
-        let spreads = values.iter().map(|value| match value * level > 0.0 {
-            true => log2(value / level).abs().min(MAX_INFLUENCE),
-            false => MAX_INFLUENCE,
+        let spreads = values.iter().map(|value| {
+            if value * level > 0.0 {
+                log2(value / level).abs().min(MAX_INFLUENCE)
+            } else {
+                MAX_INFLUENCE
+            }
         });
         let spread = spreads.sum::<f64>() / values.len() as f64;
         // The initial level and deviation count as one more step.

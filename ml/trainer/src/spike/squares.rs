@@ -26,9 +26,10 @@ impl Squares {
         if entry.group != Group::Buffer {
             *self = self.plus(Self::new(squares));
         }
-        match squares.is_finite() {
-            true => None,
-            false => NotFinite::find_in_part(None, entry.offset, values),
+        if squares.is_finite() {
+            None
+        } else {
+            NotFinite::find_in_part(None, entry.offset, values)
         }
     }
 

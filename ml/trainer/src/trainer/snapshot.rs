@@ -46,9 +46,10 @@ impl Trainer {
                 segments.insert(segment, values);
             }
         }
-        let flat_params = match with_parameters {
-            true => Some(self.flat_params.full()?.host()?),
-            false => None,
+        let flat_params = if with_parameters {
+            Some(self.flat_params.full()?.host()?)
+        } else {
+            None
         };
         let best = self
             .evaluations
@@ -92,9 +93,10 @@ impl Trainer {
         let vectors = self.optimizer.vector_names();
         let local_segments = self.optimizer.segment_indices();
         let reader = Reader::new(files, &self.layout, identity)?;
-        let best = match self.tracks_best() && reader.progress().best.is_some() {
-            true => reader.best(vectors, &local_segments)?,
-            false => Vec::new(),
+        let best = if self.tracks_best() && reader.progress().best.is_some() {
+            reader.best(vectors, &local_segments)?
+        } else {
+            Vec::new()
         };
         let ranges = match &self.flat_params {
             Storage::Full(_) => Vec::from_iter(std::iter::once(0..self.layout.len())),

@@ -142,9 +142,10 @@ impl Mark {
             self.stream.changed.notify_all();
         }
         self.stream.check()?;
-        match queue.num_done >= self.position {
-            true => Ok(()),
-            false => Err(Status::NotReady),
+        if queue.num_done >= self.position {
+            Ok(())
+        } else {
+            Err(Status::NotReady)
         }
     }
 

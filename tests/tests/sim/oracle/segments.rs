@@ -108,9 +108,12 @@ impl Segments {
                 .zip(&record.processes)
                 .zip(&record.initial_segments);
             let is_moving = record.copied.contains(&segment) && !record.all_completed_step();
-            let mut holders = ranks.filter(|((rank, _), initial_segments)| match is_moving {
-                true => initial_segments.contains(&segment),
-                false => record.holders[segment as usize].has(RankId(*rank)),
+            let mut holders = ranks.filter(|((rank, _), initial_segments)| {
+                if is_moving {
+                    initial_segments.contains(&segment)
+                } else {
+                    record.holders[segment as usize].has(RankId(*rank))
+                }
             });
             holders.all(|((_, process), _)| self.exited.contains(process))
         };

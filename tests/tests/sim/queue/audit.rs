@@ -203,9 +203,10 @@ impl Audit {
         let is_justified = job.min > self.policy().teams[self.team_of(&name)].cap
             || job.after.as_ref().is_some_and(is_missing)
             || self.is_dependency_met(&name) == Some(false);
-        match is_justified {
-            true => Ok(()),
-            false => Err(format!("the submission of {name} was refused: {refusal}")),
+        if is_justified {
+            Ok(())
+        } else {
+            Err(format!("the submission of {name} was refused: {refusal}"))
         }
     }
 

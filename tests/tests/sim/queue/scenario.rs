@@ -177,9 +177,10 @@ impl DrawnPolicy {
         }
         let teams = quotas.into_iter().map(|quota| DrawnTeam {
             quota,
-            cap: match rng.chance(50) {
-                true => rng.between(quota.max(1), num_devices),
-                false => u64::MAX,
+            cap: if rng.chance(50) {
+                rng.between(quota.max(1), num_devices)
+            } else {
+                u64::MAX
             },
             weight: rng.between(1, 3),
         });
@@ -229,30 +230,36 @@ impl DrawnJob {
         let earlier = &scenario.jobs;
         let policy = &scenario.policies[0];
         let user = index_below(rng, NUM_USERS);
-        let mut min = match is_long && rng.chance(40) {
-            true => rng.between(2, num_devices),
-            false => rng.pick(&[1, 1, 1, 2, 2, 3]).unwrap(),
+        let mut min = if is_long && rng.chance(40) {
+            rng.between(2, num_devices)
+        } else {
+            rng.pick(&[1, 1, 1, 2, 2, 3]).unwrap()
         };
         // A job above the cap is refused, so few are drawn.
         if rng.chance(90) {
             min = min.min(policy.teams[policy.user_teams[user]].cap);
         }
-        let max = match rng.chance(65) {
-            true if is_long => num_devices,
-            true => rng.between(min, 4),
-            false => min,
+        let max = if rng.chance(65) {
+            if is_long {
+                num_devices
+            } else {
+                rng.between(min, 4)
+            }
+        } else {
+            min
         };
         let conditions = [Condition::Success, Condition::Failure, Condition::Any];
         let dependency = rng.pick(earlier).map(|job| job.name);
         let after = dependency.zip(rng.pick(&conditions));
         let time_limit_ms = rng.pick(&[400, 1_500, 3_000, 60_000]);
-        let (num_steps, step_delay, priority) = match is_long {
-            true => (
+        let (num_steps, step_delay, priority) = if is_long {
+            (
                 LONG_JOB_STEPS,
                 LONG_STEP_DELAY,
                 rng.pick(&[0, 0, 20]).unwrap(),
-            ),
-            false => (rng.between(2, 6), rng.below(300 * MS), draw_priority(rng)),
+            )
+        } else {
+            (rng.between(2, 6), rng.below(300 * MS), draw_priority(rng))
         };
         Self {
             name: JobName::new(&format!("job{}", earlier.len())).unwrap(),

@@ -61,9 +61,12 @@ impl RankProcess {
     /// Sleeps for a random duration in `range`.
     async fn sleep(&self, range: (Time, Time)) {
         let timer = self.shared().start_timer(range);
-        poll_fn(|_| match self.shared().has_expired(timer) {
-            true => Poll::Ready(()),
-            false => Poll::Pending,
+        poll_fn(|_| {
+            if self.shared().has_expired(timer) {
+                Poll::Ready(())
+            } else {
+                Poll::Pending
+            }
         })
         .await;
     }
@@ -143,9 +146,10 @@ impl Process for RankProcess {
                 shared.has_changed = true;
                 return Poll::Ready(Some(result));
             }
-            match shared.has_expired(timer) {
-                true => Poll::Ready(None),
-                false => Poll::Pending,
+            if shared.has_expired(timer) {
+                Poll::Ready(None)
+            } else {
+                Poll::Pending
             }
         })
         .await
@@ -192,15 +196,16 @@ impl Process for RankProcess {
             return Ok(bytes.into());
         }
         let exists = |file: &v1::FileRef| files.read(&file.name).is_some();
-        match checkpoint.files.iter().any(exists) {
-            true => Err(RankError::Damaged {
+        if checkpoint.files.iter().any(exists) {
+            Err(RankError::Damaged {
                 history: checkpoint.history,
                 step: checkpoint.step,
                 reason: "its files are gone".to_owned(),
-            }),
+            })
+        } else {
             // A newer checkpoint may have replaced this one before the process was ready to read
             // it.
-            false => Err(RankError::Fault("checkpoint files are absent".to_owned())),
+            Err(RankError::Fault("checkpoint files are absent".to_owned()))
         }
     }
 

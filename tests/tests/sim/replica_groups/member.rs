@@ -70,9 +70,10 @@ impl Member {
     }
 
     fn end(&self) -> Option<String> {
-        match self.script.stops_early {
-            true => self.state.has_stopped.then(|| "converged".to_owned()),
-            false => (self.state.step == self.script.last_step).then(String::new),
+        if self.script.stops_early {
+            self.state.has_stopped.then(|| "converged".to_owned())
+        } else {
+            (self.state.step == self.script.last_step).then(String::new)
         }
     }
 

@@ -75,9 +75,10 @@ pub unsafe fn connect(
     let deadline = Instant::now().checked_add(timeout);
     let listener = Listener::bind(options.host).map_err(Error::system("bind a port"));
     let listener = listener.map_err(|error| group.fail(error))?;
-    let encoded_addr = match options.opts_out {
-        true => Vec::new(),
-        false => listener.addr().to_string().into_bytes(),
+    let encoded_addr = if options.opts_out {
+        Vec::new()
+    } else {
+        listener.addr().to_string().into_bytes()
     };
     let replies = group.all_gather(encoded_addr, timeout)?;
     let mut peers: Vec<SocketAddr> = Vec::new();

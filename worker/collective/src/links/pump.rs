@@ -127,9 +127,10 @@ fn wait(pumps: &mut [LinkPump<'_>], waker: &Waker) {
     let Some(deadline) = first_deadline else {
         return;
     };
-    let timeout = match is_any_due {
-        true => Duration::ZERO,
-        false => deadline.saturating_duration_since(Instant::now()),
+    let timeout = if is_any_due {
+        Duration::ZERO
+    } else {
+        deadline.saturating_duration_since(Instant::now())
     };
     // An interrupted poll is treated as an early wakeup.
     let _ = poll(&mut fds, Timespec::try_from(timeout).ok().as_ref());

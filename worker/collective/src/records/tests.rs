@@ -17,9 +17,10 @@ struct Fragments<'a> {
 impl Read for Fragments<'_> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         self.is_ready = !self.is_ready;
-        match self.is_ready {
-            true => (&mut self.bytes).take(self.chunk_len as u64).read(into),
-            false => Err(ErrorKind::WouldBlock.into()),
+        if self.is_ready {
+            (&mut self.bytes).take(self.chunk_len as u64).read(into)
+        } else {
+            Err(ErrorKind::WouldBlock.into())
         }
     }
 }

@@ -167,9 +167,10 @@ impl MetadataExchange {
     }
 
     pub(super) fn have_all_started(&self) -> bool {
-        match self.topology.is_flat() {
-            true => self.num_not_started == 0,
-            false => self.from_parent.get().is_some(),
+        if self.topology.is_flat() {
+            self.num_not_started == 0
+        } else {
+            self.from_parent.get().is_some()
         }
     }
 

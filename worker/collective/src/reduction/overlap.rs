@@ -58,9 +58,10 @@ impl OverlappedReduction {
     ) -> VecDeque<(RankId, Frame)> {
         let mut deferred = VecDeque::new();
         for (from, frame) in frames {
-            match frame.body.is_metadata() {
-                true => deferred.push_back((from, frame)),
-                false => self.machine.handle(Input::Frame { from, frame }, outputs),
+            if frame.body.is_metadata() {
+                deferred.push_back((from, frame))
+            } else {
+                self.machine.handle(Input::Frame { from, frame }, outputs)
             }
         }
         deferred

@@ -164,9 +164,10 @@ impl Sums {
         // If all ranks are linked directly, start after this rank, so that not all ranks send to
         // the same peer first. Otherwise all ranks use the same order, so that the first pieces can
         // be forwarded immediately.
-        let first_slot = match self.topology.is_flat() {
-            true => Membership::index(membership.rank) + 1,
-            false => 0,
+        let first_slot = if self.topology.is_flat() {
+            Membership::index(membership.rank) + 1
+        } else {
+            0
         };
         for offset in 0..num_slots {
             let index = first + (first_slot + offset) % num_slots;

@@ -365,10 +365,13 @@ impl Connector<'_> {
             }),
             DialState::AwaitingChallenge(mut exchange) => match exchange.read() {
                 Ok(None) => Ok(Some(DialState::AwaitingChallenge(exchange))),
-                Ok(Some(_)) => match exchange.send_hello(&dial.hello, self.num_local_peers) {
-                    true => Ok(Some(DialState::AwaitingReply(exchange))),
-                    false => Err(RejectReason::Silent),
-                },
+                Ok(Some(_)) => {
+                    if exchange.send_hello(&dial.hello, self.num_local_peers) {
+                        Ok(Some(DialState::AwaitingReply(exchange)))
+                    } else {
+                        Err(RejectReason::Silent)
+                    }
+                }
                 Err(reject_reason) => Err(reject_reason),
             },
             DialState::AwaitingReply(mut exchange) => match exchange.read_handshake() {

@@ -37,9 +37,12 @@ impl Audit {
     /// Returns the checksums of the step after `step`, or `None` if it is not audited.
     pub(super) fn checksums(&self, step: Step) -> Option<&[(u32, u64)]> {
         let is_due = step.next().0.is_multiple_of(self.interval?);
-        is_due.then(|| match self.step == step {
-            true => self.checksums.as_slice(),
-            false => &[],
+        is_due.then(|| {
+            if self.step == step {
+                self.checksums.as_slice()
+            } else {
+                &[]
+            }
         })
     }
 

@@ -225,14 +225,16 @@ impl ProgramTrainer {
     /// state, returns an error instead, so that they continue without waiting for a restart. After
     /// a crash, the state is restored anyway, because the other ranks may have crashed too.
     pub(super) fn undo_update(&mut self) -> Result<(), Error> {
-        match (self.world_size <= 1 || self.process.has_crashed()) && self.restore_undo_state() {
-            true => Ok(()),
-            false if self.world_size == 1 => Err(unavailable(
+        if (self.world_size <= 1 || self.process.has_crashed()) && self.restore_undo_state() {
+            Ok(())
+        } else if self.world_size == 1 {
+            Err(unavailable(
                 "the program was killed during an update, and program.copy_state is \"never\"",
-            )),
-            false => Err(unavailable(
+            ))
+        } else {
+            Err(unavailable(
                 "the program was killed during an update; other ranks have the state",
-            )),
+            ))
         }
     }
 }

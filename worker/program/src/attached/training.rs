@@ -60,13 +60,13 @@ impl ProgramTrainer {
     ) -> Result<Option<Request>, Error> {
         self.next_shard.audit = self.audit_checksums().map(|_| purpose);
         let start = Instant::now();
-        let mut request =
-            match self.requested_end == Some(EarlyEnd::LoopExited) || self.is_interrupted {
-                true => None,
-                false => self
-                    .compute(shard.0, Reply::Compute(shard.0))
-                    .map_err(|error| self.with_samples(error, shard))?,
-            };
+        let mut request = if self.requested_end == Some(EarlyEnd::LoopExited) || self.is_interrupted
+        {
+            None
+        } else {
+            self.compute(shard.0, Reply::Compute(shard.0))
+                .map_err(|error| self.with_samples(error, shard))?
+        };
         self.compute_time += start.elapsed();
         // The other ranks learn of a missing shard before the all-reduce, and skip it.
         if request.is_none() && !self.is_interrupted {
@@ -90,9 +90,10 @@ impl ProgramTrainer {
             listed.truncate(MAX_LISTED_SAMPLES);
             listed.push(format!("and {} more", rows.len() - MAX_LISTED_SAMPLES));
         }
-        let samples = match rows.is_empty() {
-            true => String::new(),
-            false => format!(" (samples {})", listed.join(", ")),
+        let samples = if rows.is_empty() {
+            String::new()
+        } else {
+            format!(" (samples {})", listed.join(", "))
         };
         let shard = shard.0;
         let step = self.progress.step.next();
@@ -225,9 +226,10 @@ impl Training for ProgramTrainer {
 
     fn snapshot(&self) -> Result<Snapshot, DeviceError> {
         let range = self.state_range(0..self.num_state_values());
-        let values = match self.snapshots_in_place() {
-            true => self.memory.borrow_range(range),
-            false => SharedValues::new(self.memory.read_range(range)),
+        let values = if self.snapshots_in_place() {
+            self.memory.borrow_range(range)
+        } else {
+            SharedValues::new(self.memory.read_range(range))
         };
         let layout = self.layout.clone();
         let snapshot = Snapshot::from_shared_values(self.progress, layout, Some(values));

@@ -43,9 +43,10 @@ pub(super) fn classify(
         _ if ends_with_connection_error(log) => ExitKind::LostPeer,
         _ => ExitKind::Failed,
     };
-    let message = match was_frozen {
-        true => "the program was stopped by a signal, so it was killed".to_owned(),
-        false => describe(&reason, log),
+    let message = if was_frozen {
+        "the program was stopped by a signal, so it was killed".to_owned()
+    } else {
+        describe(&reason, log)
     };
     let code = reason.exit_code();
     Ok(Exit {

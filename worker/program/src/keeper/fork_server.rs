@@ -67,9 +67,10 @@ impl Launch {
             }
             _ => return Vec::new(),
         };
-        match can_preload_torch(&source, &root) {
-            true => vec!["torch".to_owned()],
-            false => Vec::new(),
+        if can_preload_torch(&source, &root) {
+            vec!["torch".to_owned()]
+        } else {
+            Vec::new()
         }
     }
 }

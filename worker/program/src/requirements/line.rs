@@ -62,9 +62,10 @@ impl<'a> Line<'a> {
         }
         let name = normalize_name(requirement.split(|c| !is_in_name(c)).next()?)?;
         Some(
-            match requirement.contains("==") && !requirement.contains('*') {
-                true => Self::Pinned(name),
-                false => Self::Unpinned(name),
+            if requirement.contains("==") && !requirement.contains('*') {
+                Self::Pinned(name)
+            } else {
+                Self::Unpinned(name)
             },
         )
     }

@@ -238,9 +238,10 @@ impl CheckpointWrite {
             };
             if reported_reason.as_ref() != Some(&reason) && !is_abandoned() {
                 tracing::warn!(step, reason, "cannot write the final checkpoint yet");
-                let retry_period = match failure.was_stopped {
-                    true => format!("for {} s", STOPPED_RETRY_TIMEOUT.as_secs()),
-                    false => "until this is fixed or the job is stopped".to_owned(),
+                let retry_period = if failure.was_stopped {
+                    format!("for {} s", STOPPED_RETRY_TIMEOUT.as_secs())
+                } else {
+                    "until this is fixed or the job is stopped".to_owned()
                 };
                 let message = format!(
                     "{reason}; this is the final checkpoint, so the run keeps its state and \
@@ -329,9 +330,10 @@ impl SnapshotFiles {
         v1::CheckpointPart {
             step: snapshot.step().0,
             file: None,
-            num_files: match snapshot.is_sliced() {
-                true => 1 + NUM_SEGMENTS,
-                false => destination.num_files,
+            num_files: if snapshot.is_sliced() {
+                1 + NUM_SEGMENTS
+            } else {
+                destination.num_files
             },
             folder: destination.folder.clone(),
             arena_hash: snapshot.parameter_hash().unwrap_or_default(),

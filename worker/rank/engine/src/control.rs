@@ -463,14 +463,18 @@ impl<L> Control<L> {
                 exit_code,
                 was_killed,
             }) => {
-                return match was_killed {
-                    // A program's own exit code must not take a GPU out of service.
-                    true if exit_code == GPU_FAULT_EXIT_CODE => ProcessExit::Fault {
-                        message,
-                        exit_code: 1,
-                    },
-                    true => ProcessExit::Fault { message, exit_code },
-                    false => self.fail_job(message, Vec::new(), exit_code),
+                return if was_killed {
+                    if exit_code == GPU_FAULT_EXIT_CODE {
+                        // A program's own exit code must not take a GPU out of service.
+                        ProcessExit::Fault {
+                            message,
+                            exit_code: 1,
+                        }
+                    } else {
+                        ProcessExit::Fault { message, exit_code }
+                    }
+                } else {
+                    self.fail_job(message, Vec::new(), exit_code)
                 };
             }
             Err(RankError::HostUnusable(reason)) => {

@@ -340,9 +340,10 @@ impl RankMachine {
         let is_ending =
             is_last || self.is_stopping || self.leave_outcome == LeaveOutcome::Suspended;
         if self.snapshots.is_due(step, is_ending, &self.settings) {
-            return match self.snapshots.is_full(&self.settings) && !is_ending {
-                true => NextAction::SkipCheckpoint,
-                false => NextAction::Checkpoint { is_last: is_ending },
+            return if self.snapshots.is_full(&self.settings) && !is_ending {
+                NextAction::SkipCheckpoint
+            } else {
+                NextAction::Checkpoint { is_last: is_ending }
             };
         }
         if is_ending {

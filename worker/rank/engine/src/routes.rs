@@ -56,9 +56,10 @@ pub(crate) fn summed_entries(
     sections: &Range<usize>,
 ) -> BTreeSet<usize> {
     let entries = shard_pass::entries(model, sections.clone());
-    match sections.end == model.sections().len() {
-        true => entries,
-        false => &entries - &shard_pass::tied_entries(model),
+    if sections.end == model.sections().len() {
+        entries
+    } else {
+        &entries - &shard_pass::tied_entries(model)
     }
 }
 

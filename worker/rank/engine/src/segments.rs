@@ -240,9 +240,10 @@ impl SegmentPlan {
     /// holds.
     #[must_use]
     pub fn after_step(&self, local: &BTreeSet<u32>) -> Vec<Action> {
-        let mut actions = match self.is_partitioned {
-            true => Vec::new(),
-            false => self.gather_actions(),
+        let mut actions = if self.is_partitioned {
+            Vec::new()
+        } else {
+            self.gather_actions()
         };
         // When the gather or barrier completes, all ranks have applied the step. A rank applies the
         // step only after its copies are done, so every copied segment has arrived.

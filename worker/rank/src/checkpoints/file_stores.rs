@@ -165,12 +165,13 @@ impl CheckpointStore for FileStores {
     fn describe(&self, metadata: &v1::CheckpointMetadata) -> Result<(), CheckpointError> {
         let files = metadata.manifest.iter().flat_map(|it| &it.files);
         let copied: Vec<_> = files.filter(|file| !file.holders.is_empty()).collect();
-        let in_folder = match copied
+        let in_folder = if copied
             .iter()
             .all(|it| self.folder.path.join(&it.name).exists())
         {
-            true => self.folder.describe(metadata),
-            false => Ok(()),
+            self.folder.describe(metadata)
+        } else {
+            Ok(())
         };
         if let Some(file) = copied.first() {
             let describe = request(Operation::Describe(metadata.clone()));
@@ -189,9 +190,10 @@ impl CheckpointStore for FileStores {
         commit: &v1::CheckpointCommitted,
         previous_step: Step,
     ) -> Result<Vec<String>, CheckpointError> {
-        match self.folder.path.exists() {
-            true => self.folder.remove_retired(commit, previous_step),
-            false => Ok(Vec::new()),
+        if self.folder.path.exists() {
+            self.folder.remove_retired(commit, previous_step)
+        } else {
+            Ok(Vec::new())
         }
     }
 
@@ -199,9 +201,10 @@ impl CheckpointStore for FileStores {
         &self,
         assignment: &v1::Assignment,
     ) -> Result<Option<v1::Found>, CheckpointError> {
-        match self.folder.path.exists() {
-            true => self.folder.newer_than(assignment),
-            false => Ok(None),
+        if self.folder.path.exists() {
+            self.folder.newer_than(assignment)
+        } else {
+            Ok(None)
         }
     }
 }

@@ -182,9 +182,10 @@ fn contribution(
     shard: ShardId,
 ) -> Result<(Vector, ShardMetadata), RankError> {
     // A model may compute on the host even if its process has a device.
-    let len = match trainer.is_on_device() {
-        true => 0,
-        false => trainer.num_elements(),
+    let len = if trainer.is_on_device() {
+        0
+    } else {
+        trainer.num_elements()
     };
     let mut values = Vector::Host(vec![0.0; len]);
     let shard_metadata = trainer.contribute(shard, &mut values);

@@ -48,9 +48,10 @@ pub(super) fn mismatch(lists: &[Vec<u8>], rank: usize) -> Option<String> {
     let only_in = |list: &BTreeSet<String>, other: &BTreeSet<String>| {
         let names = list.difference(other).take(MAX_NAMES);
         let names: Vec<&str> = names.map(String::as_str).collect();
-        match names.is_empty() {
-            true => "fewer packages".to_owned(),
-            false => names.join(", "),
+        if names.is_empty() {
+            "fewer packages".to_owned()
+        } else {
+            names.join(", ")
         }
     };
     (own != reference).then(|| {

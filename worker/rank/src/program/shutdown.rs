@@ -106,9 +106,10 @@ impl ProgramRunner<'_> {
     /// signal sent to all processes reaches the script before the stop directive reaches the rank,
     /// and the exit is then neither a completion nor a failure.
     pub(super) fn exited_for_stop(&self) -> bool {
-        let timeout = match self.was_signaled.swap(false, Ordering::SeqCst) {
-            true => STOP_ORDER_TIMEOUT,
-            false => Duration::ZERO,
+        let timeout = if self.was_signaled.swap(false, Ordering::SeqCst) {
+            STOP_ORDER_TIMEOUT
+        } else {
+            Duration::ZERO
         };
         let deadline = Some(self.shared.now() + timeout);
         let is_stopping = self.shared.wait_until(deadline, |control| {

@@ -68,9 +68,10 @@ impl Group {
         spec: &JobSpec,
         report: &mut dyn FnMut(Report),
     ) -> Result<(), RankError> {
-        match files.is_empty() {
-            false => self.load(&files)?,
-            true => self.run(|_| Command::Begin)?,
+        if files.is_empty() {
+            self.run(|_| Command::Begin)?
+        } else {
+            self.load(&files)?
         }
         drop(files);
         for step in self.statuses[0].step.unwrap_or_default()..plan.step {

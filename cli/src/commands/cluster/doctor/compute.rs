@@ -41,13 +41,12 @@ fn operation_finding(device: Device, check: &OperationCheck) -> Finding {
         ),
         Err(reason) => format!("{device}, {}: {reason}", check.name),
     };
-    let suggestion = match check.is_within_tolerance() {
-        true => String::new(),
-        false => {
-            "models that use this operation cannot train on this device; report this with the \
+    let suggestion = if check.is_within_tolerance() {
+        String::new()
+    } else {
+        "models that use this operation cannot train on this device; report this with the \
              versions above, and set workers.device = \"cpu\" as a workaround"
-                .to_owned()
-        }
+            .to_owned()
     };
     let status = if check.is_within_tolerance() {
         Status::Ok

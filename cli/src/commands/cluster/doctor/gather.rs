@@ -217,9 +217,10 @@ fn connect(address: &str) -> Result<PeerLink, String> {
         let stream =
             TcpStream::connect_timeout(&target, TIMEOUT).map_err(|error| error.to_string())?;
         let connect_us = micros(start.elapsed());
-        let mtu = match target.is_ipv4() {
-            true => rustix::net::sockopt::ip_mtu(&stream),
-            false => rustix::net::sockopt::ipv6_mtu(&stream),
+        let mtu = if target.is_ipv4() {
+            rustix::net::sockopt::ip_mtu(&stream)
+        } else {
+            rustix::net::sockopt::ipv6_mtu(&stream)
         };
         let best = link.map_or(u64::MAX, |link| link.connect_us);
         link = Some(PeerLink {

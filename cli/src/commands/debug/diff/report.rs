@@ -41,9 +41,10 @@ pub(super) struct NotReproduced {
 impl Report {
     /// Prints the report, and returns the command's exit code.
     pub(super) fn print(&self, is_json: bool) -> ExitCode {
-        print_lines(match is_json {
-            true => vec![serde_json::json!(self).to_string()],
-            false => self.lines(),
+        print_lines(if is_json {
+            vec![serde_json::json!(self).to_string()]
+        } else {
+            self.lines()
         });
         ExitCode::from(u8::from(self.divergence.is_some()))
     }

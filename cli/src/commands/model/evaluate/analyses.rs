@@ -135,12 +135,13 @@ fn check_output<'a>(
         return Err(output_error(file, "this is the model or its data"));
     }
     let is_html = has_extension(&target, "html") || has_extension(&target, "htm");
-    match target.is_file() && is_html {
-        true => Ok(()),
-        false => Err(output_error(
+    if target.is_file() && is_html {
+        Ok(())
+    } else {
+        Err(output_error(
             file,
             "it exists, and only .html files are overwritten",
-        )),
+        ))
     }
 }
 

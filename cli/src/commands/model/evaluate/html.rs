@@ -122,9 +122,10 @@ fn confusion(report: &Report<'_>) -> String {
                 html += "<td>·</td>";
                 continue;
             };
-            let color = match predicted == class {
-                true => "0 114 178",
-                false => "213 94 0",
+            let color = if predicted == class {
+                "0 114 178"
+            } else {
+                "213 94 0"
             };
             let opacity = 0.1 + 0.5 * *count as f64 / total as f64;
             html += &format!(r#"<td style="background: rgb({color} / {opacity:.2})">{count}</td>"#);

@@ -60,9 +60,10 @@ impl<'a> Report<'a> {
             _ if holdout.is_some_and(|text| text.parse() == Ok(0.0)) => " training",
             Samples::HeldOut(_) => " validation",
         };
-        let unit = match self.is_language_model() {
-            true => "tokens",
-            false => "rows",
+        let unit = if self.is_language_model() {
+            "tokens"
+        } else {
+            "rows"
         };
         format!("{}{set} {unit}", self.evaluation.num_samples)
     }

@@ -38,9 +38,10 @@ pub(super) fn table(
         }),
     ];
     columns.extend(queue::columns(jobs, now_s));
-    let widths = match columns.len() == WIDTHS.len() {
-        true => WIDTHS.to_vec(),
-        false => columns.iter().map(content_width).collect(),
+    let widths = if columns.len() == WIDTHS.len() {
+        WIDTHS.to_vec()
+    } else {
+        columns.iter().map(content_width).collect()
     };
     let widths = widths
         .into_iter()

@@ -49,9 +49,10 @@ pub(super) fn lines(profile: &Profile, requested_steps: u32) -> Vec<String> {
 
 /// Formats a second run, which differs from the first in its use of deterministic algorithms.
 pub(super) fn comparison(first: &Profile, second: &Profile) -> Vec<String> {
-    let (on, off) = match first.program.deterministic {
-        true => (first, second),
-        false => (second, first),
+    let (on, off) = if first.program.deterministic {
+        (first, second)
+    } else {
+        (second, first)
     };
     let mut lines = vec![
         String::new(),
@@ -66,9 +67,10 @@ pub(super) fn comparison(first: &Profile, second: &Profile) -> Vec<String> {
 }
 
 pub(super) fn determinism(is_on: bool) -> &'static str {
-    match is_on {
-        true => "deterministic algorithms on",
-        false => "deterministic algorithms off",
+    if is_on {
+        "deterministic algorithms on"
+    } else {
+        "deterministic algorithms off"
     }
 }
 

@@ -112,16 +112,18 @@ impl Report {
                 print_lines(texts.iter().map(|text| format!("{label}: {text}")));
             }
             let is_skipped = |entry: &Entry| matches!(entry.verdict, Verdict::Skipped { .. });
-            let caveat = match self.scenarios.iter().any(is_skipped) {
-                true => ", but some comparisons were skipped",
-                false => "",
+            let caveat = if self.scenarios.iter().any(is_skipped) {
+                ", but some comparisons were skipped"
+            } else {
+                ""
             };
-            print_lines([match self.passed {
-                true => format!(
+            print_lines([if self.passed {
+                format!(
                     "passed: no problem found in {}{caveat}",
                     format_count(self.steps, "step")
-                ),
-                false => "failed: the program's results depend on how it is run".to_owned(),
+                )
+            } else {
+                "failed: the program's results depend on how it is run".to_owned()
             }]);
         }
         ExitCode::from(u8::from(!self.passed))

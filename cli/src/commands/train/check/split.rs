@@ -51,9 +51,10 @@ pub(super) fn compare(whole: &[Gradient], split: &[Gradient]) -> Comparison {
 }
 
 fn compare_step(whole: &Gradient, split: &Gradient) -> Option<Problem> {
-    let tolerance = match whole.has_low_precision {
-        true => LOW_PRECISION_TOLERANCE,
-        false => TOLERANCE,
+    let tolerance = if whole.has_low_precision {
+        LOW_PRECISION_TOLERANCE
+    } else {
+        TOLERANCE
     };
     let tensors = whole.sketches.iter().filter_map(|(name, expected)| {
         let (_, actual) = split.sketches.iter().find(|(other, _)| other == name)?;

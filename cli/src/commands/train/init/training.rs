@@ -41,9 +41,10 @@ impl Training {
             settings.retain(|(key, ..)| !is_stop(key) && *key != "train.patience");
         }
         for &(key, value) in family_defaults {
-            let comment = match is_stop(key) {
-                true => "The length of training. The parameters with the `best` metric are kept.",
-                false => "",
+            let comment = if is_stop(key) {
+                "The length of training. The parameters with the `best` metric are kept."
+            } else {
+                ""
             };
             match settings.iter_mut().find(|(other, ..)| *other == key) {
                 Some(setting) => setting.1 = value,

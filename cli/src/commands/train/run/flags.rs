@@ -149,9 +149,10 @@ impl Flags {
 
     /// Returns the flag or variable that a value came from.
     pub(super) fn source(&self, name: &str) -> String {
-        match self.is_given(name) {
-            true => format!("--{name}"),
-            false => variable_name(name),
+        if self.is_given(name) {
+            format!("--{name}")
+        } else {
+            variable_name(name)
         }
     }
 

@@ -387,17 +387,19 @@ impl<'a> Launch<'a> {
         rendezvous: Option<&Rendezvous>,
     ) -> (GpusByTask, Option<String>) {
         let has_own_launcher = self.node.index.is_some();
-        let num_ranks = match has_own_launcher {
-            true => self.num_local_ranks.min(ranks.max),
-            false => ranks.max,
+        let num_ranks = if has_own_launcher {
+            self.num_local_ranks.min(ranks.max)
+        } else {
+            ranks.max
         };
         let is_tensorflow = self.options.program.env.as_deref() == Some("tensorflow");
-        let selection = match has_shards || is_tensorflow && self.num_local_ranks > 1 {
-            true => GpuSelection::Implicit,
-            false => GpuSelection::ByLocalRank {
+        let selection = if has_shards || is_tensorflow && self.num_local_ranks > 1 {
+            GpuSelection::Implicit
+        } else {
+            GpuSelection::ByLocalRank {
                 benefits_from_assignment: !has_own_launcher
                     && (ranks.min < ranks.max || rendezvous.is_some()),
-            },
+            }
         };
         if self.demand.assigns(selection, num_ranks, &self.pool) {
             return (self.pool.assign(num_ranks), None);

@@ -31,9 +31,12 @@ pub(crate) fn resolve_command(
         .is_some_and(|extension| extension == "py")
         && file.is_file()
         && !(program.contains('/') && has_interpreter_line(&file));
-    let python = || match has_environment {
-        true => Ok("python".to_owned()),
-        false => python(folder),
+    let python = || {
+        if has_environment {
+            Ok("python".to_owned())
+        } else {
+            python(folder)
+        }
     };
     let may_be_installed = has_environment && !program.contains(['/', '.']);
     let is_found = may_be_installed || find(program, folder).is_some();
@@ -43,9 +46,10 @@ pub(crate) fn resolve_command(
         ProgramKind::Detect if is_script => vec![python()?],
         _ if kind != ProgramKind::Script && is_found => Vec::new(),
         _ => {
-            let hint = match file.is_file() {
-                true => format!("; use ./{program}, or run it with an interpreter"),
-                false => String::new(),
+            let hint = if file.is_file() {
+                format!("; use ./{program}, or run it with an interpreter")
+            } else {
+                String::new()
             };
             return Err(Failure::bad_input(format!(
                 "{program}: program not found{hint}"
@@ -109,18 +113,22 @@ pub(super) fn derive_job_name(command: &[String], kind: ProgramKind) -> String {
     let target = Path::new(target);
     let is_module =
         kind == ProgramKind::Module || command.get(1).is_some_and(|option| option == "-m");
-    let stem = match is_module {
-        true => target.as_os_str(),
-        false => target.file_stem().unwrap_or_default(),
+    let stem = if is_module {
+        target.as_os_str()
+    } else {
+        target.file_stem().unwrap_or_default()
     };
     sanitize_name(&stem.to_string_lossy())
 }
 
 /// Replaces all characters that are invalid in a job name.
 pub(super) fn sanitize_name(text: &str) -> String {
-    let sanitize = |c: char| match c.is_ascii_alphanumeric() || "-_.".contains(c) {
-        true => c,
-        false => '-',
+    let sanitize = |c: char| {
+        if c.is_ascii_alphanumeric() || "-_.".contains(c) {
+            c
+        } else {
+            '-'
+        }
     };
     let name: String = text.chars().map(sanitize).take(63).collect();
     match name.trim_start_matches(['-', '_', '.']) {

@@ -86,9 +86,10 @@ impl Ranks {
             ranks_per_node.fold(0u32, |sum, size| sum.saturating_add(*size))
         };
         Self {
-            min: match self.min < self.max {
-                true => self.on_identical_nodes(min).min.min(sum(min)),
-                false => sum(min),
+            min: if self.min < self.max {
+                self.on_identical_nodes(min).min.min(sum(min))
+            } else {
+                sum(min)
             },
             max: sum(max),
         }

@@ -58,14 +58,16 @@ impl CommandOptions {
         command_line: &[String],
         job: &mut JobArguments,
     ) -> Result<(), Failure> {
-        let kind = match self.module {
-            true => ProgramKind::Module,
-            false => ProgramKind::Detect,
+        let kind = if self.module {
+            ProgramKind::Module
+        } else {
+            ProgramKind::Detect
         };
         let has_environment = self.program.requirements.is_some();
-        let command = match self.module || is_local(&command_line[0]) {
-            true => resolve_command(command_line, kind, Path::new("."), has_environment)?,
-            false => command_line.to_vec(),
+        let command = if self.module || is_local(&command_line[0]) {
+            resolve_command(command_line, kind, Path::new("."), has_environment)?
+        } else {
+            command_line.to_vec()
         };
         let name = self.program.name.clone();
         let name = name.unwrap_or_else(|| derive_job_name(command_line, kind));

@@ -180,9 +180,10 @@ impl FirstNode {
             .as_ref()
             .is_some_and(|settings| settings.checkpoints.is_none());
         let seconds = self.options.join_timeout.as_secs();
-        match has_too_few_nodes && is_torchrun_script {
-            true => format!("; waiting up to {seconds} s for a replacement"),
-            false => String::new(),
+        if has_too_few_nodes && is_torchrun_script {
+            format!("; waiting up to {seconds} s for a replacement")
+        } else {
+            String::new()
         }
     }
 

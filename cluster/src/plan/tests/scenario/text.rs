@@ -38,10 +38,13 @@ pub(super) fn describe_response(response: CommandResult) -> Option<String> {
         Ok(Effect::Drained {
             worker,
             is_draining,
-        }) => match is_draining {
-            true => format!("{worker} is draining"),
-            false => format!("{worker} is back in service"),
-        },
+        }) => {
+            if is_draining {
+                format!("{worker} is draining")
+            } else {
+                format!("{worker} is back in service")
+            }
+        }
         Ok(
             effect @ (Effect::WorldStarted { .. }
             | Effect::StandbyStarted
@@ -109,9 +112,10 @@ pub(super) fn describe_groups(world: &World, groups: GroupSpec) -> String {
             .iter()
             .map(|rank| format!("{}:{}", rank.location.worker, rank.process));
         let members = members.collect::<Vec<_>>().join(" ");
-        text += &match group.len() == size {
-            true => format!("  [{members}]"),
-            false => format!("  idle {members}"),
+        text += &if group.len() == size {
+            format!("  [{members}]")
+        } else {
+            format!("  idle {members}")
         };
     }
     text

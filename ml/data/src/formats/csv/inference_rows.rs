@@ -330,9 +330,10 @@ impl<'a> InferenceRows<'a> {
                 let first = || (0, format!("{} on line {}", quoted(text), record.line));
                 self.unseen.entry(index).or_insert_with(first).0 += 1;
                 // NaN is replaced by the mean, so that the model's inputs are 0 in either case.
-                let unknown = match preprocessing.deviations.is_empty() {
-                    true => 0.0,
-                    false => f32::NAN,
+                let unknown = if preprocessing.deviations.is_empty() {
+                    0.0
+                } else {
+                    f32::NAN
                 };
                 features.extend(std::iter::repeat_n(unknown, column.categories.len()));
                 continue;

@@ -132,9 +132,10 @@ fn detect_dialect(
     let is_v2 = options.version >= ParserVersion::V2;
     let max_columns = if is_v2 { MAX_COLUMNS } else { MAX_FIELDS };
     let mut dialect =
-        match options.allows(Objective::Regression) || options.allows(Objective::Unsupervised) {
-            true => dialect::detect_any_width(path, encoding, max_columns)?,
-            false => dialect::detect(path, encoding, max_columns)?,
+        if options.allows(Objective::Regression) || options.allows(Objective::Unsupervised) {
+            dialect::detect_any_width(path, encoding, max_columns)?
+        } else {
+            dialect::detect(path, encoding, max_columns)?
         };
     match options.version {
         ParserVersion::V1 => {}

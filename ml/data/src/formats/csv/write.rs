@@ -171,9 +171,10 @@ fn fill_and_scale(
             .iter_mut()
             .zip(preprocessing.feature_columns())
         {
-            let limit = match settings.targets.contains(&column.index) {
-                true => MAX_TARGET_CHANGE,
-                false => MAX_FEATURE_CHANGE,
+            let limit = if settings.targets.contains(&column.index) {
+                MAX_TARGET_CHANGE
+            } else {
+                MAX_FEATURE_CHANGE
             };
             if *scale >= limit || !column.categories.is_empty() {
                 *scale = 0.0;

@@ -140,13 +140,14 @@ fn default_size(sizes: &SizeCounts) -> [usize; 2] {
         return [(1..=DEFAULT_MAX_SIDE).rfind(fits).unwrap_or(1); 2];
     };
     let max_pixels = DEFAULT_MAX_SIDE * DEFAULT_MAX_SIDE;
-    let size = match height * width <= max_pixels {
-        true => [height, width],
+    let size = if height * width <= max_pixels {
+        [height, width]
+    } else {
         // Multiples of 8 can be halved by three pooling layers.
-        false => [(height, width), (width, height)].map(|(side, other)| {
+        [(height, width), (width, height)].map(|(side, other)| {
             let scaled = (max_pixels * side / other).isqrt();
             (scaled / 8 * 8).clamp(8, max_pixels / 8).min(side)
-        }),
+        })
     };
     size.map(|side| side.min(super::preprocessing::MAX_SIDE))
 }

@@ -176,13 +176,14 @@ impl Listing {
         if let Some(problem) = self.skipped_image_warnings().next() {
             return Err(DataError::unsuitable(&self.root, problem));
         }
-        let problem = match self.skipped.is_empty() {
-            true => "the folder has no images; add PNG or JPEG files to it".to_owned(),
-            false => format!(
+        let problem = if self.skipped.is_empty() {
+            "the folder has no images; add PNG or JPEG files to it".to_owned()
+        } else {
+            format!(
                 "the folder has no PNG or JPEG images, only {}; convert other images to PNG, or \
                  specify a data file in the folder",
                 quoted_names(&self.skipped)
-            ),
+            )
         };
         Err(DataError::unsuitable(&self.root, problem))
     }

@@ -60,9 +60,10 @@ fn read_tag(tiff: &[u8]) -> Option<u32> {
     let number = |offset: usize, len: usize| {
         let bytes = tiff.get(offset..)?.get(..len)?.iter();
         let append = |value: u32, byte: &u8| value << 8 | u32::from(*byte);
-        Some(match is_little_endian {
-            true => bytes.rev().fold(0, append),
-            false => bytes.fold(0, append),
+        Some(if is_little_endian {
+            bytes.rev().fold(0, append)
+        } else {
+            bytes.fold(0, append)
         })
     };
     let directory = number(4, 4)? as usize;

@@ -60,9 +60,10 @@ pub(super) fn write(
         load,
         |name, mut sample| {
             let new_group = by_digest.len() as u64;
-            groups.push(match rules.is_v3() {
-                true => *by_digest.entry(blake3::hash(&sample)).or_insert(new_group),
-                false => groups.len() as u64,
+            groups.push(if rules.is_v3() {
+                *by_digest.entry(blake3::hash(&sample)).or_insert(new_group)
+            } else {
+                groups.len() as u64
             });
             if let Some(class) = selection.class_of(name) {
                 sample.extend(class.to_le_bytes());

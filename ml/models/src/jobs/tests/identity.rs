@@ -118,12 +118,13 @@ fn only_compatible_changes_keep_the_training_state() {
         let old = training_settings(old, "/", "d1");
         let new = training_settings(new, "/", "d1");
         let changes = old.table.changed(&new.table);
-        let descriptions = changes
-            .iter()
-            .map(|change: &Change| match change.is_resumable() {
-                true => format!("{change}"),
-                false => format!("NOT {change}"),
-            });
+        let descriptions = changes.iter().map(|change: &Change| {
+            if change.is_resumable() {
+                format!("{change}")
+            } else {
+                format!("NOT {change}")
+            }
+        });
         descriptions.collect::<Vec<_>>().join("; ")
     };
     let sgd = "optimizer.kind=sgd optimizer.momentum=0.5";

@@ -52,10 +52,11 @@ pub unsafe extern "C" fn cuModuleLoadData(module: Out<'_, Handle>, text: *const 
     output(module, || {
         let gpu = Context::current()?.gpu;
         save(&text);
-        let kernels = match SETTINGS.skips_kernels {
-            true => vec![Kernel::default()],
-            false => ptx::load(&text, SETTINGS.architecture)
-                .map_err(|error| violation(Status::InvalidPtx, format!("GPU {gpu}: {error}")))?,
+        let kernels = if SETTINGS.skips_kernels {
+            vec![Kernel::default()]
+        } else {
+            ptx::load(&text, SETTINGS.architecture)
+                .map_err(|error| violation(Status::InvalidPtx, format!("GPU {gpu}: {error}")))?
         };
         let functions = kernels.into_iter().map(|kernel| {
             let limit = DEFAULT_SHARED_BYTES.saturating_sub(kernel.shared_len as u32);

@@ -29,9 +29,10 @@ fn take_access(d: &mut Decoder<'_, '_>, is_write: bool) -> Result<(Type, Access)
 /// Takes the register operand of a load or store, which must have the access's size.
 fn take_elements(d: &mut Decoder<'_, '_>, ty: Type, access: Access) -> Result<Vec<usize>, String> {
     let slots = d.vector()?;
-    match slots.len() * ty.num_bytes() == access.num_bytes {
-        true => Ok(slots),
-        false => Err("the vector has the wrong length".to_owned()),
+    if slots.len() * ty.num_bytes() == access.num_bytes {
+        Ok(slots)
+    } else {
+        Err("the vector has the wrong length".to_owned())
     }
 }
 

@@ -43,10 +43,10 @@ impl Mode {
     }
 
     pub(super) fn write(self, ty: Type, value: f64) -> u64 {
-        let value = match self.saturates {
-            true if value > 0.0 => value.min(1.0),
-            true => 0.0,
-            false => value,
+        let value = if self.saturates {
+            if value > 0.0 { value.min(1.0) } else { 0.0 }
+        } else {
+            value
         };
         self.flush(ty, ty.round(value, self.rounding))
     }

@@ -146,9 +146,10 @@ impl<'a> Parser<'a> {
     }
 
     fn variable(&mut self, space: &'a str) -> Result<Variable<'a>, String> {
-        let mut alignment = match self.accept(".align") {
-            true => self.number()? as usize,
-            false => 1,
+        let mut alignment = if self.accept(".align") {
+            self.number()? as usize
+        } else {
+            1
         };
         let type_name = self.next()?;
         let element = Type::parse(type_name.trim_start_matches('.'));
@@ -163,9 +164,10 @@ impl<'a> Parser<'a> {
             self.number()?;
         }
         let name = self.next()?;
-        let count = match self.accept("[") {
-            true => self.list("]", Self::number)?.pop().unwrap_or(0),
-            false => 1,
+        let count = if self.accept("[") {
+            self.list("]", Self::number)?.pop().unwrap_or(0)
+        } else {
+            1
         };
         let mut bytes = Vec::new();
         if self.accept("=") {

@@ -78,9 +78,10 @@ pub(super) struct Source {
 impl Source {
     /// Returns the positions whose copies a member needs.
     pub(super) fn positions(self, position: u32, group_size: u32) -> std::ops::Range<u32> {
-        match self.state.group_size == group_size {
-            true => position..position + 1,
-            false => 0..self.state.group_size,
+        if self.state.group_size == group_size {
+            position..position + 1
+        } else {
+            0..self.state.group_size
         }
     }
 }

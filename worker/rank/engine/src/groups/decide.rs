@@ -113,9 +113,10 @@ impl Round<'_> {
 
     /// Ends a job whose state is saved. Leaving ranks exit by themselves.
     fn stop(&self, summary: Summary) -> Action {
-        match self.survey.any(|status| status.is_stopped) {
-            true => Action::Done(summary),
-            false => Action::Idle,
+        if self.survey.any(|status| status.is_stopped) {
+            Action::Done(summary)
+        } else {
+            Action::Idle
         }
     }
 
@@ -210,9 +211,10 @@ impl Round<'_> {
                 .programs()
                 .all(|program| program.evaluated_share == Some((index, count)))
         });
-        match is_complete {
-            true => Action::Evaluated(launches(&self.active), results(&self.active)),
-            false => Action::Evaluate(launches(&self.active)),
+        if is_complete {
+            Action::Evaluated(launches(&self.active), results(&self.active))
+        } else {
+            Action::Evaluate(launches(&self.active))
         }
     }
 

@@ -34,10 +34,12 @@ impl<P: Process> TrainingLoop<P> {
         }
         let waits_for_snapshot = is_in_place
             || (world.parallel_plan.as_ref()).is_some_and(|plan| plan.waits_for_checkpoints);
-        let purpose = match is_last {
-            true => Purpose::Final,
-            false if waits_for_snapshot && self.process.uploads_checkpoints() => Purpose::Staged,
-            false => Purpose::Periodic,
+        let purpose = if is_last {
+            Purpose::Final
+        } else if waits_for_snapshot && self.process.uploads_checkpoints() {
+            Purpose::Staged
+        } else {
+            Purpose::Periodic
         };
         self.free_memory(world.parallel_plan.as_ref()).await?;
         let start = self.process.now();

@@ -50,9 +50,10 @@ impl<P: Process> TrainingLoop<P> {
     ) -> Result<Vec<u64>, RankError> {
         let step = self.trainer.step().0;
         loop {
-            let position = match is_joining {
-                true => JOINING,
-                false => self.resident().pause().map_or(COMPLETE, u64::from),
+            let position = if is_joining {
+                JOINING
+            } else {
+                self.resident().pause().map_or(COMPLETE, u64::from)
             };
             let segments = self.local_segments()?.into_iter();
             let mask = segments.map(|segment| 1 << segment).sum();

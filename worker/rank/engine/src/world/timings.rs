@@ -60,11 +60,10 @@ impl<P: Process> TrainingLoop<P> {
         let time_spent = &self.time_spent;
         let straggler = time_spent.straggler.unwrap_or_default();
         RankTimings {
-            shard: match time_spent.num_contributed > 0.0 {
-                true => {
-                    (f64::from(micros(time_spent.contributing)) / time_spent.num_contributed) as u32
-                }
-                false => 0,
+            shard: if time_spent.num_contributed > 0.0 {
+                (f64::from(micros(time_spent.contributing)) / time_spent.num_contributed) as u32
+            } else {
+                0
             },
             data: micros(self.trainer.take_data_loading_time()),
             checkpoint: micros(time_spent.snapshot),

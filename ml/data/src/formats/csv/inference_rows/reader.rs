@@ -44,9 +44,10 @@ impl SampleReader for InferenceRows<'_> {
     }
 
     fn field(&self, column: usize) -> &str {
-        match column < self.record.len() {
-            true => self.record.field(column),
-            false => "",
+        if column < self.record.len() {
+            self.record.field(column)
+        } else {
+            ""
         }
     }
 

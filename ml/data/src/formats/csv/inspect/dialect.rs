@@ -138,9 +138,10 @@ pub(in crate::formats::csv) fn detect(
     let (text, is_entire_file) = read_prefix(path, encoding)?;
     if text.trim_ascii_start().starts_with(b"{") {
         let dialect = json_lines_dialect(path, encoding)?;
-        return match dialect.width > max_columns {
-            true => Err(too_wide(1)),
-            false => Ok(dialect),
+        return if dialect.width > max_columns {
+            Err(too_wide(1))
+        } else {
+            Ok(dialect)
         };
     }
     let (declared, text_start) = declared_separator(&text);

@@ -44,28 +44,38 @@ impl ColumnKind {
             return Self::Other;
         }
         if column.num_strings > 0 {
-            return match may_be_label(column, num_rows, &Options::default()) {
-                true if num_values <= MAX_CLASS_NAMES => Self::ClassNames,
-                true => Self::OtherClasses,
-                false => Self::Other,
+            return if may_be_label(column, num_rows, &Options::default()) {
+                if num_values <= MAX_CLASS_NAMES {
+                    Self::ClassNames
+                } else {
+                    Self::OtherClasses
+                }
+            } else {
+                Self::Other
             };
         }
         // Distinct numbers are tracked only for label candidates. For other columns, the range
         // gives an upper bound on their count.
         let is_tracked = num_values > 0;
-        let has_classes = match is_tracked {
-            true => may_be_label(column, num_rows, &Options::default()),
-            false => column.is_integer && (1.0..10.0).contains(&range),
+        let has_classes = if is_tracked {
+            may_be_label(column, num_rows, &Options::default())
+        } else {
+            column.is_integer && (1.0..10.0).contains(&range)
         };
-        match has_classes {
-            false if range > 0.0 => Self::Quantity,
-            false => Self::Other,
-            true if range == 1.0 || num_values == 2 && range == 2.0 => Self::Binary,
-            true if num_values as f64 == range + 1.0 && (0.0..=1.0).contains(&column.min) => {
+        if has_classes {
+            if range == 1.0 || num_values == 2 && range == 2.0 {
+                Self::Binary
+            } else if num_values as f64 == range + 1.0 && (0.0..=1.0).contains(&column.min) {
                 Self::Indices
+            } else if num_values <= MAX_NUMERIC_CLASSES {
+                Self::OtherClasses
+            } else {
+                Self::Quantity
             }
-            true if num_values <= MAX_NUMERIC_CLASSES => Self::OtherClasses,
-            true => Self::Quantity,
+        } else if range > 0.0 {
+            Self::Quantity
+        } else {
+            Self::Other
         }
     }
 
@@ -187,12 +197,13 @@ pub(super) fn describe_guess(
         && dialect.names.is_some()
         && dialect.separator != Separator::JsonLines
         && ColumnKind::from_profile(&table.columns[last], table.num_rows) == ColumnKind::Quantity;
-    let warning = match is_regression {
-        true => format!(
+    let warning = if is_regression {
+        format!(
             "; the last column ({}) is a quantity, which data.objective = \"regression\" would predict",
             dialect.column_name(last)
-        ),
-        false => String::new(),
+        )
+    } else {
+        String::new()
     };
     let name = dialect.column_name(label);
     Some(format!(

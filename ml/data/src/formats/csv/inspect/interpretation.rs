@@ -71,9 +71,10 @@ impl<'a> Interpretation<'a> {
         let time_columns = series_timeline.map(|timeline| &timeline.columns[..]);
         settings.time = time_columns.and_then(<[usize]>::first).copied();
         let features = features::select(evidence, &task, listed, series_timeline)?;
-        let labels = match is_series {
-            true => Vec::new(),
-            false => task.predicted().to_vec(),
+        let labels = if is_series {
+            Vec::new()
+        } else {
+            task.predicted().to_vec()
         };
         let used_columns = [&labels[..], &features.columns].concat();
         let decimal_separators = table.decimal_separators(used_columns.iter().copied());

@@ -78,15 +78,16 @@ impl Candidates {
                 .filter_map(|name| find_unique(&[*name]))
                 .collect()
         };
-        let (preferred, possible) = match should_guess_from_contents(options) {
-            true => (find_each(&LABEL_NAMES), find_each(&POSSIBLE_NAMES)),
-            false => (
+        let (preferred, possible) = if should_guess_from_contents(options) {
+            (find_each(&LABEL_NAMES), find_each(&POSSIBLE_NAMES))
+        } else {
+            (
                 find_unique(&LABEL_NAMES)
                     .or(weak_match)
                     .into_iter()
                     .collect(),
                 Vec::new(),
-            ),
+            )
         };
         Ok(Self {
             preferred,

@@ -71,12 +71,13 @@ pub(super) fn feature_problem(
             index + 1,
             quoted(text)
         );
-        let problem = match column.num_numbers > column.num_strings {
-            true => mismatch,
-            false => format!(
+        let problem = if column.num_numbers > column.num_strings {
+            mismatch
+        } else {
+            format!(
                 "{mismatch}, as in other rows of {name}; fix it, or exclude the column with \
                  data.columns"
-            ),
+            )
         };
         return Some((*line, problem));
     }
@@ -215,12 +216,13 @@ pub(super) fn feature_count_problem(
     actual: usize,
     expected: usize,
 ) -> String {
-    let origin = match actual == features.len() {
-        true => String::new(),
-        false => format!(
+    let origin = if actual == features.len() {
+        String::new()
+    } else {
+        format!(
             " (from {} columns, with one feature per distinct text value)",
             features.len()
-        ),
+        )
     };
     format!(
         "{} fields, expected {expected} features and a label: the table has {actual} \

@@ -173,9 +173,10 @@ impl Scanner<'_> {
             let Some(index) = self.time.filter(|_| record.len() == dialect.width) else {
                 continue;
             };
-            let time = match knows_calendar {
-                true => simplify(record.field(index)),
-                false => record.field(index).into(),
+            let time = if knows_calendar {
+                simplify(record.field(index))
+            } else {
+                record.field(index).into()
             };
             let parts = self.subdivisions.iter().map(|part| record.field(*part));
             orders[id].record(record.line, &time, parts.clone());

@@ -114,13 +114,14 @@ impl Timeline {
         };
         let find_series_column = |name: &String| {
             let index = find_column(dialect.names.as_deref(), dialect.width, "data.series", name)?;
-            match targets.contains(&index) || time == Some(index) {
-                true => Err(format!(
+            if targets.contains(&index) || time == Some(index) {
+                Err(format!(
                     "data.series includes {}, which is the time or a target; list the columns \
                      that name a series, such as a shop",
                     dialect.column_name(index)
-                )),
-                false => Ok(index),
+                ))
+            } else {
+                Ok(index)
             }
         };
         let scan = match options.series_columns {
@@ -294,18 +295,19 @@ impl Timeline {
             Some(line) => (line, "goes back"),
             None => (self.scan.steps.first_repeat?, "repeats"),
         };
-        match is_series {
-            true => Some(format!(
+        if is_series {
+            Some(format!(
                 "the time in {name} {change} on line {line}, but rows are read as consecutive \
                  steps of one series; sort the rows, and keep one row per time or set data.series"
-            )),
-            false => self.is_named_or_dated.then(|| {
+            ))
+        } else {
+            self.is_named_or_dated.then(|| {
                 format!(
                     "the table is not read as a time series, because {name} {change} on line \
                      {line}; to forecast, sort the rows and set data.window, and data.series if \
                      there are several series"
                 )
-            }),
+            })
         }
     }
 

@@ -151,11 +151,12 @@ pub(super) fn problem(
         _ => "remove it from data.targets",
     };
     if let Some((line, text)) = &column.first_text {
-        let advice = match is_numeric(table, index) {
-            true => "fix the value".to_owned(),
-            false => format!(
+        let advice = if is_numeric(table, index) {
+            "fix the value".to_owned()
+        } else {
+            format!(
                 "{choose_another}, or set data.objective = \"classification\" to predict classes"
-            ),
+            )
         };
         let text = quoted(text);
         let problem = format!("the target {name} is {text}, expected a finite number; {advice}");

@@ -97,9 +97,10 @@ impl Evidence<'_> {
         };
         let timeline = Timeline::read(self, settings, &[target])?;
         let column = &table.columns[target];
-        let min_range = match timeline.has_only_targets(table, 1) {
-            true => 2.0,
-            false => MIN_COUNT_RANGE,
+        let min_range = if timeline.has_only_targets(table, 1) {
+            2.0
+        } else {
+            MIN_COUNT_RANGE
         };
         let is_forecast = timeline.scan.steps.is_monotonic()
             && timeline.series(table, 1, self.options).is_some()
@@ -124,10 +125,14 @@ impl Evidence<'_> {
 
     fn class_column(&self) -> Result<usize, DataError> {
         let is_new_job = self.options.regression_rule == RegressionRule::Quantities;
-        match label::should_guess_from_contents(self.options) {
-            true if is_new_job && self.has_label_before_binary_pixels() => Ok(0),
-            true => guess::choose(self.path, self.dialect, self.table, self.candidates),
-            false => label::choose(self.path, self.table, self.candidates, self.options),
+        if label::should_guess_from_contents(self.options) {
+            if is_new_job && self.has_label_before_binary_pixels() {
+                Ok(0)
+            } else {
+                guess::choose(self.path, self.dialect, self.table, self.candidates)
+            }
+        } else {
+            label::choose(self.path, self.table, self.candidates, self.options)
         }
     }
 
@@ -251,9 +256,10 @@ impl Evidence<'_> {
         if !is_image(width - 1) && num_features != Some(width - 1) {
             return None;
         }
-        match self.has_label_before_binary_pixels() {
-            true => Some(0),
-            false => self.class_column().ok(),
+        if self.has_label_before_binary_pixels() {
+            Some(0)
+        } else {
+            self.class_column().ok()
         }
     }
 

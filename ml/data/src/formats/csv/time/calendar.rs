@@ -85,9 +85,10 @@ fn seconds(parts: &[f64]) -> Option<f64> {
         return None;
     };
     // Years start in March, so that they end with the leap day.
-    let (year, month) = match month < 3.0 {
-        true => (year - 1.0, month + 9.0),
-        false => (year, month - 3.0),
+    let (year, month) = if month < 3.0 {
+        (year - 1.0, month + 9.0)
+    } else {
+        (year, month - 3.0)
     };
     let days = (365.25 * year).floor() + (30.6 * month + 0.5).floor() + day;
     let clock = clock.iter().zip([3600.0, 60.0, 1.0]);

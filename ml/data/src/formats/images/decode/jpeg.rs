@@ -24,9 +24,12 @@ const MAX_ROUNDING_ERROR: u8 = 8;
 
 pub(super) fn header(bytes: &[u8]) -> Result<Header, String> {
     let bytes = without_padding(bytes);
-    primary_header(&bytes).or_else(|problem| match has_unusual_layout(&bytes) {
-        true => open_fallback(&bytes).map(|(_, header)| header),
-        false => Err(problem),
+    primary_header(&bytes).or_else(|problem| {
+        if has_unusual_layout(&bytes) {
+            open_fallback(&bytes).map(|(_, header)| header)
+        } else {
+            Err(problem)
+        }
     })
 }
 
@@ -171,9 +174,10 @@ fn primary_header(bytes: &[u8]) -> Result<Header, String> {
 }
 
 fn decode_primary(bytes: &[u8], header: Header) -> Result<Image, String> {
-    let options = primary_options().jpeg_set_out_colorspace(match header.is_gray {
-        true => ColorSpace::Luma,
-        false => ColorSpace::RGB,
+    let options = primary_options().jpeg_set_out_colorspace(if header.is_gray {
+        ColorSpace::Luma
+    } else {
+        ColorSpace::RGB
     });
     let mut decoder = JpegDecoder::new_with_options(Cursor::new(bytes), options);
     let pixels = decoder.decode().map_err(primary_error)?;

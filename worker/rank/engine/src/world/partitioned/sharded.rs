@@ -60,9 +60,10 @@ impl<P: Process> WorkloadRunner<'_, P> {
             );
             for shard_pass in &mut shard_passes {
                 let pushed = self.compute(shard_pass.shard(), || {
-                    match section == last {
-                        true => shard_pass.forward(section..section + 1, &parameters)?,
-                        false => shard_pass.backward(&parameters),
+                    if section == last {
+                        shard_pass.forward(section..section + 1, &parameters)?
+                    } else {
+                        shard_pass.backward(&parameters)
                     }
                     let mut values = Vec::with_capacity(len);
                     for entry in &entries {
