@@ -118,7 +118,7 @@ pub(crate) async fn collect(
                 "job {job} was submitted without a snapshot and ran in {folder} on {}, which this \
                  machine does not have; copy its files from there",
                 name_some(&workers)
-            ))
+            ));
         }
         return Ok(collected);
     }
@@ -135,9 +135,9 @@ pub(crate) async fn collect(
         let report_missing = |problem: String, problems: &mut Vec<String>| {
             // A job on spot machines loses workers as a matter of course.
             if last_ranks.iter().any(|rank| rank.worker == worker) {
-                problems.push(problem)
+                problems.push(problem);
             } else {
-                eprint_line(&format!("warning: {problem}; it had left the job earlier"))
+                eprint_line(&format!("warning: {problem}; it had left the job earlier"));
             }
         };
         let is_online = nodes.iter().any(|it| it.worker == worker && it.connected);

@@ -276,7 +276,8 @@ mod tests {
     proptest! {
         #[test]
         fn range_operations_match_bit_set_operations(a in any::<u32>(), b in any::<u32>()) {
-            let (left, right) = (from_bits(a), from_bits(b));
+            let left = from_bits(a);
+            let right = from_bits(b);
             let both = [left.clone(), right.clone()].concat();
             prop_assert_eq!(union(&both), union(&from_bits(a | b)));
             prop_assert_eq!(intersection(&left, &right), union(&from_bits(a & b)));

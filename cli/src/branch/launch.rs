@@ -74,15 +74,17 @@ impl Options {
 
     /// Rejects the options that do not apply where the job runs.
     pub(super) fn check_place(&self, is_local: bool) -> Result<(), Failure> {
-        Err(Failure::bad_input(match is_local {
-            true if !self.secret.is_empty() => {
-                "a local run inherits your environment; remove --secret"
-            }
-            false if self.detect_ms.is_some() => {
-                "a cluster has its own timeout; remove --detect-ms"
-            }
-            _ => return read_secrets(&self.secret).map(drop),
-        }))
+        if is_local && !self.secret.is_empty() {
+            return Err(Failure::bad_input(
+                "a local run inherits your environment; remove --secret",
+            ));
+        }
+        if !is_local && self.detect_ms.is_some() {
+            return Err(Failure::bad_input(
+                "a cluster has its own timeout; remove --detect-ms",
+            ));
+        }
+        read_secrets(&self.secret).map(drop)
     }
 
     /// Sets the job's number of ranks. Returns the GPUs of a local run.

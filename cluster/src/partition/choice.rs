@@ -205,13 +205,14 @@ impl Choice {
     #[must_use]
     pub fn reason(&self, resources: &WorldResources) -> String {
         let best = &self.best;
-        let summary = match self.others.is_empty() {
-            _ if !best.fits() => "attempted despite insufficient memory",
-            true => "the only layout that the job allows",
-            false if best.utilization > MemoryEstimate::SAFE_UTILIZATION => {
-                "the layout that needs the least memory"
-            }
-            false => "the fastest layout that fits",
+        let summary = if !best.fits() {
+            "attempted despite insufficient memory"
+        } else if self.others.is_empty() {
+            "the only layout that the job allows"
+        } else if best.utilization > MemoryEstimate::SAFE_UTILIZATION {
+            "the layout that needs the least memory"
+        } else {
+            "the fastest layout that fits"
         };
         let mut reason = format!("{summary}: about {} per step", format_duration(best.step_s));
         if resources.ranks.len() > 1 {

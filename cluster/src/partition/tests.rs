@@ -247,7 +247,8 @@ proptest! {
     ) {
         let cost = |(forward_s, backward_s, input_bytes)| StageCost { forward_s, backward_s, input_bytes };
         let costs: Vec<_> = costs.into_iter().map(cost).collect();
-        let (depth, shards) = (costs.len(), IndexRange::new(0, num_shards));
+        let depth = costs.len();
+        let shards = IndexRange::new(0, num_shards);
         let link = Link { latency_s: 1.0, bytes_per_s: 1.0 };
         let result = simulate(&schedules(depth, shards, lookahead, is_tied), &costs, shards, is_tied, link)?;
         for (stage, in_flight) in result.max_in_flight.into_iter().enumerate() {

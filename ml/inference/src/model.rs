@@ -170,13 +170,13 @@ impl Model {
                 .into_vec()
                 .map_err(LearnerError::from)?;
             if pytorch {
-                tensors.extend(for_pytorch(self.family, entry, values))
+                tensors.extend(for_pytorch(self.family, entry, values));
             } else {
                 tensors.push(NamedTensor::new(
                     entry.name.clone(),
                     entry.shape.clone(),
                     values.into(),
-                ))
+                ));
             }
         }
         Ok(checkpoint::export(

@@ -239,9 +239,9 @@ fn upload(s3: &S3, folder: &Path, prefix: &str) {
         let entry = entry.unwrap();
         let key = format!("{prefix}{}", entry.file_name().to_str().unwrap());
         if entry.path().is_dir() {
-            upload(s3, &entry.path(), &format!("{key}/"))
+            upload(s3, &entry.path(), &format!("{key}/"));
         } else {
-            s3.put(&key, &fs::read(entry.path()).unwrap())
+            s3.put(&key, &fs::read(entry.path()).unwrap());
         }
     }
 }

@@ -53,10 +53,13 @@ pub(crate) fn run(seed: u64, size: Option<u64>, bug: PlantedBug, enable_log: boo
     let mut rng = Rng::new(seed ^ 0x6709);
     let has_bug = bug != PlantedBug::NoBug;
     // A round's cost grows with the square of the number of ranks, so large worlds are rare.
-    let layouts: &[(u32, u32)] = match rng.chance(15) {
-        _ if has_bug => &[(2, 2)],
-        true => &[(2, 3), (3, 2), (4, 1)],
-        false => &[(1, 2), (1, 3), (2, 1), (2, 1), (2, 2), (2, 2), (3, 1)],
+    let is_large = rng.chance(15);
+    let layouts: &[(u32, u32)] = if has_bug {
+        &[(2, 2)]
+    } else if is_large {
+        &[(2, 3), (3, 2), (4, 1)]
+    } else {
+        &[(1, 2), (1, 3), (2, 1), (2, 1), (2, 2), (2, 2), (3, 1)]
     };
     let (group_size, num_groups) = rng.pick(layouts).unwrap();
     let is_elastic = rng.chance(30);

@@ -1,5 +1,6 @@
 //! Repository-wide lint checks of source and documentation files: no leftover work markers, no
-//! machine-specific paths, and no Rust file that is too long or has no module header.
+//! machine-specific paths, and no Rust file that is too long, has no module header, or pairs
+//! unrelated bindings in one statement.
 
 use std::path::{Path, PathBuf};
 
@@ -77,6 +78,50 @@ fn has_path(line: &str, folder: &str) -> bool {
     })
 }
 
+/// Returns the code after the tuple that `code` starts with, or `None` if it starts with no tuple.
+fn skip_tuple(code: &str) -> Option<&str> {
+    let inside = code.trim_start().strip_prefix('(')?;
+    let mut depth = 0;
+    let mut has_comma = false;
+    for (offset, character) in inside.char_indices() {
+        match character {
+            ')' if depth == 0 => return has_comma.then_some(inside[offset + 1..].trim_start()),
+            ',' if depth == 0 => has_comma = true,
+            '(' | '[' | '{' => depth += 1,
+            ')' | ']' | '}' => depth -= 1,
+            _ => {}
+        }
+    }
+    None
+}
+
+/// Returns the code after the paired binding that `code` starts with, if it starts with one.
+fn skip_paired_binding(code: &str) -> Option<&str> {
+    let pattern = code.trim_start_matches(' ').strip_prefix("let ")?;
+    let mut rest = skip_tuple(pattern)?;
+    if let Some(annotation) = rest.strip_prefix(':') {
+        rest = skip_tuple(annotation)?;
+    }
+    let value = rest.strip_prefix('=')?;
+    skip_tuple(value)?.strip_prefix(';')
+}
+
+/// Returns the numbers of the lines that start a statement like `let (a, b) = (x, y);`.
+///
+/// This scans the text, because a parser would skip the bodies of macros such as `proptest!`. An
+/// unbalanced bracket in a string can therefore hide a statement.
+fn paired_binding_lines(code: &str) -> Vec<usize> {
+    let mut numbers = Vec::new();
+    let mut offset = 0;
+    for (line, number) in code.split_inclusive('\n').zip(1..) {
+        if skip_paired_binding(&code[offset..]).is_some() {
+            numbers.push(number);
+        }
+        offset += line.len();
+    }
+    numbers
+}
+
 #[test]
 fn no_file_contains_work_markers_or_machine_paths() {
     let mut violations = Vec::new();
@@ -137,6 +182,47 @@ fn machine_path_is_distinguished_from_part_of_a_longer_path() {
         format!("$HOME{folder}"),
     ] {
         assert!(!has_path(&text, folder), "{text}");
+    }
+}
+
+#[test]
+fn no_rust_file_contains_a_paired_binding() {
+    let mut violations = Vec::new();
+    for (path, text) in text_files() {
+        if path.extension().is_none_or(|extension| extension != "rs") {
+            continue;
+        }
+        for number in paired_binding_lines(&text) {
+            violations.push(format!(
+                "{}:{number}: bind one name per statement",
+                path.display()
+            ));
+        }
+    }
+    assert!(violations.is_empty(), "\n{}", violations.join("\n"));
+}
+
+#[test]
+fn paired_binding_is_distinguished_from_other_destructuring() {
+    for statement in [
+        "let (a, b) = (x, y);",
+        "let (mut a, [b, c]): (u8, [u8; 2]) = (f(x, y), [0; 2]);",
+        "let (a, b) =\n    (x, y);",
+        "let (a, b) = (\n    x,\n    y,\n);",
+    ] {
+        let code = format!("\n    {statement}\n");
+        assert_eq!(paired_binding_lines(&code), [2_usize], "{statement}");
+    }
+    for statement in [
+        "let (Some(a), Some(b)) = (x, y) else { return };",
+        "let (a, b) = (0..2).partition(is_even);",
+        "let (a, b) = (x, y)\n    .max(other);",
+        "let (a, b) = (self.split)(x, y);",
+        "let (a, b) = split(x, y);",
+        "let pair = (x, y);",
+        "// let (a, b) = (x, y);",
+    ] {
+        assert!(paired_binding_lines(statement).is_empty(), "{statement}");
     }
 }
 

@@ -87,9 +87,9 @@ impl Requirements {
         };
         requirements.add_optional_files(&requirements.folder.clone(), &SETTINGS_FILES);
         if is_project {
-            requirements.add_project()?
+            requirements.add_project()?;
         } else {
-            requirements.add_requirements_file(&file, false)?
+            requirements.add_requirements_file(&file, false)?;
         }
         Ok(requirements)
     }
@@ -114,9 +114,8 @@ impl Requirements {
         let (problem, command) = if self.file.ends_with("pyproject.toml") {
             if self.is_locked {
                 return None;
-            } else {
-                ("has no uv.lock".to_owned(), "uv lock")
             }
+            ("has no uv.lock".to_owned(), "uv lock")
         } else if names.is_empty() {
             return None;
         } else {

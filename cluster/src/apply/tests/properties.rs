@@ -214,12 +214,14 @@ proptest! {
             if response.is_err() {
                 prop_assert_eq!(format!("{:?}", state.jobs), format!("{:?}", before.jobs));
             }
-            let (old, new) = (counters(&before), counters(&state));
+            let old = counters(&before);
+            let new = counters(&state);
             for (name, old) in old {
                 let new = new[&name];
                 prop_assert!(new.0 >= old.0 && new.1 >= old.1 && new.2 >= old.2 && new.3 >= old.3);
                 // Within a history, only rejecting a corrupt checkpoint lowers the committed step.
-                let (before, after) = (&before.jobs[&name], &state.jobs[&name]);
+                let before = &before.jobs[&name];
+                let after = &state.jobs[&name];
                 if new.0 == old.0 && !is_rejection {
                     prop_assert!(after.committed_step() >= before.committed_step());
                 }
@@ -270,7 +272,8 @@ proptest! {
 
     #[test]
     fn the_same_commands_give_the_same_state_and_responses(actions in actions()) {
-        let (mut first, mut second) = (ClusterState::default(), ClusterState::default());
+        let mut first = ClusterState::default();
+        let mut second = ClusterState::default();
         for action in actions {
             let stamped = action.stamped(&first);
             prop_assert_eq!(first.apply(stamped.clone()), second.apply(stamped));

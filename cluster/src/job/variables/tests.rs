@@ -65,7 +65,8 @@ proptest! {
     ) {
         let reason = |convert: fn(&str) -> String| {
             let side = |value: &str| convert(&list(&[&format!("A={value}"), &format!("KEY={value}")]));
-            let (old, new) = (old.as_deref().map_or("not set".to_owned(), side), side(&new));
+            let old = old.as_deref().map_or("not set".to_owned(), side);
+            let new = side(&new);
             format!("r; program.variables was {old} and is {new} now, a was [1] and is [2] now")
         };
         prop_assert_eq!(mask_reason(&reason(str::to_owned)), reason(mask));

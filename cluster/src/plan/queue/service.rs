@@ -401,9 +401,9 @@ impl<'a> Service<'_, 'a> {
         }
         let claim = self.claim(Purpose::Grow(job), job, &set);
         if self.take_unreserved(job, &set, claim) {
-            self.request_growth(job)
+            self.request_growth(job);
         } else {
-            self.record_failure(job, Turn::Grow)
+            self.record_failure(job, Turn::Grow);
         }
     }
 

@@ -161,9 +161,9 @@ impl family::Family for Family {
 
 fn initialize(layout: &Layout, entry: &Entry, seed: u64, values: &mut [f32]) {
     if entry.name.ends_with(LOG_DEVIATION) {
-        values.fill(INITIAL_LOG_DEVIATION)
+        values.fill(INITIAL_LOG_DEVIATION);
     } else {
-        init::kaiming_uniform(layout, entry, seed, values)
+        init::kaiming_uniform(layout, entry, seed, values);
     }
 }
 

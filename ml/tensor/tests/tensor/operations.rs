@@ -63,8 +63,10 @@ proptest! {
         for (size, broadcasts) in reduced_shape.iter_mut().zip(broadcasts) {
             *size = if broadcasts { 1 } else { *size };
         }
-        let (left, right) = (view(shape, seed), view(reduced_shape, !seed));
-        let (l, r) = (values(&left), values(&right));
+        let left = view(shape, seed);
+        let right = view(reduced_shape, !seed);
+        let l = values(&left);
+        let r = values(&right);
         let pairs = all_coords(shape).map(|coords| {
             let mut other = coords;
             other.iter_mut().zip(reduced_shape).for_each(|(position, size)| *position %= size);
@@ -115,7 +117,8 @@ proptest! {
         };
         let left = factor([rows, inner], transposed[0], seed);
         let right = factor([inner, columns], transposed[1], !seed);
-        let (l, r) = (values(&left), values(&right));
+        let l = values(&left);
+        let r = values(&right);
         let expected = all_coords([batch, rows, columns]).map(|[index, row, column]| {
             let products = (0..inner).map(|k| {
                 element_at(&l, [batch, rows, inner], [index, row, k])
@@ -138,7 +141,8 @@ proptest! {
         stride in 1usize..3,
         seed in any::<u64>(),
     ) {
-        let ([inputs, outputs], [height, width]) = (channels, sides);
+        let [inputs, outputs] = channels;
+        let [height, width] = sides;
         let padding = kernel / 2;
         let [out_height, out_width] = sides.map(|side| (side - 1) / stride + 1);
         let tape = Tape::default();
@@ -148,7 +152,9 @@ proptest! {
         let maps = x.clone().conv2d(weight.clone(), Some(bias.clone()), Convolution { stride, padding });
         prop_assert_eq!(maps.dims(), [images, outputs, out_height, out_width]);
 
-        let (pixels, kernels, biases) = (values(&x.value()), values(&weight.value()), values(&bias.value()));
+        let pixels = values(&x.value());
+        let kernels = values(&weight.value());
+        let biases = values(&bias.value());
         let gradient = numbers(images * outputs * out_height * out_width, seed / 7);
         let mut expected = Vec::new();
         let mut pixel_gradients = vec![0.0; pixels.len()];
@@ -159,7 +165,8 @@ proptest! {
             let mut sum = biases[output];
             bias_gradients[output] += gradient;
             for [input, tap_y, tap_x] in all_coords([inputs, kernel, kernel]) {
-                let (y, x) = (y * stride + tap_y, x * stride + tap_x);
+                let y = y * stride + tap_y;
+                let x = x * stride + tap_x;
                 let is_inside = y >= padding && x >= padding && y - padding < height && x - padding < width;
                 if is_inside {
                     let pixel = ((image * inputs + input) * height + y - padding) * width + x - padding;

@@ -128,9 +128,10 @@ export! {
     }
     nvmlDeviceGetMigMode(device: Handle, current: Out<'_, c_uint>, pending: Out<'_, c_uint>) {
         gpu(device)?;
-        match machine::has_mig() {
-            true => write(current, 1).and(write(pending, 1)),
-            false => Err(NOT_SUPPORTED),
+        if machine::has_mig() {
+            write(current, 1).and(write(pending, 1))
+        } else {
+            Err(NOT_SUPPORTED)
         }
     }
     nvmlDeviceGetMaxMigDeviceCount(device: Handle, count: Out<'_, c_uint>) {

@@ -100,7 +100,8 @@ proptest! {
     ) {
         let (data, records) = seal(&lengths);
         let mutated = mutate(&records.concat(), &mutations);
-        let (mut rest, mut num_intact) = (&mutated[..], 0);
+        let mut rest = &mutated[..];
+        let mut num_intact = 0;
         for (record, len) in records.iter().zip(lengths) {
             let Some(after) = rest.strip_prefix(&record[..]) else { break };
             (rest, num_intact) = (after, num_intact + len);

@@ -59,9 +59,9 @@ impl OverlappedReduction {
         let mut deferred = VecDeque::new();
         for (from, frame) in frames {
             if frame.body.is_metadata() {
-                deferred.push_back((from, frame))
+                deferred.push_back((from, frame));
             } else {
-                self.machine.handle(Input::Frame { from, frame }, outputs)
+                self.machine.handle(Input::Frame { from, frame }, outputs);
             }
         }
         deferred

@@ -69,9 +69,9 @@ impl Group {
         report: &mut dyn FnMut(Report),
     ) -> Result<(), RankError> {
         if files.is_empty() {
-            self.run(|_| Command::Begin)?
+            self.run(|_| Command::Begin)?;
         } else {
-            self.load(&files)?
+            self.load(&files)?;
         }
         drop(files);
         for step in self.statuses[0].step.unwrap_or_default()..plan.step {

@@ -13,9 +13,10 @@ proptest! {
         seed in any::<u64>(),
     ) {
         let size = hosts.len() as u32;
-        let holdings = match size <= num_shards && seed % 2 == 0 {
-            true => contiguous(num_shards, size),
-            false => scattered(num_shards, size, chooser(seed)),
+        let holdings = if size <= num_shards && seed % 2 == 0 {
+            contiguous(num_shards, size)
+        } else {
+            scattered(num_shards, size, chooser(seed))
         };
         let machines = machines_in(&topologies(&hosts, radix), &holdings, num_shards, num_elements);
         assert_reduced(&run(machines, chooser(seed.rotate_left(17))), num_shards, num_elements);

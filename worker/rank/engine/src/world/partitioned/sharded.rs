@@ -61,9 +61,9 @@ impl<P: Process> WorkloadRunner<'_, P> {
             for shard_pass in &mut shard_passes {
                 let pushed = self.compute(shard_pass.shard(), || {
                     if section == last {
-                        shard_pass.forward(section..section + 1, &parameters)?
+                        shard_pass.forward(section..section + 1, &parameters)?;
                     } else {
-                        shard_pass.backward(&parameters)
+                        shard_pass.backward(&parameters);
                     }
                     let mut values = Vec::with_capacity(len);
                     for entry in &entries {
