@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 
 use proptest::prelude::*;
 
-use super::{Cluster, events};
+use super::Cluster;
+use super::random_events::events;
 use crate::state::{ClusterState, Job, World};
 use crate::testing::{submit, worker};
 

@@ -6,7 +6,8 @@ use std::sync::Arc;
 
 use proptest::prelude::*;
 
-use super::{Cluster, Event, events};
+use super::Cluster;
+use super::random_events::{Event, events};
 use crate::command::Command;
 use crate::ids::{JobName, RankId};
 use crate::job::Capacity;
