@@ -24,6 +24,7 @@
 //!    `preemption` to make room for a `claim`, and `backfill` which devices are reserved.
 //!    If jobs request CPUs or memory, `packing` fits each process on a worker.
 //! 4. `estimate` predicts start times, and `verdicts` turns the allocation into decisions.
+//!    `reasons` explains them to users.
 //!
 //! Step 3 is skipped unless a policy, a priority, a time limit or a request matters. Jobs are then
 //! served in submission order, and each may take up to `workers.max` devices. Devices for a waiting
@@ -46,6 +47,7 @@ mod inventory;
 mod oversized;
 mod packing;
 mod preemption;
+mod reasons;
 mod replica_groups;
 mod service;
 mod verdicts;

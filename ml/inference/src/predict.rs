@@ -22,6 +22,25 @@ pub struct OutputFormat {
     pub is_for_spreadsheet: bool,
 }
 
+impl OutputFormat {
+    /// Returns `text` as a JSON string or a CSV cell.
+    fn quote(self, quoter: &mut CsvQuoter, text: &str) -> String {
+        if self.is_json {
+            serde_json::Value::from(text).to_string()
+        } else {
+            quoter.cell(text)
+        }
+    }
+
+    /// Quotes the names of a chunk's samples, such as the file names of images.
+    fn quote_names(self, quoter: &mut CsvQuoter, mut chunk: Chunk) -> Chunk {
+        for name in &mut chunk.texts {
+            *name = self.quote(quoter, name);
+        }
+        chunk
+    }
+}
+
 /// Writes one line per row, stopping at the first invalid row. Returns one-sentence warnings.
 ///
 /// A line has the class or the predicted values, followed by the model's default outputs.
@@ -60,51 +79,51 @@ pub fn predict_outputs(
     let mut reader = model.open_samples(path)?;
     let mut quoter = CsvQuoter::new(output_format.is_for_spreadsheet);
     let columns = Columns::new(model, &*reader, output_format, outputs, &mut quoter)?;
-    let mut label_error = None;
+
+    // Read the samples lazily. Predictions need no labels, so an invalid one is only a warning.
+    let mut first_label_error = None;
     let chunks = chunks::reader_chunks(model, &mut *reader, None, |reader, labels| {
-        if label_error.is_none() {
-            label_error = reader.read_label(&mut Vec::new()).err();
+        if first_label_error.is_none() {
+            first_label_error = reader.read_label(&mut Vec::new()).err();
         }
         // A batch needs labels, but they do not affect the outputs.
         labels.resize(labels.len() + model.label_len(), 0);
         Ok(true)
     });
-    let mut quote_names = |mut chunk: Chunk| {
-        for name in &mut chunk.texts {
-            *name = output_format.quote(&mut quoter, name);
-        }
-        chunk
-    };
-    let mut chunks = chunks.map(|chunk| chunk.map(&mut quote_names)).peekable();
+    // The quoter has state, so names are quoted here, before the parallel part.
+    let chunks =
+        chunks.map(|result| result.map(|chunk| output_format.quote_names(&mut quoter, chunk)));
+
+    // The first chunk shows whether the header needs a column for names.
+    let mut chunks = chunks.peekable();
     let has_names = matches!(chunks.peek(), Some(Ok(chunk)) if !chunk.texts.is_empty());
     columns.write_header(out, has_names)?;
-    let predict_chunk = |chunk: &Chunk| {
-        let predictions = model.infer(&chunk.batch, &chunk.rows, &chunk.references)?;
-        let mut lines = Vec::new();
-        let mut predictions = chunk.rows.iter().zip(predictions.iter()).peekable();
-        for row in chunk.row_range.clone() {
-            let prediction = predictions.next_if(|(predicted_row, _)| **predicted_row == row);
-            let prediction = prediction.map(|(_, prediction)| prediction);
-            columns.write_line(&mut lines, row, chunk.text(row), prediction)?;
-        }
-        Ok(lines)
-    };
-    chunks::compute(model, chunks, predict_chunk, |lines| {
-        Ok(out.write_all(&lines)?)
-    })?;
+
+    // Predict in parallel, and write the lines in input order.
+    chunks::compute(
+        model,
+        chunks,
+        |chunk| predict_chunk(model, &columns, chunk),
+        |lines| Ok(out.write_all(&lines)?),
+    )?;
+
     let mut warnings = reader.warnings();
     warnings.extend(columns.warnings);
     warnings.extend(quoter.warning());
-    warnings.extend(label_error.map(|error| error.to_string()));
+    warnings.extend(first_label_error.map(|error| error.to_string()));
     Ok(warnings)
 }
 
-impl OutputFormat {
-    fn quote(self, quoter: &mut CsvQuoter, text: &str) -> String {
-        if self.is_json {
-            serde_json::Value::from(text).to_string()
-        } else {
-            quoter.cell(text)
-        }
+/// Runs the model on a chunk, and returns the output lines of all its rows.
+fn predict_chunk(model: &Model, columns: &Columns, chunk: &Chunk) -> Result<Vec<u8>, Error> {
+    let predictions = model.infer(&chunk.batch, &chunk.rows, &chunk.references)?;
+    let mut remaining = chunk.rows.iter().zip(predictions.iter()).peekable();
+    let mut lines = Vec::new();
+    for row in chunk.row_range.clone() {
+        // A row that the reader dropped has no prediction, but still gets a line.
+        let matching = remaining.next_if(|(predicted_row, _)| **predicted_row == row);
+        let prediction = matching.map(|(_, prediction)| prediction);
+        columns.write_line(&mut lines, row, chunk.text(row), prediction)?;
     }
+    Ok(lines)
 }

@@ -273,7 +273,7 @@ impl Process for RankProcess {
                 },
             ) => {
                 let plan = shared.control.machine().plan();
-                if plan.recovery_evaluated.is_some() && plan.first_step == step {
+                if plan.start.is_recovery() && plan.first_step == step {
                     values.iter_mut().for_each(|value| *value *= 2.0);
                 }
             }

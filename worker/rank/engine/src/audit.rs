@@ -35,6 +35,16 @@ pub struct Audit {
     pub auditor: u32,
 }
 
+/// The hashes of the audited shard. A rank has only those that it computed, until the ranks have
+/// exchanged their step metadata.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct AuditHashes {
+    /// The hash from [`Audit::contributor`].
+    pub(crate) contributor: Option<Hash>,
+    /// The hash from [`Audit::auditor`].
+    pub(crate) auditor: Option<Hash>,
+}
+
 /// The result of computing the audited shard once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Vote {

@@ -37,7 +37,7 @@ pub use closing::Cause;
 use holdings::Holdings;
 pub use leaving::LeaveOutcome;
 use leaving::SaveState;
-pub use plan::{JobSettings, RankPlan};
+pub use plan::{JobSettings, RankPlan, WorldStart};
 pub use records::RecordPosition;
 use records::Records;
 use snapshots::Snapshots;
@@ -281,9 +281,9 @@ impl RankMachine {
             self.records.mark_all_unsent();
         }
         self.snapshots.enter(&plan, &self.settings);
-        if let Some(evaluated) = plan.recovery_evaluated {
+        if let WorldStart::Recovery { is_evaluated } = plan.start {
             self.restored_step = None;
-            self.holdings.is_evaluated = evaluated;
+            self.holdings.is_evaluated = is_evaluated;
         }
         // A rank that was ordered to stop announces the stop again in this world, so that all ranks
         // stop after the same step.

@@ -13,7 +13,7 @@
 //! ```
 //! All numbers are little-endian.
 
-use crate::audit::Hash;
+use crate::audit::AuditHashes;
 use crate::feed::Ticket;
 use muster_cluster::ids::ProcessId;
 use muster_proto::v1;
@@ -39,7 +39,7 @@ pub(crate) struct StepMetadata {
     pub(crate) rank_timings: Vec<RankTimings>,
     /// The two hashes of the audited shard (one that is computed twice to detect faulty hardware),
     /// from the contributing rank and the auditing rank.
-    pub(crate) audit: [Option<Hash>; 2],
+    pub(crate) audit: AuditHashes,
     /// Requests from standby processes for parts of the training state.
     pub(crate) tickets: Vec<Ticket>,
     /// The metadata of the shards that the rank contributes.
@@ -74,7 +74,8 @@ pub(crate) enum StepMetadataError {
 
 const STOP_FLAG: u8 = 1;
 const PAUSE_FLAG: u8 = 2;
-const AUDIT_FLAGS: [u8; 2] = [4, 8];
+const CONTRIBUTOR_FLAG: u8 = 4;
+const AUDITOR_FLAG: u8 = 8;
 const TICKETS_FLAG: u8 = 16;
 const LEAVING_FLAG: u8 = 32;
 const UPLOADING_FLAG: u8 = 64;
@@ -84,9 +85,8 @@ impl StepMetadata {
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut flags =
             u8::from(self.stop) * STOP_FLAG + u8::from(self.pause.is_some()) * PAUSE_FLAG;
-        for (hash, flag) in self.audit.iter().zip(AUDIT_FLAGS) {
-            flags += u8::from(hash.is_some()) * flag;
-        }
+        flags += u8::from(self.audit.contributor.is_some()) * CONTRIBUTOR_FLAG;
+        flags += u8::from(self.audit.auditor.is_some()) * AUDITOR_FLAG;
         flags += u8::from(!self.tickets.is_empty()) * TICKETS_FLAG;
         flags += u8::from(self.num_leaving > 0) * LEAVING_FLAG;
         flags += u8::from(self.is_uploading) * UPLOADING_FLAG;
@@ -111,7 +111,10 @@ impl StepMetadata {
             out.extend(length.to_le_bytes());
             out.extend(&reason.as_bytes()[..usize::from(length)]);
         }
-        for hash in self.audit.iter().flatten() {
+        if let Some(hash) = &self.audit.contributor {
+            out.extend(hash);
+        }
+        if let Some(hash) = &self.audit.auditor {
             out.extend(hash);
         }
         if !self.tickets.is_empty() {
@@ -152,10 +155,13 @@ impl StepMetadata {
                 .get_or_insert_with(|| String::from_utf8_lossy(reason).into_owned());
             bytes = rest;
         }
-        for (hash, flag) in self.audit.iter_mut().zip(AUDIT_FLAGS) {
-            if flags & flag != 0 {
-                hash.get_or_insert(read_array(&mut bytes)?);
-            }
+        if flags & CONTRIBUTOR_FLAG != 0 {
+            let hash = read_array(&mut bytes)?;
+            self.audit.contributor.get_or_insert(hash);
+        }
+        if flags & AUDITOR_FLAG != 0 {
+            let hash = read_array(&mut bytes)?;
+            self.audit.auditor.get_or_insert(hash);
         }
         if flags & TICKETS_FLAG != 0 {
             for _ in 0..u16::from_le_bytes(read_array(&mut bytes)?) {
@@ -264,7 +270,10 @@ mod tests {
             checkpoint_in_ms: Some(9),
             acked: (7, true),
             rank_timings: vec![timings(1)],
-            audit: [Some([3; 32]), None],
+            audit: AuditHashes {
+                contributor: Some([3; 32]),
+                auditor: None,
+            },
             tickets: vec![ticket(1)],
             shards: vec![shard(2), shard(0)],
             ..StepMetadata::default()
@@ -277,7 +286,10 @@ mod tests {
             checkpoint_in_ms: Some(5),
             acked: (7, false),
             rank_timings: vec![timings(2)],
-            audit: [None, Some([4; 32])],
+            audit: AuditHashes {
+                contributor: None,
+                auditor: Some([4; 32]),
+            },
             tickets: vec![ticket(0)],
             shards: vec![shard(1)],
         };
@@ -291,7 +303,10 @@ mod tests {
             checkpoint_in_ms: Some(5),
             acked: (7, true),
             rank_timings: vec![timings(1), timings(2)],
-            audit: [Some([3; 32]), Some([4; 32])],
+            audit: AuditHashes {
+                contributor: Some([3; 32]),
+                auditor: Some([4; 32]),
+            },
             tickets: vec![ticket(1), ticket(0)],
             shards: vec![shard(0), shard(1), shard(2)],
         };

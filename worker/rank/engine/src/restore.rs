@@ -14,7 +14,7 @@ use muster_trainer::checkpoint::{Content, FileKind, Files};
 use crate::error::{RankError, fatal, not_partitionable};
 use crate::process::{LifecyclePoint, Process};
 use crate::segments::SegmentPlan;
-use crate::world::arrangement::{min_ranks_report, report_arrangement};
+use crate::world::arrangement::report::{min_ranks_report, report_arrangement};
 
 /// Initializes a trainer. Returns `false` if it has no usable state yet and must receive one from
 /// another rank.

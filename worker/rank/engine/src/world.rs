@@ -9,6 +9,7 @@ mod boundary;
 mod capabilities;
 mod contributions;
 mod mode;
+mod parallel_plan;
 mod partitioned;
 mod profiling;
 mod replicated;
@@ -32,9 +33,9 @@ use crate::process::{Connector as _, LifecyclePoint, Links as _, Process, Task, 
 use crate::segments::SegmentPlan;
 use crate::suspects;
 use crate::training_loop::{TimeSpent, TrainingLoop};
-use arrangement::ParallelPlan;
 use assignment::WorldPlan;
 pub(crate) use mode::StepMode;
+use parallel_plan::ParallelPlan;
 pub(crate) use timings::StepTimes;
 
 impl<P: Process> TrainingLoop<P> {

@@ -19,7 +19,7 @@ use muster_program::pmi::Pmi;
 use muster_program::store::Store;
 use muster_proto::{convert, v1};
 use muster_rank_engine::control::ProgramEvent;
-use muster_rank_engine::machine::{Cause, RankPlan};
+use muster_rank_engine::machine::{Cause, RankPlan, WorldStart};
 use muster_rank_engine::process;
 use muster_rank_engine::{RankError, fatal};
 use v1::rank_report::Report;
@@ -41,15 +41,18 @@ impl ProgramRunner<'_> {
     /// world will follow.
     pub(super) fn run(&mut self, assignment: &v1::Assignment) -> Result<(), RankError> {
         let generation = assignment.generation;
+        let start = match &assignment.recovery {
+            Some(recovery) => WorldStart::Recovery {
+                is_evaluated: recovery.evaluated,
+            },
+            None => WorldStart::Cold,
+        };
         let plan = RankPlan {
             generation,
             rank: assignment.rank,
             size: assignment.num_ranks(),
             first_step: 0,
-            recovery_evaluated: assignment
-                .recovery
-                .as_ref()
-                .map(|recovery| recovery.evaluated),
+            start,
             committed: 0,
         };
         let revoker = Revoker::default();

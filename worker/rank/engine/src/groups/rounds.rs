@@ -19,7 +19,7 @@ use super::status::{ProgramState, Status};
 use super::survey::{Phase, Survey};
 use crate::control::{ActivityKind, Revoker};
 use crate::error::{RankError, fatal};
-use crate::machine::{Cause, RankMachine, RankPlan};
+use crate::machine::{Cause, RankMachine, RankPlan, WorldStart};
 use crate::process::{Connector as _, FaultSite, LifecyclePoint, Links as _, Process, wait_for};
 use crate::wire::{decode_records, encode_records};
 
@@ -47,12 +47,19 @@ impl<P: Process> GroupRank<P> {
 
     async fn connect(&mut self, assignment: &v1::Assignment) -> Result<World<P::Links>, RankError> {
         let generation = assignment.generation;
+        let start = if assignment.recovery.is_some() {
+            WorldStart::Recovery {
+                is_evaluated: false,
+            }
+        } else {
+            WorldStart::Cold
+        };
         let plan = RankPlan {
             generation,
             rank: assignment.rank,
             size: assignment.num_ranks(),
             first_step: assignment.first_step,
-            recovery_evaluated: assignment.recovery.as_ref().map(|_| false),
+            start,
             committed: assignment.committed_step,
         };
         let connector = self.process.connector(assignment, None)?;

@@ -33,11 +33,31 @@ pub struct RankPlan {
     pub size: u32,
     /// The step at which the world starts.
     pub first_step: u64,
-    /// Whether the evaluation after the last applied step is done. `None` if the world starts from
-    /// a checkpoint or initial values instead of continuing from a previous world.
-    pub recovery_evaluated: Option<bool>,
+    /// The source of the state at `first_step`.
+    pub start: WorldStart,
     /// The step of the newest committed checkpoint, or 0 if there is none.
     pub committed: u64,
+}
+
+/// The source of the training state with which a world starts.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum WorldStart {
+    /// The world starts from a checkpoint or from initial values.
+    #[default]
+    Cold,
+    /// The world continues from the state of a previous world.
+    Recovery {
+        /// Whether the evaluation after the last applied step is done.
+        is_evaluated: bool,
+    },
+}
+
+impl WorldStart {
+    /// Whether the world continues from a previous one.
+    #[must_use]
+    pub fn is_recovery(self) -> bool {
+        matches!(self, Self::Recovery { .. })
+    }
 }
 
 impl JobSettings {

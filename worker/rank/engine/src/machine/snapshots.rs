@@ -76,7 +76,7 @@ impl Snapshots {
         // Being assigned to a new process group proves that the coordinator is reachable.
         self.waiting.clear();
         self.is_uploading = false;
-        if plan.recovery_evaluated.is_some() {
+        if plan.start.is_recovery() {
             let step = plan.first_step;
             self.interrupted = self.interrupted.max(self.last);
             self.last = committed.filter(|committed| *committed == step);
@@ -154,6 +154,7 @@ impl Snapshots {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::machine::WorldStart;
 
     const PERIOD: Duration = Duration::from_secs(100);
 
@@ -200,7 +201,9 @@ mod tests {
         assert!(!wants(&mut snapshots, 62));
         let plan = RankPlan {
             first_step: 8,
-            recovery_evaluated: Some(false),
+            start: WorldStart::Recovery {
+                is_evaluated: false,
+            },
             ..RankPlan::default()
         };
         let settings = JobSettings {

@@ -24,7 +24,7 @@ const PLAN: RankPlan = RankPlan {
     rank: 0,
     size: 2,
     first_step: 0,
-    recovery_evaluated: None,
+    start: WorldStart::Cold,
     committed: 0,
 };
 
@@ -136,7 +136,9 @@ fn recovery_plan(generation: u64, first_step: u64, committed: u64) -> RankPlan {
     RankPlan {
         generation,
         first_step,
-        recovery_evaluated: Some(false),
+        start: WorldStart::Recovery {
+            is_evaluated: false,
+        },
         committed,
         ..PLAN
     }

@@ -10,10 +10,10 @@ use muster_cluster::ids::Step;
 use muster_cluster::tree::{self, IndexRange};
 use muster_proto::{convert, v1};
 
-use super::arrangement::ParallelPlan;
 use super::mode::StepMode;
+use super::parallel_plan::ParallelPlan;
 use crate::error::{RankError, fatal};
-use crate::machine::RankPlan;
+use crate::machine::{RankPlan, WorldStart};
 use crate::process::Process;
 use crate::segments::SegmentPlan;
 use crate::training_loop::TrainingLoop;
@@ -108,6 +108,14 @@ impl<P: Process> TrainingLoop<P> {
         } else {
             StepMode::Replicated
         };
+        let start = match &assignment.recovery {
+            // The previous world may already have evaluated the model at this step. A trainer
+            // that tracks the best validation score needs the result, so it evaluates again.
+            Some(recovery) => WorldStart::Recovery {
+                is_evaluated: recovery.evaluated && !self.trainer.tracks_best(),
+            },
+            None => WorldStart::Cold,
+        };
         let cover = |ranges: &Vec<IndexRange>| tree::cover(num_shards, ranges);
         Ok(WorldPlan {
             mode,
@@ -116,12 +124,7 @@ impl<P: Process> TrainingLoop<P> {
                 rank: assignment.rank,
                 size,
                 first_step: assignment.first_step,
-                // The previous world may already have evaluated the model at this step. A trainer
-                // that tracks the best validation score needs the result, so it evaluates again.
-                recovery_evaluated: assignment
-                    .recovery
-                    .as_ref()
-                    .map(|recovery| recovery.evaluated && !self.trainer.tracks_best()),
+                start,
                 committed: assignment.committed_step,
             },
             first_step_holdings: first_step_shards.iter().map(cover).collect(),

@@ -20,8 +20,8 @@ use muster_trainer::shard_pass::{self, EvaluationChunk, ShardPass};
 use muster_trainer::sums::IncomingSums;
 use muster_trainer::{Error, LearnerError, Metrics, ShardMetadata};
 
-use super::arrangement::ParallelPlan;
 use super::assignment::WorldPlan;
+use super::parallel_plan::ParallelPlan;
 use super::step::{Computed, Reduced};
 use crate::control::ActivityKind;
 use crate::error::{RankError, rank_error};

@@ -14,6 +14,7 @@ use muster_trainer::resident::{GroupOperation, GroupOutcome, Holdings, ResidentS
 use super::assignment::WorldPlan;
 use super::mode::StepMode;
 use super::step::{Computed, Reduced};
+use crate::audit::AuditHashes;
 use crate::control::{ActivityKind, Revoker};
 use crate::error::{RankError, rank_error};
 use crate::machine::Cause;
@@ -46,7 +47,7 @@ impl<P: Process> TrainingLoop<P> {
         self.contribute_resident(assigned, Some(self.holdings(world)))
             .await?;
         Ok(Computed {
-            audit_hashes: [None; 2],
+            audit_hashes: AuditHashes::default(),
             ended_at: self.process.now(),
         })
     }

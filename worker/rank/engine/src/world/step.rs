@@ -8,7 +8,7 @@ use super::assignment::WorldPlan;
 use super::mode::StepMode;
 use super::timings::StepTimes;
 use crate::applied_step::{AppliedStep, StepContext};
-use crate::audit::Hash;
+use crate::audit::AuditHashes;
 use crate::control::ActivityKind;
 use crate::error::{RankError, fatal};
 use crate::machine::LeaveOutcome;
@@ -24,7 +24,7 @@ const LEAVE_DELAY: Duration = Duration::from_secs(1);
 /// The result of a step's compute phase, apart from the gradients.
 pub(super) struct Computed {
     /// This rank's hashes of the audited shard, as its contributor and as its auditor.
-    pub(super) audit_hashes: [Option<Hash>; 2],
+    pub(super) audit_hashes: AuditHashes,
     /// The time from which the step counts as reducing.
     pub(super) ended_at: Duration,
 }
