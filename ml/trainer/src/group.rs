@@ -44,6 +44,10 @@ pub trait GroupProgram {
     /// Sends a command. If the program has died, [`Self::poll`] reports its exit.
     fn send(&mut self, command: &Command, in_first_group: bool);
 
+    /// Sets the `precedes_checkpoint` field that is sent with [`Command::Update`]: a hint that a
+    /// checkpoint is expected right after it. After a failure, members may get different values.
+    fn set_precedes_checkpoint(&mut self, _precedes_checkpoint: bool) {}
+
     /// Kills the program. [`Self::poll`] reports its exit.
     fn kill(&mut self);
 

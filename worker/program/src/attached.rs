@@ -100,6 +100,8 @@ pub struct ProgramTrainer {
     /// Whether the program's data is exhausted, which ends training like a requested stop.
     is_exhausted: bool,
     is_evaluation_requested: bool,
+    /// Whether a checkpoint is expected right after the next update.
+    precedes_checkpoint: bool,
     last_batch_size: u64,
     /// Whether the program was killed in this step, and other ranks may take over its shards.
     is_interrupted: bool,
@@ -198,6 +200,7 @@ impl ProgramTrainer {
             vote: None,
             is_exhausted: false,
             is_evaluation_requested: false,
+            precedes_checkpoint: false,
             last_batch_size: 0,
             is_interrupted: false,
             compute_time: Duration::ZERO,
@@ -309,7 +312,7 @@ impl ProgramTrainer {
     fn prepare_for(&mut self, reply: Reply<'_>) -> Result<(), Error> {
         match (self.position, reply) {
             (Position::BetweenSteps, _)
-            | (Position::InStep, Reply::Compute(_) | Reply::Update(_)) => Ok(()),
+            | (Position::InStep, Reply::Compute(_) | Reply::Update { .. }) => Ok(()),
             (Position::Paused(_), Reply::Continue) => Ok(()),
             (Position::Paused(_), _) => Err(unavailable(
                 "the program is in an update that the other ranks have not continued",

@@ -66,6 +66,7 @@ pub struct GroupMember {
     connection: Option<(Pid, UnixStream)>,
     freeze: FreezeDetector,
     log_start: u64,
+    precedes_checkpoint: bool,
 }
 
 /// The settings that a program reads when it creates its run.
@@ -88,6 +89,9 @@ struct CommandLine<'a> {
     #[serde(flatten)]
     command: &'a Command,
     in_first_group: bool,
+    /// Present only in an update.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    precedes_checkpoint: Option<bool>,
 }
 
 impl GroupMember {
@@ -151,6 +155,7 @@ impl GroupMember {
             connection: None,
             freeze: FreezeDetector::new(options.detect_timeout),
             log_start: 0,
+            precedes_checkpoint: false,
         })
     }
 
@@ -243,6 +248,7 @@ impl GroupProgram for GroupMember {
         let line = serde_json::to_vec(&CommandLine {
             command,
             in_first_group,
+            precedes_checkpoint: (*command == Command::Update).then_some(self.precedes_checkpoint),
         });
         let mut line = line.expect("a command has only strings as keys");
         line.push(b'\n');
@@ -255,6 +261,10 @@ impl GroupProgram for GroupMember {
         if written.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
             self.kill();
         }
+    }
+
+    fn set_precedes_checkpoint(&mut self, precedes_checkpoint: bool) {
+        self.precedes_checkpoint = precedes_checkpoint;
     }
 
     fn kill(&mut self) {

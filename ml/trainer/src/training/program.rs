@@ -38,6 +38,8 @@ pub trait Program {
     fn recompute(&mut self, shard: ShardId) -> Result<(), Error>;
     /// The number of samples in the last step, which can differ from the job's batch size.
     fn last_batch_size(&self) -> f64;
+    /// Hints that a checkpoint is expected right after the next update.
+    fn announce_checkpoint(&mut self) {}
     /// Whether snapshots borrow the state instead of copying it, so that training must wait until
     /// they are dropped.
     fn snapshots_in_place(&self) -> bool;

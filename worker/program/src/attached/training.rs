@@ -145,11 +145,15 @@ impl Training for ProgramTrainer {
         let sums = reduced.host()?;
         self.last_compute_time = std::mem::take(&mut self.compute_time);
         self.is_interrupted = false;
+        let reply = Reply::Update {
+            metadata,
+            precedes_checkpoint: std::mem::take(&mut self.precedes_checkpoint),
+        };
         let (summary, request) = loop {
             // Write the mean again on each attempt, because the program may have clipped it in
             // place.
             let summary = self.write_mean(&sums);
-            match self.update(Reply::Update(metadata))? {
+            match self.update(reply)? {
                 Some(request) => break (summary, request),
                 None => self.undo_update()?,
             }
@@ -399,6 +403,10 @@ impl Program for ProgramTrainer {
 
     fn last_batch_size(&self) -> f64 {
         self.last_batch_size as f64
+    }
+
+    fn announce_checkpoint(&mut self) {
+        self.precedes_checkpoint = true;
     }
 
     fn snapshots_in_place(&self) -> bool {

@@ -15,6 +15,9 @@
 //!                  compute, load state, command: empty, or JSON as defined in `commands`
 //! ```
 //!
+//! In an update, the shard is 1 if a checkpoint is expected right after it, and otherwise 0. This is
+//! only a hint: a failure or an early end causes a checkpoint without it.
+//!
 //! A payload is opaque to ranks. The program combines the payloads, and reports the resulting
 //! metrics in its next request. A [`Status`] that has `left` set gets no reply.
 //! One with a `query` is answered at once, by a continue with JSON as its body.
@@ -218,7 +221,10 @@ impl From<Skipped> for NonFiniteCause {
 pub(super) enum Reply<'a> {
     Compute(u32),
     /// Update the parameters. Holds the metadata of all shards.
-    Update(&'a [ShardMetadata]),
+    Update {
+        metadata: &'a [ShardMetadata],
+        precedes_checkpoint: bool,
+    },
     /// Load the state of this step from shared memory.
     LoadState(u64),
     /// Leave the training loop and continue after the last step.
@@ -397,7 +403,7 @@ impl Reply<'_> {
     pub(super) fn changes_state(self) -> bool {
         matches!(
             self,
-            Reply::Update(_) | Reply::Evaluated(_) | Reply::Continue
+            Reply::Update { .. } | Reply::Evaluated(_) | Reply::Continue
         )
     }
 
@@ -411,7 +417,10 @@ impl Reply<'_> {
     ) -> io::Result<()> {
         let (kind, shard, step) = match self {
             Reply::Compute(shard) => (1u32, shard, 0u64),
-            Reply::Update(_) => (2, 0, 0),
+            Reply::Update {
+                precedes_checkpoint,
+                ..
+            } => (2, u32::from(precedes_checkpoint), 0),
             Reply::LoadState(step) => (3, 0, step),
             Reply::Finish => (4, 0, 0),
             Reply::Evaluate(chunk) => (5, chunk, 0),
@@ -425,10 +434,10 @@ impl Reply<'_> {
         bytes.extend(step.to_le_bytes());
         bytes.extend(u32::from(is_rank_zero).to_le_bytes());
         match self {
-            Reply::Update(metadata) if version == 0 => {
+            Reply::Update { metadata, .. } if version == 0 => {
                 body = format_means(&ShardMetadata::means(metadata))?;
             }
-            Reply::Update(metadata) | Reply::Combine(metadata) => {
+            Reply::Update { metadata, .. } | Reply::Combine(metadata) => {
                 for entry in metadata {
                     append_sized(&entry.payload, &mut body)?;
                 }

@@ -337,8 +337,7 @@ impl RankMachine {
         if wants_evaluation && !self.holdings.is_evaluated {
             return NextAction::Evaluate;
         }
-        let is_ending =
-            is_last || self.is_stopping || self.leave_outcome == LeaveOutcome::Suspended;
+        let is_ending = self.ends_at(step);
         if self.snapshots.is_due(step, is_ending, &self.settings) {
             return if self.snapshots.is_full(&self.settings) && !is_ending {
                 NextAction::SkipCheckpoint

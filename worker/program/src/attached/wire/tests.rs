@@ -47,9 +47,12 @@ fn update_carries_payloads_or_the_means_that_version_0_expects() {
     });
     let body = |version| {
         let mut bytes = Vec::new();
-        Reply::Update(&metadata)
-            .write(version, true, Vec::new(), &mut bytes)
-            .unwrap();
+        let reply = Reply::Update {
+            metadata: &metadata,
+            precedes_checkpoint: true,
+        };
+        reply.write(version, true, Vec::new(), &mut bytes).unwrap();
+        assert_eq!(bytes[..8], [2, 0, 0, 0, 1, 0, 0, 0]);
         bytes.split_off(24)
     };
     assert_eq!(body(0), br#"{"loss":"2.0"}"#);

@@ -24,8 +24,8 @@ pub(super) const ROUND_TIMEOUT: Duration = Duration::from_millis(250);
 
 impl<P: Process> GroupRank<P> {
     /// Sends the command of an action that runs the user's code. This needs no other rank, so the
-    /// next world can do it for a rank that has missed the action.
-    pub(super) fn run_user_code(&mut self, action: &Action) {
+    /// next world can do it for a rank that has missed the action, and so has no `survey`.
+    pub(super) fn run_user_code(&mut self, action: &Action, survey: Option<&Survey<'_>>) {
         let (groups, activity) = match action {
             Action::Compute { shards, .. } => {
                 self.member.set_first_group(shards[0].0);
@@ -37,6 +37,13 @@ impl<P: Process> GroupRank<P> {
             Action::Update { groups, step } => {
                 self.step = self.step.max(step + 1);
                 self.publish_holdings();
+                if let Some(survey) = survey {
+                    self.schedule_checkpoint(survey);
+                }
+                let stop = survey.is_some_and(|survey| ends_at(survey, self.step));
+                let is_expected =
+                    self.machine(|machine| machine.expects_checkpoint(self.step, stop));
+                self.member.program.set_precedes_checkpoint(is_expected);
                 (groups, ActivityKind::Updating)
             }
             Action::Evaluate(groups) | Action::Evaluated(groups, _) => {
@@ -85,6 +92,7 @@ impl<P: Process> GroupRank<P> {
         match action {
             Action::WaitForPrograms
             | Action::Recompute(_)
+            | Action::Update { .. }
             | Action::Evaluate(_)
             | Action::Evaluated(..)
             | Action::Finish(..) => {}
@@ -111,7 +119,6 @@ impl<P: Process> GroupRank<P> {
             Action::Compute { shadows: None, .. } => self.member.copies = Copies::default(),
             Action::Hash(groups) => self.member.send_in(groups, |_| Command::Hash),
             Action::Reduce => self.reduce(world, &survey.in_phase(Phase::Active)),
-            Action::Update { .. } => self.schedule_checkpoint(survey),
             Action::End(groups) => self.member.send_in(groups, |_| Command::End),
             Action::Checkpoint {
                 state,
@@ -384,4 +391,16 @@ impl<P: Process> GroupRank<P> {
             was_killed: false,
         })
     }
+}
+
+/// Whether training is known to end or be suspended once `step` steps are applied.
+fn ends_at(survey: &Survey<'_>, step: u64) -> bool {
+    let is_last = survey.any(|status| match &status.program {
+        ProgramState::Idle(program) => {
+            let update = program.update.as_ref();
+            update.is_some_and(|update| update.total_steps == step)
+        }
+        _ => false,
+    });
+    is_last || survey.any(|status| status.is_stopped || status.is_leaving)
 }

@@ -114,7 +114,7 @@ impl<P: Process> GroupRank<P> {
             self.round += 1;
             self.last_action = action.clone();
             self.recorder.begin(&action, self.process.now());
-            self.run_user_code(&action);
+            self.run_user_code(&action, Some(&survey));
             self.execute(world, &survey, &action).await?;
             timeout = match (&action, &self.member.state) {
                 (Action::Done(_), _) => return Ok(()),
@@ -156,7 +156,7 @@ impl<P: Process> GroupRank<P> {
         self.process
             .inject_fault(FaultSite::CatchUp(&mut is_behind));
         if is_behind {
-            self.run_user_code(&action);
+            self.run_user_code(&action, None);
         }
         self.round = newest;
         self.last_action = action;

@@ -1,6 +1,7 @@
 //! Tests of a rank's state machine: the order of its actions, the conditions for its reports, and
 //! what it may do after its world is closed.
 
+mod checkpoint_hint;
 mod reports;
 mod state_transfer;
 

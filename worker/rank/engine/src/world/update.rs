@@ -110,6 +110,11 @@ impl<P: Process> TrainingLoop<P> {
         let last_step = Arc::new(last_step);
         // Standby processes apply the step concurrently.
         self.feed_step(&last_step);
+        if self.trainer.as_program().is_some()
+            && self.machine(|machine| machine.expects_checkpoint(step + 1, stop))
+        {
+            self.program().announce_checkpoint();
+        }
         let report = if mode == StepMode::Partitioned {
             // A lagging rank has its own sums too, so none are sent to it.
             if !times.is_measured_locally() {
