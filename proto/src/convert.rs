@@ -140,7 +140,7 @@ fn command_to_proto(stamped: &StampedCommand) -> v1::StampedCommand {
                 predecessor_progressed: *predecessor_progressed,
                 suspect_shards: suspect_shards.as_ref().map(Into::into),
             };
-            if digests_variables {
+            if *digests_variables {
                 Wire::StartWorldWithDigests(start)
             } else {
                 Wire::StartWorld(start)

@@ -78,7 +78,7 @@ pub(super) async fn submit_and_cancel_jobs(
                 if number >= num_jobs {
                     return Ok::<_, tonic::Status>(());
                 }
-                if number % 10_000 == 0 {
+                if number.is_multiple_of(10_000) {
                     eprintln!("{number} of {num_jobs} jobs");
                 }
                 let name = format!("job-{number}");

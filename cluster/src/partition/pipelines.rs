@@ -124,8 +124,8 @@ fn ranks_by_segments(resources: &WorldResources) -> Vec<RankId> {
         let mut count = 0;
         for (segment, holders) in (0u32..).zip(&resources.holders) {
             let weight = u32::from(holders.has(rank)) + 2 * u32::from(holders.owner == rank);
-            sum = sum + weight * segment;
-            count = count + weight;
+            sum += weight * segment;
+            count += weight;
         }
         (100 * sum).checked_div(count)
     });

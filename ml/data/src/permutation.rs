@@ -132,7 +132,7 @@ impl SampleOrder {
         let mut permutation = self.epoch_permutation(epoch);
         let ids = (0..per_shard).map(|_| {
             if position == self.num_samples {
-                epoch = epoch + 1;
+                epoch += 1;
                 position = 0;
                 permutation = self.epoch_permutation(epoch);
             }

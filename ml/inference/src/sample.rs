@@ -118,7 +118,7 @@ impl<'a> Generator<'a> {
             .uniform(&mut random);
         let token = self.sampling.sample(&logits, random[0].into());
         self.num_cached = self.window.len();
-        self.num_generated = self.num_generated + 1;
+        self.num_generated += 1;
         self.window.push(token as u32);
         let normalizer: f64 = logits
             .iter()

@@ -84,8 +84,8 @@ impl family::Family for Family {
                 outputs.saturating_mul(pixels),
             );
             inputs = outputs;
-            height = height / 2;
-            width = width / 2;
+            height /= 2;
+            width /= 2;
         }
         let num_flat_features = inputs.saturating_mul(height * width);
         let hidden = config.hidden as u64;
@@ -143,8 +143,8 @@ fn build_network(config: &CnnConfig) -> Network {
         });
         network.declare_activations(2 * outputs * height * width);
         channels = outputs;
-        height = height / 2;
-        width = width / 2;
+        height /= 2;
+        width /= 2;
     }
     network.section("fc1", [channels, height, width], |layout| {
         let num_flat_features = channels * height * width;

@@ -133,7 +133,7 @@ impl OverlappedReduction {
             } else {
                 self.send(other_sums, stripe, stripe_values, outputs)?;
             }
-            offset = offset + part.len();
+            offset += part.len();
             values = rest;
         }
         Ok(())

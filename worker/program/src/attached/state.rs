@@ -88,8 +88,8 @@ impl ProgramTrainer {
                 let len = range.len().min(vector.len() - offset);
                 let start = self.state_start() + range.start;
                 self.memory.write(start, &vector[offset..offset + len]);
-                range.start = range.start + len;
-                offset = offset + len;
+                range.start += len;
+                offset += len;
             }
         }
         Ok(())

@@ -298,7 +298,7 @@ pub fn rounds(
         for segment in segments {
             let len = num_elements(*segment);
             if num_sent > 0 && num_sent + len > max_elements {
-                round = round + 1;
+                round += 1;
                 num_sent = 0;
             }
             num_sent += len;

@@ -27,7 +27,7 @@ fn loss(flat_params: &[f64], samples: &[(Vec<Vec<f64>>, usize)]) -> f64 {
     };
     let losses = samples.iter().map(|(steps, label)| {
         let mut state = vec![0.0; HIDDEN];
-        let mut cell = vec![0.0; HIDDEN];
+        let mut cell = [0.0; HIDDEN];
         for step in steps {
             let gates = |column: usize| {
                 bias[column]
