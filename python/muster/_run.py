@@ -7,25 +7,31 @@ the micro-batches of a step that this process computes.
 import os
 import sys
 from collections.abc import Callable, Iterable, Mapping
-from typing import TYPE_CHECKING, Any
+from functools import partial
+from typing import Any, ClassVar
 
 import torch
 
 from muster._checks.sharded_models import check_sharding
 from muster._checks.versions import warn_if_torch_is_untested
+from muster._checks.warnings import Warnings
 from muster._data.phases import Phase, Steps, create_source
 from muster._data.sources import LoaderSource
 from muster._host.launcher import bench_plan, is_in_group
+from muster._loop.backend import Backend
+from muster._loop.context import RunContext
 from muster._loop.evaluation import AT_END, ComputeMetrics, DatasetEvaluator, Measure
+from muster._loop.first_rank import FirstRank
+from muster._loop.handshake import negotiate_backend
 from muster._loop.outer import OuterLoop
 from muster._loop.step import Step
 from muster._state.moving_average import protect_from_swaps
 from muster._state.optimizers import reject_wrappers
-from muster._state.state import Unfreezable
+from muster._state.state import State, Unfreezable
 from muster._tensors.clipping import clip_gradients
 
 
-class Run(OuterLoop):
+class Run:
     """Training state that survives a process crash.
 
     Args:
@@ -44,14 +50,8 @@ class Run(OuterLoop):
             which is the one passed to ``fully_shard``. Without it, all members of a replica group get the same samples.
     """
 
-    if not TYPE_CHECKING:
-
-        def __new__(cls, *parts: Any, **options: Any) -> "Run":
-            if not is_in_group():
-                return super().__new__(cls)
-            from muster._groups.loop import with_group_loop
-
-            return super().__new__(with_group_loop(cls))
+    # The class of the state outside a replica group. An adapter may replace it.
+    _state_type: ClassVar[type[State]] = State
 
     def __init__(
         self,
@@ -71,7 +71,23 @@ class Run(OuterLoop):
         warn_if_torch_is_untested()
         check_sharding(parts, data_mesh)
         reject_wrappers(parts)
-        state = self._create_state(parts, reserve_bytes, unfreeze, data_mesh)
+
+        # The launcher decides whether this is a replica group. If not, the host later chooses one of its two backends.
+        self._warnings = Warnings()
+        if is_in_group():
+            # These modules need a recent PyTorch.
+            from muster._groups.backend import GroupBackend
+            from muster._groups.membership import Membership
+
+            self._membership = Membership(parts, reserve_bytes, unfreeze, data_mesh, self._warnings)
+            state: State = self._membership.state
+            self._first_rank: FirstRank = self._membership.first_group
+            create_backend: Callable[[RunContext], Backend] = partial(GroupBackend, self._membership)
+        else:
+            state = self._state_type(parts, reserve_bytes, unfreeze)
+            self._first_rank = FirstRank(state, self._warnings)
+            create_backend = negotiate_backend
+
         protect_from_swaps(state._weights)
         override = bench_plan().get("deterministic")
         if override is False:
@@ -79,7 +95,22 @@ class Run(OuterLoop):
             torch.backends.cudnn.deterministic = False
         elif override or (deterministic and state.computes_on_device):
             _use_deterministic_algorithms()
-        super().__init__(state, seed, shards, not_finite)
+
+        self._state = state
+        self._context = RunContext(
+            state, self._warnings, self._first_rank, seed=seed, shards=shards, not_finite=not_finite
+        )
+        self._schedule = self._context.schedule
+        self._loop = OuterLoop(self._context, create_backend)
+
+    @property
+    def step(self) -> int:
+        """The number of completed steps."""
+        return self._context.step
+
+    @step.setter
+    def step(self, step: int) -> None:
+        self._context.step = step
 
     @property
     def state(self) -> dict[str, Any]:
@@ -134,7 +165,7 @@ class Run(OuterLoop):
         if self._current is None or self._current._is_inner_loop_pending:
             raise RuntimeError("call run.clip_grad_norm_ in the outer loop, after the inner loop")
         tensors = [parameters] if isinstance(parameters, torch.Tensor) else list(dict.fromkeys(parameters))
-        norm = self._gradient_norm(tensors)
+        norm = self._loop.backend.gradient_norm(tensors)
         clip_gradients(tensors, norm, max_norm)
         return torch.tensor(norm, dtype=torch.float32)
 
@@ -143,7 +174,7 @@ class Run(OuterLoop):
 
         The final evaluation runs, a checkpoint is saved, the loop ends, and the job counts as completed.
         """
-        self._request_stop()
+        self._loop.request_stop()
 
     def evaluate(
         self,
@@ -171,12 +202,12 @@ class Run(OuterLoop):
             raise ValueError(f'every must be a number of steps or "epoch", got {every!r}')
         interval = AT_END if isinstance(every, str) else every
         require_at_least(1, every=interval, batch_size=batch_size)
-        self._set_evaluator(DatasetEvaluator(dataset, measure, batch_size, compute_metrics), interval)
-        self._evaluates_every_epoch = every == "epoch"
+        evaluator = DatasetEvaluator(dataset, measure, batch_size, compute_metrics)
+        self._loop.set_evaluator(evaluator, every=interval, every_epoch=every == "epoch")
 
     def request_evaluation(self) -> None:
         """Evaluate after the current step, in addition to the schedule. Call this after the inner loop."""
-        if self._evaluation is None:
+        if self._context.evaluation is None:
             raise RuntimeError("there is no validation set: call run.evaluate before run.steps")
         if self._current is None or self._current._is_inner_loop_pending:
             raise RuntimeError("call run.request_evaluation in the outer loop, after the inner loop")
@@ -198,7 +229,7 @@ class Run(OuterLoop):
         In a replica group, every member must call this.
         """
         # While completed phases are being skipped, the models already hold the weights of a later phase.
-        if not self._is_skipping_phases:
+        if not self._loop.is_skipping_phases:
             self._first_rank.export(path)
 
     def steps(
@@ -234,7 +265,7 @@ class Run(OuterLoop):
             rounds: The names of several steps on each batch, such as ``("D", "G")``. See :attr:`Step.round`.
             begin: Runs on every rank when this phase begins, but not on resuming in it. Not allowed in the first phase.
         """
-        if self._host is not None:
+        if self._loop.has_started:
             raise RuntimeError(
                 "run.steps was already called and its loop has started; use one loop for all epochs, or for several"
                 " phases, call run.steps for all of them first: `a = run.steps(...); b = run.steps(...)`"
@@ -249,7 +280,7 @@ class Run(OuterLoop):
         if begin and not number:
             raise TypeError("begin applies to later phases; prepare the first phase before its loop")
         # Each phase gets its own seed, so that phases on the same data are shuffled differently.
-        seed = self._run_seed + (number << 20)
+        seed = self._context.run_seed + (number << 20)
         source = create_source(dataset, seed, batch_size=batch_size, workers=workers, keep_whole=False, **sizes)
         # An adapter passes a source, and its stock trainer leaves out the same batches.
         if isinstance(source, LoaderSource) and source is not dataset:
@@ -257,7 +288,11 @@ class Run(OuterLoop):
         limits = [count, None if epochs is None else source.num_batches(epochs)]
         num_batches = min((limit for limit in limits if limit is not None), default=None)
         self._schedule.phases.append(Phase(source, epochs, num_batches, rounds, begin))
-        return Steps(self._steps(number, sys._getframe(1)), self._on_early_exit)
+        return Steps(self._loop.steps(number, sys._getframe(1)), self._loop.on_early_exit)
+
+    @property
+    def _current(self) -> Step | None:
+        return self._loop.current
 
     def _warn_about_truncation(self, epoch: int) -> None:
         self._warnings.warn(

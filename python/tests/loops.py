@@ -105,10 +105,10 @@ def train(model, optimizer, run, epochs=3, inner=None, after=None):
 @contextmanager
 def resuming(run, total_steps):
     """Make the next run resume from the state of ``run``."""
-    host = run._host
+    host = run._loop.backend.host
     host.step = run.step
     host._total_steps = total_steps
-    with mock.patch("muster._loop.outer.create_host", return_value=host):
+    with mock.patch("muster._loop.handshake.create_host", return_value=host):
         yield
 
 
@@ -121,11 +121,11 @@ def loading(run, total_steps):
 
         def load(*_):
             del host.request
-            host.memory.copy_(run._host.memory)
+            host.memory.copy_(run._loop.backend.host.memory)
             return Reply(LOAD_STATE, step=run.step)
 
         host.request = load
         return host
 
-    with mock.patch.multiple("muster._loop.outer", create_host=create_host, is_on_rank=lambda: True):
+    with mock.patch.multiple("muster._loop.handshake", create_host=create_host, is_on_rank=lambda: True):
         yield

@@ -53,7 +53,7 @@ class Evaluator:
         kill_point("finish")
 
 
-run._set_evaluator(Evaluator())
+run._loop.set_evaluator(Evaluator())
 phases = [
     run.steps(DataLoader(range(16), 7, shuffle=True), epochs=2, micro_batch_size=1),
     run.steps(DataLoader(Shuffled(range(16)), 6), epochs=1, rounds=("a", "b")),

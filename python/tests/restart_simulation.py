@@ -41,7 +41,7 @@ def run_program(program, crashes=(), restarted=None):
         hosts.append(hosts[0] if hosts else RestartingHost(hello, *arguments, crashes))
         return hosts[0]
 
-    with mock.patch("muster._loop.outer.create_host", create_host), captured_warnings() as warnings:
+    with mock.patch("muster._loop.handshake.create_host", create_host), captured_warnings() as warnings:
         while True:
             torch.manual_seed(0)
             try:

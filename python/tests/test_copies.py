@@ -62,9 +62,9 @@ class CopiesTest(unittest.TestCase):
         def program():
             run = muster.Run(model, optimizer, shards=1)
             next(run.steps(count=1))
-            with run._state.protecting_parameters(run._host.memory_file, Baseline()):
+            with run._state.protecting_parameters(run._loop.backend.host.memory_file, Baseline()):
                 model.weight.sum()
-            run._detach()
+            run._loop.backend.detach()
 
         self.assertLess(largest_allocation(program), model.weight.numel())
 
@@ -72,7 +72,7 @@ class CopiesTest(unittest.TestCase):
         model, optimizer, run = start()
 
         def check(_):
-            memory = run._host.memory
+            memory = run._loop.backend.host.memory
             self.assertIn("exp_avg", optimizer.state[model[0].weight])
             for value in optimizer.state[model[0].weight].values():
                 self.assertIn(value.data_ptr(), range(memory.data_ptr(), memory.data_ptr() + 4 * len(memory)))
@@ -113,13 +113,13 @@ class CopiesTest(unittest.TestCase):
             run = muster.Run(model, optimizer, shards=2)
 
             def measure(_):
-                before = run._host.memory.clone()
+                before = run._loop.backend.host.memory.clone()
                 if is_changed:
                     model[0].weight.data[3, 1] = 7
                     model[0].bias.zero_()
                     model[1].weight.data = torch.ones(3, 8, dtype=dtype)
                 # A crash at this point must find the state intact.
-                self.assertTrue(torch.equal(run._host.memory.view(torch.int32), before.view(torch.int32)))
+                self.assertTrue(torch.equal(run._loop.backend.host.memory.view(torch.int32), before.view(torch.int32)))
                 return {}
 
             run.evaluate(DATA, measure, 1)

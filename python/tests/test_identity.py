@@ -66,7 +66,7 @@ def rerun(first, count=2, **options):
         return train(count=count, **options)
 
 
-@mock.patch("muster._loop.outer.is_on_rank", lambda: True)
+@mock.patch("muster._loop.handshake.is_on_rank", lambda: True)
 class IdentityTest(unittest.TestCase):
     def test_another_fold_is_refused_whether_the_run_has_finished_or_not(self):
         folds = {
@@ -131,7 +131,7 @@ class IdentityTest(unittest.TestCase):
         self.assertEqual(rerun(forced, count=3, data=Rows(ROWS + 1)).step, 3)
 
     def test_state_without_an_experiment_resumes_and_gets_one(self):
-        with mock.patch("muster._loop.outer.is_on_rank", lambda: False):
+        with mock.patch("muster._loop.handshake.is_on_rank", lambda: False):
             first = train(stop_at=1)
         with self.assertRaisesRegex(SystemExit, "frozen weights"):
             rerun(rerun(first), base_seed=1)

@@ -181,19 +181,19 @@ def train(
     If ``crash_at`` is set, simulate a crash during that step's update and return a host to resume from.
     """
     run = muster.Run(job.model, job.optimizer, *job.others, shards=shards)
-    with mock.patch("muster._loop.outer.create_host", return_value=host) if host else mock.MagicMock():
+    with mock.patch("muster._loop.handshake.create_host", return_value=host) if host else mock.MagicMock():
         for step in run.steps(DATA, batch_size=6, epochs=3):
             for words, values in step:
                 job.backward(words, values)
-            assert isinstance(run._host, InProcessHost)
+            assert isinstance(run._loop.backend.host, InProcessHost)
             if run.step == crash_at:
                 # Save the mean gradient too, because the update may clip it in place. A real rank resends it.
-                memory = run._host.memory.clone()
+                memory = run._loop.backend.host.memory.clone()
                 job.update()
-                return kind(run._host, run.step, memory)
+                return kind(run._loop.backend.host, run.step, memory)
             job.update()
-    assert isinstance(run._host, InProcessHost)
-    return run._host
+    assert isinstance(run._loop.backend.host, InProcessHost)
+    return run._loop.backend.host
 
 
 class TrainingLoopTest(unittest.TestCase):
@@ -327,10 +327,10 @@ class MisuseTest(unittest.TestCase):
     def test_dataset_shorter_than_in_the_saved_state_is_rejected(self) -> None:
         run = muster.Run(self.model, self.optimizer, shards=1)
         next(run.steps(self.data, 2, 4))
-        assert isinstance(run._host, InProcessHost)
-        run._host.step = 0
+        assert isinstance(run._loop.backend.host, InProcessHost)
+        run._loop.backend.host.step = 0
         with (
-            mock.patch("muster._loop.outer.create_host", return_value=run._host),
+            mock.patch("muster._loop.handshake.create_host", return_value=run._loop.backend.host),
             self.assertRaisesRegex(RuntimeError, "length 4, .* 3"),
         ):
             next(muster.Run(self.model, self.optimizer).steps(TensorDataset(torch.zeros(3, 1)), 2, 4))
@@ -409,5 +409,5 @@ class MisuseTest(unittest.TestCase):
             for (values,) in step:
                 self.model(values).sum().backward()
             self.model[0].weight.data = torch.full((1, 1), 7.0)
-        assert isinstance(run._host, InProcessHost)
-        self.assertEqual(float(run._host.memory[len(run._host._gradient)]), 7)
+        assert isinstance(run._loop.backend.host, InProcessHost)
+        self.assertEqual(float(run._loop.backend.host.memory[len(run._loop.backend.host._gradient)]), 7)

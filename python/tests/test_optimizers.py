@@ -75,7 +75,7 @@ class OptimizersTest(unittest.TestCase):
 
     def test_step_after_the_loop_leaves_the_saved_state_unchanged(self):
         run, optimizer = train()
-        memory = run._host.memory.view(torch.int32)
+        memory = run._loop.backend.host.memory.view(torch.int32)
         saved = memory.clone()
         for parameter in optimizer.param_groups[0]["params"]:
             parameter.grad = torch.ones_like(parameter)

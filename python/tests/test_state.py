@@ -84,7 +84,7 @@ class StateTest(unittest.TestCase):
             run.state["history"] = [1, {"item": value}]
             with self.assertRaisesRegex(TypeError, rf"run.state\['history'\]\[1\]\['item'\]{problem}"):
                 next(run.steps(count=1))
-            self.assertIsNone(run._host)
+            self.assertFalse(run._loop.has_started)
 
             contents = {"items": []}
             model, optimizer, run = start(SimpleNamespace(state_dict=contents.copy, load_state_dict=contents.update))

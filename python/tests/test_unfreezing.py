@@ -65,10 +65,10 @@ class UnfreezingTest(unittest.TestCase):
         model, optimizer, _ = build(is_added=True)
         run = muster.Run(model, optimizer, unfreeze=model[0])
         next(run.steps(DATA, 16, 1))
-        earlier = run._host.memory.clone()
+        earlier = run._loop.backend.host.memory.clone()
         unfreeze(model, optimizer, is_added=True)
         run._state.save()
-        run._host.memory.copy_(earlier)
+        run._loop.backend.host.memory.copy_(earlier)
         run._state.load()
         self.assertEqual((len(optimizer.param_groups), model[0].weight.requires_grad), (1, False))
 

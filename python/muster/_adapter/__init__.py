@@ -11,6 +11,8 @@ An adapter is a subpackage such as ``muster.lightning``. It does the following.
 5. Before each inner loop, it describes its batches in a ``splitting.Splitting``. The run measures whether they can be
    split, with ``split_effect``, ``constant_noise`` and ``rollback``.
 
+An adapter's run changes the loop through ``muster._loop.hooks``, and overrides none of its methods.
+
 In a replica group, its ``_group_*`` modules subclass those parts, with the help of ``groups``. They need a recent
 PyTorch, so they are imported only there.
 """

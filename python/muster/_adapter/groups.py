@@ -15,57 +15,31 @@ from torch.utils.data import DataLoader
 from muster._adapter.run import AdapterRun
 from muster._adapter.splitting import Splitting
 from muster._data.samples import even_slice
-from muster._groups.accumulator import Accumulator
-from muster._groups.connection import Command
-from muster._groups.loop import GroupLoop
-from muster._host.rank import LOAD_STATE, Reply
 
 
-class GroupAdapterRun(AdapterRun, GroupLoop):
+class GroupAdapterRun(AdapterRun):
     """An adapter's run in a replica group. The members must give the batches of a round equal weights."""
 
     def __init__(self, *parts: Any, **options: Any) -> None:
         super().__init__(*parts, **options)
-        self._group_callbacks: list[Callable[[], None]] = []
-        self._was_in_first_group = False
+        self._hooks.has_equal_weights = True
 
     def on_first(self, callback: Callable[[], None]) -> None:
         """Register a function that all members run when their group becomes the first. It may use collectives."""
-        self._group_callbacks.append(callback)
+        self._membership.first_group.group_callbacks.append(callback)
 
     def prepare_inner_loop(self, splitting: Splitting) -> None:
-        self._current._monitor.defer_to_adapter(is_batch_split=False, analyzes_loss=False)
+        self._current_step._monitor.defer_to_adapter(is_batch_split=False, analyzes_loss=False)
 
     def describe_batches(self, batch_size: int, num_rounds: int, option: str) -> str:
         """Return the message about the global batch. ``option`` is the trainer's name for ``num_rounds``."""
-        width = self._members.data_size
-        num_shards = self._settings.num_shards
+        width = self._membership.members.data_size
+        num_shards = self._membership.settings.num_shards
         return (
             f"global batch size {batch_size * width * num_rounds} ({batch_size} per device x {width} data-parallel"
             f" members x {option}={num_rounds}) for any number of replica groups; with {num_shards} shards, at most"
             f" {min(num_rounds, num_shards)} of the groups can have work"
         )
-
-    def _create_accumulator(self) -> Accumulator:
-        accumulator = super()._create_accumulator()
-        accumulator.scales_losses = False
-        return accumulator
-
-    def _request(self, result: object) -> Reply:
-        reply = super()._request(result)
-        if reply.action != LOAD_STATE:
-            self._follow_first_group()
-        return reply
-
-    def _on_evaluated(self, command: Command) -> None:
-        self._follow_first_group()
-        super()._on_evaluated(command)
-
-    def _follow_first_group(self) -> None:
-        if self.in_first_group and not self._was_in_first_group:
-            for callback in self._group_callbacks:
-                callback()
-        self._was_in_first_group = self.in_first_group
 
 
 def rounds_of(num_rounds: int, slice_number: int, num_slices: int, width: int) -> range:

@@ -9,7 +9,6 @@ from torch import nn
 from muster._adapter.split_effect import NOISE_LEVELS, SplitEffect, SplitMeter
 from muster._adapter.splitting import SplitMode, Splitting, choose_mode
 from muster._checks.monitor import LOSS_TOPICS
-from muster._host.rank import EVALUATE, Reply, ShardResult
 from muster._loop.evaluation import Evaluator
 from muster._loop.step import Step
 from muster._run import Run
@@ -36,8 +35,11 @@ class AdapterRun(Run):
         **options: Any,
     ) -> None:
         super().__init__(*parts, **options)
-        self._is_stop_pending = is_stop_pending
-        self._trainer_settings = settings
+        self._hooks = self._context.hooks
+        self._hooks.is_stop_pending = is_stop_pending
+        self._hooks.settings = settings
+        # The rank may replace the state in the middle of the inner loop.
+        self._hooks.after_report = self._apply_split_mode
         self._splitting: Splitting | None = None
         self.warnings = self._warnings
         self.warnings.advice = dict(advice)
@@ -58,14 +60,20 @@ class AdapterRun(Run):
 
     def set_evaluator(self, evaluator: Evaluator) -> None:
         """Run ``evaluator`` after each :meth:`request_evaluation`. Call this once, before :meth:`steps`."""
-        self._set_evaluator(evaluator)
+        self._loop.set_evaluator(evaluator)
 
     def evaluate_locally(self) -> list[Any]:
         """Compute all chunks of the evaluator in this process, with the same seeds as if the ranks divided them."""
-        assert self._evaluation is not None and self._host is not None
-        requests = [Reply(EVALUATE, chunk) for chunk in range(self._evaluation.evaluator.num_chunks)]
+        evaluation = self._context.evaluation
+        assert evaluation is not None
         baseline = Baseline()
-        return [loads(self._evaluate(request, self._host.num_shards, baseline).payload) for request in requests]
+        values = []
+        for chunk in range(evaluation.evaluator.num_chunks):
+            self._context.seed_evaluation(num_shards=self._current_step.num_shards, chunk=chunk)
+            with self._loop.backend.protecting_parameters(baseline):
+                result = evaluation.chunk(chunk, self._state.modules)
+            values.append(loads(result.payload))
+        return values
 
     def skip_to(self, batch: int, epoch: int, index: int) -> None:
         """Skip to the batch at which a framework's checkpoint was saved. Call this before the first step completes."""
@@ -87,8 +95,7 @@ class AdapterRun(Run):
 
     def protecting_parameters(self) -> AbstractContextManager[None]:
         """Return a context that undoes changes to the parameters, for hooks that run on only one rank."""
-        assert self._host is not None
-        return self._state.protecting_parameters(self._host.memory_file, Baseline())
+        return self._loop.backend.protecting_parameters(Baseline())
 
     def find_undeclared_parameter(self) -> str | None:
         """Return the name of a parameter that has become trainable, but was not declared with ``unfreeze``."""
@@ -107,12 +114,6 @@ class AdapterRun(Run):
             self.warnings.advice.update(dict.fromkeys(LOSS_TOPICS, splitting.whole_batch_advice))
         self._splitting = splitting
         self._apply_split_mode()
-
-    def _report_shard(self, result: ShardResult) -> Reply:
-        reply = super()._report_shard(result)
-        # The rank may have replaced the state in the middle of the inner loop.
-        self._apply_split_mode()
-        return reply
 
     def _apply_split_mode(self) -> None:
         """Choose the mode unless the state has one, and give samples only to the shards that it uses."""

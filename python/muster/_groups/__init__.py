@@ -1,10 +1,11 @@
-"""The training loop of a program that shards its model across a replica group (``muster run --group-size``).
+"""The backend of a program that shards its model across a replica group (``muster run --group-size``).
 
 A replica group is a torchrun world that holds one copy of the model. A member's *position* is its rank there, and a
 *column* is the members at one position of all groups. A group computes a shard as one *slice* for each coordinate of
 the data mesh. Data sources, seeds and results treat a slice as they treat a shard without groups.
 
-- ``loop`` and ``connection``: the rank's commands. ``step`` and ``evaluation``: those that run the program's code.
+- ``membership``: joins the group. ``first_group``: the side effects that only one group performs.
+- ``backend`` and ``connection``: the rank's commands. ``step`` and ``evaluation``: those that run the program's code.
 - ``accumulator``, ``loss_scaling``, ``sums``, ``results`` and ``gradients``: from micro-batches to the mean gradient.
 - ``state`` and ``saving``: what is saved. ``layout``, ``files``, ``file_format``, ``hashing`` and ``export``: how.
 - ``support``, ``agreement`` and ``identity``: the checks within a group, and against a saved state.

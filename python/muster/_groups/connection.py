@@ -39,9 +39,7 @@ class Settings:
 
 
 class Connection:
-    """A connection to the rank. It has the attributes of a ``Host`` that the loops read, but no shared memory."""
-
-    memory_file = -1
+    """A connection to the rank. As an ``Endpoint``, it counts each slice as a shard."""
 
     def __init__(self, num_slices: int, settings: Settings) -> None:
         if Rank.is_connected:

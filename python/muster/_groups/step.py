@@ -15,8 +15,10 @@ from muster._groups.gradients import GroupGradients
 from muster._groups.members import Members
 from muster._groups.results import Mean, SliceReport
 from muster._groups.state import GroupState
-from muster._host.rank import COMPUTE, UPDATE, ShardResult
-from muster._loop.step import MAX_EXCHANGED_BYTES, Step, StepContext
+from muster._host.rank import Endpoint
+from muster._loop.actions import Compute, Update
+from muster._loop.context import RunContext
+from muster._loop.step import MAX_EXCHANGED_BYTES, NextAction, Step
 from muster._reduction.gradients import NotFinite
 from muster._replay.session import REPLAY
 from muster._results import Results
@@ -30,12 +32,19 @@ class GroupStep(Step):
     _gradients_type = GroupGradients
     _gradients: GroupGradients
 
-    def __init__(self, context: StepContext, state: GroupState, members: Members, accumulator: Accumulator) -> None:
-        super().__init__(context)
+    def __init__(
+        self,
+        context: RunContext,
+        host: Endpoint,
+        next_action: NextAction,
+        state: GroupState,
+        members: Members,
+        accumulator: Accumulator,
+    ) -> None:
+        super().__init__(context, host, next_action)
         self._state = state
         self._members = members
         self._accumulator = accumulator
-        self._slice = 0
         self._is_filler = False
         self._unreported: list[tuple[int, bytes, list[Results]]] = []
         # The weight of the current or last micro-batch.
@@ -46,11 +55,6 @@ class GroupStep(Step):
         self._checksum = PartChecksum(state, is_audit=False)
         # The fields of the update's report that identify its gradient and its samples.
         self.digests: dict[str, Any] = {}
-
-    @property
-    def shard(self) -> int:
-        self._current_results("step.shard")
-        return self._slice
 
     @property
     def source(self) -> Source:
@@ -75,17 +79,17 @@ class GroupStep(Step):
         versions = self._versions()
         batch, num_samples = micro_batch
         context.seed(slice_number, number)
-        self._slice = slice_number
+        self._shard = slice_number
         self._is_filler = is_filler
         self.weight = 0 if is_filler else num_samples
         self._results = results = Results(self.weight, checksum=self._state.checksum, num_samples=num_samples)
         batch_size = self._batch_position.batch_size or num_samples * self.num_shards
-        self._monitor.begin_micro_batch(context.step(), num_samples, batch_size)
+        self._monitor.begin_micro_batch(context.step, num_samples, batch_size)
         probe = None if is_filler else context.probe
         with probe.micro_batch(slice_number, number, batch, num_samples) if probe else nullcontext():
             if REPLAY and not is_filler:
                 peers = self._members.data_positions
-                REPLAY.begin_micro_batch(context.step(), slice_number, self.num_shards, self.source.rows, peers)
+                REPLAY.begin_micro_batch(context.step, slice_number, self.num_shards, self.source.rows, peers)
             yield batch
         self._results = None
         self._require_unchanged(versions)
@@ -108,7 +112,7 @@ class GroupStep(Step):
         last.without_gradient = unused
         last.frozen = [index for index, (_, value) in enumerate(self._state.parameters) if not value.requires_grad]
         assert context.identity is not None
-        last.experiment = context.identity.announcement(context.step(), number)
+        last.experiment = context.identity.announcement(context.step, number)
 
         def check(norms: list[float]) -> None:
             last.not_finite = "" if all(map(math.isfinite, norms)) else "?"
@@ -130,15 +134,15 @@ class GroupStep(Step):
             )
         self._state.fsdp.refresh_dtypes()
         buffers = self._state.buffers.snapshot()
-        while self._reply.action == COMPUTE:
+        while isinstance(self._action, Compute):
             self.mean = None
             self._gradients.watch_stale_gradients()
             done = set() if self._accumulator.is_recomputing else set(self._accumulator.sums.shards)
-            yield from self._accumulator.compute([shard for shard in self._reply.details if shard not in done], self)
+            yield from self._accumulator.compute([shard for shard in self._action.shards if shard not in done], self)
             self._state.require_buffers(buffers)
             self._report()
-            self._reply = self._context.request(ShardResult(0))
-        assert self._reply.action == UPDATE and self.mean is not None, self._reply
+            self._action = self._request()
+        assert isinstance(self._action, Update) and self.mean is not None, self._action
         self._state.fsdp.reshard()
         self._accumulator.sums.by_node.clear()
         self.reports = []
@@ -162,7 +166,7 @@ class GroupStep(Step):
 
     def _receive_gradients(self, shards: list[list[Results]], results: list[Results]) -> None:
         assert self.mean is not None
-        step = self._context.step()
+        step = self._context.step
         halves: list[float] = []
         self._context.reads.add(self._checksum(self.mean.tensors), halves.extend)
         self._gradients.receive_mean(self.mean, self._state, self._members, self._unit_weight(), step, self._locate)

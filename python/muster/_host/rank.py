@@ -65,15 +65,10 @@ class Reply:
     details: Any = None
 
 
-class Host(Protocol):
-    """The owner of the memory that holds the training state, which also decides the program's next action."""
+class Endpoint(Protocol):
+    """The job's settings and spike detector, which both a host and the rank of a replica group provide."""
 
-    memory: Tensor
-    # A descriptor of the file that `memory` maps from its start.
-    memory_file: int
     num_shards: int
-    # The step of the state in `memory`, or None if it holds no state yet.
-    step: int | None
     # Forked children must close these sockets. While any copy is open, the rank considers the
     # program alive.
     sockets: list[socket.socket]
@@ -81,12 +76,22 @@ class Host(Protocol):
     not_finite: str | None
     # The rank's `SkipPolicy`, or None if the host does not detect spikes.
     skip_policy: dict[str, Any] | None
+
+    def check_step(self, query: dict[str, Any]) -> list[Any]: ...
+
+
+class Host(Endpoint, Protocol):
+    """The owner of the memory that holds the training state, which also decides the program's next action."""
+
+    memory: Tensor
+    # A descriptor of the file that `memory` maps from its start.
+    memory_file: int
+    # The step of the state in `memory`, or None if it holds no state yet.
+    step: int | None
     # The settings for keeping the state on the device, or None if `memory` is to have a copy after every step.
     resident: dict[str, Any] | None
 
     def request(self, step: int, result: ShardResult | Status) -> Reply: ...
-
-    def check_step(self, query: dict[str, Any]) -> list[Any]: ...
 
     def report_loop_exit(self, step: int, status: Status) -> None: ...
 

@@ -83,7 +83,7 @@ class Barrier:
             self._position = self._position._replace(is_idle=True)
             self._publish()
 
-    def on_reply(self, action: int, is_first: bool) -> None:
+    def on_action(self, action: int, is_first: bool) -> None:
         """Record that the program begins an action of its host."""
         if self._path:
             self._is_first = is_first

@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 from muster._checks.warnings import Warnings
 from muster._host.launcher import starts_as_first_rank
-from muster._host.rank import FINISH, LOAD_STATE, UPDATE, Reply
+from muster._host.rank import FINISH, LOAD_STATE, UPDATE
 from muster._loop.barrier import BARRIER
 from muster._probe.profiler import CHECKPOINTS, PROFILER
 from muster._state.export import write
@@ -46,14 +46,14 @@ class FirstRank:
         """Release the ranks that wait for this process. Call this before waiting for the host."""
         BARRIER.on_request(step)
 
-    def on_reply(self, reply: Reply) -> None:
-        """Take over as rank 0 if the reply assigns that role. Call this before executing the reply's action."""
-        self.is_first = self._warnings.is_printing = reply.is_first
-        BARRIER.on_reply(reply.action, reply.is_first)
-        is_active = reply.is_first and reply.action != LOAD_STATE
-        if self.in_first_group and reply.action != LOAD_STATE:
+    def on_action(self, action: int, *, is_first: bool) -> None:
+        """Take over as rank 0 if the host assigns that role. Call this before executing the host's action."""
+        self.is_first = self._warnings.is_printing = is_first
+        BARRIER.on_action(action, is_first)
+        is_active = is_first and action != LOAD_STATE
+        if self.in_first_group and action != LOAD_STATE:
             self._repeat_exports()
-        elif reply.action in (UPDATE, LOAD_STATE, FINISH):
+        elif action in (UPDATE, LOAD_STATE, FINISH):
             self._exports = {}
         if is_active and not self._has_run_callbacks:
             for callback in self.callbacks:

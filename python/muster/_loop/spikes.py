@@ -9,7 +9,7 @@ import zlib
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from muster._host.rank import Host
+from muster._host.rank import Endpoint
 from muster._results import Results
 
 # The maximum number of sample indices that are reported for a shard.
@@ -21,7 +21,7 @@ _MAX_HISTORIES = 64
 class SpikeCheck:
     """The program's side of spike detection. ``position`` is the dictionary of that name in the run's state."""
 
-    def __init__(self, host: Host, position: dict[str, Any]) -> None:
+    def __init__(self, host: Endpoint, position: dict[str, Any]) -> None:
         self._host = host
         self._position = position
         policy = host.skip_policy or {}

@@ -1,60 +1,34 @@
 """``Step``, the inner loop over the micro-batches of one training step."""
 
 import math
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator, Iterator, Mapping
 from contextlib import nullcontext
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from torch import Tensor
 
 from muster._checks.monitor import LoopMonitor
-from muster._checks.warnings import Warnings
-from muster._data.phases import PhaseSchedule
 from muster._data.samples import BatchPosition
-from muster._host.rank import COMPUTE, UPDATE, Host, Reply, ShardResult
-from muster._loop.identity import Identity
+from muster._host.rank import Endpoint, ShardResult
+from muster._loop.actions import Action, Compute, Seek, Update
+from muster._loop.context import RunContext
 from muster._loop.spikes import SpikeCheck, is_unmeasured, shard_values
-from muster._probe.profiler import COMPUTING, DATA, MUSTER, PROFILER, UPDATING
+from muster._probe.profiler import COMPUTING, DATA, MUSTER, PROFILER, REDUCTION, UPDATING
 from muster._reduction.exchange import Exchange
 from muster._reduction.gradients import Gradients
 from muster._reduction.tied_weights import find_tied_layers, summing_in_place
 from muster._replay.session import REPLAY
 from muster._results import Results, add, concatenate, means, sums, to_transferable
-from muster._state.state import State
 from muster._tensors.dtensor import whole
-from muster._tensors.host_reads import HostReads
 from muster._tensors.memory import is_on_device
-
-if TYPE_CHECKING:
-    from muster._probe.recorder import Recorder
 
 # The maximum serialized size of the values of `add` and `gather` for all shards of a step.
 MAX_EXCHANGED_BYTES = 32 << 20
 
-
-@dataclass(frozen=True)
-class StepContext:
-    """The parts of a run that a step uses."""
-
-    state: State
-    host: Host
-    schedule: PhaseSchedule
-    warnings: Warnings
-    reads: HostReads
-    not_finite: str
-    # Returns the number of completed steps.
-    step: Callable[[], int]
-    # Seeds the random number generators for a shard and a micro-batch in it.
-    seed: Callable[[int, int], None]
-    # Reports a shard, and returns the next action.
-    request: Callable[[ShardResult], Reply]
-    stop: Callable[[], None]
-    # None in a single process, which never resumes.
-    identity: Identity | None
-    # Set only under `muster check` and `muster diff`.
-    probe: "Recorder | None"
+# The type of `Backend.next_action`.
+NextAction = Callable[[ShardResult | None], Action]
 
 
 class Step:
@@ -66,14 +40,15 @@ class Step:
     """
 
     _gradients_type = Gradients
-    # The outer loop sets this, and replaces it if the state moves to the host.
+    # The backend sets this, and replaces it if the state moves to the host.
     _exchange: Exchange
 
-    def __init__(self, context: StepContext) -> None:
+    def __init__(self, context: RunContext, host: Endpoint, next_action: NextAction) -> None:
         self._context = context
+        self._num_shards = host.num_shards
+        self._next_action = next_action
         state = context.state
-        host = context.host
-        self._gradients = self._gradients_type(state, context.reads, context.not_finite)
+        self._gradients = self._gradients_type(state, context.reads, host.not_finite or context.default_not_finite)
         self._spikes = SpikeCheck(host, state.position)
         if self._spikes.may_skip:
             self._gradients.allow_skipping(needs_exact_norms=self._spikes.skips_spikes)
@@ -87,8 +62,10 @@ class Step:
         self._results: Results | None = None
         self._sums: dict[str, Any] = {}
         self._gathered: dict[str, Any] = {}
-        self._reply = Reply(COMPUTE)
-        self._is_inner_loop_pending = self._has_diverged = False
+        self._action: Action = Compute(shards=[])
+        self._shard = 0
+        self._is_inner_loop_pending = False
+        self._has_diverged = False
 
     @property
     def epoch(self) -> int:
@@ -127,13 +104,13 @@ class Step:
     @property
     def num_shards(self) -> int:
         """The number of shards that each batch is split into."""
-        return self._context.host.num_shards
+        return self._num_shards
 
     @property
     def shard(self) -> int:
         """The shard of the current micro-batch."""
         self._current_results("step.shard")
-        return self._reply.shard
+        return self._shard
 
     @property
     def num_samples(self) -> int:
@@ -204,17 +181,32 @@ class Step:
                 " change them after optimizer.step()",
             )
         self._gradients.watch_stale_gradients()
-        while self._reply.action == COMPUTE:
+        while isinstance(self._action, Compute):
             self._enter_training_mode()
-            result = yield from self._compute(self._reply.shard)
-            self._reply = self._context.request(result)
-        assert self._reply.action == UPDATE, self._reply
+            (self._shard,) = self._action.shards
+            result = yield from self._compute(self._shard, self._action.plan)
+            self._action = self._request(result)
+        assert isinstance(self._action, Update), self._action
         self._enter_training_mode()
-        self._receive([Results.decode(payload) for payload in self._reply.payloads])
+        self._receive([Results.decode(payload) for payload in self._action.payloads])
         self._is_inner_loop_pending = False
         PROFILER.enter(UPDATING)
 
-    def _compute(self, shard: int) -> Generator[Any, None, ShardResult]:
+    def _request(self, result: ShardResult | None = None) -> Action:
+        """Report to the backend, and return the next action for the inner loop."""
+        PROFILER.enter(REDUCTION)
+        action = self._next_action(result)
+        if not isinstance(action, Update):
+            # The rank has only stored the shard.
+            PROFILER.part = MUSTER
+        PROFILER.enter(MUSTER)
+        while isinstance(action, Seek):
+            action = self._next_action(None)
+            self._seek()
+        self._context.hooks.after_report()
+        return action
+
+    def _compute(self, shard: int, plan: Mapping[str, Any] | None) -> Generator[Any, None, ShardResult]:
         """Yield the micro-batches of a shard, and leave the sum of their gradients with the exchange."""
         context = self._context
         state = self._context.state
@@ -227,17 +219,17 @@ class Step:
         if context.probe:
             context.probe.record_read()
         factor = self._current_factor if len(data.micro_batches) == 1 else None
-        area = self._exchange.begin_shard(shard, self._reply.details, factor)
+        area = self._exchange.begin_shard(shard, plan, factor)
         for number, (batch, num_samples) in enumerate(data.micro_batches):
             context.seed(shard, number)
             self._results = results = Results(num_samples, checksum=state.checksum, num_samples=num_samples)
             batch_size = self._batch_position.batch_size or num_samples * self.num_shards
-            self._monitor.begin_micro_batch(context.step(), num_samples, batch_size)
+            self._monitor.begin_micro_batch(context.step, num_samples, batch_size)
             moving_gradients = area.moving_gradients(is_first=number == 0)
             probing = context.probe.micro_batch(shard, number, batch, num_samples) if context.probe else nullcontext()
             with probing, moving_gradients as target, summing_in_place(self._tied_layers, target):
                 if REPLAY:
-                    REPLAY.begin_micro_batch(context.step(), shard, self.num_shards, self._phase.source.rows)
+                    REPLAY.begin_micro_batch(context.step, shard, self.num_shards, self._phase.source.rows)
                 PROFILER.enter(COMPUTING)
                 yield batch
                 PROFILER.enter(MUSTER)
@@ -258,14 +250,14 @@ class Step:
             state.buffers.write_contribution(before, area.buffer_views, results, context.reads)
             all_results.append(results)
         checksum: dict[str, float] = {}
-        if purpose := (self._reply.details or {}).get("audit"):
+        if purpose := (plan or {}).get("audit"):
             checksum["checksum_high"], checksum["checksum_low"] = divmod(self._exchange.shard_checksum(), 1 << 32)
         if purpose == "recompute":
             self._exchange.discard_shard()
             return ShardResult(shard, metrics=checksum)
         all_results[-1].report = data.report
         if context.identity:
-            all_results[-1].experiment = context.identity.announcement(context.step(), shard)
+            all_results[-1].experiment = context.identity.announcement(context.step, shard)
         limit = MAX_EXCHANGED_BYTES // self.num_shards // len(all_results)
         payload = self._exchange.end_shard(lambda: b"".join(results.encode(limit) for results in all_results))
         return ShardResult(shard, sum(results.num_samples for results in all_results), data.digest, payload, checksum)
@@ -298,7 +290,7 @@ class Step:
         state = self._context.state
         results = [result for shard in shards for result in shard]
         num_samples = sum(result.num_samples for result in results)
-        PROFILER.end_step(context.step() + 1, num_samples)
+        PROFILER.end_step(context.step + 1, num_samples)
         PROFILER.enter(DATA)
         cursor, ends_epoch = self._phase.source.advance([shard[-1].report for shard in shards], self._batch_position)
         PROFILER.enter(MUSTER)
@@ -310,7 +302,7 @@ class Step:
                 " on every rank, not under `if run.is_first`, and only from shared values such as run.means"
             )
         if context.identity:
-            context.identity.receive([shard[-1].experiment for shard in shards], context.step())
+            context.identity.receive([shard[-1].experiment for shard in shards], context.step)
         self._monitor.receive(results)
         self._receive_gradients(shards, results)
         self._batch_position = replace(self._batch_position, ends_epoch=ends_epoch, batch_size=num_samples)
@@ -318,17 +310,17 @@ class Step:
         self._sums = sums(results)
         self._gathered = concatenate(result.gathered for result in results)
         if any(result.stop for result in results):
-            context.stop()
+            context.is_stopping = True
         if context.probe:
             context.probe.record_gradient(ends_epoch and self._is_last_round())
-        context.seed(self.num_shards, 0)
+        context.seed(self.num_shards)
 
     def _receive_gradients(self, shards: list[list[Results]], results: list[Results]) -> None:
         context = self._context
         state = self._context.state
         area, norm = self._exchange.mean()
         self._gradients.digest = self._exchange.digest
-        self._gradients.receive(area, norm, shards, self._unit_weight(), context.step(), self._phase.source.rows)
+        self._gradients.receive(area, norm, shards, self._unit_weight(), context.step, self._phase.source.rows)
         self._check_spike(shards, width=1, frozen=next((result.frozen for result in results if result.num_samples), []))
         if self._gradients.skipped_name:
             context.warnings.warn(
@@ -356,14 +348,14 @@ class Step:
         # Another phase, round or set of frozen parameters has other typical values.
         is_named = isinstance(self.round, str)
         kind = context.schedule.number, self.round if is_named else self._round_number, frozen
-        self._gradients.follow(self._spikes.verdict(context.step() + 1, kind, shards, partial(self._rows, width)))
+        self._gradients.follow(self._spikes.verdict(context.step + 1, kind, shards, partial(self._rows, width)))
 
     def _rows(self, width: int, shard: int) -> list[int]:
         numbers = range(shard * width, (shard + 1) * width)
         return [row for number in numbers for row in self._phase.source.rows(number)]
 
-    def _begin(self, reply: Reply) -> None:
-        self._reply = reply
+    def _begin(self, action: Action) -> None:
+        self._action = action
         self._is_inner_loop_pending = True
         self._gradients.begin_step()
         self._seek()
@@ -371,7 +363,7 @@ class Step:
     def _seek(self) -> None:
         """Select the data of the step that follows the current state."""
         PROFILER.enter(DATA)
-        self._phase, self._batch_position, self._round_number = self._context.schedule.seek(self._context.step())
+        self._phase, self._batch_position, self._round_number = self._context.schedule.seek(self._context.step)
         PROFILER.enter(MUSTER)
 
     def _enter_training_mode(self) -> None:

@@ -31,7 +31,7 @@ class Collectives:
         # Reading the loss right away would wait for the device.
         losses = step._current_results("backward").gathered[f"loss {step.shard}"] = []
         step._context.reads.add(loss, losses.extend)
-        if step._context.step() >= self._trigger_step:
+        if step._context.step >= self._trigger_step:
             step.add(triggers=1)
 
     def receive(self, run: ScriptRun, loss: Tensor) -> None:

@@ -8,15 +8,13 @@ It adds these keys to the state's position.
 
 import os
 import signal
-from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from muster._adapter.run import AdapterRun
 from muster._data.phases import UNKNOWN_STEPS
 from muster._data.sources import Source
-from muster._host.rank import Reply, ShardResult, Status
+from muster._loop.host import HostBackend
 from muster._loop.step import Step
-from muster._state.weights import Baseline
 from muster.accelerate._process import SHARDS_VARIABLE
 from muster.accelerate._state import Notes, ScriptState
 
@@ -42,7 +40,9 @@ class Position(NamedTuple):
 class ScriptRun(AdapterRun):
     """A run of unknown length. It is its own evaluator: an empty evaluation is the barrier at the end of an epoch."""
 
-    num_chunks = num_samples = 1
+    num_chunks = 1
+    num_samples = 1
+    _state_type = ScriptState
     _state: ScriptState
 
     def __init__(self, *parts: Any, source: Source, **options: Any) -> None:
@@ -54,7 +54,15 @@ class ScriptRun(AdapterRun):
         self.current: Step | None = None
         # Whether this process has become the main one, and its predecessor may not have finished the last epoch.
         self.owes_epoch = False
-        self._has_ended_epoch_as_first = self._is_exhausted = self._is_isolated = False
+        self._has_ended_epoch_as_first = False
+        self._is_exhausted = False
+        self._is_isolated = False
+        self._hooks.after_connect = self._after_connect
+        self._hooks.before_load = self._before_load
+        self._hooks.is_exhausted = lambda: self._is_exhausted
+        self._hooks.is_evaluation_empty = True
+        # Keep the notices until it is known whether training continues.
+        self._hooks.prints_notices = True
         self.set_evaluator(self)  # type: ignore[arg-type]
         self._remaining = self.steps(source, count=UNKNOWN_STEPS)
 
@@ -68,7 +76,7 @@ class ScriptRun(AdapterRun):
     @property
     def is_in_update(self) -> bool:
         """Whether the current step's gradient is complete, and the step has not been saved yet."""
-        return self.current is not None and not self.current._is_inner_loop_pending and not self._is_counted
+        return self.current is not None and not self.current._is_inner_loop_pending and not self._loop.is_counted
 
     def progress(self) -> Position:
         """Return the position, counting a step as soon as its gradient is complete."""
@@ -81,7 +89,7 @@ class ScriptRun(AdapterRun):
         """Return the current step, with the state that the previous one has saved."""
         if self._is_isolated:
             self.revert()
-        super()._print_notices()
+        self._loop.print_notices()
         self.position.pop("ended", None)
         return self._current_step
 
@@ -101,7 +109,7 @@ class ScriptRun(AdapterRun):
         if self.current is not None and not self._is_isolated:
             self._is_isolated = True
             self._state.copy_to_host()
-            self._detach()
+            self._loop.backend.detach()
 
     def revert(self) -> None:
         """Discard the changes since :meth:`isolate`."""
@@ -114,42 +122,37 @@ class ScriptRun(AdapterRun):
         if self.current is not None:
             if self._is_isolated:
                 # The memory still has the saved state.
-                assert self._host is not None
-                self._host.report_loop_exit(self.step, self._status(left="before_update"))
+                assert isinstance(self._loop.backend, HostBackend)
+                self._loop.backend.report_exit("before_update")
             else:
-                self._on_early_exit()
+                self._loop.on_early_exit()
         self.current = None
         self._remaining.close()
         self.source.close()
 
     def check_finished(self) -> None:
         """Raise an error if the finished job belongs to another experiment."""
-        if self._identity:
-            self._identity.check_finished(self.step)
+        if self._context.identity:
+            self._context.identity.check_finished(self.step)
 
     def placeholder(self) -> Any:
         """Return any training batch."""
         if self.current is None:
             self._schedule.seek(self.step)
+        num_shards = self._context.default_shards
         # In a step with fewer batches than shards, some shards are empty.
-        return next(batch for shard in range(self._shards) for batch, _ in self.source.read(shard).micro_batches)
+        return next(batch for shard in range(num_shards) for batch, _ in self.source.read(shard).micro_batches)
 
     def finish(self, metrics: dict[str, float]) -> None:
         """Record that all remaining ranks have finished an epoch."""
         self.owes_epoch = self.is_first and not self._has_ended_epoch_as_first
 
-    def _evaluate(self, reply: Reply, num_shards: int, baseline: Baseline | None) -> ShardResult:
-        return ShardResult(0)
-
-    def _create_state(self, parts: Sequence[Any], reserve_bytes: int, unfreeze: Any, data_mesh: Any) -> ScriptState:
-        return ScriptState(parts, reserve_bytes, unfreeze)
-
-    def _connect(self) -> None:
-        super()._connect()
+    def _after_connect(self) -> None:
+        num_shards = self._context.default_shards
         step = self._current_step
-        if step.num_shards != self._shards:
+        if step.num_shards != num_shards:
             raise SystemExit(
-                f"the job has {step.num_shards} shards, but the script was prepared for {self._shards}; install the"
+                f"the job has {step.num_shards} shards, but the script was prepared for {num_shards}; install the"
                 f" same version of the muster command and its Python package, or set"
                 f" {SHARDS_VARIABLE}={step.num_shards}"
             )
@@ -157,14 +160,7 @@ class ScriptRun(AdapterRun):
         step._monitor._analyzes_loss = False
         self.warnings.topics.add("batch norm")
 
-    def _status(self, **fields: Any) -> Status:
-        return super()._status(**fields, exhausted=self._is_exhausted)
-
-    def _print_notices(self) -> None:
-        """Keep the notices until it is known whether training continues."""
-
-    def _load_state(self, reply: Reply) -> None:
-        if self.current is not None and reply.step != self.step:
+    def _before_load(self, step: int) -> None:
+        if self.current is not None and step != self.step:
             # The script's variables cannot jump to another step. The rank restarts it with the new state.
             os.kill(os.getpid(), signal.SIGKILL)
-        super()._load_state(reply)

@@ -20,7 +20,7 @@ class Killed(BaseException):
 
 
 def kill(run):
-    raise Killed(run.step, run._host.memory.clone())
+    raise Killed(run.step, run._loop.backend.host.memory.clone())
 
 
 def create_model(dtype=torch.float32):
@@ -82,7 +82,7 @@ class AveragedWeightsTest(unittest.TestCase):
             host.step, host.memory[:] = caught.exception.args
             return host
 
-        with mock.patch("muster._loop.outer.create_host", create_host):
+        with mock.patch("muster._loop.handshake.create_host", create_host):
             return program()
 
     def test_loops_equal_plain_ones_through_a_kill_after_a_swap(self):

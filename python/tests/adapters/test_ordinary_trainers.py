@@ -43,7 +43,7 @@ def through_a_kill(program, restarted=None, step=5):
         return host
 
     saved = []
-    with mock.patch("muster._loop.outer.create_host", create_host):
+    with mock.patch("muster._loop.handshake.create_host", create_host):
         try:
             program()
         except Killed:

@@ -73,6 +73,10 @@ def point(name):
     kill_point(name, run.step + 1, run.is_first)
 
 
+def current_resident():
+    return getattr(run._loop.backend, "resident", None)
+
+
 def install_kill_points():
     transfer = Group.exchange
     execute = Resident.execute
@@ -82,7 +86,7 @@ def install_kill_points():
 
     def reduce_scatter_with_point(buffer, sums):
         global num_second_stages
-        if any(buffer in buffers[1:] for buffers in run._resident.exchange._worker.reducer._buffers.values()):
+        if any(buffer in buffers[1:] for buffers in current_resident().exchange._worker.reducer._buffers.values()):
             point("between stages")
             num_second_stages += 1
         reduce_scatter(buffer, sums)
@@ -167,8 +171,8 @@ def backward(step, x, y):
         step.weigh(1 + int(y.sum()))
     is_poisoned = settings.late == "nan" and run.step == 6 and step.shard == 1
     (loss * float("nan") if is_poisoned else loss).backward(retain_graph=settings.late == "backward")
-    if run._resident and run._resident.exchange._running:
-        measurements["early_buckets"] = run._resident.exchange._running.num_started
+    if current_resident() and current_resident().exchange._running:
+        measurements["early_buckets"] = current_resident().exchange._running.num_started
     point("backward")
     if settings.late == "weigh":
         step.weigh(1 + int(y.sum()))
@@ -213,7 +217,7 @@ exchange.HAS_GRADIENT_HOOK &= settings.overlaps_on_first or not run.is_first
 for step in run.steps(data, 36, count=settings.steps, micro_batch_size=settings.micro_batch_size):
     measurements = {"early_buckets": 0}
     if run.step + 1 == settings.network_error_at:
-        break_link(run._resident.exchange.group)
+        break_link(current_resident().exchange.group)
     for x, y in step:
         backward(step, x, y)
     point("update")
@@ -231,10 +235,10 @@ for step in run.steps(data, 36, count=settings.steps, micro_batch_size=settings.
         pickle.dumps(optimizer.state_dict()["state"][1])
     if settings.event == "break" and run.step == 6:
         break
-    shared_bytes = 512 * os.fstat(run._host.memory_file).st_blocks
+    shared_bytes = 512 * os.fstat(run._loop.backend.host.memory_file).st_blocks
     measurements.update(optimizer_bytes=optimizer_bytes(), shared_bytes=shared_bytes, total=dict(counters))
-    if run._resident and run._resident.exchange.group:
-        measurements.update(machines=run._resident.exchange.group.machines, second_stages=num_second_stages)
+    if current_resident() and current_resident().exchange.group:
+        measurements.update(machines=current_resident().exchange.group.machines, second_stages=num_second_stages)
     report("step", step=run.step + 1, pid=os.getpid(), **measurements)
 
 digest = hashlib.sha256()

@@ -6,7 +6,7 @@ from unittest import mock
 
 import muster
 import torch
-from muster._loop.outer import OuterLoop
+from muster._loop.host import HostBackend
 from muster._reduction import all_reduce, overlap
 from muster._reduction.exchange import GroupExchange
 from muster._reduction.group import Group
@@ -33,9 +33,10 @@ class IdlePeer(Group):
 class LocalExchange(GroupExchange):
     """Gives itself the plans and the commands that a rank would send."""
 
-    def __init__(self, run):
-        super().__init__(run._state, run._host.num_shards, False, run._reads, run._warnings)
-        self.group = IdlePeer(run._state.device, self._num_shards)
+    def __init__(self, backend):
+        context = backend._context
+        super().__init__(context.state, backend.host.num_shards, False, context.reads, context.warnings)
+        self.group = IdlePeer(context.state.device, self._num_shards)
         self._holdings = [[(0, self._num_shards)], []]
 
     def begin_shard(self, shard, _, current_factor):
@@ -55,7 +56,7 @@ class LocalExchange(GroupExchange):
 @contextmanager
 def reducing_on_device():
     with (
-        mock.patch.object(OuterLoop, "_create_exchange", lambda run: LocalExchange(run)),
+        mock.patch.object(HostBackend, "_create_exchange", lambda backend: LocalExchange(backend)),
         mock.patch.object(all_reduce, "_BUCKET_SIZE", WIDTH * WIDTH),
         # A checksum shrinks in proportion to its bucket.
         mock.patch.object(overlap, "_NUM_COLUMNS", 5),

@@ -36,7 +36,7 @@ for step in run.steps(range(4), batch_size=4, count=2):
     for _ in step:
         draws = compute()
         # Only a process's first call infers the shapes, so a restart must not depend on that extra pass.
-        run._seed(step.shard)
+        run._context.seed(step.shard)
         assert compute() == draws
         dist.all_gather_object(members := [None] * 4, draws)
         assert members[0] == members[1] and members[2] == members[3]
