@@ -15,21 +15,15 @@ ranks with bitwise-identical results. If any rank is killed, training continues 
 
 # The layout of this package. `_run` has the public class `Run`, and `_training` prepares the process on import. Each of
 # these subpackages has an overview, and imports only from those after it: `_groups`, `_loop`, `_probe`, `_reduction`,
-# `_checks`, `_state`, `_data`, `_host`, `_replay`, `_tensors`. The adapters, such as `lightning` and `transformers`,
-# build on `_adapter`. The rest are helpers.
+# `_checks`, `_state`, `_data`, `_host`, `_replay`, `_tensors`, `_internals`. The adapters, such as `lightning` and
+# `transformers`, build on `_adapter`. The rest are helpers.
 
 import os
-import traceback
 from typing import TYPE_CHECKING
 
+from muster._internals import frames as _frames
+
 __all__ = ["Run", "Step", "Stream"]
-
-
-def _is_imported_for_client() -> bool:
-    """Whether Python is running this file only as the parent package of ``muster.client``."""
-    # The import system has no public way to tell. If this private name changes, the client imports an installed torch.
-    frames = (frame for frame, _ in traceback.walk_stack(None) if frame.f_code.co_name == "_find_and_load")
-    return any(frame.f_locals.get("name") == "muster.client" for frame in frames)
 
 
 if TYPE_CHECKING:
@@ -45,7 +39,7 @@ else:
 
     # A plain `import muster` cannot be lazy, because it must seed before the program creates its model. The ranks of a
     # job need that seed whichever module they import first.
-    if "MUSTER_RANK_JOB" in os.environ or not _is_imported_for_client():
+    if "MUSTER_RANK_JOB" in os.environ or not _frames.is_importing("muster.client"):
         try:
             from muster._training import Run, Step, Stream
         except ModuleNotFoundError as error:

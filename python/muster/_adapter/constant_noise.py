@@ -9,7 +9,8 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.utils._python_dispatch import TorchDispatchMode
+
+from muster._internals import operators
 
 # The operators that fill a tensor from one distribution.
 _FILLS = {"rand", "randn", "randint", "uniform", "normal", "random", "exponential", "bernoulli"}
@@ -21,7 +22,7 @@ _INTERVAL = 0.1
 _MAX_DRAWS = 20_000
 
 
-class ConstantNoise(TorchDispatchMode):
+class ConstantNoise(operators.TorchDispatchMode):
     """Turns off dropout, and fills every other random tensor with a single random number.
 
     The exception is a mask with a row per sample, as in masked language modeling. It sets how many labels each sample
@@ -52,7 +53,7 @@ class ConstantNoise(TorchDispatchMode):
         return result
 
     def _call(self, func: Any, args: list[Any], kwargs: dict[str, Any]) -> Any:
-        if not hasattr(func, "_schema"):
+        if not operators.schema.exists(func):
             return func(*args, **kwargs)
         name, argument_names = _describe(func)
         for position, argument in enumerate(argument_names[: len(args)]):
@@ -114,7 +115,8 @@ class ConstantNoise(TorchDispatchMode):
 @cache
 def _describe(func: Any) -> tuple[str, list[str]]:
     """Return the name of an operator, and those of its arguments."""
-    return func._schema.name.removeprefix("aten::"), [argument.name for argument in func._schema.arguments]
+    schema = operators.schema(func)
+    return schema.name.removeprefix("aten::"), [argument.name for argument in schema.arguments]
 
 
 def _keep_all(tensor: Tensor, probability: Tensor | float | None = None, *, is_in_place: bool) -> Tensor:

@@ -20,6 +20,7 @@ from muster._host.launcher import (
     require_ranks,
     starts_as_first_rank,
 )
+from muster._internals import others
 from muster._loop.barrier import BARRIER
 
 _run: AdapterRun | None = None
@@ -69,12 +70,13 @@ def leave_torchrun_mode(num_shards: int, is_default: bool) -> None:
 @cache
 def patch_partial_state() -> None:
     """Patch ``PartialState``. This has no effect in torchrun mode or outside Muster."""
-    for name in ("is_main_process", "is_local_main_process"):
-        setattr(PartialState, name, override_on_other_ranks(getattr(PartialState, name), False))
-    PartialState.main_process_first = with_lock(PartialState.main_process_first)
-    PartialState.local_main_process_first = with_lock(PartialState.local_main_process_first)
+    patches = others.PartialStatePatches(PartialState)
+    for patch in patches.is_main:
+        patch.wrap(override_on_other_ranks, value=False)
+    for patch in patches.main_first:
+        patch.wrap(with_lock)
     if BARRIER.open():
-        PartialState.wait_for_everyone = _with_barrier(PartialState.wait_for_everyone)
+        patches.barrier.wrap(_with_barrier)
 
 
 def override_on_other_ranks(original: property, value: int) -> property:
@@ -107,9 +109,9 @@ def with_lock(original: Callable[..., AbstractContextManager[None]]) -> Callable
     return locked
 
 
-def _with_barrier(original: Callable[[Any], None]) -> Callable[[Any], None]:
+def _with_barrier(original: Callable[[PartialState], None]) -> Callable[[PartialState], None]:
     @wraps(original)
-    def wait_for_everyone(state: Any) -> None:
+    def wait_for_everyone(state: PartialState) -> None:
         # Inside `main_process_first`, rank 0 may be waiting for this process's lock.
         if has_process_group() or _has_lock:
             original(state)

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from itertools import accumulate, islice
 from typing import Any
 
+from muster._internals import pytorch
 from muster._tensors.dtensor import mesh_of
 
 # An autograd node. PyTorch has no common base class for them.
@@ -211,10 +212,7 @@ def _kind(node: Node) -> str:
 
 def _saved(node: Node, name: str) -> Any:
     try:
-        # Reading a checkpointed tensor would repeat its forward pass.
-        if getattr(getattr(node, f"_raw_saved_{name}", None), "unpack_hook", None):
-            return None
-        return getattr(node, f"_saved_{name}", None)
+        return pytorch.saved_for_backward(node, name)
     except RuntimeError:
         # The value was freed or modified, which the backward pass reports.
         return None

@@ -21,6 +21,7 @@ from muster._data.samples import (
     single_threaded,
     unwrap_all,
 )
+from muster._internals import pytorch
 from muster._random import seed_for
 
 
@@ -267,12 +268,11 @@ def single_worker_info(loader: DataLoader[Any]) -> Iterator[None]:
     try:
         yield
     finally:
-        torch.utils.data._utils.worker._worker_info = previous
+        pytorch.set_worker_info(previous)
 
 
 def _set_worker_info(loader: DataLoader[Any], number: int, num_workers: int) -> None:
-    worker = torch.utils.data._utils.worker
-    worker._worker_info = worker.WorkerInfo(id=number, num_workers=num_workers, seed=0, dataset=loader.dataset)
+    pytorch.set_worker_info(pytorch.create_worker_info(loader.dataset, number=number, num_workers=num_workers))
 
 
 def _read_batch(dataset: Any, indices: list[Any]) -> Any:

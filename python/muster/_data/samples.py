@@ -12,9 +12,10 @@ import torch
 from torch.utils.data import IterableDataset, Subset, TensorDataset, default_collate
 
 from muster._data.generators import OwnedGenerators
+from muster._internals import others
 
 # The attributes through which PyTorch and Hugging Face Datasets wrap samplers and datasets.
-_WRAPPED = ("batch_sampler", "sampler", "dataset", "_ex_iterable", "ex_iterable")
+_WRAPPED = ("batch_sampler", "sampler", "dataset", others.WRAPPED_EXAMPLES, "ex_iterable")
 _WRAPPED_LISTS = ("datasets", "ex_iterables")
 
 

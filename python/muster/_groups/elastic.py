@@ -27,6 +27,7 @@ from muster._groups.members import Members
 from muster._groups.state import GroupState
 from muster._groups.step import GroupStep
 from muster._host.tree import Node, children
+from muster._internals import pytorch
 from muster._reduction.schedule import plan_additions
 from muster._results import Results
 from muster._tensors.dtensor import local
@@ -168,7 +169,7 @@ class _BackwardPass:
         if size == 1:
             # FSDP skips the reduce-scatter.
             self._received = self._outgoing(local(gradient).reshape(1, -1))
-        gradient._local_tensor = UnavailableGradient(local(gradient))
+        pytorch.local_tensor.set(gradient, UnavailableGradient(local(gradient)))
         self.gradients[index] = gradient
         length = math.ceil(len(parameter) / size) * parameter.shape[1:].numel()
         rows = self._received[:, :length]

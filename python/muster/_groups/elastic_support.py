@@ -10,10 +10,10 @@ from torch.distributed import ProcessGroup
 from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
-from torch.utils._python_dispatch import TorchDispatchMode
 
 from muster._groups.members import Members
 from muster._groups.state import GroupState
+from muster._internals import distributed, operators, sharding
 from muster._state.optimizer_slots import ELEMENTWISE
 
 _PURE_FSDP = "apply only fully_shard, to the whole model, with a one-dimensional mesh of WORLD_SIZE processes"
@@ -92,7 +92,8 @@ def rounds_by_position(kind: Any, options: dict[str, Any], dtype: torch.dtype, d
 @contextmanager
 def refusing_all_reduce() -> Iterator[None]:
     """Refuse ``dist.all_reduce`` among members, which would combine the shards that happen to run together."""
-    original = vars(ProcessGroup)["allreduce"]
+    patch = distributed.all_reduce_patch()
+    original = patch.current()
 
     def allreduce(group: ProcessGroup, *args: Any, **kwargs: Any) -> Any:
         if group.size() > 1:
@@ -100,25 +101,22 @@ def refusing_all_reduce() -> Iterator[None]:
         return original(group, *args, **kwargs)
 
     # A dispatch mode would slow down every operation of the model, and disable torch.compile.
-    ProcessGroup.allreduce = allreduce
-    try:
+    with patch.installed(allreduce):
         yield
-    finally:
-        ProcessGroup.allreduce = original
 
 
 class UnavailableGradient(Tensor):
     """Stands for a member's part of ``.grad`` in the inner loop. It has no memory, and refuses every operation."""
 
     def __new__(cls, like: Tensor) -> "UnavailableGradient":
-        return Tensor._make_wrapper_subclass(cls, like.shape, dtype=like.dtype, device=like.device)
+        return operators.without_storage(cls, like)
 
     @classmethod
     def __torch_dispatch__(cls, func: Any, types: Any, args: Sequence[Any] = (), kwargs: Any = None) -> Any:
         raise gradient_refusal()
 
 
-class UpdateGuard(TorchDispatchMode):
+class UpdateGuard(operators.TorchDispatchMode):
     """Raises an error for an operation on sharded tensors whose result depends on the number of their parts."""
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: Any = None) -> Any:
@@ -153,7 +151,7 @@ def _layout_problems(state: GroupState, members: Members) -> Iterator[str]:
         place = [getattr(group.mesh_info, key, None) for key in ("shard_mesh_rank", "shard_mesh_size")]
         if place == [members.position, members.size] and group.mesh_info.mesh.ndim == 1:
             dimensions.update({id(each.sharded_param): each.fsdp_placement.dim for each in group.fsdp_params})
-        if group.gradient_divide_factor is not None or group._all_reduce_hook is not None:
+        if group.gradient_divide_factor is not None or sharding.all_reduce_hook(group) is not None:
             yield _describe(
                 "set_gradient_divide_factor and set_all_reduce_hook", "remove them, and set weights with step.weigh"
             )

@@ -14,6 +14,7 @@ from torch import Tensor
 
 from muster._groups.file_format import as_bytes
 from muster._groups.layout import OWNER, Layout, Part
+from muster._internals import distributed
 from muster._state.export import encode_header, write_pieces
 
 _PIECE_BYTES = 64 << 20
@@ -57,7 +58,7 @@ def export(path: str | os.PathLike[str], weights: Mapping[str, Any], buffers: Co
 
 def _wait_for_members() -> None:
     """Meet in the store. A collective could hang, or be paired with an unrelated one of an absent member."""
-    store = dist.distributed_c10d._get_default_store()
+    store = distributed.default_store()
     call = next(_calls)
     key = f"muster/export/{call}"
     size = dist.get_world_size()

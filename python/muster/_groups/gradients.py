@@ -12,6 +12,7 @@ from muster._groups.layout import distribute_like
 from muster._groups.members import Members
 from muster._groups.results import Mean
 from muster._groups.state import GroupState
+from muster._internals import operators
 from muster._reduction.gradients import Gradients, NotFinite
 from muster._tensors.dtensor import local
 
@@ -51,10 +52,10 @@ class GroupGradients(Gradients):
         total_weight = math.fsum(result.weight for results in mean.slices for result in results)
         self._scale = unit_weight * len(mean.slices) / total_weight if total_weight else 1.0
         if tensors and self._scale != 1:
-            torch._foreach_mul_(tensors, self._scale)
+            operators.scale_each(tensors, self._scale)
         norms: list[float] = []
         if tensors:
-            self._reads.add(torch.stack(torch._foreach_norm(tensors)), norms.extend)
+            self._reads.add(torch.stack(operators.norm_of_each(tensors)), norms.extend)
         self._reads.flush()
         owned = (norm for (name, _), norm in zip(self._named, norms, strict=True) if state.layout.parts[name].is_owned)
         self._norm = math.hypot(*owned) / self._scale

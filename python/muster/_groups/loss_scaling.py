@@ -8,6 +8,7 @@ import torch
 from torch import Tensor
 
 from muster._checks.loss_graph import walk
+from muster._internals import pytorch
 
 
 class LossScaler:
@@ -17,8 +18,8 @@ class LossScaler:
         self._factor: Callable[[], float] | None = None
         # The factor of the current micro-batch's backward passes, once one has begun.
         self._applied: float | None = None
-        self._original = torch.autograd.backward
-        torch.autograd.backward = self._backward
+        self._original = pytorch.BACKWARD.current()
+        pytorch.BACKWARD.install(self._backward)
 
     def begin(self, factor: Callable[[], float]) -> None:
         """Scale the losses of a micro-batch by the result of ``factor``."""
@@ -48,7 +49,7 @@ class LossScaler:
 
     def close(self) -> None:
         """Restore ``torch.autograd.backward``."""
-        torch.autograd.backward = self._original
+        pytorch.BACKWARD.install(self._original)
 
     def _backward(self, tensors: Any, grad_tensors: Any = None, *args: Any, **kwargs: Any) -> None:
         with ExitStack() as stack:

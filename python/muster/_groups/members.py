@@ -8,6 +8,7 @@ from typing import Any
 
 import torch
 
+from muster._internals import distributed
 from muster._reduction.group import Group, GroupError
 from muster._serialize import dumps, loads
 
@@ -33,7 +34,7 @@ class Members:
             # Another member may still be loading data for longer than connecting may take. The store has the timeout
             # that the program has chosen.
             _wait_for_all(self.position, self.size, f"muster/arrived/{next(_connection_numbers)}")
-            self._group.timeout = torch.distributed.distributed_c10d._get_default_store().timeout
+            self._group.timeout = distributed.default_store().timeout
         store = f"{os.environ['MASTER_ADDR']}:{os.environ['MASTER_PORT']}"
         with _reporting_lost_members():
             self._group.connect(store, host, prefix=f"muster/members/{next(_connection_numbers)}")
@@ -91,6 +92,6 @@ def _reporting_lost_members() -> Iterator[None]:
 
 
 def _wait_for_all(position: int, size: int, prefix: str) -> None:
-    store = torch.distributed.distributed_c10d._get_default_store()
+    store = distributed.default_store()
     store.set(f"{prefix}/{position}", "1")
     store.wait([f"{prefix}/{other}" for other in range(size)])

@@ -4,13 +4,13 @@ Only a stage's forward pass gets them. The rest of the loop may draw noise for t
 stage's target, which must be equal. Tensor-parallel members run the same stage, so their seeds stay equal too.
 """
 
-import sys
 from collections import Counter
 from contextlib import ExitStack
 from typing import Any
 
 import torch
 
+from muster._internals import sharding
 from muster._random import seed_for
 
 
@@ -28,11 +28,11 @@ class StageSeeds:
 
     def install(self, patches: ExitStack) -> None:
         """Wrap the stages' forward pass until ``patches`` is closed."""
-        if not (module := sys.modules.get("torch.distributed.pipelining.stage")):
+        patch = sharding.stage_forward_patch()
+        if patch is None:
             return
         # A module hook would also count the pass with which each new process infers the shapes.
-        base = module._PipelineStageBase
-        original = base.forward_one_chunk
+        original = patch.current()
 
         def forward_one_chunk(stage: Any, *args: Any, **kwargs: Any) -> Any:
             self.has_seeded = True
@@ -43,5 +43,4 @@ class StageSeeds:
             seed_for(self._key, number)
             return output
 
-        patches.callback(setattr, base, "forward_one_chunk", original)
-        base.forward_one_chunk = forward_one_chunk
+        patches.enter_context(patch.installed(forward_one_chunk))

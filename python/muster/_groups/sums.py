@@ -9,6 +9,7 @@ from torch import Tensor
 
 from muster._groups.connection import Command, Settings
 from muster._host.tree import Node, parent_and_sibling
+from muster._internals import operators
 from muster._reduction.all_reduce import AllReduce, Bucket, Term, Worker
 from muster._reduction.gradient_area import GradientArea
 from muster._reduction.group import AbortListener, Group
@@ -43,7 +44,7 @@ class PartialSums:
                 break
             totals = self.by_node.pop(sibling)
             if tensors:
-                torch._foreach_add_(totals, tensors)
+                operators.add_each(totals, tensors)
             node = parent
             tensors = totals
         if node == self.root and num_shards > 1:

@@ -3,7 +3,6 @@
 from collections.abc import Iterator
 from typing import Any
 
-from torch.nn.modules.batchnorm import _NormBase
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
@@ -11,6 +10,7 @@ from muster._groups.elastic_support import elastic_problems
 from muster._groups.members import Members, positions_in
 from muster._groups.state import GroupState
 from muster._host.launcher import is_trial
+from muster._internals import pytorch
 from muster._reduction.resident import resident_problem
 from muster._state.bitsandbytes import is_from_bitsandbytes
 from muster._state.optimizer_modes import find_modes
@@ -65,7 +65,7 @@ def _part_problems(state: GroupState) -> Iterator[str]:
                 "a replica group does not support DistributedDataParallel; remove it, because Muster averages gradients"
                 " across groups"
             )
-        if isinstance(module, _NormBase) and module.training and module.track_running_stats:
+        if isinstance(module, pytorch.NormBase) and module.training and module.track_running_stats:
             yield (
                 f"a replica group does not support running statistics ({name} is a {type(module).__name__}); use"
                 " GroupNorm or LayerNorm, set track_running_stats=False, or put the layer in eval() mode"

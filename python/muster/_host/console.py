@@ -6,6 +6,8 @@ import sys
 from contextlib import suppress
 from typing import Any
 
+from muster._internals import others
+
 
 def print_line(text: str) -> None:
     """Print a message to standard error, on a line of its own."""
@@ -42,5 +44,4 @@ def _clear_progress_bars() -> None:
 
 
 def _progress_bars() -> list[Any]:
-    tqdm = getattr(sys.modules.get("tqdm"), "tqdm", None)
-    return [bar for bar in list(getattr(tqdm, "_instances", ())) if not getattr(bar, "disable", True)]
+    return [bar for bar in others.progress_bars() if not getattr(bar, "disable", True)]

@@ -11,9 +11,9 @@ import sys
 from collections.abc import Sequence
 from importlib.machinery import ModuleSpec, PathFinder
 from types import ModuleType
-from typing import Any
 
 from muster._host.launcher import is_in_group, is_on_rank
+from muster._internals import others
 
 _MODULE = "accelerate.state"
 
@@ -47,10 +47,11 @@ class _PatchingFinder:
 
 
 def _patch(module: ModuleType) -> None:
-    initialize = module.PartialState.__init__
+    patch = others.state_creation_patch(module)
+    initialize = patch.current()
 
     @functools.wraps(initialize)
-    def initialize_alone(*args: Any, **kwargs: Any) -> None:
+    def initialize_alone(*args: object, **kwargs: object) -> None:
         # A preloaded interpreter learns only later whether it runs a torchrun script, which needs the variable.
         local_rank = os.environ.pop("LOCAL_RANK", None) if is_on_rank() and not is_in_group() else None
         try:
@@ -59,4 +60,4 @@ def _patch(module: ModuleType) -> None:
             if local_rank is not None:
                 os.environ["LOCAL_RANK"] = local_rank
 
-    module.PartialState.__init__ = initialize_alone
+    patch.install(initialize_alone)

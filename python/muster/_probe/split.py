@@ -16,6 +16,8 @@ from torch import Tensor, nn
 
 from muster._data.generators import OwnedGenerators
 from muster._data.sources import IterableSource, LoaderSource, Source
+from muster._internals import pytorch
+from muster._internals.library import Patch
 from muster._probe.values import leaves
 from muster._random import seed
 from muster._state.state import State
@@ -28,8 +30,6 @@ _CONSTANT_GRADIENT = 1e-12
 # The value that replaces uniform and normal noise.
 _CONSTANT_NOISE = 0.5
 
-_DROPOUT_FUNCTIONS = ("dropout", "dropout1d", "dropout2d", "dropout3d", "alpha_dropout", "feature_alpha_dropout")
-
 
 class SplitMeasurement:
     """Summarizes the gradient of each step, and the conditions under which it was computed."""
@@ -41,14 +41,15 @@ class SplitMeasurement:
         self._has_low_precision = state.device.type != "cpu"
         self._data_sum = 0.0
         self._max_samples = 0
-        for name in _DROPOUT_FUNCTIONS:
-            self._replace(F, name, lambda original, input, *args, **kwargs: input.clone())
-        for name in ("rand", "randn", "rand_like", "randn_like"):
-            self._replace(torch, name, _constant_noise)
+        for patch in pytorch.DROPOUTS:
+            self._replace(patch, lambda original, input, *args, **kwargs: input.clone())
+        for patch in pytorch.NOISES:
+            self._replace(patch, _constant_noise)
         # Stochastic depth draws its masks with this method.
-        self._replace(Tensor, "bernoulli_", lambda original, mask, *args, **kwargs: mask.fill_(1))
-        self._replace(F, "scaled_dot_product_attention", _attention_without_dropout)
-        self._replace(F, "batch_norm", _batch_norm_with_fixed_statistics)
+        self._replace(pytorch.BERNOULLI, lambda original, mask, *args, **kwargs: mask.fill_(1))
+        if pytorch.ATTENTION:
+            self._replace(pytorch.ATTENTION, _attention_without_dropout)
+        self._replace(pytorch.BATCH_NORM, _batch_norm_with_fixed_statistics)
         for _, module in state.submodules:
             if isinstance(module, nn.RNNBase):
                 module.dropout = 0.0
@@ -97,17 +98,16 @@ class SplitMeasurement:
         self._is_loss_random = False
         return summary
 
-    def _replace(self, owner: Any, name: str, replacement: Callable[..., Tensor]) -> None:
+    def _replace(self, patch: Patch, replacement: Callable[..., Tensor]) -> None:
         """Replace a function within micro-batches. The replacement receives the original as its first argument."""
-        if (original := getattr(owner, name, None)) is None:
-            return
+        original = patch.current()
 
         def call(*args: Any, **kwargs: Any) -> Tensor:
             return replacement(original, *args, **kwargs) if self._is_computing else original(*args, **kwargs)
 
-        setattr(owner, name, call)
+        patch.install(call)
 
-    def _after_forward(self, module: nn.Module, inputs: Any, output: Any) -> None:
+    def _after_forward(self, module: nn.Module, inputs: object, output: object) -> None:
         self._has_low_precision |= isinstance(output, Tensor) and output.dtype in (torch.float16, torch.bfloat16)
 
 

@@ -15,6 +15,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
+from muster._internals import pytorch
 from muster._reduction.gradient_area import Area, GradientArea
 from muster._results import Results
 from muster._state.state import State
@@ -166,7 +167,7 @@ class Gradients:
             record([area.measure_and_scale(factor)])
         if self._scaler:
             # `get_scale` would wait for the device.
-            self._reads.add(self._scaler._scale, record_scale)
+            self._reads.add(pytorch.loss_scale(self._scaler), record_scale)
 
     def receive(
         self,
@@ -285,12 +286,12 @@ class Gradients:
             for index in optimizer.parameter_indices()
         }
         for index, parameter in enumerate(self._parameters):
-            is_unused = index in unused and parameter._version == self._versions[index]
+            is_unused = index in unused and pytorch.tensor_version(parameter) == self._versions[index]
             gradient = parameter.grad if is_unused else None
             parameter.grad = None if gradient is None else gradient.to(parameter.dtype, copy=True)
 
     def _current_versions(self) -> list[int]:
-        return [parameter._version for parameter in self._parameters]
+        return [pytorch.tensor_version(parameter) for parameter in self._parameters]
 
     def _step_unless_skipping(self, number: int, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         if not self._is_skipping:
@@ -359,7 +360,7 @@ class Gradients:
 
 def _call_before_step(optimizer: Optimizer, callback: Callable[[], None], may_use_hook: bool) -> None:
     """Call ``callback`` before each ``optimizer.step()``. PyTorch 1 has no hook for this."""
-    if may_use_hook and hasattr(optimizer, "_optimizer_step_pre_hooks"):
+    if may_use_hook and pytorch.step_pre_hooks.exists(optimizer):
         optimizer.register_step_pre_hook(lambda *_: callback())
         return
 

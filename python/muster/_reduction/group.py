@@ -19,6 +19,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from muster._internals import distributed
 from muster._reduction import nccl
 
 _NO_TIMEOUT = timedelta(days=365)
@@ -185,13 +186,12 @@ class Group:
             if self._failure is not None:
                 self._abort_backend(backend)
 
-    def _create_backend(self, store: Any, host: str) -> Any:
+    def _create_backend(self, store: "dist.Store", host: str) -> Any:
         if self._is_gloo:
             gloo: Any = dist.ProcessGroupGloo
-            options = gloo._Options()
             interface = os.environ.get("GLOO_SOCKET_IFNAME", "").partition(",")[0]
-            options._devices = [gloo.create_device(interface=interface) if interface else gloo.create_device(host)]
-            options._timeout = _CONNECT_TIMEOUT
+            device = gloo.create_device(interface=interface) if interface else gloo.create_device(host)
+            options = distributed.gloo_options(device, _CONNECT_TIMEOUT)
             return gloo(store, self.rank, self.size, options)
         return nccl.Communicator(self._device, store, self.rank, self.size, _NO_TIMEOUT, on_error=self.abort)
 
@@ -206,7 +206,7 @@ def open_store(address: str) -> Any:
     return store
 
 
-def gather_hosts(store: Any, host: str, rank: int, size: int) -> list[str]:
+def gather_hosts(store: "dist.Store", host: str, rank: int, size: int) -> list[str]:
     """Publish this rank's address, and return those of all ranks."""
     keys = [f"host/{peer}" for peer in range(size)]
     store.set(keys[rank], host)

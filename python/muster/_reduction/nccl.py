@@ -18,6 +18,8 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from muster._internals import distributed
+
 _POLL_INTERVAL_S = 0.1
 # The time that an abort waits for a call to return. The rank kills a program that has not responded after 10 s.
 _CALL_TIMEOUT_S = 5.0
@@ -58,7 +60,7 @@ class Communicator:
         if device.type == "cuda":
             torch.cuda.set_device(device)
         options = dist.ProcessGroupNCCL.Options()
-        options._timeout = timeout
+        distributed.set_timeout(options, timeout)
         options.config.blocking = 0
         self._backend: Any = dist.ProcessGroupNCCL(store, rank, size, options)
         self._device = device

@@ -15,6 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from muster._internals import pytorch
 from muster._reduction.gradient_area import Area
 
 _MIN_BYTES = 32 << 20
@@ -88,10 +89,10 @@ def _only_becomes_grad(accumulator: Any) -> bool:
     """Return whether this backward pass sets a weight's ``.grad``, and gives the tensor to no code that may keep it."""
     weight = accumulator.variable
     # The area has one hook of its own.
-    if weight.grad is not None or weight._backward_hooks or len(weight._post_accumulate_grad_hooks or ()) != 1:
+    if weight.grad is not None or pytorch.gradient_hooks(weight) or len(pytorch.accumulation_hooks(weight) or ()) != 1:
         return False
     try:
-        return bool(torch._C._will_engine_execute_node(accumulator))
+        return pytorch.will_execute(accumulator)
     except RuntimeError:
         # PyTorch raises this within `torch.autograd.grad`.
         return False

@@ -12,6 +12,8 @@ from pathlib import Path
 from types import FrameType
 from typing import Any
 
+from muster._internals import distributed
+
 _LIBRARY_PREFIXES = ("<", f"{Path(__file__).parents[1]}/", f"{Path(os.__file__).parent}/")
 _NO_TIMEOUT = timedelta(days=20)
 
@@ -51,9 +53,8 @@ def stop_in_user_code(folder: Path, header: str) -> None:
 
 def disable_collective_timeouts() -> None:
     """Make the other members of a replica group wait for the one that is being debugged."""
-    from torch.distributed import distributed_c10d
-
-    create = distributed_c10d._new_process_group_helper
+    patch = distributed.group_creation_patch()
+    create = patch.current()
 
     def create_without_timeout(*args: Any, **kwargs: Any) -> Any:
         call = inspect.signature(create).bind(*args, **kwargs)
@@ -61,7 +62,7 @@ def disable_collective_timeouts() -> None:
         call.arguments["store"].set_timeout(_NO_TIMEOUT)
         return create(*call.args, **call.kwargs)
 
-    distributed_c10d._new_process_group_helper = create_without_timeout
+    patch.install(create_without_timeout)
 
 
 def _take_terminal(folder: Path) -> None:

@@ -6,6 +6,7 @@ from functools import cache, wraps
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
+from muster._internals import others
 from muster._state.weights import Weight
 
 _weights: WeakSet[Weight] = WeakSet()
@@ -29,26 +30,27 @@ def _average_class() -> Any:
 
 
 @cache
-def _patch(average: Any) -> None:
-    original_copy_to = average.copy_to
-    original_restore = average.restore
+def _patch(average: type) -> None:
+    copy_patch, restore_patch = others.swap_patches(average)
+    original_copy_to = copy_patch.current()
+    original_restore = restore_patch.current()
     # The copies from `store` that have been restored. The original leaves them in its `state_dict`.
     restored: WeakKeyDictionary[Any, Any] = WeakKeyDictionary()
 
     @wraps(original_copy_to)
     def copy_to(self: Any, parameters: Any = None) -> None:
-        original_copy_to(self, _make_provisional(self._get_parameters(parameters)))
+        original_copy_to(self, _make_provisional(others.averaged_parameters(self, parameters)))
 
     @wraps(original_restore)
     def restore(self: Any, parameters: Any = None) -> None:
         if self.collected_params is None:
             self.collected_params = restored.get(self)
-        original_restore(self, _make_provisional(self._get_parameters(parameters)))
+        original_restore(self, _make_provisional(others.averaged_parameters(self, parameters)))
         restored[self] = self.collected_params
         self.collected_params = None
 
-    average.copy_to = copy_to
-    average.restore = restore
+    copy_patch.install(copy_to)
+    restore_patch.install(restore)
 
 
 def _make_provisional(parameters: list[Any]) -> list[Any]:

@@ -10,13 +10,14 @@ from typing import Any
 from torch import Tensor
 from torch.optim import Optimizer
 
+from muster._internals import pytorch
 from muster._serialize import dumps, loads
 
 # Settings by their path in the `state_dict` of a scheduler, or in the parameter groups of an optimizer.
 Settings = dict[tuple[str | int, ...], Any]
 
 # Values that schedulers derive from the base learning rate.
-_RATES = ("lr", "_last_lr")
+_RATES = ("lr", pytorch.last_rates.name)
 _BASE_RATES = ("initial_lr", "base_lrs")
 
 _STEP_COUNT_PATH = ("last_epoch",)
@@ -90,15 +91,17 @@ def step_counts(records: Sequence[tuple[str, Settings]]) -> list[Any]:
 
 def recompute_rates(scheduler: Any, num_schedulers: int) -> None:
     """Set the learning rates from a changed schedule. Many schedulers derive each rate from the previous one."""
-    is_closed_form = hasattr(scheduler, "_get_closed_form_lr")
-    if hasattr(scheduler, "_schedulers") or (is_closed_form and num_schedulers > 1):
+    is_closed_form = pytorch.closed_form.exists(scheduler)
+    if pytorch.inner_schedulers.exists(scheduler) or (is_closed_form and num_schedulers > 1):
         raise RuntimeError(
             f"the settings of {type(scheduler).__name__} have changed, which cannot be applied to a combination of"
             " schedulers in the middle of a run; change them back, or start over with --fresh"
         )
     if is_closed_form:
-        scheduler._last_lr = scheduler._get_closed_form_lr()
-        for group, rate in zip(scheduler.optimizer.param_groups, scheduler._last_lr, strict=True):
+        compute_rates = pytorch.closed_form(scheduler)
+        rates = compute_rates()
+        pytorch.last_rates.set(scheduler, rates)
+        for group, rate in zip(scheduler.optimizer.param_groups, rates, strict=True):
             group["lr"] = rate
 
 
@@ -123,7 +126,7 @@ def apply_changes(saved: Any, before: tuple[str, Settings], now: tuple[str, Sett
                 f"{change}, but training has since changed it to {parent[key]}; change it back, or start over with"
                 " --fresh"
             )
-        if key not in (*_BASE_RATES, "_last_lr"):
+        if key not in (*_BASE_RATES, pytorch.last_rates.name):
             changes.append(change)
     return changes
 

@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from muster._internals import pytorch
 from muster._state.optimizer_slots import ELEMENTWISE, Slot, parameters_of
 from muster._tensors.memory import is_on_device, release_pages
 
@@ -156,7 +157,7 @@ class OptimizerShards:
         self, original: Callable[[], Any], as_float32: Callable[[], AbstractContextManager[None]], closure: Any = None
     ) -> Any:
         """Run ``original``, the optimizer's step, on the held pieces. Then gather all other pieces."""
-        if any(getattr(self._optimizer, f"_optimizer_step_{when}_hooks", None) for when in ("pre", "post")):
+        if pytorch.has_step_hooks(self._optimizer):
             raise RuntimeError("a sharded optimizer cannot have step hooks; run their code around optimizer.step()")
         self._gather.require_update()
         # The closure may clip the gradients, so it must see whole parameters.

@@ -13,6 +13,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from muster._internals import pytorch
 from muster._tensors.memory import as_integers, is_on_device, release_pages
 from muster._tensors.subclasses import largest_part
 
@@ -307,4 +308,4 @@ def tensor_fingerprints(tensors: Sequence[Tensor]) -> list[tuple[int, int]]:
     checksums: dict[int, int] = {}
     for by_index in sums.values():
         checksums.update(zip(by_index, torch.stack([*by_index.values()]).tolist(), strict=True))
-    return [(tensor._version, checksums.get(index, 0)) for index, tensor in enumerate(tensors)]
+    return [(pytorch.tensor_version(tensor), checksums.get(index, 0)) for index, tensor in enumerate(tensors)]

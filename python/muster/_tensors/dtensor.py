@@ -4,6 +4,8 @@ from typing import Any
 
 from torch import Tensor
 
+from muster._internals import pytorch
+
 
 def mesh_of(value: Any) -> Any:
     """Return the device mesh of a DTensor, or None for any other value."""
@@ -12,7 +14,7 @@ def mesh_of(value: Any) -> Any:
 
 def local(tensor: Any) -> Tensor:
     """Return this process's part of a tensor, without a copy. FSDP may replace the part, so do not keep it."""
-    return tensor if mesh_of(tensor) is None else tensor._local_tensor.detach()
+    return tensor if mesh_of(tensor) is None else pytorch.local_tensor(tensor).detach()
 
 
 def whole(value: Any) -> Any:

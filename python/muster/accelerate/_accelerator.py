@@ -17,6 +17,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader
 
 from muster._adapter.main_process import is_first
+from muster.accelerate import _internals as internals
 from muster.accelerate._batches import Stage
 from muster.accelerate._data import PreparedLoader, TrainingData
 from muster.accelerate._optimizers import PreparedOptimizer, PreparedScheduler, require_backward
@@ -133,14 +134,14 @@ class Accelerator(accelerate.Accelerator):
         """Prepare objects. The training loader is the first one that comes with an optimizer, or else the first one."""
         has_optimizer = any(isinstance(each, torch.optim.Optimizer) for each in args)
         has_loader = any(isinstance(each, DataLoader) and not isinstance(each, PreparedLoader) for each in args)
-        if has_optimizer and has_loader and not self._optimizers:
+        if has_optimizer and has_loader and not internals.optimizers(self):
             self._training.data = None
-            for loader in self._dataloaders:
+            for loader in internals.loaders(self):
                 loader.training = None
         return super().prepare(*args, device_placement=device_placement)
 
     def prepare_model(self, model: Any, device_placement: bool | None = None, evaluation_mode: bool = False) -> Any:
-        if not evaluation_mode and model not in self._models:
+        if not evaluation_mode and model not in internals.models(self):
             self._training.require_unstarted("prepare")
         return super().prepare_model(model, device_placement, evaluation_mode)
 
@@ -175,7 +176,7 @@ class Accelerator(accelerate.Accelerator):
         if training.data is None:
             device = self.device if is_placed else None
             training.data = prepared.training = TrainingData(data_loader, training.num_shards, config, device)
-        self._dataloaders.append(prepared)
+        internals.loaders(self).append(prepared)
         return prepared
 
     def skip_first_batches(self, dataloader: Any, num_batches: int = 0) -> Any:

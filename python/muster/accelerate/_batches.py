@@ -12,6 +12,7 @@ from torch import Tensor
 from muster._loop.step import Step
 from muster._random import seed
 from muster._state.weights import set_gradient
+from muster.accelerate import _internals as internals
 from muster.accelerate._monitor import Monitor
 from muster.accelerate._run import ScriptRun
 
@@ -185,11 +186,11 @@ class Batches:
 
     @contextmanager
     def _as_active_loader(self) -> Iterator[None]:
-        self._gradient_state._add_dataloader(self)
+        internals.enter_loader(self._gradient_state, self)
         try:
             yield
         finally:
             self._enter(Stage.OUTSIDE)
             # The script may have reset Accelerate's global state by now.
             if hasattr(self._gradient_state, "plugin_kwargs"):
-                self._gradient_state._remove_dataloader(self)
+                internals.leave_loader(self._gradient_state, self)

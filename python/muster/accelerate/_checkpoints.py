@@ -12,6 +12,7 @@ import accelerate
 
 from muster._adapter.main_process import is_first, warn
 from muster._adapter.staging import remove_abandoned, staging_folder
+from muster.accelerate import _internals as internals
 from muster.accelerate._run import Position
 
 _POSITION_FILE = "muster.json"
@@ -58,15 +59,15 @@ class Checkpoints:
         """Load a checkpoint, and return its folder."""
         accelerator = self._accelerator
         folder = self._locate(input_dir)
-        registered = accelerator._custom_objects
-        if registered and accelerator._load_model_state_pre_hook and not any(folder.glob("custom_checkpoint_*")):
+        registered = internals.registered_objects(accelerator)
+        if registered and internals.load_hooks(accelerator) and not any(folder.glob("custom_checkpoint_*")):
             # The scripts of diffusers save their moving average only through hooks.
             warn(f"{folder} has no registered objects, so only the script's own hooks can restore them")
-            accelerator._custom_objects = []
+            internals.registered_objects.set(accelerator, [])
         try:
             accelerate.Accelerator.load_state(accelerator, str(folder), *args, **kwargs)
         finally:
-            accelerator._custom_objects = registered
+            internals.registered_objects.set(accelerator, registered)
         return folder
 
     def _locate(self, input_dir: Any) -> Path:

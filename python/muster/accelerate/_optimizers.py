@@ -6,6 +6,7 @@ from typing import Any
 from accelerate.optimizer import AcceleratedOptimizer, patch_optimizer_step
 from accelerate.scheduler import AcceleratedScheduler
 
+from muster.accelerate import _internals as internals
 from muster.accelerate._batches import Stage
 from muster.accelerate._monitor import Calls
 from muster.accelerate._options import unsupported
@@ -22,8 +23,8 @@ class PreparedOptimizer(AcceleratedOptimizer):
         self.calls.has_used_optimizer = True
         if self.scaler is not None:
             # The run has wrapped the method since Accelerate stored it.
-            self._optimizer_original_step_method = self.optimizer.step
-            self._optimizer_patched_step_method = patch_optimizer_step(self, self.optimizer.step)
+            internals.original_step.set(self, self.optimizer.step)
+            internals.observed_step.set(self, patch_optimizer_step(self, self.optimizer.step))
         super().step(closure)
 
     def zero_grad(self, set_to_none: bool | None = None) -> None:

@@ -5,11 +5,12 @@ from collections.abc import Callable
 from functools import wraps
 from typing import Any
 
-from accelerate.state import AcceleratorState, PartialState
+from accelerate.state import PartialState
 
 from muster._adapter.main_process import is_first, leave_torchrun_mode, patch_partial_state
 from muster._host.launcher import check_plan, has_process_group, is_in_group, is_on_rank
 from muster._run import require_at_least
+from muster.accelerate import _internals as internals
 
 SHARDS_VARIABLE = "MUSTER_NUM_SHARDS"
 
@@ -30,20 +31,21 @@ def follow_first_rank() -> None:
     if is_in_group():
         return
     patch_partial_state()
-    for name in ("on_main_process", "on_local_main_process", "on_last_process"):
-        setattr(PartialState, name, _only_on_first_rank(getattr(PartialState, name)))
+    for patch in internals.PROCESS_DECORATORS:
+        patch.wrap(_only_on_first_rank)
     # Each `AcceleratorState()` overwrites a plain attribute. Prepared schedulers step this many times.
-    AcceleratorState.num_processes = property(
+    num_processes = property(
         lambda state: vars(state).get("num_shards") or vars(state)["num_processes"],
         lambda state, value: vars(state).update(num_processes=value),
     )
+    internals.NUM_PROCESSES.install(num_processes)
 
 
 def _only_on_first_rank(decorator: Callable[..., Any]) -> Callable[..., Any]:
     """Make a decorator choose the process at each call, because the role of rank 0 can move."""
 
     @wraps(decorator)
-    def decorate(state: Any, function: Callable[..., Any]) -> Any:
+    def decorate(state: PartialState, function: Callable[..., Any]) -> Any:
         if has_process_group():
             return decorator(state, function)
         return wraps(function)(lambda *args, **kwargs: function(*args, **kwargs) if is_first() else None)

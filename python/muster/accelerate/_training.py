@@ -1,7 +1,6 @@
 """Connects the objects that a script has prepared to a run."""
 
 import math
-import sys
 from collections.abc import Iterable, Iterator
 from functools import partial
 from pathlib import Path
@@ -16,7 +15,9 @@ from torch import Tensor, nn
 from muster._adapter.main_process import set_run, warn
 from muster._host.console import print_line
 from muster._host.libraries import is_installed
+from muster._internals import frames
 from muster._loop.step import Step
+from muster.accelerate import _internals as internals
 from muster.accelerate._batches import Batches, Stage
 from muster.accelerate._checkpoints import Checkpoints, position_of
 from muster.accelerate._collectives import Collectives
@@ -70,7 +71,7 @@ class Training:
 
     def warn_script(self, message: str) -> None:
         """Warn once about the use of the calling method, unless a library has called it."""
-        if message not in self._warnings and not is_installed(sys._getframe(2).f_globals.get("__name__", "")):
+        if message not in self._warnings and not is_installed(frames.calling_module(depth=2)):
             self._warnings.add(message)
             warn(message)
 
@@ -79,13 +80,15 @@ class Training:
         accelerator = self._accelerator
         if self.run:
             return self.run
-        if not (self.data and accelerator._models and accelerator._optimizers):
+        if not (self.data and internals.models(accelerator) and internals.optimizers(accelerator)):
             raise RuntimeError(
                 "pass the model, its optimizer and the training DataLoader to accelerator.prepare before using"
                 " accelerator.completed_steps or accelerator.epochs"
             )
         self._accumulate = accelerator.gradient_accumulation_steps
-        parts = {id(part): part for part in map(_unwrap, [*self._prepared(), *accelerator._custom_objects])}
+        parts = {
+            id(part): part for part in map(_unwrap, [*self._prepared(), *internals.registered_objects(accelerator)])
+        }
         run = self.run = ScriptRun(
             *parts.values(),
             self.data,
@@ -93,7 +96,7 @@ class Training:
             settings={"mixed_precision": accelerator.mixed_precision},
             seed=self.data.seed,
             shards=self.num_shards,
-            unfreeze=[part for part in accelerator._custom_objects if isinstance(part, nn.Module)],
+            unfreeze=[part for part in internals.registered_objects(accelerator) if isinstance(part, nn.Module)],
             **self._options,
         )
         set_run(run)
@@ -108,7 +111,7 @@ class Training:
         if self.epochs:
             raise RuntimeError("accelerator.epochs was already called; use one loop for all epochs")
         run = self.start()
-        registered = self._accelerator._custom_objects
+        registered = internals.registered_objects(self._accelerator)
         prepared = {id(_unwrap(part)) for part in self._prepared()}
         unprepared = [part for part in registered if id(_unwrap(part)) not in prepared]
         objects = Objects([*self._prepared(), *registered], unprepared)
@@ -180,7 +183,12 @@ class Training:
 
     def _prepared(self) -> list[Any]:
         accelerator = self._accelerator
-        prepared = [*accelerator._models, *accelerator._optimizers, *accelerator._schedulers, accelerator.scaler]
+        prepared = [
+            *internals.models(accelerator),
+            *internals.optimizers(accelerator),
+            *internals.schedulers(accelerator),
+            accelerator.scaler,
+        ]
         return [part for part in prepared if part is not None]
 
     def _initial(self) -> Position:
@@ -188,7 +196,9 @@ class Training:
         accumulate = self._accelerator.gradient_accumulation_steps
         if not (self.loaded and data):
             return Position()
-        return position_of(self.loaded, self._accelerator._optimizers, lambda: math.ceil(data.length() / accumulate))
+        return position_of(
+            self.loaded, internals.optimizers(self._accelerator), lambda: math.ceil(data.length() / accumulate)
+        )
 
     def _describe(self, run: ScriptRun) -> str:
         shards = f"{self.num_shards} shards" if self.num_shards > 1 else "1 shard"

@@ -20,10 +20,9 @@ from muster._adapter.folders import output_path, portable
 from muster._adapter.staging import remove_abandoned, staging_folder
 from muster._host.launcher import is_branch_start, is_on_rank
 from muster._probe.profiler import CHECKPOINTS, PROFILER
+from muster.lightning import _internals as internals
 from muster.lightning._record import JobRecord
 
-# The attributes that `ModelCheckpoint` needs in order to resume, but does not save or restore through `state_dict`.
-_FIELDS = ("_last_global_step_saved", "_last_checkpoint_saved", "_defer_save_until_validation", "current_score")
 _STAGING_PREFIX = ".muster-partial-"
 
 
@@ -70,7 +69,7 @@ class Checkpoints:
         self.is_training = True
         for callback in self._callbacks():
             callback.file_exists = self._file_exists
-            callback._link_checkpoint = lambda _, target, path: self._request("link", path, str(target))
+            internals.link_checkpoint.set(callback, lambda _, target, path: self._request("link", path, str(target)))
 
     def end_training(self) -> None:
         """Complete all pending operations, because any rank may read the checkpoints after training."""
@@ -81,13 +80,16 @@ class Checkpoints:
         """Restore the callback methods that :meth:`begin_training` patched."""
         self.is_training = False
         for callback in self._callbacks():
-            for name in ("file_exists", "_link_checkpoint"):
+            for name in ("file_exists", internals.link_checkpoint.name):
                 vars(callback).pop(name, None)
 
     def save(self, path: Any, weights_only: bool | None, storage_options: Any) -> None:
         """Request a checkpoint of the current state."""
         trainer = self._trainer
-        position = {"epoch": trainer.current_epoch, "loops": trainer._checkpoint_connector._get_loops_state_dict()}
+        position = {
+            "epoch": trainer.current_epoch,
+            "loops": internals.loop_states(internals.checkpoint_connector(trainer)),
+        }
         self._request("save", path, (bool(weights_only), storage_options, position))
 
     def remove(self, path: Any) -> None:
@@ -126,7 +128,8 @@ class Checkpoints:
     def state_dict(self) -> dict[str, Any]:
         """Return the callbacks' files and private state."""
         fields = [
-            {key: vars(callback)[key] for key in _FIELDS if key in vars(callback)} for callback in self._callbacks()
+            {key: vars(callback)[key] for key in internals.CHECKPOINT_FIELDS if key in vars(callback)}
+            for callback in self._callbacks()
         ]
         return {"existing": sorted(self._existing), "fields": fields}
 
@@ -171,7 +174,7 @@ class Checkpoints:
             checkpoint_io.remove_checkpoint(path)
         elif kind == "save":
             weights_only, storage_options, position = arguments
-            checkpoint = self._trainer._checkpoint_connector.dump_checkpoint(weights_only)
+            checkpoint = internals.checkpoint_connector(self._trainer).dump_checkpoint(weights_only)
             # After a failover, the new rank 0 writes the file once the step has ended and the trainer's counters have
             # advanced. Use the counters from the time of the request.
             checkpoint.update(position)
@@ -191,7 +194,7 @@ class Checkpoints:
             filesystem = get_filesystem(folder)
             depth = 1 + (callback.filename or "").count("/")
             # The file system lists absolute paths without a protocol.
-            prefix = filesystem._strip_protocol(folder)
+            prefix = internals.strip_protocol(filesystem, folder)
             paths = self._find(filesystem, folder, depth) if filesystem.exists(folder) else []
             names = (os.path.relpath(path, prefix) for path in paths if path.endswith(callback.FILE_EXTENSION))
             found += [os.path.join(folder, name) for name in names]

@@ -6,6 +6,7 @@ from lightning.pytorch import Trainer
 from torch.utils.data import DataLoader
 
 from muster._data.samples import unwrap_all
+from muster.lightning import _internals as internals
 
 
 def datasets_of(trainer: Trainer) -> list[Any]:
@@ -19,6 +20,6 @@ def collators_of(trainer: Trainer) -> list[Any]:
 
 
 def _loaders(trainer: Trainer) -> list[DataLoader[Any]]:
-    validation = trainer.fit_loop.epoch_loop.val_loop._combined_loader
+    validation = internals.combined_loader(trainer.fit_loop.epoch_loop.val_loop)
     loaders = [trainer.train_dataloader, *(validation.flattened if validation is not None else ())]
     return [loader for loader in loaders if isinstance(loader, DataLoader)]

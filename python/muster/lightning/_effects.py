@@ -15,6 +15,7 @@ from torchmetrics import Metric, MetricCollection
 
 from muster._adapter.attributes import AttributeTracker
 from muster._adapter.owners import Roots
+from muster.lightning import _internals as internals
 from muster.lightning._attributes import MANAGED, Attributes
 from muster.lightning._datasets import collators_of, datasets_of
 from muster.lightning._logs import LogEntry, Logs, merge_entries
@@ -58,7 +59,7 @@ class StepEffects:
         self.logged_by_hooks: set[str] = set()
         epoch_loop = trainer.fit_loop.epoch_loop
         for loop in (epoch_loop, epoch_loop.val_loop):
-            loop._results = Logs(loop is epoch_loop, self.metrics, self.logged_by_hooks)
+            internals.results.set(loop, Logs(loop is epoch_loop, self.metrics, self.logged_by_hooks))
 
     @contextmanager
     def record(self, hook: str) -> Iterator[Record]:
@@ -67,15 +68,15 @@ class StepEffects:
         record = Record()
         before = self.attributes.snapshot()
         should_stop = trainer.should_stop
-        last_hook = trainer._logger_connector._current_fx
-        with trainer._results.record() as entries, self.metrics.record(hook) as updates:
+        last_hook = internals.last_logging_hook(internals.logger_connector(trainer))
+        with internals.results(trainer).record() as entries, self.metrics.record(hook) as updates:
             yield record
         additions = self.attributes.additions(before, hook)
         record.update(logs=entries, metrics=updates, additions=self.attributes.pack(additions))
         self.attributes.undo(additions)
         record["should_stop"] = trainer.should_stop
         trainer.should_stop = should_stop
-        trainer._logger_connector._current_fx = last_hook
+        internals.last_logging_hook.set(internals.logger_connector(trainer), last_hook)
 
     def replay(self, records: Sequence[Record], weights: Sequence[float], merger: Merger) -> list[LogEntry]:
         """Apply the records of a batch's micro-batches. Returns the batch's logged values."""
@@ -83,7 +84,7 @@ class StepEffects:
         entries = merge_entries([record["logs"] for record in records], weights, merger)
         per_step = {entry.value for entry in entries if isinstance(entry.value, str) and entry.options["on_step"]}
         self.metrics.replay([record["metrics"] for record in records], merger, per_step)
-        trainer._results.replay(trainer.lightning_module, entries)
+        internals.results(trainer).replay(trainer.lightning_module, entries)
         self.attributes.replay([record["additions"] for record in records], merger)
         trainer.should_stop |= any(record["should_stop"] for record in records)
         return entries

@@ -24,6 +24,7 @@ from muster._state.experiment import numeric_settings
 from muster._state.optimizer_modes import NUM_SWITCHES
 from muster._state.structure import probe
 from muster._tensors.memory import is_on_device
+from muster.lightning import _internals as internals
 from muster.lightning._checkpoints import Checkpoints
 from muster.lightning._code import may_unfreeze, may_update_moving_average, references_name
 from muster.lightning._data import IndexedData, IterableData, Layout
@@ -107,9 +108,9 @@ class Fit:
         val_loop = self._epoch_loop.val_loop
         # Lightning's own logic for resuming would repeat or skip hooks.
         for loop in (self._loop, self._epoch_loop, val_loop):
-            loop._restarting = False
+            internals.is_restarting.set(loop, False)
         _set_counter(self._epoch_loop.batch_progress.total, self._epoch_loop.batch_progress.total.processed)
-        self._epoch_loop._batches_that_stepped = trainer.global_step
+        internals.num_logged_steps.set(self._epoch_loop, trainer.global_step)
         if trainer.enable_validation:
             trainer.validating = True
             val_loop.setup_data()
@@ -266,9 +267,9 @@ class Fit:
         """Run the part of a step that follows validation."""
         loop = self._epoch_loop
         loop.update_lr_schedulers("step", update_plateau_schedulers=True)
-        loop._batches_that_stepped += 1
-        loop._save_loggers_on_train_batch_end()
-        if loop._is_training_done or self._should_stop():
+        internals.num_logged_steps.set(loop, internals.num_logged_steps(loop) + 1)
+        internals.save_loggers_if_stopping(loop)
+        if internals.is_training_done(loop) or self._should_stop():
             self._end_epoch()
 
     def _end_epoch(self) -> None:
@@ -279,7 +280,7 @@ class Fit:
             self._run.record_stop()
 
     def _should_stop(self) -> bool:
-        return bool(self._trainer.should_stop and self._loop._can_stop_early)
+        return bool(self._trainer.should_stop and internals.can_stop_early(self._loop))
 
     def _become_first(self) -> None:
         self._sync_first_rank_role()

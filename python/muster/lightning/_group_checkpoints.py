@@ -10,6 +10,7 @@ from typing import Any
 from muster._adapter.groups import broadcast, saving_optimizers
 from muster._groups.fsdp import FsdpModules
 from muster._host.launcher import group_setting
+from muster.lightning import _internals as internals
 from muster.lightning._checkpoints import Checkpoints, replacing
 from muster.lightning._support import refuse
 
@@ -52,10 +53,10 @@ class GroupCheckpoints(Checkpoints):
         strategy = trainer.strategy
         FsdpModules([trainer.lightning_module]).reshard()
         with saving_optimizers(trainer.optimizers):
-            checkpoint = {**trainer._checkpoint_connector.dump_checkpoint(weights_only), **position}
+            checkpoint = {**internals.checkpoint_connector(trainer).dump_checkpoint(weights_only), **position}
         with replacing(path) if self._is_leader else nullcontext() as own:
             partial_path = broadcast(own)
-            if strategy._save_distributed_checkpoint:
+            if internals.saves_sharded_checkpoints(strategy):
                 strategy.save_checkpoint(checkpoint, partial_path, storage_options)
             elif self._is_leader:
                 # The strategy would write this only in the first group.

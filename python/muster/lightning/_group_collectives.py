@@ -1,15 +1,14 @@
 """Refuses a hook's own sums and gathers in a replica group. Each member already has the results of all members."""
 
-import sys
-import traceback
+from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any
 
+from lightning.pytorch import LightningModule
 from torch.distributed import ProcessGroup, ReduceOp
 
-# The methods behind the functions of `torch.distributed`, which a script may have imported by name.
-_REDUCTIONS = ("allreduce", "allreduce_coalesced", "reduce")
-_GATHERS = ("allgather", "allgather_coalesced", "all_gather_single", "_allgather_base", "gather")
+from muster._internals import distributed, frames
+from muster.lightning import _internals as internals
 
 # These hooks see only this member's batch.
 _LOCAL_HOOKS = ("on_before_batch_transfer", "on_after_batch_transfer", "on_before_backward")
@@ -27,17 +26,16 @@ _WRAPPERS = (
 )
 
 
-def refuse_collectives_in_hooks(module: Any, patches: ExitStack) -> None:
+def refuse_collectives_in_hooks(module: LightningModule, patches: ExitStack) -> None:
     """Guard the hooks of a ``LightningModule`` and of its callbacks, until ``patches`` is closed."""
-    for name in (*_REDUCTIONS, *_GATHERS):
-        if original := vars(ProcessGroup).get(name):
-            patches.callback(setattr, ProcessGroup, name, original)
-            setattr(ProcessGroup, name, _guarded(original, module, is_reduction=name in _REDUCTIONS))
+    for name, patch in distributed.collective_patches().items():
+        guarded = _guarded(patch.current(), module, is_reduction=name in distributed.REDUCTIONS)
+        patches.enter_context(patch.installed(guarded))
 
 
-def _guarded(original: Any, module: Any, is_reduction: bool) -> Any:
+def _guarded(original: Callable[..., object], module: LightningModule, is_reduction: bool) -> Callable[..., object]:
     def method(group: ProcessGroup, *args: Any, **kwargs: Any) -> Any:
-        hook = module._current_fx_name or ""
+        hook = internals.current_hook(module) or ""
         if hook.startswith("on_") and hook not in _LOCAL_HOOKS and group.size() > 1:
             operation = next((each.reduceOp for each in args if hasattr(each, "reduceOp")), ReduceOp.SUM)
             # A `ReduceOp` equals its type only on the left of the comparison, so `in` would not find it.
@@ -55,6 +53,6 @@ def _guarded(original: Any, module: Any, is_reduction: bool) -> Any:
 
 def _is_called_by_hook() -> bool:
     """Return False for the collectives of a model's forward pass, and for those of PyTorch and Muster themselves."""
-    modules = [frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(sys._getframe())]
+    modules = frames.calling_modules()
     caller = next(name for name in modules if name not in _WRAPPERS)
     return not caller.startswith(("torch.", "muster.")) and "torch.nn.modules.module" not in modules

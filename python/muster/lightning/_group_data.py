@@ -9,6 +9,7 @@ from lightning.fabric.utilities.distributed import DistributedSamplerWrapper
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 
 from muster._adapter.groups import rounds_of, with_sampling
+from muster.lightning import _internals as internals
 from muster.lightning._data import Layout
 from muster.lightning._support import refuse
 
@@ -54,7 +55,7 @@ class _AllReplicas:
         whole.num_samples = distributed.total_size
         if isinstance(distributed, DistributedSamplerWrapper):
             # The run finds the script's own sampler under this name, and seeds it.
-            self.sampler = distributed.dataset._sampler
+            self.sampler = internals.wrapped_sampler(distributed.dataset)
 
     def set_epoch(self, epoch: int) -> None:
         self._whole.set_epoch(epoch)

@@ -11,6 +11,7 @@ from lightning.pytorch.utilities import rank_zero_only
 from torch import Tensor
 
 from muster._host.launcher import starts_as_first_rank
+from muster.lightning import _internals as internals
 
 
 def place_in_group(options: dict[str, Any]) -> None:
@@ -24,14 +25,16 @@ def place_in_group(options: dict[str, Any]) -> None:
             f"devices={devices!r} and num_nodes={num_nodes} do not match --group-size {size}; their product must be"
             " the size of one replica group, or remove them"
         )
-    if strategy._data_parallel_size == "auto":
-        strategy._data_parallel_size = num_nodes
-    if strategy._tensor_parallel_size == "auto":
-        strategy._tensor_parallel_size = size // num_nodes
-    if strategy._data_parallel_size * strategy._tensor_parallel_size != size:
+    if internals.data_parallel_size(strategy) == "auto":
+        internals.data_parallel_size.set(strategy, num_nodes)
+    if internals.tensor_parallel_size(strategy) == "auto":
+        internals.tensor_parallel_size.set(strategy, size // num_nodes)
+    data_size = internals.data_parallel_size(strategy)
+    tensor_size = internals.tensor_parallel_size(strategy)
+    if data_size * tensor_size != size:
         raise ValueError(
-            f"data_parallel_size={strategy._data_parallel_size} and tensor_parallel_size="
-            f"{strategy._tensor_parallel_size} do not match --group-size {size}; set both, so that their product is the"
+            f"data_parallel_size={data_size} and tensor_parallel_size="
+            f"{tensor_size} do not match --group-size {size}; set both, so that their product is the"
             " size of one replica group"
         )
     if not isinstance(strategy, GroupStrategy):
@@ -91,7 +94,7 @@ class GroupStrategy(ModelParallelStrategy):
 
     def _is_in_hook(self) -> bool:
         steps = ("training_step", "validation_step")
-        return self.shares_results and self.lightning_module._current_fx_name not in steps
+        return self.shares_results and internals.current_hook(self.lightning_module) not in steps
 
     def _warn_once(self) -> None:
         if self.is_global_zero and not self._has_warned:

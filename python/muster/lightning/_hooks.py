@@ -3,15 +3,15 @@
 from typing import Any
 
 from lightning.pytorch import Trainer
-from lightning.pytorch.trainer import call
 
+from muster.lightning import _internals as internals
 from muster.lightning._code import uses_argument
 
 
 def call_hooks(trainer: Trainer, name: str, *args: Any) -> Any:
     """Call a hook on every callback, and then on the module. Returns the module's result."""
-    call._call_callback_hooks(trainer, name, *args)
-    return call._call_lightning_module_hook(trainer, name, *args)
+    internals.call_callback_hooks(trainer, name, *args)
+    return internals.call_module_hook(trainer, name, *args)
 
 
 def needs_outputs_and_batches(trainer: Trainer, stage: str) -> tuple[bool, bool]:
@@ -32,5 +32,5 @@ def _any_hook_uses(trainer: Trainer, name: str, position: int) -> bool:
 def to_device(trainer: Trainer, batch: Any, loader: int = 0) -> Any:
     """Prepare a batch for the module, with its precision and transfer hooks."""
     converted = trainer.precision_plugin.convert_input(batch)
-    converted = trainer.lightning_module._on_before_batch_transfer(converted, dataloader_idx=loader)
-    return call._call_strategy_hook(trainer, "batch_to_device", converted, dataloader_idx=loader)
+    converted = internals.before_batch_transfer(trainer.lightning_module, converted, dataloader_idx=loader)
+    return internals.call_strategy_hook(trainer, "batch_to_device", converted, dataloader_idx=loader)

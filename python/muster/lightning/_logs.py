@@ -7,11 +7,11 @@ from typing import Any, NamedTuple
 
 import torch
 from lightning.pytorch import LightningModule
-from lightning.pytorch.trainer.connectors.logger_connector.result import _Metadata, _ResultCollection
 from lightning.pytorch.utilities.data import extract_batch_size
 from torch import Tensor
 
 from muster._tensors.dtensor import whole
+from muster.lightning import _internals as internals
 from muster.lightning._merge import Merger, weighted_mean
 from muster.lightning._metrics import Metrics
 
@@ -31,7 +31,7 @@ class LogEntry(NamedTuple):
     is_size_explicit: bool
 
 
-class Logs(_ResultCollection):
+class Logs(internals.ResultCollection):
     """A loop's logged values. During a step, calls of ``self.log`` are recorded instead of applied."""
 
     batch: Any
@@ -51,7 +51,9 @@ class Logs(_ResultCollection):
                 self._logged_by_hooks.update([name, f"{name}_step", f"{name}_epoch"])
             super().log(fx, name, value, **options)
             return
-        meta = _Metadata(fx, name, reduce_fx=options["reduce_fx"], **{key: options[key] for key in _OPTIONS})
+        meta = internals.LogMetadata(
+            fx, name, reduce_fx=options["reduce_fx"], **{key: options[key] for key in _OPTIONS}
+        )
         size = options["batch_size"]
         is_scalar = isinstance(value, Tensor)
         if size is None and is_scalar and meta.on_epoch and meta.is_mean_reduction:
@@ -81,17 +83,17 @@ class Logs(_ResultCollection):
 
     def replay(self, module: LightningModule, entries: Sequence[LogEntry]) -> None:
         """Log the entries of a batch."""
-        outer_hook = module._current_fx_name
+        outer_hook = internals.current_hook(module)
         self._is_replaying = True
         try:
             for entry in entries:
-                module._current_fx_name = entry.hook
+                internals.current_hook.set(module, entry.hook)
                 value = self._metrics.by_name[entry.value] if isinstance(entry.value, str) else entry.value
                 # `logger=True` warns if there is no logger. `None` has the same effect without the warning.
                 options = {**entry.options, "logger": None if entry.options["logger"] else False}
                 LightningModule.log(module, entry.name, value, batch_size=entry.batch_size or 0, **options)
         finally:
-            module._current_fx_name = outer_hook
+            internals.current_hook.set(module, outer_hook)
             self._is_replaying = False
 
     def state_dict(self, is_selected: Callable[[str], bool]) -> list[tuple[Any, ...]]:
@@ -102,7 +104,10 @@ class Logs(_ResultCollection):
                 item.meta.name,
                 None if item.is_tensor else self._metrics.names[id(item.value)],
                 _options(item.meta),
-                {key: getattr(item, key) for key in ("_forward_cache", *item._defaults)},
+                {
+                    key: getattr(item, key)
+                    for key in (internals.metric_batch_value.name, *internals.metric_defaults(item))
+                },
             )
             for _, item in sorted(self.items())
             if not item.has_reset and is_selected(item.meta.name)
@@ -158,5 +163,5 @@ def reduce(entry: LogEntry, values: Sequence[float], weights: Sequence[float]) -
     return max(values) if name == "max" else min(values)
 
 
-def _options(meta: _Metadata) -> dict[str, Any]:
+def _options(meta: internals.LogMetadata) -> dict[str, Any]:
     return {**{key: getattr(meta, key) for key in _OPTIONS}, "reduce_fx": meta.reduce_fx.__name__}

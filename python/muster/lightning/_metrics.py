@@ -14,6 +14,7 @@ from torchmetrics.utilities.data import dim_zero_cat, dim_zero_max, dim_zero_min
 
 from muster._adapter.lists import ListPacker, unpack_list
 from muster._serialize import loads
+from muster.lightning import _internals as internals
 from muster.lightning._merge import Merger, UnmergeableError
 from muster.lightning._packing import pack
 
@@ -47,7 +48,9 @@ class Metrics:
 
     def can_grow(self) -> bool:
         """Return whether a metric keeps a list or a large tensor."""
-        defaults = [default for metric in self.by_name.values() for default in metric._defaults.values()]
+        defaults = [
+            default for metric in self.by_name.values() for default in internals.metric_defaults(metric).values()
+        ]
         return any(isinstance(default, list) or default.numel() > 4096 for default in defaults)
 
     @contextmanager
@@ -90,14 +93,17 @@ class Metrics:
                 with temporarily_reset([metric]):
                     _apply(metric, parts)
                     value = metric.compute()
-                metric._forward_cache = value
+                internals.metric_batch_value.set(metric, value)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the states of the metrics that have been updated since their last reset."""
         return {
-            name: (metric._update_count, {key: self._pack(name, key, getattr(metric, key)) for key in metric._defaults})
+            name: (
+                internals.metric_num_updates(metric),
+                {key: self._pack(name, key, getattr(metric, key)) for key in internals.metric_defaults(metric)},
+            )
             for name, metric in self.by_name.items()
-            if metric._update_count
+            if internals.metric_num_updates(metric)
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -105,7 +111,8 @@ class Metrics:
         for name, metric in self.by_name.items():
             _clear(metric)
             if name in state:
-                metric._update_count, values = state[name]
+                num_updates, values = state[name]
+                internals.metric_num_updates.set(metric, num_updates)
                 for key, value in values.items():
                     restored = unpack_list(value, loads) if isinstance(value, list) else value
                     setattr(metric, key, move_data_to_device(restored, metric.device))
@@ -138,7 +145,7 @@ class Metrics:
         try:
             with temporarily_reset([metric]):
                 result = call(*args, **kwargs)
-                state = {key: getattr(metric, key) for key in metric._defaults}
+                state = {key: getattr(metric, key) for key in internals.metric_defaults(metric)}
         finally:
             self._is_inside_metric = False
         # Logits can be far larger than a metric's state, and a confusion matrix far larger than the labels.
@@ -165,9 +172,10 @@ def temporarily_reset(roots: Iterable[Metric]) -> Iterator[None]:
 def _clear(metric: Metric) -> None:
     """Give a metric a fresh state. Unlike ``reset``, this does not clear its existing lists in place."""
     fresh: dict[str, Any] = {
-        key: [] if isinstance(default, list) else default.clone() for key, default in metric._defaults.items()
+        key: [] if isinstance(default, list) else default.clone()
+        for key, default in internals.metric_defaults(metric).items()
     }
-    vars(metric).update(fresh, _update_count=0, _computed=None, _forward_cache=None)
+    internals.restart_metric(metric, fresh)
 
 
 def _apply(metric: Metric, parts: Sequence[tuple[str, Any]]) -> None:
@@ -180,9 +188,9 @@ def _apply(metric: Metric, parts: Sequence[tuple[str, Any]]) -> None:
             if isinstance(part, list):
                 getattr(metric, key).extend(part)
             else:
-                setattr(metric, key, _REDUCTIONS[metric._reductions[key]](getattr(metric, key), part))
-        metric._update_count += 1
-        metric._computed = None
+                setattr(metric, key, _REDUCTIONS[internals.metric_reductions(metric)[key]](getattr(metric, key), part))
+        internals.metric_num_updates.set(metric, internals.metric_num_updates(metric) + 1)
+        internals.metric_cached_result.set(metric, None)
 
 
 def _is_additive(metric: Metric) -> bool:
@@ -194,16 +202,18 @@ def _is_additive(metric: Metric) -> bool:
         return reduction in _REDUCTIONS and not (reduction is dim_zero_sum and default.any())
 
     is_wrapper = any(isinstance(part, Metric) and part is not metric for part in metric.modules())
-    states = (is_additive(default, metric._reductions[key]) for key, default in metric._defaults.items())
-    return not metric.full_state_update and not is_wrapper and bool(metric._defaults) and all(states)
+    states = (
+        is_additive(default, internals.metric_reductions(metric)[key])
+        for key, default in internals.metric_defaults(metric).items()
+    )
+    return not metric.full_state_update and not is_wrapper and bool(internals.metric_defaults(metric)) and all(states)
 
 
 def _unshare_states(collection: MetricCollection) -> None:
     """Disable a collection's compute groups. They depend on each process's first update, so they could differ."""
-    collection._enable_compute_groups = collection._groups_checked = False
-    collection._groups = {}
-    for metric in collection._modules.values():
-        for key in metric._defaults:
+    internals.disable_compute_groups(collection)
+    for metric in collection.children():
+        for key in internals.metric_defaults(metric):
             value = getattr(metric, key)
             setattr(metric, key, list(value) if isinstance(value, list) else value.clone())
 

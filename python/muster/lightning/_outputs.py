@@ -6,10 +6,10 @@ from functools import partial
 from lightning.pytorch import Trainer
 from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger
 from lightning.pytorch.loggers.csv_logs import ExperimentWriter
-from lightning.pytorch.loggers.utilities import _log_hyperparams
 from lightning.pytorch.utilities import rank_zero_only
 
 from muster._host.launcher import is_on_rank, starts_as_first_rank
+from muster.lightning import _internals as internals
 from muster.lightning._record import JobRecord
 
 
@@ -23,11 +23,12 @@ class _AppendingWriter(ExperimentWriter):
     """A CSV writer that appends to an earlier process's file. Lightning's writer would delete that file."""
 
     def _check_log_dir_exists(self) -> None:
-        if self._fs.isfile(self.metrics_file_path):
-            with self._fs.open(self.metrics_file_path, "r", newline="") as file:
+        filesystem = internals.writer_filesystem(self)
+        if filesystem.isfile(self.metrics_file_path):
+            with filesystem.open(self.metrics_file_path, "r", newline="") as file:
                 self.metrics_keys = next(csv.reader(file), [])
             if not self.metrics_keys:
-                self._fs.rm_file(self.metrics_file_path)
+                filesystem.rm_file(self.metrics_file_path)
 
 
 class Outputs:
@@ -47,9 +48,9 @@ class Outputs:
             if isinstance(logger, CSVLogger | TensorBoardLogger):
                 self._share_folder(logger, number)
                 version = self._record.get_or_choose(f"version {number}", partial(getattr, logger, "version"))
-                if logger._version != version:
-                    logger._version = version
-                    logger._experiment = None
+                if internals.logger_version(logger) != version:
+                    internals.logger_version.set(logger, version)
+                    internals.logger_writer.set(logger, None)
         if self._trainer.is_global_zero and not self._record.claim("first rank"):
             self._append_to_log_files()
 
@@ -66,7 +67,7 @@ class Outputs:
             return
         self._append_to_log_files()
         if getattr(trainer, "enable_autolog_hparams", True):
-            _log_hyperparams(trainer)
+            internals.log_hyperparameters(trainer)
         if bar and self._has_bar:
             bar.enable()
             bar.on_train_start(trainer, trainer.lightning_module)
@@ -80,14 +81,13 @@ class Outputs:
         folder = self._record.shared_folder(f"logger {number}", own)
         name = self._record.get_or_choose(f"name {number}", lambda: str(logger.name), is_kept=False)
         if (folder, name) != (own, logger.name):
-            logger._root_dir = logger._save_dir = folder
-            logger._name = name
-            logger._experiment = None
+            internals.move_logger(logger, folder, name)
 
     def _append_to_log_files(self) -> None:
         for logger in self._trainer.loggers:
             if isinstance(logger, CSVLogger):
-                logger._experiment = _AppendingWriter(logger.log_dir)
+                internals.verify_csv_writer()
+                internals.logger_writer.set(logger, _AppendingWriter(logger.log_dir))
         for callback in self._trainer.callbacks:
             # LightningCLI refuses to replace the configuration file that an earlier process has written.
             if any(base.__name__ == "SaveConfigCallback" for base in type(callback).__mro__):

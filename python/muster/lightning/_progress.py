@@ -11,10 +11,10 @@ from typing import Any
 
 from lightning.pytorch import Trainer
 from lightning.pytorch.callbacks import ModelCheckpoint, ProgressBar
-from lightning.pytorch.trainer import call
 from lightning.pytorch.utilities import move_data_to_device
 
 from muster._serialize import loads
+from muster.lightning import _internals as internals
 from muster.lightning._checkpoints import Checkpoints
 from muster.lightning._datasets import datasets_of
 from muster.lightning._earlier import load_attributes, timer_owners
@@ -73,17 +73,17 @@ class Progress:
         return {
             **{name: part.state_dict() for name, part in self._parts.items()},
             "counters": [counter.state_dict() for counter in self._counters],
-            "num_logged_steps": loop._batches_that_stepped,
+            "num_logged_steps": internals.num_logged_steps(loop),
             "should_stop": bool(trainer.should_stop),
             "has_stopped": self.has_stopped,
             "is_in_epoch": self.is_in_epoch,
-            "is_first_batch": trainer._logger_connector._first_loop_iter,
+            "is_first_batch": internals.is_first_batch(internals.logger_connector(trainer)),
             "modes": [module.training for module in trainer.lightning_module.modules()],
             "validation": (
                 (self._validation.step, self._validation.modes) if self._validation else (-1, None),
-                loop.val_loop._module_mode.mode if self.is_validating else {},
-                loop.val_loop._has_run,
-                sorted(loop.val_loop._seen_batches_per_dataloader.items()),
+                internals.module_modes(loop.val_loop).mode if self.is_validating else {},
+                internals.has_validated(loop.val_loop),
+                sorted(internals.batches_per_loader(loop.val_loop).items()),
             ),
             **self._logged(self._is_shared),
             "stateful": {
@@ -120,7 +120,7 @@ class Progress:
     def _load(self, state: dict[str, Any]) -> None:
         trainer = self._trainer
         loop = self._epoch_loop
-        connector = self._trainer._logger_connector
+        connector = internals.logger_connector(self._trainer)
         module = trainer.lightning_module
         for key, data in state["stateful"].items():
             if key in self._stateful:
@@ -135,37 +135,42 @@ class Progress:
             part.load_state_dict(state[name])
         for counter, values in zip(self._counters, state["counters"], strict=True):
             counter.load_state_dict(values)
-        loop._batches_that_stepped = state["num_logged_steps"]
+        internals.num_logged_steps.set(loop, state["num_logged_steps"])
         self.is_in_epoch = state["is_in_epoch"]
         trainer.should_stop = state["should_stop"]
         self.has_stopped = state.get("has_stopped", False)
         for part, is_training in zip(module.modules(), state["modes"], strict=False):
             part.training = is_training
-        validation_state, loop.val_loop._module_mode.mode, loop.val_loop._has_run, num_seen = state["validation"]
-        loop.val_loop._seen_batches_per_dataloader = defaultdict(int, num_seen)
+        validation_state, modes, has_validated, num_seen = state["validation"]
+        internals.module_modes(loop.val_loop).mode = modes
+        internals.has_validated.set(loop.val_loop, has_validated)
+        internals.batches_per_loader.set(loop.val_loop, defaultdict(int, num_seen))
         if self._validation:
             self._validation.step, self._validation.modes = validation_state
         setattr(trainer, "validating" if self.is_validating else "training", True)
-        loop._results.load_state_dict([*state["logs"], *notes.get("logs", ())], module)
-        connector._first_loop_iter = state["is_first_batch"]
+        internals.results(loop).load_state_dict([*state["logs"], *notes.get("logs", ())], module)
+        internals.is_first_batch.set(connector, state["is_first_batch"])
         metrics = {**state["callback_metrics"], **notes.get("callback_metrics", {})}
-        connector._callback_metrics = metrics = move_data_to_device(metrics, module.device)
+        metrics = move_data_to_device(metrics, module.device)
+        internals.callback_metrics.set(connector, metrics)
         logged = [*state["logged_metrics"], *notes.get("logged_metrics", ())]
-        connector._logged_metrics = {name: metrics[name] for name in logged}
-        connector._progress_bar_metrics = {**state["progress_bar_metrics"], **notes.get("progress_bar_metrics", {})}
+        internals.logged_metrics.set(connector, {name: metrics[name] for name in logged})
+        internals.progress_bar_metrics.set(
+            connector, {**state["progress_bar_metrics"], **notes.get("progress_bar_metrics", {})}
+        )
 
     def _repeat_hooks(self, parts: list[Any], *names: str) -> None:
         trainer = self._trainer
         module = self._trainer.lightning_module
         selected = set(map(id, parts))
         for name in names:
-            module._current_fx_name = name
+            internals.current_hook.set(module, name)
             for callback in trainer.callbacks:
                 if id(callback) in selected:
                     getattr(callback, name)(trainer, module)
-            module._current_fx_name = None
+            internals.current_hook.set(module, None)
             if id(module) in selected:
-                call._call_lightning_module_hook(trainer, name)
+                internals.call_module_hook(trainer, name)
 
     def _logged(self, is_selected: Callable[[str], bool]) -> dict[str, Any]:
         """Return the logged values with the selected names."""
@@ -175,7 +180,7 @@ class Progress:
             for values in (trainer.callback_metrics, trainer.progress_bar_metrics)
         )
         return {
-            "logs": self._epoch_loop._results.state_dict(is_selected),
+            "logs": internals.results(self._epoch_loop).state_dict(is_selected),
             "callback_metrics": metrics,
             "logged_metrics": sorted(name for name in trainer.logged_metrics if name in metrics),
             "progress_bar_metrics": in_bar,

@@ -8,6 +8,7 @@ from lightning.pytorch import Trainer
 from lightning.pytorch.callbacks import ModelCheckpoint, OnExceptionCheckpoint
 
 from muster._host.launcher import group_setting, is_in_group
+from muster.lightning import _internals as internals
 from muster.lightning._packages import PACKAGE
 
 _TORCHRUN_MODE = (
@@ -94,13 +95,13 @@ def check_fit(trainer: Trainer) -> None:
         refuse(f"precision={trainer.precision!r}", f"the supported values are {', '.join(_PRECISIONS)}")
     if trainer.reload_dataloaders_every_n_epochs:
         refuse("reload_dataloaders_every_n_epochs", "the number of batches per epoch must be known at the start")
-    if getattr(trainer, "_val_check_time_interval", None) is not None:
+    if internals.validation_time_interval.get(trainer, None) is not None:
         refuse("a time as val_check_interval", f"{_CLOCK_REASON}; pass a number of batches")
     for part in (*trainer.callbacks, trainer.strategy.checkpoint_io, trainer.accelerator):
         for base in type(part).__mro__:
             if base.__name__ in _REFUSED_CLASSES and base.__module__.startswith((f"{PACKAGE}.", "lightning_fabric.")):
                 refuse(type(part).__name__, _REFUSED_CLASSES[base.__name__])
-        if isinstance(part, ModelCheckpoint) and part._train_time_interval is not None:
+        if isinstance(part, ModelCheckpoint) and internals.checkpoint_time_interval(part) is not None:
             refuse("ModelCheckpoint(train_time_interval=...)", f"{_CLOCK_REASON}; use every_n_train_steps")
         if is_in_group() and (isinstance(part, OnExceptionCheckpoint) or getattr(part, "save_on_exception", False)):
             refuse("OnExceptionCheckpoint or save_on_exception in a replica group", "saving needs all members")

@@ -1,7 +1,6 @@
 """``Trainer``: Lightning's trainer, whose ``fit`` loop is a ``Run``."""
 
 import socket
-import sys
 from abc import ABCMeta
 from collections.abc import Iterator
 from functools import partial, wraps
@@ -10,19 +9,18 @@ from typing import Any
 
 from lightning.pytorch import LightningModule, __version__
 from lightning.pytorch import Trainer as StockTrainer
-from lightning.pytorch.loops import _FitLoop
 from lightning.pytorch.strategies import SingleDeviceStrategy
-from lightning.pytorch.trainer import call
 from lightning.pytorch.trainer.states import TrainerFn
 from lightning.pytorch.utilities import rank_zero_only
-from lightning.pytorch.utilities.argparse import _parse_env_variables
-from lightning.pytorch.utilities.combined_loader import _SUPPORTED_MODES, CombinedLoader
+from lightning.pytorch.utilities.combined_loader import CombinedLoader
 from lightning.pytorch.utilities.model_helpers import is_overridden
 
 from muster._checks.versions import warn_if_untested
 from muster._host.launcher import is_in_group, is_on_rank, is_trial, require_ranks
+from muster._internals import frames
 from muster._loop.barrier import BARRIER
 from muster._run import require_at_least
+from muster.lightning import _internals as internals
 from muster.lightning._attributes import Attributes
 from muster.lightning._checkpoints import Checkpoints
 from muster.lightning._fit import Fit
@@ -61,7 +59,7 @@ class Trainer(StockTrainer, metaclass=_TrainerType):
                 default is 16 MiB if the module or a callback has a list, a dict or a large metric.
         """
         # Lightning derives the PL_TRAINER_* variable names from the constructor's signature, which `**kwargs` hides.
-        kwargs = {**vars(_parse_env_variables(StockTrainer)), **kwargs}
+        kwargs = {**vars(internals.options_from_environment(StockTrainer)), **kwargs}
         self._fit_type, checkpoints_type = _place(kwargs)
         require_at_least(1, shards=shards)
         super().__init__(**kwargs)
@@ -69,18 +67,18 @@ class Trainer(StockTrainer, metaclass=_TrainerType):
         self._reserve_bytes = reserve_bytes
         self._deterministic = kwargs.get("deterministic") is not False
         self._record = JobRecord(self.default_root_dir)
-        self._default_root_dir = self._record.root
+        internals.root_folder.set(self, self._record.root)
         self._checkpoints = checkpoints_type(self, self._record)
         if not is_in_group():
-            self._accelerator_connector.strategy = _Strategy(self.strategy, self._checkpoints)
+            internals.accelerator_connector(self).strategy = _Strategy(self.strategy, self._checkpoints)
         self._outputs = Outputs(self, self._record)
         self._outputs.choose_folders()
         self._checkpoints.choose_folders()
-        self._data_connector.prepare_data = self._prepare
-        self.fit_loop: _FitLoop = _Loop(self.fit_loop)
+        internals.replace_prepare_data(self, self._prepare)
+        self.fit_loop: internals.FitLoop = _Loop(self.fit_loop)
         if is_on_rank():
             # The rank handles stop signals: it finishes the step, and saves a checkpoint.
-            self._signal_connector.register_signal_handlers = _do_nothing
+            internals.disable_signal_handlers(self)
 
     @wraps(StockTrainer.fit)
     def fit(self, model: Any, *args: Any, **kwargs: Any) -> None:
@@ -119,7 +117,7 @@ class Trainer(StockTrainer, metaclass=_TrainerType):
                 # directory.
                 require_ranks(self._num_shards, is_default=self._shards is None)
             self._checkpoints.choose_folders()
-        hooks = [call._call_lightning_datamodule_hook, call._call_lightning_module_hook]
+        hooks = [internals.call_datamodule_hook, internals.call_module_hook]
         for owner, call_hook in zip([self.datamodule, self.lightning_module], hooks, strict=True):
             if owner is not None and is_overridden("prepare_data", owner):
                 machine = socket.gethostname() if owner.prepare_data_per_node else "any machine"
@@ -160,7 +158,7 @@ class _Strategy(SingleDeviceStrategy):
 
     def barrier(self, *args: Any, **kwargs: Any) -> None:
         # Lightning's own barriers guard files that the adapter coordinates itself.
-        if not sys._getframe(1).f_globals.get("__name__", "").startswith(f"{PACKAGE}."):
+        if not frames.calling_module().startswith(f"{PACKAGE}."):
             BARRIER.wait("strategy.barrier")
 
     def remove_checkpoint(self, filepath: Any) -> None:
@@ -183,7 +181,7 @@ class _NoOpFetcher:
 
     def setup(self, loader: CombinedLoader) -> None:
         # A combined loader has a length only while it has an iterator.
-        loader._iterator = _SUPPORTED_MODES[loader._mode]["iterator"](loader.flattened, loader.limits)
+        internals.attach_idle_iterator(loader)
 
     def __iter__(self) -> Iterator[Any]:
         return iter(())
@@ -192,10 +190,10 @@ class _NoOpFetcher:
         pass
 
 
-class _Loop(_FitLoop):
+class _Loop(internals.FitLoop):
     """The fit loop. It keeps Lightning's data setup and epoch hooks, and leaves the iteration to :class:`Fit`."""
 
-    def __init__(self, original: _FitLoop) -> None:
+    def __init__(self, original: internals.FitLoop) -> None:
         super().__init__(original.trainer, original.min_epochs, original.max_epochs)
         self.epoch_loop = original.epoch_loop
 
@@ -210,13 +208,9 @@ class _Loop(_FitLoop):
     def run(self) -> None:
         trainer = self.trainer
         self.setup_data()
-        if self._combined_loader is not None and self.max_batches:
+        if internals.combined_loader(self) is not None and self.max_batches:
             trainer._fit_type(trainer, trainer._checkpoints, trainer._outputs).run()
 
     def on_save_checkpoint(self) -> dict[str, Any]:
         # A stateful loader is never iterated, so its state would be misleading.
         return {}
-
-
-def _do_nothing(*_: Any) -> None:
-    pass

@@ -11,7 +11,6 @@ from typing import Any
 
 import torch
 from lightning.pytorch import Trainer
-from lightning.pytorch.trainer import call
 from torch import Tensor
 
 from muster._adapter.run import AdapterRun
@@ -19,6 +18,7 @@ from muster._adapter.splitting import SplitMode, Splitting
 from muster._loop.step import Step
 from muster._serialize import dumps, loads
 from muster._tensors.dtensor import whole
+from muster.lightning import _internals as internals
 from muster.lightning._attributes import Snapshot
 from muster.lightning._data import IndexedData, IterableData
 from muster.lightning._effects import Record, StepEffects
@@ -80,7 +80,7 @@ class TrainingStep:
 
     def compute(self, step: Step) -> None:
         """Compute the gradient of the step."""
-        self._optimization._optimizer_zero_grad(0, self._trainer.optimizers[0])
+        internals.zero_grad(self._optimization, 0, self._trainer.optimizers[0])
         first_index = self._loop.batch_idx
         progress = self._loop.batch_progress
         for number, batch in self._effects.tracker.micro_batches(step):
@@ -98,12 +98,12 @@ class TrainingStep:
         self._run.means.pop("loss", None)
         # As in Lightning, this hook runs after the forward pass. If it changed the weights any earlier, an interrupted
         # step would apply the change twice.
-        self._optimization._on_before_zero_grad(self._trainer.optimizers[0])
+        internals.before_zero_grad(self._optimization, self._trainer.optimizers[0])
         for number in range(len(self._sizes)):
             if number:
                 self._begin_batch(step, number)
             losses += self._end_batch([record for record in records if record["batch"] == number])
-            should_validate |= self._loop._should_check_val_fx(None)
+            should_validate |= internals.should_validate(self._loop, None)
         if losses:
             self._run.means.setdefault("loss", sum(losses) / len(losses))
         return should_validate
@@ -120,7 +120,7 @@ class TrainingStep:
                 batch = self._data.read_batch(number)
             self._batch = to_device(trainer, batch)
         progress.increment_ready()
-        trainer._logger_connector.on_batch_start(self._batch)
+        internals.logger_connector(trainer).on_batch_start(self._batch)
         before = Snapshot.of(self._batch)
         if call_hooks(trainer, "on_train_batch_start", self._batch, self._loop.batch_idx) == -1:
             refuse("returning -1 from on_train_batch_start", "every epoch reads all batches; use limit_train_batches")
@@ -156,9 +156,9 @@ class TrainingStep:
 
     def _forward(self, batch: Any, index: int) -> tuple[Tensor | None, dict[str, Any]]:
         """Call ``training_step``. Returns its loss, and the rest of its result."""
-        self._loop._results.batch = batch = to_device(self._trainer, batch)
-        arguments = self._loop._build_kwargs(OrderedDict(), batch, index).values()
-        output = call._call_strategy_hook(self._trainer, "training_step", *arguments)
+        internals.results(self._loop).batch = batch = to_device(self._trainer, batch)
+        arguments = internals.hook_arguments(self._loop, OrderedDict(), batch, index).values()
+        output = internals.call_strategy_hook(self._trainer, "training_step", *arguments)
         extra = self._optimization.output_result_cls.from_training_step_output(output).extra
         return output["loss"] if isinstance(output, Mapping) else output, extra
 
@@ -192,7 +192,7 @@ class TrainingStep:
         """Run the rest of a batch's hooks. Returns its loss, if it has one."""
         trainer = self._trainer
         loop = self._loop
-        connector = self._trainer._logger_connector
+        connector = internals.logger_connector(self._trainer)
         merger = Merger([record["size"] for record in records], self._data.layout.batch_size)
         with_loss = [record for record in records if record["loss"] is not None]
         output = {}
@@ -209,11 +209,11 @@ class TrainingStep:
         for key in extras[0]:
             with suppress(UnmergeableError):
                 output[key] = merger.merge([extra.get(key) for extra in extras])
-        if not loop._should_accumulate():
+        if not internals.should_accumulate(loop):
             self._step_optimizer(output.get("loss"))
         loop.batch_progress.increment_processed()
         loop.update_lr_schedulers("step", update_plateau_schedulers=False)
-        if loop._num_ready_batches_reached():
+        if internals.is_last_batch(loop):
             loop.update_lr_schedulers("epoch", update_plateau_schedulers=False)
         call_hooks(trainer, "on_train_batch_end", output, self._batch, loop.batch_idx)
         connector.on_batch_end()
@@ -232,13 +232,15 @@ class TrainingStep:
             call_hooks(self._trainer, "on_after_backward")
             return loss
 
-        self._optimization._optimizer_step(self._loop.batch_idx, closure)
+        internals.step_optimizer(self._optimization, self._loop.batch_idx, closure)
 
     def _report(self, entries: list[LogEntry], is_split: bool) -> None:
         """Pass a batch's logged values to the job's events and dashboard."""
         for entry in entries:
             is_metric = isinstance(entry.value, str)
-            value = self._effects.metrics.by_name[entry.value]._forward_cache if is_metric else entry.value
+            value = (
+                internals.metric_batch_value(self._effects.metrics.by_name[entry.value]) if is_metric else entry.value
+            )
             if is_metric and not entry.options["on_step"]:
                 continue
             if isinstance(value, Tensor) and value.numel() == 1:

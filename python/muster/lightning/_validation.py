@@ -8,11 +8,11 @@ from typing import Any
 
 import torch
 from lightning.pytorch import Trainer
-from lightning.pytorch.trainer import call
 from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset
 
 from muster._data.loader import Batches
+from muster.lightning import _internals as internals
 from muster.lightning._effects import Record, StepEffects
 from muster.lightning._hooks import call_hooks, needs_outputs_and_batches, to_device
 from muster.lightning._logs import LogEntry, reduce
@@ -39,7 +39,7 @@ class Validation:
         self._compute_all = compute_all
         self._on_end = on_end
         self._loop = loop = trainer.fit_loop.epoch_loop.val_loop
-        if not loop._is_sequential:
+        if not internals.is_sequential(loop):
             refuse("a validation CombinedLoader in another mode than 'sequential'", "pass a list of loaders instead")
         self._loaders: list[Any] = []
         # The loader index and first batch index of each chunk.
@@ -66,8 +66,8 @@ class Validation:
         trainer = self._trainer
         loop = self._loop
         trainer.validating = True
-        call._call_lightning_module_hook(trainer, "on_validation_model_zero_grad")
-        loop._has_run = False
+        internals.call_module_hook(trainer, "on_validation_model_zero_grad")
+        internals.has_validated.set(loop, False)
         loop.batch_progress.reset_on_run()
         loop.on_run_start()
         self.step = trainer.global_step
@@ -98,10 +98,10 @@ class Validation:
         records = []
         for index, batch in enumerate(self._read(chunk), first):
             with self._effects.record("validation_step") as record:
-                loop._results.batch = batch = to_device(trainer, batch, loader)
-                arguments = loop._build_kwargs(batch, index, self._loader_argument(loader))
-                arguments = loop._build_step_args_from_hook_kwargs(arguments, "validation_step")
-                output = call._call_strategy_hook(trainer, "validation_step", *arguments)
+                internals.results(loop).batch = batch = to_device(trainer, batch, loader)
+                arguments = internals.hook_arguments(loop, batch, index, self._loader_argument(loader))
+                arguments = internals.step_arguments(loop, arguments, "validation_step")
+                output = internals.call_strategy_hook(trainer, "validation_step", *arguments)
             record["output"] = pack_placed("the result of validation_step", output if self._needs_outputs else None)
             records.append(record)
         return records
@@ -129,7 +129,7 @@ class Validation:
     def finish(self, _: dict[str, float]) -> None:
         trainer = self._trainer
         loop = self._loop
-        connector = self._trainer._logger_connector
+        connector = internals.logger_connector(self._trainer)
         if self.modes is None:
             return
         if self._records_step != self.step:
@@ -138,28 +138,28 @@ class Validation:
             self._records = self._compute_all()
             self._records_step = self.step
         self._effects.tracker.after_batches()
-        position_in_epoch = connector._first_loop_iter
-        loop._logged_outputs = []
+        position_in_epoch = internals.is_first_batch(connector)
+        internals.logged_outputs.set(loop, [])
         previous_loader = 0
         with torch.no_grad():
             for chunk, ((loader, first), records) in enumerate(zip(self._chunks, self._records, strict=True)):
                 if loader != previous_loader:
-                    loop._store_dataloader_outputs()
+                    internals.store_loader_outputs(loop)
                 previous_loader = loader
                 read = (to_device(trainer, batch, loader) for batch in self._read_for_hooks(chunk))
                 pairs = zip(records, read if self._needs_batches else repeat(None), strict=False)
                 for index, (record, batch) in enumerate(pairs, first):
                     loop.batch_progress.is_last_batch = chunk + 1 == self.num_chunks and record is records[-1]
                     self._replay(record, batch, index, loader)
-            loop._store_dataloader_outputs()
+            internals.store_loader_outputs(loop)
             loop.on_run_end()
         trainer.training = True
-        connector._first_loop_iter = position_in_epoch
+        internals.is_first_batch.set(connector, position_in_epoch)
         self.modes = None
         self._on_end()
 
     def _find_loaders(self) -> list[Any]:
-        return self._loop._combined_loader.flattened
+        return internals.combined_loader(self._loop).flattened
 
     def _require_started(self) -> None:
         if self.step != self._trainer.global_step:
@@ -171,8 +171,8 @@ class Validation:
     def _replay(self, record: Record, batch: Any, index: int, loader: int) -> None:
         trainer = self._trainer
         loop = self._loop
-        connector = self._trainer._logger_connector
-        arguments = loop._build_kwargs(batch, index, self._loader_argument(loader)).values()
+        connector = internals.logger_connector(self._trainer)
+        arguments = internals.hook_arguments(loop, batch, index, self._loader_argument(loader)).values()
         loop.batch_progress.increment_ready()
         connector.on_batch_start(batch, self._loader_argument(loader))
         call_hooks(trainer, "on_validation_batch_start", *arguments)
@@ -183,9 +183,9 @@ class Validation:
         call_hooks(trainer, "on_validation_batch_end", output, *arguments)
         connector.on_batch_end()
         loop.batch_progress.increment_completed()
-        loop._has_run = True
-        connector.update_eval_step_metrics(loop._seen_batches_per_dataloader[loader])
-        loop._seen_batches_per_dataloader[loader] += 1
+        internals.has_validated.set(loop, True)
+        connector.update_eval_step_metrics(internals.batches_per_loader(loop)[loader])
+        internals.batches_per_loader(loop)[loader] += 1
 
     def _epoch_value(self, entries: list[LogEntry]) -> float | None:
         first = entries[0]

@@ -8,11 +8,13 @@ They take the additional arguments of :class:`muster.transformers.TrainerMixin`,
 import sentence_transformers as stock
 
 from muster._checks.versions import warn_if_untested
+from muster.sentence_transformers._internals import verify_overrides
 from muster.sentence_transformers._trainer import TrainerMixin
 
 __all__ = ["CrossEncoderTrainer", "SentenceTransformerTrainer", "SparseEncoderTrainer", "TrainerMixin"]
 
 warn_if_untested("sentence-transformers", stock.__version__, "5.7", "6.3")
+verify_overrides()
 
 
 class SentenceTransformerTrainer(TrainerMixin, stock.SentenceTransformerTrainer):

@@ -3,9 +3,8 @@
 from dataclasses import replace
 from typing import Any
 
-import torch
-
 from muster._adapter.owners import Roots
+from muster._internals import operators
 from muster._loop.step import Step
 from muster.sentence_transformers._evaluation import EncoderEvaluator
 from muster.sentence_transformers._losses import take_components
@@ -93,7 +92,7 @@ class EncoderLoop(Loop):
         # The stock trainer clips only the model's gradients.
         gradients = [parameter.grad for parameter in self._trainer._losses.parameters if parameter.grad is not None]
         if gradients and scale != 1:
-            torch._foreach_mul_(gradients, scale)
+            operators.scale_each(gradients, scale)
         return super()._clip_gradients(scale)
 
     def _record_evaluation(self, metrics: dict[str, float]) -> None:

@@ -11,6 +11,7 @@ from muster._adapter.overrides import overriding
 from muster.sentence_transformers._evaluation import run_evaluator
 from muster.sentence_transformers._loop import EncoderLoop
 from muster.sentence_transformers._losses import Losses, take_components
+from muster.sentence_transformers._model_card import ModelCard
 from muster.transformers._checkpoints import PROGRESS_FILE
 
 
@@ -18,6 +19,7 @@ class TrainerMixin(transformers.TrainerMixin):
     """Makes a subclass of one of Sentence Transformers' trainers fault tolerant. List it before that class."""
 
     _loop_type = EncoderLoop
+    _model_card: ModelCard
     _keeps_batches_whole = True
     _supports_groups = False
     # Whether this rank is evaluating on behalf of all ranks.

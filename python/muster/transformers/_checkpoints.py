@@ -12,7 +12,7 @@ from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
-from transformers import TrainerControl, TrainerState
+from transformers import Trainer, TrainerControl, TrainerState
 from transformers.trainer_callback import ExportableState
 from transformers.trainer_utils import get_last_checkpoint
 
@@ -20,6 +20,7 @@ from muster._adapter.staging import remove_abandoned, staging_folder
 from muster._host.launcher import sandbox_folder, submission_id
 from muster._probe.profiler import CHECKPOINTS, PROFILER
 from muster._serialize import dumps, loads
+from muster.transformers import _internals as internals
 from muster.transformers._process import in_first_group, is_first, warn
 from muster.transformers._progress import Progress
 
@@ -36,7 +37,7 @@ _POLL_INTERVAL_S = 0.05
 class Checkpoints:
     """Writes, rotates and loads a trainer's checkpoints, in the stock format."""
 
-    def __init__(self, trainer: Any, progress: Progress) -> None:
+    def __init__(self, trainer: Trainer, progress: Progress) -> None:
         self._trainer = trainer
         self._progress = progress
         # The directory in which the stock code writes, while a checkpoint is being saved.
@@ -83,16 +84,16 @@ class Checkpoints:
     def load(self, path: str, steps_per_epoch: int | None) -> bool:
         """Load the model, the optimizer and the trainer's state. Returns whether this launch of the job saved them."""
         trainer = self._trainer
-        trainer._load_from_checkpoint(path)
-        trainer._load_optimizer_and_scheduler(path)
+        internals.load_model(trainer, path)
+        internals.load_optimizer_and_scheduler(trainer, path)
         if trainer.accelerator.scaler is not None:
-            trainer._load_scaler(path)
+            internals.load_scaler(trainer, path)
         loaded = TrainerState.load_from_json(os.path.join(path, _TRAINER_STATE_FILE))
         file = Path(path, PROGRESS_FILE)
         extra_state = loads(file.read_bytes()) if file.is_file() else {}
         self._progress.resume(loaded, extra_state)
         if not extra_state:
-            trainer._load_callback_state()
+            internals.load_callback_state(trainer)
         if steps_per_epoch is not None:
             self._progress.counters.position = divmod(loaded.global_step, steps_per_epoch)
         elif not extra_state:
@@ -107,7 +108,7 @@ class Checkpoints:
             return
         if trainer.args.load_best_model_at_end:
             if self._agree(self._wait_for(best)):
-                trainer._load_best_model()
+                internals.load_best_model(trainer)
             elif is_first():
                 raise FileNotFoundError(
                     f"load_best_model_at_end needs {best}, which this rank cannot find; keep output_dir on a file"
@@ -161,11 +162,11 @@ class Checkpoints:
                 _discard(path, own)
             written.rename(path)
         if trainer.args.push_to_hub:
-            trainer._push_from_checkpoint(str(path))
+            internals.push_checkpoint(trainer, str(path))
         self._rotate()
 
     def _save_stock_files(self) -> None:
-        self._trainer._save_checkpoint(self._trainer.model, None)
+        internals.save_checkpoint(self._trainer, self._trainer.model, None)
 
     def _agree(self, value: Any) -> Any:
         """Return one value for all processes that save or load together."""

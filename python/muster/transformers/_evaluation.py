@@ -16,6 +16,7 @@ from transformers.trainer_utils import denumpify_detensorize
 
 from muster._data.loader import Batches
 from muster._serialize import dumps
+from muster.transformers import _internals as internals
 from muster.transformers import _trl
 from muster.transformers._batches import plain_loader
 from muster.transformers._history import is_timing
@@ -127,7 +128,9 @@ class TrainerEvaluator:
                 "max_length": trainer.args.generation_max_length,
                 "num_beams": trainer.args.generation_num_beams,
             }
-            trainer._gen_kwargs = {name: value for name, value in settings.items() if value is not None}
+            internals.generation_options.set(
+                trainer, {name: value for name, value in settings.items() if value is not None}
+            )
         is_loss_only = trainer.compute_metrics is None or trainer.args.prediction_loss_only
         loss, logits, labels = trainer.prediction_step(
             trainer.model, inputs, is_loss_only, ignore_keys=self._ignore_keys

@@ -13,6 +13,7 @@ from muster._adapter.groups import GroupAdapterRun, broadcast, saving_optimizers
 from muster._data.sources import Source
 from muster._groups.fsdp import FsdpModules
 from muster._host.console import print_line
+from muster._internals import operators
 from muster._loop.step import Step
 from muster._tensors.dtensor import whole
 from muster.transformers import _trl, _update
@@ -119,7 +120,7 @@ class FsdpLoop(Loop):
         if not parameters:
             return 0.0
         if scale != 1:
-            torch._foreach_mul_([parameter.grad for parameter in parameters], scale)
+            operators.scale_each([parameter.grad for parameter in parameters], scale)
         limit = max(self._args.max_grad_norm or 0, 0) or math.inf
         return float(whole(torch.nn.utils.clip_grad_norm_(parameters, limit)))
 

@@ -20,6 +20,7 @@ from muster._data.sources import Source
 from muster._host.console import claim_progress_display, print_line
 from muster._loop.step import Step
 from muster.transformers import _history, _trl, _update
+from muster.transformers import _internals as internals
 from muster.transformers._batches import BATCH_VARIABLE
 from muster.transformers._checkpoints import Checkpoints
 from muster.transformers._evaluation import PREFIX, TrainerEvaluator
@@ -207,13 +208,15 @@ class Loop:
         self._call_event("on_pre_optimizer_step")
         has_stepped = _update.step_optimizer(trainer)
         self._call_event("on_optimizer_step")
-        counters.latest = {"grad_norm": norm, "learning_rate": trainer._get_learning_rate()}
+        counters.latest = {"grad_norm": norm, "learning_rate": internals.learning_rate(trainer)}
         if has_stepped and not _needs_metric(trainer.lr_scheduler):
             trainer.lr_scheduler.step()
         self._count_metrics(step)
         if _trl.has_metrics(trainer):
-            trainer._total_train_tokens += int(step.sums.get(_trl.NUM_TOKENS, 0))
-            counters.latest[_trl.NUM_TOKENS] = trainer._total_train_tokens
+            internals.trl_num_tokens.set(
+                trainer, internals.trl_num_tokens(trainer) + int(step.sums.get(_trl.NUM_TOKENS, 0))
+            )
+            counters.latest[_trl.NUM_TOKENS] = internals.trl_num_tokens(trainer)
         state.total_flos += float(step.sums["flos"])
         state.num_input_tokens_seen += int(step.sums["input_tokens"])
         state.global_step += 1
@@ -263,7 +266,7 @@ class Loop:
         trainer = self._trainer
         trainer.log(metrics)
         self._call_event("on_evaluate", metrics)
-        is_best = trainer._determine_best_metric(metrics=metrics, trial=None)
+        is_best = internals.update_best_metric(trainer, metrics=metrics, trial=None)
         if _needs_metric(trainer.lr_scheduler):
             trainer.lr_scheduler.step(metrics[PREFIX + self._args.metric_for_best_model.removeprefix(PREFIX)])
         if self._args.save_strategy == "best":
@@ -317,7 +320,7 @@ class Loop:
         counters = self._progress.counters
         loss = counters.total_loss / max(counters.num_losses, 1)
         metrics.update(total_flos=state.total_flos, train_loss=loss)
-        trainer._memory_tracker.stop_and_update_metrics(metrics)
+        internals.memory_tracker(trainer).stop_and_update_metrics(metrics)
         trainer.log(metrics)
         self.checkpoints.finish()
         trainer.control = trainer.callback_handler.end(self._args, state, trainer.control)

@@ -8,6 +8,7 @@ import transformers
 from torch import nn
 
 from muster._host.launcher import group_setting, is_in_group
+from muster.transformers import _internals as internals
 
 _ADVICE = (
     "remove it, or import the trainer from its own package and use `muster run` as a replacement for torchrun, which"
@@ -30,19 +31,6 @@ _UNSUPPORTED_OPTIMIZERS = ("lomo", "adalomo", "galore_", "apollo_")
 
 # Adafactor's statistics span the parts of a parameter, and schedule-free optimizers keep two sets of weights.
 _GROUP_OPTIMIZERS = ("adamw_torch", "adamw_torch_fused", "rmsprop", "sgd")
-
-# Parts of the stock training loop, which the adapter does not call.
-_REPLACED_METHODS = (
-    "_inner_training_loop",
-    "_init_training_state",
-    "_prepare_for_training",
-    "_run_epoch",
-    "_maybe_log_save_evaluate",
-    "_evaluate",
-    "_finalize_training",
-    "_clip_grad_norm",
-    "set_initial_training_values",
-)
 
 
 def check_arguments(args: Any) -> None:
@@ -67,7 +55,7 @@ def check_class(trainer_class: type, known_classes: tuple[type, ...]) -> None:
         if base.__module__.startswith("trl.") and base.__name__.lstrip("_") not in ("SFTTrainer", "BaseTrainer"):
             reject(f"TRL's {base.__name__} (only the trainers in muster.trl, and their subclasses)")
         if base is not transformers.Trainer and not base.__module__.startswith("muster."):
-            for name in vars(base).keys() & _REPLACED_METHODS:
+            for name in vars(base).keys() & internals.REPLACED_METHODS:
                 reject(f"overriding {name}, as {base.__name__} does")
 
 

@@ -8,7 +8,6 @@ import os
 from collections.abc import Callable
 from functools import wraps
 from pathlib import Path
-from typing import Any
 
 from transformers import TrainingArguments
 from transformers.trainer_utils import get_last_checkpoint
@@ -25,6 +24,7 @@ from muster._adapter.main_process import (
     with_lock,
 )
 from muster._host.launcher import is_in_group, is_on_rank
+from muster.transformers import _internals as internals
 
 __all__ = ["in_first_group", "is_first", "is_in_other_group", "leave_torchrun_mode", "set_run", "warn"]
 
@@ -43,26 +43,26 @@ def claim_output_dir(output_dir: str) -> None:
 def follow_first_rank() -> None:
     """Patch ``TrainingArguments`` and ``PartialState``. This has no effect in torchrun mode or outside Muster."""
     if is_in_group():
-        for name in ("should_save", "should_log"):
-            setattr(TrainingArguments, name, _only_in_first_group(getattr(TrainingArguments, name)))
+        for patch in internals.OUTPUT_CONDITIONS:
+            patch.wrap(_only_in_first_group)
         return
-    for name in ("process_index", "local_process_index"):
-        setattr(TrainingArguments, name, override_on_other_ranks(getattr(TrainingArguments, name), 1))
-    TrainingArguments.main_process_first = with_lock(TrainingArguments.main_process_first)
+    for patch in internals.PROCESS_INDICES:
+        patch.wrap(override_on_other_ranks, value=1)
+    internals.MAIN_PROCESS_FIRST.wrap(with_lock)
     patch_partial_state()
     if hasattr(TrainingArguments, "overwrite_output_dir"):
-        TrainingArguments.__post_init__ = _allow_own_output_files(TrainingArguments.__post_init__)
+        internals.POST_INIT.wrap(_allow_own_output_files)
 
 
 def _only_in_first_group(original: property) -> property:
     return property(lambda self: original.__get__(self) and not is_in_other_group())
 
 
-def _allow_own_output_files(original: Callable[[Any], None]) -> Callable[[Any], None]:
+def _allow_own_output_files(original: Callable[[TrainingArguments], None]) -> Callable[[TrainingArguments], None]:
     """Allow this job's files in ``output_dir``. Transformers 4 scripts fail if it has files but no checkpoint."""
 
     @wraps(original)
-    def post_init(args: Any) -> None:
+    def post_init(args: TrainingArguments) -> None:
         original(args)
         if "MUSTER_RANK_JOB" in os.environ:
             folder = args.output_dir

@@ -15,6 +15,7 @@ from muster._data.samples import unwrap_all
 from muster._loop.step import Step
 from muster._serialize import dumps, loads
 from muster._state.journal import Journal
+from muster.transformers import _internals as internals
 from muster.transformers import _trl
 from muster.transformers._history import PackedHistory
 from muster.transformers._output_dir import OutputDir
@@ -123,7 +124,7 @@ class Progress:
             "control": vars(trainer.control),
             "callbacks": trainer.callback_handler.state_dict(),
             "counters": vars(self.counters),
-            "num_tokens": getattr(trainer, "_total_train_tokens", 0),
+            "num_tokens": internals.trl_num_tokens.get(trainer, 0),
         }
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
@@ -149,7 +150,7 @@ class Progress:
         trainer.callback_handler.load_state_dict(state_dict["callbacks"])
         self.counters = Counters(**state_dict["counters"])
         if _trl.has_metrics(trainer):
-            trainer._total_train_tokens = state_dict["num_tokens"]
+            internals.trl_num_tokens.set(trainer, state_dict["num_tokens"])
 
     @contextmanager
     def discarding_changes(self) -> Iterator[None]:

@@ -5,9 +5,10 @@ from dataclasses import dataclass
 from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
-from transformers import TrainerControl, TrainerState
+from transformers import Trainer, TrainerControl, TrainerState
 from transformers.trainer_utils import has_length
 
+from muster.transformers import _internals as internals
 from muster.transformers._batches import Batching, plain_loader
 
 
@@ -42,7 +43,7 @@ class Setup:
 class Preparation:
     """The parts of :func:`prepare` that differ in a replica group."""
 
-    def __init__(self, trainer: Any) -> None:
+    def __init__(self, trainer: Trainer) -> None:
         self._trainer = trainer
 
     def loader(self, prepared: Any) -> DataLoader[Any]:
@@ -56,7 +57,12 @@ class Preparation:
 
 
 def prepare(
-    trainer: Any, preparation: Preparation, batching: Batching, num_shards: int, not_finite: str, unfreeze: list[Any]
+    trainer: Trainer,
+    preparation: Preparation,
+    batching: Batching,
+    num_shards: int,
+    not_finite: str,
+    unfreeze: list[Any],
 ) -> Setup:
     """Prepare ``trainer`` for one call of ``train``."""
     args = trainer.args
@@ -78,11 +84,11 @@ def prepare(
     flag = "is_activation_checkpointing" if hasattr(args, "activation_checkpointing") else "is_gradient_checkpointing"
     if args.gradient_checkpointing and not getattr(trainer.model, flag, True):
         trainer.model.gradient_checkpointing_enable(gradient_checkpointing_kwargs=args.gradient_checkpointing_kwargs)
-    if trainer._created_lr_scheduler and trainer.lr_scheduler is not None:
+    if internals.has_created_scheduler(trainer) and trainer.lr_scheduler is not None:
         # Detach the old scheduler, because `Run` warns about schedulers of its optimizer that it does not save.
         trainer.lr_scheduler.optimizer = None
         trainer.lr_scheduler = None
-        trainer._created_lr_scheduler = False
+        internals.has_created_scheduler.set(trainer, False)
     model = trainer.model_wrapped = preparation.model_and_optimizer(max_steps)
     model.train()
 

@@ -14,6 +14,7 @@ from muster._host.rank import Rank
 from muster._replay.session import REPLAY
 from muster._run import require_at_least
 from muster._state.state import Unfreezable
+from muster.transformers import _internals as internals
 from muster.transformers._batches import Batching
 from muster.transformers._callbacks import Callbacks
 from muster.transformers._loop import Loop
@@ -126,7 +127,7 @@ class TrainerMixin(transformers.Trainer):
             self.is_in_train = False
         # Accelerate derives the sample order of the next call from this.
         torch.manual_seed(initial_seed)
-        self._finish_current_push()
+        internals.finish_push(self)
         if self.neftune_noise_alpha is not None:
             self.neftune_hook_handle.remove()
         return output

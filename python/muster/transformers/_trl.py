@@ -5,40 +5,43 @@ from contextlib import contextmanager
 from statistics import fmean
 from typing import Any
 
+from transformers import Trainer
+
 from muster._adapter.overrides import overriding
+from muster.transformers import _internals as internals
 
 # The name of the running total of training tokens.
 NUM_TOKENS = "num_tokens"
 
 
-def has_metrics(trainer: Any) -> bool:
+def has_metrics(trainer: Trainer) -> bool:
     """Return whether a trainer collects metrics as TRL's ``SFTTrainer`` does."""
-    return hasattr(trainer, "_metrics") and hasattr(trainer, "_total_train_tokens")
+    return internals.trl_metrics.exists(trainer) and internals.trl_num_tokens.exists(trainer)
 
 
-def take_metrics(trainer: Any, mode: str) -> dict[str, float]:
+def take_metrics(trainer: Trainer, mode: str) -> dict[str, float]:
     """Remove the metrics of the ``"train"`` or ``"eval"`` batches since the last call, and return their means."""
     if not has_metrics(trainer):
         return {}
-    means = {name: fmean(values) for name, values in trainer._metrics[mode].items() if values}
-    trainer._metrics[mode].clear()
+    means = {name: fmean(values) for name, values in internals.trl_metrics(trainer)[mode].items() if values}
+    internals.trl_metrics(trainer)[mode].clear()
     if mode == "train":
         means.pop(NUM_TOKENS, None)
     return means
 
 
 @contextmanager
-def counting_tokens(trainer: Any, add: Callable[..., None]) -> Iterator[None]:
+def counting_tokens(trainer: Trainer, add: Callable[..., None]) -> Iterator[None]:
     """Pass the tokens that the trainer counts in a micro-batch to ``add``, and leave its own total unchanged."""
-    before = getattr(trainer, "_total_train_tokens", 0)
+    before = internals.trl_num_tokens.get(trainer, 0)
     yield
     if has_metrics(trainer):
-        add(**{NUM_TOKENS: trainer._total_train_tokens - before})
-        trainer._total_train_tokens = before
+        add(**{NUM_TOKENS: internals.trl_num_tokens(trainer) - before})
+        internals.trl_num_tokens.set(trainer, before)
 
 
 @contextmanager
-def hiding_router_divisor(trainer: Any) -> Iterator[None]:
+def hiding_router_divisor(trainer: Trainer) -> Iterator[None]:
     """Hide that ``SFTTrainer`` divides a router's loss by the number of batches, or the whole loss would be divided."""
     is_sft = any(base.__module__ == "trl.trainer.sft_trainer" for base in type(trainer).__mro__)
     if not (is_sft and getattr(trainer, "aux_loss_enabled", False)):

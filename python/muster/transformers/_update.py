@@ -7,6 +7,7 @@ import torch
 
 from muster._adapter.run import AdapterRun
 from muster._adapter.splitting import SplitMode
+from muster._internals import operators
 from muster._loop.step import Step
 from muster.transformers import _trl
 from muster.transformers._batches import Batching, count_labels
@@ -29,7 +30,7 @@ class _Divisor(torch.Tensor):
             for value in (*args, *(kwargs or {}).values()):
                 if isinstance(value, cls):
                     value.is_used = True
-        with torch._C.DisableTorchFunctionSubclass():
+        with operators.ignoring_subclasses():
             return func(*args, **(kwargs or {}))
 
 
@@ -113,12 +114,12 @@ def clip_gradients(trainer: Any, scale: float) -> float:
     if trainer.accelerator.scaler is not None and _has_gradients(trainer):
         trainer.accelerator.scaler.unscale_(trainer.optimizer)
     gradients = [parameter.grad for parameter in trainer.model.parameters() if parameter.grad is not None]
-    norm = scale * float(torch.stack(torch._foreach_norm(gradients)).norm()) if gradients else 0.0
+    norm = scale * float(torch.stack(operators.norm_of_each(gradients)).norm()) if gradients else 0.0
     # Unlike `clip_grad_norm_`, this saves a pass over gradients that are below the limit.
     if math.isfinite(norm) and 0 < (trainer.args.max_grad_norm or 0) < norm + _EPSILON:
         scale *= trainer.args.max_grad_norm / (norm + _EPSILON)
     if gradients and scale != 1:
-        torch._foreach_mul_(gradients, scale)
+        operators.scale_each(gradients, scale)
     return norm
 
 

@@ -11,6 +11,7 @@ import trl
 from muster._adapter.overrides import overriding
 from muster.transformers._batches import Batching
 from muster.transformers._options import reject
+from muster.trl import _internals as internals
 from muster.trl._grpo_data import EpochSampler, GroupBatching, sampling_by_prompt
 from muster.trl._grpo_loop import BATCH_LOSSES, TOKEN_LOSSES, GrpoLoop, Rollout
 from muster.trl._trainers import TrlMixin
@@ -38,6 +39,7 @@ class GRPOTrainer(TrlMixin, trl.GRPOTrainer):
     _rollout: Rollout | None = None
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
+        internals.verify_grpo()
         arguments = {**inspect.signature(trl.GRPOTrainer).bind_partial(*args).arguments, **kwargs}
         reject(next((name for name in _UNSUPPORTED_ARGUMENTS if arguments.get(name)), None), "muster.trl")
         super().__init__(*args, **kwargs)
@@ -45,7 +47,7 @@ class GRPOTrainer(TrlMixin, trl.GRPOTrainer):
         # A static cache keeps the largest size that its process has needed, which affects rounding.
         if cache not in (None, "dynamic", "dynamic_full", "hybrid", "offloaded", "quantized"):
             reject(f"cache_implementation={cache!r}", "muster.trl")
-        if self._is_vlm and self.log_completions and self.log_multimodal:
+        if internals.is_vision_model(self) and self.log_completions and self.log_multimodal:
             raise ValueError("muster.trl does not support images in log_completions; set log_multimodal=False")
 
     def get_train_dataloader(self) -> Any:
@@ -56,20 +58,20 @@ class GRPOTrainer(TrlMixin, trl.GRPOTrainer):
     def prediction_step(self, *args: Any, **kwargs: Any) -> Any:
         """Evaluate a batch. A reward function that applies to none of its rows is left out of the metrics."""
         output = super().prediction_step(*args, **kwargs)
-        for values in self._metrics["eval"].values():
+        for values in internals.metrics(self)["eval"].values():
             if values and math.isnan(values[-1]):
                 values.pop()
         return output
 
     def log(self, logs: dict[str, float], start_time: float | None = None) -> None:
         """Log metrics and completions. A process that has just restarted has no completions, and writes no table."""
-        has_table = self.log_completions and bool(self._logs["prompt"])
+        has_table = self.log_completions and bool(internals.completion_logs(self)["prompt"])
         if has_table and self.is_world_process_zero():
             os.makedirs(os.path.join(self.args.output_dir, "completions"), exist_ok=True)
         with overriding(self, log_completions=has_table):
             super().log(logs, start_time)
 
-    def _choose_batching(self, args: Any) -> GroupBatching:
+    def _choose_batching(self, args: trl.GRPOConfig) -> GroupBatching:
         batching = super()._choose_batching(args)
         reject(next(_option_problems(args, batching), None), "muster.trl")
         if batching.size % args.num_generations:
@@ -108,7 +110,7 @@ class GRPOTrainer(TrlMixin, trl.GRPOTrainer):
         return inputs
 
 
-def _option_problems(args: Any, batching: Batching) -> Iterator[str]:
+def _option_problems(args: trl.GRPOConfig, batching: Batching) -> Iterator[str]:
     yield from (name for name in _UNSUPPORTED_OPTIONS if getattr(args, name, None))
     if args.loss_type not in TOKEN_LOSSES + BATCH_LOSSES:
         yield f"loss_type={args.loss_type!r}"

@@ -9,9 +9,9 @@ from typing import Any, NamedTuple
 
 import torch
 
-from muster._adapter.overrides import overriding
 from muster._data.samples import even_slice
 from muster._data.sources import ShardData, Source
+from muster._internals import pytorch
 from muster.transformers._batches import Batching
 
 
@@ -85,7 +85,7 @@ def prompt_seed(seed: int, step: int, position: int) -> int:
 @contextmanager
 def sampling_by_prompt(generators: Sequence[torch.Generator], num_generations: int) -> Iterator[None]:
     """Draw the tokens of each group in a batch from its own generator. ``generate`` has no argument for this."""
-    original = torch.multinomial
+    original = pytorch.MULTINOMIAL.current()
 
     def multinomial(input: torch.Tensor, *args: Any, **kwargs: Any) -> torch.Tensor:
         if input.shape[:-1] != (len(generators) * num_generations,) or "generator" in kwargs:
@@ -93,5 +93,5 @@ def sampling_by_prompt(generators: Sequence[torch.Generator], num_generations: i
         groups = zip(torch.split(input, num_generations), generators, strict=True)
         return torch.cat([original(group, *args, generator=generator, **kwargs) for group, generator in groups])
 
-    with overriding(torch, multinomial=multinomial):
+    with pytorch.MULTINOMIAL.installed(multinomial):
         yield

@@ -10,6 +10,7 @@ from torch import Tensor
 from trl.trainer.utils import nanstd, strip_images_from_messages
 
 from muster.transformers._evaluation import TrainerEvaluator
+from muster.trl import _internals as internals
 
 
 class GrpoEvaluator(TrainerEvaluator):
@@ -51,7 +52,7 @@ def get_table(trainer: Any) -> list[dict[str, Any]]:
     """Return the rows of the trainer's table of completions, if it is logged."""
     if not trainer.log_completions:
         return []
-    logs = trainer._logs
+    logs = internals.completion_logs(trainer)
     rows = [
         {"prompt": strip_images_from_messages(prompt), "completion": completion, "advantages": advantage}
         for prompt, completion, advantage in zip(logs["prompt"], logs["completion"], logs["advantages"], strict=True)
@@ -66,10 +67,12 @@ def set_table(trainer: Any, rows: list[dict[str, Any]]) -> None:
     """Replace the trainer's table with rows from :func:`get_table`."""
     column = partial(deque[Any], maxlen=trainer.args.generation_batch_size)
     for key in ("prompt", "completion", "advantages"):
-        trainer._logs[key] = column(row[key] for row in rows)
+        internals.completion_logs(trainer)[key] = column(row[key] for row in rows)
     for key in ("rewards", "extra"):
         names = dict.fromkeys(name for row in rows for name in row[key])
-        trainer._logs[key] = defaultdict(column, {name: column(row[key].get(name) for row in rows) for name in names})
+        internals.completion_logs(trainer)[key] = defaultdict(
+            column, {name: column(row[key].get(name) for row in rows) for name in names}
+        )
 
 
 def _combine(name: str, column: list[tuple[float, float]]) -> float:

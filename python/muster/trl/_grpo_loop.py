@@ -22,6 +22,7 @@ from muster.transformers._batches import plain_loader
 from muster.transformers._history import is_timing
 from muster.transformers._process import warn
 from muster.transformers._setup import Setup
+from muster.trl import _internals as internals
 from muster.trl._grpo_data import GenerationBatch, prompt_seed, yield_generation_batches
 from muster.trl._grpo_logs import GrpoEvaluator, get_table, set_table, step_metrics
 from muster.trl._loop import TrlLoop
@@ -70,7 +71,7 @@ class GrpoLoop(TrlLoop):
 
     def _create_source(self) -> Source:
         batching = self._setup.batching
-        with overriding(self._trainer, _train_batch_size=batching.size // self._num_parts):
+        with overriding(self._trainer, **{internals.loader_batch_size.name: batching.size // self._num_parts}):
             loader = plain_loader(self._trainer.get_train_dataloader())
         source = create_source(loader, self._args.seed, accumulate=self._num_parts, keep_whole=True)
         yield_generation_batches(source, batching, self._num_parts)
@@ -113,8 +114,8 @@ class GrpoLoop(TrlLoop):
         seeds = [prompt_seed(self._args.seed, trainer.state.global_step, position) for position in positions]
         generators = [torch.Generator(self._args.device).manual_seed(seed) for seed in seeds]
         self._rollout = Rollout(generators, partial(self._on_inputs, step, len(batch.rows)))
-        trainer._step = 0
-        trainer._buffered_inputs = None
+        internals.num_batches_used.set(trainer, 0)
+        internals.generated_batches.set(trainer, None)
         set_table(trainer, [])
 
     def _on_inputs(self, step: Step, num_rows: int, inputs: dict[str, Any]) -> None:
@@ -140,7 +141,7 @@ class GrpoLoop(TrlLoop):
             # For these losses, TRL logs a batch's share of the step's loss.
             means["policy_loss"] /= self._setup.batching.num_batches
         self._progress.counters.add(means)
-        trainer._total_train_tokens = trainer.state.num_input_tokens_seen + step.sums["input_tokens"]
+        internals.num_tokens.set(trainer, trainer.state.num_input_tokens_seen + step.sums["input_tokens"])
         set_table(trainer, step.gathered["table"])
 
 

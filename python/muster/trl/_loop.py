@@ -14,6 +14,7 @@ from muster.transformers import _update
 from muster.transformers._checkpoints import Checkpoints
 from muster.transformers._loop import Loop
 from muster.transformers._setup import Setup
+from muster.trl import _internals as internals
 from muster.trl._reference import ReferenceCheckpoints, has_changing_reference
 
 # The fields of TRL's configurations that may hold paths or arbitrary objects, or that do not affect the results.
@@ -30,8 +31,8 @@ class TrlLoop(Loop):
         # Around each reference pass, TRL switches off activation checkpointing and adapters, which rebinds functions.
         _declare_local(trainer.model, "forward", "prepare_inputs_for_generation")
         for module in trainer.model.modules():
-            if hasattr(module, "_gradient_checkpointing_func"):
-                _declare_local(module, "_gradient_checkpointing_func")
+            if internals.checkpointing_function.exists(module):
+                _declare_local(module, internals.checkpointing_function.name)
         if has_changing_reference(trainer):
             # The run stores this model, so it is not saved a second time as a callback's attribute.
             for callback in trainer.callback_handler.callbacks:

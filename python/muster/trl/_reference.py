@@ -16,6 +16,7 @@ from muster._host.numerics import numerics
 from muster._state import export
 from muster.transformers._checkpoints import Checkpoints
 from muster.transformers._process import warn
+from muster.trl import _internals as internals
 
 _REFERENCE_FILE = "ref_model.safetensors"
 
@@ -85,7 +86,7 @@ def precomputing(trainer: Any, dataset: Any, batch_size: int) -> Iterator[Any]:
         is_cached = bool(dataset.cache_files) and datasets.is_caching_enabled()
         settings = [batch_size, numerics(args.device), *(getattr(args, name, None) for name in _CACHE_ARGUMENTS)]
         dataset = copy.copy(dataset)
-        dataset._fingerprint = Hasher.hash(f"{dataset._fingerprint} {settings}")
+        internals.dataset_fingerprint.set(dataset, Hasher.hash(f"{internals.dataset_fingerprint(dataset)} {settings}"))
     lock = accelerator.main_process_first() if is_cached else nullcontext()
     with lock, torch.random.fork_rng([args.device] if args.device.type == "cuda" else []):
         trainer.accelerator = _LoneAccelerator(accelerator)

@@ -8,6 +8,7 @@ from transformers.trainer_utils import TrainOutput
 from muster.transformers import TrainerMixin
 from muster.transformers._loop import Loop
 from muster.transformers._options import reject
+from muster.trl import _internals as internals
 from muster.trl._loop import TrlLoop
 from muster.trl._reference import precomputing
 
@@ -29,6 +30,11 @@ class TrlMixin(TrainerMixin):
 
 
 class _PrecomputingMixin(TrlMixin):
+    def _inner_training_loop(self, *args: Any, **kwargs: Any) -> TrainOutput:
+        if self.args.precompute_ref_log_probs:
+            internals.verify_precomputing(self._known_classes[0])
+        return super()._inner_training_loop(*args, **kwargs)
+
     def _precompute_ref_logps(self, dataset: Any, name: str, batch_size: int) -> Any:
         with precomputing(self, dataset, batch_size) as keyed:
             return super()._precompute_ref_logps(keyed, name, batch_size)

@@ -1,0 +1,26 @@
+"""Questions about a function's callers, for the cases in which neither an argument nor a hook tells them apart."""
+
+import sys
+import traceback
+
+
+def is_importing(module: str) -> bool:
+    """Return whether an import of ``module`` is waiting for its parent package."""
+    # The import system has no public way to tell. If this private name changes, the answer is always False.
+    frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()) if frame.f_code.co_name == "_find_and_load")
+    return any(frame.f_locals.get("name") == module for frame in frames)
+
+
+def calling_function() -> str:
+    """Return the name of the function that has called the current one."""
+    return sys._getframe(2).f_code.co_name
+
+
+def calling_module(depth: int = 1) -> str:
+    """Return the name of the module that is ``depth`` calls above the current function."""
+    return sys._getframe(depth + 1).f_globals.get("__name__", "")
+
+
+def calling_modules() -> list[str]:
+    """Return the module of the current function, and then those of all its callers."""
+    return [frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(sys._getframe(1))]

@@ -1,0 +1,47 @@
+"""The libraries of which Muster needs only a few private names or patches. Importing this module imports none."""
+
+import sys
+from collections.abc import Callable
+from typing import Any
+
+from muster._internals.library import Library, Patch
+
+ACCELERATE = Library("accelerate")
+_EMA = Library("torch_ema")
+
+# The attribute through which Hugging Face Datasets wraps the examples of a stream.
+WRAPPED_EXAMPLES = "_ex_iterable"
+
+averaged_parameters: Callable[[object, object], list[Any]] = _EMA.method("_get_parameters")
+
+
+def swap_patches(average: type) -> tuple[Patch, Patch]:
+    """Return the patches for ``copy_to`` and ``restore`` of the moving average in ``torch_ema``."""
+    return _EMA.patch("copy_to", of=average), _EMA.patch("restore", of=average)
+
+
+class PartialStatePatches:
+    """The patches for Accelerate's ``PartialState`` that all Hugging Face adapters share."""
+
+    def __init__(self, state: type) -> None:
+        self.is_main = [ACCELERATE.patch(name, of=state) for name in ("is_main_process", "is_local_main_process")]
+        self.main_first = [
+            ACCELERATE.patch(name, of=state) for name in ("main_process_first", "local_main_process_first")
+        ]
+        self.barrier = ACCELERATE.patch("wait_for_everyone", of=state)
+
+
+def state_creation_patch(module: object) -> Patch:
+    """Return the patch for the constructor of ``PartialState``, given the module ``accelerate.state``."""
+    return ACCELERATE.patch("__init__", of=ACCELERATE.get(module, "PartialState"))
+
+
+def global_generators() -> tuple[object, object]:
+    """Return the generators behind the functions of ``random`` and ``numpy.random``."""
+    return Library("random").find("random", "_inst"), Library("numpy").find("numpy.random.mtrand", "_rand")
+
+
+def progress_bars() -> list[Any]:
+    """Return tqdm's open bars. Muster only tidies the terminal with them, so a missing name is not an error."""
+    tqdm = getattr(sys.modules.get("tqdm"), "tqdm", None)
+    return list(getattr(tqdm, "_instances", ()))

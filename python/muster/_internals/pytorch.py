@@ -1,0 +1,92 @@
+"""PyTorch's private names and patches: tensors, modules, autograd, optimizers and data loaders."""
+
+from collections.abc import Callable
+from operator import attrgetter
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from muster._internals.library import Field, Library, Patch
+
+TORCH = Library("torch")
+
+# Each step reads these for every tensor or module, so they avoid the cost of a Python call.
+TORCH.require(Tensor, "_version")
+TORCH.require(nn.Module(), "_parameters", "_buffers", "_modules", "_non_persistent_buffers_set")
+tensor_version: Callable[[Tensor], int] = attrgetter("_version")
+own_parameters: Callable[[nn.Module], dict[str, nn.Parameter | None]] = attrgetter("_parameters")
+own_buffers: Callable[[nn.Module], dict[str, Tensor | None]] = attrgetter("_buffers")
+own_submodules: Callable[[nn.Module], dict[str, nn.Module | None]] = attrgetter("_modules")
+non_persistent_buffers: Callable[[nn.Module], set[str]] = attrgetter("_non_persistent_buffers_set")
+
+BatchNorm: type[nn.Module] = TORCH.find("torch.nn.modules.batchnorm", "_BatchNorm")
+# The base of batch and instance normalization.
+NormBase: type[nn.Module] = TORCH.find("torch.nn.modules.batchnorm", "_NormBase")
+
+# The parts that `torch.compile` and activation checkpointing insert into a parameter's name.
+COMPILED_PREFIX = "_orig_mod."
+CHECKPOINTED_PREFIX = "_checkpoint_wrapped_module."
+# The attributes with which PyTorch decides whether to warn about an optimizer's use.
+OPTIMIZER_WARNING_FLAGS = ("_opt_called", "_step_count", "_warned_capturable_if_run_uncaptured")
+
+# The public `to_local` goes through autograd, and `get_scale` waits for the device.
+local_tensor: Field[Tensor] = TORCH.field("_local_tensor")
+loss_scale: Field[Tensor] = TORCH.field("_scale")
+gradient_hooks: Field[dict[int, object] | None] = TORCH.field("_backward_hooks")
+accumulation_hooks: Field[dict[int, object] | None] = TORCH.field("_post_accumulate_grad_hooks")
+
+# Only some optimizers and schedulers have these.
+step_pre_hooks: Field[dict[int, object]] = TORCH.field("_optimizer_step_pre_hooks")
+step_post_hooks: Field[dict[int, object]] = TORCH.field("_optimizer_step_post_hooks")
+last_rates: Field[list[float]] = TORCH.field("_last_lr")
+closed_form: Field[Callable[[], list[float]]] = TORCH.field("_get_closed_form_lr")
+inner_schedulers: Field[list[object]] = TORCH.field("_schedulers")
+
+BACKWARD = TORCH.patch("backward", of=torch.autograd)
+MULTINOMIAL = TORCH.patch("multinomial", of=torch)
+
+# `muster check` turns off these sources of differences between shards.
+DROPOUTS = [
+    TORCH.patch(name, of=nn.functional)
+    for name in ("dropout", "dropout1d", "dropout2d", "dropout3d", "alpha_dropout", "feature_alpha_dropout")
+    if hasattr(nn.functional, name)
+]
+NOISES = [TORCH.patch(name, of=torch) for name in ("rand", "randn", "rand_like", "randn_like")]
+BERNOULLI = TORCH.patch("bernoulli_", of=Tensor)
+BATCH_NORM = TORCH.patch("batch_norm", of=nn.functional)
+ATTENTION: Patch | None = None
+if hasattr(nn.functional, "scaled_dot_product_attention"):
+    ATTENTION = TORCH.patch("scaled_dot_product_attention", of=nn.functional)
+
+
+def has_step_hooks(optimizer: Optimizer) -> bool:
+    """Return whether a hook runs before or after the optimizer's step."""
+    return bool(step_pre_hooks.get(optimizer, {}) or step_post_hooks.get(optimizer, {}))
+
+
+def will_execute(node: object) -> bool:
+    """Return whether the current backward pass reaches an autograd node."""
+    return bool(TORCH.get(torch._C, "_will_engine_execute_node")(node))
+
+
+def saved_for_backward(node: object, name: str) -> Any:
+    """Return a value that an autograd node has saved, or None if it is not at hand."""
+    # Reading a checkpointed tensor would repeat its forward pass.
+    if getattr(getattr(node, f"_raw_saved_{name}", None), "unpack_hook", None):
+        return None
+    return getattr(node, f"_saved_{name}", None)
+
+
+def create_worker_info(dataset: object, number: int, num_workers: int) -> object:
+    """Return the description of a data loader's worker."""
+    create = TORCH.find("torch.utils.data._utils.worker", "WorkerInfo")
+    return create(id=number, num_workers=num_workers, seed=0, dataset=dataset)
+
+
+def set_worker_info(info: object) -> None:
+    """Set the result of ``get_worker_info()``."""
+    if info is not torch.utils.data.get_worker_info():
+        worker = TORCH.find("torch.utils.data._utils", "worker")
+        TORCH.patch("_worker_info", of=worker).install(info)
