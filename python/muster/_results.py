@@ -41,6 +41,10 @@ class Results:
     denominators: list[float] = field(default_factory=list)
     # Warnings by topic, which rank 0 prints.
     warnings: dict[str, str] = field(default_factory=dict)
+    # The attributes that this process has found to be unsaved. See `_scan.findings`.
+    unsaved: list[tuple[str, str, str, str]] = field(default_factory=list)
+    # In some steps, a checksum of the samples or of the gradient. See `_checks.duplicates`.
+    contents: int = 0
     stop: bool = False
     # A checksum of the Python objects in the state of the process that computed the shard.
     checksum: int = 0

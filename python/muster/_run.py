@@ -5,7 +5,6 @@ the micro-batches of a step that this process computes.
 """
 
 import os
-import sys
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import Any, ClassVar
@@ -18,6 +17,7 @@ from muster._checks.warnings import Warnings
 from muster._data.phases import Phase, Steps, create_source
 from muster._data.sources import LoaderSource
 from muster._host.launcher import bench_plan, is_in_group
+from muster._internals import frames
 from muster._loop.backend import Backend
 from muster._loop.context import RunContext
 from muster._loop.evaluation import AT_END, ComputeMetrics, DatasetEvaluator, Measure
@@ -288,7 +288,7 @@ class Run:
         limits = [count, None if epochs is None else source.num_batches(epochs)]
         num_batches = min((limit for limit in limits if limit is not None), default=None)
         self._schedule.phases.append(Phase(source, epochs, num_batches, rounds, begin))
-        return Steps(self._loop.steps(number, sys._getframe(1)), self._loop.on_early_exit)
+        return Steps(self._loop.steps(number, frames.calling_frame()), self._loop.on_early_exit)
 
     @property
     def _current(self) -> Step | None:

@@ -43,6 +43,8 @@ class Quantized(torch.Tensor):
 class LowBitSgd(torch.optim.Optimizer):
     """SGD with stochastically rounded momentum. It has 8 bits, except for the parameters in ``wide``."""
 
+    muster_local = ("table",)
+
     def __init__(self, parameters, lr, wide=()):
         super().__init__(parameters, {"lr": lr})
         self.wide = set(map(id, wide))

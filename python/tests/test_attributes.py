@@ -50,7 +50,7 @@ class Rows:
         return 12
 
     def __getitem__(self, index):
-        value = self.rows[index] + self.offsets[1] + self.labels[1]
+        value = index + self.rows[index] + self.offsets[1] + self.labels[1]
         for transform in self.transforms:
             value = transform(value)
         return torch.tensor([float(value)])
@@ -73,10 +73,9 @@ class Trainer:
     def train(cls):
         self = cls()
         optimizer = torch.optim.SGD(self.model.parameters(), 0.1)
-        roots = Roots(self.model, {"Callback": self}, [self.data])
+        roots = Roots(self.model, {"Callback": self}, [self.data], parts=[optimizer])
         tracker = AttributeTracker(roots, lambda *warning: run._warnings.warn(*warning), reserve_bytes=0)
         run = muster.Run(self.model, optimizer, Progress(tracker), shards=2)
-        run._warnings.topics.add("attribute")
         for step in run.steps(DataLoader(self.data, 4), epochs=2):
             tracker.begin_step()
             for batch in tracker.micro_batches(step):
@@ -201,28 +200,43 @@ class AttributesTest(unittest.TestCase):
                     self.is_open = True
                 self.file.write(str(self.large[0]))
 
-        file, flag, large = self.assert_survives(Lazy)
-        self.assertIn("Callback.file has changed to a value that cannot be saved", file)
-        self.assertIn("Callback.is_open was set together with", flag)
-        self.assertRegex(large, "Callback.large .* larger reserve_bytes")
+        (warning,) = self.assert_survives(Lazy)
+        self.assertIn("Callback.file has changed to a value that cannot be saved", warning)
+        self.assertIn("Callback.is_open was set together with", warning)
+        self.assertRegex(warning, "Callback.large .* larger reserve_bytes")
 
-    def test_number_of_inspected_rows_does_not_depend_on_the_size_of_the_dataset(self):
-        counts = []
+    def test_timer_does_not_excuse_another_float(self):
+        class Scaled(nn.Linear):
+            def forward(self, inputs):
+                self.called_at = time.time()
+                self.scale = 0.5 * self.scale + float(inputs.mean())
+                return super().forward(inputs)
 
-        class Row(dict):
-            def values(self):
-                counts[-1] += 1
-                return super().values()
-
-        class Large(Trainer):
+        class Timed(Trainer):
             def __init__(self):
                 super().__init__()
-                self.data.table = [Row(label=0)] * 100 ** len(counts)
+                self.model[0] = Scaled(1, 4)
+                self.model[0].scale = 1.0
+                self.model.started = time.time()
 
-        for _ in range(2):
-            counts.append(0)
-            run_program(Large.train)
-        self.assertEqual(*counts)
+        (warning,) = run_program(Timed.train)[2]
+        self.assertRegex(warning, r"^warning: Sequential.0.scale changes while")
+
+    def test_old_item_of_a_growing_list_is_saved_after_a_change(self):
+        class History(Trainer):
+            def __init__(self):
+                super().__init__()
+                self.history = []
+
+            def hook(self, step, number):
+                self.history += [{"count": 0} for _ in range(70)]
+                self.history[30]["count"] += 1
+
+            def result(self):
+                return self.history[30]["count"]
+
+        (_, count), _, warnings = run_program(History.train, crashes=[5])
+        self.assertEqual((count, warnings), (NUM_STEPS, []))
 
     def test_appendix_from_two_ranks_keeps_the_records_before_they_differ(self):
         first, second = (Appendix(lambda _, own=own: [b"same", own], 0) for own in (b"first", b"the second"))
@@ -230,7 +244,7 @@ class AttributesTest(unittest.TestCase):
             first.decode(memoryview(first.encode(100)[:cut] + second.encode(100)[cut:]))
             self.assertIn(first.records, ([b"same"], [b"same", b"first"], [b"same", b"the second"]))
 
-    def test_timers_of_a_plain_loop_cause_no_warning(self):
+    def test_plain_loop_names_all_changed_numbers_except_clock_readings(self):
         def train():
             model = nn.Linear(1, 1)
             run = muster.Run(model, torch.optim.SGD(model.parameters(), 0.1), shards=1)
@@ -247,4 +261,4 @@ class AttributesTest(unittest.TestCase):
             return t1
 
         (warning,) = run_program(train, crashes=[1])[2]
-        self.assertIn("its variable duration started over", warning)
+        self.assertIn("its variable busy started over from 0.0, duration from 1.0;", warning)

@@ -93,7 +93,7 @@ class OptimizersTest(unittest.TestCase):
         def program():
             model = loops.two_layers()
             optimizer = Combined(optim.AdamW(model[0].parameters()), optim.RMSprop(model[1].parameters()))
-            loops.train(model, optimizer, muster.Run(model, optimizer, shards=2))
+            self.assertEqual(loops.train(model, optimizer, muster.Run(model, optimizer, shards=2)), [])
             return digest(optimizer)
 
         self.assertEqual(run_program(program, crashes=[1])[0], run_program(program)[0])
@@ -105,16 +105,31 @@ class OptimizersTest(unittest.TestCase):
 
         self.assertEqual(train_custom(action, lock=threading.Lock(), last_count=0)["count"], 3)
 
+    def test_attribute_without_an_effect_on_the_update_is_only_named(self):
+        def action(optimizer, state):
+            state["count"] = state.get("count", 0) + 1
+            optimizer.param_groups[0]["params"][0].data.div_(optimizer.scratch.fill_(state["count"]))
+            optimizer.num_calls += 1
+
+        model = loops.two_layers()
+        optimizer = Custom(model, action, scratch=torch.zeros(()), num_calls=0)
+        (warning,) = loops.train(model, optimizer, muster.Run(model, optimizer, shards=2))
+        self.assertRegex(warning, "Custom.num_calls, Custom.scratch changed.* state or param_groups")
+
     def test_state_in_an_attribute_is_refused(self):
         cases = [
-            (0, lambda self, _: setattr(self, "hidden", self.hidden + 1)),
-            ([], lambda self, _: self.hidden.append(None)),
-            (SimpleNamespace(total=torch.zeros(2)), lambda self, _: self.hidden.total.data.add_(1)),
-            (torch.Generator(), lambda self, _: torch.rand(1, generator=self.hidden)),
+            (0, lambda self: setattr(self, "hidden", self.hidden + 1) or self.hidden),
+            ([], lambda self: self.hidden.append(None) or len(self.hidden)),
+            (SimpleNamespace(total=torch.zeros(1)), lambda self: self.hidden.total.data.add_(1)),
+            (torch.Generator(), lambda self: torch.rand(1, generator=self.hidden)),
         ]
-        for value, action in cases:
+
+        def shift(next_offset, optimizer, _):
+            optimizer.param_groups[0]["params"][0].data.add_(next_offset(optimizer))
+
+        for value, next_offset in cases:
             with self.subTest(value), self.assertRaisesRegex(TypeError, "Custom.hidden changes in a step"):
-                train_custom(action, hidden=value)
+                train_custom(partial(shift, next_offset), hidden=value)
         model = loops.two_layers()
         inner = optim.Adam(model.parameters())
         with self.assertRaisesRegex(TypeError, "Custom.inner changes in a step"):

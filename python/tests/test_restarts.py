@@ -59,7 +59,7 @@ class StateTest(unittest.TestCase):
 
     def test_changes_that_a_restart_may_lose_warn(self):
         model, optimizer, run = start(model=Centered(lambda layer, x: setattr(layer, "temperature", 0.5)))
-        self.assertRegex(train(model, optimizer, run)[0], "attribute temperature changed")
+        self.assertRegex(train(model, optimizer, run)[0], "Centered.temperature changed")
         model, optimizer, run = start()
         self.assertRegex(train(model, optimizer, run, after=lambda _: model[1].eval())[0], r"1 switched .* eval\(\)")
 

@@ -1,7 +1,9 @@
 """Runs ruff on the Python code, and mypy on the code that is not a test."""
 
+import ast
+
 from . import environments
-from .system import TARGET, run
+from .system import ROOT, TARGET, Failure, run
 
 LINTED = """
     benches cli/src/sandbox examples ml/tables/testdata python scripts/docs
@@ -18,6 +20,7 @@ TYPE_CHECKED = """
 
 
 def check() -> None:
+    _check_paired_bindings()
     programs = environments.LINTERS.python().parent
     ruff_options = ["--no-cache", "--config=python/pyproject.toml", "--extend-exclude=examples/gpt2"]
     run(programs / "ruff", "check", *ruff_options, *LINTED.split())
@@ -39,3 +42,15 @@ def check() -> None:
         *TYPE_CHECKED.split(),
         variables={"MYPYPATH": "python:scripts/docs:examples/gallery:tests/kubernetes:cli/src/sandbox/python"},
     )
+
+
+def _check_paired_bindings() -> None:
+    """Reject statements like ``a, b = x, y`` in the package. Ruff has no rule for them."""
+    places = []
+    for path in sorted((ROOT / "python/muster").rglob("*.py")):
+        for node in ast.walk(ast.parse(path.read_text(), path)):
+            match node:
+                case ast.Assign(targets=[ast.Tuple()], value=ast.Tuple()):
+                    places.append(f"{path.relative_to(ROOT)}:{node.lineno}")
+    if places:
+        raise Failure(f"bind one name per statement: {', '.join(places)}")

@@ -8,7 +8,6 @@ constructor of the program.
 import copy
 import datetime
 import io
-import random
 from collections import OrderedDict, deque
 from collections.abc import Mapping
 from enum import Enum
@@ -19,8 +18,11 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from muster._adapter.changes import GENERATORS, ValueSampler, generator_state
-from muster._adapter.owners import CONTAINERS, SCALARS, Owner, members
+from muster._scan.digests import unsaved_tensors
+from muster._scan.exclusions import Scope
+from muster._scan.generators import GENERATORS, generator_state, set_generator_state
+from muster._scan.graph import CONTAINERS, SCALARS, fields, set_field
+from muster._scan.owners import Owner, members
 from muster._serialize import Pickler, Unpickler
 
 _PLAIN_TYPES = frozenset((*SCALARS, *CONTAINERS, OrderedDict, type))
@@ -33,8 +35,8 @@ class TooLargeError(Exception):
 class Codec:
     """Converts between values and bytes, given the objects that every process has at the start of training."""
 
-    def __init__(self, model: nn.Module, owners: Mapping[str, Owner], sampler: ValueSampler) -> None:
-        self._sampler = sampler
+    def __init__(self, model: nn.Module, owners: Mapping[str, Owner]) -> None:
+        self._scope = Scope.of_parts([model])
         self._objects: dict[str, Any] = {name: owner.value for name, owner in owners.items()}
         self._classes: dict[str, Any] = {_class_name(value): type(value) for value in self._objects.values()}
         self._objects.update([*model.named_parameters(prefix="model"), *model.named_buffers(prefix="model")])
@@ -69,7 +71,7 @@ class Codec:
         if (name := self._names.get(id(value))) is not None:
             if isinstance(value, GENERATORS):
                 return "generator", name, generator_state(value)
-            tensors = self._sampler.own_tensors(value) if isinstance(value, nn.Module) else []
+            tensors = unsaved_tensors(value, self._scope) if isinstance(value, nn.Module) else []
             return "object", name, tensors
         if isinstance(value, Path):
             return "path", None, str(value)
@@ -78,18 +80,18 @@ class Codec:
         if isinstance(value, datetime.timedelta):
             return "timedelta", None, (value.days, value.seconds, value.microseconds)
         if self._classes.get(_class_name(value)) is type(value) and not isinstance(value, CONTAINERS):
-            return "instance", _class_name(value), vars(value)
+            return "instance", _class_name(value), fields(value)
         return None
 
     def _resolve(self, kind: str, name: str, contents: Any) -> Any:
         match kind:
             case "object":
                 if contents:
-                    for tensor, saved in zip(self._sampler.own_tensors(self._objects[name]), contents, strict=True):
+                    for tensor, saved in zip(unsaved_tensors(self._objects[name], self._scope), contents, strict=True):
                         tensor.data.copy_(saved)
                 return self._objects[name]
             case "generator":
-                _set_generator_state(self._objects[name], contents)
+                set_generator_state(self._objects[name], contents)
                 return self._objects[name]
             case "tensor":
                 device, is_parameter, requires_grad = contents[1:]
@@ -102,7 +104,8 @@ class Codec:
             case "timedelta":
                 return datetime.timedelta(*contents)
         instance = self._classes[name].__new__(self._classes[name])
-        vars(instance).update(contents)
+        for key, value in contents.items():
+            set_field(instance, key, value)
         return instance
 
 
@@ -188,12 +191,3 @@ def _placeholder(*_: Any) -> object:
 
 def _class_name(value: Any) -> str:
     return f"{type(value).__module__}.{type(value).__qualname__}"
-
-
-def _set_generator_state(generator: Any, state: Any) -> None:
-    if isinstance(generator, np.random.Generator):
-        generator.bit_generator.state = state
-    elif isinstance(generator, random.Random):
-        generator.setstate(state)
-    else:
-        generator.set_state(state)

@@ -12,10 +12,15 @@ class ListPacker:
 
     def __init__(self) -> None:
         self._blocks: dict[int, tuple[list[Any], bytes]] = {}
-        self._length = self._num_growths = 0
+        self._length = 0
+        self._num_growths = 0
+        self._has_changing_items = False
 
-    def pack(self, items: list[Any], encode: Callable[[list[Any]], bytes]) -> list[bytes]:
-        """Return the serialized blocks of the list. A full block is reused while it has the same objects."""
+    def pack(self, items: list[Any], encode: Callable[[list[Any]], bytes], verifies: bool = False) -> list[bytes]:
+        """Return the serialized blocks of the list. A full block is reused while it has the same objects.
+
+        With ``verifies``, all blocks are serialized. If one has changed in place, none is ever reused again.
+        """
         known = self._blocks
         self._blocks = {}
         packed = []
@@ -27,10 +32,15 @@ class ListPacker:
             old, data = known.get(start, ([], b""))
             if len(old) != len(block) or not all(map(operator.is_, old, block)):
                 data = encode(block)
+            elif verifies and (current := encode(block)) != data:
+                data = current
+                self._has_changing_items = True
             # A list that was filled at once, such as with moving averages, may have items that change in place.
             if len(block) == _BLOCK_LENGTH and self._num_growths > 1:
                 self._blocks[start] = block, data
             packed.append(data)
+        if self._has_changing_items:
+            self._blocks = {}
         return packed
 
 

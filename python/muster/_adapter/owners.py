@@ -1,14 +1,16 @@
-"""Finds the objects whose attributes are tracked: a trainer's model, callbacks and data, and the objects in them."""
+"""Chooses the objects whose attributes a trainer saves: its model, callbacks and data, and the objects in them."""
 
 import argparse
+import dis
 import inspect
 import sys
 from collections import deque
-from collections.abc import Collection, Iterable, Iterator, Mapping
-from dataclasses import dataclass, field, is_dataclass
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, is_dataclass
 from enum import Enum
 from functools import partial
-from types import SimpleNamespace
+from itertools import islice
+from types import CodeType, FunctionType, SimpleNamespace
 from typing import Any
 
 import torch
@@ -17,22 +19,13 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader, Dataset, Sampler
 
 from muster._host.libraries import is_installed
+from muster._internals import pytorch
+from muster._scan.exclusions import MODULE_INTERNALS, Scope, local_keys
+from muster._scan.graph import CONTAINERS, SCALARS, Kind, kind_of
+from muster._scan.owners import Owner, data_owners, members
+from muster._scan.scanner import Scanner
 
-SCALARS = (type(None), bool, int, float, str, bytes)
-CONTAINERS = (list, tuple, dict, deque, set)
-
-# The attribute in which a class lists the attributes that each process keeps for itself.
-LOCAL_DECLARATION = "muster_local"
-
-# Longer or deeper containers hold samples, not transforms.
-_MAX_ITEMS = 64
-_MAX_DEPTH = 2
 _MAX_NESTED_OWNERS = 1024
-
-_MODULE_INTERNALS = frozenset(vars(nn.Module()))
-
-# The name of an owner, and that of one of its attributes.
-Attribute = tuple[str, str]
 
 
 @dataclass(frozen=True)
@@ -40,43 +33,96 @@ class Roots:
     """The objects of a trainer from which the search starts."""
 
     model: nn.Module
-    callbacks: Mapping[str, Any]
+    callbacks: Mapping[str, object]
     # Datasets and collators.
-    data: Iterable[Any]
+    data: Sequence[object]
+    samplers: Sequence[object] = ()
+    # The optimizers and the further modules that the run saves.
+    parts: Sequence[object] = ()
     # The classes whose state the adapter saves itself, and the attributes of roots that the framework manages.
     ignored_types: tuple[type, ...] = ()
     ignored_keys: Collection[str] = ()
     # Whether worker processes read the training data, from the copies that they get at the start of an epoch.
     has_workers: bool = False
+    # The trainer, if the attributes that the user's subclass adds are to be tracked.
+    trainer: object = None
 
 
-@dataclass(frozen=True, eq=False)
-class Owner:
-    """An object with tracked attributes. Its name is the same in every process."""
+def create_scanner(roots: Roots) -> tuple[Scanner, dict[str, Owner]]:
+    """Return a scanner of all that the roots can reach, and those of its owners whose attributes can be restored."""
+    restorable = _primary_owners(roots)
+    if keys := _added_attributes(type(roots.trainer)):
+        name = type(roots.trainer).__name__
+        restorable.setdefault(name, Owner(name, roots.trainer, root=name, ignored_keys=_AllExcept(keys)))
+    scope = Scope.of_parts([roots.model, *roots.parts], roots.ignored_types)
+    data = data_owners([*roots.data, *roots.samplers], scope, model_name=type(roots.model).__name__)
+    scanner = Scanner([*restorable.values(), *data], scope, reads_tensors=True)
+    further = (owner for name, owner in scanner.owners.items() if name not in restorable)
+    for owner in list(islice(further, _MAX_NESTED_OWNERS)):
+        if _is_restorable(owner):
+            restorable[owner.name] = owner
+    return scanner, restorable
 
-    name: str
-    value: Any = field(repr=False)
-    # The name of the root through which it was found.
-    root: str
-    is_data: bool
-    ignored_keys: Collection[str]
 
-    def attributes(self) -> dict[str, Any]:
-        """Return the current values of the tracked attributes."""
-        return {key: value for key, value in vars(self.value).items() if key not in self.ignored_keys}
+def _is_restorable(owner: Owner) -> bool:
+    """Return whether setting an object's attributes restores all of its state."""
+    cls = type(owner.value)
+    if kind_of(owner.value) is not Kind.OBJECT or issubclass(cls, Optimizer | DataLoader | Sampler):
+        return False
+    # An iterator's position also depends on what it reads from, such as worker processes.
+    if hasattr(cls, "__next__"):
+        return False
+    constructors = [vars(base).get("__new__") for base in cls.__mro__ if base not in (object, SimpleNamespace)]
+    is_pure_python = not any(map(inspect.isbuiltin, constructors))
+    return is_pure_python and (hasattr(cls, "__slots__") or bool(cls.__dictoffset__))
 
 
-def find_owners(roots: Roots) -> dict[str, Owner]:
-    """Return the roots, the model's submodules, and the objects that they hold, by name."""
+@dataclass(frozen=True)
+class _AllExcept:
+    keys: Collection[str]
+
+    def __contains__(self, key: object) -> bool:
+        return key not in self.keys
+
+
+def _added_attributes(cls: type) -> set[str]:
+    """Return the names that the user's subclasses use, except the attributes that the library's classes manage."""
+    names = {
+        name
+        for base in cls.__mro__
+        if not is_installed(base.__module__)
+        for code in _methods(base)
+        for name in code.co_names
+    }
+    for base in cls.__mro__:
+        if not is_installed(base.__module__):
+            continue
+        names -= vars(base).keys()
+        for code in _methods(base):
+            if names.intersection(code.co_names):
+                names -= {each.argval for each in dis.get_instructions(code) if each.opname == "STORE_ATTR"}
+    return names
+
+
+def _methods(cls: type) -> list[CodeType]:
+    functions = [inspect.unwrap(member) for member in vars(cls).values() if isinstance(member, FunctionType)]
+    return [function.__code__ for function in functions if isinstance(function, FunctionType)]
+
+
+def _primary_owners(roots: Roots) -> dict[str, Owner]:
+    """Return the roots, the model's submodules, and the objects with settings in them.
+
+    The scanner would find these too, but checkpoints since version 0.4.0 have the names that this order gives them.
+    """
     owners: dict[str, Owner] = {}
     seen: set[int] = set()
-    root_keys = {*_MODULE_INTERNALS, *roots.ignored_keys}
+    root_keys = {*MODULE_INTERNALS, *roots.ignored_keys}
 
     def add(name: str, value: Any, root: str | None, is_data: bool) -> None:
         if id(value) not in seen and type(getattr(value, "__dict__", None)) is dict:
             seen.add(id(value))
             name = f"{name} #{len(owners)}" if name in owners else name
-            keys = _MODULE_INTERNALS if isinstance(value, nn.Module) else ()
+            keys = MODULE_INTERNALS if isinstance(value, nn.Module) else ()
             owners[name] = Owner(name, value, root or name, is_data, keys if root or is_data else root_keys)
             pending.append(owners[name])
 
@@ -87,7 +133,7 @@ def find_owners(roots: Roots) -> dict[str, Owner]:
     model_name = type(roots.model).__name__
     named = {id(part) for part in (roots.model, *roots.callbacks.values())}
     # Data comes first, so that its names do not depend on the callbacks, which may differ between ranks.
-    for _, part in (member for source in roots.data for member in members("", source, depth=_MAX_DEPTH)):
+    for _, part in (member for source in roots.data for member in members("", source, max_depth=0)):
         if id(part) not in named and not isinstance(part, roots.ignored_types) and not _is_code(part):
             add(type(part).__name__, part, root=None, is_data=True)
     for name, part in [(model_name, roots.model), *roots.callbacks.items()]:
@@ -98,7 +144,9 @@ def find_owners(roots: Roots) -> dict[str, Owner]:
     limit = len(owners) + _MAX_NESTED_OWNERS
     while pending and len(owners) < limit:
         owner = pending.popleft()
-        children = {**owner.attributes(), **vars(owner.value).get("_modules", {})}
+        children = owner.attributes()
+        if isinstance(owner.value, nn.Module):
+            children.update(pytorch.own_submodules(owner.value).items())
         for key in sorted(children.keys() - local_keys(owner.value), key=str):
             for name, part in members(f"{owner.name}.{key}", children[key]):
                 if is_tracked(part):
@@ -106,38 +154,11 @@ def find_owners(roots: Roots) -> dict[str, Owner]:
     return owners
 
 
-def members(name: str, value: Any, depth: int = 0) -> Iterator[tuple[str, Any]]:
-    """Yield a value, and the objects that it holds if it is a small container, a bound method or a ``partial``."""
-    if type(value) in SCALARS:
-        return
-    yield name, value
-    if inspect.ismethod(value):
-        yield f"{name}.__self__", value.__self__
-    elif isinstance(value, partial):
-        for key, item in [*enumerate((value.func, *value.args)), *value.keywords.items()]:
-            yield from members(f"{name}[{key!r}]", item, _MAX_DEPTH)
-    elif isinstance(value, list | tuple | dict) and depth < _MAX_DEPTH and len(value) <= _MAX_ITEMS:
-        items = value.items() if isinstance(value, dict) else enumerate(value)
-        for key, item in items:
-            if type(key) in SCALARS:
-                yield from members(f"{name}[{key!r}]", item, depth + 1)
-
-
-def local_keys(value: Any) -> set[str]:
-    """Return the attributes that an object or one of its classes declares local."""
-    keys: set[str] = set()
-    for holder in (value, *type(value).__mro__):
-        declared = getattr(holder, "__dict__", {}).get(LOCAL_DECLARATION, ())
-        keys.update([declared] if isinstance(declared, str) else declared)
-    return keys
-
-
 def _is_code(value: Any) -> bool:
     return inspect.isroutine(value) or inspect.ismodule(value) or isinstance(value, type | partial | Enum)
 
 
 def _holds_settings(value: Any) -> bool:
-    """Return whether restoring an object's attributes is safe. It is not for a library's files and connections."""
     if _is_code(value) or isinstance(value, (*CONTAINERS, Tensor, Optimizer, DataLoader, Sampler)):
         return False
     # A quantized layer moves its weights between attributes in its first forward pass, which must not be undone.

@@ -2,8 +2,8 @@
 
 import operator
 from collections import deque
-from collections.abc import Iterable
-from types import SimpleNamespace
+from collections.abc import Iterable, Iterator
+from types import FunctionType, SimpleNamespace
 from typing import Any
 
 import torch
@@ -11,6 +11,7 @@ from torch import Tensor, nn
 
 from muster._data.generators import OwnedGenerators
 from muster._host.libraries import is_installed
+from muster._scan.graph import CONTAINERS, MISSING, Named, children, fields, set_field, walk
 
 # Longer containers usually hold data. The first limit applies to saving them, and the second to searching their items.
 _MAX_SAVED_ITEMS = 100_000
@@ -32,16 +33,18 @@ class Rollback:
         self._free_bytes = _MAX_COPIED_BYTES
         self._generators = OwnedGenerators(*owners)
         self._generator_states = self._generators.states()
-        pending = deque([*owners, *(getattr(owner, "__dict__", None) for owner in owners)])
-        seen: dict[int, Any] = {}
-        while pending:
-            value = pending.popleft()
-            if id(value) not in seen:
-                seen[id(value)] = value
-                pending += self._save(value)
+        self._objects: list[tuple[object, dict[str, object]]] = []
+        self._root_ids = set(map(id, owners))
+        # Expanding a value saves it.
+        deque(walk([("", owner) for owner in owners], self._save), maxlen=0)
 
     def restore(self) -> None:
         """Undo all changes since the snapshot."""
+        for owner, attributes in self._objects:
+            current_attributes = dict(fields(owner))
+            for key in {**current_attributes, **attributes}:
+                if current_attributes.get(key, MISSING) is not attributes.get(key, MISSING):
+                    set_field(owner, key, attributes.get(key, MISSING))
         for container, saved in self._containers:
             current = _contents(container)
             if len(current) != len(saved) or not all(map(operator.is_, current, saved)):
@@ -53,25 +56,27 @@ class Rollback:
                 tensor.data.copy_(copy)
         self._generators.restore(self._generator_states)
 
-    def _save(self, value: Any) -> list[Any]:
-        """Save one value, and return the values in it."""
+    def _save(self, name: str, value: Any) -> Iterator[Named]:
+        """Save one value, and yield the values in it."""
         if isinstance(value, Tensor):
             size = value.numel() * value.element_size()
             if not value.requires_grad and not isinstance(value, nn.Parameter) and size <= self._free_bytes:
                 self._free_bytes -= size
                 self._save_tensor(value)
-            return []
+            return
         if isinstance(value, nn.Module):
             for buffer in value.buffers(recurse=False):
                 self._save_tensor(buffer)
-            return [vars(value), *value.children()]
-        if isinstance(value, dict | list | set | deque | tuple):
-            if len(value) > _MAX_SAVED_ITEMS:
-                return []
-            self._containers.append((value, contents := _contents(value)))
-            return contents if len(value) <= _MAX_SEARCHED_ITEMS else []
-        is_own = isinstance(value, SimpleNamespace) or not is_installed(type(value).__module__)
-        return [getattr(value, "__dict__", None)] if is_own else []
+            yield from value.named_children()
+        if isinstance(value, CONTAINERS) and len(value) <= _MAX_SAVED_ITEMS:
+            self._containers.append((value, _contents(value)))
+            if len(value) <= _MAX_SEARCHED_ITEMS:
+                yield from children(name, value)
+        is_own = isinstance(value, nn.Module | SimpleNamespace) or not is_installed(type(value).__module__)
+        if (is_own or id(value) in self._root_ids) and type(value) is not FunctionType:
+            attributes = dict(fields(value))
+            self._objects.append((value, attributes))
+            yield from attributes.items()
 
     def _save_tensor(self, tensor: Tensor) -> None:
         if tensor.layout == torch.strided and not tensor.is_meta and id(tensor) not in self._tensors:

@@ -11,11 +11,11 @@ from typing import Any, NamedTuple
 import numpy as np
 from torch import Tensor
 
-from muster._adapter.changes import MISSING
 from muster._adapter.codec import Codec, fill, with_subclass, without_subclass
 from muster._adapter.lists import ListPacker, unpack_list
-from muster._adapter.owners import CONTAINERS, Attribute, Owner
-from muster._checks.clocks import CLOCKS, clock_of
+from muster._scan.clocks import CLOCKS, PROGRAM_START, clock_of
+from muster._scan.graph import CONTAINERS, MISSING, fields, set_field
+from muster._scan.owners import Attribute, Owner
 
 # Containers up to this length are copied, so that a change in place can be undone.
 _MAX_COPIED_ITEMS = 64
@@ -61,18 +61,14 @@ class Store:
 
     def get(self, attribute: Attribute) -> Any:
         """Return the value of an attribute, or ``MISSING``."""
-        return vars(self._owners[attribute[0]].value).get(attribute[1], MISSING)
+        return fields(self._owners[attribute[0]].value).get(attribute[1], MISSING)
 
     def set(self, attribute: Attribute, value: Any) -> None:
         """Set an attribute, or delete it if ``value`` is ``MISSING``."""
-        values = vars(self._owners[attribute[0]].value)
-        if value is MISSING:
-            values.pop(attribute[1], None)
-        else:
-            values[attribute[1]] = value
+        set_field(self._owners[attribute[0]].value, attribute[1], value)
 
-    def save(self, attribute: Attribute, limit: int) -> Entry:
-        """Serialize an attribute. Raises an error if that is impossible."""
+    def save(self, attribute: Attribute, limit: int, is_full: bool) -> Entry:
+        """Serialize an attribute, or raise an error. With ``is_full``, no earlier result is reused."""
         value = self.get(attribute)
         initial = self.initial.get(attribute, MISSING)
         if value is MISSING:
@@ -85,7 +81,7 @@ class Store:
         encode = partial(self._codec.encode, limit=limit)
         was_empty = initial is MISSING or initial is None or self._copies.get(attribute) == []
         if type(value) is list and was_empty:
-            return Entry("list", self._packers[attribute].pack(value, encode), value is initial)
+            return Entry("list", self._packers[attribute].pack(value, encode, verifies=is_full), value is initial)
         return Entry("value", encode(without_subclass(value, initial)), value is initial)
 
     def load(self, attribute: Attribute, entry: Entry) -> None:
@@ -101,7 +97,7 @@ class Store:
             self.set(attribute, self.initial[entry.data])
         elif entry.kind == "deleted":
             self.set(attribute, MISSING)
-        elif entry.kind == "clock" and not clock_of(self.get(attribute)):
+        elif entry.kind == "clock" and not clock_of(self.get(attribute), since=PROGRAM_START):
             self.set(attribute, CLOCKS[entry.data]())
 
     def reset(self, attribute: Attribute) -> None:

@@ -4,7 +4,8 @@ The checks only observe the loop, and never change its results.
 
 - ``warnings``: prints each warning once.
 - ``monitor``: watches the models and the backward passes. ``loss_graph`` analyzes a loss for it.
-- ``variables``: watches the loop's own variables.
+- ``unsaved``: names the attributes that change, but are not saved. ``variables`` does so for the loop's own numbers.
+- ``duplicates``: notices if all shards get the same data.
 - ``devices``: warns about avoidable copies from a GPU.
 - ``versions``: warns about untested versions of PyTorch and of frameworks.
 """

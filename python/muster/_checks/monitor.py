@@ -4,16 +4,15 @@ import gc
 import math
 import re
 from collections.abc import Mapping, Sequence
-from itertools import chain
-from typing import Any, NamedTuple
+from typing import Any
 
-import torch
-from torch import Tensor, nn
-from torch.nn.modules.batchnorm import _BatchNorm, _NormBase
+from torch import Tensor
 
 from muster._checks.loss_graph import LossAnalysis, reads_samples
 from muster._checks.warnings import Warnings
+from muster._internals import pytorch
 from muster._results import Results
+from muster._scan.digests import tensor_digests
 from muster._state.state import State
 from muster._tensors.dtensor import local
 from muster._tensors.memory import is_on_device
@@ -28,23 +27,6 @@ LOSS_TOPICS = ("weights", "sum", "nonlinear", "mixing")
 _POWER_ITERATION = re.compile(r"(^|_)[uv]$")
 
 
-class _Attribute(NamedTuple):
-    """A plain attribute of a module, with its initial value. ``version`` is the version counter of a tensor."""
-
-    name: str
-    module: nn.Module
-    key: str
-    initial: Any
-    version: int
-
-    def has_changed(self) -> bool:
-        value = vars(self.module).get(self.key)
-        if isinstance(value, Tensor):
-            # A tensor with a `grad_fn` is an output or a reparametrized weight, which each forward pass recomputes.
-            return _is_plain_tensor(value) and (value is not self.initial or value._version != self.version)
-        return value is not self.initial and (isinstance(self.initial, Tensor) or value != self.initial)
-
-
 class LoopMonitor:
     """Watches a training loop for mistakes. Findings are sent with each shard's results, and rank 0 prints them."""
 
@@ -57,18 +39,11 @@ class LoopMonitor:
         self._is_loss_measured = False
         self._is_first_step = True
         self._modules = state.submodules
-        self._batch_norms = [(name, module) for name, module in self._modules if isinstance(module, _BatchNorm)]
-        self._attributes = [
-            _Attribute(f"{name}.{key}".lstrip("."), module, key, value, getattr(value, "_version", 0))
-            for name, module in self._modules
-            if not type(module).__module__.startswith("bitsandbytes.")
-            for key, value in vars(module).items()
-            if key != "training" and (type(value) in (bool, int, float) or _is_plain_tensor(value))
-        ]
+        self._batch_norms = [(name, module) for name, module in self._modules if isinstance(module, pytorch.BatchNorm)]
         self._expected_buffers = {
             index
             for module, key, index in state.buffers.owners
-            if isinstance(module, _NormBase) or _POWER_ITERATION.search(key)
+            if isinstance(module, pytorch.NormBase) or _POWER_ITERATION.search(key)
         }
         self._modes: list[bool] | None = None
         self._schedulers: list[Mapping[str, Any]] | None = None
@@ -77,27 +52,26 @@ class LoopMonitor:
         # The name, parameter, gradient and version of each gradient after the last backward pass.
         self._gradients: list[tuple[str, Tensor, Tensor, int]] = []
         self._changed_gradient: str | None = None
-        self._parameter_samples: list[bytes] | None = None
+        self._parameter_digests: list[int] | None = None
         self._num_steps = 0
         self._is_on_device = is_on_device(state.device)
         self._is_first_shard = True
         self._backward: Any = None
 
     def defer_to_adapter(self, is_batch_split: bool, analyzes_loss: bool) -> None:
-        """Stop checking attributes, which an adapter saves, and the parts of the loss that it has measured.
+        """Stop checking the parts of the loss that an adapter has measured.
 
         With ``analyzes_loss``, uneven denominators in later batches and terms that start later are still reported.
         """
         self._analyzes_loss = analyzes_loss
         self._is_batch_split = is_batch_split
         self._batch_norms = []
-        self._attributes = []
         self._is_loss_measured = True
 
     def watch(self) -> None:
         """Start observing calls of ``backward()``. PyTorch has no hook that receives the loss."""
         if self._backward is None and self._is_batch_split:
-            original = self._backward = torch.autograd.backward
+            original = self._backward = pytorch.BACKWARD.current()
 
             def backward(tensors: Any, grad_tensors: Any = None, *args: Any, **kwargs: Any) -> None:
                 # Activation checkpointing calls this again for parts of the graph, with their gradients.
@@ -106,17 +80,17 @@ class LoopMonitor:
                 original(tensors, grad_tensors, *args, **kwargs)
                 if self._is_first_shard:
                     self._gradients = [
-                        (name, parameter, parameter.grad, parameter.grad._version)
+                        (name, parameter, parameter.grad, pytorch.tensor_version(parameter.grad))
                         for name, parameter in self._state.parameters
                         if parameter.grad is not None
                     ]
 
-            torch.autograd.backward = backward
+            pytorch.BACKWARD.install(backward)
 
     def unwatch(self) -> None:
         """Restore the ``torch.autograd.backward`` function that :meth:`watch` patched."""
         if self._backward is not None:
-            torch.autograd.backward = self._backward
+            pytorch.BACKWARD.install(self._backward)
             self._backward = None
 
     def begin_micro_batch(self, step: int, num_samples: int, batch_size: int) -> None:
@@ -131,14 +105,16 @@ class LoopMonitor:
         self.watch()
         self._loss = LossAnalysis(self._num_samples, self._batch_size, self._sample_terms)
         self._gradients = []
-        self._parameter_samples = self._state.probe_parameters() if self._is_full_check_due() else None
+        self._parameter_digests = self._digest_parameters() if self._is_full_check_due() else None
 
     def check_gradients(self) -> None:
         """Record a gradient that the inner loop has changed after its last backward pass."""
         changed = (
             name
             for name, parameter, gradient, version in self._gradients
-            if parameter.grad is gradient and gradient._version != version and local(gradient).to_dense().any()
+            if parameter.grad is gradient
+            and pytorch.tensor_version(gradient) != version
+            and local(gradient).to_dense().any()
         )
         self._changed_gradient = next(changed, None)
         self._gradients = []
@@ -219,6 +195,10 @@ class LoopMonitor:
                 " failure or resume; add it: muster.Run(model, optimizer, scheduler)",
             )
 
+    def _digest_parameters(self) -> list[int]:
+        """Return checksums that reveal changes through ``.data``, which the version counters miss."""
+        return tensor_digests(parameter for _, parameter in self._state.parameters)
+
     def _is_full_check_due(self) -> bool:
         return self._is_first_shard and self._num_steps % _FULL_CHECK_INTERVAL == 0
 
@@ -248,7 +228,7 @@ class LoopMonitor:
                 f"the inner loop changes the gradient of {self._changed_gradient}, where it covers only one"
                 " micro-batch; clip gradients after the inner loop"
             )
-        if self._parameter_samples is not None and self._parameter_samples != self._state.probe_parameters():
+        if self._parameter_digests is not None and self._parameter_digests != self._digest_parameters():
             findings["data"] = (
                 "the inner loop changes a parameter through .data, which is repeated for each micro-batch and makes"
                 " ranks diverge; change parameters after the inner loop"
@@ -264,18 +244,12 @@ class LoopMonitor:
                 f"{name or 'the model'} switched between train() and eval(), which is not saved; set the mode in every"
                 " step and on every rank, for example from run.step"
             )
-        if "attribute" not in self._warnings.topics:
-            changed = (attribute.name for attribute in self._attributes if attribute.has_changed())
-            if name := next(chain(changed, self._state.buffers.replaced_caches), None):
-                findings["attribute"] = (
-                    f"the module attribute {name} changed, but is not saved or shared between ranks; unless it is a"
-                    " cache or is set from run.step in every step, make it a persistent buffer or keep it in run.state"
-                )
+        if caches := self._state.buffers.replaced_caches:
+            findings["attribute"] = (
+                f"the module attribute {caches[0]} changed, but is not saved or shared between ranks; unless it is a"
+                " cache or is set from run.step in every step, make it a persistent buffer or keep it in run.state"
+            )
         return findings
-
-
-def _is_plain_tensor(value: Any) -> bool:
-    return isinstance(value, Tensor) and value.grad_fn is None
 
 
 def _has_proportional_terms(results: Results, other: Results) -> bool:

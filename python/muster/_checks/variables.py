@@ -3,9 +3,8 @@
 import logging
 import time
 from types import FrameType
-from typing import Any
 
-from muster._checks.clocks import CLOCKS, clock_of, may_be_duration
+from muster._scan.clocks import clock_of
 
 
 class LoopVariables:
@@ -13,42 +12,32 @@ class LoopVariables:
 
     def __init__(self, frame: FrameType) -> None:
         self._frame = frame
-        numbers = {name: value for name, value in frame.f_locals.items() if type(value) in (bool, int, float)}
-        self._initial = {name: value for name, value in numbers.items() if not clock_of(value)}
-        now = time.monotonic()
-        ages = [
-            CLOCKS[clock]() - value for value in numbers.values() if type(value) is float and (clock := clock_of(value))
-        ]
-        # A duration may count from a timer that started before the loop.
-        self._start = now - max(ages, default=0.0)
+        self._initial = {name: value for name, value in frame.f_locals.items() if type(value) in (bool, int, float)}
+        # The variables that have not been named, with their values at the last check.
         self._previous = dict(self._initial)
+        self._checked_at = time.monotonic()
 
     def warn_if_changed(self, resumed_step: int) -> None:
-        """Warn once about each variable that the loop changes, except timers. Ranks restart separately, so all warn."""
+        """Name the variables that the loop changes, except clock readings. Ranks restart separately, so all warn."""
         current = self._frame.f_locals if self._previous else {}
         changed = [name for name, value in self._previous.items() if current.get(name, value) is not value]
+        names = []
         for name in changed:
-            previous = self._previous.pop(name)
-            value = current[name]
-            if clock_of(value, since=self._start):
-                continue
-            if self._may_be_timing(previous, value) and any(map(clock_of, current.values())):
-                # Other numbers can look like durations by chance, so keep watching.
-                self._previous[name] = value
-                continue
-            logging.getLogger("muster").warning(
-                "warning: this process resumed at step %s, but its variable %s started over from %s; if training or a"
-                " saved model depends on it, keep it in run.state",
-                resumed_step,
-                name,
-                self._initial[name],
-            )
-
-    def _may_be_timing(self, previous: float, value: Any) -> bool:
-        """Return whether a variable was set to a duration, increased by one, or reset after that."""
-        if type(value) is not float:
-            return False
-        limit_s = time.monotonic() - self._start
-        if value == 0:
-            return may_be_duration(previous, limit_s)
-        return may_be_duration(value, limit_s) or may_be_duration(value - previous, limit_s)
+            if clock_of(current[name], since=self._checked_at):
+                self._previous[name] = current[name]
+            else:
+                del self._previous[name]
+                names.append(name)
+        self._checked_at = time.monotonic()
+        if not names:
+            return
+        first, *others = names
+        resets = [f"{first} started over from {self._initial[first]}"]
+        resets += [f"{name} from {self._initial[name]}" for name in others]
+        logging.getLogger("muster").warning(
+            "warning: this process resumed at step %s, but its variable %s; if training or a saved model depends on"
+            " %s, keep it in run.state",
+            resumed_step,
+            ", ".join(resets),
+            "one of them" if others else "it",
+        )

@@ -1,4 +1,8 @@
-"""Finds the random generators that an object, such as a dataset, can draw from."""
+"""Finds the random generators that an object, such as a dataset, can draw from.
+
+The path by which this search first reaches a generator determines its seeds. Its order must therefore never change, and
+differs from that of the scanner.
+"""
 
 import dis
 import random
@@ -14,8 +18,9 @@ import numpy as np
 import torch
 
 from muster._host.libraries import is_installed
+from muster._scan.generators import GENERATORS, GLOBAL_GENERATORS
+from muster._scan.graph import function_variables, is_library_function
 
-_GENERATORS = (random.Random, np.random.RandomState, np.random.Generator, torch.Generator)
 DATA_TYPES = frozenset({type(None), bool, int, float, str, bytes, np.ndarray, torch.Tensor})
 
 # A container is searched beyond this many items only if they have a generator. Most long containers hold samples.
@@ -30,15 +35,14 @@ class GeneratorSearch:
         self.generators: dict[str, Any] = {}
         # The depth and the attributes of each object.
         self.objects: list[tuple[int, dict[str, Any]]] = []
-        shared = (vars(random)["_inst"], np.random.mtrand._rand, torch.default_generator)
-        self._seen: dict[int, Any] = {id(generator): generator for generator in shared}
+        self._seen: dict[int, Any] = {id(generator): generator for generator in GLOBAL_GENERATORS}
         self._visit(owners, "", depth=0)
 
     def _visit(self, value: Any, path: str, depth: int) -> None:
         if type(value) in DATA_TYPES or id(value) in self._seen or depth > _MAX_DEPTH:
             return
         self._seen[id(value)] = value
-        if not issubclass(type(value), _GENERATORS):
+        if not issubclass(type(value), GENERATORS):
             for name, member in self._members(value, depth):
                 if type(member) not in DATA_TYPES:
                     self._visit(member, f"{path}.{name}", depth + 1)
@@ -90,13 +94,8 @@ class GeneratorSearch:
 
 def _variables(function: FunctionType) -> Iterator[tuple[str, Any]]:
     """Yield the values that a function can use besides its arguments."""
-    yield "__defaults__", function.__defaults__
-    yield "__kwdefaults__", function.__kwdefaults__
-    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
-        # A cell is empty until its variable is assigned.
-        with suppress(ValueError):
-            yield name, cell.cell_contents
-    if not is_installed(function.__globals__.get("__name__", "")):
+    yield from function_variables(function)
+    if not is_library_function(function):
         yield from ((name, function.__globals__.get(name)) for name in _global_names(function.__code__))
 
 

@@ -7,7 +7,6 @@ in each new worker process.
 import operator
 import os
 import pickle
-import random
 from collections.abc import Callable, Iterable
 from hashlib import sha256
 from typing import Any, TypeVar
@@ -17,6 +16,7 @@ import torch
 
 from muster._data.generator_search import DATA_TYPES, GeneratorSearch
 from muster._random import seed_for
+from muster._scan.generators import RandomGenerator, generator_state, set_generator_state
 
 Value = TypeVar("Value")
 
@@ -104,23 +104,16 @@ class OwnedGenerators:
         }
 
 
-def _state(generator: Any) -> bytes:
-    if isinstance(generator, torch.Generator):
-        return generator.get_state().numpy().tobytes()
-    if isinstance(generator, np.random.Generator):
-        return pickle.dumps(generator.bit_generator.state)
-    return pickle.dumps(generator.getstate() if isinstance(generator, random.Random) else generator.get_state(False))
+def _state(generator: RandomGenerator) -> bytes:
+    state = generator_state(generator)
+    # A pickled tensor includes its address.
+    return state.numpy().tobytes() if isinstance(state, torch.Tensor) else pickle.dumps(state)
 
 
-def _set_state(generator: Any, state: bytes) -> None:
-    if isinstance(generator, torch.Generator):
-        generator.set_state(torch.frombuffer(bytearray(state), dtype=torch.uint8))
-    elif isinstance(generator, np.random.Generator):
-        generator.bit_generator.state = pickle.loads(state)
-    elif isinstance(generator, random.Random):
-        generator.setstate(pickle.loads(state))
-    else:
-        generator.set_state(pickle.loads(state))
+def _set_state(generator: RandomGenerator, data: bytes) -> None:
+    is_tensor = isinstance(generator, torch.Generator)
+    state = torch.frombuffer(bytearray(data), dtype=torch.uint8) if is_tensor else pickle.loads(data)
+    set_generator_state(generator, state)
 
 
 def _seed(generator: Any, key: int) -> None:

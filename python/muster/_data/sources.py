@@ -101,6 +101,15 @@ class Source:
         """Return whether this source can continue from the cursor of a source with this description."""
         return description == self.description
 
+    @property
+    def has_samples(self) -> bool:
+        """Whether the shards get data, rather than their numbers."""
+        return type(self) is not Source
+
+    def watched_objects(self) -> list[object]:
+        """Return the objects whose changes a restart would lose. A stream has none, because it is read again."""
+        return []
+
     def indexed_data(self) -> tuple[Any, Sequence[Any]]:
         """Return the map-style dataset and the indices of its first epoch, if there is one."""
         return None, ()
@@ -230,6 +239,9 @@ class DatasetSource(IndexedSource):
     def indexed_data(self) -> tuple[Any, Sequence[Any]]:
         return self.samples.dataset, range(self.num_samples)
 
+    def watched_objects(self) -> list[object]:
+        return [self.samples.dataset]
+
 
 class LoaderSource(IndexedSource):
     """A map-style ``DataLoader``, with its sampler and ``collate_fn``.
@@ -300,6 +312,10 @@ class LoaderSource(IndexedSource):
     def indexed_data(self) -> tuple[Any, Sequence[Any]]:
         batches = self._loader_plan.batches
         return batches.loader.dataset, batches.epoch(0).indices
+
+    def watched_objects(self) -> list[object]:
+        loader = self._loader_plan.batches.loader
+        return [loader.dataset, loader.collate_fn, loader.sampler, loader.batch_sampler]
 
     def preview(self, count: int) -> list[Preview]:
         plan = self._loader_plan

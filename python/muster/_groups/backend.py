@@ -7,7 +7,6 @@ from contextlib import AbstractContextManager, ExitStack
 from functools import partial
 
 from torch import Tensor, nn
-from torch.distributed.tensor import _random as dtensor_random
 
 from muster._data.phases import UNKNOWN_STEPS
 from muster._data.sources import DatasetSource
@@ -32,6 +31,7 @@ from muster._host.rank import (
     UPDATE,
     ShardResult,
 )
+from muster._internals import sharding
 from muster._loop.actions import Action, Compute, Finish, Seek, Update
 from muster._loop.backend import Backend, ExitPoint
 from muster._loop.context import RunContext
@@ -107,7 +107,7 @@ class GroupBackend(Backend):
         self._agree()
         if state.meshes and state.meshes[0].device_type != "cpu":
             # Otherwise, each process's first random operation on a DTensor would broadcast the seed of position 0.
-            dtensor_random.manual_seed(context.run_seed, state.meshes[0])
+            sharding.seed_dtensors(context.run_seed, state.meshes[0])
 
         # Prepare the reductions with other groups, and contact the rank.
         self._column = Column(settings, state.local_shapes, state.device)
@@ -150,7 +150,7 @@ class GroupBackend(Backend):
                 case "compute" | "recompute":
                     return Compute(command["shards"])
                 case "update":
-                    return Update()
+                    return Update(precedes_checkpoint=command.get("precedes_checkpoint", False))
                 case "finish":
                     return Finish()
             fields = self._execute(command)

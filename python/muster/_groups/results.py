@@ -70,5 +70,5 @@ def _merge(target: Results, source: Results) -> None:
     for field in ("metrics", "sums", "gathered", "warnings", "norms"):
         for name, value in getattr(source, field).items():
             getattr(target, field).setdefault(name, value)
-    for field in ("not_finite", "denominators", "stop", "experiment"):
+    for field in ("not_finite", "denominators", "stop", "experiment", "unsaved"):
         setattr(target, field, getattr(target, field) or getattr(source, field))

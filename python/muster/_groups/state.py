@@ -12,7 +12,7 @@ from torch import Tensor
 
 from muster._groups.fsdp import FsdpModules
 from muster._groups.layout import Layout
-from muster._groups.optimizer_attributes import OptimizerAttributes
+from muster._internals import pytorch
 from muster._serialize import dumps, loads
 from muster._state.optimizers import OptimizerState
 from muster._state.state import State
@@ -44,7 +44,6 @@ class _OptimizerSettings(OptimizerState):
         self.slots = []
         self.is_present = b""
         self._modes = {}
-        self._attributes = OptimizerAttributes(self.optimizer)
 
     def check_groups(self, name_of: Callable[[int], str]) -> None:
         if self._group_ids() != self._initial_groups:
@@ -52,7 +51,6 @@ class _OptimizerSettings(OptimizerState):
                 f"the parameter groups of {type(self.optimizer).__name__} changed, which a replica group does not"
                 " support; create all groups first, and declare frozen parameters with muster.Run(..., unfreeze=[...])"
             )
-        self._attributes.require_unchanged()
 
     def load(self, is_present: Any, scalars: Any, groups: Sequence[dict[str, Any]], added: Any) -> None:
         self._load_groups(groups)
@@ -174,7 +172,7 @@ class GroupState(State):
         """Do nothing: FSDP keeps its own views of the parameters, so they cannot move to shared memory."""
 
     def _named(self, per_module: list[list[tuple[str, Any]]]) -> list[tuple[str, Any]]:
-        return [(name.replace("_checkpoint_wrapped_module.", ""), value) for name, value in super()._named(per_module)]
+        return [(name.replace(pytorch.CHECKPOINTED_PREFIX, ""), value) for name, value in super()._named(per_module)]
 
 
 def checksums(tensors: Sequence[Tensor]) -> list[int]:

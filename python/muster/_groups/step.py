@@ -16,6 +16,7 @@ from muster._groups.members import Members
 from muster._groups.results import Mean, SliceReport
 from muster._groups.state import GroupState
 from muster._host.rank import Endpoint
+from muster._internals import operators
 from muster._loop.actions import Compute, Update
 from muster._loop.context import RunContext
 from muster._loop.step import MAX_EXCHANGED_BYTES, NextAction, Step
@@ -86,7 +87,8 @@ class GroupStep(Step):
         batch_size = self._batch_position.batch_size or num_samples * self.num_shards
         self._monitor.begin_micro_batch(context.step, num_samples, batch_size)
         probe = None if is_filler else context.probe
-        with probe.micro_batch(slice_number, number, batch, num_samples) if probe else nullcontext():
+        probing = probe.micro_batch(slice_number, number, batch, num_samples) if probe else nullcontext()
+        with probing, self._observing(batch, results):
             if REPLAY and not is_filler:
                 peers = self._members.data_positions
                 REPLAY.begin_micro_batch(context.step, slice_number, self.num_shards, self.source.rows, peers)
@@ -109,6 +111,7 @@ class GroupStep(Step):
         results = results or [Results(weight=0, checksum=self._state.checksum)]
         last = results[-1]
         last.report = data.report
+        last.unsaved = self._unsaved.findings.unsent
         last.without_gradient = unused
         last.frozen = [index for index, (_, value) in enumerate(self._state.parameters) if not value.requires_grad]
         assert context.identity is not None
@@ -123,7 +126,7 @@ class GroupStep(Step):
                 last.norms[self._members.position] = math.hypot(*owned)
 
         if gradients:
-            context.reads.add(torch.stack(torch._foreach_norm(list(gradients))), check)
+            context.reads.add(torch.stack(operators.norm_of_each(list(gradients))), check)
         self._unreported.append((number, data.digest, results))
 
     def _inner_loop(self) -> Iterator[Any]:

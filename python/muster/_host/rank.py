@@ -54,6 +54,7 @@ class Reply:
     """The next action that the host requests."""
 
     action: int
+    # In an `UPDATE`, this is 1 if a checkpoint follows.
     shard: int = 0
     step: int = 0
     is_first: bool = True

@@ -2,6 +2,7 @@
 
 import sys
 import traceback
+from types import FrameType
 
 
 def is_importing(module: str) -> bool:
@@ -24,3 +25,8 @@ def calling_module(depth: int = 1) -> str:
 def calling_modules() -> list[str]:
     """Return the module of the current function, and then those of all its callers."""
     return [frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(sys._getframe(1))]
+
+
+def calling_frame() -> FrameType:
+    """Return the frame that has called the current function, for warnings about its variables."""
+    return sys._getframe(2)

@@ -12,6 +12,22 @@ _EMA = Library("torch_ema")
 # The attribute through which Hugging Face Datasets wraps the examples of a stream.
 WRAPPED_EXAMPLES = "_ex_iterable"
 
+# The attributes that libraries would declare local, by the package and the name of a base class. These are not
+# verified: a renamed one only appears in the warning about unsaved attributes.
+LIBRARY_CACHES = {
+    "omegaconf.Node": ("_flags_cache",),
+    "PIL.Image": ("_exclusive_fp", "_fp", "_im", "_readonly", "fp", "im", "map", "png", "readonly", "tile"),
+    "torch.DataLoader": ("_IterableDataset_len_called", "_iterator", "generator"),
+    "torch.LRScheduler": ("_get_lr_called_within_step", "_is_initial"),
+    "torch.Optimizer": ("_muster_contexts", "_opt_called", "_step_count", "_warned_capturable_if_run_uncaptured"),
+    "torch.RecursiveScriptModule": ("forward",),
+    "torch.RNNBase": ("_flat_weight_refs", "_flat_weights"),
+    # The run sets these for every epoch.
+    "torch.Sampler": ("epoch", "generator"),
+    "transformers.PreTrainedModel": ("_output_capturing_hooks_installed", "warnings_issued"),
+    "transformers.PreTrainedTokenizerBase": ("_in_target_context_manager", "cache", "deprecation_warnings"),
+}
+
 averaged_parameters: Callable[[object, object], list[Any]] = _EMA.method("_get_parameters")
 
 
@@ -34,11 +50,6 @@ class PartialStatePatches:
 def state_creation_patch(module: object) -> Patch:
     """Return the patch for the constructor of ``PartialState``, given the module ``accelerate.state``."""
     return ACCELERATE.patch("__init__", of=ACCELERATE.get(module, "PartialState"))
-
-
-def global_generators() -> tuple[object, object]:
-    """Return the generators behind the functions of ``random`` and ``numpy.random``."""
-    return Library("random").find("random", "_inst"), Library("numpy").find("numpy.random.mtrand", "_rand")
 
 
 def progress_bars() -> list[Any]:

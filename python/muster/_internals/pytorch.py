@@ -20,6 +20,9 @@ own_parameters: Callable[[nn.Module], dict[str, nn.Parameter | None]] = attrgett
 own_buffers: Callable[[nn.Module], dict[str, Tensor | None]] = attrgetter("_buffers")
 own_submodules: Callable[[nn.Module], dict[str, nn.Module | None]] = attrgetter("_modules")
 non_persistent_buffers: Callable[[nn.Module], set[str]] = attrgetter("_non_persistent_buffers_set")
+TORCH.require(nn.Module(), "_forward_pre_hooks", "_forward_hooks")
+forward_pre_hooks: Callable[[nn.Module], dict[int, object]] = attrgetter("_forward_pre_hooks")
+forward_hooks: Callable[[nn.Module], dict[int, object]] = attrgetter("_forward_hooks")
 
 BatchNorm: type[nn.Module] = TORCH.find("torch.nn.modules.batchnorm", "_BatchNorm")
 # The base of batch and instance normalization.
@@ -28,8 +31,6 @@ NormBase: type[nn.Module] = TORCH.find("torch.nn.modules.batchnorm", "_NormBase"
 # The parts that `torch.compile` and activation checkpointing insert into a parameter's name.
 COMPILED_PREFIX = "_orig_mod."
 CHECKPOINTED_PREFIX = "_checkpoint_wrapped_module."
-# The attributes with which PyTorch decides whether to warn about an optimizer's use.
-OPTIMIZER_WARNING_FLAGS = ("_opt_called", "_step_count", "_warned_capturable_if_run_uncaptured")
 
 # The public `to_local` goes through autograd, and `get_scale` waits for the device.
 local_tensor: Field[Tensor] = TORCH.field("_local_tensor")

@@ -20,6 +20,8 @@ class Update:
 
     # The encoded results of each shard. A replica group keeps them with its mean gradient instead.
     payloads: Sequence[bytes] = ()
+    # Whether the rank expects to take a checkpoint after this update.
+    precedes_checkpoint: bool = False
 
 
 class Seek:

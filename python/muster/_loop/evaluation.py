@@ -14,6 +14,7 @@ from torch.utils.data import DataLoader
 from muster._data.loader import Batches
 from muster._data.samples import IndexedDataset, count_samples
 from muster._host.rank import ShardResult
+from muster._internals import pytorch
 from muster._results import Results, concatenate, means, to_transferable
 from muster._serialize import dumps, loads
 from muster._tensors.dtensor import whole
@@ -104,7 +105,7 @@ class Evaluation:
         buffers = [
             (part, key, buffer, buffer.clone())
             for part in parts
-            for key, buffer in part._buffers.items()
+            for key, buffer in pytorch.own_buffers(part).items()
             if buffer is not None
         ]
         try:
@@ -117,8 +118,8 @@ class Evaluation:
                 part.training = was_training
             for part, key, buffer, value in buffers:
                 buffer.copy_(value)
-                if key not in part._non_persistent_buffers_set:
-                    part._buffers[key] = buffer
+                if key not in pytorch.non_persistent_buffers(part):
+                    pytorch.own_buffers(part)[key] = buffer
         # The last chunk may be short, so the size limit is divided among the other chunks.
         limit = _MAX_GATHERED_BYTES // max(1, self.evaluator.num_chunks - 1)
         if len(payload) > limit:

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from muster._checks.warnings import Warnings
 from muster._host.launcher import starts_as_first_rank
 from muster._host.rank import FINISH, LOAD_STATE, UPDATE
+from muster._internals import pytorch
 from muster._loop.barrier import BARRIER
 from muster._probe.profiler import CHECKPOINTS, PROFILER
 from muster._state.export import write
@@ -74,4 +75,4 @@ class FirstRank:
                 self._warnings.warn(path, f"the first rank failed, and may not have exported {path} in the last step")
 
     def _versions(self) -> list[int]:
-        return [parameter._version for _, parameter in self._state.parameters]
+        return [pytorch.tensor_version(parameter) for _, parameter in self._state.parameters]

@@ -86,7 +86,7 @@ class HostBackend(Backend):
             if reply.action == COMPUTE:
                 return Compute([reply.shard], reply.details)
             if reply.action == UPDATE:
-                return Update(reply.payloads)
+                return Update(reply.payloads, precedes_checkpoint=reply.shard == 1)
             if reply.action == LOAD_STATE:
                 self._load(reply)
                 return Seek()

@@ -7,7 +7,6 @@ states stay equal even if their records differ in rounding.
 import logging
 import os
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
@@ -21,6 +20,7 @@ from muster._state.experiment import (
     Experiment,
     describe,
     differing,
+    reporting_errors,
     sample_fingerprints,
     weights_fingerprint,
 )
@@ -41,7 +41,7 @@ class Identity:
         self._state = state
         self._warnings = warnings
         self._source = schedule.phases[0].source
-        self._own = describe(state, self._source, seed, schedule.total_steps, settings)
+        self._own = describe(state, self._source, seed, schedule.total_steps, settings, self._warn_about_sample)
         self._is_forced = os.environ.get(FORCE_VARIABLE) == "1"
         # Whether the saved state may come from another command.
         self._may_be_resumed = os.environ.get("MUSTER_LOADS_CHECKPOINT") != "0"
@@ -157,10 +157,10 @@ class Identity:
     def _reread_samples(self) -> None:
         """Find out whether the loop has changed the samples, or whether they differ in every read."""
         self._has_reread = True
-        again = sample_fingerprints(self._source)
+        again = sample_fingerprints(self._source, self._warn_about_sample)
         if differing(self._own.samples, again):
             self._own = replace(self._own, changes_samples=True)
-            if differing(again, sample_fingerprints(self._source)):
+            if differing(again, sample_fingerprints(self._source, self._warn_about_sample)):
                 self._drop_samples()
 
     def _drop_samples(self) -> None:
@@ -169,9 +169,16 @@ class Identity:
 
     def _add_first_samples(self) -> None:
         if CONTENTS not in self._own.inputs and (samples := self._source.first_samples()):
-            # Samples can be objects of any class.
-            with suppress(Exception):
+            with reporting_errors(self._warn_about_sample):
                 self._own.inputs[CONTENTS] = fingerprint(samples)
+
+    def _warn_about_sample(self, error: str) -> None:
+        first_line = error.partition("\n")[0]
+        self._warnings.warn(
+            "unreadable sample",
+            f"a training sample could not be fingerprinted ({first_line}), so resuming this job on other data may go"
+            " unnoticed; make the dataset return tensors, arrays, numbers or strings for every index",
+        )
 
     def _saved(self) -> Experiment | None:
         """Return the saved experiment. A state from an earlier release has none."""

@@ -137,6 +137,7 @@ class OuterLoop:
             is_invalid = step._has_diverged or step._gradients.are_parameters_modified()
             self.backend.leave_loop("invalid" if is_invalid else "before_update")
         else:
+            self._state.scans.require_full()
             self._complete_step(step)
             self.backend.leave_loop("after_update")
 
@@ -241,6 +242,7 @@ class OuterLoop:
         if context.probe:
             context.probe.begin_step(context.step)
         PROFILER.begin_step(context.step)
+        self._state.scans.begin_step()
         step._begin(action)
         step._monitor.watch()
         self.is_counted = False
@@ -267,7 +269,11 @@ class OuterLoop:
                 self._state.position["evaluate"] = True
             if context.is_stopping and self._schedule.may_begin_next_phase(context.step + 1):
                 self._schedule.record_stop()
+        # The rank cannot announce the checkpoint of an end that the program decides.
+        if context.is_stopping or self._schedule.is_stopped or self._schedule.is_complete(context.step + 1):
+            self._state.scans.require_full()
         self._state.save()
+        step._unsaved.end_step()
         if not self.is_counted:
             step._monitor.end_step()
             context.step += 1

@@ -2,14 +2,16 @@
 
 import math
 from collections.abc import Callable, Generator, Iterator, Mapping
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from functools import partial
 from typing import Any
 
 from torch import Tensor
 
+from muster._checks.duplicates import DuplicateCheck
 from muster._checks.monitor import LoopMonitor
+from muster._checks.unsaved import UnsavedState
 from muster._data.samples import BatchPosition
 from muster._host.rank import Endpoint, ShardResult
 from muster._loop.actions import Action, Compute, Seek, Update
@@ -21,6 +23,7 @@ from muster._reduction.gradients import Gradients
 from muster._reduction.tied_weights import find_tied_layers, summing_in_place
 from muster._replay.session import REPLAY
 from muster._results import Results, add, concatenate, means, sums, to_transferable
+from muster._scan.schedule import is_due
 from muster._tensors.dtensor import whole
 from muster._tensors.memory import is_on_device
 
@@ -54,6 +57,11 @@ class Step:
             self._gradients.allow_skipping(needs_exact_norms=self._spikes.skips_spikes)
         self._tied_layers = find_tied_layers(state.modules)
         self._monitor = LoopMonitor(state, context.warnings, host.num_shards)
+        data = [part for phase in context.schedule.phases for part in phase.source.watched_objects()]
+        self._unsaved = UnsavedState(state, data, context.warnings)
+        self._duplicates = DuplicateCheck(state, context.reads, context.warnings)
+        # The numbers of the phase and the epoch that the data was last prepared for.
+        self._prepared_epoch: tuple[int, int] | None = None
         self._batch_position = BatchPosition(epoch=0, index=0, ends_epoch=False, batch_size=None)
         self._round_number = 0
         self._phase = context.schedule.phases[0]
@@ -227,7 +235,8 @@ class Step:
             self._monitor.begin_micro_batch(context.step, num_samples, batch_size)
             moving_gradients = area.moving_gradients(is_first=number == 0)
             probing = context.probe.micro_batch(shard, number, batch, num_samples) if context.probe else nullcontext()
-            with probing, moving_gradients as target, summing_in_place(self._tied_layers, target):
+            observing = self._observing(batch, results)
+            with probing, observing, moving_gradients as target, summing_in_place(self._tied_layers, target):
                 if REPLAY:
                     REPLAY.begin_micro_batch(context.step, shard, self.num_shards, self._phase.source.rows)
                 PROFILER.enter(COMPUTING)
@@ -256,11 +265,22 @@ class Step:
             self._exchange.discard_shard()
             return ShardResult(shard, metrics=checksum)
         all_results[-1].report = data.report
+        all_results[-1].unsaved = self._unsaved.findings.unsent
         if context.identity:
             all_results[-1].experiment = context.identity.announcement(context.step, shard)
         limit = MAX_EXCHANGED_BYTES // self.num_shards // len(all_results)
         payload = self._exchange.end_shard(lambda: b"".join(results.encode(limit) for results in all_results))
         return ShardResult(shard, sum(results.num_samples for results in all_results), data.digest, payload, checksum)
+
+    def _observing(self, batch: object, results: Results) -> AbstractContextManager[None]:
+        """Return a context for a micro-batch, in which the check for duplicates observes it if that is due."""
+        if not self._checks_duplicates():
+            return nullcontext()
+        return self._duplicates.observing(batch, self._phase.source.has_samples, results)
+
+    def _checks_duplicates(self) -> bool:
+        # All ranks must choose the same steps.
+        return self.num_shards > 1 and is_due(self._context.step + 1)
 
     def _log(self, values: dict[str, float | Tensor]) -> None:
         """Add to the metrics of the current micro-batch. Values on a device are read later, all at once."""
@@ -304,6 +324,12 @@ class Step:
         if context.identity:
             context.identity.receive([shard[-1].experiment for shard in shards], context.step)
         self._monitor.receive(results)
+        self._unsaved.findings.receive(finding for result in results for finding in result.unsaved)
+        if self._checks_duplicates():
+            self._duplicates.receive(shards, self._phase.source.has_samples)
+        assert isinstance(self._action, Update)
+        if self._action.precedes_checkpoint:
+            state.scans.require_full()
         self._receive_gradients(shards, results)
         self._batch_position = replace(self._batch_position, ends_epoch=ends_epoch, batch_size=num_samples)
         state.means = means(results)
@@ -365,6 +391,10 @@ class Step:
         PROFILER.enter(DATA)
         self._phase, self._batch_position, self._round_number = self._context.schedule.seek(self._context.step)
         PROFILER.enter(MUSTER)
+        epoch = (self._context.schedule.number, self.epoch)
+        if epoch != self._prepared_epoch:
+            self._prepared_epoch = epoch
+            self._unsaved.begin_epoch()
 
     def _enter_training_mode(self) -> None:
         for optimizer in self._context.state.optimizer_states:

@@ -10,10 +10,9 @@ from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import Any
 
-from torch.nn.modules.batchnorm import _BatchNorm
-
 from muster._data.phases import PhaseSchedule
 from muster._data.sources import IndexedSource, IterableSource
+from muster._internals import pytorch
 from muster._probe.recorder import Recorder
 from muster._probe.split import SplitMeasurement, has_drawn_since_seeding
 from muster._probe.variables import describe_variables
@@ -79,7 +78,7 @@ class Probe(Recorder):
     def record_gradient(self, ends_epoch: bool) -> None:
         """Record the results of the inner loop."""
         state = self._state
-        norms = (name for name, module in state.submodules if isinstance(module, _BatchNorm) and module.training)
+        norms = (name for name, module in state.submodules if isinstance(module, pytorch.BatchNorm) and module.training)
         self._records.write(
             "step",
             step=self._step,

@@ -1,6 +1,5 @@
 """Describes values with short texts that are equal in all processes if the values are."""
 
-import random
 import zlib
 from collections import deque
 from collections.abc import Iterator, Mapping
@@ -11,6 +10,8 @@ import numpy
 import torch
 from torch import Tensor
 
+from muster._scan.generators import GENERATORS, generator_state
+from muster._serialize import dumps
 from muster._tensors.subclasses import largest_part
 
 _MAX_TEXT_LENGTH = 60
@@ -29,14 +30,8 @@ def describe(value: Any) -> str | None:
         return _describe_tensor(value)
     if isinstance(value, numpy.ndarray):
         return None if value.dtype.hasobject else _checksum(value.tobytes())
-    if isinstance(value, torch.Generator):
-        return _describe_tensor(value.get_state())
-    if isinstance(value, numpy.random.Generator):
-        return describe(repr(value.bit_generator.state))
-    if isinstance(value, numpy.random.RandomState):
-        return describe(repr(value.get_state()))
-    if type(value) is random.Random:
-        return describe(repr(value.getstate()))
+    if isinstance(value, GENERATORS):
+        return _checksum(dumps(generator_state(value)))
     return None
 
 

@@ -24,9 +24,11 @@ class Appendix:
     Args:
         collect: Returns the records to save, given the number of free bytes. They must be equal on all ranks at step 0.
         reserve_bytes: The space to add to the state for them.
+        has_attributes: Whether the records hold the attributes of the models and the data, as a trainer's do.
     """
 
-    def __init__(self, collect: Callable[[int], list[bytes]], reserve_bytes: int) -> None:
+    def __init__(self, collect: Callable[[int], list[bytes]], reserve_bytes: int, has_attributes: bool = False) -> None:
+        self.has_attributes = has_attributes
         self._collect = collect
         self.reserve_bytes = reserve_bytes
         # The intact records of the state that was loaded last, for the owner's `load_state_dict`.

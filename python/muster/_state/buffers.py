@@ -1,6 +1,7 @@
 """Module buffers, such as BatchNorm's running means.
 
 Every shard starts from the same buffer values. After the step, each buffer is set to its mean over the shards.
+A buffer may require a gradient, so no operation here is recorded by autograd.
 """
 
 from collections.abc import Iterable, Sequence
@@ -9,6 +10,7 @@ from functools import partial
 import torch
 from torch import Tensor, nn
 
+from muster._internals import pytorch
 from muster._results import Results
 from muster._tensors.host_reads import HostReads
 from muster._tensors.memory import is_on_device
@@ -28,12 +30,12 @@ class Buffers:
         self.owners = [
             (module, key, indices[id(buffer)])
             for module in modules
-            for key, buffer in module._buffers.items()
+            for key, buffer in pytorch.own_buffers(module).items()
             if buffer is not None
         ]
         # Constants that float32 would round. Every process has them, so they need not be stored.
         self._constants = {
-            index: tensor.clone() for index, tensor in enumerate(self._tensors) if not fits_float32(tensor)
+            index: tensor.detach().clone() for index, tensor in enumerate(self._tensors) if not fits_float32(tensor)
         }
         self.replaced_caches: list[str] = []
 
@@ -42,9 +44,9 @@ class Buffers:
         assigned = []
         for module, key, index in self.owners:
             name, buffer = self.named[index]
-            current = module._buffers.get(key)
+            current = pytorch.own_buffers(module).get(key)
             shape = self.shapes[index]
-            if current is not buffer and key in module._non_persistent_buffers_set:
+            if current is not buffer and key in pytorch.non_persistent_buffers(module):
                 # Such a buffer is usually a cache, which must stay consistent with the module's other attributes.
                 if name not in self.replaced_caches:
                     self.replaced_caches.append(name)
@@ -57,14 +59,15 @@ class Buffers:
             elif current is not buffer:
                 assigned.append((module, key, buffer, current.detach().clone()))
         for module, key, buffer, value in assigned:
-            buffer.copy_(value)
-            module._buffers[key] = buffer
+            buffer.detach().copy_(value)
+            pytorch.own_buffers(module)[key] = buffer
 
     def snapshot(self) -> list[Tensor]:
         """Return a copy of the buffers' values. Call this before computing a shard."""
         self.absorb_reassignments()
-        return [buffer.clone() for buffer in self._tensors]
+        return [buffer.detach().clone() for buffer in self._tensors]
 
+    @torch.no_grad()
     def write_contribution(
         self, before: Sequence[Tensor], outputs: Sequence[Tensor], results: Results, reads: HostReads
     ) -> None:
@@ -94,6 +97,7 @@ class Buffers:
                 raise RuntimeError(f"the complex buffer {self.named[index][0]} changed; store it as a real tensor")
             results.changed_buffers.append(index)
 
+    @torch.no_grad()
     def apply(self, changed: Iterable[int], means: Sequence[Tensor], fraction: float = 1.0) -> None:
         """Set the buffers that any shard changed to their means over the ``fraction`` of shards that had samples."""
         for index in changed:
@@ -107,6 +111,7 @@ class Buffers:
             else:
                 buffer.copy_(mean)
 
+    @torch.no_grad()
     def save(self, views: Sequence[Tensor], snapshot: Sequence[Tensor] | None = None) -> dict[int, Tensor]:
         """Copy the buffers or a ``snapshot`` to float32 ``views``. Returns those that were rounded, by index."""
         if snapshot is None:
@@ -119,6 +124,7 @@ class Buffers:
                 exact[index] = buffer
         return exact
 
+    @torch.no_grad()
     def load(self, views: Sequence[Tensor], exact: dict[int, Tensor]) -> None:
         """Restore the buffers written by :meth:`save`."""
         for index, (buffer, view) in enumerate(zip(self._tensors, views, strict=True)):

@@ -2,8 +2,8 @@
 
 import math
 from array import array
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
@@ -86,12 +86,21 @@ class Experiment:
         return changes + [f"{name} changed" for name in names]
 
 
-def describe(state: State, source: Source, seed: int, total_steps: int, settings: Mapping[str, Any]) -> Experiment:
-    """Return the experiment of a program that has not loaded a state yet. ``settings`` are those of a trainer."""
+def describe(
+    state: State,
+    source: Source,
+    seed: int,
+    total_steps: int,
+    settings: Mapping[str, Any],
+    on_error: Callable[[str], None],
+) -> Experiment:
+    """Return the experiment of a program that has not loaded a state yet.
+
+    ``settings`` are those of a trainer. ``on_error`` receives the reason if a sample has to be left out.
+    """
     inputs = {INITIAL_WEIGHTS: weights_fingerprint(state)}
     dataset, indices = source.indexed_data()
-    # Samples can be objects of any class.
-    with suppress(Exception):
+    with reporting_errors(on_error):
         if contents := _contents_in_memory(dataset):
             inputs[CONTENTS] = fingerprint(contents)
     # With `drop_last`, the number of indices depends on the batch size.
@@ -105,7 +114,7 @@ def describe(state: State, source: Source, seed: int, total_steps: int, settings
         total_steps=total_steps,
         frozen=_frozen_groups(state.frozen),
         indices={name: fingerprint(selection) for name, selection in selections.items()},
-        samples=sample_fingerprints(source),
+        samples=sample_fingerprints(source, on_error),
         settings={**_layer_settings(state.submodules), **{name: str(value) for name, value in settings.items()}},
         inputs=inputs,
     )
@@ -117,24 +126,39 @@ def weights_fingerprint(state: State) -> Fingerprint:
     return fingerprint([local(tensor).detach().reshape(-1)[:_NUM_INITIAL_ELEMENTS] for tensor in tensors])
 
 
-def sample_fingerprints(source: Source) -> dict[str, Fingerprint]:
+def sample_fingerprints(source: Source, on_error: Callable[[str], None]) -> dict[str, Fingerprint]:
     """Return the fingerprints of evenly spaced samples, by index."""
     dataset, indices = source.indexed_data()
     integers = _sorted_integers(indices)
     chosen = spread(indices, _NUM_SAMPLES) if integers is None else map(int, spread(integers, _NUM_SAMPLES))
 
-    def read() -> dict[str, Fingerprint]:
+    def read() -> tuple[dict[str, Fingerprint], list[str]]:
         reader = SampleReader(dataset)
         fingerprints = {}
+        errors: list[str] = []
         for index in chosen:
-            with suppress(Exception):
+            with reporting_errors(errors.append):
                 fingerprints[repr(index)[:64]] = fingerprint(reader.read([index]))
-        return fingerprints
+        return fingerprints, errors
 
-    # A sample that raises an error or crashes its worker is reported by the step that needs it.
-    with suppress(RuntimeError):
-        return source.call_in_reader(read)
-    return {}
+    try:
+        fingerprints, errors = source.call_in_reader(read)
+    except RuntimeError as error:
+        # A sample has crashed the worker.
+        on_error(str(error))
+        return {}
+    if errors:
+        on_error(errors[0])
+    return fingerprints
+
+
+@contextmanager
+def reporting_errors(on_error: Callable[[str], None]) -> Iterator[None]:
+    """Enclose code that reads samples, which can be objects of any class. Only a step that needs one may fail."""
+    try:
+        yield
+    except Exception as error:
+        on_error(f"{type(error).__name__}: {error}")
 
 
 def differing(left: Mapping[str, Fingerprint], right: Mapping[str, Fingerprint]) -> list[str]:

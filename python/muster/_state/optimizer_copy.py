@@ -5,25 +5,18 @@ it is first read, which shows the attributes that a step depends on.
 """
 
 import copy
-import inspect
-import pickle
-from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterable
 from contextlib import suppress
-from logging import Logger
-from numbers import Number
-from random import Random
+from types import FunctionType
 from typing import Any
 
-from torch import Generator, Tensor, nn
+from torch import nn
 from torch.optim import Optimizer
 
-from muster._state.weights import tensor_fingerprints
+from muster._scan.graph import Named, children, walk
 from muster._tensors.subclasses import flatten, wrapper_of
 
 _MAX_DEPTH = 6
-
-Path = tuple[Any, ...]
 
 
 def copy_optimizer(optimizer: Optimizer, memo: dict[int, Any], fetched: list[str]) -> Optimizer:
@@ -45,7 +38,7 @@ def copy_optimizer(optimizer: Optimizer, memo: dict[int, Any], fetched: list[str
         vars(self)[name] = value
         return value
 
-    trial.__class__ = type(kind.__name__, (kind,), {"__getattr__": fetch})
+    trial.__class__ = type(kind.__name__, (kind,), {"__getattr__": fetch, "__module__": kind.__module__})
     for name, value in list(missing.items()):
         # A default in the class would hide the attribute. A patched method would call the original optimizer.
         if hasattr(kind, name) and not callable(value):
@@ -53,50 +46,19 @@ def copy_optimizer(optimizer: Optimizer, memo: dict[int, Any], fetched: list[str
     return trial
 
 
-def describe_attributes(optimizer: Optimizer, names: list[str]) -> dict[Path, Any]:
-    """Summarize the values in these attributes by their paths, except for the optimizer's state and groups."""
-    groups = optimizer.param_groups
-    parameters = (parameter for group in groups for parameter in group["params"])
-    seen = set(map(id, [optimizer, optimizer.state, *groups, *parameters]))
-    values = _walk({name: vars(optimizer).get(name) for name in names}, seen)
-    return {path: _summarize(value) for path, value in values if path}
-
-
-def _summarize(value: Any) -> Any:
-    if isinstance(value, Tensor):
-        return tensor_fingerprints([value])
-    if isinstance(value, Generator):
-        return value.get_state().tolist()
-    if isinstance(value, Number | str):
-        return repr(value)
-    if isinstance(value, dict | list | set | deque):
-        return len(value)
-    # Other random number generators and arrays have no attributes to compare.
-    if type(value) is Random or type(value).__module__.startswith("numpy"):
-        return pickle.dumps(value)
-    return None
-
-
 def _prepare_memo(root: Any, memo: dict[int, Any]) -> None:
     """Choose the copies of the values that ``deepcopy`` cannot or should not copy."""
-    for _, value in _walk(root, set(memo), leaves=(nn.Module, Optimizer)):
+
+    def expand(name: str, value: object) -> Iterable[Named]:
+        # `deepcopy` does not look into a function.
+        return () if id(value) in memo or type(value) is FunctionType else children(name, value)
+
+    for _, value in walk([("", root)], expand, _MAX_DEPTH):
+        if id(value) in memo:
+            continue
         if isinstance(value, nn.Module):
             memo[id(value)] = value
         elif isinstance(value, Optimizer):
             copy_optimizer(value, memo, fetched=[])
         elif wrapper := wrapper_of(value):
             memo[id(value)] = wrapper.build("", {name: part.clone() for name, part in flatten({"": value})})
-
-
-def _walk(value: Any, seen: set[int], leaves: tuple[type, ...] = (), path: Path = ()) -> Iterator[tuple[Path, Any]]:
-    """Yield a value and those inside it, with their paths. Objects whose ``id`` is in ``seen`` are skipped."""
-    if id(value) in seen and not isinstance(value, int | float | str | None):
-        return
-    seen.add(id(value))
-    yield path, value
-    if len(path) == _MAX_DEPTH or isinstance(value, (Tensor, type, Logger, *leaves)) or inspect.ismodule(value):
-        return
-    members = value if isinstance(value, dict) else getattr(value, "__dict__", {})
-    items = enumerate(value) if isinstance(value, list | tuple | deque) else members.items()
-    for key, item in list(items):
-        yield from _walk(item, seen, leaves, (*path, id(key) if isinstance(key, Tensor) else key))

@@ -5,15 +5,16 @@ Most optimizers create their state lazily, so this module runs a trial step on a
 
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn, optim
 
 from muster._serialize import dumps, require_serializable
-from muster._state.optimizer_copy import copy_optimizer, describe_attributes
+from muster._state.optimizer_copy import copy_optimizer
 from muster._state.optimizer_modes import find_modes
+from muster._state.optimizer_restart import changing_attributes, require_restartable
 from muster._state.weights import set_gradient
 from muster._tensors.memory import is_on_device
 from muster._tensors.subclasses import Wrapper, flatten, wrapper_of
@@ -73,6 +74,7 @@ def find_layout(optimizer: optim.Optimizer, trained: Collection[int], added: Seq
             # The state may depend on a parameter's identity, as it does with the overrides of bitsandbytes.
             for parameter in dict.fromkeys(parameters):
                 proxies[id(parameter)] = stack.enter_context(_using_values(parameter, proxies[id(parameter)]))
+        stand_ins = dict(proxies)
         trial = copy_optimizer(optimizer, proxies, attributes)
         try:
             if added:
@@ -94,8 +96,8 @@ def find_layout(optimizer: optim.Optimizer, trained: Collection[int], added: Seq
         if any(id(key) not in known for key in list(trial.state)[num_states:]):
             raise TypeError(f"{name}.state has keys that a restart could not restore; use parameters or strings")
         layout = _read_layout(trial, parameters, proxies, is_tiny)
-        if attributes and not is_tiny:
-            _require_constant(trial, attributes)
+        if attributes and not is_tiny and (changing := changing_attributes(trial, attributes)):
+            require_restartable(optimizer, stand_ins, changing)
     return layout
 
 
@@ -131,23 +133,6 @@ def _read_layout(
     values = {**dict(enumerate(others)), **global_state(trial)}
     require_serializable(f"{type(trial).__name__}.state", values)
     return StateLayout(slots, wrappers, len(dumps(values)))
-
-
-def _require_constant(trial: optim.Optimizer, attributes: list[str]) -> None:
-    """Raise an error if a second step changes an attribute that steps read. The first one may fill caches."""
-    before = describe_attributes(trial, attributes)
-    for parameter in parameters_of(trial):
-        if parameter.grad is not None:
-            parameter.grad.fill_(0.5)
-    # A matrix decomposition may fail on these gradients.
-    with suppress(RuntimeError):
-        type(trial).step(trial)
-    for path, summary in describe_attributes(trial, attributes).items():
-        if before.get(path, summary) != summary:
-            raise TypeError(
-                f"{type(trial).__name__}.{path[0]} changes in a step, but a restart would reset it; keep its values in"
-                " the optimizer's state or param_groups"
-            )
 
 
 @contextmanager

@@ -21,6 +21,8 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from muster._internals import pytorch
+from muster._scan.schedule import ScanSchedule
 from muster._serialize import dumps, dumps_loadable, loads, require_serializable
 from muster._state.appendix import Appendix
 from muster._state.bitsandbytes import is_from_bitsandbytes, prepare_layers
@@ -33,7 +35,7 @@ from muster._state.optimizers import UNFREEZE_ADVICE, OptimizerState, require_no
 from muster._state.settings import InitialSettings, groups_of
 from muster._state.sharding import Gather, OptimizerShards, cut, shardable_slots
 from muster._state.snapshot import Plan, SnapshotBuffer
-from muster._state.structure import FrozenParameters, ModuleMembers, probe
+from muster._state.structure import FrozenParameters, ModuleMembers
 from muster._state.weights import Baseline, Weight, create_weight, discarding_changes
 from muster._tensors.memory import is_on_device, map_file, num_values, release_freed_memory, reserve_heap, split
 from muster._tensors.placement import device_bytes, place_like
@@ -106,6 +108,7 @@ class State:
         self.checksum = 0
         # Messages about settings that differ from those of the loaded state.
         self.notices: list[str] = []
+        self.scans = ScanSchedule()
         self.plan_layout()
 
     def _find_tensors(self, declared: dict[int, Tensor]) -> None:
@@ -179,6 +182,11 @@ class State:
     def has_initial_settings(self) -> bool:
         """Whether the settings of the loaded state could be compared with those that this program starts with."""
         return self._settings.are_comparable
+
+    @property
+    def tracks_attributes(self) -> bool:
+        """Whether a trainer's adapter saves the attributes of the models and the data."""
+        return self._appendix is not None and self._appendix.has_attributes
 
     @property
     def computes_on_device(self) -> bool:
@@ -363,7 +371,7 @@ class State:
 
     def versions(self) -> list[Any]:
         """Return values that change whenever a parameter or ``values`` is modified, or a scheduler steps."""
-        counters = [parameter._version for _, parameter in self.parameters]
+        counters = [pytorch.tensor_version(parameter) for _, parameter in self.parameters]
         counters += [getattr(part, "last_epoch", 0) for part in self.others]
         try:
             return [*counters, self.values and dumps(self.values)]
@@ -371,17 +379,13 @@ class State:
             self._require_serializable()
             raise
 
-    def probe_parameters(self) -> list[bytes]:
-        """Return a few elements of each parameter, to detect changes through ``.data`` that ``versions`` misses."""
-        return [dumps(probe(parameter)) for _, parameter in self.parameters]
-
     def _named(self, per_module: list[list[tuple[str, Any]]]) -> list[tuple[str, Any]]:
         """Flatten the named tensors of all modules, prefixing names with the module index if there are several."""
         named = []
         for number, pairs in enumerate(per_module):
             prefix = f"{number}." if len(per_module) > 1 else ""
             # Strip the prefix that torch.compile adds.
-            named += [(prefix + name.replace("_orig_mod.", ""), value) for name, value in pairs]
+            named += [(prefix + name.replace(pytorch.COMPILED_PREFIX, ""), value) for name, value in pairs]
         return named
 
     def _tensor_holders(self) -> list[Weight | OptimizerState]:
@@ -415,7 +419,7 @@ class State:
                 "a function was added to a scheduler's lr_lambdas, which a crash would lose; create all parameter"
                 " groups before the scheduler, and declare the frozen ones with muster.Run(..., unfreeze=[...])"
             )
-        self._frozen_values.check()
+        self._frozen_values.check(self.scans.is_full)
         self._members.check()
 
     def _load_parts(self, saved: dict[str, Any]) -> None:

@@ -10,6 +10,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from muster._internals import pytorch
+from muster._scan.digests import tensor_digests
+from muster._scan.samples import last_elements
 from muster._tensors.dtensor import local
 from muster._tensors.memory import as_integers
 from muster._tensors.subclasses import largest_part
@@ -40,68 +43,75 @@ class ModuleMembers:
     def _values(self) -> list[Any]:
         values: list[Any] = []
         for _, module in self._modules:
-            values += module._parameters.values()
-            values += module._modules.values()
-            values += module._buffers.values()
+            values += pytorch.own_parameters(module).values()
+            values += pytorch.own_submodules(module).values()
+            values += pytorch.own_buffers(module).values()
         return values
 
     def _identities(self) -> set[tuple[int, str, int]]:
         return {
-            (index, key, 0 if members is module._buffers else id(value))
+            (index, key, 0 if members is pytorch.own_buffers(module) else id(value))
             for index, (_, module) in enumerate(self._modules)
-            for members in (module._parameters, module._modules, module._buffers)
+            for members in (pytorch.own_parameters(module), pytorch.own_submodules(module), pytorch.own_buffers(module))
             for key, value in members.items()
-            if value is not None and key not in module._non_persistent_buffers_set and not _is_stateless(value)
+            if value is not None and key not in pytorch.non_persistent_buffers(module) and not _is_stateless(value)
         }
 
 
 class FrozenParameters:
-    """A few elements of each frozen parameter, enough to detect one that is being updated, such as a moving average."""
+    """Detects a frozen parameter that is being updated, such as a moving average or a codebook."""
 
     def __init__(self, named: Sequence[tuple[str, Tensor]]) -> None:
         self._named = named
-        self._create_views()
-        self._expected = [probe(parameter).clone() for _, parameter in named]
-        self._expected_batches = self._read_batches()
+        parts = [local(parameter) for _, parameter in named]
+        self._placements = [(part.device, part.dtype) for part in parts]
+        self._digests = tensor_digests(parts)
+        self._take_samples()
 
-    def check(self) -> None:
-        """Raise an error if a parameter has changed."""
-        has_moved = self._addresses != self._read_addresses()
-        if not has_moved and all(map(torch.equal, self._read_batches(), self._expected_batches)):
-            return
-        for (name, parameter), expected in zip(self._named, self._expected, strict=True):
-            if not torch.equal(as_integers(probe(parameter).to(expected)), as_integers(expected)):
+    def check(self, is_full: bool) -> None:
+        """Raise an error if a parameter has changed. Without ``is_full``, this needs a sign of a change."""
+        has_same_samples = all(map(torch.equal, self._read_batches(), self._expected_batches))
+        signatures = self._read_signatures()
+        suspects: Sequence[int] = range(len(self._named))
+        if has_same_samples and not is_full:
+            if signatures == self._signatures:
+                return
+            suspects = [index for index in suspects if signatures[index] != self._signatures[index]]
+        digests = tensor_digests(self._in_initial_placement(index) for index in suspects)
+        for index, digest in zip(suspects, digests, strict=True):
+            if digest != self._digests[index]:
                 raise RuntimeError(
-                    f"{name} is frozen but has changed; frozen parameters are not saved, so a crash would lose the"
-                    " change; leave requires_grad on, and do not pass it to an optimizer"
+                    f"{self._named[index][0]} is frozen but has changed; frozen parameters are not saved, so a crash"
+                    " would lose the change; leave requires_grad on, and do not pass it to an optimizer"
                 )
-        self._create_views()
-        self._expected_batches = self._read_batches()
+        self._take_samples()
 
-    def _create_views(self) -> None:
+    def _in_initial_placement(self, index: int) -> Tensor:
+        """Return a parameter's values. The program may offload or convert it, as long as they stay the same."""
+        part = local(self._named[index][1])
+        placement = self._placements[index]
+        return part if (part.device, part.dtype) == placement else part.data.to(*placement)
+
+    def _take_samples(self) -> None:
         """Create views of the sampled elements, grouped by device and dtype so that one operation reads each group."""
-        self._addresses = self._read_addresses()
+        self._signatures = self._read_signatures()
         self._batches: dict[tuple[torch.device, torch.dtype], list[Tensor]] = {}
         for _, parameter in self._named:
-            view = probe(parameter)
+            view = last_elements(parameter)
             self._batches.setdefault((view.device, view.dtype), []).append(view)
+        self._expected_batches = self._read_batches()
 
-    def _read_addresses(self) -> list[int]:
-        return [largest_part(local(parameter)).data_ptr() for _, parameter in self._named]
+    def _read_signatures(self) -> list[tuple[int, int]]:
+        """Return the address and the version counter of each parameter. Only a change through ``.data`` keeps both."""
+        parts = [largest_part(local(parameter)) for _, parameter in self._named]
+        return [(part.data_ptr(), 0 if part.is_inference() else pytorch.tensor_version(part)) for part in parts]
 
     def _read_batches(self) -> list[Tensor]:
         return [as_integers(torch.cat(views)) for views in self._batches.values()]
 
 
-def probe(tensor: Tensor) -> Tensor:
-    """Return a one-dimensional view of a tensor's last few elements, as a cheap way to detect changes."""
-    values = largest_part(local(tensor)).detach()
-    if not values.dim() or not values.numel():
-        return values.reshape(-1)
-    last_row = values[(-1,) * (values.dim() - 1)]
-    return last_row[-4:]
-
-
 def _is_stateless(member: Any) -> bool:
     """Return whether a member is a module without tensors or submodules, such as an activation function."""
-    return isinstance(member, nn.Module) and not (member._parameters or member._buffers or member._modules)
+    return isinstance(member, nn.Module) and not (
+        pytorch.own_parameters(member) or pytorch.own_buffers(member) or pytorch.own_submodules(member)
+    )

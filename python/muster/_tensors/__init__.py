@@ -1,4 +1,4 @@
-"""Tensor and device utilities. They import nothing from the rest of the package.
+"""Tensor and device utilities. They import only ``_internals`` from the rest of the package.
 
 - ``memory``: tensors in shared memory. ``placement`` restores the devices of deserialized tensors.
 - ``dtensor`` and ``subclasses``: the plain tensors inside a sharded or quantized tensor.

@@ -3,7 +3,6 @@
 import inspect
 import itertools
 import math
-import sys
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -17,6 +16,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader
 
 from muster._adapter.main_process import is_first
+from muster._internals import frames
 from muster.accelerate import _internals as internals
 from muster.accelerate._batches import Stage
 from muster.accelerate._data import PreparedLoader, TrainingData
@@ -66,7 +66,7 @@ class Accelerator(accelerate.Accelerator):
         """
         if not isinstance(epochs, Iterable | None):
             raise TypeError(f"accelerator.epochs takes the numbers of the epochs; pass range({epochs!r})")
-        return self._training.iterate_epochs(itertools.count() if epochs is None else epochs, sys._getframe(1))
+        return self._training.iterate_epochs(itertools.count() if epochs is None else epochs, frames.calling_frame())
 
     @property
     def completed_steps(self) -> int:

@@ -59,7 +59,7 @@ class Batches:
             while run.current is not None:
                 step = run.begin_step()
                 yield from self._batches_of(step)
-                monitor.after_step(run.progress().step)
+                monitor.after_step(run.progress().step, run._state.scans.is_full)
                 if step.ends_epoch:
                     return
                 run.end_step()
@@ -148,7 +148,7 @@ class Batches:
         def restore() -> None:
             state.buffers.absorb_reassignments()
             for (_, buffer), value in zip(state.buffers.named, buffers, strict=True):
-                buffer.copy_(value)
+                buffer.detach().copy_(value)
             for parameter, gradient in gradients:
                 set_gradient(parameter, gradient)
 
@@ -170,7 +170,7 @@ class Batches:
         is_complete = self._batch is _NO_BATCH
         self.is_in_step = not is_complete
         self._enter(Stage.UPDATE if is_complete else Stage.PARTIAL)
-        self._monitor.after_backward(self._run.progress().step, is_complete)
+        self._monitor.after_backward(is_complete)
 
     def _abandon_step(self) -> None:
         self._micro_batches = iter(())

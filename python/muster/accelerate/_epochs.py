@@ -164,7 +164,7 @@ class Epochs:
             raise RuntimeError(f"epoch {number} did not iterate over the training loader, the first that was prepared")
         if self.batches.is_in_step:
             raise RuntimeError(_LEFT_IN_STEP)
-        self._monitor.check_unsaved()
+        self._monitor.after_epoch(self._run.progress().step, self._run._state.scans.is_full)
 
     def _record_end(self, is_break: bool) -> None:
         run = self._run

@@ -2,8 +2,9 @@
 
 from dataclasses import dataclass
 
+from muster._scan.schedule import is_due
 from muster.accelerate._counters import Counters
-from muster.accelerate._objects import Objects, Sample
+from muster.accelerate._objects import Digests, Objects
 
 _ACCUMULATION_ADVICE = (
     "pass gradient_accumulation_steps to the Accelerator, and call backward and optimizer.step() for every batch, in"
@@ -32,14 +33,18 @@ class Monitor:
         self._accumulate = accumulate
         # Whether the script can tell the last batch of a step from the others.
         self._is_guarded = accumulate * num_shards == 1
-        self._num_steps = self._num_partial = self._num_batches = self._max_batches = 0
-        self._registered: Sample = {}
-        self._generators: Sample = {}
+        self._num_epochs = 0
+        self._num_steps = 0
+        self._num_partial = 0
+        self._num_batches = 0
+        self._max_batches = 0
+        self._registered: Digests = {}
+        self._generators: Digests = {}
 
     def before_batch(self) -> None:
         """Observe that the script gets a batch."""
         self._num_batches += 1
-        self._generators = {} if self._num_steps else self._objects.sample_generators()
+        self._generators = {} if self._num_steps else self._objects.digest_generators()
 
     def before_backward(self) -> None:
         """Check the code since the previous backward pass of the step."""
@@ -50,17 +55,16 @@ class Monitor:
         if self._registered:
             self._objects.check_registered(self._registered)
 
-    def after_backward(self, step: int, is_complete: bool) -> None:
-        """Observe a backward pass, which may have completed the gradient of ``step``."""
+    def after_backward(self, is_complete: bool) -> None:
+        """Observe a backward pass, which may have completed the step's gradient."""
         self._calls.has_read_progress = self._calls.has_used_optimizer = False
         if is_complete:
             self._num_steps += 1
-            self.counters.on_backward(step)
-            is_due = not self._is_guarded and _is_due(self._num_steps)
+            is_checked = not self._is_guarded and is_due(self._num_steps)
         else:
             self._num_partial += 1
-            is_due = _is_due(self._num_partial)
-        self._registered = self._objects.sample_registered() if is_due else {}
+            is_checked = is_due(self._num_partial)
+        self._registered = self._objects.digest_registered() if is_checked else {}
 
     def after_batch(self, is_complete: bool) -> None:
         """Check that the script has left it to the accelerator when to update."""
@@ -73,13 +77,13 @@ class Monitor:
                 " call optimizer.zero_grad()"
             )
 
-    def after_step(self, step: int) -> None:
+    def after_step(self, step: int, is_scan_full: bool) -> None:
         """Check the script's variables after an update."""
         if self._registered and not self._is_guarded:
             self._objects.check_registered(self._registered)
-        if _is_due(self._num_steps) or self._num_batches > self._max_batches:
-            self.counters.check(step, self._num_batches, self._calls.has_read_step, self._is_guarded)
-            self.check_unsaved()
+        if is_scan_full or self._num_batches > self._max_batches:
+            self._objects.check_unsaved()
+            self._check_counters(step)
         self._max_batches = max(self._max_batches, self._num_batches)
         self._num_batches = 0
         self._registered = {}
@@ -89,12 +93,14 @@ class Monitor:
         self._num_batches = 0
         self._registered = {}
 
-    def check_unsaved(self) -> None:
-        """Check for changes that a restart would lose, or has lost."""
-        self._objects.check_unsaved()
-        if self._max_batches:
-            self.counters.warn_about_resets()
+    def after_epoch(self, step: int, is_scan_full: bool) -> None:
+        """Check what the code at the end of an epoch has changed."""
+        self._num_epochs += 1
+        # An epoch may have a single step, and the frozen models may be large.
+        if is_scan_full or is_due(self._num_epochs):
+            self._objects.check_unsaved()
+        self._check_counters(step)
 
-
-def _is_due(count: int) -> bool:
-    return count.bit_count() == 1 or count % 1024 == 0
+    def _check_counters(self, step: int) -> None:
+        if self._num_steps:
+            self.counters.check(step, may_count_steps=self._calls.has_read_step and self._is_guarded)

@@ -1,30 +1,24 @@
 """Detects objects whose state a restart would lose, or that would depend on the batches that a rank computes."""
 
-import random
 from collections import OrderedDict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-import numpy as np
-import torch
 from accelerate import Accelerator
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, Dataset, Sampler
 
-from muster._data.generators import OwnedGenerators
-from muster._data.preview import spread
-from muster._state.structure import probe
+from muster._scan.digests import tensor_digests
+from muster._scan.generators import GENERATORS, GLOBAL_GENERATORS, generator_state
+from muster._scan.graph import Kind, Named, children, kind_of, walk
+from muster._serialize import dumps
 from muster.accelerate._variables import script_variables
 
-# The number of an object's tensors that are compared.
-_NUM_SAMPLED = 16
 # A longer list of tensors is taken for a dataset.
 _MAX_COPIES = 4096
 
-_GENERATORS = (torch.Generator, random.Random, np.random.Generator, np.random.RandomState)
-
-# A few values of each object, by the object's name and the value's place in it.
-Sample = dict[tuple[str, Any], str]
+# The numbers and the tensors' checksums of each object, by the object's name and the value's place in it.
+Digests = dict[tuple[str, object], object]
 
 
 class Objects:
@@ -39,40 +33,40 @@ class Objects:
         stored = {tensor.data_ptr() for part in modules for tensor in (*part.parameters(), *part.buffers())}
         self._unsaved.update({name: [each] for name, each in variables.items() if _has_copies(each, stored)})
         self._generators = {
-            name: OwnedGenerators(each)
+            name: each
             for name, each in variables.items()
-            if issubclass(type(each), _GENERATORS) and each is not torch.default_generator
+            if issubclass(type(each), GENERATORS) and each not in GLOBAL_GENERATORS
         }
-        self._initial = _sample(self._unsaved)
+        self._initial = _digest(self._unsaved)
 
     def check_unsaved(self) -> None:
         """Raise an error if an object that is not saved has changed."""
-        if name := _changed(self._initial, _sample(self._unsaved)):
+        if name := _changed(self._initial, _digest(self._unsaved)):
             raise RuntimeError(
                 f"{name} changes during training, but is not saved, so a restart would lose its state; pass it to"
                 f" accelerator.prepare, or call accelerator.register_for_checkpointing({name}) before the loop, which"
                 " needs the methods state_dict and load_state_dict"
             )
 
-    def sample_registered(self) -> Sample:
+    def digest_registered(self) -> Digests:
         """Return the argument for a later :meth:`check_registered`."""
-        return _sample(self._registered)
+        return _digest(self._registered)
 
-    def check_registered(self, before: Sample) -> None:
+    def check_registered(self, before: Digests) -> None:
         """Raise an error if a registered object has changed in code that runs for every batch."""
-        if name := _changed(before, self.sample_registered()).rstrip("'"):
+        if name := _changed(before, self.digest_registered()).rstrip("'"):
             raise RuntimeError(
                 f"the registered {name} changes with every batch, whose number in a step depends on the number of"
                 " ranks; change it only under `if accelerator.sync_gradients`"
             )
 
-    def sample_generators(self) -> Sample:
+    def digest_generators(self) -> Digests:
         """Return the argument for a later :meth:`check_generators`."""
-        return {(name, None): repr(owner.states()) for name, owner in self._generators.items()}
+        return {(name, None): dumps(generator_state(each)) for name, each in self._generators.items()}
 
-    def check_generators(self, before: Sample) -> None:
+    def check_generators(self, before: Digests) -> None:
         """Raise an error if a forward pass has drawn from one of the script's own generators."""
-        if name := _changed(before, self.sample_generators()):
+        if name := _changed(before, self.digest_generators()):
             raise RuntimeError(
                 f"training draws random numbers from {name}, whose state would depend on the batches that this rank has"
                 " computed; use the global generators, which Muster seeds for each batch"
@@ -118,29 +112,24 @@ def _with_members(objects: Sequence[Any]) -> set[int]:
     return found
 
 
-def _sample(objects: Mapping[str, Any]) -> Sample:
-    sample: Sample = {}
+def _digest(objects: Mapping[str, Any]) -> Digests:
+    digests: Digests = {}
     for name, value in objects.items():
         state: Any = list(value.parameters()) if isinstance(value, nn.Module) else value
-        leaves = list(_leaves(state if type(state) is list else state.state_dict()))
-        sample[name, None] = repr([len(leaves), *(leaf for leaf in leaves if isinstance(leaf, int | float))])
-        tensors = [leaf for leaf in leaves if type(leaf) in (Tensor, nn.Parameter)]
-        for number, tensor in enumerate(spread(tensors, _NUM_SAMPLED)):
+        if type(state) is not list:
+            state = state.state_dict()
+        parts = list(walk([("", state)], _items))
+        digests[name, None] = repr([len(parts), *(part for _, part in parts if isinstance(part, int | float))])
+        tensors = {path: part for path, part in parts if isinstance(part, Tensor)}
+        for (path, tensor), checksum in zip(tensors.items(), tensor_digests(tensors.values()), strict=True):
             # A frozen model may be offloaded or converted between steps.
-            if not tensor.is_meta:
-                sample[name, (number, tensor.dtype)] = repr(probe(tensor).tolist())
-    return sample
+            digests[name, (path, tensor.dtype, tensor.device)] = checksum
+    return digests
 
 
-def _leaves(value: Any) -> Iterator[Any]:
-    if isinstance(value, Mapping):
-        value = list(value.values())
-    if isinstance(value, list | tuple):
-        for item in value:
-            yield from _leaves(item)
-    else:
-        yield value
+def _items(name: str, value: object) -> Iterable[Named]:
+    return children(name, value) if kind_of(value) is Kind.CONTAINER else ()
 
 
-def _changed(before: Sample, after: Sample) -> str:
+def _changed(before: Digests, after: Digests) -> str:
     return next((key[0] for key, value in before.items() if after.get(key, value) != value), "")

@@ -22,6 +22,7 @@ _ADVICE = {
     "scheduler": "pass it to accelerator.prepare or accelerator.register_for_checkpointing",
     "mode": "call train() at the start of each epoch and after each evaluation",
     "attribute": "unless it is a cache, make it a persistent buffer",
+    "unsaved": "use a persistent buffer, or an object that you pass to accelerator.register_for_checkpointing",
     "buffer": "to count or sum, update it under `if accelerator.sync_gradients`",
     "inner change": "change them only after accelerator.backward, under `if accelerator.sync_gradients`",
     "data": "change parameters under `if accelerator.sync_gradients`",

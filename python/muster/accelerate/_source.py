@@ -1,4 +1,4 @@
-"""Reads the source of the epoch loop, to report at its start what would otherwise show only much later."""
+"""Reads the source of the epoch loop, to explain warnings. What it finds never ends a run or changes its results."""
 
 import ast
 import linecache

@@ -4,6 +4,7 @@ Each rank runs ``training_step`` and ``validation_step`` on only some of the sam
 those methods add to lists and dicts, so that every rank can replay them.
 """
 
+import time
 from collections import defaultdict, deque
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -17,9 +18,13 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset
 from torchmetrics import Metric
 
-from muster._adapter.owners import Attribute, local_keys
-from muster._checks.clocks import clock_of
+from muster._internals import pytorch
+from muster._scan.clocks import clock_of
+from muster._scan.exclusions import local_keys
+from muster._scan.graph import SCALARS
+from muster._scan.owners import Attribute
 from muster._tensors.memory import is_on_device
+from muster.lightning import _internals as internals
 from muster.lightning._code import is_library, reads_collection
 from muster.lightning._merge import Merger, UnmergeableError
 from muster.lightning._packing import pack_placed, unpack_placed
@@ -28,10 +33,10 @@ from muster.lightning._packing import pack_placed, unpack_placed
 _MAX_ITEMS = 64
 _MAX_DEPTH = 4
 
-_SCALARS = (type(None), bool, int, float, str, bytes)
+_SCALARS = tuple(SCALARS)
 
 # The attributes that Lightning and PyTorch manage.
-MANAGED = {*vars(LightningModule()), *vars(LightningDataModule()), "_hparams_name", "log", "log_dict"}
+MANAGED = {*vars(LightningModule()), *vars(LightningDataModule()), internals.HPARAMS_NAME, "log", "log_dict"}
 
 # The owner's name, the attribute's name, and keys within its value.
 Path = tuple[Any, ...]
@@ -103,13 +108,14 @@ class Attributes:
         self._is_per_sample: dict[str, bool] = {}
         # Version 0.3.0 collected all tensors on the CPU. Its jobs keep doing so, or their lists would mix devices.
         self._collects_on_cpu = False
+        self._snapshot_time = time.monotonic()
 
     def can_grow(self) -> bool:
         """Return whether any attribute may collect outputs or hold a copy of the model."""
         return any(
             isinstance(value, list | dict) or hasattr(type(value), "state_dict")
             for attribute, value in self._attributes()
-            if attribute[1] != "_hparams"
+            if attribute[1] != internals.HPARAMS
         )
 
     def values(self) -> Iterator[tuple[str, Any]]:
@@ -120,21 +126,23 @@ class Attributes:
 
     def snapshot(self) -> dict[Path, Snapshot]:
         """Return the current structure of all attributes."""
+        self._snapshot_time = time.monotonic()
         return {attribute: Snapshot.of(value) for attribute, value in self._attributes()}
 
     def additions(self, before: dict[Path, Snapshot], hook: str) -> list[Change]:
         """Return what a hook has added to lists and dicts. Raises an error for any other change."""
         found = [change for attribute, value in self._attributes() for change in _changes(before, attribute, value)]
-        found = [change for change in found if not clock_of(self._find(change[1][:2]))]
+        found = [change for change in found if not clock_of(self._find(change[1][:2]), since=self._snapshot_time)]
         for kind, path, _ in found:
             if kind == "other":
                 raise _step_error(f"{hook} changed {_describe(path)}")
-            if self._owner(path[0]) is self._module and reads_collection(getattr(self._module, hook), path[1]):
-                raise RuntimeError(
-                    f"{hook} reads {_describe(path[:2])} and adds to it, but would not see the items of other ranks;"
-                    " decide by batch_idx, or read it in a hook at the end of the batch or the epoch"
-                )
         return found
+
+    def read_collections(self, additions: Sequence[Change], hook: str) -> list[str]:
+        """Return the names of the collections to which a hook has added, and which its code also seems to read."""
+        method = getattr(self._module, hook)
+        paths = [path for _, path, _ in additions if self._owner(path[0]) is self._module]
+        return [_describe(path[:2]) for path in paths if reads_collection(method, path[1])]
 
     def undo(self, additions: Sequence[Change]) -> None:
         """Remove the additions of a step."""
@@ -260,7 +268,7 @@ def _items(value: Any) -> Iterator[tuple[Any, Any]]:
 
 def _size(value: Any) -> int:
     if isinstance(value, Tensor):
-        return 0 if value.is_inference() else value._version
+        return 0 if value.is_inference() else pytorch.tensor_version(value)
     contents = _contents(value)
     return len(contents) if isinstance(contents, list | dict | set | deque) else 0
 

@@ -35,6 +35,7 @@ class StepEffects:
     def __init__(self, trainer: Trainer, warn: Callable[[str, str], None], notes: Callable[[], dict[str, Any]]) -> None:
         """``warn`` and ``notes`` are the arguments of :class:`AttributeTracker`."""
         self._trainer = trainer
+        self._warn = warn
         module = trainer.lightning_module
         self.attributes = Attributes(trainer)
         self.metrics = Metrics([(type(module).__name__, module), *self.attributes.values()])
@@ -47,6 +48,8 @@ class StepEffects:
             module,
             others,
             data=[*datasets_of(trainer), *collators_of(trainer)],
+            samplers=[trainer.train_dataloader.sampler, trainer.train_dataloader.batch_sampler],
+            parts=trainer.optimizers,
             ignored_types=(Trainer, Callback, Logger, Metric, MetricCollection, *schedulers),
             ignored_keys=MANAGED,
             has_workers=trainer.train_dataloader.num_workers > 0,
@@ -72,6 +75,12 @@ class StepEffects:
         with internals.results(trainer).record() as entries, self.metrics.record(hook) as updates:
             yield record
         additions = self.attributes.additions(before, hook)
+        for name in self.attributes.read_collections(additions, hook):
+            self._warn(
+                f"reads {name}",
+                f"{hook} reads {name} and adds to it, but does not see the items of other ranks; if results depend on"
+                " that, decide by batch_idx, or read it in a hook at the end of the batch or the epoch",
+            )
         record.update(logs=entries, metrics=updates, additions=self.attributes.pack(additions))
         self.attributes.undo(additions)
         record["should_stop"] = trainer.should_stop

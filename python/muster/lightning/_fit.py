@@ -19,10 +19,9 @@ from muster._adapter.run import AdapterRun
 from muster._data.phases import UNKNOWN_STEPS, Steps
 from muster._host.console import claim_progress_display
 from muster._loop.step import Step
-from muster._serialize import dumps
+from muster._scan.digests import tensor_digests
 from muster._state.experiment import numeric_settings
 from muster._state.optimizer_modes import NUM_SWITCHES
-from muster._state.structure import probe
 from muster._tensors.memory import is_on_device
 from muster.lightning import _internals as internals
 from muster.lightning._checkpoints import Checkpoints
@@ -191,7 +190,7 @@ class Fit:
     def _step(self, step: Step) -> None:
         self._effects.tracker.begin_step()
         requested = self._checkpoints.pending_keys()
-        weights = self._sample_weights(step)
+        weights = self._digest_weights(step)
         if self._run.step == 0:
             self._trainer.should_stop |= self._stops_at_start
         elif self._progress.has_stopped:
@@ -211,7 +210,7 @@ class Fit:
             return
         self._training.begin(step)
         # A schedule-free optimizer's `train()` changes the weights too, but is safe to interrupt.
-        if weights != self._sample_weights(step) and NUM_SWITCHES not in self._trainer.optimizers[0].param_groups[0]:
+        if weights != self._digest_weights(step) and NUM_SWITCHES not in self._trainer.optimizers[0].param_groups[0]:
             self._run.warnings.warn(
                 "early change",
                 "a hook at the start of an epoch or a batch changed parameters, which would be repeated if the step is"
@@ -241,10 +240,10 @@ class Fit:
                 " or a file. Fix this and run the job again to resume"
             )
 
-    def _sample_weights(self, step: Step) -> bytes:
-        """Return a few elements of each parameter in an epoch's first two steps, to detect changes via ``.data``."""
+    def _digest_weights(self, step: Step) -> list[int]:
+        """Return a checksum of each parameter in an epoch's first two steps, to detect changes via ``.data``."""
         parameters = self._trainer.lightning_module.parameters() if step.index < 2 else ()
-        return dumps([probe(parameter) for parameter in parameters])
+        return tensor_digests(parameter for parameter in parameters if parameter.requires_grad)
 
     def _begin_epoch(self, step: Step) -> None:
         loop = self._epoch_loop

@@ -52,6 +52,7 @@ class _Progress(Progress):
         return replace(
             roots,
             callbacks={**roots.callbacks, **losses},
+            parts=[*roots.parts, *losses.values()],
             ignored_types=(*roots.ignored_types, type(self._trainer.model.model_card_data)),
             # Matryoshka losses replace this method during each batch.
             ignored_keys=(*roots.ignored_keys, "forward"),

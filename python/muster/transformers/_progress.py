@@ -97,6 +97,9 @@ class Progress:
             trainer.model,
             callbacks,
             data=[trainer.data_collator, loader.collate_fn, *datasets],
+            samplers=[loader.sampler, loader.batch_sampler],
+            parts=[trainer.optimizer],
+            trainer=trainer,
             ignored_types=(*_FRAMEWORK_TYPES, type(trainer.lr_scheduler)),
             has_workers=loader.num_workers > 0,
         )

@@ -13,6 +13,7 @@ import torch
 
 from muster._adapter.overrides import overriding
 from muster._adapter.splitting import Splitting
+from muster._checks import duplicates
 from muster._data.phases import create_source
 from muster._data.sources import Source
 from muster._loop.step import Step
@@ -64,6 +65,8 @@ class GrpoLoop(TrlLoop):
         # The run averages the batches, so TRL must not divide their losses.
         trainer.current_gradient_accumulation_steps = 1
         super().__init__(trainer, setup, resume, ignore_keys)
+        # Shards may get copies of one prompt, for which they generate different completions.
+        self._run.warnings.topics.add(duplicates.TOPIC)
 
     def _settings(self) -> dict[str, Any]:
         generation = numeric_settings(self._args.generation_kwargs or {}, prefix="generation_kwargs.")

@@ -6,10 +6,10 @@ from typing import Any
 
 from transformers import TrainingArguments
 
-from muster._adapter.owners import LOCAL_DECLARATION, local_keys
 from muster._adapter.run import AdapterRun
 from muster._host.console import print_line
 from muster._loop.step import Step
+from muster._scan.exclusions import LOCAL_DECLARATION, local_keys
 from muster.transformers import _update
 from muster.transformers._checkpoints import Checkpoints
 from muster.transformers._loop import Loop

@@ -19,7 +19,11 @@ from lightning.pytorch.plugins import TorchCheckpointIO
 from lightning_case import Tagger, collate, loader, sequences, validation_loader
 from torch.utils.data import DataLoader
 
-VARIATIONS = dict(argument.partition("=")[::2] for argument in sys.argv[1:])
+# Each argument is NAME or NAME=VALUE.
+VARIATIONS = {}
+for argument in sys.argv[1:]:
+    name, _, value = argument.partition("=")
+    VARIATIONS[name] = value
 
 
 def maybe_kill(name):

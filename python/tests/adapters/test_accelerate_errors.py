@@ -20,15 +20,27 @@ class ErrorsTest(AccelerateTest):
         )
         self.assert_fails("support DeepSpeed (ACCELERATE_USE_DEEPSPEED)", ACCELERATE_USE_DEEPSPEED="true")
 
-    def test_counters_that_a_restart_would_break_are_errors_in_the_first_launch(self):
-        self.assert_all_fail(
+    def test_counters_that_a_restart_would_break_are_named_in_the_first_launch(self):
+        cases = [
             ("global_step would start over", {"accelerator.completed_steps": "0"}),
-            ("global_step is 6 after step 1", {"global_step += 1": "", "# After the batch.": "global_step += 1"}),
-            ("for epoch in accelerator.epochs", {"accelerator.epochs": "iter"}),
+            ("global_step would start over", {"global_step += 1": "", "# After the batch.": "global_step += 1"}),
             (
-                "decides when training ends",
+                "stale decides when training ends",
                 {"# Before training.": "stale = 0", "# After the epoch.": "stale += 1\nif stale == 2: break"},
             ),
+        ]
+        for message, edits in cases:
+            with self.subTest(edits):
+                self.assertIn(message, "\n".join(self.train(edits).warnings))
+
+    def test_patience_counter_that_starts_like_the_step_trains(self):
+        edits = {"# Before training.": "waited = 0", "average.step()": "waited = (waited + 1) % 3"}
+        (warning,) = self.train(edits).warnings
+        self.assertRegex(warning, "the variable waited would start over.*register_for_checkpointing")
+
+    def test_epochs_must_come_from_the_accelerator_in_order(self):
+        self.assert_all_fail(
+            ("for epoch in accelerator.epochs", {"accelerator.epochs": "iter"}),
             ("consecutive integers", {"range(3)": "[0, 2]"}),
         )
 

@@ -1,4 +1,4 @@
-"""Runs `curriculum_script.py` on ranks, whose `output_dir` has a timestamp."""
+"""Runs scripts whose attributes change on ranks. The `output_dir` of `curriculum_script.py` has a timestamp."""
 
 import re
 from pathlib import Path
@@ -15,10 +15,19 @@ class AttributesTest(TransformersTest):
 
     @pytest.mark.full
     def test_ranks_share_output_dir_and_report_the_note_of_the_first(self):
-        self.assertEqual(self.reported_attributes(ranks=2, kill_steps=[9]), {"Curriculum.notes differs"})
+        self.assertEqual(self.reported_attributes(ranks=2, kill_steps=[9]), {"Curriculum.notes", "Curriculum.seconds"})
+
+    def test_adalora_and_a_trainers_own_counter_survive_a_kill(self):
+        script = SCRIPT.with_name("adalora_script.py")
+        (expected,) = re.findall("RESULT .*", RUNNER.run(self.folder(), [script]).output)
+        kills = [{"point": "begin", "step": 7, "only_first": True, "whole_rank": False}]
+        outcome = RUNNER.run(self.folder(), [script], 1, ["--shards=1", "--detect-ms=20000"], kills)
+        self.assertEqual((outcome.code, outcome.num_kills), (0, 1), outcome.output)
+        self.assertIn(expected, outcome.output)
+        self.assertNotIn("muster_local", outcome.output)
 
     def reported_attributes(self, ranks, kill_steps):
-        """Check the result of a run, and return the start of each warning about an attribute."""
+        """Check the result of a run, and return the attributes that warnings name."""
         folder = self.folder()
         kills = [{"point": "begin", "step": step, "only_first": True, "whole_rank": False} for step in kill_steps]
         outcome = RUNNER.run(folder, [SCRIPT], ranks, ["--shards", "2", "--detect-ms", "20000"], kills)
@@ -27,4 +36,4 @@ class AttributesTest(TransformersTest):
         # Each of the three epochs has four steps.
         expected = f"{4 * (1 + 112 + 223)} runs/{run}/checkpoint-12"
         self.assertEqual(set(re.findall("RESULT (.*)", outcome.output)), {expected}, outcome.output)
-        return set(re.findall(r"warning: (\w+\.\w+ \w+)", outcome.output))
+        return set(re.findall(r"\b[A-Z]\w+\.\w+", " ".join(re.findall("warning: .*", outcome.output))))

@@ -1,0 +1,96 @@
+"""Warns if all shards of a step train on the same data, as with a loader that was written for torchrun."""
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+
+import torch
+from torch import Tensor
+
+from muster._checks.warnings import Warnings
+from muster._results import Results
+from muster._scan.digests import IncomparableError, digest
+from muster._scan.exclusions import Scope
+from muster._state.state import State
+from muster._tensors.dtensor import local
+from muster._tensors.host_reads import HostReads
+
+TOPIC = "duplicates"
+
+# Small shards can be equal once by chance, or because the last batch of an epoch was padded.
+_MIN_EQUAL_STEPS = 2
+
+
+class DuplicateCheck:
+    """Compares the micro-batches of the shards, or their gradients if the loop reads its data itself."""
+
+    def __init__(self, state: State, reads: HostReads, warnings: Warnings) -> None:
+        self._state = state
+        self._reads = reads
+        self._warnings = warnings
+        self._num_equal_steps = 0
+
+    @contextmanager
+    def observing(self, batch: object, has_samples: bool, results: Results) -> Iterator[None]:
+        """Enclose a micro-batch, and record its ``Results.contents``."""
+        if has_samples:
+            try:
+                results.contents = digest(batch, Scope.without())
+            except IncomparableError:
+                # The gradient stands in for a batch that cannot be compared.
+                has_samples = False
+        if has_samples:
+            yield
+            return
+        sums: list[Tensor] = []
+
+        def record(gradient: Tensor | None) -> None:
+            if gradient is not None:
+                values = local(gradient.coalesce().values() if gradient.is_sparse else gradient).detach()
+                sums.append(values.sum(dtype=torch.float32).to(self._state.device))
+                sums.append(torch.linalg.vector_norm(values, dtype=torch.float32).to(self._state.device))
+
+        def receive(numbers: list[float]) -> None:
+            # Gradients of zero say nothing about the data.
+            if any(numbers):
+                results.contents = digest(numbers, Scope.without())
+
+        with ExitStack() as hooks:
+            for _, parameter in self._state.parameters:
+                if parameter.requires_grad:
+                    hooks.enter_context(parameter.register_hook(record))
+            yield
+        if sums:
+            self._reads.add(torch.stack(sums), receive)
+
+    def receive(self, shards: Sequence[Sequence[Results]], has_samples: bool) -> None:
+        """Compare the results of an observed step."""
+        shards = [shard for shard in shards if shard[0].num_samples]
+        if len(shards) < 2:
+            return
+        contents = {tuple(results.contents for results in shard if results.contents) for shard in shards}
+        are_equal = _have_equal_norms(shards) if contents == {()} else len(contents) == 1
+        self._num_equal_steps = self._num_equal_steps + 1 if are_equal else 0
+        if self._num_equal_steps < _MIN_EQUAL_STEPS:
+            return
+        if has_samples:
+            finding = "get the same samples"
+            advice = "pass all of the data, or divide a muster.Stream by its arguments `shard` and `shards`"
+        else:
+            finding = "have the same gradient"
+            advice = "choose the samples by the shard number that the inner loop yields"
+        self._warnings.warn(
+            TOPIC,
+            f"all {len(shards)} shards of a step {finding}, so it trains on duplicates; the usual cause is code that"
+            f" divides its data by RANK and WORLD_SIZE, which do not identify a shard; {advice}",
+        )
+
+
+def _have_equal_norms(shards: Sequence[Sequence[Results]]) -> bool:
+    """Compare the norms that each member of a replica group has measured. FSDP bypasses the parameters' hooks."""
+    by_member: dict[int, list[float]] = defaultdict(list)
+    for shard in shards:
+        for position, norm in shard[-1].norms.items():
+            by_member[position].append(norm)
+    measured = [norms for norms in by_member.values() if any(norms)]
+    return bool(measured) and all(len(norms) > 1 and len(set(norms)) == 1 for norms in measured)

@@ -1,0 +1,95 @@
+"""Names what a loop changes in the run's objects and data, unless the run saves it."""
+
+import zlib
+from collections.abc import Sequence
+from types import FunctionType
+
+from muster._checks.warnings import Warnings
+from muster._scan.exclusions import Scope
+from muster._scan.findings import Findings, Problem
+from muster._scan.graph import Kind, kind_of, set_field
+from muster._scan.owners import CONTENTS, Attribute, data_owners, root_owner
+from muster._scan.scanner import Scanner
+from muster._serialize import dumps
+from muster._state.state import State
+
+_CHANGED = "changed, but {is} not saved or shared between ranks"
+_REMEDY = "use a persistent buffer or run.state, or set {them} from run.step in every step"
+_OF_OPTIMIZER = Problem(_CHANGED, "keep {them} in the optimizer's state or param_groups")
+
+
+class UnsavedState:
+    """Scans the parts of a run and ``data``. A trainer's adapter tracks all but the optimizers itself."""
+
+    def __init__(self, state: State, data: Sequence[object], warnings: Warnings) -> None:
+        self._state = state
+        self._warnings = warnings
+        parts = [*state.modules, *state.optimizers, *state.others]
+        scope = Scope.of_parts([*parts, state.values])
+        if state.tracks_attributes:
+            parts = list(state.optimizers)
+            data = ()
+        owners = [root_owner(part, scope) for part in parts if kind_of(part) is not Kind.SKIPPED]
+        model_name = owners[0].name if owners else None
+        owners += data_owners(data, scope, model_name)
+        self._scanner = Scanner(owners, scope)
+        self.findings = Findings(self._scanner, warnings.warn)
+
+    def begin_epoch(self) -> None:
+        """Disregard the effects of ``set_epoch``, which a restart repeats."""
+        for attribute in self._scanner.scan_data(all_owners=True):
+            self._scanner.accept(attribute)
+
+    def end_step(self) -> None:
+        """Warn about the attributes that have changed."""
+        scanner = self._scanner
+        changed = scanner.scan(is_full=self._state.scans.is_full)
+        for attribute in changed:
+            if scanner.clock(attribute):
+                continue
+            scanner.exclude(attribute)
+            if not self._is_restored(attribute):
+                self.findings.add(attribute, self._problem(attribute))
+        self.findings.report()
+
+    def _is_restored(self, attribute: Attribute) -> bool:
+        value = self._scanner.get(attribute)
+        # An optimizer may hand its state to those that it combines.
+        if any(value is optimizer.state for optimizer in self._state.optimizers):
+            return True
+        return self._scanner.is_seeded(attribute) or self._is_in_state_dict(attribute)
+
+    def _problem(self, attribute: Attribute) -> Problem:
+        root = self._scanner.root_of(attribute)
+        if any(root is optimizer for optimizer in self._state.optimizers):
+            return _OF_OPTIMIZER
+        return Problem(_CHANGED, self._warnings.advice.get("unsaved", _REMEDY))
+
+    def _is_in_state_dict(self, attribute: Attribute) -> bool:
+        """Return whether the ``state_dict`` of a part depends on an attribute, by calling it with another value."""
+        name, key = attribute
+        owner = self._scanner.owners[name]
+        if self._state.tracks_attributes or not self._state.others or type(owner.value) is FunctionType:
+            return False
+        if key == CONTENTS:
+            return owner.parent is not None and self._is_in_state_dict(owner.parent)
+        value = self._scanner.get(attribute)
+        expected = self._digest_state_dicts()
+        set_field(owner.value, key, _Placeholder())
+        try:
+            return self._digest_state_dicts() != expected
+        except Exception:
+            # The method has tried to use the placeholder.
+            return True
+        finally:
+            set_field(owner.value, key, value)
+
+    def _digest_state_dicts(self) -> int:
+        return zlib.crc32(dumps([part.state_dict() for part in self._state.others]))
+
+
+class _Placeholder:
+    """A value that can be neither used nor serialized."""
+
+    def __bool__(self) -> bool:
+        raise TypeError("this is a placeholder")

@@ -1,0 +1,106 @@
+"""The warning that names the attributes which a restarted process would not restore."""
+
+import re
+from collections import defaultdict
+from collections.abc import Callable, Iterable
+from types import FunctionType
+from typing import NamedTuple
+
+from muster._scan.exclusions import LOCAL_DECLARATION
+from muster._scan.owners import CONTENTS, Attribute
+from muster._scan.scanner import Scanner
+
+_SINGULAR = {"s": "s", "has": "has", "is": "is", "was": "was", "it": "it", "them": "it"}
+_PLURAL = {"s": "", "has": "have", "is": "are", "was": "were", "it": "they", "them": "them"}
+
+_INDEX = re.compile(r"(?<=[.\[])\d+(?=[.\]])")
+
+
+class Problem(NamedTuple):
+    """The predicate of a sentence about some attributes, and what to do if training depends on them.
+
+    Both may have the placeholders of ``_SINGULAR``.
+    """
+
+    description: str
+    remedy: str
+
+
+# The attribute's name, the two texts of its problem, and how to declare it local. Ranks exchange these.
+Finding = tuple[str, str, str, str]
+
+
+class Findings:
+    """Collects findings, and names the new ones in one warning. ``warn`` takes a topic and a message."""
+
+    def __init__(self, scanner: Scanner, warn: Callable[[str, str], None]) -> None:
+        self._scanner = scanner
+        self._warn = warn
+        self._pending: dict[str, Finding] = {}
+        self._reported: set[str] = set()
+        self._num_incomparable = 0
+        # Only the first rank prints, so each rank sends its findings with its next results.
+        self.unsent: list[Finding] = []
+
+    def add(self, attribute: Attribute, problem: Problem) -> None:
+        """Name an attribute in the next warning, unless it is local or has been named."""
+        name = ".".join(str(part) for part in attribute if part != CONTENTS)
+        if name in self._reported or name in self._pending or self._scanner.is_local(attribute):
+            return
+        finding = (name, problem.description, problem.remedy, self._declaration(attribute))
+        self._pending[name] = finding
+        self.unsent.append(finding)
+
+    def receive(self, findings: Iterable[Finding]) -> None:
+        """Add the findings that any rank has sent."""
+        received = {finding[0]: finding for finding in findings}
+        self.unsent = [finding for finding in self.unsent if finding[0] not in received]
+        self._pending.update({name: each for name, each in received.items() if name not in self._reported})
+
+    def report(self) -> None:
+        """Print one warning about all findings since the last call."""
+        self._add_incomparable()
+        if not self._pending:
+            return
+        findings = list(self._pending.values())
+        self._reported.update(self._pending)
+        self._pending = {}
+        by_problem: dict[Problem, list[str]] = defaultdict(list)
+        for name, description, remedy, _ in findings:
+            by_problem[Problem(description, remedy)].append(name)
+        sentences = [_sentence(names, problem) for problem, names in by_problem.items()]
+        first_name, _, _, declaration = findings[0]
+        if len(findings) == 1:
+            sentences.append(f"Otherwise declare it local with {declaration}")
+        else:
+            sentences.append(f"Declare the others local, as with {declaration}")
+        self._warn(first_name, ". ".join(sentences))
+
+    def _add_incomparable(self) -> None:
+        incomparable = list(self._scanner.incomparable.items())
+        for attribute, reason in incomparable[self._num_incomparable :]:
+            escaped = reason.partition("\n")[0].replace("{", "{{").replace("}", "}}")
+            description = f"cannot be compared ({escaped}), so a change inside {{them}} can be lost unnoticed"
+            self.add(attribute, Problem(description, "do not change {them} in place"))
+        self._num_incomparable = len(incomparable)
+
+    def _declaration(self, attribute: Attribute) -> str:
+        name, key = attribute
+        owner = self._scanner.owners[name]
+        is_function = type(owner.value) is FunctionType
+        if owner.parent and (key == CONTENTS or is_function):
+            return self._declaration(owner.parent)
+        if is_function:
+            return f'{owner.value.__name__}.{LOCAL_DECLARATION} = ["{key}"]'
+        return f'{LOCAL_DECLARATION} = ["{key}"] in {type(owner.value).__name__}'
+
+
+def _sentence(names: list[str], problem: Problem) -> str:
+    # Each layer of a model may have the same attribute.
+    by_pattern: dict[str, list[str]] = defaultdict(list)
+    for name in names:
+        by_pattern[_INDEX.sub("*", name)].append(name)
+    subject = ", ".join(matches[0] if len(matches) == 1 else pattern for pattern, matches in by_pattern.items())
+    words = _SINGULAR if len(names) == 1 else _PLURAL
+    predicate = f"{problem.description}; if training depends on {{them}}, {problem.remedy}"
+    return f"{subject} {predicate.format_map(words)}"
