@@ -1,4 +1,4 @@
-"""Everything that the scanner leaves out. The manual's page on attributes has the same lists."""
+"""Everything that the scanner leaves out. The manual's page on attributes describes it."""
 
 import io
 import weakref

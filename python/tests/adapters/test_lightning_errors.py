@@ -98,15 +98,14 @@ class RejectionTest(LightningTest):
         self.fit(module, shards=1, max_epochs=1)
         self.assertEqual(module.counts, [batch[0].sum() for batch in loader()])
 
-    def test_step_that_reads_its_own_list_is_refused(self):
+    def test_step_that_reads_its_own_list_is_reported(self):
         class FirstBatches(Tagger):
             def validation_step(self, batch):
                 if len(self.validation_losses) < 2:
                     self.validation_losses.append(1.0)
 
-        self.assert_refused_before_training(
-            "validation_step reads FirstBatches.validation_losses", FirstBatches(), RuntimeError
-        )
+        self.fit(FirstBatches(), max_epochs=1)
+        self.assertIn("validation_step reads FirstBatches.validation_losses", self.messages[1])
 
     def test_computing_a_metric_in_a_step_is_refused(self):
         module = with_hook("training_step", lambda module, *_: module.mean_loss.compute())
