@@ -75,7 +75,7 @@ class Results:
         return decoded
 
 
-def to_transferable(name: str, value: Any, allow_list: bool) -> Any:
+def to_transferable(name: str, value: object, allow_list: bool) -> Any:
     """Return a copy of a user's value in the form that ranks exchange: a number, a CPU tensor or a list."""
     if "numpy" in sys.modules and isinstance(value, sys.modules["numpy"].ndarray):
         value = torch.as_tensor(value.copy())

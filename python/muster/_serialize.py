@@ -40,7 +40,7 @@ class Pickler(pickle.Pickler):
         # Disable the pickle memo, so that the bytes do not depend on object identity.
         self.fast = True
 
-    def persistent_id(self, obj: Any) -> Any:
+    def persistent_id(self, obj: object) -> Any:
         if not isinstance(obj, Tensor):
             return None
         # The clone has dense strides even if a dimension has size 1.
@@ -66,7 +66,7 @@ class Unpickler(pickle.Unpickler):
         )
 
 
-def dumps(value: Any) -> bytes:
+def dumps(value: object) -> bytes:
     """Serialize a value."""
     out = io.BytesIO()
     Pickler(out).dump(value)
@@ -83,14 +83,14 @@ def loads(data: bytes) -> Any:
     return load(io.BytesIO(data))
 
 
-def dumps_loadable(value: Any) -> bytes:
+def dumps_loadable(value: object) -> bytes:
     """Serialize a value, and fail now if it could not be loaded later. Many objects load only by running code."""
     data = dumps(value)
     loads(data)
     return data
 
 
-def require_serializable(name: str, value: Any) -> None:
+def require_serializable(name: str, value: object) -> None:
     """Raise an error unless ``value`` survives a round trip. The error names the innermost value that does not."""
     if (error := _round_trip_error(value)) is None:
         return
@@ -108,7 +108,7 @@ def require_serializable(name: str, value: Any) -> None:
     ) from error
 
 
-def _round_trip_error(value: Any) -> Exception | None:
+def _round_trip_error(value: object) -> Exception | None:
     try:
         dumps_loadable(value)
     except Exception as error:
@@ -116,7 +116,7 @@ def _round_trip_error(value: Any) -> Exception | None:
     return None
 
 
-def _items(value: Any) -> Iterable[tuple[Any, Any]]:
+def _items(value: object) -> Iterable[tuple[Any, Any]]:
     if isinstance(value, Mapping):
         return value.items()
     return enumerate(value) if isinstance(value, list | tuple | deque) else ()

@@ -9,7 +9,7 @@ import copy
 import datetime
 import io
 from collections import OrderedDict, deque
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from enum import Enum
 from pathlib import Path
 from typing import Any
@@ -46,7 +46,7 @@ class Codec:
                     self._register(name, part)
         self._names = {id(value): name for name, value in reversed(self._objects.items())}
 
-    def encode(self, value: Any, limit: int) -> bytes:
+    def encode(self, value: object, limit: int) -> bytes:
         """Serialize a value in at most ``limit`` bytes. Raises an error if it could not be loaded."""
         output = _LimitedOutput(limit)
         _Encoder(output, self._substitute).dump(value)
@@ -60,13 +60,13 @@ class Codec:
         _Decoder(data, _placeholder).load()
         return _Decoder(data, self._resolve).load()
 
-    def _register(self, name: str, value: Any) -> None:
+    def _register(self, name: str, value: object) -> None:
         if isinstance(value, Enum):
             self._objects.update({f"{_class_name(value)}.{member.name}": member for member in type(value)})
         elif not isinstance(value, (*CONTAINERS, Tensor, np.ndarray, np.generic, np.dtype)):
             self._objects.setdefault(name, value)
 
-    def _substitute(self, value: Any) -> tuple[str, Any, Any] | None:
+    def _substitute(self, value: object) -> tuple[str, Any, Any] | None:
         """Return a kind, a name and contents for a value that ``pickle`` must not serialize itself."""
         if (name := self._names.get(id(value))) is not None:
             if isinstance(value, GENERATORS):
@@ -109,7 +109,7 @@ class Codec:
         return instance
 
 
-def fill(target: Any, value: Any) -> Any:
+def fill(target: Any, value: object) -> Any:
     """Copy ``value`` into ``target``, to which other objects may refer. Returns that, or ``value`` if it cannot."""
     if isinstance(target, dict | set) and isinstance(value, dict if isinstance(target, dict) else set):
         target.clear()
@@ -127,12 +127,12 @@ def fill(target: Any, value: Any) -> Any:
     return target
 
 
-def without_subclass(value: Any, initial: Any) -> Any:
+def without_subclass(value: object, initial: object) -> Any:
     """Return a plain dict for one whose class or factory :func:`with_subclass` can take from the initial value."""
     return dict(value) if isinstance(value, dict) and type(value) is type(initial) is not dict else value
 
 
-def with_subclass(value: Any, initial: Any) -> Any:
+def with_subclass(value: object, initial: object) -> Any:
     """Undo :func:`without_subclass`."""
     is_subclass = isinstance(initial, dict) and type(initial) is not dict
     return fill(copy.copy(initial), value) if is_subclass and type(value) is dict else value
@@ -153,12 +153,12 @@ class _LimitedOutput(io.BytesIO):
 
 
 class _Encoder(Pickler):
-    def __init__(self, output: _LimitedOutput, substitute: Any) -> None:
+    def __init__(self, output: _LimitedOutput, substitute: Callable[[object], object]) -> None:
         super().__init__(output)
         self._output = output
         self._substitute = substitute
 
-    def persistent_id(self, obj: Any) -> Any:
+    def persistent_id(self, obj: object) -> Any:
         if type(obj) in _PLAIN_TYPES:
             return None
         if found := self._substitute(obj):
@@ -174,7 +174,7 @@ class _Encoder(Pickler):
 
 
 class _Decoder(Unpickler):
-    def __init__(self, data: bytes, resolve: Any) -> None:
+    def __init__(self, data: bytes, resolve: Callable[..., object]) -> None:
         super().__init__(io.BytesIO(data))
         self._resolve = resolve
 
@@ -185,9 +185,9 @@ class _Decoder(Unpickler):
         return self._resolve(kind, name, contents)
 
 
-def _placeholder(*_: Any) -> object:
+def _placeholder(*_: object) -> object:
     return object()
 
 
-def _class_name(value: Any) -> str:
+def _class_name(value: object) -> str:
     return f"{type(value).__module__}.{type(value).__qualname__}"

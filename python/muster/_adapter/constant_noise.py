@@ -4,6 +4,7 @@
 checkpointing, and it would leave the noise of a VAE or a diffusion model on.
 """
 
+from collections.abc import Sequence
 from functools import cache
 from typing import Any
 
@@ -46,7 +47,9 @@ class ConstantNoise(operators.TorchDispatchMode):
         # The dtypes of all results, which tell how large rounding errors can be.
         self.dtypes: set[torch.dtype] = set()
 
-    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+    def __torch_dispatch__(
+        self, func: Any, types: Sequence[type], args: Any = (), kwargs: dict[str, Any] | None = None
+    ) -> Any:
         result = self._call(func, list(args), dict(kwargs or {}))
         if isinstance(result, Tensor):
             self.dtypes.add(result.dtype)

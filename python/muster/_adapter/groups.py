@@ -53,7 +53,7 @@ def with_sampling(loader: DataLoader[Any], **sampling: Any) -> DataLoader[Any]:
     return DataLoader(loader.dataset, **sampling, **{name: getattr(loader, name) for name in names})
 
 
-def broadcast(value: Any) -> Any:
+def broadcast(value: object) -> Any:
     """Return the value of position 0 on all members of this group."""
     values = [value]
     torch.distributed.broadcast_object_list(values, src=0)

@@ -2,11 +2,10 @@
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any
 
 
 @contextmanager
-def overriding(owner: Any, **values: Any) -> Iterator[None]:
+def overriding(owner: object, **values: object) -> Iterator[None]:
     """Set attributes, and restore them afterwards."""
     previous = {name: vars(owner)[name] for name in values if name in vars(owner)}
     vars(owner).update(values)

@@ -26,7 +26,7 @@ class Rollback:
     It covers nested objects of the program's own classes, but not those of libraries, which may hold files or threads.
     """
 
-    def __init__(self, owners: Iterable[Any]) -> None:
+    def __init__(self, owners: Iterable[object]) -> None:
         owners = list(owners)
         self._containers: list[tuple[Any, list[Any]]] = []
         self._tensors: dict[int, tuple[Tensor, Tensor]] = {}
@@ -56,7 +56,7 @@ class Rollback:
                 tensor.data.copy_(copy)
         self._generators.restore(self._generator_states)
 
-    def _save(self, name: str, value: Any) -> Iterator[Named]:
+    def _save(self, name: str, value: object) -> Iterator[Named]:
         """Save one value, and yield the values in it."""
         if isinstance(value, Tensor):
             size = value.numel() * value.element_size()

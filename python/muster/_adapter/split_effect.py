@@ -75,7 +75,7 @@ class _Pass:
 class SplitMeter:
     """Compares whole and split batches. The attributes of ``owners`` are restored after each pass."""
 
-    def __init__(self, parameters: Sequence[Tensor], owners: Sequence[Any], backward: Backward) -> None:
+    def __init__(self, parameters: Sequence[Tensor], owners: Sequence[object], backward: Backward) -> None:
         self._parameters = parameters
         self._backward = backward
         self._rollback = Rollback(owners)

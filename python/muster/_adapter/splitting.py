@@ -5,7 +5,6 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from enum import Enum
-from typing import Any
 
 import torch
 
@@ -37,7 +36,7 @@ class Splitting:
     shards: int | None
     backward: Backward
     # The objects whose attributes `backward` or the collator may change.
-    owners: Sequence[Any]
+    owners: Sequence[object]
     # Encloses the reading of the measured batches.
     reading: Callable[[], AbstractContextManager[None]]
     # How to give N ranks a whole batch each.

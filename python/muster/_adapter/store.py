@@ -63,7 +63,7 @@ class Store:
         """Return the value of an attribute, or ``MISSING``."""
         return fields(self._owners[attribute[0]].value).get(attribute[1], MISSING)
 
-    def set(self, attribute: Attribute, value: Any) -> None:
+    def set(self, attribute: Attribute, value: object) -> None:
         """Set an attribute, or delete it if ``value`` is ``MISSING``."""
         set_field(self._owners[attribute[0]].value, attribute[1], value)
 

@@ -1,17 +1,20 @@
 """Errors for sharded models that cannot be trained in the way in which the program was started."""
 
 from collections.abc import Sequence
-from typing import Any
+from typing import TYPE_CHECKING
 
 from torch import nn
 
 from muster._host.launcher import is_in_group
 from muster._tensors.dtensor import mesh_of
 
+if TYPE_CHECKING:
+    from torch.distributed.device_mesh import DeviceMesh
+
 _USE_FSDP2 = "shard the model with torch.distributed.fsdp.fully_shard (FSDP2), and use `muster run --group-size K`"
 
 
-def check_sharding(parts: Sequence[Any], data_mesh: Any) -> None:
+def check_sharding(parts: Sequence[object], data_mesh: "DeviceMesh | None") -> None:
     """Reject FSDP1 and DeepSpeed, and DTensors outside a replica group."""
     models = [part for part in parts if isinstance(part, nn.Module)]
     modules = [module for model in models for module in model.modules()]

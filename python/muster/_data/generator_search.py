@@ -38,7 +38,7 @@ class GeneratorSearch:
         self._seen: dict[int, Any] = {id(generator): generator for generator in GLOBAL_GENERATORS}
         self._visit(owners, "", depth=0)
 
-    def _visit(self, value: Any, path: str, depth: int) -> None:
+    def _visit(self, value: object, path: str, depth: int) -> None:
         if type(value) in DATA_TYPES or id(value) in self._seen or depth > _MAX_DEPTH:
             return
         self._seen[id(value)] = value

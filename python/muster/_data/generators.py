@@ -27,7 +27,7 @@ _NUM_WATCHED = 32
 class OwnedGenerators:
     """The generators that can be reached from some objects. Only those that reading draws from are seeded."""
 
-    def __init__(self, *owners: Any) -> None:
+    def __init__(self, *owners: object) -> None:
         self._owners = owners
         self._search()
         # Generators that start alike stay alike, because they may transform an image and its mask.

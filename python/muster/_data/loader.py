@@ -294,6 +294,6 @@ def _length(value: Any) -> int | None:
         return None
 
 
-def _to_builtin(index: Any) -> Any:
+def _to_builtin(index: object) -> Any:
     """Convert an index from a tensor or NumPy type, whose ``repr`` is abbreviated and differs between versions."""
     return index.tolist() if hasattr(index, "tolist") else index

@@ -11,6 +11,7 @@ from muster._data.loader import Batches, LoaderPlan
 from muster._data.samples import BatchPosition
 from muster._data.sources import DatasetSource, IterableSource, LoaderSource, Source, StreamSource
 from muster._data.stream import Stream
+from muster._types import SourceCursor
 
 # A step count of at least this value means that a run's length is unknown. The value is part of the wire protocol.
 UNKNOWN_STEPS = 1 << 63
@@ -130,7 +131,7 @@ class PhaseSchedule:
         """The number of batches that :meth:`skip_to` has skipped."""
         return max(0, -self._start)
 
-    def skip_to(self, step: int, batch: int, epoch: int, index: int) -> Any:
+    def skip_to(self, step: int, batch: int, epoch: int, index: int) -> SourceCursor:
         """Continue at ``batch`` (batch ``index`` of ``epoch``) after ``step`` steps. Returns its cursor."""
         cursor = self.phases[0].source.cursor_at(batch, epoch, index)
         self._position.update(start=step - batch, source=self.phases[0].description, cursor=cursor)
@@ -185,7 +186,7 @@ class PhaseSchedule:
         batch, round_number = divmod(step - self._start, len(phase.rounds))
         return phase, phase.source.seek(batch, self._cursor), round_number
 
-    def record_step(self, cursor: Any, num_samples: int, ends_epoch: bool, is_last_round: bool) -> None:
+    def record_step(self, cursor: SourceCursor, num_samples: int, ends_epoch: bool, is_last_round: bool) -> None:
         """Move the position past the selected step."""
         if self.plain_dataset:
             return
@@ -208,7 +209,7 @@ class PhaseSchedule:
         return self._position.get("start", 0)
 
     @property
-    def _cursor(self) -> Any:
+    def _cursor(self) -> SourceCursor:
         return self._position.get("cursor")
 
 

@@ -15,6 +15,7 @@ from torch.utils.data import Subset
 from muster._data.generators import OwnedGenerators
 from muster._data.samples import read_sample, single_threaded
 from muster._data.stream import copy_of
+from muster._types import Batch, Sample
 
 # A larger dict holds rows, not columns.
 _MAX_COLUMNS = 32
@@ -25,10 +26,10 @@ class Preview:
     """A batch that can be collated in parts. ``collate`` takes a range of its rows."""
 
     num_samples: int
-    collate: Callable[[range], Any]
+    collate: Callable[[range], Batch]
 
     @staticmethod
-    def of(samples: Sequence[Any], collate_fn: Callable[[Any], Any]) -> "Preview":
+    def of(samples: Sequence[Sample], collate_fn: Callable[[Any], Any]) -> "Preview":
         """Return a preview of samples that were already read. A collator may change them, so it gets copies."""
         return Preview(len(samples), lambda rows: collate_fn(copy_of([samples[row] for row in rows])))
 

@@ -13,6 +13,7 @@ from torch.utils.data import IterableDataset, Subset, TensorDataset, default_col
 
 from muster._data.generators import OwnedGenerators
 from muster._internals import others
+from muster._types import Batch, Sample
 
 # The attributes through which PyTorch and Hugging Face Datasets wrap samplers and datasets.
 _WRAPPED = ("batch_sampler", "sampler", "dataset", others.WRAPPED_EXAMPLES, "ex_iterable")
@@ -126,7 +127,7 @@ def single_threaded() -> Iterator[None]:
             torch.set_num_threads(num_threads)
 
 
-def read_sample(dataset: Any, index: Any) -> Any:
+def read_sample(dataset: Any, index: Any) -> Sample:
     """Return ``dataset[index]``, or raise an error that names the sample."""
     try:
         return dataset[index]
@@ -147,7 +148,7 @@ def shard_slice(length: int, shard: int, num_shards: int, full_length: int | Non
     return even_slice(length, shard, num_shards) if shard < num_shards else slice(0, 0)
 
 
-def count_samples(batch: Any) -> int | None:
+def count_samples(batch: Batch) -> int | None:
     """Return the length of the first tensor or array in a collated batch, if it has one."""
     if getattr(batch, "shape", ()):
         return int(batch.shape[0])
@@ -160,7 +161,7 @@ def count_samples(batch: Any) -> int | None:
     return next((count for count in map(count_samples, batch) if count is not None), None)
 
 
-def unwrap_all(source: Any) -> list[Any]:
+def unwrap_all(source: object) -> list[Any]:
     """Return a loader, sampler or dataset, followed by all those that it wraps."""
     found = [source]
     seen = {id(source)}
@@ -174,7 +175,7 @@ def unwrap_all(source: Any) -> list[Any]:
     return found
 
 
-def set_epoch(source: Any, epoch: int) -> None:
+def set_epoch(source: object, epoch: int) -> None:
     """Call ``set_epoch`` on a loader, sampler or dataset, and on those that it wraps."""
     # The outermost object comes last, because it may forward a different epoch number.
     for part in reversed(unwrap_all(source)):
@@ -182,7 +183,7 @@ def set_epoch(source: Any, epoch: int) -> None:
             part.set_epoch(epoch)
 
 
-def _collate(dataset: Any, indices: list[int], samples: list[Any]) -> Any:
+def _collate(dataset: Any, indices: list[int], samples: list[Sample]) -> Batch:
     try:
         return default_collate(samples)
     except Exception as error:

@@ -16,9 +16,10 @@ from muster._data.prefetch import Prefetcher
 from muster._data.preview import Preview, SampleReader, SingleCall, spread
 from muster._data.samples import BatchPosition, Samples, count_samples, digest, even_slice, shard_slice, single_threaded
 from muster._data.stream import START, Cursor, Reader, Stream, copy_of, digest_of
+from muster._types import Batch, Sample, SourceCursor
 
 # A collated micro-batch, and its number of samples.
-MicroBatch = tuple[Any, int]
+MicroBatch = tuple[Batch, int]
 
 
 @dataclass(frozen=True)
@@ -64,7 +65,7 @@ class Source:
     def close(self) -> None:
         """Stop background work."""
 
-    def seek(self, number: int, cursor: Any) -> BatchPosition:
+    def seek(self, number: int, cursor: SourceCursor) -> BatchPosition:
         """Select a batch, given the result of :meth:`advance` for the batch before it, or None for the first one."""
         self._number = number
         return BatchPosition(epoch=0, index=number, ends_epoch=False, batch_size=self.batch_size)
@@ -85,19 +86,19 @@ class Source:
         """Return the dataset indices of a shard of the selected batch, if samples have indices."""
         return []
 
-    def advance(self, reports: Sequence[Any], position: BatchPosition) -> tuple[Any, bool]:
+    def advance(self, reports: Sequence[Any], position: BatchPosition) -> tuple[SourceCursor, bool]:
         """Return the cursor after the selected batch and whether it ends an epoch, given the reports of all shards."""
         return None, bool(position.ends_epoch)
 
-    def cursor_at(self, number: int, epoch: int, index: int) -> Any:
+    def cursor_at(self, number: int, epoch: int, index: int) -> SourceCursor:
         """Return the cursor before a batch, without reading the earlier ones."""
         raise TypeError("only a DataLoader can skip to a batch")
 
-    def has_read(self, epochs: float, cursor: Any) -> bool:
+    def has_read(self, epochs: float, cursor: SourceCursor) -> bool:
         """Return whether ``epochs`` epochs are complete, for a source that can end before :meth:`num_batches`."""
         return False
 
-    def can_continue(self, description: str | None, cursor: Any) -> bool:
+    def can_continue(self, description: str | None, cursor: SourceCursor) -> bool:
         """Return whether this source can continue from the cursor of a source with this description."""
         return description == self.description
 
@@ -114,7 +115,7 @@ class Source:
         """Return the map-style dataset and the indices of its first epoch, if there is one."""
         return None, ()
 
-    def first_samples(self) -> list[Any]:
+    def first_samples(self) -> list[Sample]:
         """Return the first samples of sequential data."""
         return []
 
@@ -165,7 +166,7 @@ class IndexedSource(Source):
             self._prefetcher.close()
             self._prefetcher = None
 
-    def seek(self, number: int, cursor: Any) -> BatchPosition:
+    def seek(self, number: int, cursor: SourceCursor) -> BatchPosition:
         self._number = number
         return self._plan.batch_position(number)
 
@@ -268,7 +269,7 @@ class LoaderSource(IndexedSource):
     def num_batches(self, epochs: float) -> int:
         return math.ceil(epochs * self._loader_plan.steps_per_epoch)
 
-    def seek(self, number: int, cursor: Any) -> BatchPosition:
+    def seek(self, number: int, cursor: SourceCursor) -> BatchPosition:
         plan = self._loader_plan
         self._num_unused = self._step_at(cursor) - number if isinstance(cursor, tuple) else 0
         plan.select(number + self._num_unused)
@@ -283,7 +284,7 @@ class LoaderSource(IndexedSource):
             )
         return position if self._is_batched else replace(position, batch_size=None)
 
-    def advance(self, reports: Sequence[Any], position: BatchPosition) -> tuple[Any, bool]:
+    def advance(self, reports: Sequence[Any], position: BatchPosition) -> tuple[SourceCursor, bool]:
         if any(report != self._report() for report in reports):
             raise RuntimeError(
                 f"the ranks disagree on the DataLoader's order in epoch {position.epoch + 1}; its sampler must not"
@@ -292,17 +293,17 @@ class LoaderSource(IndexedSource):
         following = (position.epoch + 1, 0) if position.ends_epoch else (position.epoch, position.index + 1)
         return (self._loader_plan.order_digest(self._number), *following), bool(position.ends_epoch)
 
-    def cursor_at(self, number: int, epoch: int, index: int) -> Any:
+    def cursor_at(self, number: int, epoch: int, index: int) -> SourceCursor:
         plan = self._loader_plan
         step = epoch * plan.steps_per_epoch + index
         if not plan.offsets(step):
             return b"", epoch + 1, 0
         return plan.order_digest(step), epoch, index
 
-    def has_read(self, epochs: float, cursor: Any) -> bool:
+    def has_read(self, epochs: float, cursor: SourceCursor) -> bool:
         return isinstance(cursor, tuple) and self._step_at(cursor) >= self.num_batches(epochs)
 
-    def can_continue(self, description: str | None, cursor: Any) -> bool:
+    def can_continue(self, description: str | None, cursor: SourceCursor) -> bool:
         plan = self._loader_plan
         lengths = plan.lengths_with_other_batches() if isinstance(cursor, tuple) else []
         # If epochs had more steps before, the run would reach its number of steps before the end of its last epoch.
@@ -326,7 +327,7 @@ class LoaderSource(IndexedSource):
     def _preview(self, indices: list[Any]) -> Preview:
         loader = self._loader_plan.batches.loader
 
-        def read(rows: range) -> Any:
+        def read(rows: range) -> Batch:
             return self.call_in_reader(lambda: SampleReader(loader.dataset).read([indices[row] for row in rows]))
 
         # Read the samples once, so that the parts have the same augmentation as the whole batch.
@@ -343,7 +344,7 @@ class LoaderSource(IndexedSource):
         _, epoch, index = cursor
         return epoch * self._loader_plan.steps_per_epoch + index
 
-    def _has_order(self, cursor: Any) -> bool:
+    def _has_order(self, cursor: SourceCursor) -> bool:
         if isinstance(cursor, tuple):
             return cursor[0] == self._loader_plan.order_digest(self._number)
         return cursor in self._loader_plan.batch_digests(self._number)
@@ -368,14 +369,14 @@ class _SequentialSource(Source):
         if epochs != int(epochs):
             raise ValueError(f"epochs={epochs} must be a whole number, because a stream's length is unknown")
 
-    def has_read(self, epochs: float, cursor: Any) -> bool:
+    def has_read(self, epochs: float, cursor: SourceCursor) -> bool:
         return (cursor[0] if cursor else 0) >= epochs
 
-    def seek(self, number: int, cursor: Any) -> BatchPosition:
+    def seek(self, number: int, cursor: SourceCursor) -> BatchPosition:
         self._epoch, index, self._cursors = cursor or (0, 0, None)
         return BatchPosition(self._epoch, index, ends_epoch=None, batch_size=None)
 
-    def _advance(self, cursors: Sequence[Any], position: BatchPosition) -> tuple[Any, bool]:
+    def _advance(self, cursors: Sequence[Any], position: BatchPosition) -> tuple[SourceCursor, bool]:
         if any(next_digest for _, next_digest, _ in cursors):
             return (position.epoch, position.index + 1, list(cursors)), False
         return (position.epoch + 1, 0, None), True
@@ -417,7 +418,7 @@ class IterableSource(_SequentialSource):
             owner=loader.dataset,
         )
 
-    def seek(self, number: int, cursor: Any) -> BatchPosition:
+    def seek(self, number: int, cursor: SourceCursor) -> BatchPosition:
         index = super().seek(number, cursor).index
         self._samples, self._next = self._reader.read(self._epoch, self._cursors[0] if self._cursors else START)
         if not self._samples:
@@ -442,7 +443,7 @@ class IterableSource(_SequentialSource):
         micro_batches = [_with_sample_count(batch, len(part) if size else None) for batch, part in pairs]
         return ShardData(micro_batches, digest_of(samples), self._report(shard))
 
-    def first_samples(self) -> list[Any]:
+    def first_samples(self) -> list[Sample]:
         return self._reader.read(0, START)[0]
 
     def preview(self, count: int) -> list[Preview]:
@@ -450,10 +451,10 @@ class IterableSource(_SequentialSource):
         groups = self._reader.read_ahead(self._index, count) if size else []
         return [Preview.of(group[:size], self._loader.collate_fn) for group in groups if group]
 
-    def _collate_all(self, parts: list[list[Any]], key: int) -> list[Any]:
+    def _collate_all(self, parts: list[list[Sample]], key: int) -> list[Batch]:
         """Collate groups of the selected batch's samples, with random numbers that depend on ``key``."""
 
-        def collate() -> list[Any]:
+        def collate() -> list[Batch]:
             self._generators.seed(self._seed, self._epoch, self._index, key)
             # A shard may be computed again, after the program has changed its samples in place. Without a batch size,
             # each element of the dataset is already a batch.
@@ -467,7 +468,7 @@ class IterableSource(_SequentialSource):
         # cursor.
         return self._reader.digest(self._index), None if shard else self._next
 
-    def advance(self, reports: Sequence[Any], position: BatchPosition) -> tuple[Any, bool]:
+    def advance(self, reports: Sequence[Any], position: BatchPosition) -> tuple[SourceCursor, bool]:
         if len({batch_digest for batch_digest, _ in reports}) > 1:
             raise RuntimeError(
                 f"the ranks read different samples from {type(self._loader.dataset).__name__} in batch"
@@ -476,7 +477,7 @@ class IterableSource(_SequentialSource):
             )
         return self._advance([reports[0][1]], position)
 
-    def cursor_at(self, number: int, epoch: int, index: int) -> Any:
+    def cursor_at(self, number: int, epoch: int, index: int) -> SourceCursor:
         return epoch, index, [(index, None, None)]
 
 
@@ -492,7 +493,7 @@ class StreamSource(_SequentialSource):
         self._readers: dict[int, Reader] = {}
         self.description = f"a muster.Stream, accumulate={accumulate}, seed={seed}"
 
-    def first_samples(self) -> list[Any]:
+    def first_samples(self) -> list[Sample]:
         return self._reader(0).read(0, START)[0]
 
     def _reader(self, shard: int) -> Reader:
@@ -512,13 +513,13 @@ class StreamSource(_SequentialSource):
         batches, _ = self._reader(shard).read(self._epoch, START)
         return _with_sample_count(copy_of(batches[0]), None)
 
-    def advance(self, reports: Sequence[Any], position: BatchPosition) -> tuple[Any, bool]:
+    def advance(self, reports: Sequence[Any], position: BatchPosition) -> tuple[SourceCursor, bool]:
         if not any(has_batches for has_batches, _ in reports):
             raise self._empty_error()
         return self._advance([cursor for _, cursor in reports], position)
 
 
-def _with_sample_count(batch: Any, num_samples: int | None) -> MicroBatch:
+def _with_sample_count(batch: Batch, num_samples: int | None) -> MicroBatch:
     return batch, num_samples or count_samples(batch) or 1
 
 

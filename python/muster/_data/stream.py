@@ -15,6 +15,7 @@ from muster._data.generators import OwnedGenerators
 from muster._data.samples import set_epoch, single_threaded, unwrap_all
 from muster._random import seed_for
 from muster._serialize import dumps, loads
+from muster._types import Sample
 
 # A position in an epoch: the number of groups (see `Reader`) read so far, a digest of the next group, and the stream's
 # serialized `state_dict` or None. The digest is empty at the end of an epoch, and None at its start.
@@ -50,7 +51,7 @@ class Reader:
         keys: tuple[int, ...],
         multiple: int = 1,
         context: Callable[[], AbstractContextManager[None]] = nullcontext,
-        owner: Any = None,
+        owner: object = None,
     ) -> None:
         """An epoch has at most ``limit`` elements, rounded down to ``multiple``.
 
@@ -72,14 +73,14 @@ class Reader:
         self._seed_keys = keys
         self._stream: Any = None
         self._initial_state: bytes | None = None
-        self._elements: Iterator[Any] = iter(())
+        self._elements: Iterator[Sample] = iter(())
         self._epoch = -1
         self._num_read = 0
         # The last groups that were read, with the cursor before each, by number.
-        self._groups: dict[int, tuple[Cursor, list[Any]]] = {}
+        self._groups: dict[int, tuple[Cursor, list[Sample]]] = {}
         self._is_state_dict_reliable = True
 
-    def read(self, epoch: int, cursor: Cursor) -> tuple[list[Any], Cursor]:
+    def read(self, epoch: int, cursor: Cursor) -> tuple[list[Sample], Cursor]:
         """Return the group at ``cursor``, which is empty at the end of the stream, and the cursor after it."""
         count, digest, state = cursor
         if digest == b"":
@@ -99,7 +100,7 @@ class Reader:
             self._read_group()
         return group, self._groups[count + 1][0]
 
-    def read_ahead(self, first: int, count: int) -> list[list[Any]]:
+    def read_ahead(self, first: int, count: int) -> list[list[Sample]]:
         """Return ``count`` groups, starting with the one that was just read. They are kept for :meth:`read`."""
         while self._num_read < first + count:
             known = self._groups
@@ -221,7 +222,7 @@ class Reader:
         if not count and self._first_group is None:
             self._first_group = self._epoch, self.digest(0)
 
-    def _next_group(self, keep: bool) -> list[Any]:
+    def _next_group(self, keep: bool) -> list[Sample]:
         size = self._group_size
         if self._limit is not None:
             size = max(0, min(size, self._limit - self._num_read * size))
@@ -244,7 +245,7 @@ def copy_of(value: Any) -> Any:
     return copy.deepcopy(value)
 
 
-def digest_of(value: Any) -> bytes:
+def digest_of(value: object) -> bytes:
     """Return the SHA-256 digest of the contents of samples."""
     digest = hashlib.sha256()
     for part in _contents(value):

@@ -17,6 +17,7 @@ import torch
 from torch import Tensor
 
 from muster._tensors.memory import create_file
+from muster._types import Batch
 
 _LENGTH = struct.Struct("<Q")
 
@@ -32,7 +33,7 @@ _PLAIN_PACKAGES = ("builtins", "collections", "numpy", "torch")
 class Message(pickle.Pickler):
     """A serialized batch, which can be sent once."""
 
-    def __init__(self, batch: Any) -> None:
+    def __init__(self, batch: Batch) -> None:
         output = io.BytesIO()
         super().__init__(output, protocol=4)
         # The bytes of each tensor or array, or their range in the file, and whether they may be pinned.

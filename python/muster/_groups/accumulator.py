@@ -18,6 +18,7 @@ from muster._host.tree import Node
 from muster._results import Results
 from muster._tensors.checksum import to_integer
 from muster._tensors.dtensor import local, mesh_of
+from muster._types import Batch
 
 if TYPE_CHECKING:
     from muster._groups.step import GroupStep
@@ -41,7 +42,7 @@ class Accumulator:
         self.is_audited = self.is_recomputing = False
         self.checksums: list[tuple[int, int]] = []
 
-    def compute(self, shards: Sequence[int], step: "GroupStep") -> Iterator[Any]:
+    def compute(self, shards: Sequence[int], step: "GroupStep") -> Iterator[Batch]:
         """Yield this member's micro-batches of ``shards``."""
         for shard in shards:
             yield from self._compute_shard(shard, step)
@@ -50,7 +51,7 @@ class Accumulator:
         """Return a context for the code between the inner loop and the end of the step."""
         return nullcontext()
 
-    def _compute_shard(self, shard: int, step: "GroupStep") -> Iterator[Any]:
+    def _compute_shard(self, shard: int, step: "GroupStep") -> Iterator[Batch]:
         members = self._members
         first = shard * members.data_size
         own = first + members.coordinate
@@ -92,7 +93,7 @@ class Accumulator:
 
     def _run(
         self, step: "GroupStep", key: tuple[int, int], batch: MicroBatch, is_filler: bool, usual_size: int
-    ) -> Generator[Any, None, tuple[Results, float]]:
+    ) -> Generator[Batch, None, tuple[Results, float]]:
         """Run a micro-batch. Returns its results, and the part of its weight that the gradients still lack."""
         if not self.scales_losses:
             assert not is_filler, "a micro-batch with weight 0 needs loss scaling"
@@ -118,7 +119,7 @@ class Accumulator:
                 totals[index] = gradient if factor == 1 else gradient.mul_(factor)
 
 
-def _take_gradient(parameter: Any) -> Tensor:
+def _take_gradient(parameter: Tensor) -> Tensor:
     gradient = parameter.grad
     parameter.grad = None
     if mesh_of(gradient) is None:

@@ -12,6 +12,7 @@ from typing import Any
 
 from muster._host.rank import Rank
 from muster._serialize import dumps, loads
+from muster._types import JsonObject
 
 Command = dict[str, Any]
 
@@ -23,7 +24,7 @@ class Settings:
     num_shards: int
     not_finite: str | None
     audit_every: int | None
-    skip_policy: dict[str, Any] | None
+    skip_policy: JsonObject | None
     is_elastic: bool
     in_first_group: bool
     # This machine's address.
@@ -57,7 +58,7 @@ class Connection:
         """Send a status, and wait for the next command."""
         return self._call(status)
 
-    def check_step(self, query: dict[str, Any]) -> list[Any]:
+    def check_step(self, query: JsonObject) -> list[Any]:
         """Return the spike detector's next history, and its verdict."""
         return self._call([query])
 

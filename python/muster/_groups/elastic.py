@@ -31,6 +31,7 @@ from muster._internals import pytorch
 from muster._reduction.schedule import plan_additions
 from muster._results import Results
 from muster._tensors.dtensor import local
+from muster._types import Batch
 
 
 class ElasticAccumulator(Accumulator):
@@ -54,7 +55,7 @@ class ElasticAccumulator(Accumulator):
             parameter.register_post_accumulate_grad_hook(partial(self._after_reduce_scatter, index))
             parameter.requires_grad = requires_grad
 
-    def compute(self, shards: Sequence[int], step: GroupStep) -> Iterator[Any]:
+    def compute(self, shards: Sequence[int], step: GroupStep) -> Iterator[Batch]:
         for start in range(0, len(shards), self._members.size):
             yield from self._compute_together(shards[start : start + self._members.size], step)
 
@@ -68,7 +69,7 @@ class ElasticAccumulator(Accumulator):
         return torch.empty(*size, dtype=dtype, device=device)
 
     def __call__(
-        self, output_tensor: Tensor, input_tensor: Tensor, group: Any, op: Any, async_op: bool = False
+        self, output_tensor: Tensor, input_tensor: Tensor, group: dist.ProcessGroup, op: Any, async_op: bool = False
     ) -> None:
         """Exchange a module's gradients. FSDP makes ``.grad`` from the output, which is discarded unread."""
         assert self._backward is not None
@@ -83,7 +84,7 @@ class ElasticAccumulator(Accumulator):
         if self._backward is not None:
             raise refusal(f"a loss that uses {name} outside the model's forward pass", "compute that term in forward()")
 
-    def _compute_together(self, shards: Sequence[int], step: GroupStep) -> Iterator[Any]:
+    def _compute_together(self, shards: Sequence[int], step: GroupStep) -> Iterator[Batch]:
         """Compute each of ``shards`` on the member at its index. Members without work repeat that of another."""
         position = self._members.position
         data = step.read(shards[position]) if position < len(shards) else None
@@ -111,7 +112,7 @@ class ElasticAccumulator(Accumulator):
 
     def _run_pass(
         self, backward: "_BackwardPass", key: tuple[int, int], batch: MicroBatch, is_filler: bool = False
-    ) -> Generator[Any, None, Results]:
+    ) -> Generator[Batch, None, Results]:
         self._backward = backward
         with refusing_all_reduce():
             results = yield from backward.step.micro_batch(*key, batch, is_filler)
@@ -155,12 +156,12 @@ class _BackwardPass:
         # Sums of this member's own gradients, which trace a non-finite value to its shard.
         self.own_sums: list[Tensor] = []
 
-    def exchange(self, gradients: Tensor, group: Any) -> None:
+    def exchange(self, gradients: Tensor, group: dist.ProcessGroup) -> None:
         """Send each member its part of a module's gradients."""
         self._received = torch.empty_like(gradients).view(self._members.size, -1)
         dist.all_to_all_single(self._received.view(-1), self._outgoing(gradients), group=group)
 
-    def collect(self, index: int, parameter: Any) -> None:
+    def collect(self, index: int, parameter: Tensor) -> None:
         """Add up the next parameter's gradients. FSDP calls this in the order, and on the stream, of the exchange."""
         if index in self.gradients:
             raise gradient_refusal()

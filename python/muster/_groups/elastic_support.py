@@ -112,14 +112,18 @@ class UnavailableGradient(Tensor):
         return operators.without_storage(cls, like)
 
     @classmethod
-    def __torch_dispatch__(cls, func: Any, types: Any, args: Sequence[Any] = (), kwargs: Any = None) -> Any:
+    def __torch_dispatch__(
+        cls, func: Any, types: Sequence[type], args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
+    ) -> Any:
         raise gradient_refusal()
 
 
 class UpdateGuard(operators.TorchDispatchMode):
     """Raises an error for an operation on sharded tensors whose result depends on the number of their parts."""
 
-    def __torch_dispatch__(self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: Any = None) -> Any:
+    def __torch_dispatch__(
+        self, func: Any, types: Sequence[type], args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
+    ) -> Any:
         if func is torch.ops.c10d.allreduce_.default and args[0][0].is_floating_point():
             raise refusal("all_reduce of floating-point values", "use run.clip_grad_norm_, run.means or step.sums")
         result = func(*args, **(kwargs or {}))

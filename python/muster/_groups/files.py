@@ -237,7 +237,7 @@ def _optimizer_entries(
     return entries
 
 
-def _encode(name: str, value: Any, parameter: Tensor) -> tuple[str, Tensor]:
+def _encode(name: str, value: object, parameter: Tensor) -> tuple[str, Tensor]:
     """Return the form of a value in a parameter's optimizer state, and the tensor to store."""
     if not isinstance(value, Tensor):
         require_serializable(name, value)

@@ -3,7 +3,7 @@
 import zlib
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed as dist
@@ -21,6 +21,9 @@ from muster._loop.identity import FORCE_VARIABLE, Identity
 from muster._serialize import dumps
 from muster._state.experiment import INITIAL_WEIGHTS, Experiment
 from muster._tensors.dtensor import local
+
+if TYPE_CHECKING:
+    from torch.distributed.device_mesh import DeviceMesh
 
 # The length of a trial reduction. NCCL uses more of its rings for a longer one.
 _TRIAL_ELEMENTS_ON_CPU = 1 << 12
@@ -107,7 +110,7 @@ def _hash(tensors: Mapping[str, Tensor], layout: Layout) -> int:
     return sum(hash_term(name, local(tensors[name]), part.shape, part.offsets) for name, part in parts.items())
 
 
-def _trial_reduction(meshes: list[Any], device: torch.device, position: int) -> int:
+def _trial_reduction(meshes: list["DeviceMesh"], device: torch.device, position: int) -> int:
     """Return a checksum of sums over each dimension of the meshes, which reveals their order of addition."""
     length = _TRIAL_ELEMENTS_ON_CPU if device.type == "cpu" else _TRIAL_ELEMENTS_ON_GPU
     generator = torch.Generator().manual_seed(position)

@@ -4,13 +4,16 @@ import itertools
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 
 from muster._internals import distributed
 from muster._reduction.group import Group, GroupError
 from muster._serialize import dumps, loads
+
+if TYPE_CHECKING:
+    from torch.distributed.device_mesh import DeviceMesh
 
 # A message of up to this size, with its length, takes a single exchange.
 _HEAD_BYTES = 512
@@ -22,7 +25,7 @@ _connection_numbers = itertools.count()
 class Members:
     """The members of a replica group. Their messages use neither the program's process groups nor its GPU."""
 
-    def __init__(self, host: str, data_mesh: Any) -> None:
+    def __init__(self, host: str, data_mesh: "DeviceMesh | None") -> None:
         self.position = int(os.environ["RANK"])
         self.size = int(os.environ["WORLD_SIZE"])
         # The positions among which a shard's samples are split, including this one.
@@ -52,7 +55,7 @@ class Members:
                 " init_process_group or init_device_mesh, and before destroy_process_group"
             )
 
-    def gather(self, purpose: str, value: Any = None) -> list[Any]:
+    def gather(self, purpose: str, value: object = None) -> list[Any]:
         """Return the values of all members, by position. All must call this with the same ``purpose``."""
         body = dumps((purpose, value))
         data = (_LENGTH_BYTES + len(body)).to_bytes(_LENGTH_BYTES, "little") + body
@@ -77,7 +80,7 @@ class Members:
         return [output.numpy().tobytes() for output in outputs]
 
 
-def positions_in(mesh: Any) -> list[int]:
+def positions_in(mesh: "DeviceMesh") -> list[int]:
     """Return the positions of a device mesh's members, in row-major order."""
     return mesh.mesh.flatten().tolist()
 

@@ -2,7 +2,7 @@
 
 import hashlib
 import zlib
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
@@ -14,12 +14,13 @@ from muster._groups.fsdp import FsdpModules
 from muster._groups.layout import Layout
 from muster._internals import pytorch
 from muster._serialize import dumps, loads
-from muster._state.optimizers import OptimizerState
-from muster._state.state import State
+from muster._state.optimizers import OptimizerState, ScalarState
+from muster._state.state import State, Unfreezable
 from muster._state.structure import FrozenParameters
 from muster._state.weights import Baseline, tensor_fingerprints
 from muster._tensors.dtensor import local, mesh_of
 from muster._tensors.memory import allocate_vector, as_integers, is_on_device
+from muster._types import StateDict
 
 # The space for an appendix, in addition to what it reserves.
 _APPENDIX_BYTES = 1 << 20
@@ -52,7 +53,9 @@ class _OptimizerSettings(OptimizerState):
                 " support; create all groups first, and declare frozen parameters with muster.Run(..., unfreeze=[...])"
             )
 
-    def load(self, is_present: Any, scalars: Any, groups: Sequence[dict[str, Any]], added: Any) -> None:
+    def load(
+        self, is_present: Sequence[int], scalars: ScalarState, groups: Sequence[dict[str, Any]], added: list[list[int]]
+    ) -> None:
         self._load_groups(groups)
 
 
@@ -61,7 +64,9 @@ class GroupState(State):
 
     _optimizer_type = _OptimizerSettings
 
-    def __init__(self, parts: Sequence[Any], reserve_bytes: int, unfreeze: Any) -> None:
+    def __init__(
+        self, parts: Sequence[object], reserve_bytes: int, unfreeze: Unfreezable | Iterable[Unfreezable]
+    ) -> None:
         self.fsdp = FsdpModules(parts)
         self.fsdp.reshard()
         super().__init__(parts, reserve_bytes, unfreeze)
@@ -113,7 +118,7 @@ class GroupState(State):
         self._appendix_bytes = appendix.encode(_APPENDIX_BYTES + appendix.reserve_bytes) if appendix else b""
         self._buffer_snapshot = self.buffers.snapshot()
 
-    def saved_objects(self) -> dict[str, Any]:
+    def saved_objects(self) -> StateDict:
         """Return everything except the tensors, as of the last :meth:`save`."""
         return {
             "stage": self.stage,
@@ -124,7 +129,7 @@ class GroupState(State):
             "journal": self._journal.contents() if self._journal else b"",
         }
 
-    def load_objects(self, objects: dict[str, Any]) -> None:
+    def load_objects(self, objects: StateDict) -> None:
         """Restore the result of :meth:`saved_objects`, once the tensors have been restored."""
         self.progress = Progress(**objects["progress"])
         self.means, self.evaluation = loads(objects["metrics"])

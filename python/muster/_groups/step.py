@@ -25,6 +25,7 @@ from muster._replay.session import REPLAY
 from muster._results import Results
 from muster._tensors.checksum import to_integer
 from muster._tensors.dtensor import whole
+from muster._types import Batch
 
 
 class GroupStep(Step):
@@ -74,7 +75,7 @@ class GroupStep(Step):
 
     def micro_batch(
         self, slice_number: int, number: int, micro_batch: MicroBatch, is_filler: bool = False
-    ) -> Generator[Any, None, Results]:
+    ) -> Generator[Batch, None, Results]:
         """Yield one micro-batch. A filler only takes part in the other members' collectives, and has no results."""
         context = self._context
         versions = self._versions()
@@ -129,7 +130,7 @@ class GroupStep(Step):
             context.reads.add(torch.stack(operators.norm_of_each(list(gradients))), check)
         self._unreported.append((number, data.digest, results))
 
-    def _inner_loop(self) -> Iterator[Any]:
+    def _inner_loop(self) -> Iterator[Batch]:
         if self._gradients.are_parameters_modified():
             raise RuntimeError(
                 "parameters were changed before the inner loop, which a replica group would repeat after a failure;"

@@ -1,7 +1,7 @@
 """Errors for programs that a replica group cannot train correctly. All members raise the same one."""
 
 from collections.abc import Iterator
-from typing import Any
+from typing import TYPE_CHECKING
 
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
@@ -17,8 +17,11 @@ from muster._state.optimizer_modes import find_modes
 from muster._state.optimizer_slots import parameters_of
 from muster._tensors.dtensor import mesh_of
 
+if TYPE_CHECKING:
+    from torch.distributed.device_mesh import DeviceMesh
 
-def check_support(state: GroupState, members: Members, data_mesh: Any, is_elastic: bool) -> None:
+
+def check_support(state: GroupState, members: Members, data_mesh: "DeviceMesh | None", is_elastic: bool) -> None:
     """Raise an error for the first problem of any member."""
     problems = [*_mesh_problems(state, members, data_mesh), *_part_problems(state)]
     if is_elastic and not problems:
@@ -31,7 +34,7 @@ def check_support(state: GroupState, members: Members, data_mesh: Any, is_elasti
         raise ValueError(f"data_mesh has the sizes {sizes} on different members; pass the same dimension on all")
 
 
-def _mesh_problems(state: GroupState, members: Members, data_mesh: Any) -> Iterator[str]:
+def _mesh_problems(state: GroupState, members: Members, data_mesh: "DeviceMesh | None") -> Iterator[str]:
     for mesh in [*state.meshes, data_mesh]:
         if mesh is not None and mesh.get_coordinate() is None:
             yield (

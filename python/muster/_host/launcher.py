@@ -10,6 +10,8 @@ from typing import Any
 
 import torch
 
+from muster._types import JsonObject
+
 # The maximum time to wait for `muster run` to restart the program. It does so only after a rank on the first node has
 # written the report file.
 _RELAUNCH_TIMEOUT_S = 3600
@@ -55,7 +57,7 @@ def diff_plan() -> str | None:
     return os.environ.get("MUSTER_DIFF_PLAN")
 
 
-def bench_plan() -> dict[str, Any]:
+def bench_plan() -> JsonObject:
     """Return the plan for this run if ``muster bench`` has started it, and otherwise an empty one."""
     return json.loads(os.environ.get("MUSTER_BENCH_PLAN") or "{}")
 

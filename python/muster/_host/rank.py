@@ -18,6 +18,7 @@ from torch import Tensor
 from muster._host.launcher import require_ranks
 from muster._host.tree import parent_and_sibling
 from muster._tensors.memory import create_file, map_file
+from muster._types import JsonObject
 
 # The actions that a host can request. The values are part of the wire protocol.
 COMPUTE, UPDATE, LOAD_STATE, FINISH, EVALUATE, EVALUATED, COMBINE, COMMAND, CONTINUE = range(1, 10)
@@ -46,7 +47,7 @@ class Status:
     """The state of the program between shards. ``fields`` match the rank's Rust struct ``Status``."""
 
     metrics: dict[str, float] = field(default_factory=dict)
-    fields: dict[str, Any] = field(default_factory=dict)
+    fields: JsonObject = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -76,9 +77,9 @@ class Endpoint(Protocol):
     # The job's `train.not_finite`, if it is set.
     not_finite: str | None
     # The rank's `SkipPolicy`, or None if the host does not detect spikes.
-    skip_policy: dict[str, Any] | None
+    skip_policy: JsonObject | None
 
-    def check_step(self, query: dict[str, Any]) -> list[Any]: ...
+    def check_step(self, query: JsonObject) -> list[Any]: ...
 
 
 class Host(Endpoint, Protocol):
@@ -90,7 +91,7 @@ class Host(Endpoint, Protocol):
     # The step of the state in `memory`, or None if it holds no state yet.
     step: int | None
     # The settings for keeping the state on the device, or None if `memory` is to have a copy after every step.
-    resident: dict[str, Any] | None
+    resident: JsonObject | None
 
     def request(self, step: int, result: ShardResult | Status) -> Reply: ...
 
@@ -114,7 +115,7 @@ class Rank:
     # A rank serves only one connection.
     is_connected = False
 
-    def __init__(self, address: str, hello: dict[str, Any], length: int) -> None:
+    def __init__(self, address: str, hello: JsonObject, length: int) -> None:
         self._connection = socket.socket(socket.AF_UNIX)
         self.sockets = [self._connection]
         self._connection.connect("\0" + address)
@@ -125,8 +126,8 @@ class Rank:
         if welcome.get("version", 0) < _VERSION:
             raise SystemExit("the muster command is older than this Python package; install the same version of both")
         self.not_finite: str | None = welcome["not_finite"]
-        self.skip_policy: dict[str, Any] | None = welcome.get("skip_policy")
-        self.resident: dict[str, Any] | None = welcome.get("resident")
+        self.skip_policy: JsonObject | None = welcome.get("skip_policy")
+        self.resident: JsonObject | None = welcome.get("resident")
         self._pid = os.getpid()
         self.num_shards: int = welcome["num_shards"]
         self.step: int | None = welcome["step"]
@@ -151,7 +152,7 @@ class Rank:
             payloads.append(body[start:end])
         return Reply(action, shard, step, bool(is_first), payloads)
 
-    def check_step(self, query: dict[str, Any]) -> list[Any]:
+    def check_step(self, query: JsonObject) -> list[Any]:
         """Return the spike detector's next history, and its verdict."""
         return self.request(query["step"] - 1, Status(fields={"query": query})).details
 
@@ -200,8 +201,8 @@ class InProcessHost:
         # The buffers of partial sums that are no longer needed. Reusing them avoids page faults.
         self._free_buffers: list[Tensor] = []
         self.not_finite: str | None = None
-        self.skip_policy: dict[str, Any] | None = None
-        self.resident: dict[str, Any] | None = None
+        self.skip_policy: JsonObject | None = None
+        self.resident: JsonObject | None = None
         self._payloads: list[bytes] = []
 
     def request(self, step: int, result: ShardResult | Status) -> Reply:
@@ -222,7 +223,7 @@ class InProcessHost:
             return Reply(COMPUTE, result.shard + 1)
         return Reply(UPDATE, payloads=self._payloads)
 
-    def check_step(self, query: dict[str, Any]) -> list[Any]:
+    def check_step(self, query: JsonObject) -> list[Any]:
         raise AssertionError("only a rank detects spikes")
 
     def report_loop_exit(self, step: int, status: Status) -> None:
@@ -259,7 +260,7 @@ class InProcessHost:
         return self._free_buffers.pop().copy_(values) if self._free_buffers else values.clone()
 
 
-def create_host(hello: dict[str, Any], num_shards: int, num_elements: int, length: int) -> Host:
+def create_host(hello: JsonObject, num_shards: int, num_elements: int, length: int) -> Host:
     """Connect to the rank that started this program, or return an in-process host if there is none."""
     address = os.environ.get("MUSTER_PROGRAM")
     if address:

@@ -26,6 +26,7 @@ from muster._results import Results, add, concatenate, means, sums, to_transfera
 from muster._scan.schedule import is_due
 from muster._tensors.dtensor import whole
 from muster._tensors.memory import is_on_device
+from muster._types import Batch
 
 # The maximum serialized size of the values of `add` and `gather` for all shards of a step.
 MAX_EXCHANGED_BYTES = 32 << 20
@@ -180,7 +181,7 @@ class Step:
             )
         yield from self._inner_loop()
 
-    def _inner_loop(self) -> Iterator[Any]:
+    def _inner_loop(self) -> Iterator[Batch]:
         PROFILER.enter(MUSTER)
         if self._gradients.are_parameters_modified():
             self._context.warnings.warn(
@@ -214,7 +215,7 @@ class Step:
         self._context.hooks.after_report()
         return action
 
-    def _compute(self, shard: int, plan: Mapping[str, Any] | None) -> Generator[Any, None, ShardResult]:
+    def _compute(self, shard: int, plan: Mapping[str, Any] | None) -> Generator[Batch, None, ShardResult]:
         """Yield the micro-batches of a shard, and leave the sum of their gradients with the exchange."""
         context = self._context
         state = self._context.state
@@ -403,10 +404,10 @@ class Step:
     def _is_last_round(self) -> bool:
         return self._round_number + 1 == len(self._phase.rounds)
 
-    def _versions(self) -> list[Any]:
+    def _versions(self) -> list[object]:
         return [self._gradients.num_optimizer_steps, *self._context.state.versions()]
 
-    def _require_unchanged(self, versions: list[Any]) -> None:
+    def _require_unchanged(self, versions: list[object]) -> None:
         if self._versions() != versions:
             advice = self._context.warnings.advice.get(
                 "inner change",

@@ -8,7 +8,6 @@ import signal
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from pathlib import Path
-from typing import Any
 
 from muster._data.phases import PhaseSchedule
 from muster._data.sources import IndexedSource, IterableSource
@@ -17,6 +16,7 @@ from muster._probe.recorder import Recorder
 from muster._probe.split import SplitMeasurement, has_drawn_since_seeding
 from muster._probe.variables import describe_variables
 from muster._state.state import State
+from muster._types import Batch
 
 
 class Probe(Recorder):
@@ -64,7 +64,7 @@ class Probe(Recorder):
             self._split.record_read(self._schedule.phases[self._schedule.number].source)
 
     @contextmanager
-    def micro_batch(self, shard: int, number: int, batch: Any, num_samples: int) -> Iterator[None]:
+    def micro_batch(self, shard: int, number: int, batch: Batch, num_samples: int) -> Iterator[None]:
         """Record a micro-batch, and kill this process after computing it if that is planned."""
         measuring = self._split.micro_batch(batch, num_samples) if self._split else nullcontext()
         with super().micro_batch(shard, number, batch, num_samples), measuring:

@@ -9,13 +9,13 @@ A step is measured from the end of one reduction to the end of the next, because
 from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any
 
 import torch
 
 from muster._probe.records import Records
 from muster._state.state import State
 from muster._tensors.timestamps import Timestamp, record_timestamp
+from muster._types import JsonObject
 
 DATA = "data"
 COMPUTING = "compute"
@@ -38,7 +38,7 @@ class Profiler:
         # The current part. An assignment also applies to the time since the last `enter`.
         self.part = MUSTER
 
-    def start(self, plan: dict[str, Any], state: State, num_shards: int) -> None:
+    def start(self, plan: JsonObject, state: State, num_shards: int) -> None:
         """Begin to measure."""
         self._timeline = _Timeline(plan, state, num_shards)
 
@@ -78,7 +78,7 @@ class Profiler:
 class _Timeline:
     """Consecutive spans of time. They are read once the device has passed them, so that measuring adds no wait."""
 
-    def __init__(self, plan: dict[str, Any], state: State, num_shards: int) -> None:
+    def __init__(self, plan: JsonObject, state: State, num_shards: int) -> None:
         self.records = Records(plan["folder"])
         self.last_step = plan["last_step"]
         self._state = state

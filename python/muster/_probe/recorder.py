@@ -9,6 +9,7 @@ from muster._probe.records import Records
 from muster._probe.values import describe_all
 from muster._state.settings import groups_of
 from muster._state.state import State
+from muster._types import Batch
 
 
 class Recorder:
@@ -59,7 +60,7 @@ class Recorder:
         """Observe that a shard was read."""
 
     @contextmanager
-    def micro_batch(self, shard: int, number: int, batch: Any, num_samples: int) -> Iterator[None]:
+    def micro_batch(self, shard: int, number: int, batch: Batch, num_samples: int) -> Iterator[None]:
         """Record a micro-batch."""
         place = f" of shard {shard}" + (f", micro-batch {number}" if number else "")
         self._write_values(self._step, "data", [("batch", batch)], suffix=place)

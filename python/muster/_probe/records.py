@@ -4,7 +4,7 @@ import json
 import logging
 import os
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import NoReturn
 
 
 class Records:
@@ -14,7 +14,7 @@ class Records:
         self._path = Path(folder, f"{os.getpid()}.jsonl")
         logging.getLogger("muster").addFilter(self._record_warning)
 
-    def write(self, kind: str, **fields: Any) -> None:
+    def write(self, kind: str, **fields: object) -> None:
         """Append a record."""
         with open(self._path, "a") as file:
             file.write(json.dumps({kind: fields}) + "\n")

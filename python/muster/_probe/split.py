@@ -21,6 +21,7 @@ from muster._internals.library import Patch
 from muster._probe.values import leaves
 from muster._random import seed
 from muster._state.state import State
+from muster._types import Batch
 
 _SKETCH_LENGTH = 16
 
@@ -63,7 +64,7 @@ class SplitMeasurement:
             self._is_data_random |= bool(OwnedGenerators(loader.collate_fn).states())
 
     @contextmanager
-    def micro_batch(self, batch: Any, num_samples: int) -> Iterator[None]:
+    def micro_batch(self, batch: Batch, num_samples: int) -> Iterator[None]:
         """Return the context in which the program computes a micro-batch."""
         for _, leaf in leaves("", batch):
             if isinstance(leaf, Tensor):

@@ -19,7 +19,7 @@ _MAX_NAMED_ITEMS = 32
 _MAX_DEPTH = 6
 
 
-def describe(value: Any) -> str | None:
+def describe(value: object) -> str | None:
     """Return a number or a short string as text, and a tensor or generator as a checksum. Other types give None."""
     if isinstance(value, numpy.generic):
         value = value.item()
@@ -35,7 +35,7 @@ def describe(value: Any) -> str | None:
     return None
 
 
-def describe_all(name: str, value: Any) -> dict[str, str]:
+def describe_all(name: str, value: object) -> dict[str, str]:
     """Describe the values in nested containers by their paths. Many values are summarized by one checksum."""
     texts = {path: text for path, leaf in leaves(name, value) if (text := describe(leaf)) is not None}
     if len(texts) == 1 and name in texts:
@@ -44,7 +44,7 @@ def describe_all(name: str, value: Any) -> dict[str, str]:
     return {**texts, **summary} if len(texts) <= _MAX_NAMED_ITEMS else summary
 
 
-def leaves(name: str, value: Any, depth: int = _MAX_DEPTH) -> Iterator[tuple[str, Any]]:
+def leaves(name: str, value: object, depth: int = _MAX_DEPTH) -> Iterator[tuple[str, Any]]:
     """Yield the values in nested containers, with their paths."""
     if is_dataclass(value):
         value = {field: getattr(value, field, None) for field in value.__dataclass_fields__}

@@ -40,7 +40,7 @@ class _Search:
         # The names of the values for which the script is responsible. The internals of libraries are only searched.
         self.own = set(variables)
 
-    def expand(self, name: str, value: Any) -> Iterator[Named]:
+    def expand(self, name: str, value: object) -> Iterator[Named]:
         if id(value) in self.saved:
             return
         if kind_of(value) is Kind.CONTAINER:

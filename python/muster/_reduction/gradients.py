@@ -23,6 +23,7 @@ from muster._state.weights import set_gradient
 from muster._tensors.dtensor import local
 from muster._tensors.host_reads import HostReads
 from muster._tensors.memory import is_on_device
+from muster._types import JsonObject
 
 _MAX_LISTED_SAMPLES = 8
 
@@ -73,7 +74,7 @@ class Gradients:
         self._optimizer_states = state.optimizer_states
         self._policy = "scaler" if state.grad_scaler else not_finite
         self._scaler = state.grad_scaler
-        self._verdict: dict[str, Any] = {}
+        self._verdict: JsonObject = {}
         self._is_skipping = self._needs_exact_norms = False
         self._optimizers = state.optimizers
         self._learning_rate: float | None = None
@@ -223,7 +224,7 @@ class Gradients:
         for number, optimizer in enumerate(self._optimizers):
             _wrap_step(optimizer, partial(self._step_unless_skipping, number))
 
-    def follow(self, verdict: dict[str, Any]) -> None:
+    def follow(self, verdict: JsonObject) -> None:
         """Carry out the rank's verdict on this step."""
         self._verdict = verdict
         self._is_skipping = bool(verdict.get("skipped"))
@@ -235,7 +236,7 @@ class Gradients:
             if parameter.grad is not None:
                 local(parameter.grad).zero_()
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> JsonObject:
         """Return the fields of the rank's status that describe this step's gradient."""
         # The program or its GradScaler may have skipped the update by itself.
         was_skipped = self.not_finite is not None and (self._policy != "stop" or not self._stepped_optimizers)

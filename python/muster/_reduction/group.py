@@ -196,7 +196,7 @@ class Group:
         return nccl.Communicator(self._device, store, self.rank, self.size, _NO_TIMEOUT, on_error=self.abort)
 
 
-def open_store(address: str) -> Any:
+def open_store(address: str) -> "dist.Store":
     """Connect to the rank's key-value store."""
     name, _, port = address.rpartition(":")
     store = dist.TCPStore(name.strip("[]"), int(port), is_master=False, timeout=_STORE_TIMEOUT)

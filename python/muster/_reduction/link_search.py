@@ -8,9 +8,9 @@ from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import cache
-from typing import Any
 
 import torch
+import torch.distributed as dist
 
 from muster._reduction import nccl
 from muster._reduction.group import Group, GroupError, gather_hosts, open_store
@@ -86,7 +86,7 @@ class LinkSearch:
         finally:
             self._has_ended.set()
 
-    def _run_trial(self, store: Any, rank: int, members: list[int]) -> bool:
+    def _run_trial(self, store: "dist.Store", rank: int, members: list[int]) -> bool:
         """Return whether ``members`` can form a group and exchange data."""
         self._num_trials += 1
         key = f"trial/{self._num_trials}"
@@ -110,7 +110,7 @@ class LinkSearch:
             if group is not None:
                 group.abort()
 
-    def _count(self, store: Any, key: str, votes: list[int], minimum: int) -> int:
+    def _count(self, store: "dist.Store", key: str, votes: list[int], minimum: int) -> int:
         """Add ``votes`` to a shared counter as they arrive, and return its value once it has reached ``minimum``."""
         while not self._has_ended.wait(_POLL_INTERVAL_S):
             if (total := store.add(key, votes.pop() if votes else 0)) >= minimum:

@@ -48,7 +48,7 @@ class Communicator:
     def __init__(
         self,
         device: torch.device,
-        store: Any,
+        store: "dist.Store",
         rank: int,
         size: int,
         timeout: timedelta,

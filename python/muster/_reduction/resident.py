@@ -6,7 +6,7 @@ The commands are defined in the rank's Rust module ``attached::commands``.
 import struct
 from collections.abc import Callable, Sequence
 from itertools import zip_longest
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -17,6 +17,7 @@ from muster._reduction.group import AbortListener, Group, GroupError, backend_pr
 from muster._reduction.link_search import LinkSearch
 from muster._state.sharding import NUM_SEGMENTS
 from muster._state.state import State
+from muster._types import JsonObject
 
 
 def resident_problem(state: State) -> str | None:
@@ -33,7 +34,7 @@ class Resident:
         self,
         state: State,
         exchange: GroupExchange,
-        settings: dict[str, Any],
+        settings: JsonObject,
         use_host_copy: Callable[[], None],
         pause_update: Callable[[int], None],
     ) -> None:
@@ -67,7 +68,7 @@ class Resident:
         self._pause_update(self._num_pauses)
         self._updated = ()
 
-    def execute(self, command: dict[str, Any]) -> ShardResult | Status:
+    def execute(self, command: JsonObject) -> ShardResult | Status:
         """Run a command, and return the response to it."""
         name = command["name"]
         fields = {}
@@ -102,14 +103,14 @@ class Resident:
         self._listener.release()
         self.exchange.free()
 
-    def _connect(self, command: dict[str, Any]) -> None:
+    def _connect(self, command: JsonObject) -> None:
         group = Group(self._state.device, command["generation"], command["rank"], command["size"])
         self._listener.watch(group)
         self.exchange.cancel()
         self.exchange.group = group
         group.connect(command["store"], self._host)
 
-    def _find_bad_link(self, command: dict[str, Any]) -> list[int]:
+    def _find_bad_link(self, command: JsonObject) -> list[int]:
         search = LinkSearch(self._state.device, command["generation"], command["store"], self._host)
         self._listener.watch(search)
         self.exchange.cancel()

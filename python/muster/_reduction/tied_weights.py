@@ -10,13 +10,16 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor, nn
 
 from muster._internals import pytorch
 from muster._reduction.gradient_area import Area
+
+if TYPE_CHECKING:
+    from torch.autograd.graph import Node
 
 _MIN_BYTES = 32 << 20
 # The graph of a linear layer has at most a reshape and a product above the transpose of its weight.
@@ -51,7 +54,7 @@ def summing_in_place(layers: Sequence[nn.Linear], area: Area | None) -> Iterator
         yield
 
 
-def _on_forward(hooks: ExitStack, area: Area | None, layer: nn.Linear, _: Any, output: Any) -> None:
+def _on_forward(hooks: ExitStack, area: Area | None, layer: nn.Linear, _: object, output: Any) -> None:
     # `torch.compile` traces this hook, and cannot inspect the graph.
     if torch.compiler.is_compiling():
         return
@@ -68,14 +71,14 @@ def _on_forward(hooks: ExitStack, area: Area | None, layer: nn.Linear, _: Any, o
         nodes = [parent for node in nodes for parent, _ in node.next_functions if parent]
 
 
-def _drop_view_base(gradients: Sequence[Any], _: Any) -> tuple[Any, ...]:
+def _drop_view_base(gradients: Sequence[Any], _: object) -> tuple[Any, ...]:
     # Unlike a view, the result of `.data` does not keep the base tensor alive.
     return tuple(
         gradient.data if type(gradient) is Tensor and not gradient.requires_grad else gradient for gradient in gradients
     )
 
 
-def _move_to_area(area: Area, accumulator: Any, gradients: Sequence[Any], _: Any) -> tuple[Tensor] | None:
+def _move_to_area(area: Area, accumulator: "Node", gradients: Sequence[Any], _: object) -> tuple[Tensor] | None:
     (gradient,) = gradients
     if torch.compiler.is_compiling() or torch.is_grad_enabled() or type(gradient) is not Tensor or gradient.is_sparse:
         return None
@@ -85,7 +88,7 @@ def _move_to_area(area: Area, accumulator: Any, gradients: Sequence[Any], _: Any
     return None if target is None else (target.copy_(gradient),)
 
 
-def _only_becomes_grad(accumulator: Any) -> bool:
+def _only_becomes_grad(accumulator: "Node") -> bool:
     """Return whether this backward pass sets a weight's ``.grad``, and gives the tensor to no code that may keep it."""
     weight = accumulator.variable
     # The area has one hook of its own.

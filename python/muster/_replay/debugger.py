@@ -33,7 +33,7 @@ class _Debugger(pdb.Pdb):
 def stop_in_user_code(folder: Path, header: str) -> None:
     """Stop at the next line outside the libraries. If there is none before the model's ``forward``, stop there."""
 
-    def trace(frame: FrameType, event: str, argument: Any) -> Any:
+    def trace(frame: FrameType, event: str, argument: object) -> Any:
         file = frame.f_code.co_filename
         is_library = file.startswith(_LIBRARY_PREFIXES) or "-packages/" in file
         if is_library and frame.f_code.co_name != "forward":

@@ -15,7 +15,7 @@ from muster._state.optimizer_slots import parameters_of
 from muster._tensors.memory import is_on_device
 
 
-def is_from_bitsandbytes(value: Any) -> bool:
+def is_from_bitsandbytes(value: object) -> bool:
     """Return whether a value's class, or one of its bases, belongs to bitsandbytes."""
     return any(base.__module__.startswith("bitsandbytes.") for base in type(value).__mro__)
 

@@ -47,7 +47,7 @@ def sketch(tensor: Tensor) -> Tensor:
     return total.cpu().double()
 
 
-def fingerprint(value: Any) -> Fingerprint:
+def fingerprint(value: object) -> Fingerprint:
     """Return the fingerprint of nested tensors, arrays, images, numbers and strings.
 
     Strings beside an array are left out: they are usually paths and IDs, which may change while the data does not.
@@ -133,7 +133,7 @@ def _tensor_leaves(tensor: Tensor) -> Iterator[Tensor | bytes]:
         yield from (chunk.cpu().numpy().tobytes() for chunk in tensor.reshape(-1).split(16 * _CHUNK))
 
 
-def _items(value: Any) -> list[Any]:
+def _items(value: object) -> list[Any]:
     if isinstance(value, Mapping):
         return [value[key] for key in sorted(value, key=str)]
     if isinstance(value, list | tuple):

@@ -19,7 +19,7 @@ def protect_from_swaps(weights: Iterable[Weight]) -> None:
         _patch(average)
 
 
-def space_for_averages(objects: Iterable[Any]) -> int:
+def space_for_averages(objects: Iterable[object]) -> int:
     """Return the bytes for the moving averages among ``objects``, and for the weights that they store during a swap."""
     averages = [each for each in objects if isinstance(each, _average_class() or ())]
     return 2 * sum(tensor.numel() * tensor.element_size() for each in averages for tensor in each.shadow_params)

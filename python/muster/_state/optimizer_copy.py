@@ -46,7 +46,7 @@ def copy_optimizer(optimizer: Optimizer, memo: dict[int, Any], fetched: list[str
     return trial
 
 
-def _prepare_memo(root: Any, memo: dict[int, Any]) -> None:
+def _prepare_memo(root: object, memo: dict[int, Any]) -> None:
     """Choose the copies of the values that ``deepcopy`` cannot or should not copy."""
 
     def expand(name: str, value: object) -> Iterable[Named]:

@@ -329,7 +329,7 @@ class OptimizerState:
                     self.optimizer.state[parameter] = {key: view.zero_() for key, (_, view) in parameter_slots.items()}
 
 
-def reject_wrappers(parts: Sequence[Any]) -> None:
+def reject_wrappers(parts: Sequence[object]) -> None:
     """Raise an error for a part that stands in for an optimizer, and whose state could not be restored."""
     has_optimizer = any(isinstance(part, Optimizer) for part in parts)
     for part in parts:

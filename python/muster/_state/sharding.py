@@ -46,7 +46,7 @@ class Piece(NamedTuple):
 class _Sharded:
     """Stands for a sharded tensor in ``optimizer.state``, and refuses every use."""
 
-    def _refuse(self, *_: Any) -> NoReturn:
+    def _refuse(self, *_: object) -> NoReturn:
         raise RuntimeError(
             "the optimizer's state is sharded across ranks, so the program cannot read or save it; save only the model,"
             " because Muster's own checkpoints have the whole state, or run without --shard-optimizer"
@@ -154,7 +154,10 @@ class OptimizerShards:
                 }
 
     def step(
-        self, original: Callable[[], Any], as_float32: Callable[[], AbstractContextManager[None]], closure: Any = None
+        self,
+        original: Callable[[], Any],
+        as_float32: Callable[[], AbstractContextManager[None]],
+        closure: Callable[[], Any] | None = None,
     ) -> Any:
         """Run ``original``, the optimizer's step, on the held pieces. Then gather all other pieces."""
         if pytorch.has_step_hooks(self._optimizer):

@@ -39,6 +39,7 @@ from muster._state.structure import FrozenParameters, ModuleMembers
 from muster._state.weights import Baseline, Weight, create_weight, discarding_changes
 from muster._tensors.memory import is_on_device, map_file, num_values, release_freed_memory, reserve_heap, split
 from muster._tensors.placement import device_bytes, place_like
+from muster._types import StateDict
 
 Unfreezable: TypeAlias = nn.Module | Tensor
 
@@ -47,9 +48,9 @@ Unfreezable: TypeAlias = nn.Module | Tensor
 class Stateful(Protocol):
     """An object whose state can be saved and loaded, such as a learning rate scheduler."""
 
-    def state_dict(self) -> dict[str, Any]: ...
+    def state_dict(self) -> StateDict: ...
 
-    def load_state_dict(self, state_dict: dict[str, Any]) -> Any: ...
+    def load_state_dict(self, state_dict: StateDict) -> Any: ...
 
 
 class State:
@@ -322,7 +323,7 @@ class State:
         self.save()
         self.copy_to_host()
 
-    def _load_fields(self, saved: dict[str, Any]) -> None:
+    def _load_fields(self, saved: StateDict) -> None:
         """Restore the values that :meth:`_serialize` has written."""
         order: dict[str, int] = saved["order"]
         for name, number in self.order.items():
@@ -369,7 +370,7 @@ class State:
         private = split(map_file(memory_file, is_shared=False)[self._offset :], self._layout[: len(self._weights)])
         return discarding_changes(self._weights, private, self.frozen, self.optimizers, baseline)
 
-    def versions(self) -> list[Any]:
+    def versions(self) -> list[object]:
         """Return values that change whenever a parameter or ``values`` is modified, or a scheduler steps."""
         counters = [pytorch.tensor_version(parameter) for _, parameter in self.parameters]
         counters += [getattr(part, "last_epoch", 0) for part in self.others]
@@ -422,7 +423,7 @@ class State:
         self._frozen_values.check(self.scans.is_full)
         self._members.check()
 
-    def _load_parts(self, saved: dict[str, Any]) -> None:
+    def _load_parts(self, saved: StateDict) -> None:
         """Load the optimizers and the other parts, applying any settings that have changed since they were saved."""
         added = saved.get("added_groups", [[] for _ in saved["groups"]])
         num_groups = [
@@ -446,7 +447,7 @@ class State:
             other.load_state_dict(state_dict)
         self._settings.reschedule()
 
-    def _place_objects(self, saved: dict[str, Any]) -> None:
+    def _place_objects(self, saved: StateDict) -> None:
         """Move each loaded tensor to the device if the program has its current value there.
 
         The devices are not saved: a ``load_state_dict`` may move tensors, and the ranks' states would then differ.
@@ -510,7 +511,7 @@ def _parameters_in(unfreeze: Unfreezable | Iterable[Unfreezable]) -> dict[int, T
     return {id(parameter): parameter for parameter in parameters}
 
 
-def _is_adapter(part: Any) -> bool:
+def _is_adapter(part: object) -> bool:
     return isinstance(getattr(part, "appendix", None), Appendix)
 
 

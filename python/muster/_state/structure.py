@@ -110,7 +110,7 @@ class FrozenParameters:
         return [as_integers(torch.cat(views)) for views in self._batches.values()]
 
 
-def _is_stateless(member: Any) -> bool:
+def _is_stateless(member: object) -> bool:
     """Return whether a member is a module without tensors or submodules, such as an activation function."""
     return isinstance(member, nn.Module) and not (
         pytorch.own_parameters(member) or pytorch.own_buffers(member) or pytorch.own_submodules(member)

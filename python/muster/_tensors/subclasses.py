@@ -27,7 +27,7 @@ class Wrapper(NamedTuple):
         return self.kind.__tensor_unflatten__(inner, self.context, self.shape, self.strides)
 
 
-def is_wrapper(value: Any) -> bool:
+def is_wrapper(value: object) -> bool:
     """Return whether a value is a tensor that wraps others."""
     return type(value) is not Tensor and hasattr(type(value), "__tensor_flatten__")
 

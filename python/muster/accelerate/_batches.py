@@ -12,6 +12,7 @@ from torch import Tensor
 from muster._loop.step import Step
 from muster._random import seed
 from muster._state.weights import set_gradient
+from muster._types import Batch
 from muster.accelerate import _internals as internals
 from muster.accelerate._monitor import Monitor
 from muster.accelerate._run import ScriptRun
@@ -47,11 +48,11 @@ class Batches:
         # Whether this process has computed other batches than those of one shard in whole epochs.
         self.differs_from_stock = bool(run.current and run.current.index)
         self._on_backward: Callable[..., None] = self._contribute
-        self._micro_batches: Iterator[Any] = iter(())
+        self._micro_batches: Iterator[Batch] = iter(())
         self._batch = _NO_BATCH
         self._seed = 0
 
-    def train(self) -> Generator[Any, None, None]:
+    def train(self) -> Generator[Batch, None, None]:
         """Yield the remaining batches of the epoch. Its last step stays open for the code that follows the loop."""
         run = self._run
         monitor = self._monitor
@@ -64,7 +65,7 @@ class Batches:
                     return
                 run.end_step()
 
-    def replay(self, problem: str = "") -> Generator[Any, None, None]:
+    def replay(self, problem: str = "") -> Generator[Batch, None, None]:
         """Yield one placeholder, which defines the variables of the loop's body. ``problem`` forbids training on it."""
 
         def ignore(loss: Tensor, **options: Any) -> None:
@@ -89,7 +90,7 @@ class Batches:
             )
         self._on_backward(loss, **options)
 
-    def _batches_of(self, step: Step) -> Iterator[Any]:
+    def _batches_of(self, step: Step) -> Iterator[Batch]:
         self._micro_batches = iter(step)
         self._on_backward = self._contribute
         self._advance()

@@ -9,9 +9,11 @@ from pathlib import Path
 from typing import Any
 
 import accelerate
+from accelerate import Accelerator
 
 from muster._adapter.main_process import is_first, warn
 from muster._adapter.staging import remove_abandoned, staging_folder
+from muster._types import StrPath
 from muster.accelerate import _internals as internals
 from muster.accelerate._run import Position
 
@@ -23,7 +25,7 @@ _STAGING_PREFIX = ".muster-partial-"
 class Checkpoints:
     """Writes and reads the folders of ``save_state``. ``progress`` returns the current position."""
 
-    def __init__(self, accelerator: Any, progress: Callable[[], Position]) -> None:
+    def __init__(self, accelerator: Accelerator, progress: Callable[[], Position]) -> None:
         self._accelerator = accelerator
         self._progress = progress
         # The last checkpoint that this process has left to the main one.
@@ -55,7 +57,7 @@ class Checkpoints:
             if position == self._progress() and _read_position(folder) != position:
                 self._write(folder, options)
 
-    def load(self, input_dir: Any, *args: Any, **kwargs: Any) -> Path:
+    def load(self, input_dir: StrPath | None, *args: Any, **kwargs: Any) -> Path:
         """Load a checkpoint, and return its folder."""
         accelerator = self._accelerator
         folder = self._locate(input_dir)
@@ -70,7 +72,7 @@ class Checkpoints:
             internals.registered_objects.set(accelerator, registered)
         return folder
 
-    def _locate(self, input_dir: Any) -> Path:
+    def _locate(self, input_dir: StrPath | None) -> Path:
         if input_dir is not None:
             return Path(input_dir).expanduser()
         if not (numbered := self._numbered()):

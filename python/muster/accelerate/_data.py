@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 from accelerate.data_loader import BatchSamplerShard, SeedableRandomSampler
+from accelerate.utils import DataLoaderConfiguration
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 from muster._data.phases import create_source
@@ -13,6 +14,7 @@ from muster._data.samples import set_epoch, unwrap_all
 from muster._data.sources import Source
 from muster._loop.step import Step
 from muster._random import seed_for
+from muster._types import StateDict
 from muster.accelerate._options import unsupported
 
 if TYPE_CHECKING:
@@ -51,7 +53,9 @@ class PreparedLoader(DataLoader):  # type: ignore[type-arg]
 class TrainingData:
     """Divides a loader among the shards. ``config`` is Accelerate's ``DataLoaderConfiguration``."""
 
-    def __init__(self, loader: Any, num_shards: int, config: Any, device: torch.device | None) -> None:
+    def __init__(
+        self, loader: Any, num_shards: int, config: DataLoaderConfiguration, device: torch.device | None
+    ) -> None:
         self.loader = loader
         self.num_shards = num_shards
         self.config = config
@@ -73,10 +77,10 @@ class TrainingData:
             self._shuffle_seed = int(torch.empty((), dtype=torch.int64).random_())
             sampler.generator = torch.Generator().manual_seed(self._shuffle_seed)
 
-    def state_dict(self) -> dict[str, Any]:
+    def state_dict(self) -> StateDict:
         return {"shuffle_seed": self._shuffle_seed}
 
-    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+    def load_state_dict(self, state_dict: StateDict) -> None:
         saved = state_dict["shuffle_seed"]
         if self._shuffle_seed is not None and saved not in (None, self._shuffle_seed):
             self._shuffle_seed = saved

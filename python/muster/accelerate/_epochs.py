@@ -11,6 +11,7 @@ from typing import Any
 from muster._adapter.main_process import warn
 from muster._host.console import print_line
 from muster._host.launcher import is_on_rank, starts_as_first_rank
+from muster._types import Batch
 from muster.accelerate._batches import Batches
 from muster.accelerate._monitor import Monitor
 from muster.accelerate._run import ScriptRun
@@ -40,7 +41,7 @@ class Epochs:
         # The number after the script's last epoch, or 0 if that is unknown.
         self._planned_end = 0
         # The batches of the current epoch, until the script asks for them.
-        self._unclaimed: Generator[Any, None, None] | None = None
+        self._unclaimed: Generator[Batch, None, None] | None = None
         self._has_read_all = False
         self._error: Exception | None = None
         if is_on_rank():
@@ -59,7 +60,7 @@ class Epochs:
         finally:
             self.end()
 
-    def claim_batches(self) -> Iterator[Any] | None:
+    def claim_batches(self) -> Iterator[Batch] | None:
         """Return the batches of the current epoch, or None if the script has already begun to read them."""
         batches = self._unclaimed
         self._unclaimed = None
@@ -133,7 +134,7 @@ class Epochs:
                 return
             number = following
 
-    def _read_all(self) -> Generator[Any, None, None]:
+    def _read_all(self) -> Generator[Batch, None, None]:
         self._has_read_all = False
         yield from self.batches.train()
         self._has_read_all = True
@@ -148,7 +149,7 @@ class Epochs:
         if run.current is not None and "ended" not in run.position:
             run.revert()
 
-    def _offer(self, number: int, batches: Generator[Any, None, None]) -> Iterator[int]:
+    def _offer(self, number: int, batches: Generator[Batch, None, None]) -> Iterator[int]:
         # Only the script's loop may keep the batches alive, so that `break` closes them.
         self._unclaimed = batches
         reference = weakref.ref(batches)

@@ -24,7 +24,7 @@ Digests = dict[tuple[str, object], object]
 class Objects:
     """The objects of the script that have a ``state_dict``. ``saved`` are the prepared and the ``registered`` ones."""
 
-    def __init__(self, saved: Sequence[Any], registered: Sequence[Any]) -> None:
+    def __init__(self, saved: Sequence[Any], registered: Sequence[object]) -> None:
         self.saved_ids = _with_members(saved)
         self._registered = {type(each).__name__ + "'" * number: each for number, each in enumerate(registered)}
         variables = script_variables(self.saved_ids)
@@ -72,13 +72,13 @@ class Objects:
                 " computed; use the global generators, which Muster seeds for each batch"
             )
 
-    def _unsaved_part(self, value: Any) -> Any:
+    def _unsaved_part(self, value: object) -> Any:
         if isinstance(value, nn.Module):
             return [parameter for parameter in value.parameters() if id(parameter) not in self.saved_ids]
         return value
 
 
-def _is_stateful(value: Any) -> bool:
+def _is_stateful(value: object) -> bool:
     kind = type(value)
     if not hasattr(kind, "state_dict") or issubclass(kind, DataLoader | Dataset | Sampler):
         return False
@@ -95,7 +95,7 @@ def _has_copies(value: Any, stored: set[int]) -> bool:
     return are_copies and any(item.dim() for item in items)
 
 
-def _with_members(objects: Sequence[Any]) -> set[int]:
+def _with_members(objects: Sequence[object]) -> set[int]:
     """Return the ``id`` of each object, and of those that its state includes, such as a wrapped scheduler."""
     found = set()
     pending = list(objects)

@@ -18,7 +18,7 @@ class PreparedOptimizer(AcceleratedOptimizer):
     calls: Calls
     stage: Callable[[], Stage]
 
-    def step(self, closure: Any = None) -> None:
+    def step(self, closure: Callable[[], Any] | None = None) -> None:
         require_backward(self.stage(), "optimizer.step()")
         self.calls.has_used_optimizer = True
         if self.scaler is not None:

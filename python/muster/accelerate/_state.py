@@ -1,6 +1,6 @@
 """The training state of an Accelerate script, including its moving averages."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from torch import Tensor, nn
@@ -8,7 +8,8 @@ from torch.optim import Optimizer
 
 from muster._serialize import dumps, loads
 from muster._state.appendix import Appendix
-from muster._state.state import State
+from muster._state.state import State, Unfreezable
+from muster._types import StateDict
 
 # The list of tensors in the moving averages of diffusers and torch_ema.
 _SHADOWS = "shadow_params"
@@ -21,17 +22,17 @@ class Notes:
         self.values: dict[str, Any] = {}
         self.appendix = Appendix(lambda _: [dumps(self.values)], reserve_bytes=0)
 
-    def state_dict(self) -> dict[str, Any]:
+    def state_dict(self) -> StateDict:
         return {}
 
-    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+    def load_state_dict(self, state_dict: StateDict) -> None:
         self.values = loads(self.appendix.records[0]) if self.appendix.records else {}
 
 
 class MovingAverage(Optimizer):
     """Holds tensors as optimizer state, which is neither serialized in each step nor sent with the gradients."""
 
-    def step(self, closure: Any = None) -> Any:
+    def step(self, closure: Callable[[], Any] | None = None) -> Any:
         """Do nothing: the script updates the tensors."""
 
 
@@ -54,10 +55,10 @@ class _Average:
         state = self.storage.state[self._anchor]
         setattr(self._average, _SHADOWS, [state[f"average_{index}"] for index in range(len(state))])
 
-    def state_dict(self) -> dict[str, Any]:
+    def state_dict(self) -> StateDict:
         return {key: value for key, value in self._average.state_dict().items() if key != _SHADOWS}
 
-    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+    def load_state_dict(self, state_dict: StateDict) -> None:
         self._average.load_state_dict({**state_dict, _SHADOWS: getattr(self._average, _SHADOWS)})
         self.from_storage()
 
@@ -65,7 +66,9 @@ class _Average:
 class ScriptState(State):
     """A state that keeps moving averages in the shared memory, and that can undo a repeated part of the script."""
 
-    def __init__(self, parts: Sequence[Any], reserve_bytes: int, unfreeze: Any) -> None:
+    def __init__(
+        self, parts: Sequence[object], reserve_bytes: int, unfreeze: Unfreezable | Iterable[Unfreezable]
+    ) -> None:
         parameters = (each for part in parts if isinstance(part, nn.Module) for each in part.parameters())
         if (anchor := next((each for each in parameters if each.requires_grad), None)) is None:
             raise ValueError("no prepared model has a trainable parameter; pass the model to accelerator.prepare")

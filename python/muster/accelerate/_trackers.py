@@ -4,6 +4,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
+from accelerate.tracking import GeneralTracker
+
 from muster._adapter.main_process import is_first
 from muster._loop.step import Step
 from muster._serialize import dumps_loadable, loads
@@ -18,7 +20,7 @@ class Trackers:
     def __init__(self, start: Callable[..., None]) -> None:
         self._start = start
         self._is_started = False
-        self.started: list[Any] = []
+        self.started: list[GeneralTracker] = []
         self._arguments: tuple[Any, ...] | None = None
         self._unsent = b""
 
@@ -32,7 +34,7 @@ class Trackers:
             self._unsent = dumps_loadable((str(project), None, options))
         self.active(None)
 
-    def active(self, run: ScriptRun | None) -> list[Any]:
+    def active(self, run: ScriptRun | None) -> list[GeneralTracker]:
         """Return the trackers of this process."""
         if not self._is_started and is_first():
             shared = run.notes.values.get(_KEY) if run else None

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator
 from functools import partial
 from pathlib import Path
 from types import FrameType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import accelerate
 import torch
@@ -17,6 +17,7 @@ from muster._host.console import print_line
 from muster._host.libraries import is_installed
 from muster._internals import frames
 from muster._loop.step import Step
+from muster._types import Batch
 from muster.accelerate import _internals as internals
 from muster.accelerate._batches import Batches, Stage
 from muster.accelerate._checkpoints import Checkpoints, position_of
@@ -30,11 +31,14 @@ from muster.accelerate._run import Position, ScriptRun
 from muster.accelerate._source import LoopSource
 from muster.accelerate._trackers import Trackers
 
+if TYPE_CHECKING:
+    from muster.accelerate._accelerator import Accelerator
+
 
 class Training:
     """The training of one accelerator. ``options`` are those of ``muster.Run``."""
 
-    def __init__(self, accelerator: Any, num_shards: int, **options: Any) -> None:
+    def __init__(self, accelerator: "Accelerator", num_shards: int, **options: Any) -> None:
         self._accelerator = accelerator
         self.num_shards = num_shards
         self._options = options
@@ -130,7 +134,7 @@ class Training:
             numbers = range(min(numbers.start, run.progress().first_epoch), numbers.stop)
         return self.epochs.iterate(numbers)
 
-    def iterate_loader(self, loader: PreparedLoader) -> Iterator[Any]:
+    def iterate_loader(self, loader: PreparedLoader) -> Iterator[Batch]:
         """Yield this rank's batches in an epoch's first pass over the training loader, and otherwise all batches."""
         data = loader.training
         if data and self.epochs and torch.is_grad_enabled() and (batches := self.epochs.claim_batches()):
@@ -211,7 +215,7 @@ class Training:
         return f"{text}; resuming from {self.loaded} at step {run.progress().step}" if self.loaded else text
 
 
-def _unwrap(part: Any) -> Any:
+def _unwrap(part: object) -> Any:
     if isinstance(part, accelerate.optimizer.AcceleratedOptimizer):
         return part.optimizer
     return part.scheduler if isinstance(part, accelerate.scheduler.AcceleratedScheduler) else part

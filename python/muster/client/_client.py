@@ -9,8 +9,8 @@ import selectors
 from collections.abc import Generator, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from datetime import timedelta
-from typing import Any
 
+from muster._types import JsonObject
 from muster.client._arguments import array_spec, duration, flag, job_name, job_names, list_flag, settings
 from muster.client._command import Command, find_binary, start
 from muster.client._errors import InvalidRequestError, JobFailedError, MusterError, WaitTimeoutError
@@ -165,7 +165,7 @@ class Client:
         # After `--`, an operand that starts with a dash is not a flag.
         return start([self._binary, command, *self._options, *options, "--", operand], {**os.environ, **self._env})
 
-    def _run(self, command: str, operand: str, *options: str) -> list[dict[str, Any]]:
+    def _run(self, command: str, operand: str, *options: str) -> list[JsonObject]:
         with self._start(command, operand, *options) as running:
             lines = running.read_all()
             running.check()

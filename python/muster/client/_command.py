@@ -13,8 +13,9 @@ import sysconfig
 import tempfile
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from typing import IO, Any
+from typing import IO
 
+from muster._types import JsonObject
 from muster.client._errors import (
     BinaryNotFoundError,
     ClusterUnreachableError,
@@ -65,7 +66,7 @@ class Command:
         assert self._process.stdout is not None
         return self._process.stdout.fileno()
 
-    def read(self) -> list[dict[str, Any]] | None:
+    def read(self) -> list[JsonObject] | None:
         """Wait for output and return the lines that it completes, or ``None`` at the end of the output."""
         chunk = os.read(self.fileno(), _READ_BYTES)
         if not chunk:
@@ -73,10 +74,10 @@ class Command:
         *lines, self._partial_line = (self._partial_line + chunk).split(b"\n")
         return [self._parse(line) for line in lines]
 
-    def read_all(self, timeout_s: float = math.inf) -> list[dict[str, Any]]:
+    def read_all(self, timeout_s: float = math.inf) -> list[JsonObject]:
         """Return the rest of the output. Raises ``TimeoutError`` if it does not end in time."""
         deadline = time.monotonic() + timeout_s
-        lines: list[dict[str, Any]] = []
+        lines: list[JsonObject] = []
         with selectors.DefaultSelector() as selector:
             selector.register(self, selectors.EVENT_READ)
             while (remaining_s := deadline - time.monotonic()) > 0:
@@ -108,7 +109,7 @@ class Command:
         raise InvalidRequestError(message) if code == _EXIT_BAD_INPUT else MusterError(message)
 
     @staticmethod
-    def _parse(line: bytes) -> dict[str, Any]:
+    def _parse(line: bytes) -> JsonObject:
         with contextlib.suppress(ValueError):
             if isinstance(value := json.loads(line), dict):
                 return value

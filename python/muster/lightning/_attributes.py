@@ -24,6 +24,7 @@ from muster._scan.exclusions import local_keys
 from muster._scan.graph import SCALARS
 from muster._scan.owners import Attribute
 from muster._tensors.memory import is_on_device
+from muster._types import StateDict
 from muster.lightning import _internals as internals
 from muster.lightning._code import is_library, reads_collection
 from muster.lightning._merge import Merger, UnmergeableError
@@ -54,7 +55,7 @@ class Snapshot:
     children: dict[Any, "Snapshot"]
 
     @staticmethod
-    def of(value: Any, depth: int = 0) -> "Snapshot":
+    def of(value: object, depth: int = 0) -> "Snapshot":
         items = _items(value) if depth < _MAX_DEPTH else ()
         return Snapshot(value, _size(value), {key: Snapshot.of(item, depth + 1) for key, item in items})
 
@@ -178,14 +179,14 @@ class Attributes:
         for path, lists in appended.items():
             self._find(path, create=True).extend(self._merge_items(path, lists, merger))
 
-    def state_dict(self) -> dict[str, Any]:
+    def state_dict(self) -> StateDict:
         """Return how the items of each list are merged."""
         state: dict[str, Any] = {"is_per_sample": sorted(self._is_per_sample.items())}
         if self._collects_on_cpu:
             state["on_cpu"] = True
         return state
 
-    def load_state_dict(self, state: dict[str, Any]) -> None:
+    def load_state_dict(self, state: StateDict) -> None:
         """Restore the state returned by :meth:`state_dict`."""
         self._is_per_sample = dict(state["is_per_sample"])
         is_earlier_release = "values" in state
@@ -241,32 +242,32 @@ class Attributes:
         return value
 
 
-def _changes(before: dict[Path, Snapshot], attribute: Path, value: Any) -> Iterator[Change]:
+def _changes(before: dict[Path, Snapshot], attribute: Path, value: object) -> Iterator[Change]:
     if attribute in before:
         yield from before[attribute].changes(value, attribute)
     else:
         yield "other", attribute, None
 
 
-def _is_data_object(value: Any) -> bool:
+def _is_data_object(value: object) -> bool:
     """Return whether a value is a user-defined object that holds only data, such as a running average."""
     if is_library(type(value)) or isinstance(value, nn.Module | Dataset) or not hasattr(value, "__dict__"):
         return False
     return all(isinstance(item, (*_SCALARS, Tensor, list, tuple, dict, deque)) for item in vars(value).values())
 
 
-def _contents(value: Any) -> Any:
+def _contents(value: object) -> Any:
     return vars(value) if not isinstance(value, (*_SCALARS, list, dict)) and _is_data_object(value) else value
 
 
-def _items(value: Any) -> Iterator[tuple[Any, Any]]:
+def _items(value: object) -> Iterator[tuple[Any, Any]]:
     contents = _contents(value)
     if isinstance(contents, dict):
         return islice(contents.items(), _MAX_ITEMS)
     return islice(enumerate(contents if isinstance(contents, list | tuple | deque) else ()), _MAX_ITEMS)
 
 
-def _size(value: Any) -> int:
+def _size(value: object) -> int:
     if isinstance(value, Tensor):
         return 0 if value.is_inference() else pytorch.tensor_version(value)
     contents = _contents(value)

@@ -20,6 +20,7 @@ from muster._adapter.folders import output_path, portable
 from muster._adapter.staging import remove_abandoned, staging_folder
 from muster._host.launcher import is_branch_start, is_on_rank
 from muster._probe.profiler import CHECKPOINTS, PROFILER
+from muster._types import StateDict, StrPath
 from muster.lightning import _internals as internals
 from muster.lightning._record import JobRecord
 
@@ -83,7 +84,7 @@ class Checkpoints:
             for name in ("file_exists", internals.link_checkpoint.name):
                 vars(callback).pop(name, None)
 
-    def save(self, path: Any, weights_only: bool | None, storage_options: Any) -> None:
+    def save(self, path: StrPath, weights_only: bool | None, storage_options: object) -> None:
         """Request a checkpoint of the current state."""
         trainer = self._trainer
         position = {
@@ -92,7 +93,7 @@ class Checkpoints:
         }
         self._request("save", path, (bool(weights_only), storage_options, position))
 
-    def remove(self, path: Any) -> None:
+    def remove(self, path: StrPath) -> None:
         """Request the deletion of a checkpoint."""
         self._request("remove", path, None)
 
@@ -125,7 +126,7 @@ class Checkpoints:
         """Restore the state returned by :meth:`requests`."""
         self._counts, self._pending = requests
 
-    def state_dict(self) -> dict[str, Any]:
+    def state_dict(self) -> StateDict:
         """Return the callbacks' files and private state."""
         fields = [
             {key: vars(callback)[key] for key in internals.CHECKPOINT_FIELDS if key in vars(callback)}
@@ -133,7 +134,7 @@ class Checkpoints:
         ]
         return {"existing": sorted(self._existing), "fields": fields}
 
-    def load_state_dict(self, state: dict[str, Any]) -> None:
+    def load_state_dict(self, state: StateDict) -> None:
         """Restore the state returned by :meth:`state_dict`."""
         self._existing = set(state["existing"])
         # Earlier releases saved the pending operations here.
@@ -142,11 +143,11 @@ class Checkpoints:
         for callback, fields in zip(self._callbacks(), state["fields"], strict=False):
             vars(callback).update(fields)
 
-    def _file_exists(self, path: Any, *_: Any, **__: Any) -> bool:
+    def _file_exists(self, path: StrPath, *_: object, **__: object) -> bool:
         self._checked_path = str(path)
         return str(path) in self._existing
 
-    def _request(self, kind: str, path: Any, arguments: Any) -> None:
+    def _request(self, kind: str, path: StrPath, arguments: Any) -> None:
         path = output_path(str(path))
         step = self._trainer.global_step
         if self.is_training:

@@ -18,7 +18,7 @@ _UNFREEZING = re.compile(r"requires_grad_|freeze|trainable")
 _AVERAGING = re.compile(r"(mul|lerp)_$|(^|_)(ema|momentum|update_parameters)($|_)")
 
 
-def is_library(value: Any) -> bool:
+def is_library(value: object) -> bool:
     """Return whether a class or function belongs to Lightning, PyTorch or Python itself."""
     package = (getattr(value, "__module__", None) or "").partition(".")[0]
     return package in ("lightning", "pytorch_lightning", "torch", "torchmetrics") or package in sys.stdlib_module_names
@@ -39,7 +39,7 @@ def uses_argument(hook: Any, position: int) -> bool:
     return is_loaded or name in code.co_cellvars or "locals" in code.co_names
 
 
-def may_unfreeze(owner: Any) -> bool:
+def may_unfreeze(owner: object) -> bool:
     """Return whether one of the ``on_train_*`` or ``on_validation_*`` hooks seems to make parameters trainable."""
     hooks = (getattr(owner, name) for name in dir(type(owner)) if name.startswith(("on_train_", "on_validation_")))
     return any(

@@ -16,6 +16,7 @@ from muster._data.loader import Batches, LoaderPlan
 from muster._data.samples import count_samples, even_slice, shard_slice
 from muster._data.sources import IterableSource, LoaderSource, MicroBatch, ShardData
 from muster._data.stream import digest_of
+from muster._types import Batch
 
 
 @dataclass(frozen=True)
@@ -83,7 +84,7 @@ class IndexedData(LoaderSource):
         pairs = zip(parts, data.micro_batches, strict=True)
         return replace(data, micro_batches=[((number, batch), size) for (number, _), (batch, size) in pairs])
 
-    def read_batch(self, number: int) -> Any:
+    def read_batch(self, number: int) -> Batch:
         """Return a whole batch of the selected step."""
         plan = self._loader_plan
         epoch = self._number // plan.steps_per_epoch
@@ -109,18 +110,18 @@ class IterableData(IterableSource):
         digest = digest_of([self._samples[row] for _, rows in parts for row in rows])
         return ShardData(micro_batches, digest, self._report(shard))
 
-    def read_batch(self, number: int) -> Any:
+    def read_batch(self, number: int) -> Batch:
         """Return a whole batch of the selected step."""
         return self._collate(self._batches()[number])
 
     def _batches(self) -> list[range]:
         return [range(start, end) for start, end in pairwise(accumulate(self.sizes(), initial=0))]
 
-    def _collate(self, rows: range) -> Any:
+    def _collate(self, rows: range) -> Batch:
         return self._collate_all([self._samples[rows.start : rows.stop]], rows.start)[0]
 
 
-def _micro_batch(loader: DataLoader[Any], number: int, batch: Any, rows: range) -> MicroBatch:
+def _micro_batch(loader: DataLoader[Any], number: int, batch: Batch, rows: range) -> MicroBatch:
     """Return a micro-batch with its number of samples. With ``batch_size=None``, one row is a whole batch."""
     num_samples = len(rows) if loader.batch_sampler is not None else (count_samples(batch) or 1)
     return (number, batch), num_samples

@@ -8,10 +8,11 @@ from muster._adapter.attributes import AttributeTracker
 from muster._adapter.codec import fill
 from muster._adapter.lists import unpack_list
 from muster._serialize import loads
+from muster._types import StateDict
 from muster.lightning._code import assigned_attributes
 
 
-def load_attributes(state: dict[str, Any], tracker: AttributeTracker, datasets: list[Any]) -> None:
+def load_attributes(state: StateDict, tracker: AttributeTracker, datasets: list[Any]) -> None:
     """Restore the attributes of a ``Progress.state_dict()`` with the key ``datasets``, and keep saving them."""
     names = {id(owner.value): name for name, owner in tracker.owners.items()}
     restored = []
@@ -38,7 +39,7 @@ def load_attributes(state: dict[str, Any], tracker: AttributeTracker, datasets: 
     tracker.adopt(restored)
 
 
-def timer_owners(parts: list[Any]) -> list[Any]:
+def timer_owners(parts: list[object]) -> list[Any]:
     """Return the parts that lack an attribute from the start of an epoch. Earlier releases left out timers."""
     hooks = ("on_train_epoch_start", "on_validation_start", "on_validation_epoch_start")
     return [

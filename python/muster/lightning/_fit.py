@@ -8,7 +8,7 @@ import logging
 import math
 import os
 from dataclasses import fields
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from lightning.pytorch.utilities.exceptions import SIGTERMException
@@ -35,6 +35,9 @@ from muster.lightning._training import TrainingStep
 from muster.lightning._validation import Validation
 from muster.lightning._warnings import ADVICE
 
+if TYPE_CHECKING:
+    from muster.lightning._trainer import Trainer
+
 
 class Fit:
     """One call of ``Trainer.fit``, after Lightning has set up the model, the optimizer and the training loader."""
@@ -42,7 +45,7 @@ class Fit:
     _training_type = TrainingStep
     _validation_type: type[Validation] = Validation
 
-    def __init__(self, trainer: Any, checkpoints: Checkpoints, outputs: Outputs) -> None:
+    def __init__(self, trainer: "Trainer", checkpoints: Checkpoints, outputs: Outputs) -> None:
         self._trainer = trainer
         self._checkpoints = checkpoints
         self._outputs = outputs
@@ -330,7 +333,7 @@ class Fit:
             )
 
 
-def _settings_of(trainer: Any) -> dict[str, Any]:
+def _settings_of(trainer: "Trainer") -> dict[str, Any]:
     """Return the settings that tell one experiment from another, besides those of the optimizer and the data."""
     settings = {name: getattr(trainer, name) for name in ("precision", "gradient_clip_val", "gradient_clip_algorithm")}
     return {**settings, **numeric_settings(trainer.lightning_module.hparams, prefix="hparams.")}

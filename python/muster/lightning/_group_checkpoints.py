@@ -48,7 +48,7 @@ class GroupCheckpoints(Checkpoints):
                 _remove_directory(path)
             super()._execute(kind, path, arguments)
 
-    def _save(self, path: str, weights_only: bool, storage_options: Any, position: dict[str, Any]) -> None:
+    def _save(self, path: str, weights_only: bool, storage_options: object, position: dict[str, Any]) -> None:
         trainer = self._trainer
         strategy = trainer.strategy
         FsdpModules([trainer.lightning_module]).reshard()

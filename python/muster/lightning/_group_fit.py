@@ -6,12 +6,14 @@ from collections.abc import Iterator
 from contextlib import ExitStack
 from typing import Any
 
+from lightning.pytorch import Trainer
 from torch import Tensor
 from torch.utils.data import DataLoader
 
 from muster._adapter.groups import GroupAdapterRun
 from muster._groups.fsdp import FsdpModules
 from muster._loop.step import Step
+from muster._types import Batch
 from muster.lightning._data import IndexedData
 from muster.lightning._fit import Fit
 from muster.lightning._group_checkpoints import GroupCheckpoints
@@ -23,7 +25,7 @@ from muster.lightning._validation import Validation
 
 
 class _GroupStep(TrainingStep):
-    def _forward(self, batch: Any, index: int) -> tuple[Tensor | None, dict[str, Any]]:
+    def _forward(self, batch: Batch, index: int) -> tuple[Tensor | None, dict[str, Any]]:
         loss, extra = super()._forward(batch, index)
         if loss is None:
             refuse("returning None from training_step in a replica group", "all members must run the backward pass")
@@ -38,7 +40,7 @@ class _GroupStep(TrainingStep):
 class _GroupValidation(Validation):
     """Each round is one chunk per member, all with the same ``batch_idx``."""
 
-    def __init__(self, trainer: Any, *arguments: Any) -> None:
+    def __init__(self, trainer: Trainer, *arguments: Any) -> None:
         self._width = _data_mesh(trainer).size()
         super().__init__(trainer, *arguments)
         self._chunks = [chunk for chunk in self._chunks for _ in range(self._width)]
@@ -47,7 +49,7 @@ class _GroupValidation(Validation):
     def _find_loaders(self) -> list[Any]:
         return [group_loader(loader, self._width) for loader in super()._find_loaders()]
 
-    def _read(self, chunk: int) -> Iterator[Any]:
+    def _read(self, chunk: int) -> Iterator[Batch]:
         number, batch = self._chunks[chunk]
         starts = self._loaders[number].epoch(0).starts
         offsets = range(starts[batch] + chunk % self._width, starts[batch + 1], self._width)
@@ -78,7 +80,7 @@ class GroupFit(Fit):
         for metric in self._effects.metrics.by_name.values():
             self._override(metric, "distributed_available_fn", _is_never_distributed)
 
-    def _override(self, owner: Any, name: str, value: Any) -> None:
+    def _override(self, owner: object, name: str, value: object) -> None:
         self._overrides.callback(setattr, owner, name, getattr(owner, name))
         setattr(owner, name, value)
 
@@ -109,7 +111,7 @@ class GroupFit(Fit):
         self._warn_about_steps()
 
 
-def _data_mesh(trainer: Any) -> Any:
+def _data_mesh(trainer: Trainer) -> Any:
     return trainer.strategy.device_mesh["data_parallel"]
 
 

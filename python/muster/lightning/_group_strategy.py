@@ -11,6 +11,7 @@ from lightning.pytorch.utilities import rank_zero_only
 from torch import Tensor
 
 from muster._host.launcher import starts_as_first_rank
+from muster._types import StrPath
 from muster.lightning import _internals as internals
 
 
@@ -70,7 +71,7 @@ class GroupStrategy(ModelParallelStrategy):
     def set_world_ranks(self) -> None:
         rank_zero_only.rank = 0 if self.is_global_zero else max(1, self.global_rank)
 
-    def remove_checkpoint(self, filepath: Any) -> None:
+    def remove_checkpoint(self, filepath: StrPath) -> None:
         self._trainer._checkpoints.remove(filepath)
 
     def reduce(self, tensor: Any, group: Any = None, reduce_op: Any = "mean") -> Any:

@@ -4,11 +4,12 @@ from typing import Any
 
 from lightning.pytorch import Trainer
 
+from muster._types import Batch
 from muster.lightning import _internals as internals
 from muster.lightning._code import uses_argument
 
 
-def call_hooks(trainer: Trainer, name: str, *args: Any) -> Any:
+def call_hooks(trainer: Trainer, name: str, *args: object) -> Any:
     """Call a hook on every callback, and then on the module. Returns the module's result."""
     internals.call_callback_hooks(trainer, name, *args)
     return internals.call_module_hook(trainer, name, *args)
@@ -29,7 +30,7 @@ def _any_hook_uses(trainer: Trainer, name: str, position: int) -> bool:
     return by_callback or uses_argument(getattr(trainer.lightning_module, name), position)
 
 
-def to_device(trainer: Trainer, batch: Any, loader: int = 0) -> Any:
+def to_device(trainer: Trainer, batch: Batch, loader: int = 0) -> Batch:
     """Prepare a batch for the module, with its precision and transfer hooks."""
     converted = trainer.precision_plugin.convert_input(batch)
     converted = internals.before_batch_transfer(trainer.lightning_module, converted, dataloader_idx=loader)

@@ -11,6 +11,7 @@ from lightning.pytorch.utilities.data import extract_batch_size
 from torch import Tensor
 
 from muster._tensors.dtensor import whole
+from muster._types import Batch
 from muster.lightning import _internals as internals
 from muster.lightning._merge import Merger, weighted_mean
 from muster.lightning._metrics import Metrics
@@ -34,7 +35,7 @@ class LogEntry(NamedTuple):
 class Logs(internals.ResultCollection):
     """A loop's logged values. During a step, calls of ``self.log`` are recorded instead of applied."""
 
-    batch: Any
+    batch: Batch
 
     def __init__(self, training: bool, metrics: Metrics, logged_by_hooks: set[str]) -> None:
         super().__init__(training)
@@ -44,7 +45,7 @@ class Logs(internals.ResultCollection):
         self._is_replaying = False
 
     @torch.compiler.disable
-    def log(self, fx: str, name: str, value: Any, **options: Any) -> None:
+    def log(self, fx: str, name: str, value: object, **options: Any) -> None:
         value = whole(value)
         if self._entries is None:
             if not self._is_replaying:

@@ -14,6 +14,7 @@ from torchmetrics.utilities.data import dim_zero_cat, dim_zero_max, dim_zero_min
 
 from muster._adapter.lists import ListPacker, unpack_list
 from muster._serialize import loads
+from muster._types import StateDict
 from muster.lightning import _internals as internals
 from muster.lightning._merge import Merger, UnmergeableError
 from muster.lightning._packing import pack
@@ -95,7 +96,7 @@ class Metrics:
                     value = metric.compute()
                 internals.metric_batch_value.set(metric, value)
 
-    def state_dict(self) -> dict[str, Any]:
+    def state_dict(self) -> StateDict:
         """Return the states of the metrics that have been updated since their last reset."""
         return {
             name: (
@@ -106,7 +107,7 @@ class Metrics:
             if internals.metric_num_updates(metric)
         }
 
-    def load_state_dict(self, state: dict[str, Any]) -> None:
+    def load_state_dict(self, state: StateDict) -> None:
         """Restore the state returned by :meth:`state_dict`."""
         for name, metric in self.by_name.items():
             _clear(metric)
@@ -117,7 +118,7 @@ class Metrics:
                     restored = unpack_list(value, loads) if isinstance(value, list) else value
                     setattr(metric, key, move_data_to_device(restored, metric.device))
 
-    def _pack(self, name: str, key: str, value: Any) -> Any:
+    def _pack(self, name: str, key: str, value: object) -> Any:
         return (
             self._packers[name, key].pack(value, partial(pack, f"{name}.{key}")) if isinstance(value, list) else value
         )
@@ -218,7 +219,7 @@ def _unshare_states(collection: MetricCollection) -> None:
             setattr(metric, key, list(value) if isinstance(value, list) else value.clone())
 
 
-def _num_elements(value: Any) -> int:
+def _num_elements(value: object) -> int:
     if isinstance(value, dict | list | tuple):
         return sum(map(_num_elements, value.values() if isinstance(value, dict) else value))
     return value.numel() if isinstance(value, Tensor) else 1

@@ -23,7 +23,7 @@ def needs_standalone_trainer(options: Mapping[str, Any]) -> bool:
     return _has_user_subclass(sys.modules[_STANDALONE].LightningModule) and not _has_user_subclass(LightningModule)
 
 
-def package_of(value: Any) -> str | None:
+def package_of(value: object) -> str | None:
     """Return the one of the two packages that an object's class derives from."""
     packages = (base.__module__.partition(".")[0] for base in type(value).__mro__)
     return next((package for package in packages if package in ("lightning", _STANDALONE)), None)

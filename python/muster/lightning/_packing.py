@@ -8,7 +8,7 @@ from muster._serialize import dumps_loadable, loads, require_serializable
 from muster._tensors.placement import place, placement_of
 
 
-def pack(name: str, value: Any) -> bytes:
+def pack(name: str, value: object) -> bytes:
     """Serialize a value, and make sure that it can be loaded again."""
     try:
         return dumps_loadable(value)
@@ -17,7 +17,7 @@ def pack(name: str, value: Any) -> bytes:
         raise
 
 
-def pack_placed(name: str, value: Any) -> tuple[bytes, list[bool]]:
+def pack_placed(name: str, value: object) -> tuple[bytes, list[bool]]:
     """Serialize a value, and record which of its tensors are on a device."""
     return pack(name, value), placement_of(value)
 

@@ -14,6 +14,7 @@ from lightning.pytorch.callbacks import ModelCheckpoint, ProgressBar
 from lightning.pytorch.utilities import move_data_to_device
 
 from muster._serialize import loads
+from muster._types import StateDict
 from muster.lightning import _internals as internals
 from muster.lightning._checkpoints import Checkpoints
 from muster.lightning._datasets import datasets_of
@@ -66,7 +67,7 @@ class Progress:
         logged = [f"self.log({name!r})" for name in sorted(self._trainer.callback_metrics) if self._is_shared(name)]
         return ", ".join(["trainer.should_stop", "the learning rate", *stateful, *logged])
 
-    def state_dict(self) -> dict[str, Any]:
+    def state_dict(self) -> StateDict:
         trainer = self._trainer
         loop = self._epoch_loop
         stateful = ((key, part, part.state_dict()) for key, part in self._stateful.items())
@@ -99,7 +100,7 @@ class Progress:
             "requests": self._checkpoints.requests(),
         }
 
-    def load_state_dict(self, state: dict[str, Any]) -> None:
+    def load_state_dict(self, state: StateDict) -> None:
         self._load(state)
         if self.is_in_epoch:
             # Progress bars and open files are not saved. Rerun the epoch-start hooks that later hooks rely on.
@@ -117,7 +118,7 @@ class Progress:
                 group.update(settings)
             self._load(state)
 
-    def _load(self, state: dict[str, Any]) -> None:
+    def _load(self, state: StateDict) -> None:
         trainer = self._trainer
         loop = self._epoch_loop
         connector = internals.logger_connector(self._trainer)
@@ -192,7 +193,7 @@ class Progress:
         return name in self._monitored or name not in self._effects.logged_by_hooks
 
 
-def _load_part(part: Any, state: dict[str, Any]) -> None:
+def _load_part(part: Any, state: StateDict) -> None:
     if isinstance(part, ModelCheckpoint) and os.path.isdir(state.get("dirpath") or ""):
         # A run that resumes in a new timestamped folder would otherwise forget its best checkpoints.
         state["dirpath"] = part.dirpath

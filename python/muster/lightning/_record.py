@@ -11,10 +11,11 @@ import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from muster._adapter.folders import adopt, launch_folder, output_path, portable
 from muster._host.launcher import is_on_rank, submission_id
+from muster._types import JsonObject
 
 Value = TypeVar("Value")
 
@@ -82,7 +83,7 @@ class JobRecord:
                 record["actions"] = [*(done for done in record["actions"] if done not in expired), key]
 
     @contextmanager
-    def _open(self) -> Iterator[dict[str, Any]]:
+    def _open(self) -> Iterator[JsonObject]:
         with _open_json(self._folder, self.job) as record:
             if not record or record["submission"] != submission_id():
                 is_resumed = os.environ.get("MUSTER_HAS_CHECKPOINT") == "1"
@@ -92,7 +93,7 @@ class JobRecord:
 
 
 @contextmanager
-def _open_json(folder: Path, name: str) -> Iterator[dict[str, Any]]:
+def _open_json(folder: Path, name: str) -> Iterator[JsonObject]:
     """Lock a file, yield its contents, and write them back atomically."""
     folder.mkdir(parents=True, exist_ok=True)
     path = folder / f"{name}.json"

@@ -107,9 +107,9 @@ def check_fit(trainer: Trainer) -> None:
             refuse("OnExceptionCheckpoint or save_on_exception in a replica group", "saving needs all members")
 
 
-def _is_model_parallel(strategy: Any) -> bool:
+def _is_model_parallel(strategy: object) -> bool:
     return any(base.__name__ == "ModelParallelStrategy" for base in type(strategy).__mro__)
 
 
-def _name_of(strategy: Any) -> str:
+def _name_of(strategy: object) -> str:
     return repr(strategy) if isinstance(strategy, str) else type(strategy).__name__

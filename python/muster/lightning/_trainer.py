@@ -20,6 +20,7 @@ from muster._host.launcher import is_in_group, is_on_rank, is_trial, require_ran
 from muster._internals import frames
 from muster._loop.barrier import BARRIER
 from muster._run import require_at_least
+from muster._types import StateDict, StrPath
 from muster.lightning import _internals as internals
 from muster.lightning._attributes import Attributes
 from muster.lightning._checkpoints import Checkpoints
@@ -161,7 +162,7 @@ class _Strategy(SingleDeviceStrategy):
         if not frames.calling_module().startswith(f"{PACKAGE}."):
             BARRIER.wait("strategy.barrier")
 
-    def remove_checkpoint(self, filepath: Any) -> None:
+    def remove_checkpoint(self, filepath: StrPath) -> None:
         self._checkpoints.remove(filepath)
 
     def validation_step(self, *args: Any, **kwargs: Any) -> Any:
@@ -202,7 +203,7 @@ class _Loop(internals.FitLoop):
         return _NoOpFetcher()
 
     @_data_fetcher.setter
-    def _data_fetcher(self, _: Any) -> None:
+    def _data_fetcher(self, _: object) -> None:
         pass
 
     def run(self) -> None:
@@ -211,6 +212,6 @@ class _Loop(internals.FitLoop):
         if internals.combined_loader(self) is not None and self.max_batches:
             trainer._fit_type(trainer, trainer._checkpoints, trainer._outputs).run()
 
-    def on_save_checkpoint(self) -> dict[str, Any]:
+    def on_save_checkpoint(self) -> StateDict:
         # A stateful loader is never iterated, so its state would be misleading.
         return {}

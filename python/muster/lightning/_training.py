@@ -18,6 +18,7 @@ from muster._adapter.splitting import SplitMode, Splitting
 from muster._loop.step import Step
 from muster._serialize import dumps, loads
 from muster._tensors.dtensor import whole
+from muster._types import Batch
 from muster.lightning import _internals as internals
 from muster.lightning._attributes import Snapshot
 from muster.lightning._data import IndexedData, IterableData
@@ -50,7 +51,7 @@ class TrainingStep:
         self._optimization = self._loop.automatic_optimization
         self._needs_outputs, self._needs_batches = needs_outputs_and_batches(trainer, "train")
         self._sizes: list[int] = []
-        self._batch: Any = None
+        self._batch: Batch = None
 
     def begin(self, step: Step) -> None:
         """Start the first batch."""
@@ -131,7 +132,7 @@ class TrainingStep:
             )
         progress.increment_started()
 
-    def _compute_micro_batch(self, step: Step, number: int, index: int, batch: Any) -> Record:
+    def _compute_micro_batch(self, step: Step, number: int, index: int, batch: Batch) -> Record:
         size = step.num_samples
         with self._effects.record("training_step") as record, torch.enable_grad():
             loss, extra = self._forward(batch, index)
@@ -145,7 +146,7 @@ class TrainingStep:
         record["extra"] = pack_placed("the result of training_step", extra if self._needs_outputs else {})
         return record
 
-    def _trial_backward(self, batch: Any, num_samples: int) -> tuple[float, float]:
+    def _trial_backward(self, batch: Batch, num_samples: int) -> tuple[float, float]:
         """Compute a gradient outside of training. Returns the loss, and its weight within its batch."""
         with self._effects.record("training_step"), torch.enable_grad():
             loss, extra = self._forward(batch, self._loop.batch_idx)
@@ -154,7 +155,7 @@ class TrainingStep:
             self._backward(loss)
         return float(loss.detach()), float(extra.get(DENOMINATOR, num_samples))
 
-    def _forward(self, batch: Any, index: int) -> tuple[Tensor | None, dict[str, Any]]:
+    def _forward(self, batch: Batch, index: int) -> tuple[Tensor | None, dict[str, Any]]:
         """Call ``training_step``. Returns its loss, and the rest of its result."""
         internals.results(self._loop).batch = batch = to_device(self._trainer, batch)
         arguments = internals.hook_arguments(self._loop, OrderedDict(), batch, index).values()

@@ -12,6 +12,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset
 
 from muster._data.loader import Batches
+from muster._types import Batch
 from muster.lightning import _internals as internals
 from muster.lightning._effects import Record, StepEffects
 from muster.lightning._hooks import call_hooks, needs_outputs_and_batches, to_device
@@ -168,7 +169,7 @@ class Validation:
                 " schedule alike on every rank"
             )
 
-    def _replay(self, record: Record, batch: Any, index: int, loader: int) -> None:
+    def _replay(self, record: Record, batch: Batch, index: int, loader: int) -> None:
         trainer = self._trainer
         loop = self._loop
         connector = internals.logger_connector(self._trainer)
@@ -198,14 +199,14 @@ class Validation:
     def _loader_argument(self, loader: int) -> int | None:
         return loader if len(self._loaders) > 1 else None
 
-    def _read_for_hooks(self, chunk: int) -> Iterator[Any]:
+    def _read_for_hooks(self, chunk: int) -> Iterator[Batch]:
         batches = self._read(chunk)
         for _ in self._records[chunk]:
             with self._effects.tracker.reading():
                 batch = next(batches)
             yield batch
 
-    def _read(self, chunk: int) -> Iterator[Any]:
+    def _read(self, chunk: int) -> Iterator[Batch]:
         number, batch = self._chunks[chunk]
         loader = self._loaders[number]
         limit = self._loop.max_batches[number]

@@ -3,12 +3,17 @@
 import uuid
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
+
+from torch import nn
 
 from muster._adapter.overrides import overriding
 from muster._data.loader import Batches
 from muster.sentence_transformers._losses import take_components
 from muster.transformers._evaluation import TrainerEvaluator
+
+if TYPE_CHECKING:
+    from muster.sentence_transformers._trainer import TrainerMixin
 
 
 class EncoderEvaluator(TrainerEvaluator):
@@ -16,7 +21,9 @@ class EncoderEvaluator(TrainerEvaluator):
 
     _known_packages = ("transformers.", "sentence_transformers.", "muster.")
 
-    def __init__(self, trainer: Any, ignore_keys: list[str] | None, finish: Callable[[dict[str, float]], None]) -> None:
+    def __init__(
+        self, trainer: "TrainerMixin", ignore_keys: list[str] | None, finish: Callable[[dict[str, float]], None]
+    ) -> None:
         super().__init__(trainer, ignore_keys, finish)
         self.num_chunks = 1 + len(self._chunks)
 
@@ -56,7 +63,7 @@ class EncoderEvaluator(TrainerEvaluator):
         return output
 
 
-def run_evaluator(evaluator: Any, output_dir: str | None, model: Any, **arguments: Any) -> Any:
+def run_evaluator(evaluator: Any, output_dir: str | None, model: nn.Module, **arguments: Any) -> Any:
     """Call an evaluator. If this repeats an interrupted evaluation, its CSV files still get only one row."""
     if output_dir is None:
         return evaluator(model, **{**arguments, "output_path": None})

@@ -3,9 +3,12 @@
 from dataclasses import replace
 from typing import Any
 
+from transformers import TrainerState
+
 from muster._adapter.owners import Roots
 from muster._internals import operators
 from muster._loop.step import Step
+from muster._types import Batch, StateDict
 from muster.sentence_transformers._evaluation import EncoderEvaluator
 from muster.sentence_transformers._losses import take_components
 from muster.sentence_transformers._model_card import ModelCard
@@ -30,11 +33,11 @@ class _Preparation(Preparation):
 
 
 class _Progress(Progress):
-    def extra_state(self) -> dict[str, Any]:
+    def extra_state(self) -> StateDict:
         trainer = self._trainer
         return {**super().extra_state(), "loss": trainer._losses.tensors(), "evaluators": trainer._model_card.names}
 
-    def resume(self, loaded: Any, extra_state: dict[str, Any]) -> None:
+    def resume(self, loaded: TrainerState, extra_state: StateDict) -> None:
         super().resume(loaded, extra_state)
         self._trainer._model_card.rebuild(extra_state.get("evaluators", {}))
         saved = extra_state.get("loss", {})
@@ -73,7 +76,7 @@ class EncoderLoop(Loop):
     _progress_type = _Progress
     _evaluator_type = EncoderEvaluator
 
-    def _parts(self) -> list[Any]:
+    def _parts(self) -> list[object]:
         losses = self._trainer._losses
         # A second module adds a prefix to the names of exported tensors.
         return [*super()._parts(), losses.module] if losses.parameters or losses.tensors() else super()._parts()
@@ -85,7 +88,7 @@ class EncoderLoop(Loop):
     def _can_evaluate(self) -> bool:
         return super()._can_evaluate() or self._trainer.evaluator is not None
 
-    def _backward(self, step: Step, batch: Any) -> None:
+    def _backward(self, step: Step, batch: Batch) -> None:
         super()._backward(step, batch)
         self._run.log(**dict(take_components(self._trainer, "train")))
 

@@ -1,10 +1,13 @@
 """A trainer's losses. Each is a module that contains the model, and may have weights of its own."""
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from torch import Tensor, nn
 
 from muster._state.experiment import numeric_settings
+
+if TYPE_CHECKING:
+    from muster.sentence_transformers._trainer import TrainerMixin
 
 _GUIDED_LOSSES = ("GISTEmbedLoss", "CachedGISTEmbedLoss")
 
@@ -48,7 +51,7 @@ class Losses:
         return {name: each for name, each in named if each not in self._of_model and each not in self._of_guides}
 
 
-def take_components(trainer: Any, mode: str) -> list[tuple[str, Tensor]]:
+def take_components(trainer: "TrainerMixin", mode: str) -> list[tuple[str, Tensor]]:
     """Remove the loss terms of the ``"train"`` or ``"eval"`` batches since the last call, and return their means."""
     sums = trainer.accum_loss_components[mode]
     trainer.accum_loss_components[mode] = {}

@@ -1,9 +1,12 @@
 """Derives the results in a model card from ``log_history``, which every rank has, and which survives a restart."""
 
 from collections.abc import Iterator
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from muster.transformers._evaluation import PREFIX
+
+if TYPE_CHECKING:
+    from muster.sentence_transformers._trainer import TrainerMixin
 
 # The primary metric and all metrics of each evaluator, by its position, class and name.
 MetricNames = dict[str, tuple[str | None, list[str]]]
@@ -12,7 +15,7 @@ MetricNames = dict[str, tuple[str | None, list[str]]]
 class ModelCard:
     """The training log and the evaluators' tables in a trainer's model card."""
 
-    def __init__(self, trainer: Any) -> None:
+    def __init__(self, trainer: "TrainerMixin") -> None:
         self._trainer = trainer
         self._data = trainer.model.model_card_data
         self._evaluators = {

@@ -7,9 +7,11 @@ from typing import Any
 
 import torch
 from torch.utils.data import DataLoader
+from transformers import TrainingArguments
 
 from muster._adapter.splitting import SplitMode
 from muster._host.launcher import is_in_group
+from muster._types import Batch
 
 BATCH_VARIABLE = "MUSTER_GLOBAL_BATCH_SIZE"
 
@@ -32,7 +34,7 @@ class Batching:
     keeps_whole: bool = False
 
     @classmethod
-    def choose(cls, args: Any, global_batch_size: int | None, keeps_whole: bool = False) -> "Batching":
+    def choose(cls, args: TrainingArguments, global_batch_size: int | None, keeps_whole: bool = False) -> "Batching":
         """Use ``global_batch_size``, or else the environment variable, or else the stock trainer's own size."""
         per_device = args.per_device_train_batch_size
         width = int(os.environ["WORLD_SIZE"]) if is_in_group() else 1
@@ -88,7 +90,7 @@ def plain_loader(loader: Any) -> DataLoader[Any]:
     return plain
 
 
-def count_labels(batch: Any) -> int | None:
+def count_labels(batch: Batch) -> int | None:
     """Return the number of labels that a cross-entropy loss averages over, or None if the batch has no class labels."""
     labels = batch.get("labels") if isinstance(batch, Mapping) else None
     if not isinstance(labels, torch.Tensor) or labels.is_floating_point():

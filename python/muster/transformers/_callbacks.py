@@ -10,11 +10,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from transformers import TrainerState, TrainingArguments
 from transformers.trainer_callback import (
     CallbackHandler,
     ExportableState,
     PrinterCallback,
     ProgressCallback,
+    TrainerCallback,
     TrainerControl,
 )
 
@@ -31,7 +33,9 @@ class Callbacks(CallbackHandler):
         self._is_training = self._is_muted = False
         self._started_as_first_rank = self._are_trackers_open = False
 
-    def call_event(self, event: str, args: Any, state: Any, control: TrainerControl, **kwargs: Any) -> TrainerControl:
+    def call_event(
+        self, event: str, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
+    ) -> TrainerControl:
         # A tracker's progress bar for evaluation would count only this rank's batches.
         is_open = not self._is_training or (self._are_trackers_open and event != "on_prediction_step")
         is_tracked = is_open and is_first()
@@ -40,14 +44,14 @@ class Callbacks(CallbackHandler):
             selected = [callback for callback in self.callbacks if is_tracked or not _is_tracker(callback)]
         return self._call(selected, event, args, state, control, **kwargs)
 
-    def begin(self, args: Any, state: Any, control: TrainerControl) -> TrainerControl:
+    def begin(self, args: TrainingArguments, state: TrainerState, control: TrainerControl) -> TrainerControl:
         """Send ``on_train_begin`` to all callbacks except trackers, before any saved state is loaded."""
         self._is_training = True
         self._are_trackers_open = False
         self._started_as_first_rank = in_first_group()
         return self.on_train_begin(args, state, control)
 
-    def become_first(self, args: Any, state: Any) -> None:
+    def become_first(self, args: TrainingArguments, state: TrainerState) -> None:
         """After this process becomes rank 0, send ``on_train_begin`` to the callbacks that did not get it as rank 0."""
         if self._are_trackers_open:
             return
@@ -62,7 +66,7 @@ class Callbacks(CallbackHandler):
             logs = {name: value for name, value in entry.items() if name != "step"}
             self._call(trackers, "on_log", args, state, TrainerControl(), logs=logs)
 
-    def end(self, args: Any, state: Any, control: TrainerControl) -> TrainerControl:
+    def end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl) -> TrainerControl:
         """Send ``on_train_end``."""
         control = self.on_train_end(args, state, control)
         self._is_training = False
@@ -97,14 +101,20 @@ class Callbacks(CallbackHandler):
                     setattr(callback, key, value)
 
     def _call(
-        self, callbacks: list[Any], event: str, args: Any, state: Any, control: TrainerControl, **kwargs: Any
+        self,
+        callbacks: list[TrainerCallback],
+        event: str,
+        args: TrainingArguments,
+        state: TrainerState,
+        control: TrainerControl,
+        **kwargs: Any,
     ) -> TrainerControl:
         state.is_world_process_zero = state.is_local_process_zero = is_first()
         handler = copy.copy(self)
         handler.callbacks = callbacks
         return CallbackHandler.call_event(handler, event, args, state, control, **kwargs)
 
-    def named(self) -> Iterator[tuple[str, Any]]:
+    def named(self) -> Iterator[tuple[str, TrainerCallback]]:
         """Yield the callbacks that run on every rank, with unique names."""
         counts: Counter[str] = Counter()
         for callback in self.callbacks:
@@ -114,12 +124,12 @@ class Callbacks(CallbackHandler):
                 yield name if counts[name] == 1 else f"{name} #{counts[name]}", callback
 
 
-def _is_tracker(callback: Any) -> bool:
+def _is_tracker(callback: TrainerCallback) -> bool:
     """Return whether a callback is one of Transformers' integrations, progress bars or printers, or extends one."""
     return isinstance(callback, ProgressCallback | PrinterCallback) or _is_integration(callback)
 
 
-def _is_integration(callback: Any) -> bool:
+def _is_integration(callback: TrainerCallback) -> bool:
     return any(
         base.__module__.startswith(("transformers.integrations.", "transformers.utils.notebook"))
         for base in type(callback).__mro__

@@ -168,7 +168,7 @@ class Checkpoints:
     def _save_stock_files(self) -> None:
         internals.save_checkpoint(self._trainer, self._trainer.model, None)
 
-    def _agree(self, value: Any) -> Any:
+    def _agree(self, value: object) -> Any:
         """Return one value for all processes that save or load together."""
         return value
 

@@ -45,7 +45,9 @@ class TrainerEvaluator:
     # The packages whose `evaluate` and `evaluation_loop` this class reproduces.
     _known_packages: tuple[str, ...] = ("transformers.", "trl.")
 
-    def __init__(self, trainer: Any, ignore_keys: list[str] | None, finish: Callable[[dict[str, float]], None]) -> None:
+    def __init__(
+        self, trainer: transformers.Trainer, ignore_keys: list[str] | None, finish: Callable[[dict[str, float]], None]
+    ) -> None:
         self._trainer = trainer
         self._ignore_keys = ignore_keys
         self._finish = finish
@@ -202,7 +204,7 @@ def _is_resource_metric(name: str) -> bool:
     return is_timing(name) or "_mem_" in name
 
 
-def _to_builtin(value: Any) -> Any:
+def _to_builtin(value: object) -> Any:
     """Replace ``ModelOutput`` and other containers, which cannot be sent to another rank, with built-in ones."""
     if isinstance(value, Mapping):
         return {key: _to_builtin(item) for key, item in value.items()}
@@ -213,7 +215,7 @@ def _to_builtin(value: Any) -> Any:
 
 
 @contextmanager
-def _without_events(trainer: Any) -> Iterator[None]:
+def _without_events(trainer: transformers.Trainer) -> Iterator[None]:
     """Keep ``trainer.evaluate`` from changing the state. All ranks log its metrics and send its events later."""
     control = trainer.control
     trainer.control = transformers.TrainerControl()

@@ -16,6 +16,7 @@ from muster._host.console import print_line
 from muster._internals import operators
 from muster._loop.step import Step
 from muster._tensors.dtensor import whole
+from muster._types import Batch
 from muster.transformers import _trl, _update
 from muster.transformers._batches import count_labels
 from muster.transformers._checkpoints import Checkpoints
@@ -28,7 +29,7 @@ from muster.transformers._setup import Preparation
 class _GroupCheckpoints(Checkpoints):
     """Checkpoints that all members of the first group save together."""
 
-    def _agree(self, value: Any) -> Any:
+    def _agree(self, value: object) -> Any:
         return broadcast(value)
 
     def _save_stock_files(self) -> None:
@@ -84,7 +85,7 @@ class FsdpLoop(Loop):
         args = self._args
         return group_source(setup.loader, args.seed, setup.batching.num_batches, args.world_size)
 
-    def _backward(self, step: Step, batch: Any) -> None:
+    def _backward(self, step: Step, batch: Batch) -> None:
         trainer = self._trainer
         # The count covers the batches of all members.
         (batch,), count = trainer.get_batch_samples(iter([batch]), 1, self._args.device)

@@ -12,7 +12,7 @@ MAX_BYTES = 4 << 20
 _TIMING_SUFFIXES = ("_runtime", "_per_second", "_time")
 
 
-def is_timing(name: Any) -> bool:
+def is_timing(name: object) -> bool:
     """Return whether a metric is a duration or a speed, which differs between ranks."""
     return str(name).endswith(_TIMING_SUFFIXES)
 
@@ -51,7 +51,7 @@ class PackedHistory:
         return entries
 
 
-def checked_dumps(value: Any, owner: str) -> bytes:
+def checked_dumps(value: object, owner: str) -> bytes:
     """Serialize a value, or raise an error that names its owner if it could not be loaded again."""
     try:
         return dumps_loadable(value)

@@ -7,7 +7,7 @@ import math
 import os
 import time
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 from transformers import TrainerControl
@@ -19,6 +19,7 @@ from muster._data.phases import create_source
 from muster._data.sources import Source
 from muster._host.console import claim_progress_display, print_line
 from muster._loop.step import Step
+from muster._types import Batch
 from muster.transformers import _history, _trl, _update
 from muster.transformers import _internals as internals
 from muster.transformers._batches import BATCH_VARIABLE
@@ -28,6 +29,9 @@ from muster.transformers._process import claim_output_dir, is_first, set_run
 from muster.transformers._progress import Progress
 from muster.transformers._settings import settings_of
 from muster.transformers._setup import Preparation, Setup
+
+if TYPE_CHECKING:
+    from muster.transformers._trainer import TrainerMixin
 
 _CONSISTENCY_ADVICE = (
     "a callback must act alike on every rank, and not depend on is_world_process_zero, the clock or a file"
@@ -42,7 +46,7 @@ class Loop:
     _evaluator_type = TrainerEvaluator
     _progress_type = Progress
 
-    def __init__(self, trainer: Any, setup: Setup, resume: Any, ignore_keys: list[str] | None) -> None:
+    def __init__(self, trainer: "TrainerMixin", setup: Setup, resume: Any, ignore_keys: list[str] | None) -> None:
         self._trainer = trainer
         self._args = trainer.args
         self._setup = setup
@@ -99,7 +103,7 @@ class Loop:
                 self._apply(step)
         return self._finish(speed_metrics("train", start, num_samples=self._num_samples, num_steps=self._num_steps))
 
-    def _parts(self) -> list[Any]:
+    def _parts(self) -> list[object]:
         """Return the objects that make up the training state."""
         trainer = self._trainer
         scalers = [trainer.accelerator.scaler] if trainer.accelerator.scaler is not None else []
@@ -146,7 +150,7 @@ class Loop:
             # The state was replaced during the inner loop, which undid the start of the step.
             self._begin_step(step)
 
-    def _backward(self, step: Step, batch: Any) -> None:
+    def _backward(self, step: Step, batch: Batch) -> None:
         _update.backward(self._trainer, self._setup.model, self._run, step, batch, self._setup.batching)
 
     def _count_metrics(self, step: Step) -> None:
@@ -326,7 +330,7 @@ class Loop:
         trainer.control = trainer.callback_handler.end(self._args, state, trainer.control)
         return TrainOutput(state.global_step, loss, metrics)
 
-    def _call_event(self, event: str, *values: Any) -> None:
+    def _call_event(self, event: str, *values: object) -> None:
         trainer = self._trainer
         trainer.control = getattr(trainer.callback_handler, event)(self._args, trainer.state, trainer.control, *values)
         if name := self._run.find_undeclared_parameter():
@@ -336,5 +340,5 @@ class Loop:
             )
 
 
-def _needs_metric(scheduler: Any) -> bool:
+def _needs_metric(scheduler: object) -> bool:
     return isinstance(scheduler, ReduceLROnPlateau) or type(scheduler).__name__ == "GreedyLR"

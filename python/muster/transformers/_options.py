@@ -2,13 +2,16 @@
 
 import os
 from collections.abc import Iterator
-from typing import Any
+from typing import TYPE_CHECKING
 
 import transformers
 from torch import nn
 
 from muster._host.launcher import group_setting, is_in_group
 from muster.transformers import _internals as internals
+
+if TYPE_CHECKING:
+    from muster.transformers._trainer import TrainerMixin
 
 _ADVICE = (
     "remove it, or import the trainer from its own package and use `muster run` as a replacement for torchrun, which"
@@ -33,7 +36,7 @@ _UNSUPPORTED_OPTIMIZERS = ("lomo", "adalomo", "galore_", "apollo_")
 _GROUP_OPTIMIZERS = ("adamw_torch", "adamw_torch_fused", "rmsprop", "sgd")
 
 
-def check_arguments(args: Any) -> None:
+def check_arguments(args: transformers.TrainingArguments) -> None:
     """Raise an error for unsupported ``TrainingArguments``."""
     reject(next(_argument_problems(args), None))
     has_variable = os.environ.get("ACCELERATE_USE_FSDP", "").lower() in ("1", "true")
@@ -59,7 +62,7 @@ def check_class(trainer_class: type, known_classes: tuple[type, ...]) -> None:
                 reject(f"overriding {name}, as {base.__name__} does")
 
 
-def check_training(trainer: Any, trial: Any) -> None:
+def check_training(trainer: "TrainerMixin", trial: object) -> None:
     """Raise an error for an unsupported model, device or search."""
     check_arguments(trainer.args)
     if trial is not None:
@@ -93,7 +96,7 @@ def reject_in_group(name: str | None) -> None:
     reject(name and f"{name} in a replica group")
 
 
-def _group_argument_problems(args: Any) -> Iterator[str]:
+def _group_argument_problems(args: transformers.TrainingArguments) -> Iterator[str]:
     if transformers.__version__.startswith("4."):
         yield f"Transformers {transformers.__version__} (only version 5)"
     if int((args.fsdp_config or {}).get("version", 2)) != 2:
@@ -110,7 +113,7 @@ def _group_argument_problems(args: Any) -> Iterator[str]:
         yield "even_batches=False"
 
 
-def _group_training_problems(trainer: Any) -> Iterator[str]:
+def _group_training_problems(trainer: "TrainerMixin") -> Iterator[str]:
     """Check the settings that Accelerate may also have read from environment variables."""
     plugin = trainer.accelerator.state.fsdp_plugin
     if plugin.fsdp_version != 2:
@@ -126,7 +129,7 @@ def _group_training_problems(trainer: Any) -> Iterator[str]:
         yield "parameters in unfreeze (only modules)"
 
 
-def _argument_problems(args: Any) -> Iterator[str]:
+def _argument_problems(args: transformers.TrainingArguments) -> Iterator[str]:
     yield from (name for name in _UNSUPPORTED_ARGUMENTS if getattr(args, name, None))
     yield from (name for name in _UNSUPPORTED_VARIABLES if os.environ.get(name, "").lower() in ("1", "true"))
     if (optimizer := getattr(args.optim, "value", args.optim)).startswith(_UNSUPPORTED_OPTIMIZERS):

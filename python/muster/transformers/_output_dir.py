@@ -2,7 +2,8 @@
 
 import os
 from pathlib import Path
-from typing import Any
+
+from transformers import TrainingArguments
 
 from muster._adapter.folders import launch_folder
 from muster._host.launcher import submission_id
@@ -12,7 +13,7 @@ from muster._loop.step import Step
 class OutputDir:
     """The folder of the rank that computes the first shard of a submission. A later submission chooses again."""
 
-    def __init__(self, args: Any) -> None:
+    def __init__(self, args: TrainingArguments) -> None:
         self._args = args
         # The submission, and the chosen rank's initial directory, current directory and `output_dir`.
         self.choice: tuple[str, ...] | None = None

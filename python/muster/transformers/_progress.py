@@ -15,6 +15,7 @@ from muster._data.samples import unwrap_all
 from muster._loop.step import Step
 from muster._serialize import dumps, loads
 from muster._state.journal import Journal
+from muster._types import Batch, StateDict
 from muster.transformers import _internals as internals
 from muster.transformers import _trl
 from muster.transformers._history import PackedHistory
@@ -112,14 +113,14 @@ class Progress:
         )
         self.appendix = self.attributes.appendix
 
-    def micro_batches(self, step: Step) -> Iterator[Any]:
+    def micro_batches(self, step: Step) -> Iterator[Batch]:
         """Run the inner loop, in which the ranks also compare their attributes and agree on ``output_dir``."""
         for batch in self.attributes.micro_batches(step):
             self._output_dir.propose(step)
             yield batch
         self._output_dir.agree(step)
 
-    def state_dict(self) -> dict[str, Any]:
+    def state_dict(self) -> StateDict:
         trainer = self._trainer
         return {
             "state": {name: getattr(trainer.state, name) for name in _STATE_FIELDS},
@@ -130,7 +131,7 @@ class Progress:
             "num_tokens": internals.trl_num_tokens.get(trainer, 0),
         }
 
-    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+    def load_state_dict(self, state_dict: StateDict) -> None:
         self._load(state_dict)
         self._load_notes(self.attributes.load(self.appendix.records))
         self.num_loads += 1
@@ -145,7 +146,7 @@ class Progress:
     def _load_notes(self, notes: dict[str, Any]) -> None:
         self._output_dir.load(notes.get("output_dir"))
 
-    def _load(self, state_dict: dict[str, Any]) -> None:
+    def _load(self, state_dict: StateDict) -> None:
         trainer = self._trainer
         history = self._history.unpack(self.journal.read(state_dict["history"]))
         vars(trainer.state).update(state_dict["state"], log_history=history)
@@ -163,7 +164,7 @@ class Progress:
             yield
             self._load(loads(saved))
 
-    def resume(self, loaded: Any, extra_state: dict[str, Any]) -> None:
+    def resume(self, loaded: transformers.TrainerState, extra_state: StateDict) -> None:
         """Resume from a checkpoint's ``TrainerState``, and from its :meth:`extra_state` if it has one."""
         self._load({**self.state_dict(), **extra_state, "history": (0, 0)})
         if "attributes" in extra_state:
@@ -172,7 +173,7 @@ class Progress:
         vars(self._trainer.state).update({name: getattr(loaded, name) for name in names})
         self.counters.saved_step = None
 
-    def extra_state(self) -> dict[str, Any]:
+    def extra_state(self) -> StateDict:
         """Return the values that a stock checkpoint lacks, and that a run needs in order to resume exactly."""
         values = {key: value for key, value in self.state_dict().items() if key not in ("state", "history")}
         return {**values, "attributes": self.attributes.records()}

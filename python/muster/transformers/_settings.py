@@ -2,6 +2,8 @@
 
 from typing import Any
 
+from transformers import Trainer
+
 from muster._state.experiment import numeric_settings
 
 # The arguments that affect the weights. The run itself compares those of the optimizer, the seed and the global batch.
@@ -19,7 +21,7 @@ _ARGUMENTS = (
 )
 
 
-def settings_of(trainer: Any) -> dict[str, Any]:
+def settings_of(trainer: Trainer) -> dict[str, Any]:
     """Return the relevant training arguments, and the numbers in the configurations of the model and its adapters."""
     arguments = {name: getattr(trainer.args, name, None) for name in _ARGUMENTS}
     settings = {name: getattr(value, "value", value) for name, value in arguments.items()}

@@ -4,6 +4,7 @@ import math
 from dataclasses import dataclass
 from typing import Any
 
+from torch import nn
 from torch.utils.data import DataLoader, IterableDataset
 from transformers import Trainer, TrainerControl, TrainerState
 from transformers.trainer_utils import has_length
@@ -25,7 +26,7 @@ class Setup:
     # None if the dataset has no length.
     steps_per_epoch: int | None
     # The model with mixed precision and compilation applied.
-    model: Any
+    model: nn.Module
 
     def max_epochs(self, max_steps: int) -> int | None:
         """Return the number of epochs after which training ends, even if a sampler has overestimated its length."""

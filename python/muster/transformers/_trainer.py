@@ -98,12 +98,12 @@ class TrainerMixin(transformers.Trainer):
         """Return whether this process acts for its machine. With replica groups, only those of the first do."""
         return super().is_local_process_zero() and not is_in_other_group()
 
-    def _choose_batching(self, args: Any) -> Batching:
+    def _choose_batching(self, args: transformers.TrainingArguments) -> Batching:
         """Return the batches of a step. This runs before the stock constructor, and again in ``train``."""
         return Batching.choose(args, self._global_batch_size, self._keeps_batches_whole)
 
     def _inner_training_loop(
-        self, *_: Any, trial: Any = None, ignore_keys_for_eval: list[str] | None = None, **__: Any
+        self, *_: object, trial: object = None, ignore_keys_for_eval: list[str] | None = None, **__: object
     ) -> TrainOutput:
         check_training(self, trial)
         if Rank.is_connected:
@@ -132,7 +132,7 @@ class TrainerMixin(transformers.Trainer):
             self.neftune_hook_handle.remove()
         return output
 
-    def _get_output_dir(self, trial: Any) -> str:
+    def _get_output_dir(self, trial: object) -> str:
         return (self._loop and self._loop.checkpoints.staging) or super()._get_output_dir(trial)
 
     def _push_from_checkpoint(self, checkpoint_folder: str) -> None:

@@ -1,14 +1,18 @@
 """The gradient and the update of one step, computed with the trainer's own methods."""
 
 import math
+from collections.abc import Sequence
 from typing import Any
 
 import torch
+from torch import nn
+from transformers import Trainer
 
 from muster._adapter.run import AdapterRun
 from muster._adapter.splitting import SplitMode
 from muster._internals import operators
 from muster._loop.step import Step
+from muster._types import Batch
 from muster.transformers import _trl
 from muster.transformers._batches import Batching, count_labels
 
@@ -22,7 +26,9 @@ class _Divisor(torch.Tensor):
     is_used = False
 
     @classmethod
-    def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+    def __torch_function__(
+        cls, func: Any, types: Sequence[type], args: Any = (), kwargs: dict[str, Any] | None = None
+    ) -> Any:
         if func is torch.Tensor.to and isinstance(args[0], cls):
             # It is already on the trainer's device.
             return args[0]
@@ -34,7 +40,9 @@ class _Divisor(torch.Tensor):
             return func(*args, **(kwargs or {}))
 
 
-def backward(trainer: Any, model: Any, run: AdapterRun, step: Step, batch: Any, batching: Batching) -> dict[str, float]:
+def backward(
+    trainer: Trainer, model: nn.Module, run: AdapterRun, step: Step, batch: Batch, batching: Batching
+) -> dict[str, float]:
     """Compute the gradient of a micro-batch, and set its weight in the step's mean. Returns the trainer's own metrics.
 
     The stock trainer sums the losses of a step's batches. Each loss may be divided by the step's number of labels, by
@@ -68,12 +76,12 @@ def backward(trainer: Any, model: Any, run: AdapterRun, step: Step, batch: Any, 
     return metrics
 
 
-def count_inputs(trainer: Any, step: Step, batch: Any) -> None:
+def count_inputs(trainer: Trainer, step: Step, batch: Batch) -> None:
     """Add a micro-batch's operations and input tokens to the step's sums."""
     step.add(flos=float(trainer.floating_point_ops(batch)), input_tokens=_count_input_tokens(trainer, batch))
 
 
-def trial_backward(trainer: Any, model: Any, batch: Any, num_samples: int) -> tuple[float, float]:
+def trial_backward(trainer: Trainer, model: nn.Module, batch: Batch, num_samples: int) -> tuple[float, float]:
     """Compute a gradient outside of training. Returns the loss, and the weight that :func:`backward` gives a part."""
     (batch,), count = trainer.get_batch_samples(iter([batch]), 1, trainer.args.device)
     if (num_labels := count_labels(batch)) == 0:
@@ -84,7 +92,7 @@ def trial_backward(trainer: Any, model: Any, batch: Any, num_samples: int) -> tu
     return float(loss), weight or (num_samples if is_mean else 0)
 
 
-def training_step(trainer: Any, model: Any, batch: Any, count: Any) -> tuple[torch.Tensor, bool, bool]:
+def training_step(trainer: Trainer, model: nn.Module, batch: Batch, count: Any) -> tuple[torch.Tensor, bool, bool]:
     """Return the loss, whether it ignored ``count``, and whether it was divided by the number of batches."""
     num_items = None if count is None else torch.as_tensor(count, device=trainer.args.device).as_subclass(_Divisor)
     num_batches = torch.ones((), dtype=torch.long, device=trainer.args.device).as_subclass(_Divisor)
@@ -109,7 +117,7 @@ def stock_scale(step: Step, batching: Batching, is_split: bool) -> float:
     return multiplier / divisor
 
 
-def clip_gradients(trainer: Any, scale: float) -> float:
+def clip_gradients(trainer: Trainer, scale: float) -> float:
     """Multiply the step's gradients by ``scale`` and clip them. Returns their norm before clipping."""
     if trainer.accelerator.scaler is not None and _has_gradients(trainer):
         trainer.accelerator.scaler.unscale_(trainer.optimizer)
@@ -123,7 +131,7 @@ def clip_gradients(trainer: Any, scale: float) -> float:
     return norm
 
 
-def step_optimizer(trainer: Any) -> bool:
+def step_optimizer(trainer: Trainer) -> bool:
     """Update the parameters. Returns False if the ``GradScaler`` skipped the update."""
     scaler = trainer.accelerator.scaler
     if scaler is None or not _has_gradients(trainer):
@@ -135,11 +143,11 @@ def step_optimizer(trainer: Any) -> bool:
     return scaler.get_scale() >= scale
 
 
-def _has_gradients(trainer: Any) -> bool:
+def _has_gradients(trainer: Trainer) -> bool:
     return any(parameter.grad is not None for parameter in trainer.model.parameters())
 
 
-def _count_input_tokens(trainer: Any, batch: Any) -> int:
+def _count_input_tokens(trainer: Trainer, batch: Batch) -> int:
     mode = trainer.args.include_num_input_tokens_seen
     name = getattr(trainer.model, "main_input_name", "input_ids")
     if mode in ("no", False) or name not in batch:

@@ -7,6 +7,7 @@ from functools import partial
 from typing import Any
 
 from torch import Tensor
+from trl import GRPOTrainer
 from trl.trainer.utils import nanstd, strip_images_from_messages
 
 from muster.transformers._evaluation import TrainerEvaluator
@@ -29,7 +30,9 @@ class GrpoEvaluator(TrainerEvaluator):
         return super().combine([output for output, _ in values])
 
 
-def step_metrics(trainer: Any, batches: list[tuple[int, dict[str, float]]], rewards: Tensor) -> dict[str, float]:
+def step_metrics(
+    trainer: GRPOTrainer, batches: list[tuple[int, dict[str, float]]], rewards: Tensor
+) -> dict[str, float]:
     """Return a step's metrics, given those of each generation and batch with its number of rows, and all rewards."""
     columns = defaultdict(list)
     for num_rows, metrics in batches:
@@ -48,7 +51,7 @@ def step_metrics(trainer: Any, batches: list[tuple[int, dict[str, float]]], rewa
     return {**combined, **{name: _combine(name, column) for name, column in by_name.items()}}
 
 
-def get_table(trainer: Any) -> list[dict[str, Any]]:
+def get_table(trainer: GRPOTrainer) -> list[dict[str, Any]]:
     """Return the rows of the trainer's table of completions, if it is logged."""
     if not trainer.log_completions:
         return []
@@ -63,7 +66,7 @@ def get_table(trainer: Any) -> list[dict[str, Any]]:
     return rows
 
 
-def set_table(trainer: Any, rows: list[dict[str, Any]]) -> None:
+def set_table(trainer: GRPOTrainer, rows: list[dict[str, Any]]) -> None:
     """Replace the trainer's table with rows from :func:`get_table`."""
     column = partial(deque[Any], maxlen=trainer.args.generation_batch_size)
     for key in ("prompt", "completion", "advantages"):
@@ -86,7 +89,7 @@ def _combine(name: str, column: list[tuple[float, float]]) -> float:
     return sum(value * weight for value, weight in column) / sum(weight for _, weight in column)
 
 
-def _reward_statistics(trainer: Any, rewards: Tensor) -> Iterator[tuple[str, Tensor]]:
+def _reward_statistics(trainer: GRPOTrainer, rewards: Tensor) -> Iterator[tuple[str, Tensor]]:
     """Yield the statistics of a matrix with one column per function. NaN means that a function did not apply."""
     for name, values in zip(trainer.reward_func_names, rewards.T, strict=True):
         yield f"rewards/{name}/mean", values.nanmean()

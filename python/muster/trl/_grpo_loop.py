@@ -7,7 +7,7 @@ batches. It has whole groups, so it needs nothing from other shards, and any ran
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 
@@ -27,6 +27,9 @@ from muster.trl import _internals as internals
 from muster.trl._grpo_data import GenerationBatch, prompt_seed, yield_generation_batches
 from muster.trl._grpo_logs import GrpoEvaluator, get_table, set_table, step_metrics
 from muster.trl._loop import TrlLoop
+
+if TYPE_CHECKING:
+    from muster.trl._grpo import GRPOTrainer
 
 # The losses that are a mean over the tokens of a step, and those that are a mean over its batches.
 TOKEN_LOSSES = ("dapo", "cispo", "vespo")
@@ -50,7 +53,7 @@ class GrpoLoop(TrlLoop):
 
     _evaluator_type = GrpoEvaluator
 
-    def __init__(self, trainer: Any, setup: Setup, resume: Any, ignore_keys: list[str] | None) -> None:
+    def __init__(self, trainer: "GRPOTrainer", setup: Setup, resume: Any, ignore_keys: list[str] | None) -> None:
         # The number of equal parts of a step that different shards can compute.
         self._num_parts = setup.batching.default_shards
         if option := next(_whole_step_options(trainer), None):
@@ -148,7 +151,7 @@ class GrpoLoop(TrlLoop):
         set_table(trainer, step.gathered["table"])
 
 
-def _whole_step_options(trainer: Any) -> Iterator[str]:
+def _whole_step_options(trainer: "GRPOTrainer") -> Iterator[str]:
     """Yield the options with which a shard's gradient would depend on the completions of other shards."""
     if trainer.multi_objective_aggregation != "sum_then_normalize":
         yield f"multi_objective_aggregation={trainer.multi_objective_aggregation!r}"

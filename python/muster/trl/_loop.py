@@ -2,7 +2,7 @@
 
 import re
 from dataclasses import fields
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from transformers import TrainingArguments
 
@@ -10,12 +10,16 @@ from muster._adapter.run import AdapterRun
 from muster._host.console import print_line
 from muster._loop.step import Step
 from muster._scan.exclusions import LOCAL_DECLARATION, local_keys
+from muster._types import Batch
 from muster.transformers import _update
 from muster.transformers._checkpoints import Checkpoints
 from muster.transformers._loop import Loop
 from muster.transformers._setup import Setup
 from muster.trl import _internals as internals
 from muster.trl._reference import ReferenceCheckpoints, has_changing_reference
+
+if TYPE_CHECKING:
+    from muster.transformers._trainer import TrainerMixin
 
 # The fields of TRL's configurations that may hold paths or arbitrary objects, or that do not affect the results.
 _IGNORED_FIELDS = re.compile(r"^(log_|vllm_|trust_)|_(kwargs|path|num_proc|offloading|to_print)$")
@@ -26,7 +30,7 @@ class TrlLoop(Loop):
 
     _checkpoints_type: type[Checkpoints] = ReferenceCheckpoints
 
-    def __init__(self, trainer: Any, setup: Setup, resume: Any, ignore_keys: list[str] | None) -> None:
+    def __init__(self, trainer: "TrainerMixin", setup: Setup, resume: Any, ignore_keys: list[str] | None) -> None:
         self._reference = getattr(trainer, "ref_model", None)
         # Around each reference pass, TRL switches off activation checkpointing and adapters, which rebinds functions.
         _declare_local(trainer.model, "forward", "prepare_inputs_for_generation")
@@ -61,7 +65,7 @@ class TrlLoop(Loop):
         own = {name: getattr(self._args, name) for name in sorted(names) if not _IGNORED_FIELDS.search(name)}
         return {**super()._settings(), **own}
 
-    def _backward(self, step: Step, batch: Any) -> None:
+    def _backward(self, step: Step, batch: Batch) -> None:
         metrics = _update.backward(self._trainer, self._setup.model, self._run, step, batch, self._setup.batching)
         if not self._is_split(step):
             step.gather(batch_metrics=[metrics])
@@ -84,5 +88,5 @@ class TrlLoop(Loop):
             )
 
 
-def _declare_local(owner: Any, *keys: str) -> None:
+def _declare_local(owner: object, *keys: str) -> None:
     setattr(owner, LOCAL_DECLARATION, tuple(sorted({*local_keys(owner), *keys})))

@@ -9,6 +9,7 @@ from typing import Any
 import datasets
 import torch
 import trl
+from accelerate import Accelerator
 from datasets.fingerprint import Hasher
 from safetensors.torch import load_file
 
@@ -62,7 +63,7 @@ class _LoneAccelerator:
 
     is_main_process = True
 
-    def __init__(self, accelerator: Any) -> None:
+    def __init__(self, accelerator: Accelerator) -> None:
         self._accelerator = accelerator
 
     def __getattr__(self, name: str) -> Any:

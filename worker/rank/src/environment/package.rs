@@ -17,7 +17,8 @@ macro_rules! embed {
 /// The path and text of each file. A test checks this list. A build script that watched the folder
 /// would rebuild the binary whenever Python writes bytecode there.
 static FILES: &[(&str, &str)] = embed! {
-    "__init__.py" "_random.py" "_results.py" "_run.py" "_serialize.py" "_training.py" "py.typed"
+    "__init__.py" "_random.py" "_results.py" "_run.py" "_serialize.py" "_training.py" "_types.py"
+    "py.typed"
     "_adapter/__init__.py" "_adapter/attributes.py" "_adapter/codec.py" "_adapter/constant_noise.py"
     "_adapter/folders.py" "_adapter/groups.py" "_adapter/lists.py" "_adapter/main_process.py"
     "_adapter/overrides.py" "_adapter/owners.py" "_adapter/reports.py" "_adapter/rollback.py"
