@@ -162,7 +162,10 @@ def generator(rng):
             (np.random.RandomState(1), lambda own: own.rand()),
             (torch.Generator(), lambda own: torch.rand((), generator=own).item()),
             ((number for number in range(9)), next),
+            (np.random.PCG64(1), lambda own: own.random_raw()),
+            (np.random.SeedSequence(1), lambda own: own.spawn(1)[0].spawn_key),
             (iter([1, 2, 3]), next),
+            (iter(deque([1, 2, 3])), next),
             (itertools.cycle([1, 2, 3]), next),
         ]
     )

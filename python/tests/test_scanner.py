@@ -9,7 +9,7 @@ import muster
 import torch
 from launcher import LauncherTest
 from loops import DATA, captured_warnings, classify, two_layers
-from muster._scan import digests
+from muster._scan import digests, scanner
 from muster._scan.clocks import clock_of
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset, WeightedRandomSampler
@@ -97,16 +97,21 @@ class ScannerTest(unittest.TestCase):
         class Meter:
             saved = 0
             forgotten = 0
+            partly = {"saved": 0}  # noqa: RUF012
 
             def state_dict(self):
-                return {"twice": 2 * self.saved}
+                return {"twice": 2 * self.saved, "item": self.partly["saved"]}
 
             def load_state_dict(self, state):
                 self.saved = state["twice"] // 2
 
         meter = Meter()
-        (warning,) = train(two_layers(), lambda number: vars(meter).update(saved=number, forgotten=number), meter)
-        self.assertRegex(warning, "^warning: Meter.forgotten changed")
+
+        def after(number):
+            vars(meter).update(saved=number, forgotten=number, partly={"saved": number, "forgotten": number})
+
+        (warning,) = train(two_layers(), after, meter)
+        self.assertRegex(warning, "^warning: Meter.forgotten, Meter.partly changed")
 
     def test_changes_of_the_data_are_named_except_those_of_set_epoch(self):
         class Rows(TensorDataset):
@@ -124,15 +129,28 @@ class ScannerTest(unittest.TestCase):
                 raise PermissionError("no {access}")
 
         model = two_layers()
-        model.huge = torch.zeros(1).expand(1 << 30)
+        model.huge = torch.empty(1 << 30)
         model.secret = torch.zeros(1).as_subclass(Secret)
         (warning,) = train(model, lambda number: None)
         self.assertIn("Sequential.huge cannot be compared (more than 2 GiB", warning)
         self.assertIn("Sequential.secret cannot be compared (PermissionError: no {access})", warning)
 
+    def test_sliding_windows_count_by_their_memory(self):
+        model = two_layers()
+        series = torch.zeros(200_000)
+        model.windows = series.unfold(0, size=10_000, step=1)
+        model.array = model.windows.numpy()
+        (warning,) = train(model, lambda number: series.data[77].add_(1))
+        self.assertRegex(warning, r"^warning: Sequential.\w+, Sequential.\w+ changed")
+
+    def test_assignment_of_equal_contents_is_no_change(self):
+        model = two_layers()
+        model.totals = [torch.zeros(2)]
+        self.assertEqual(train(model, lambda number: setattr(model, "totals", [torch.zeros(2)])), [])
+
     def test_only_full_scans_read_whole_values(self):
         totals = []
-        with mock.patch.object(digests, "tensor_digests", wraps=digests.tensor_digests) as reads:
+        with mock.patch.object(scanner, "digest", wraps=digests.digest) as reads:
             train(two_layers(), lambda number: totals.append(reads.call_count), count=15)
         self.assertLess(totals[6], totals[8])
         self.assertEqual(totals[8], totals[14])

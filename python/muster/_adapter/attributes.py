@@ -205,7 +205,7 @@ class AttributeTracker:
 
     def _report(self, attribute: Attribute, problem: Problem) -> None:
         """Name an attribute that is not saved, unless a restart does no harm to it."""
-        if self._scanner.clock(attribute):
+        if self._scanner.is_harmless(attribute):
             return
         if not self._scanner.is_seeded(attribute):
             self._findings.add(attribute, problem)

@@ -2,6 +2,7 @@
 
 import zlib
 from collections.abc import Sequence
+from contextlib import suppress
 from types import FunctionType
 
 from muster._checks.warnings import Warnings
@@ -12,6 +13,8 @@ from muster._scan.owners import CONTENTS, Attribute, data_owners, root_owner
 from muster._scan.scanner import Scanner
 from muster._serialize import dumps
 from muster._state.state import State
+
+_MAX_TESTED_ITEMS = 16
 
 _CHANGED = "changed, but {is} not saved or shared between ranks"
 _REMEDY = "use a persistent buffer or run.state, or set {them} from run.step in every step"
@@ -45,7 +48,7 @@ class UnsavedState:
         scanner = self._scanner
         changed = scanner.scan(is_full=self._state.scans.is_full)
         for attribute in changed:
-            if scanner.clock(attribute):
+            if scanner.is_harmless(attribute):
                 continue
             scanner.exclude(attribute)
             if not self._is_restored(attribute):
@@ -75,11 +78,17 @@ class UnsavedState:
             return owner.parent is not None and self._is_in_state_dict(owner.parent)
         value = self._scanner.get(attribute)
         expected = self._digest_state_dicts()
-        set_field(owner.value, key, _Placeholder())
+        substitutes: list[object] = [_Placeholder()]
+        if type(value) is dict and 0 < len(value) <= _MAX_TESTED_ITEMS:
+            # A `state_dict` may pick some of the items.
+            substitutes = [{**value, item: _Placeholder()} for item in value]
         try:
-            return self._digest_state_dicts() != expected
-        except Exception:
-            # The method has tried to use the placeholder.
+            for substitute in substitutes:
+                set_field(owner.value, key, substitute)
+                # An error shows that the method has used the placeholder.
+                with suppress(Exception):
+                    if self._digest_state_dicts() == expected:
+                        return False
             return True
         finally:
             set_field(owner.value, key, value)

@@ -17,6 +17,18 @@ WRAPPED_EXAMPLES = "_ex_iterable"
 LIBRARY_CACHES = {
     "omegaconf.Node": ("_flags_cache",),
     "PIL.Image": ("_exclusive_fp", "_fp", "_im", "_readonly", "fp", "im", "map", "png", "readonly", "tile"),
+    "PIL.PngImageFile": ("_PngImageFile__idat", "_text"),
+    "pandas.BaseGrouper": ("_cache",),
+    "pandas.Grouping": ("_cache",),
+    "pandas.PandasObject": ("_cache",),
+    "peft.BaseTuner": ("prepare_inputs_for_generation",),
+    "sentence_transformers.BaseDataCollator": ("_warned_columns",),
+    "sentence_transformers.BaseModel": ("_similarity", "_similarity_fn_name", "_similarity_pairwise"),
+    "sentence_transformers.Transformer": (
+        "_chat_template_suffix_cache",
+        "_method_signature_cache",
+        "_prompt_length_mapping",
+    ),
     "torch.DataLoader": ("_IterableDataset_len_called", "_iterator", "generator"),
     "torch.LRScheduler": ("_get_lr_called_within_step", "_is_initial"),
     "torch.Optimizer": ("_muster_contexts", "_opt_called", "_step_count", "_warned_capturable_if_run_uncaptured"),
@@ -24,7 +36,14 @@ LIBRARY_CACHES = {
     "torch.RNNBase": ("_flat_weight_refs", "_flat_weights"),
     # The run sets these for every epoch.
     "torch.Sampler": ("epoch", "generator"),
-    "transformers.PreTrainedModel": ("_output_capturing_hooks_installed", "warnings_issued"),
+    "transformers.DataCollatorForLanguageModeling": ("_generator_pid",),
+    "transformers.PreTrainedModel": (
+        "_kernels_mode",
+        "_require_grads_hook",
+        "_require_grads_hooks",
+        "_output_capturing_hooks_installed",
+        "warnings_issued",
+    ),
     "transformers.PreTrainedTokenizerBase": ("_in_target_context_manager", "cache", "deprecation_warnings"),
 }
 

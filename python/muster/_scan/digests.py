@@ -3,7 +3,7 @@
 import pickle
 import zlib
 from collections import OrderedDict
-from collections.abc import Container, Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator, Sequence
 from functools import cache
 from itertools import chain
 from types import FunctionType
@@ -28,6 +28,7 @@ _MAX_OBJECTS = 100_000
 
 # Up to this size, a CRC is faster than PyTorch's kernels.
 _MAX_CRC_BYTES = 256 << 10
+_NUMPY_DTYPES = frozenset({torch.bool, torch.uint8, torch.int32, torch.int64, torch.float16, torch.float32})
 
 
 class IncomparableError(Exception):
@@ -124,6 +125,8 @@ class _Digester(pickle.Pickler):
         """Replace an object by its number, and queue it. ``pickle`` calls this for all but the built-in types."""
         if obj is int:
             return NotImplemented
+        if kind_of(obj) is Kind.CONSTANT:
+            return int, (repr(obj),)
         if id(obj) not in self._numbers:
             if len(self._objects) == _MAX_OBJECTS:
                 raise IncomparableError(f"more than {_MAX_OBJECTS:,} objects")
@@ -136,9 +139,7 @@ class _Digester(pickle.Pickler):
         if kind is Kind.SKIPPED or self._scope.excludes(value):
             return id(value)
         if kind is Kind.ARRAY:
-            return self._describe_array(value)
-        if kind is Kind.CONSTANT:
-            return repr(value)
+            return self._describe_tensor(value) if isinstance(value, Tensor) else self._describe_array(value)
         if kind is Kind.GENERATOR:
             return generator_state(value)
         is_owner = id(value) in self._owners
@@ -156,26 +157,45 @@ class _Digester(pickle.Pickler):
         # An extension's object has no attributes to tell it from another.
         return type(value).__qualname__, attributes or id(value)
 
-    def _describe_array(self, array: Any) -> object:
-        if isinstance(array, Tensor):
-            if nn.parameter.is_lazy(array):
-                return None
-            if array.layout is torch.strided:
-                self._count(array.numel() * array.element_size())
-            self._tensors.append(array)
-            return str(array.dtype), array.is_nested or tuple(array.shape)
-        if isinstance(array, np.memmap) and array.mode == "r":
+    def _describe_tensor(self, tensor: Tensor) -> object:
+        is_plain = type(tensor) is Tensor and tensor.layout is torch.strided and not tensor.is_nested
+        if is_plain and tensor.is_cpu and tensor.dtype in _NUMPY_DTYPES and tensor.numel() <= _MAX_CRC_BYTES:
+            # This is the fastest way for the many small tensors of a dataset.
+            return self._describe_array(tensor.numpy(force=True))
+        if nn.parameter.is_lazy(tensor):
+            return None
+        values = tensor
+        if is_plain and (span := _span(tensor.shape, tensor.stride())) < tensor.numel():
+            values = tensor.detach().as_strided([span], [1]) if tensor.numel() else tensor
+        if values.layout is torch.strided:
+            self._count(values.numel() * values.element_size())
+        self._tensors.append(values)
+        return str(tensor.dtype), tensor.is_nested or tuple(tensor.shape)
+
+    def _describe_array(self, array: np.ndarray) -> object:
+        # Unless it is copy-on-write, the contents of a mapped file outlast the process.
+        if isinstance(array, np.memmap) and array.mode in ("r", "r+", "w+"):
             return str(array.filename), array.shape
-        self._count(array.nbytes)
-        if array.dtype.hasobject:
-            return array.tolist()
-        data = np.ascontiguousarray(array).reshape(-1).view(np.uint8)
+        values = array
+        if not array.flags.c_contiguous and all(step >= 0 and step % array.itemsize == 0 for step in array.strides):
+            span = _span(array.shape, [step // array.itemsize for step in array.strides])
+            if span < array.size:
+                values = np.lib.stride_tricks.as_strided(array, [span], [array.itemsize])
+        self._count(values.nbytes)
+        if values.dtype.hasobject:
+            return values.tolist()
+        data = np.ascontiguousarray(values).reshape(-1).view(np.uint8)
         return array.dtype.str, array.shape, zlib.crc32(data)
 
     def _count(self, num_bytes: int) -> None:
         self._array_bytes += num_bytes
         if self._array_bytes > _MAX_ARRAY_BYTES:
             raise IncomparableError(f"more than {_MAX_ARRAY_BYTES >> 30} GiB of tensors and arrays")
+
+
+def _span(shape: Sequence[int], strides: Sequence[int]) -> int:
+    """Return the number of elements in the memory of a view. It is far below the size of a sliding window's view."""
+    return 1 + sum((size - 1) * stride for size, stride in zip(shape, strides, strict=True))
 
 
 def _watched_fields(value: object) -> dict[str, object]:

@@ -45,7 +45,7 @@ class Findings:
     def add(self, attribute: Attribute, problem: Problem) -> None:
         """Name an attribute in the next warning, unless it is local or has been named."""
         name = ".".join(str(part) for part in attribute if part != CONTENTS)
-        if name in self._reported or name in self._pending or self._scanner.is_local(attribute):
+        if self._is_reported(name) or name in self._pending or self._scanner.is_local(attribute):
             return
         finding = (name, problem.description, problem.remedy, self._declaration(attribute))
         self._pending[name] = finding
@@ -55,7 +55,7 @@ class Findings:
         """Add the findings that any rank has sent."""
         received = {finding[0]: finding for finding in findings}
         self.unsent = [finding for finding in self.unsent if finding[0] not in received]
-        self._pending.update({name: each for name, each in received.items() if name not in self._reported})
+        self._pending.update({name: each for name, each in received.items() if not self._is_reported(name)})
 
     def report(self) -> None:
         """Print one warning about all findings since the last call."""
@@ -63,18 +63,26 @@ class Findings:
         if not self._pending:
             return
         findings = list(self._pending.values())
-        self._reported.update(self._pending)
         self._pending = {}
         by_problem: dict[Problem, list[str]] = defaultdict(list)
         for name, description, remedy, _ in findings:
             by_problem[Problem(description, remedy)].append(name)
-        sentences = [_sentence(names, problem) for problem, names in by_problem.items()]
+        sentences = []
+        for problem, names in by_problem.items():
+            subjects = _abbreviate(names)
+            self._reported.update(subjects)
+            predicate = f"{problem.description}; if training depends on {{them}}, {problem.remedy}"
+            words = _SINGULAR if len(names) == 1 else _PLURAL
+            sentences.append(f"{', '.join(subjects)} {predicate.format_map(words)}")
         first_name, _, _, declaration = findings[0]
         if len(findings) == 1:
             sentences.append(f"Otherwise declare it local with {declaration}")
         else:
             sentences.append(f"Declare the others local, as with {declaration}")
         self._warn(first_name, ". ".join(sentences))
+
+    def _is_reported(self, name: str) -> bool:
+        return name in self._reported or _INDEX.sub("*", name) in self._reported
 
     def _add_incomparable(self) -> None:
         incomparable = list(self._scanner.incomparable.items())
@@ -95,12 +103,9 @@ class Findings:
         return f'{LOCAL_DECLARATION} = ["{key}"] in {type(owner.value).__name__}'
 
 
-def _sentence(names: list[str], problem: Problem) -> str:
-    # Each layer of a model may have the same attribute.
+def _abbreviate(names: list[str]) -> list[str]:
+    """Replace the names that differ only in an index, as with the layers of a model, by one with an asterisk."""
     by_pattern: dict[str, list[str]] = defaultdict(list)
     for name in names:
         by_pattern[_INDEX.sub("*", name)].append(name)
-    subject = ", ".join(matches[0] if len(matches) == 1 else pattern for pattern, matches in by_pattern.items())
-    words = _SINGULAR if len(names) == 1 else _PLURAL
-    predicate = f"{problem.description}; if training depends on {{them}}, {problem.remedy}"
-    return f"{subject} {predicate.format_map(words)}"
+    return [matches[0] if len(matches) == 1 else pattern for pattern, matches in by_pattern.items()]

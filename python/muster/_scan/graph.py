@@ -43,6 +43,8 @@ _DATES = (datetime.date, datetime.time, datetime.timedelta)
 _CONSTANTS = (*SCALARS, *_NUMBERS, *_DATES, enum.Enum, range, slice, re.Pattern, PurePath)
 _DESCRIPTORS = (np.dtype, torch.dtype, torch.device)
 _BUFFERS = (bytearray, memoryview, array.array, ctypes.Array, ctypes.c_int.__bases__[0])
+_SOURCES_OF_BITS = (np.random.BitGenerator, np.random.SeedSequence)
+_ITERATOR_MODULES = ("builtins", "collections", "_collections", "itertools")
 
 # A value, and an expression that leads to it.
 Named = tuple[str, Any]
@@ -139,6 +141,8 @@ def hidden_state(value: Any) -> object:
         return np.frombuffer(value, dtype=np.uint8)
     if isinstance(value, MethodType | BuiltinMethodType):
         return value.__self__, getattr(value, "__func__", None) or value.__name__
+    if isinstance(value, _SOURCES_OF_BITS):
+        return value.state
     if isinstance(value, partial):
         return value.func, value.args, value.keywords
     if isinstance(value, MappingProxyType):
@@ -147,8 +151,10 @@ def hidden_state(value: Any) -> object:
         frame = value.gi_frame
         return frame and (frame.f_lasti, dict(frame.f_locals), value.gi_yieldfrom)
     if _is_pandas(type(value)):
+        if hasattr(type(value), "to_flat_index"):
+            value = value.to_flat_index()
         columns = value.items() if value.ndim == 2 else [(value.name, value)]
-        return [(name, column.to_numpy()) for name, column in columns]
+        return [(name, _column_values(column)) for name, column in columns]
     return _iterator_position(value)
 
 
@@ -179,9 +185,9 @@ def _kind_of_class(cls: type) -> Kind:
         return Kind.SKIPPED
     if issubclass(cls, (*CONTAINERS, frozenset)):
         return Kind.CONTAINER
-    is_builtin_iterator = hasattr(cls, "__next__") and cls.__module__ in ("builtins", "itertools")
+    is_builtin_iterator = hasattr(cls, "__next__") and cls.__module__ in _ITERATOR_MODULES
     is_wrapper = issubclass(cls, MethodType | BuiltinMethodType | partial | MappingProxyType)
-    if is_builtin_iterator or is_wrapper or issubclass(cls, _BUFFERS) or _is_pandas(cls):
+    if is_builtin_iterator or is_wrapper or issubclass(cls, (*_BUFFERS, *_SOURCES_OF_BITS)) or _is_pandas(cls):
         return Kind.OPAQUE
     return Kind.OBJECT
 
@@ -200,6 +206,15 @@ def _slots(cls: type) -> dict[str, MemberDescriptorType]:
 def _is_pandas(cls: type) -> bool:
     pandas = sys.modules.get("pandas")
     return pandas is not None and issubclass(cls, (pandas.DataFrame, pandas.Series, pandas.Index))
+
+
+def _column_values(column: Any) -> object:
+    if hasattr(column.array, "codes"):
+        return column.array.codes, _column_values(column.array.categories)
+    if isinstance(column.dtype, np.dtype) or column.dtype.kind != "O":
+        return column.to_numpy()
+    # Periods and intervals would become new objects in each call.
+    return column.astype(str).to_numpy()
 
 
 def _iterator_position(iterator: Iterator[object]) -> object:

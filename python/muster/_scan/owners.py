@@ -6,6 +6,7 @@ from functools import partial
 from types import FunctionType, MethodType
 from typing import Any
 
+import numpy as np
 from torch import nn
 from torch.optim import Optimizer
 from torch.utils.data import Dataset
@@ -92,6 +93,9 @@ def find_reachable(known: Iterable[Owner], scope: Scope) -> dict[str, Owner]:
             continue
         for key, held in _held_values(owner):
             for name, part in members(f"{owner.name}.{key}", held):
+                if type(part) is np.random.Generator:
+                    # `spawn` advances this, which is not a part of the generator's state.
+                    part = getattr(part.bit_generator, "seed_seq", None)
                 if id(part) not in seen and _can_own(part, scope):
                     is_data = owner.is_data or isinstance(part, Dataset)
                     add(Owner(name, part, owner.root, is_data, _managed_keys(part, scope), parent=(owner.name, key)))

@@ -74,6 +74,7 @@ class Scanner:
         # The attributes that full scans cannot compare, with the reasons.
         self.incomparable: dict[Attribute, str] = {}
         self._compare(self._records.values(), is_full=True)
+        self._initial_digests = {name: dict(record.digests) for name, record in self._records.items()}
 
     def scan(self, is_full: bool) -> list[Attribute]:
         """Return the attributes that have changed."""
@@ -123,9 +124,16 @@ class Scanner:
         owner = self.owners[name]
         return key in local_keys(owner.value) or (owner.parent is not None and self.is_local(owner.parent))
 
-    def clock(self, attribute: Attribute) -> str | None:
-        """Return the name of a clock, if the last scan has found the attribute set to a reading of it."""
-        return clock_of(self.get(attribute), since=self._records[attribute[0]].previous_scan_at)
+    def is_harmless(self, attribute: Attribute) -> bool:
+        """Return whether the last scan has found an attribute set to a clock reading, or to its initial contents."""
+        name, key = attribute
+        record = self._records[name]
+        if clock_of(self.get(attribute), since=record.previous_scan_at):
+            return True
+        if key not in self._initial_digests[name]:
+            return False
+        self.accept(attribute)
+        return record.digests.get(key) == self._initial_digests[name][key]
 
     def _compare(self, records: Iterable[_Record], is_full: bool) -> list[Attribute]:
         changed: list[Attribute] = []
@@ -215,5 +223,7 @@ def _is_same(old: object, new: object) -> bool:
         return True
     if type(old) is not type(new):
         return False
-    is_comparable = type(old) is MethodType or (_is_constant(old) and _is_constant(new))
+    if isinstance(old, tuple) and isinstance(new, tuple):
+        return len(old) == len(new) and _is_constant(old) and all(map(_is_same, old, new))
+    is_comparable = type(old) is MethodType or _is_constant(old)
     return is_comparable and bool(old == new)

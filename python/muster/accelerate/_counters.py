@@ -6,6 +6,7 @@ from collections.abc import Collection, Sequence
 
 from muster._adapter.main_process import is_first
 from muster._scan.clocks import clock_of
+from muster.accelerate._state import Notes
 from muster.accelerate._variables import script_literals, script_variables
 
 # The prefix of a limit that is an integer in the script's code. Checkpoints hold these names.
@@ -15,32 +16,50 @@ _LITERAL = "the number "
 class Counters:
     """The numbers that exist before the epoch loop. Those that change are named, unless they follow the step."""
 
-    def __init__(self, saved: Collection[int], stopping: set[str], first_step: int, is_resumed: bool) -> None:
+    def __init__(
+        self, saved: Collection[int], stopping: set[str], notes: Notes, first_step: int, is_resumed: bool
+    ) -> None:
         """``saved`` has the ``id`` of each object to leave out. ``stopping`` are the variables that decide a break."""
         self._saved = saved
+        self._notes = notes
         self._stopping = stopping
         self._first_step = first_step
         self._is_resumed = is_resumed
         self._literals = {f"{_LITERAL}{value}" for value in script_literals()}
         self._initial = self._read()
+        # The variables that followed the step in the process that saved the state.
+        self._earlier_counters = [name for name in notes.values.get("counters", ()) if name in self._initial]
         # The variables that have not been named, with their values at the last check.
         self._previous = dict(self._initial)
         self._checked_at = time.monotonic()
 
     def check(self, step: int, may_count_steps: bool) -> None:
-        """Warn about the numbers that a restart would reset.
+        """Warn about the numbers that a restart would reset. Raises an error if a restart has lost the step count.
 
         Args:
             step: The number of completed steps.
             may_count_steps: Whether the script has read ``completed_steps``, and can tell the last batch of a step.
         """
         numbers = self._read()
+        counters = [
+            name for name in self._previous if may_count_steps and self._follows_step(name, numbers.get(name), step)
+        ]
+        if self._earlier_counters and not counters:
+            name = self._earlier_counters[0]
+            raise RuntimeError(
+                f"the variable {name} is {numbers.get(name)} after step {step}, but equaled the step before this"
+                " process started; start a step counter from accelerator.completed_steps, and keep any other number in"
+                " an object that you pass to accelerator.register_for_checkpointing"
+            )
+        self._earlier_counters = []
+        self._notes.values["counters"] = counters
+
         names = []
         for name, previous in list(self._previous.items()):
             value = numbers.get(name, previous)
             # NaN is not equal to itself.
             has_changed = repr(value) != repr(self._initial[name])
-            if not has_changed or (may_count_steps and self._follows_step(name, value, step)):
+            if not has_changed or name in counters:
                 continue
             if value is previous or clock_of(value, since=self._checked_at):
                 self._previous[name] = value
@@ -63,7 +82,7 @@ class Counters:
             return limits[0] not in self._literals
         return any(self._initial.get(name, 0) > self._first_step for name in limits)
 
-    def _follows_step(self, name: str, value: float, step: int) -> bool:
+    def _follows_step(self, name: str, value: float | None, step: int) -> bool:
         # A script may number its steps from 1.
         offset = self._initial[name] - self._first_step
         return offset in (0, 1) and value == step + offset

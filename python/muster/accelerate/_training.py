@@ -126,7 +126,7 @@ class Training:
                 " ranks and on restarts; if training depends on it, use accelerator.completed_steps instead"
             )
         saved = {*objects.saved_ids, id(self._accelerator.project_configuration)}
-        counters = Counters(saved, source.stopping_variables(), run.progress().step, is_resumed=run.step > 0)
+        counters = Counters(saved, source.stopping_variables(), run.notes, run.progress().step, is_resumed=run.step > 0)
         monitor = Monitor(self.calls, counters, objects, self._accumulate, self.num_shards)
         self.epochs = Epochs(run, Batches(run, monitor, self._compute), monitor)
         if self.loaded and isinstance(numbers, range) and numbers.step == 1:

@@ -35,6 +35,8 @@ class TrlLoop(Loop):
         # Around each reference pass, TRL switches off activation checkpointing and adapters, which rebinds functions.
         _declare_local(trainer.model, "forward", "prepare_inputs_for_generation")
         for module in trainer.model.modules():
+            if "active_adapter" in vars(module):
+                _declare_local(module, "active_adapter")
             if internals.checkpointing_function.exists(module):
                 _declare_local(module, internals.checkpointing_function.name)
         if has_changing_reference(trainer):

@@ -171,7 +171,7 @@ class WarningTest(LightningTest):
         rows = Rows(sequences(20, 0))
         module = with_hook("on_train_epoch_start", lambda _: setattr(rows, "transform", lambda row: row))
         self.fit(module, DataLoader(rows, 10, collate_fn=collate))
-        self.assertRegex(self.messages[0], "Rows.transform has changed to a value that cannot be saved")
+        self.assertRegex(self.messages[1], "Rows.transform has changed to a value that cannot be saved")
 
     def test_attribute_that_cannot_be_saved_is_reported_once(self):
         class Timing(L.Callback):

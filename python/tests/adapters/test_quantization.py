@@ -85,6 +85,7 @@ def loop(create, quantize=None, is_plain=False, export=None):
     if not is_plain:
         run = muster.Run(model, *optimizers, schedule, shards=2)
         run.evaluate(ROWS[:2], lambda batch: model(**batch), every=2, batch_size=1)
+        run._warnings.topics.add("duplicates")
         steps = run.steps(count=4)
     for step in steps:
         model.zero_grad()

@@ -80,6 +80,7 @@ class Model(L.LightningModule):
         self.layer = nn.Linear(6, 6)
         self.norm = nn.BatchNorm1d(6)
         self.loss = loss
+        self.muster_local = ["record"]
         self.record = sizes.append
 
     def forward(self, x, y):
