@@ -11,9 +11,6 @@ from launcher import MUSTER
 from replay_case import TESTS, contents
 from warm_python import warm_python
 
-# A rank skips a checkpoint while more than `keep` earlier ones await their commit. With this, it always saves step 8.
-FEWER_CHECKPOINTS = "checkpoint.every_steps=4"
-
 
 class EveryKind:
     def write_program(self, *arguments):
@@ -58,24 +55,24 @@ class LocalTest(EveryKind, BranchCase):
     @pytest.mark.full
     def test_original_command_and_export_follow_a_rewind(self):
         folder = "checkpoint.folder=checkpoints"
-        self.start("a", folder, FEWER_CHECKPOINTS)
+        self.start("a", folder)
         self.muster("rewind", "a", "--to=4", "--skip=7..8", "--hold")
         self.assertRegex(self.muster("export", "a", "a.safetensors"), r"step 4\b")
         # A crash may come between the commit and the marks.
         for mark in self.directory.glob("checkpoints/*/*.abandoned"):
             mark.unlink()
         self.assert_refused("export a b.safetensors", "has gone back to step 4")
-        rewound = self.start("a", folder, FEWER_CHECKPOINTS)
+        rewound = self.start("a", folder)
         self.assertEqual(rewound, self.start("c", 'train.skip_steps=["7..8"]'))
 
         self.muster("rewind", "a", "--to=8", "--hold")
         shutil.rmtree(self.directory / "state")
-        self.assertEqual(self.start("a", folder, FEWER_CHECKPOINTS), rewound)
+        self.assertEqual(self.start("a", folder), rewound)
         self.assertIn("8..12", self.muster("ledger", "a"))
 
     @pytest.mark.full
     def test_branches_survive_a_move_and_the_removal_of_the_parent(self):
-        parent = self.start("a", FEWER_CHECKPOINTS)
+        parent = self.start("a")
         self.muster("fork", "a", "b", "--step=8", "--hold")
         self.muster("rewind", "a", "--to=4", "--hold")
         moved = (self.directory / "state").rename(self.directory / "moved")

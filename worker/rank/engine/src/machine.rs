@@ -339,7 +339,7 @@ impl RankMachine {
         }
         let is_ending = self.ends_at(step);
         if self.snapshots.is_due(step, is_ending, &self.settings) {
-            return if self.snapshots.is_full(&self.settings) && !is_ending {
+            return if self.snapshots.is_surplus(step, &self.settings) && !is_ending {
                 NextAction::SkipCheckpoint
             } else {
                 NextAction::Checkpoint { is_last: is_ending }

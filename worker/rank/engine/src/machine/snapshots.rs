@@ -6,6 +6,9 @@ use std::time::Duration;
 
 use super::{JobSettings, LeaveOutcome, RankMachine, RankPlan};
 
+/// The number of further checkpoints of `checkpoint.keep_every` that may await their commit.
+const MAX_WAITING_KEPT: usize = 100;
+
 /// The time until the first timed checkpoint of a job that has resumed or fallen back.
 const PERIOD_AFTER_RESTART: Duration = Duration::from_secs(30);
 
@@ -107,10 +110,15 @@ impl Snapshots {
         self.is_uploading = is_uploading;
     }
 
-    /// Whether another checkpoint would only fill the disk, since old checkpoints are removed only
-    /// after a commit.
-    pub(super) fn is_full(&self, settings: &JobSettings) -> bool {
-        self.waiting.len() > settings.checkpoint_keep as usize
+    /// Whether a checkpoint of `step` would only fill the disk, since old checkpoints are removed
+    /// only after a commit. Those of `checkpoint.keep_every` are meant to stay.
+    pub(super) fn is_surplus(&self, step: u64, settings: &JobSettings) -> bool {
+        let is_kept = step.is_multiple_of(settings.checkpoint_keep_every);
+        let mut max_waiting = settings.checkpoint_keep as usize;
+        if is_kept {
+            max_waiting += MAX_WAITING_KEPT;
+        }
+        self.waiting.len() > max_waiting
     }
 
     pub(super) fn on_taken(&mut self, step: Option<u64>) {
@@ -157,7 +165,7 @@ impl RankMachine {
     pub(crate) fn expects_checkpoint(&self, step: u64, stop: bool) -> bool {
         let is_ending = stop || self.ends_at(step);
         self.snapshots.is_due(step, is_ending, &self.settings)
-            && (is_ending || !self.snapshots.is_full(&self.settings))
+            && (is_ending || !self.snapshots.is_surplus(step, &self.settings))
     }
 
     /// Whether this world runs no more steps once `step` steps are applied.

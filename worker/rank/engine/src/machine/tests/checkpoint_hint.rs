@@ -34,3 +34,17 @@ fn skipped_checkpoint_is_not_expected() {
     assert!(!machine.expects_checkpoint(4, false));
     assert!(machine.expects_checkpoint(4, true));
 }
+
+#[test]
+fn kept_checkpoint_is_taken_while_others_await_their_commit() {
+    let mut machine = machine_at_step(0);
+    machine.settings.checkpoint_keep_every = 4;
+    machine.settings.evaluate_every = None;
+    for _ in 0..3 {
+        apply_step(&mut machine, false);
+        machine.on_snapshot_taken();
+    }
+    assert!(machine.expects_checkpoint(4, false));
+    apply_step(&mut machine, false);
+    assert_eq!(machine.next(), PERIODIC);
+}
