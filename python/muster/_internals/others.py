@@ -12,6 +12,7 @@ _EMA = Library("torch_ema")
 # The attribute through which Hugging Face Datasets wraps the examples of a stream.
 WRAPPED_EXAMPLES = "_ex_iterable"
 
+_SET_BY_SAVING = ("architectures", "auto_map", "dtype", "transformers_version")
 # The attributes that libraries would declare local, by the package and the name of a base class. These are not
 # verified: a renamed one only appears in the warning about unsaved attributes.
 LIBRARY_CACHES = {
@@ -37,6 +38,8 @@ LIBRARY_CACHES = {
     # The run sets these for every epoch.
     "torch.Sampler": ("epoch", "generator"),
     "transformers.DataCollatorForLanguageModeling": ("_generator_pid",),
+    "transformers.PreTrainedConfig": _SET_BY_SAVING,
+    "transformers.PretrainedConfig": _SET_BY_SAVING,
     "transformers.PreTrainedModel": (
         "_kernels_mode",
         "_require_grads_hook",

@@ -26,6 +26,9 @@ _MAX_ARRAY_BYTES = 2 << 30
 _MAX_PLAIN_BYTES = 64 << 20
 _MAX_OBJECTS = 100_000
 
+# The length up to which a list is searched for containers that the run saves.
+_MAX_ALIASES = 4096
+
 # Up to this size, a CRC is faster than PyTorch's kernels.
 _MAX_CRC_BYTES = 256 << 10
 _NUMPY_DTYPES = frozenset({torch.bool, torch.uint8, torch.int32, torch.int64, torch.float16, torch.float32})
@@ -112,7 +115,10 @@ class _Digester(pickle.Pickler):
         self._tensors: list[Tensor] = []
         self._array_bytes = 0
 
-    def digest(self, value: object) -> int:
+    def digest(self, value: Any) -> int:
+        # `pickle` would look into a parameter group, because that is a plain dict.
+        if type(value) in (list, tuple) and len(value) <= _MAX_ALIASES:
+            value = [id(item) if id(item) in self._scope.objects else item for item in value]
         self.dump(value)
         # This list grows during the loop. A long chain of objects would be too deep for recursion.
         for each in self._objects:

@@ -80,11 +80,17 @@ def is_skipped(cls: type) -> bool:
 
 def local_keys(value: object) -> set[str]:
     """Return the attributes that an object or one of its classes declares local."""
-    keys = set(_library_caches(type(value)))  # type: ignore[arg-type]
+    keys = cache_keys(value)
     namespaces = [vars(base) for base in type(value).__mro__]
     for namespace in (instance_dict(value), *namespaces):
         declared = namespace.get(LOCAL_DECLARATION, ())
         keys.update([declared] if isinstance(declared, str) else declared)
+    return keys
+
+
+def cache_keys(value: object) -> set[str]:
+    """Return the attributes that a library is known to compute again in each process."""
+    keys = set(_library_caches(type(value)))  # type: ignore[arg-type]
     if issubclass(type(value), nn.Module):
         keys.update(_recomputed_weights(value))
     return keys

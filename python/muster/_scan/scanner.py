@@ -6,7 +6,7 @@ their digests, so it misses nothing.
 
 import operator
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from types import MethodType
 from typing import Any
 
@@ -14,7 +14,7 @@ from torch import nn
 
 from muster._scan.clocks import clock_of
 from muster._scan.digests import IncomparableError, digest
-from muster._scan.exclusions import Scope, local_keys
+from muster._scan.exclusions import Scope, cache_keys, instance_dict, local_keys
 from muster._scan.graph import CONTAINERS, MISSING, SCALARS, Kind, fields, kind_of
 from muster._scan.owners import CONTENTS, Attribute, Owner, find_reachable
 from muster._scan.samples import Sampler
@@ -40,12 +40,15 @@ class _Record:
     def __init__(self, owner: Owner) -> None:
         self.owner = owner
         self.has_fields = kind_of(owner.value) is not Kind.OPAQUE
+        # Most owners have only a `__dict__`, which `vars` reads faster.
+        is_ordinary = fields(owner.value) is instance_dict(owner.value)
+        self.read_fields: Callable[[Any], dict[str, Any]] = vars if is_ordinary else fields
         self.max_nested = _NUM_NESTED_OF_DATA if owner.is_data else _NUM_NESTED
         self.is_quick = False
         self.values: dict[str, Any] = {}
         self.samples: dict[str, list[object]] = {}
         self.digests: dict[str, int] = {}
-        self.excluded: set[str] = set()
+        self.excluded = cache_keys(owner.value)
         # The attributes of which only assignments are noticed.
         self.local = local_keys(owner.value)
         # The values of `time.monotonic()` before the last scan, and before the one that preceded it.
@@ -156,7 +159,7 @@ class Scanner:
         return changed
 
     def _find_assignments(self, record: _Record) -> list[str]:
-        values = fields(record.owner.value)
+        values = record.read_fields(record.owner.value)
         previous = record.values
         if len(values) == len(previous) and all(map(operator.is_, values.values(), previous.values())):
             return []

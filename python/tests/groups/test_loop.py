@@ -9,6 +9,8 @@ import pytest
 import torch
 from faults import Faults
 from group_support import HERE, VARIABLES, GroupTest, group_python
+from muster._checks.unsaved import UnsavedState
+from muster._checks.warnings import Warnings
 from muster._groups.loss_scaling import LossScaler
 from muster._groups.results import merge_reports
 from muster._groups.state import GroupState
@@ -206,7 +208,7 @@ class InProcessTest(unittest.TestCase):
             with self.assertRaisesRegex(TypeError, f"{message}.*fully_shard"):
                 muster.Run(torch.nn.Sequential(type(name, (torch.nn.Module,), {})()))
 
-    def test_change_outside_the_optimizers_state_is_an_error(self):
+    def test_change_outside_the_optimizers_state_is_named(self):
         changes = {
             "count": lambda values: values.update(count=1),
             "scale": lambda values: values.update(scale=0.5),
@@ -224,13 +226,17 @@ class InProcessTest(unittest.TestCase):
             )
             optimizer.aliases = [*model.parameters(), *optimizer.param_groups, optimizer.state]
             (state := GroupState([model, optimizer, schedule], reserve_bytes=0, unfreeze=())).open()
+            unsaved = UnsavedState(state, [], Warnings())
+            state.scans.begin_step()
             model(torch.ones(2)).sum().backward()
             optimizer.step()
             schedule.step()
-            state.save()
+            with self.assertNoLogs("muster"):
+                unsaved.end_step()
             change(vars(optimizer))
-            with self.assertRaisesRegex(RuntimeError, f"AdamW.{name} changed"):
-                state.save()
+            with self.assertLogs("muster") as logs:
+                unsaved.end_step()
+            self.assertIn(f"warning: AdamW.{name} changed", logs.output[0])
 
     def test_indices_of_another_members_experts_are_ignored(self):
         results = [Results(weight=1, without_gradient=[stage], frozen=[stage]) for stage in range(2)]
