@@ -19,6 +19,7 @@ from muster._adapter import reports
 from muster._adapter.codec import Codec, TooLargeError
 from muster._adapter.owners import Roots, create_scanner
 from muster._adapter.store import Entry, Store
+from muster._data.samples import unwrap_all
 from muster._internals import pytorch
 from muster._loop.step import Step
 from muster._scan.clocks import PROGRAM_START, clock_of
@@ -71,6 +72,8 @@ class AttributeTracker:
         self._notes = notes
         self._exported = exported
         self._has_workers = roots.has_workers
+        streams = [part for part in roots.data if isinstance(part, IterableDataset)]
+        self._stream_ids = {id(part) for stream in streams for part in unwrap_all(stream)}
         self._model_scope = Scope.of_parts([roots.model])
         self._store = Store(owners, Codec(roots.model, owners))
         self._findings = Findings(self._scanner, warn)
@@ -199,7 +202,7 @@ class AttributeTracker:
     def _report_batch_changes(self, changed: Iterable[Attribute]) -> None:
         for attribute in changed:
             # Every rank reads the whole stream, and a restarted one reads it again.
-            is_of_stream = isinstance(self._scanner.root_of(attribute), IterableDataset)
+            is_of_stream = id(self._scanner.root_of(attribute)) in self._stream_ids
             if not is_of_stream and attribute not in self.required:
                 self._report(attribute, reports.PER_BATCH)
 

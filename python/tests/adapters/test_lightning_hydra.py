@@ -47,9 +47,8 @@ class HydraTest(unittest.TestCase):
     def test_ranks_share_one_folder_and_survive_kills(self):
         result, outcome = self.train("kills", "hydra.job.chdir=true", ranks=2, kills=kills(6))
         self.assertEqual((result, outcome.num_kills), (self.expected, 1), outcome.output)
-        self.assertEqual(
-            set(re.findall(r"warning: (Classifier\S+ \w+)", outcome.output)), {"Classifier.exported differs"}
-        )
+        named = set(re.findall("warning: (Classifier.*?) between ranks", outcome.output))
+        self.assertEqual(named, {"Classifier.exported, Classifier.speed differ"})
         names = ("checkpoints", "csv", "exported.ckpt")
         folders = [path.parent for name in names for path in self.root.glob(f"kills/logs/*/{name}")]
         self.assertEqual(folders, folders[:1] * len(names))
