@@ -70,13 +70,13 @@ class Trainer:
         return None
 
     @classmethod
-    def train(cls):
-        self = cls()
+    def train(cls, *arguments, epochs=2):
+        self = cls(*arguments)
         optimizer = torch.optim.SGD(self.model.parameters(), 0.1)
         roots = Roots(self.model, {"Callback": self}, [self.data], parts=[optimizer])
         tracker = AttributeTracker(roots, lambda *warning: run._warnings.warn(*warning), reserve_bytes=0)
         run = muster.Run(self.model, optimizer, Progress(tracker), shards=2)
-        for step in run.steps(DataLoader(self.data, 4), epochs=2):
+        for step in run.steps(DataLoader(self.data, 4), epochs=epochs):
             tracker.begin_step()
             for batch in tracker.micro_batches(step):
                 self.model(batch).mean().backward()

@@ -14,23 +14,21 @@ from torch import nn
 STEP_OF_CHANGE = 2
 
 
-def train_with_adapter(seed):
-    graph = object_graphs.build(seed)
+class Changing(Trainer):
+    muster_local = ("graph",)
 
-    class Changing(Trainer):
-        def __init__(self):
-            super().__init__()
-            self.subject = graph.root
-            self.bystander = object_graphs.build(-1 - seed).root
+    def __init__(self, seed):
+        super().__init__()
+        self.graph = object_graphs.build(seed)
+        self.subject = self.graph.root
+        self.bystander = object_graphs.build(-1 - seed).root
 
-        def hook(self, step, number):
-            if number + 1 == STEP_OF_CHANGE:
-                graph.change(self.subject)
+    def hook(self, step, number):
+        if number + 1 == STEP_OF_CHANGE:
+            self.graph.change(self.subject)
 
-        def result(self):
-            return graph.read(self.subject)
-
-    return Changing.train()[1]
+    def result(self):
+        return self.graph.read(self.subject)
 
 
 def train_in_plain_loop(seed):
@@ -74,7 +72,7 @@ class PropertyTest(unittest.TestCase):
         expected = leaf_after(seed, has_changed=True)
         self.assertNotEqual(expected, leaf_after(seed, has_changed=False))
         self.assert_names_only_the_subject(run_program(lambda: train_in_plain_loop(seed))[2])
-        actual, _, warnings = run_program(lambda: train_with_adapter(seed), crashes=[STEP_OF_CHANGE])
+        actual, _, warnings = run_program(lambda: Changing.train(seed, epochs=1)[1], crashes=[STEP_OF_CHANGE])
         if warnings:
             self.assert_names_only_the_subject(warnings)
             return "named"

@@ -74,6 +74,7 @@ class AttributeTracker:
         self._has_workers = roots.has_workers
         streams = [part for part in roots.data if isinstance(part, IterableDataset)]
         self._stream_ids = {id(part) for stream in streams for part in unwrap_all(stream)}
+        self._lazy_ids = set(map(id, roots.lazy_settings))
         self._model_scope = Scope.of_parts([roots.model])
         self._store = Store(owners, Codec(roots.model, owners))
         self._findings = Findings(self._scanner, warn)
@@ -203,7 +204,8 @@ class AttributeTracker:
         for attribute in changed:
             # Every rank reads the whole stream, and a restarted one reads it again.
             is_of_stream = id(self._scanner.root_of(attribute)) in self._stream_ids
-            if not is_of_stream and attribute not in self.required:
+            is_default = id(self._scanner.owners[attribute[0]].value) in self._lazy_ids
+            if not (is_of_stream or is_default) and attribute not in self.required:
                 self._report(attribute, reports.PER_BATCH)
 
     def _report(self, attribute: Attribute, problem: Problem) -> None:

@@ -44,6 +44,8 @@ class Roots:
     ignored_keys: Collection[str] = ()
     # Whether worker processes read the training data, from the copies that they get at the start of an epoch.
     has_workers: bool = False
+    # Objects in which the framework fills in the same defaults in every process, during its first batch.
+    lazy_settings: Sequence[object] = ()
     # The trainer, if the attributes that the user's subclass adds are to be tracked.
     trainer: object = None
 

@@ -100,6 +100,7 @@ class Progress:
             data=[trainer.data_collator, loader.collate_fn, *datasets],
             samplers=[loader.sampler, loader.batch_sampler],
             parts=[trainer.optimizer],
+            lazy_settings=[getattr(trainer.model, "generation_config", None)],
             trainer=trainer,
             ignored_types=(*_FRAMEWORK_TYPES, type(trainer.lr_scheduler)),
             has_workers=loader.num_workers > 0,
