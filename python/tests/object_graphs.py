@@ -149,7 +149,7 @@ def tensor(rng):
 
 
 def parameter(rng):
-    layer = nn.Embedding(_length(rng), 5)
+    layer = nn.Embedding.from_pretrained(torch.zeros(_length(rng), 5), freeze=False)
     row = rng.randrange(len(layer.weight))
     return layer, lambda layer: layer.weight.data[row, 0].add_(1), lambda layer: layer.weight[row, 0].item()
 

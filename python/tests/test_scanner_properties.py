@@ -45,7 +45,6 @@ def train_in_plain_loop(seed):
 
 
 def leaf_after(seed, has_changed):
-    torch.manual_seed(0)
     graph = object_graphs.build(seed)
     if has_changed:
         graph.change(graph.root)
