@@ -24,6 +24,8 @@ class Samples:
         return len(self.inputs)
 
     def __getitem__(self, index):
+        if has("duplicates"):
+            return self.inputs[0], 0
         noise = numpy.random.default_rng().random() if has("unseeded-generator") else numpy.random.random()
         return self.scale * self.inputs[index] + 0.1 * noise, index % 3
 

@@ -6,6 +6,7 @@ import signal
 import subprocess
 import sys
 import time
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -87,6 +88,11 @@ class CheckTest(LauncherTest):
             self.assertIn(text, stdout)
         self.assertNotRegex(stdout, "skipped|t0")
 
+    @pytest.mark.full
+    def test_duplicated_data_is_reported(self):
+        stdout, _ = self.finish(self.start("--steps=6", LOOP, "duplicates"), code=0)
+        self.assertIn("warning: all 4 shards of a step get the same samples", stdout)
+
     def test_program_that_does_not_train_cannot_be_checked(self):
         for arguments, text in [
             (["missing.py"], "program not found"),
@@ -112,10 +118,16 @@ class CheckTest(LauncherTest):
 
     @pytest.mark.full
     def test_correct_programs_pass(self):
+        for feature in ("bfloat16", "sampled-labels", "masking"):
+            with self.subTest(feature):
+                self.finish(self.start("--steps=24", LOOP, feature), code=0)
+
+    @pytest.mark.full
+    @pytest.mark.skipif(find_spec("lightning") is None, reason="the examples need the frameworks")
+    def test_examples_pass(self):
         examples = TESTS.parents[1] / "examples"
         scripts = sorted([*examples.glob("pytorch/*.py"), *examples.glob("lightning/*.py")])
-        commands = [[LOOP, feature] for feature in ("bfloat16", "sampled-labels", "masking")]
-        commands.append([TESTS / "adapters/checked_script.py"])
+        commands = [[TESTS / "adapters/checked_script.py"]]
         # llama.py needs replica groups, which `muster check` refuses.
         for command in commands + [[script] for script in scripts if script.name not in ("exported.py", "llama.py")]:
             with self.subTest(command):

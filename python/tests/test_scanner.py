@@ -123,6 +123,27 @@ class ScannerTest(unittest.TestCase):
         (warning,) = train(two_layers(), lambda number: sampler.weights[3].add_(1), data=loader, count=6)
         self.assertRegex(warning, "^warning: WeightedRandomSampler.weights changed")
 
+    def test_attribute_of_a_parameter_is_named(self):
+        def after(number):
+            model[0].weight.original = model[0].weight.detach().clone()
+
+        model = two_layers()
+        (warning,) = train(model, after)
+        self.assertRegex(warning, r'^warning: Sequential.0.weight.original changed.*= \["weight"\] in Linear')
+        model = two_layers()
+        model[0].muster_local = ["weight"]
+        self.assertEqual(train(model, after), [])
+
+    def test_state_of_backward_hooks_is_named(self):
+        norms = []
+        calls = []
+        model = two_layers()
+        model[0].weight.register_hook(lambda gradient: norms.append(float(gradient.norm())))
+        model[-1].register_full_backward_hook(lambda *arguments: calls.append(1))
+        (warning,) = train(model, lambda number: None)
+        self.assertIn("backward_hooks[0].norms", warning)
+        self.assertIn("backward_hooks[0].calls", warning)
+
     def test_value_that_cannot_be_compared_is_named(self):
         class Secret(torch.Tensor):
             def numel(self):

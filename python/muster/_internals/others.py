@@ -33,6 +33,7 @@ LIBRARY_CACHES = {
     "torch.DataLoader": ("_IterableDataset_len_called", "_iterator", "generator"),
     "torch.LRScheduler": ("_get_lr_called_within_step", "_is_initial"),
     "torch.Optimizer": ("_muster_contexts", "_opt_called", "_step_count", "_warned_capturable_if_run_uncaptured"),
+    "torch.Parameter": ("_dynamo_static_input_type", "_is_hf_initialized"),
     "torch.RecursiveScriptModule": ("forward",),
     "torch.RNNBase": ("_flat_weight_refs", "_flat_weights"),
     # The run sets these for every epoch.

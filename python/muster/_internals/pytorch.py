@@ -20,7 +20,7 @@ own_parameters: Callable[[nn.Module], dict[str, nn.Parameter | None]] = attrgett
 own_buffers: Callable[[nn.Module], dict[str, Tensor | None]] = attrgetter("_buffers")
 own_submodules: Callable[[nn.Module], dict[str, nn.Module | None]] = attrgetter("_modules")
 non_persistent_buffers: Callable[[nn.Module], set[str]] = attrgetter("_non_persistent_buffers_set")
-TORCH.require(nn.Module(), "_forward_pre_hooks", "_forward_hooks")
+TORCH.require(nn.Module(), "_forward_pre_hooks", "_forward_hooks", "_backward_hooks")
 forward_pre_hooks: Callable[[nn.Module], dict[int, object]] = attrgetter("_forward_pre_hooks")
 forward_hooks: Callable[[nn.Module], dict[int, object]] = attrgetter("_forward_hooks")
 
@@ -65,6 +65,16 @@ if hasattr(nn.functional, "scaled_dot_product_attention"):
 def has_step_hooks(optimizer: Optimizer) -> bool:
     """Return whether a hook runs before or after the optimizer's step."""
     return bool(step_pre_hooks.get(optimizer, {}) or step_post_hooks.get(optimizer, {}))
+
+
+def backward_hooks(module: nn.Module) -> list[object]:
+    """Return the hooks of a module and of its own parameters that run in the backward pass."""
+    # PyTorch 1 has neither pre-hooks nor accumulation hooks.
+    registries = [getattr(module, "_backward_pre_hooks", None), module._backward_hooks]
+    for parameter in own_parameters(module).values():
+        if type(parameter) is nn.Parameter:
+            registries += [gradient_hooks(parameter), accumulation_hooks.get(parameter, None)]
+    return [hook for registry in registries if registry for hook in registry.values()]
 
 
 def will_execute(node: object) -> bool:

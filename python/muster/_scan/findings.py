@@ -6,6 +6,8 @@ from collections.abc import Callable, Iterable
 from types import FunctionType
 from typing import NamedTuple
 
+from torch import nn
+
 from muster._scan.exclusions import LOCAL_DECLARATION
 from muster._scan.owners import CONTENTS, Attribute
 from muster._scan.scanner import Scanner
@@ -96,7 +98,7 @@ class Findings:
         name, key = attribute
         owner = self._scanner.owners[name]
         is_function = type(owner.value) is FunctionType
-        if owner.parent and (key == CONTENTS or is_function):
+        if owner.parent and (key == CONTENTS or is_function or type(owner.value) is nn.Parameter):
             return self._declaration(owner.parent)
         if is_function:
             return f'{owner.value.__name__}.{LOCAL_DECLARATION} = ["{key}"]'

@@ -99,6 +99,9 @@ def find_reachable(known: Iterable[Owner], scope: Scope) -> dict[str, Owner]:
                 if id(part) not in seen and _can_own(part, scope):
                     is_data = owner.is_data or isinstance(part, Dataset)
                     add(Owner(name, part, owner.root, is_data, _managed_keys(part, scope), parent=(owner.name, key)))
+    for owner in list(queue):
+        for parameter in _parameter_owners(owner):
+            add(parameter)
     return owners
 
 
@@ -131,7 +134,18 @@ def _held_values(owner: Owner) -> list[Named]:
             *pytorch.forward_pre_hooks(owner.value).values(),
             *pytorch.forward_hooks(owner.value).values(),
         ]
+        values["backward_hooks"] = pytorch.backward_hooks(owner.value)
     return [(key, values[key]) for key in sorted(values.keys() - local_keys(owner.value), key=str)]
+
+
+def _parameter_owners(owner: Owner) -> Iterator[Owner]:
+    """Yield the parameters of a module, on which programs keep masks and copies in full precision."""
+    if not isinstance(owner.value, nn.Module):
+        return
+    for key, parameter in pytorch.own_parameters(owner.value).items():
+        # The attributes of a sharded or quantized parameter are its values.
+        if type(parameter) is nn.Parameter:
+            yield Owner(f"{owner.name}.{key}", parameter, owner.root, parent=(owner.name, key))
 
 
 def _can_own(value: object, scope: Scope) -> bool:

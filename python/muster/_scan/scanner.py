@@ -73,7 +73,9 @@ class Scanner:
         for record in self._data[:_MAX_QUICK_DATA_OWNERS]:
             record.is_quick = True
         for number, record in enumerate(self._others):
-            record.is_quick = number < len(known) + _MAX_QUICK_OWNERS or isinstance(record.owner.value, nn.Module)
+            value = record.owner.value
+            is_near = number < len(known) + _MAX_QUICK_OWNERS and type(value) is not nn.Parameter
+            record.is_quick = is_near or isinstance(value, nn.Module)
         # The attributes that full scans cannot compare, with the reasons.
         self.incomparable: dict[Attribute, str] = {}
         self._compare(self._records.values(), is_full=True)
