@@ -36,6 +36,9 @@ LIBRARY_CACHES = {
     "torch.Parameter": ("_dynamo_static_input_type", "_is_hf_initialized"),
     "torch.RecursiveScriptModule": ("forward",),
     "torch.RNNBase": ("_flat_weight_refs", "_flat_weights"),
+    # These use only the length of their dataset, which is scanned on its own.
+    "torch.RandomSampler": ("data_source",),
+    "torch.SequentialSampler": ("data_source",),
     # The run sets these for every epoch.
     "torch.Sampler": ("epoch", "generator"),
     "transformers.DataCollatorForLanguageModeling": ("_generator_pid",),
