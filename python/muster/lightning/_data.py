@@ -48,12 +48,14 @@ class Layout:
         """Return the batch number and the rows of each micro-batch of a shard."""
         count = self.num_parts(num_shards)
         full_length = self.batch_size or self.min_size * count
-        parts = [
-            (number, rows[shard_slice(len(rows), part, count, full_length)])
-            for number, rows in enumerate(batches)
-            for part in range(count)
-        ]
-        return [(number, rows) for number, rows in parts[even_slice(len(parts), shard, num_shards)] if rows]
+        indices = range(len(batches) * count)
+        parts = []
+        for index in indices[even_slice(len(indices), shard, num_shards)]:
+            number, part = divmod(index, count)
+            batch = batches[number]
+            if rows := batch[shard_slice(len(batch), part, count, full_length)]:
+                parts.append((number, rows))
+        return parts
 
 
 class _Plan(LoaderPlan):

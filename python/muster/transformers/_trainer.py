@@ -1,7 +1,8 @@
 """The trainer classes."""
 
 import inspect
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -9,6 +10,7 @@ import torch
 import transformers
 from transformers.trainer_utils import TrainOutput
 
+from muster._adapter.overrides import overriding
 from muster._host.launcher import is_branch_start, is_in_group, is_trial
 from muster._host.rank import Rank
 from muster._replay.session import REPLAY
@@ -68,6 +70,7 @@ class TrainerMixin(transformers.Trainer):
         self._reserve_bytes = reserve_bytes
         self._deterministic = deterministic
         self._loop: Loop | None = None
+        self._cached_num_parameters: Callable[..., int] | None = None
         arguments = {**inspect.signature(super().__init__).bind_partial(*args, **kwargs).arguments, **kwargs}
         if isinstance(arguments.get("args"), transformers.TrainingArguments):
             check_arguments(arguments["args"])
@@ -98,6 +101,13 @@ class TrainerMixin(transformers.Trainer):
         """Return whether this process acts for its machine. With replica groups, only those of the first do."""
         return super().is_local_process_zero() and not is_in_other_group()
 
+    def floating_point_ops(self, inputs: dict[str, Any]) -> int:
+        """Return the stock trainer's estimate. During training, the parameters are counted only once."""
+        if self._cached_num_parameters is None:
+            return super().floating_point_ops(inputs)
+        with overriding(self.model, num_parameters=self._cached_num_parameters):
+            return super().floating_point_ops(inputs)
+
     def _choose_batching(self, args: transformers.TrainingArguments) -> Batching:
         """Return the batches of a step. This runs before the stock constructor, and again in ``train``."""
         return Batching.choose(args, self._global_batch_size, self._keeps_batches_whole)
@@ -120,9 +130,12 @@ class TrainerMixin(transformers.Trainer):
         setup = prepare(self, loop_type.preparation_type(self), batching, num_shards, self._not_finite, self._unfreeze)
         initial_seed = torch.initial_seed()
         self._loop = loop_type(self, setup, self._resume_from_checkpoint, ignore_keys_for_eval)
+        if isinstance(self.model, transformers.PreTrainedModel):
+            self._cached_num_parameters = cache(self.model.num_parameters)
         try:
             output = self._loop.train()
         finally:
+            self._cached_num_parameters = None
             self._loop = None
             self.is_in_train = False
         # Accelerate derives the sample order of the next call from this.
