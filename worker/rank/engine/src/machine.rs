@@ -20,6 +20,7 @@
 //! After closing a generation, a rank applies nothing from it, even if an operation completes. The
 //! holdings that it reported therefore stay valid until it enters a newer generation.
 
+mod checkpoints;
 mod closing;
 mod holdings;
 mod leaving;
@@ -425,21 +426,11 @@ impl RankMachine {
         &self.metrics
     }
 
-    /// Records that this step's snapshot was taken. Its files are reported later.
-    pub fn on_snapshot_taken(&mut self) {
-        self.snapshots.on_taken(self.holdings.step);
-    }
-
-    /// Records whether any rank may be uploading a checkpoint. All ranks must pass the same value.
-    pub(crate) fn set_uploading(&mut self, is_uploading: bool) {
-        let step = self.step();
-        let settings = &self.settings;
-        self.snapshots.set_uploading(is_uploading, step, settings);
-    }
-
-    /// Records that this step's checkpoint was skipped.
-    pub fn on_checkpoint_skipped(&mut self) {
-        self.snapshots.mark_handled(self.holdings.step);
+    /// Whether this world runs no more steps once `step` steps are applied.
+    fn ends_at(&self, step: u64) -> bool {
+        step >= self.settings.total_steps
+            || self.is_stopping
+            || self.leave_outcome == LeaveOutcome::Suspended
     }
 
     /// Adds the record of a step or an evaluation. Every rank keeps it until it is acknowledged,

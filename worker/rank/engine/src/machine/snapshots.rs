@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use super::{JobSettings, LeaveOutcome, RankMachine, RankPlan};
+use super::{JobSettings, RankPlan};
 
 /// The number of further checkpoints of `checkpoint.keep_every` that may await their commit.
 const MAX_WAITING_KEPT: usize = 100;
@@ -156,23 +156,6 @@ impl Snapshots {
     /// Whether the checkpoint of a step, or a newer one, is committed.
     pub(super) fn is_committed(&self, step: u64) -> bool {
         self.committed >= Some(step)
-    }
-}
-
-impl RankMachine {
-    /// Predicts whether [`Self::next`] asks for a checkpoint once `step` steps are applied. `stop`
-    /// means that training is known to end there.
-    pub(crate) fn expects_checkpoint(&self, step: u64, stop: bool) -> bool {
-        let is_ending = stop || self.ends_at(step);
-        self.snapshots.is_due(step, is_ending, &self.settings)
-            && (is_ending || !self.snapshots.is_surplus(step, &self.settings))
-    }
-
-    /// Whether this world runs no more steps once `step` steps are applied.
-    pub(super) fn ends_at(&self, step: u64) -> bool {
-        step >= self.settings.total_steps
-            || self.is_stopping
-            || self.leave_outcome == LeaveOutcome::Suspended
     }
 }
 
