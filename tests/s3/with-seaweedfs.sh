@@ -12,7 +12,8 @@ cd "$(dirname "$script")/../.."
 
 if [ -z "${MUSTER_TEST_S3:-}" ]; then
     S3_TOOLS=$(realpath -m "${S3_TOOLS:-target/s3}")
-    [ -x "$S3_TOOLS/bin/weed" ] || micromamba create -y -q -p "$S3_TOOLS" -c conda-forge seaweedfs rclone
+    # Version 4.18 sometimes takes more than 30 s to assign a volume, which fails a test's request.
+    [ -x "$S3_TOOLS/bin/weed" ] || micromamba create -y -q -p "$S3_TOOLS" -c conda-forge seaweedfs=4.09 rclone
     S3_DATA=$(mktemp -d)
     trap 'rm -rf "$S3_DATA"' EXIT
     export S3_TOOLS S3_DATA MUSTER_TEST_S3=127.0.0.1:8333

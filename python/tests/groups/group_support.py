@@ -67,9 +67,9 @@ class Cluster:
         options = ["--join", self._variables["MUSTER_COORDINATOR"], f"--name={name}", f"--devices={devices}"]
         self.workers[name] = self._start([*prefix, MUSTER, "worker", *options])
 
-    def muster(self, *arguments, code=0):
+    def muster(self, *arguments, code=0, timeout_s=5 * TIMEOUT_S):
         command = [*self._prefix, MUSTER, *arguments]
-        result = subprocess.run(command, env=self._variables, capture_output=True, text=True, timeout=5 * TIMEOUT_S)
+        result = subprocess.run(command, env=self._variables, capture_output=True, text=True, timeout=timeout_s)
         self._test.assertEqual(result.returncode, code, result.stdout + result.stderr)
         return result.stdout + result.stderr
 

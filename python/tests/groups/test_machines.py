@@ -109,7 +109,8 @@ class MemoryTest(ShardedCase):
         for number, prefix in enumerate(prefixes):
             cluster.start_worker(f"w{number}", prefix=prefix)
         cluster.submit([sys.executable, *script(folder, "meta", 4, *LARGE_MODEL)], groups=1, size=8, shards=1)
-        cluster.muster("wait", "job")
+        # Eight large ranks may share one core while another test uses the other.
+        cluster.muster("wait", "job", timeout_s=20 * TIMEOUT_S)
         self.assertEqual((len(faults.victims()), faults.recomputed_steps()), (1, set()))
         # The group has started twice, so the limit has killed nothing.
         self.assertEqual(len({pid for _, _, pid in faults.trace()}), 16)
