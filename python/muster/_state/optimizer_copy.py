@@ -10,7 +10,7 @@ from contextlib import suppress
 from types import FunctionType
 from typing import Any
 
-from torch import nn
+from torch import Generator, nn
 from torch.optim import Optimizer
 
 from muster._scan.graph import Named, children, walk
@@ -60,5 +60,8 @@ def _prepare_memo(root: object, memo: dict[int, Any]) -> None:
             memo[id(value)] = value
         elif isinstance(value, Optimizer):
             copy_optimizer(value, memo, fetched=[])
+        elif type(value) is Generator:
+            # Older versions of PyTorch cannot copy one, and a trial step would advance the original.
+            memo[id(value)] = Generator(value.device).set_state(value.get_state())
         elif wrapper := wrapper_of(value):
             memo[id(value)] = wrapper.build("", {name: part.clone() for name, part in flatten({"": value})})
