@@ -70,10 +70,10 @@ class FrozenParameters:
 
     def check(self, is_full: bool) -> None:
         """Raise an error if a parameter has changed. Without ``is_full``, this needs a sign of a change."""
-        has_same_samples = all(map(torch.equal, self._read_batches(), self._expected_batches))
         signatures = self._read_signatures()
         suspects: Sequence[int] = range(len(self._named))
-        if has_same_samples and not is_full:
+        # A full comparison skips the samples, which would cost another wait for the device.
+        if not is_full and all(map(torch.equal, self._read_batches(), self._expected_batches)):
             if signatures == self._signatures:
                 return
             suspects = [index for index in suspects if signatures[index] != self._signatures[index]]
@@ -84,7 +84,8 @@ class FrozenParameters:
                     f"{self._named[index][0]} is frozen but has changed; frozen parameters are not saved, so a crash"
                     " would lose the change; leave requires_grad on, and do not pass it to an optimizer"
                 )
-        self._take_samples()
+        if not is_full or signatures != self._signatures:
+            self._take_samples()
 
     def _in_initial_placement(self, index: int) -> Tensor:
         """Return a parameter's values. The program may offload or convert it, as long as they stay the same."""
