@@ -8,6 +8,7 @@ import sys
 import time
 from importlib.util import find_spec
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from launcher import MUSTER, TIMEOUT_S, LauncherTest
@@ -15,6 +16,9 @@ from warm_python import warm_python
 
 TESTS = Path(__file__).resolve().parent
 LOOP = TESTS / "checked_loop.py"
+EXAMPLES = TESTS.parents[1] / "examples"
+
+needs_frameworks = pytest.mark.skipif(find_spec("lightning") is None, reason="the examples need the frameworks")
 
 
 # The scenario that finds each fault, the first step, and parts of the message, a variable and the likely cause.
@@ -123,12 +127,18 @@ class CheckTest(LauncherTest):
                 self.finish(self.start("--steps=24", LOOP, feature), code=0)
 
     @pytest.mark.full
-    @pytest.mark.skipif(find_spec("lightning") is None, reason="the examples need the frameworks")
+    @needs_frameworks
     def test_examples_pass(self):
-        examples = TESTS.parents[1] / "examples"
-        scripts = sorted([*examples.glob("pytorch/*.py"), *examples.glob("lightning/*.py")])
+        scripts = sorted([*EXAMPLES.glob("pytorch/*.py"), *EXAMPLES.glob("lightning/*.py")])
         commands = [[TESTS / "adapters/checked_script.py"]]
         # llama.py needs replica groups, which `muster check` refuses.
-        for command in commands + [[script] for script in scripts if script.name not in ("exported.py", "llama.py")]:
+        excluded = ("exported.py", "llama.py", "style_transfer.py")
+        for command in commands + [[script] for script in scripts if script.name not in excluded]:
             with self.subTest(command):
                 self.finish(self.start("--steps=24", *command), code=0)
+
+    @pytest.mark.full
+    @needs_frameworks
+    @mock.patch.dict(os.environ, HF_HUB_OFFLINE="0")
+    def test_example_that_downloads_its_model_passes(self):
+        self.finish(self.start("--steps=24", EXAMPLES / "pytorch/style_transfer.py"), code=0)
