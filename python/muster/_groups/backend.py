@@ -158,7 +158,7 @@ class GroupBackend(Backend):
     def before_save(self) -> None:
         self._step.update_context.close()
         if len(self._schedule.phases) > 1:
-            # All members or none must go on to the next phase.
+            # The members must agree on whether to start the next phase.
             self._context.is_stopping = any(self._members.gather("the end of a step", self._context.is_stopping))
 
     def after_save(self) -> None:
