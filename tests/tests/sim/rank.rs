@@ -113,7 +113,7 @@ async fn run(
         groups::run_lifecycle(process.clone(), spec, Box::new(program), &assignment, ready).await
     } else {
         let job = checked_job(&process, spec, &assignment);
-        run_lifecycle(process.clone(), job, &assignment, ready).await
+        Box::pin(run_lifecycle(process.clone(), job, &assignment, ready)).await
     };
     let reason = match process.update(|control| control.resolve_exit(outcome)) {
         ProcessExit::Completed => "exited as ordered".to_owned(),
