@@ -55,6 +55,7 @@ nav:
       - guides/README.md
       - PyTorch:
           - Training loops: guides/pytorch.md
+          - Local runs: guides/local-runs.md
           - Transformers: guides/transformers.md
           - Accelerate: guides/accelerate.md
           - TRL: guides/trl.md

@@ -25,11 +25,6 @@ use crate::render::output;
 use crate::startup::block_on;
 
 /// Fault-tolerant, elastic distributed training
-///
-/// On one machine, `muster init DATA` generates a job file, `muster train JOB.toml` trains it, and
-/// `muster predict JOB DATA` uses the model. For a cluster, start `muster coordinator --secure`
-/// once and `muster worker --join ADDRESS --token TOKEN` on every machine, then run
-/// `muster submit JOB.toml`.
 #[derive(Debug, Parser)]
 #[command(version = crate::version::CURRENT.as_str(), max_term_width = 100)]
 pub(crate) struct Arguments {
@@ -43,7 +38,9 @@ impl Arguments {
         // Only the help needs the definitions of all subcommands, which are slow to build.
         Self::try_parse().unwrap_or_else(|error| {
             let with_help = Self::command_with_help().try_get_matches();
-            with_help.err().unwrap_or(error).exit()
+            let mut error = with_help.err().unwrap_or(error);
+            help::improve_suggestions(&mut error, &Vec::from_iter(std::env::args_os()));
+            error.exit()
         })
     }
 

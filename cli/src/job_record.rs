@@ -9,20 +9,17 @@ mod steps;
 mod text;
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
-use std::io::{BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
 
 use muster_client::{Client, Error, json};
-use muster_cluster::error_chain;
-use muster_cluster::ids::JobName;
 use muster_cluster::job::JobSpec;
 use muster_cluster::state::Revision;
-use muster_coordinator::{StoredJob, read_stored_job};
+use muster_coordinator::StoredJob;
 use muster_proto::event::Event;
-use muster_proto::{JobState, convert, v1};
+use muster_proto::{convert, v1};
 
 use crate::failure::Failure;
+use crate::local::stored_run::StoredRun;
 use crate::local::{is_in_use, past_runs};
 use crate::render::output::eprint_line;
 use crate::run_locator::RunLocator;
@@ -151,17 +148,8 @@ impl JobRecord {
                 }
             }
             Place::Local(folder) => {
-                let file = format!("events/{}.jsonl", self.name);
-                let files = members(folder).into_iter().map(|data| data.join(&file));
-                let longest = files.max_by_key(|path| path.metadata().map_or(0, |it| it.len()));
-                let path = longest.unwrap_or_default();
-                let unreadable =
-                    |error| Failure::failed(format!("cannot read {}: {error}", path.display()));
-                for line in BufReader::new(File::open(&path).map_err(unreadable)?).split(b'\n') {
-                    // Skip lines that a crash left truncated.
-                    if let Ok(event) = serde_json::from_slice(&line.map_err(unreadable)?) {
-                        visit(event);
-                    }
+                for record in StoredRun::new(&self.name, folder).events()? {
+                    json::event(&record?).into_iter().for_each(&mut visit);
                 }
             }
         }
@@ -236,51 +224,15 @@ async fn fetch(name: &str, client: &Client) -> Result<StoredJob, Failure> {
         revisions: revisions.collect::<Result<_, _>>().map_err(unknown)?,
         view,
         ledger,
+        files: None,
     })
 }
 
 /// Returns the directory of the local run with this name, or else of the torchrun script.
 fn local_folder(name: &str, locator: &RunLocator) -> Option<PathBuf> {
-    JobName::new(name).ok()?;
-    let runs = std::path::absolute(locator.runs_dir().ok()?).ok()?;
-    let folders = [runs.join(name), runs.with_file_name("run").join(name)];
-    (folders.into_iter()).find(|folder| !members(folder).is_empty())
-}
-
-/// Returns the data directories of a local run's coordinators.
-fn members(folder: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
-    let paths = entries.map(|entry| entry.path());
-    paths.filter(|path| path.join("events").is_dir()).collect()
+    StoredRun::find(name, locator.state.as_deref()).map(|run| run.folder)
 }
 
 fn read_local(name: &str, folder: &Path) -> Result<StoredJob, Failure> {
-    let unreadable = |error: &dyn std::error::Error| {
-        let folder = folder.display();
-        let error = error_chain(error);
-        Failure::bad_input(format!("cannot read the run in {folder}: {error}"))
-    };
-    let scratch = code::private_folder()?;
-    let job = read_stored_job(
-        &JobName::new(name).map_err(|error| unreadable(&error))?,
-        &members(folder),
-        &folder.join("checkpoints"),
-        scratch.path(),
-        muster_job::resolver(),
-    );
-    let job = job.map_err(|error| unreadable(&error))?;
-    let mut job = job.ok_or_else(|| past_runs::unknown_job_error(name))?;
-    job.view.queue = None;
-    if job.view.outcome.is_none() && !is_in_use(folder) {
-        job.view = v1::JobView {
-            state: JobState::Interrupted.to_string(),
-            reason: past_runs::KILLED_REASON.to_owned(),
-            world_size: 0,
-            ranks: Vec::new(),
-            standbys: Vec::new(),
-            rank_time: None,
-            ..job.view
-        };
-    }
-    Ok(job)
+    StoredRun::new(name, folder).read()
 }

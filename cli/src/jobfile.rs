@@ -75,6 +75,13 @@ impl JobArguments {
         self.generated = Some(text);
     }
 
+    /// Whether the user has passed a script in place of the job file.
+    pub(crate) fn is_script(&self) -> bool {
+        self.file
+            .extension()
+            .is_some_and(|it| it == "py" || it == "sh")
+    }
+
     /// Returns the text of the job.
     pub(crate) fn text(&self) -> Result<String, Failure> {
         match &self.generated {

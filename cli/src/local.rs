@@ -18,13 +18,16 @@ pub(crate) mod past_runs;
 mod pinned_code;
 mod previous_run;
 mod queue_reporter;
+mod repeated_errors;
 mod requests;
 mod restart_backoff;
 mod revision;
 mod run;
 pub(crate) mod signals;
+pub(crate) mod stored_run;
 mod supervisor;
 pub(crate) mod tasks;
+mod unsaved_steps;
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};

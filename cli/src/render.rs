@@ -8,5 +8,6 @@ pub(crate) mod resources;
 mod revisions;
 pub(crate) mod run_table;
 pub(crate) mod show;
+pub(crate) mod status_bar;
 pub(crate) mod stored_outputs;
 pub(crate) mod usage;

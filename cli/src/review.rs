@@ -6,6 +6,7 @@ use std::ops::RangeInclusive;
 
 use muster_client::Client;
 use muster_cluster::job::JobSpec;
+use muster_cluster::job::program_settings::NO_TRAINING_REASON;
 use muster_cluster::job::source::{CODE, EDITED, Source};
 use muster_cluster::job::spec::{MAX_STEPS, StopSpec};
 use muster_program::jobs::ProgramSpec;
@@ -92,6 +93,7 @@ impl Reviewer {
         spec: &JobSpec,
         sources: Option<&Sources>,
     ) -> Result<Changes, Failure> {
+        let spec = &Box::new(spec.clone().continuing(job.spec.table()));
         let changes = Box::pin(self.compare(job, spec, sources)).await;
         let step = job.checkpoint_step();
         // The events of a built-in model report its changes, and a script resumes by itself.
@@ -104,7 +106,9 @@ impl Reviewer {
         }
         let name = &job.name;
         let is_at_end = known_length(job.view.total_steps).is_some_and(|length| step >= length);
-        let is_finished = job.view.state == JobState::Completed || is_at_end;
+        let has_completed =
+            job.view.state == JobState::Completed && job.view.reason != NO_TRAINING_REASON;
+        let is_finished = has_completed || is_at_end;
         let finding = if !is_finished {
             Finding::HasStepsLeft
         } else if is_forced(spec) || self.has_recomputed {
@@ -116,7 +120,7 @@ impl Reviewer {
         let text = changes.text();
         match finding {
             Finding::HasStepsLeft => eprint_line(&format!(
-                "note: job {name} resumes after step {step}, and since then {text}"
+                "note: job {name} is at step {step}, and since then {text}"
             )),
             Finding::Inconclusive => eprint_line(&format!(
                 "warning: job {name} was trained to step {step}, and since then {text}; if no step \
@@ -205,7 +209,9 @@ pub(crate) fn code_after(revision: &JobSpec, sources: &Sources, edited: &[String
 
 /// Warns if a job has completed without a step, although its program or settings had changed.
 pub(crate) fn warn_if_untrained(view: &v1::JobView) {
-    warn_untrained(&view.job, &view.untrained_changes);
+    if view.reason != NO_TRAINING_REASON {
+        warn_untrained(&view.job, &view.untrained_changes);
+    }
 }
 
 /// Like [`warn_if_untrained`], for a job on a cluster.

@@ -16,6 +16,7 @@ use crate::failure::Failure;
 use crate::held_checkpoints;
 use crate::local::is_in_use;
 use crate::local::past_runs;
+use crate::local::stored_run::StoredRun;
 use crate::project::lookup::Candidates;
 use crate::steps::Steps;
 
@@ -25,7 +26,7 @@ pub(crate) type Settings = BTreeMap<String, String>;
 /// The options that select where runs are looked up.
 #[derive(Clone, Debug, Default, Args)]
 pub(crate) struct RunLocator {
-    /// State directory of `muster train` runs [default: muster in the XDG state directory]
+    /// State directory of local runs [default: muster in the XDG state directory]
     #[arg(long, value_name = "FOLDER", env = "MUSTER_STATE")]
     pub(crate) state: Option<PathBuf>,
     #[command(flatten)]
@@ -76,14 +77,24 @@ impl RunLocator {
         Ok(steps)
     }
 
-    /// Returns a local run's settings from its last checkpoint.
+    /// Returns a local run's settings from its last checkpoint, or else from its log.
     pub(crate) fn local_settings(&self, job: &str) -> Option<Settings> {
-        let folder =
-            past_runs::checkpoint_folder(&past_runs::event_file(job, self.state.as_deref())?)?;
-        Some(muster_job::checkpoint_settings(
-            folder.parent()?,
-            &JobName::new(job).ok()?,
-        ))
+        past_runs::saved_settings(&self.runs_dir().ok()?, job).or_else(|| {
+            let run = StoredRun::find(job, self.state.as_deref())?;
+            let settings = run
+                .read()
+                .ok()?
+                .spec
+                .table()
+                .settings()
+                .with_masked_variables();
+            let entries = settings.iter();
+            Some(
+                entries
+                    .map(|(key, entry)| (key.to_owned(), entry.text.clone()))
+                    .collect(),
+            )
+        })
     }
 
     /// Resolves a model argument. Tries, in order: a file at `path`, the job called `name`, and a

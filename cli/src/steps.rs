@@ -74,7 +74,7 @@ impl Steps {
                 (Ok(None), _) => return Ok(steps),
                 // The cluster does not have this job, or has exited.
                 (Err(_), Some(path)) => {
-                    eprint_line(&format!("{job}: using the local run of `muster train`"));
+                    eprint_line(&format!("{job}: using the local run"));
                     return Self::read(job, path);
                 }
                 (Err(error), None) => return Err(error.into()),

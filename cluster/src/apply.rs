@@ -9,6 +9,7 @@
 
 mod actors;
 mod admission;
+mod configure;
 mod drain;
 mod ending;
 mod outputs;
@@ -220,6 +221,11 @@ impl ClusterState {
             Command::EndBeforeStoring { job, generation } => {
                 self.end_before_storing(&job, generation)
             }
+            Command::ConfigureProgram {
+                job,
+                generation,
+                settings,
+            } => self.configure_program(&job, generation, settings),
             Command::RecordHolders { job, holders } => {
                 self.job_mut(&job)?.record_holders(&holders);
                 Ok(Effect::Registered)
@@ -317,20 +323,7 @@ impl ClusterState {
         };
         let branches = job.unrecorded_branches();
         let reason = branches.fold(reason, |text, it| joined(&text, &it.ledger_text()));
-        let mut entry = LedgerEntry {
-            history: world.history,
-            generation: world.generation,
-            first_step: world.first_step,
-            ranks: world.ranks.clone(),
-            class,
-            reason,
-            stamp_ms: wall_ms,
-            hash: String::new(),
-        };
-        let previous = job.ledger.last().map_or("", |previous| &previous.hash);
-        entry.hash = entry.chained_hash(previous);
-        job.ledger.push(entry);
-        job.world = Some(world);
+        job.enter_world(world, class, reason, wall_ms);
         Ok(Effect::WorldStarted { job: name.clone() })
     }
 
@@ -453,6 +446,32 @@ impl ClusterState {
         let first = world.ranks.first()?;
         let node = self.nodes.get(&first.location.worker)?;
         node.numerics_class(first.location.device)
+    }
+}
+
+impl Job {
+    /// Makes `world` the current one, and appends it to the ledger.
+    fn enter_world(
+        &mut self,
+        world: World,
+        class: Option<NumericsClass>,
+        reason: String,
+        wall_ms: u64,
+    ) {
+        let mut entry = LedgerEntry {
+            history: world.history,
+            generation: world.generation,
+            first_step: world.first_step,
+            ranks: world.ranks.clone(),
+            class,
+            reason,
+            stamp_ms: wall_ms,
+            hash: String::new(),
+        };
+        let previous = self.ledger.last().map_or("", |previous| &previous.hash);
+        entry.hash = entry.chained_hash(previous);
+        self.ledger.push(entry);
+        self.world = Some(world);
     }
 }
 

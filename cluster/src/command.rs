@@ -10,7 +10,7 @@ use std::sync::Arc;
 use crate::access::{AccessCommand, Actor, JobSecrets};
 use crate::ids::{Generation, History, JobId, JobName, ProcessId, Step, WorkerName};
 use crate::job::source::Source;
-use crate::job::{Error, JobSpec};
+use crate::job::{Error, JobSpec, ProgramSettings};
 use crate::policy::Policy;
 use crate::state::{
     AutoDrain, ClockStep, DeviceLocation, Eviction, JobFiles, Manifest, OutputsRecord,
@@ -181,6 +181,16 @@ pub enum Command {
         /// The generation with which its program ended.
         generation: Generation,
     },
+    /// Records the settings of a program, and moves its running processes to a world that uses them.
+    ConfigureProgram {
+        /// The job. The command is refused unless it
+        /// [is configurable](crate::state::Job::is_configurable).
+        job: JobName,
+        /// The generation whose ranks requested this. The command is refused for another one.
+        generation: Generation,
+        /// The settings of the first rank's program.
+        settings: ProgramSettings,
+    },
     /// Ends a job, or has it store its outputs first.
     Finish {
         /// A job that has a world.
@@ -315,6 +325,7 @@ impl Command {
             | Command::RecordHolders { job, .. }
             | Command::RecordOutputs { job, .. }
             | Command::EndBeforeStoring { job, .. }
+            | Command::ConfigureProgram { job, .. }
             | Command::Finish { job, .. }
             | Command::Recovery(
                 RecoveryCommand::AdoptCheckpoints { job, .. }

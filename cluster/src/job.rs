@@ -19,6 +19,7 @@ pub(crate) mod error;
 mod groups;
 pub(crate) mod inputs;
 pub mod key;
+pub mod program_settings;
 pub mod queue;
 pub mod resolve;
 pub mod resources;
@@ -37,6 +38,7 @@ pub use groups::GroupSpec;
 pub use key::{Affects, Key, Kind};
 #[expect(deprecated, reason = "keeps the former name available")]
 pub use key::{Decides, Work};
+pub use program_settings::ProgramSettings;
 pub use resolve::Resolved;
 pub use resources::{Capacity, Resources};
 pub use schema::{Alternative, Choice, Schema, Section};

@@ -29,7 +29,7 @@ mod recovery;
 mod relocation;
 mod requirements;
 mod reservations;
-mod segments;
+pub(crate) mod segments;
 mod standby;
 mod start_failures;
 mod straggler;

@@ -76,6 +76,7 @@ pub use hooks::{Hook, Trigger};
 pub use http2_guard::{AllowedUsers, check_user};
 pub use identity::IdentityError;
 pub use in_use::bind_when_free;
+pub use logs::read_stored_output;
 pub use offline::{StoredJob, read_stored_job};
 pub use options::{DiskOptions, Group, Options};
 pub use permissions::allow_traversal;

@@ -23,6 +23,7 @@ use tokio::sync::{Mutex, broadcast};
 use self::replication::Replication;
 pub(crate) use self::replication::member_request_key;
 use self::stored::ROTATED_SUFFIX;
+pub use self::stored::read_stored_output;
 pub(crate) use self::stored::rename_rotated_files;
 use crate::event_files::{delete_jsonl, list_jsonl};
 use crate::task;

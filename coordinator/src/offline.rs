@@ -8,6 +8,7 @@ use muster_cluster::command::ResolveJob;
 use muster_cluster::ids::JobName;
 use muster_cluster::job::JobSpec;
 use muster_cluster::state::Revision;
+use muster_coordinator_core::catalog::{Catalog, CatalogEntry};
 use muster_coordinator_core::consensus::Recovered;
 use muster_coordinator_core::coordinator::{GENESIS_INDEX, Options};
 use muster_coordinator_core::{Coordinator, Output};
@@ -30,6 +31,8 @@ pub struct StoredJob {
     pub view: v1::JobView,
     /// The job's worlds and checkpoints.
     pub ledger: v1::LedgerReply,
+    /// The job's folders. Only [`read_stored_job`] knows them.
+    pub files: Option<CatalogEntry>,
 }
 
 /// Reads a job from the most advanced log among `members`, the data directories of one group.
@@ -42,7 +45,7 @@ pub fn read_stored_job(
     members: &[PathBuf],
     checkpoints: &Path,
     scratch: &Path,
-    resolve_job: ResolveJob,
+    resolve_job: &ResolveJob,
 ) -> Result<Option<StoredJob>, Error> {
     let mut logs = Vec::new();
     for (number, data) in members.iter().enumerate() {
@@ -60,8 +63,9 @@ pub fn read_stored_job(
     };
     // The stored commit index lags behind. As leader, this member would commit all of its entries.
     log.hard_state.commit = last_entry(&log).1;
-    let load = || snapshots::load(&data.join("snapshots"), log.start.index, &resolve_job);
+    let load = || snapshots::load(&data.join("snapshots"), log.start.index, resolve_job);
     let snapshot = (log.start.index > GENESIS_INDEX).then(load).transpose()?;
+    let checkpoints = checkpoints.display().to_string();
     let options = Options {
         id: identity.id,
         address: String::new(),
@@ -70,8 +74,8 @@ pub fn read_stored_job(
         is_id_derived: false,
         initial_members: identity.initial_members,
         moved: BTreeMap::new(),
-        checkpoints: checkpoints.display().to_string(),
-        resolve_job,
+        checkpoints: checkpoints.clone(),
+        resolve_job: resolve_job.clone(),
     };
     let broken = |reason| Error::Recover {
         folder: data.join("log"),
@@ -84,12 +88,14 @@ pub fn read_stored_job(
             return Err(broken(reason));
         }
     }
+    let mut catalog = Catalog::new(&coordinator.snapshot(), &checkpoints, resolve_job);
     Ok(coordinator.job(name).and_then(|job| {
         Some(StoredJob {
             spec: job.spec.clone(),
             revisions: job.revisions.clone(),
             view: coordinator.job_view(name.as_str())?,
             ledger: coordinator.ledger(name.as_str())?,
+            files: catalog.jobs.remove(name),
         })
     }))
 }

@@ -12,6 +12,7 @@ mod layout;
 mod legacy;
 mod outputs;
 mod peers;
+mod program;
 mod queue;
 mod recovery;
 mod removal;
@@ -222,6 +223,11 @@ fn command_to_proto(stamped: &StampedCommand) -> v1::StampedCommand {
         Command::RecordOutputs { job, record } => {
             Wire::RecordOutputs(outputs::to_proto(job, record))
         }
+        Command::ConfigureProgram {
+            job,
+            generation,
+            settings,
+        } => Wire::ConfigureProgram(program::to_proto(job, *generation, *settings)),
         Command::EndBeforeStoring { job, generation } => {
             Wire::EndBeforeStoring(outputs::end_to_proto(job, *generation))
         }
@@ -362,6 +368,7 @@ fn command_from_proto(message: v1::StampedCommand) -> Result<StampedCommand, Bad
             holders: (files.into_iter().map(|file| (file.name, file.holders))).collect(),
         },
         Wire::RecordOutputs(record) => outputs::from_proto(record)?,
+        Wire::ConfigureProgram(message) => program::from_proto(&message)?,
         Wire::EndBeforeStoring(end) => outputs::end_from_proto(&end)?,
         Wire::Finish(finish) => Command::Finish {
             job: job_name(&finish.job)?,

@@ -83,7 +83,7 @@ pub enum EventKind {
     Step {
         /// The number of steps applied so far.
         step: u64,
-        /// The mean loss over the global batch, before the update.
+        /// The mean loss over the global batch, before the update. NaN if a program logs none.
         #[serde(deserialize_with = "number::nullable")]
         loss: f64,
         /// The other metrics of the batch.
@@ -261,6 +261,9 @@ pub enum EventKind {
         /// The exit code of that program, or 128 plus the number of the signal that terminated it.
         #[serde(skip_serializing_if = "Option::is_none", default)]
         exit_code: Option<u8>,
+        /// The step in which that program failed, counting from 1.
+        #[serde(skip_serializing_if = "Option::is_none", default)]
+        failed_step: Option<u64>,
         /// The reason why some of the program's outputs are not stored on a second machine.
         #[serde(skip_serializing_if = "Option::is_none", default)]
         outputs_problem: Option<String>,

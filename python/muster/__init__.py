@@ -7,16 +7,16 @@
         optimizer.step()
         schedule.step()
 
-``python train.py`` trains in a single process. ``muster run --nproc 4 --shards 8 -- python train.py`` trains on four
-ranks with bitwise-identical results. If any rank is killed, training continues from the same step.
+``python train.py`` trains in a single process. ``muster run --nproc 4 train.py`` trains on four ranks with
+bitwise-identical results. If any rank is killed, training continues from the same step.
 
 ``muster.client`` submits jobs to a cluster, and does not need PyTorch.
 """
 
 # The layout of this package. `_run` has the public class `Run`, and `_training` prepares the process on import. Each of
 # these subpackages has an overview, and imports only from those after it: `_groups`, `_loop`, `_probe`, `_reduction`,
-# `_checks`, `_state`, `_data`, `_scan`, `_host`, `_replay`, `_tensors`, `_internals`. The adapters, such as `lightning`
-# and `transformers`, build on `_adapter`. The rest are helpers.
+# `_checks`, `_state`, `_data`, `_scan`, `_trackers`, `_host`, `_replay`, `_tensors`, `_internals`. The adapters, such
+# as `lightning` and `transformers`, build on `_adapter`. The rest are helpers.
 
 import os
 from typing import TYPE_CHECKING

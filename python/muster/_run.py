@@ -16,10 +16,12 @@ from muster._checks.versions import warn_if_torch_is_untested
 from muster._checks.warnings import Warnings
 from muster._data.phases import Phase, Steps, create_source
 from muster._data.sources import LoaderSource
-from muster._host.launcher import bench_plan, is_in_group
+from muster._host import startup
+from muster._host.launcher import bench_plan, expect_run, is_in_group, is_relaunch_expected, require_ranks
+from muster._host.seeds import seed_of_job, seed_of_script
 from muster._internals import frames
 from muster._loop.backend import Backend
-from muster._loop.context import RunContext
+from muster._loop.context import RunContext, RunSettings
 from muster._loop.evaluation import AT_END, ComputeMetrics, DatasetEvaluator, Measure
 from muster._loop.first_rank import FirstRank
 from muster._loop.handshake import negotiate_backend
@@ -30,15 +32,18 @@ from muster._state.optimizers import reject_wrappers
 from muster._state.state import State, Unfreezable
 from muster._tensors.clipping import clip_gradients
 
+DEFAULT_SHARDS = 8
+
 
 class Run:
     """Training state that survives a process crash.
 
     Args:
         *parts: The models, their optimizers, and any other objects with a ``state_dict``, such as schedulers.
-        seed: The seed for the sample order and for randomness within a step, such as dropout.
-        shards: The number of slices that each batch is split into, unless ``muster run --shards`` sets it.
-            Results are bitwise identical only for the same number of shards.
+        seed: The seed for the sample order and for randomness within a step, such as dropout. The default is the one
+            that the script has passed to ``torch.manual_seed``, or else 0. A job keeps the seed that it started with.
+        shards: The number of slices that each batch is split into, unless ``muster run --shards`` sets it. The
+            default is 8, or the number that a resumed job has. Results are bitwise identical only for the same number.
         not_finite: The action when a gradient contains NaN or infinity, unless the job sets ``train.not_finite``:
             ``"stop"`` with an error, or ``"skip"`` the update. With a ``GradScaler``, the scaler decides.
         reserve_bytes: Additional space for :attr:`state` and other Python objects that grow during training.
@@ -52,12 +57,13 @@ class Run:
 
     # The class of the state outside a replica group. An adapter may replace it.
     _state_type: ClassVar[type[State]] = State
+    _default_shards = DEFAULT_SHARDS
 
     def __init__(
         self,
         *parts: Any,
-        seed: int = 0,
-        shards: int = 8,
+        seed: int | None = None,
+        shards: int | None = None,
         not_finite: str = "stop",
         reserve_bytes: int = 0,
         unfreeze: Unfreezable | Iterable[Unfreezable] = (),
@@ -68,6 +74,13 @@ class Run:
             raise ValueError(f'not_finite must be "stop" or "skip", got {not_finite!r}')
         require_at_least(1, shards=shards)
         require_at_least(0, reserve_bytes=reserve_bytes)
+        num_shards = shards or self._default_shards
+        expect_run()
+        if is_relaunch_expected():
+            # Do not wait for the loop, so that the code after this call runs only once.
+            require_ranks(num_shards)
+        startup.record_exit("training")
+        own_seed = seed_of_script()
         warn_if_torch_is_untested()
         check_sharding(parts, data_mesh)
         reject_wrappers(parts)
@@ -83,6 +96,7 @@ class Run:
             state: State = self._membership.state
             self._first_rank: FirstRank = self._membership.first_group
             create_backend: Callable[[RunContext], Backend] = partial(GroupBackend, self._membership)
+            own_seed = self._membership.members.gather("muster.Run", own_seed)[0]
         else:
             state = self._state_type(parts, reserve_bytes, unfreeze)
             self._first_rank = FirstRank(state, self._warnings)
@@ -97,9 +111,14 @@ class Run:
             _use_deterministic_algorithms()
 
         self._state = state
-        self._context = RunContext(
-            state, self._warnings, self._first_rank, seed=seed, shards=shards, not_finite=not_finite
+        settings = RunSettings(
+            seed=seed_of_job(own_seed) if seed is None else seed,
+            has_explicit_seed=seed is not None,
+            num_shards=num_shards,
+            has_explicit_shards=shards is not None,
+            not_finite=not_finite,
         )
+        self._context = RunContext(state, self._warnings, self._first_rank, settings)
         self._schedule = self._context.schedule
         self._loop = OuterLoop(self._context, create_backend)
 
@@ -280,7 +299,7 @@ class Run:
         if begin and not number:
             raise TypeError("begin applies to later phases; prepare the first phase before its loop")
         # Each phase gets its own seed, so that phases on the same data are shuffled differently.
-        seed = self._context.run_seed + (number << 20)
+        seed = self._context.settings.seed + (number << 20)
         source = create_source(dataset, seed, batch_size=batch_size, workers=workers, keep_whole=False, **sizes)
         # An adapter passes a source, and its stock trainer leaves out the same batches.
         if isinstance(source, LoaderSource) and source is not dataset:

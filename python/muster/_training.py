@@ -4,14 +4,16 @@ import os
 import runpy
 
 from muster._data.stream import Stream
+from muster._host import startup
 from muster._host.console import separate_log_from_progress_bars
-from muster._host.launcher import sandbox_folder
+from muster._host.launcher import sandbox_folder, watch_for_stock_trainer
 from muster._host.local_rank import hide_local_rank_from_accelerate
-from muster._host.signals import install_handlers
+from muster._host.seeds import seed_unseeded_generators
+from muster._host.signals import install_handlers, is_program_of_rank
 from muster._loop.step import Step
-from muster._random import seed_if_unseeded
 from muster._replay.session import REPLAY
 from muster._run import Run
+from muster._trackers import continue_runs
 
 __all__ = ["Run", "Step", "Stream"]
 
@@ -22,7 +24,12 @@ if _sandbox := sandbox_folder():
     runpy.run_path(os.path.join(_sandbox, "site-packages", "sitecustomize.py"))
 if REPLAY:
     REPLAY.prepare_process()
-seed_if_unseeded()
+startup.load()
+if is_program_of_rank():
+    startup.record_exit("starting")
+    watch_for_stock_trainer()
+continue_runs()
+seed_unseeded_generators()
 install_handlers()
 separate_log_from_progress_bars()
 hide_local_rank_from_accelerate()

@@ -34,13 +34,13 @@ class BothPlaces:
         self.start("2")
         self.assertEqual(self.revisions(), [(1, 8)])
         self.directory = self.directory.rename(self.root / "audio")
-        self.assertIn("resumes after step 8", self.start("3"))
+        self.assertIn("is at step 8", self.start("3"))
         self.assertIn("step 12", self.muster("export", "train", "a.safetensors"))
         self.directory = self.root
         self.assertRegex(self.muster("export", "train", "b.safetensors"), r"(?s)project in \S*/vision.*step 4")
 
         self.directory = shutil.copytree(self.root / "vision", self.root / "clone")
-        self.assertIn("resumes after step 4", self.start("2", "--take-over"))
+        self.assertIn("is at step 4", self.start("2", "--take-over"))
 
 
 class LocalTest(BothPlaces, LocalCase):
@@ -49,7 +49,7 @@ class LocalTest(BothPlaces, LocalCase):
         self.start("1")
         self.edit("mse_loss", "l1_loss")
         self.edit("1", "3", "config.json")
-        self.assertRegex(self.start("2"), "resumes after step 4, and since then config.json, train.py changed")
+        self.assertRegex(self.start("2"), "is at step 4, and since then config.json, train.py changed")
         self.edit("l1_loss", "huber_loss")
         self.assertIn("--allow-changes", self.muster("rewind", "train", "--to=6", "--from-start", code=2))
         # This fails unless its replay of steps 1 to 6 gives their recorded gradients.
@@ -62,7 +62,7 @@ class LocalTest(BothPlaces, LocalCase):
         self.start("1")
         self.edit("mse_loss", "l1_loss")
         self.assertIn("Step 1 now has another gradient", self.start("1", code=2))
-        self.assertIn("resumes after step 4", self.start("2"))
+        self.assertIn("is at step 4", self.start("2"))
         self.assertEqual(self.revisions(), [(1, 4), (5, 8)])
 
     def test_program_that_restarts_after_an_edit_runs_the_code_of_its_run(self):

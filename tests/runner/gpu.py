@@ -77,6 +77,8 @@ class KernelSuite(Suite):
         selection = ["--features=muster/cuda,muster/cube-cpu", "--lib", "--test=models", "--test=e2e"]
         selection += [f"--package={name}" for name in ("muster", "muster-models", "muster-rank", "muster-trainer")]
         selection += [f"--filterset=test(/^{module}::/)" for module in DEVICE_MODULES]
+        # The runtime's threads spin at barriers, so concurrent tests slow each other down many times over.
+        os.environ.setdefault("NEXTEST_TEST_THREADS", "1")
         rust.nextest(selection, options)
 
     def tests(self) -> list[Test]:

@@ -91,4 +91,7 @@ class PythonSuite(Suite):
             "OMP_NUM_THREADS": "1",
             "HF_HUB_OFFLINE": "1",
             "HF_HUB_DISABLE_TELEMETRY": "1",
+            "MLFLOW_DISABLE_TELEMETRY": "true",
+            "WANDB_ERROR_REPORTING": "false",
+            "WANDB_MODE": "offline",
         }

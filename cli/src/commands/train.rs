@@ -66,6 +66,12 @@ pub(crate) struct Train {
 
 impl Train {
     pub(crate) async fn run(mut self) -> Outcome {
+        if self.job.is_script() {
+            let file = self.job.file.display();
+            return Err(Failure::bad_input(format!(
+                "{file} is a script, not a job file; run `muster run {file}`"
+            )));
+        }
         raise_open_file_limit();
         self.job.locator.state = self.local.state().map(Path::to_owned);
         self.job.is_standalone = true;

@@ -2,9 +2,15 @@
 //! its progress bars, and the records of the rank's own logger.
 
 use muster_program::failure::RESTART_LOG_TARGET;
+use muster_program::input::PROMPT_END;
+use muster_proto::v1;
 use muster_rank::FAILURE_LOG_TARGET;
 
-use crate::render::output::{print_transient, print_verbatim};
+use crate::render::output::{print_prompt, print_transient, print_verbatim};
+use crate::render::status_bar::StatusBar;
+
+/// The time for which a program's own progress bar takes the place of the run's.
+const OWN_BAR_LIFETIME_S: f64 = 5.0;
 
 /// The sequence with which tqdm returns from a nested bar. Among other lines, it would make the
 /// next one overwrite its predecessor.
@@ -17,6 +23,7 @@ pub(super) struct Console {
     is_verbose: bool,
     /// The previous line, if it was a progress bar.
     last_bar: Option<String>,
+    status_bar: StatusBar,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -24,29 +31,42 @@ enum Line {
     Text(String),
     /// An unfinished progress bar, which the next line replaces on a terminal.
     Bar(String),
+    /// A line on which the user is about to type.
+    Prompt(String),
     Hidden,
 }
 
 impl Console {
-    pub(super) fn new() -> Self {
+    pub(super) fn new(status_bar: StatusBar) -> Self {
         let is_verbose = std::env::var_os("MUSTER_LOG").is_some_and(|filter| !filter.is_empty());
         Self {
             is_verbose,
             last_bar: None,
+            status_bar,
         }
     }
 
-    pub(super) fn print(&mut self, prefix: &str, text: &str) {
-        match self.classify(text) {
-            Line::Text(text) => {
+    pub(super) fn print(&mut self, prefix: &str, line: &v1::LogRecord) {
+        match self.classify(&line.text) {
+            Line::Text(text) => self.status_bar.suspend(|| {
                 print_verbatim([format!("{prefix}{text}")]);
+            }),
+            Line::Bar(text) => {
+                self.status_bar.hide_until(line.time + OWN_BAR_LIFETIME_S);
+                print_transient(&format!("{prefix}{text}"));
             }
-            Line::Bar(text) => print_transient(&format!("{prefix}{text}")),
+            Line::Prompt(text) => {
+                self.status_bar.hide_until(line.time);
+                print_prompt(&format!("{prefix}{text}"));
+            }
             Line::Hidden => {}
         }
     }
 
     fn classify(&mut self, text: &str) -> Line {
+        if let Some(prompt) = text.strip_suffix(PROMPT_END) {
+            return Line::Prompt(prompt.to_owned());
+        }
         let text = text.replace(CURSOR_UP, "");
         // tqdm redraws unchanged bars, and moves between nested bars with empty lines.
         if self

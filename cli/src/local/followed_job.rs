@@ -3,6 +3,8 @@
 use muster_client::{Client, Events};
 use muster_proto::v1;
 
+use super::unsaved_steps::UnsavedSteps;
+
 /// A job whose events are being followed.
 pub(super) struct FollowedJob<'a> {
     pub(super) job: &'a str,
@@ -10,6 +12,7 @@ pub(super) struct FollowedJob<'a> {
     pub(super) client: &'a Client,
     /// Whether this run has asked the coordinator to stop the job.
     pub(super) stop_requested: bool,
+    pub(super) unsaved: UnsavedSteps,
 }
 
 impl FollowedJob<'_> {

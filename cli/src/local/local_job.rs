@@ -7,10 +7,14 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use muster_cluster::plan::Timeouts;
 use muster_data::{DataSpec, Objective};
+use muster_program::input::SharedInput;
 use muster_program::node::Node;
+use muster_proto::event::EventKind;
 
 use super::gpu_pool::GpusByTask;
+use super::lock::wait_for_removal;
 use super::output::{Output, RankFilter};
+use super::past_runs;
 use super::pinned_code::PinnedCode;
 use super::previous_run::PreviousRun;
 use super::revision::{self, Revision};
@@ -24,7 +28,7 @@ use crate::local::{
     OUTPUT_TIMEOUT, SHUTDOWN_TIMEOUT, Signals, Supervisor, lock, previous_group_size,
 };
 use crate::project::claim::Claim;
-use crate::render::output::eprint_line;
+use crate::render::output::{eprint_line, shell_quote};
 use crate::render::report::{EventFormatter, OutputFormat, Reporter};
 use crate::review::warn_if_untrained;
 
@@ -173,7 +177,7 @@ impl LocalJob<'_> {
         let checkpoints = checkpoints.unwrap_or_else(|| folder.join("checkpoints"));
         muster_job::check_checkpoint_folder(&checkpoints)?;
         let extra_hint = format!(", or another name with {}", self.name_option);
-        let _lock = lock(&folder, &extra_hint)?;
+        let lock = lock(&folder, &extra_hint)?;
         if has_managed_state {
             // A killed `--fresh` may have left the project's record with the previous run.
             PreviousRun::load_backup(&folder)?;
@@ -195,18 +199,11 @@ impl LocalJob<'_> {
                 "starting over; the previous run is kept until this one has a checkpoint",
             );
         }
-        let shows_output = request.job.is_program() && !self.options.json;
-        let mut supervisor = Supervisor::new(if shows_output {
+        let mut supervisor = Supervisor::new(if self.shows_output() {
             OUTPUT_TIMEOUT
         } else {
             SHUTDOWN_TIMEOUT
         })?;
-        // With one launcher per node, each prints the output of its own ranks.
-        let prefix = self.rendezvous.map(|rendezvous| &rendezvous.worker_prefix);
-        let filter = RankFilter {
-            node: prefix.cloned().flatten(),
-            ..self.filter.clone()
-        };
         let state = state_folder(self.options.state())?;
         let sources = has_managed_state.then(|| request.read_sources(Some(&state)));
         let sources = sources.flatten();
@@ -223,6 +220,7 @@ impl LocalJob<'_> {
             checkpoints: has_managed_state.then_some(&checkpoints),
             served_checkpoints: None,
             node: node.as_ref(),
+            input: self.shared_input()?,
             workers: self.workers,
             gpus: &self.gpus,
             task_gpus: &self.task_gpus,
@@ -231,8 +229,8 @@ impl LocalJob<'_> {
             coordinators: self.coordinators.unwrap_or(num_coordinators),
             rendezvous: self.rendezvous,
             threads: self.threads,
+            output: self.output(&reporter),
             reporter,
-            output: shows_output.then(|| Output::new(request.job.spec.workers.max > 1, filter)),
             final_event: None,
             failure: None,
             previous,
@@ -244,16 +242,49 @@ impl LocalJob<'_> {
             has_completed_step: false,
             is_force_stopped: false,
         };
-        let outcome = run.run_to_completion(&mut supervisor, &mut signals).await;
-        tear_down(supervisor, run, &mut signals, outcome).await
+        let bar = run.reporter.bar().clone();
+        let finished = async {
+            let outcome = run.run_to_completion(&mut supervisor, &mut signals).await;
+            bar.hide_until(f64::INFINITY);
+            tear_down(supervisor, run, &mut signals, outcome).await
+        };
+        tokio::select! {
+            outcome = Box::pin(finished) => outcome,
+            // The children cannot shut down without their files, and are killed instead.
+            failure = wait_for_removal(&folder, &lock) => Err(failure),
+        }
+    }
+
+    fn shows_output(&self) -> bool {
+        self.request.job.is_program() && !self.options.json
+    }
+
+    fn output(&self, reporter: &Reporter) -> Option<Output> {
+        // With one launcher per node, each prints the output of its own ranks.
+        let prefix = self.rendezvous.map(|rendezvous| &rendezvous.worker_prefix);
+        let filter = RankFilter {
+            node: prefix.cloned().flatten(),
+            ..self.filter.clone()
+        };
+        let has_many_ranks = self.request.job.spec.workers.max > 1;
+        self.shows_output()
+            .then(|| Output::new(has_many_ranks, filter, reporter.bar().clone()))
+    }
+
+    /// Shares standard input with a program, unless its first rank may be on another machine.
+    fn shared_input(&self) -> std::io::Result<Option<SharedInput>> {
+        if self.request.job.is_program() && self.rendezvous.is_none() && !self.options.tree {
+            SharedInput::new()
+        } else {
+            Ok(None)
+        }
     }
 
     fn reporter(&self) -> Reporter {
         let format = if self.options.json {
             OutputFormat::Json
         } else if self.request.job.is_program() {
-            // A progress bar would interfere with the program's own output.
-            OutputFormat::Lines
+            OutputFormat::beside_stdout()
         } else {
             OutputFormat::for_stderr()
         };
@@ -265,6 +296,15 @@ impl LocalJob<'_> {
             None => EventFormatter::with_classes(data.map_or(0, |data| data.num_classes)),
         };
         formatter.resume_advice = self.request.branch.as_ref().map(|it| it.resume_advice());
+        let default_state = std::env::var_os("MUSTER_STATE").map(PathBuf::from);
+        if let Some(state) = self
+            .options
+            .state()
+            .filter(|it| Some(*it) != default_state.as_deref())
+        {
+            formatter.locator_options =
+                format!(" --state {}", shell_quote(&state.to_string_lossy()));
+        }
         let has_key = |key| self.request.job.spec.table().get(key).is_some();
         Reporter::new(
             format,
@@ -290,6 +330,17 @@ impl LocalJob<'_> {
     }
 }
 
+/// Deletes the run in a directory if it has never made a step, and restores one that it replaced.
+pub(crate) fn discard_if_untrained(folder: &Path) {
+    if let Ok(_lock) = lock(folder, "")
+        && matches!(PreviousRun::load_backup(folder), Ok(None))
+        && past_runs::has_never_trained(folder)
+        && let Err(failure) = PreviousRun::discard(folder)
+    {
+        tracing::warn!("{}", failure.text);
+    }
+}
+
 /// Stops the children of a run that ended with `outcome`. A second stop request cuts this short.
 async fn tear_down(
     mut supervisor: Supervisor,
@@ -311,11 +362,17 @@ async fn tear_down(
     }
     if let Some(output) = run.output.take() {
         // Once all workers have exited, the coordinator has every line of rank output.
-        tokio::select! {
+        let shown_error = tokio::select! {
             () = supervisor.shutdown_workers() => output.finish(run.failure.clone()).await,
             () = signals.wait_for_immediate() => return outcome,
-        }
-        if let Some((event, json)) = run.final_event.take() {
+        };
+        if let Some((mut event, json)) = run.final_event.take() {
+            // The summary of a torchrun script goes to another stream, and so keeps the error.
+            if let Some(error) = shown_error.filter(|_| run.checkpoints.is_some())
+                && let EventKind::Finished { reason, .. } = &mut event.what
+            {
+                *reason = reason.replacen(&format!(": {error}"), "", 1);
+            }
             run.reporter.event(&event, &json);
         }
     }

@@ -4,7 +4,9 @@
 
 use std::fs::File;
 use std::io::{Read as _, Write as _};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
+use std::time::Duration;
 
 use muster_security::files;
 use rustix::fs::{FlockOperation, flock};
@@ -43,6 +45,24 @@ pub(crate) fn lock(folder: &Path, extra_hint: &str) -> Result<File, Failure> {
     file.set_len(0).map_err(to_failure)?;
     writeln!(file, "{}", std::process::id()).map_err(to_failure)?;
     Ok(file)
+}
+
+/// Waits until the directory of a held lock has been deleted or moved, and returns the error for it.
+pub(super) async fn wait_for_removal(folder: &Path, lock: &File) -> Failure {
+    const POLL_INTERVAL: Duration = Duration::from_millis(500);
+    let is_removed = || match std::fs::metadata(folder.join("lock")) {
+        // Another command may have created the directory again.
+        Ok(current) => lock.metadata().is_ok_and(|own| own.ino() != current.ino()),
+        Err(error) => error.kind() == std::io::ErrorKind::NotFound,
+    };
+    while !is_removed() {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    Failure::failed(format!(
+        "{} was deleted or moved while the run was using it, so the run cannot continue; keep the \
+         state out of folders that are cleaned up, with --state or MUSTER_STATE",
+        folder.display()
+    ))
 }
 
 /// Whether another run currently holds the lock on this directory.

@@ -1,5 +1,5 @@
-//! Streams the output of a program's ranks to stdout, prefixed with the rank number. Tracebacks are
-//! saved and repeated after a failure, because they have usually scrolled out of view by then.
+//! Streams the output of a program's ranks to stdout, prefixed with the rank number. The traceback
+//! that has ended the job is repeated if it has scrolled out of view.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -11,13 +11,12 @@ use muster_proto::v1;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::console::Console;
+use super::repeated_errors::{RepeatedErrors, TRACEBACK_HEADER};
 use crate::render::output::eprint_line;
+use crate::render::status_bar::StatusBar;
 
 /// The maximum number of traceback lines that are repeated.
 const MAX_TRACEBACK_LINES: usize = 100;
-
-/// The first line of a Python traceback.
-const TRACEBACK_HEADER: &str = "Traceback (most recent call last)";
 
 /// The details of a job failure. The rank and the exit code are set if the job's program caused it.
 #[derive(Clone, Debug)]
@@ -82,6 +81,7 @@ pub(crate) struct Output {
 #[derive(Debug, Default)]
 struct OutputState {
     console: Console,
+    errors: RepeatedErrors,
     has_many_ranks: bool,
     filter: RankFilter,
     /// The worker of each rank, by generation. Filled only if the filter needs it.
@@ -106,9 +106,9 @@ struct Traceback {
 }
 
 impl Output {
-    pub(crate) fn new(has_many_ranks: bool, filter: RankFilter) -> Self {
+    pub(crate) fn new(has_many_ranks: bool, filter: RankFilter, status_bar: StatusBar) -> Self {
         let lines = OutputState {
-            console: Console::new(),
+            console: Console::new(status_bar),
             has_many_ranks,
             filter,
             ..OutputState::default()
@@ -141,11 +141,10 @@ impl Output {
         self.log_task = Some((AbortOnDropHandle::new(task), client.clone(), job.to_owned()));
     }
 
-    /// Prints the remaining output. If a job with several ranks failed, also repeats one traceback.
-    pub(crate) async fn finish(mut self, failure: Option<JobFailure>) {
-        let Some((task, client, job)) = self.log_task.take() else {
-            return;
-        };
+    /// Prints the remaining output. After a failure, returns the line with the program's error if
+    /// that is now on the screen.
+    pub(crate) async fn finish(mut self, failure: Option<JobFailure>) -> Option<String> {
+        let (task, client, job) = self.log_task.take()?;
         // The task is cancelled only at an await point, so no received line is lost.
         task.abort();
         let _ = task.await;
@@ -161,14 +160,24 @@ impl Output {
                 }
             }
         }
-        let lines = lock(&self.lines);
-        let Some(failure) = failure.filter(|_| lines.has_many_ranks) else {
-            return;
-        };
-        if let Some((rank, traceback)) = lines.traceback_of(&failure) {
+        let mut lines = lock(&self.lines);
+        for line in lines.errors.finish() {
+            lines.show(&line);
+        }
+        let failure = failure?;
+        let is_error =
+            |text: &&str| !text.is_empty() && failure.reason.contains(&format!(": {text}"));
+        let visible = lines.errors.visible_lines().filter(is_error);
+        if let Some(error) = visible.max_by_key(|text| text.len()) {
+            return Some(error.to_owned());
+        }
+        let (rank, traceback) = lines.traceback_of(&failure)?;
+        let last = traceback.lines.last()?;
+        if lines.has_many_ranks && lines.errors.visible_lines().all(|text| text != last) {
             eprint_line(&format!("traceback of rank {rank}:"));
             traceback.lines.iter().for_each(|line| eprint_line(line));
         }
+        None
     }
 }
 
@@ -238,12 +247,18 @@ impl OutputState {
         {
             return;
         }
+        for line in self.errors.filter(line) {
+            self.show(&line);
+        }
+    }
+
+    fn show(&mut self, line: &v1::LogRecord) {
         let prefix = if self.has_many_ranks {
             format!("[{}] ", line.rank)
         } else {
             String::new()
         };
-        self.console.print(&prefix, &line.text);
+        self.console.print(&prefix, line);
     }
 
     /// Prefers a traceback with the job's error, because other ranks may only report a lost peer.

@@ -1,6 +1,7 @@
-//! Reads local `muster train` runs that have finished or were killed. Their coordinators have
+//! Reads local runs that have finished or were killed. Their coordinators have
 //! exited, but their events remain in the state directory.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{BufRead as _, BufReader, Read as _, Seek as _, SeekFrom};
 use std::path::{Path, PathBuf};
@@ -11,6 +12,7 @@ use muster_cluster::job::is_url;
 use muster_proto::event::{Event, EventKind};
 use muster_proto::{JobState, v1};
 
+use super::lock::is_in_use;
 use crate::arguments::state_folder;
 use crate::failure::Failure;
 
@@ -21,14 +23,29 @@ const TAIL_BYTES: u64 = 64 << 10;
 pub(crate) const KILLED_REASON: &str =
     "not running; rerun its command to resume from its last checkpoint";
 
-/// Returns a summary of every past run.
-pub(crate) fn find(state: Option<&Path>) -> Vec<v1::JobView> {
-    let folder = state_folder(state).map(|state| state.join("train"));
-    folder.map_or_else(|_| Vec::new(), |folder| find_in(&folder))
+/// Returns the directories of all local runs, including those of torchrun scripts. A script is left
+/// out if a run with checkpoints has its name.
+pub(crate) fn folders(state: Option<&Path>) -> Vec<PathBuf> {
+    let Ok(state) = state_folder(state) else {
+        return Vec::new();
+    };
+    let mut by_name = BTreeMap::new();
+    for folder in entries(&state.join("run")).chain(entries(&state.join("train"))) {
+        let name = folder
+            .file_name()
+            .unwrap_or_default()
+            .to_string_lossy()
+            .into_owned();
+        if events_in(&folder, &name).is_some() {
+            by_name.insert(name, folder);
+        }
+    }
+    by_name.into_values().collect()
 }
 
-fn find_in(folder: &Path) -> Vec<v1::JobView> {
-    let jobs = entries(folder);
+/// Returns a summary of every local run, newest first.
+pub(crate) fn find(state: Option<&Path>) -> Vec<v1::JobView> {
+    let jobs = folders(state).into_iter();
     let mut views: Vec<v1::JobView> = jobs.filter_map(|job| summarize(&job)).collect();
     views.sort_by_key(|view| std::cmp::Reverse(view.submitted_ms));
     views
@@ -42,8 +59,7 @@ fn entries(folder: &Path) -> impl Iterator<Item = PathBuf> {
 /// Returns the error for an unknown job name when no cluster is running.
 pub(crate) fn unknown_job_error(job: &str) -> Failure {
     Failure::bad_input(format!(
-        "no cluster of yours is running on this machine, and no local run of `muster train` \
-         is named {job:?}"
+        "no cluster of yours is running on this machine, and no local run is named {job:?}"
     ))
 }
 
@@ -54,7 +70,7 @@ pub(crate) fn event_file(job: &str, state: Option<&Path>) -> Option<PathBuf> {
 }
 
 /// Returns the event file in a job's directory, if it has one.
-pub(super) fn events_in(folder: &Path, job: &str) -> Option<PathBuf> {
+pub(crate) fn events_in(folder: &Path, job: &str) -> Option<PathBuf> {
     newest_events(folder, job).map(|(_, path)| path)
 }
 
@@ -111,10 +127,43 @@ fn last_checkpoint(lines: impl Iterator<Item = String>) -> Option<(PathBuf, u64)
 
 /// Returns the number of shards in the newest checkpoint of a job in `runs_dir`, if it has one.
 pub(crate) fn saved_shards(runs_dir: &Path, job: &str) -> Option<u32> {
+    saved_settings(runs_dir, job)?
+        .get("train.logical_shards")?
+        .parse()
+        .ok()
+}
+
+/// Returns the settings in the newest checkpoint of a job in `runs_dir`, if it has one.
+pub(crate) fn saved_settings(runs_dir: &Path, job: &str) -> Option<BTreeMap<String, String>> {
     let (_, events) = newest_events(&runs_dir.join(job), job)?;
     let folder = checkpoint_folder(&events)?;
-    let settings = muster_job::checkpoint_settings(folder.parent()?, &JobName::new(job).ok()?);
-    settings.get("train.logical_shards")?.parse().ok()
+    Some(muster_job::checkpoint_settings(
+        folder.parent()?,
+        &JobName::new(job).ok()?,
+    ))
+}
+
+/// Whether the events in a job's directory show that it has only ever started its ranks.
+pub(super) fn has_never_trained(folder: &Path) -> bool {
+    let name = folder.file_name().unwrap_or_default().to_string_lossy();
+    let Some(file) = events_in(folder, &name).and_then(|path| File::open(path).ok()) else {
+        return false;
+    };
+    BufReader::new(file).lines().all(|line| {
+        let event = line
+            .ok()
+            .and_then(|line| serde_json::from_str::<Event>(&line).ok());
+        matches!(
+            event.map(|event| event.what),
+            Some(
+                EventKind::Submitted { from_step: 0, .. }
+                    | EventKind::Generation { .. }
+                    | EventKind::Rank { .. }
+                    | EventKind::Lost { .. }
+                    | EventKind::Finished { step: 0, .. }
+            )
+        )
+    })
 }
 
 /// Returns the most recently modified event file among the coordinators, with its modification
@@ -181,6 +230,10 @@ pub(crate) fn summarize(folder: &Path) -> Option<v1::JobView> {
             _ => {}
         }
     }
+    if is_in_use(folder) {
+        view.state = JobState::Running.to_string();
+        view.reason = String::new();
+    }
     Some(view)
 }
 
@@ -200,9 +253,9 @@ mod tests {
     #[test]
     fn run_state_comes_from_its_last_events() {
         let folder = tempfile::tempdir().unwrap();
-        let events = folder.path().join("digits/coordinator/events");
+        let events = folder.path().join("train/digits/coordinator/events");
         fs::create_dir_all(&events).unwrap();
-        fs::create_dir_all(folder.path().join("never-began")).unwrap();
+        fs::create_dir_all(folder.path().join("train/never-began")).unwrap();
         let step = r#"{"time":1.0,"job":"digits","history":1,"event":"step","step":50,"loss":0.5,"metrics":{},"samples_per_s":1.0,"learning_rate":0.1,"grad_norm":1.0,"generation":1,"total_steps":200,"wall_ms":1.0,"contribute_ms":1.0,"reduce_ms":1.0,"update_ms":1.0}"#;
         let truncated = r#"{"time":1.0,"job":"di"#;
         // The run failed and was then restarted.
@@ -211,7 +264,7 @@ mod tests {
             r#"{"time":1.0,"job":"digits","history":1,"event":"submitted","from_step":3}"#;
         let lines = [failed, resubmitted, step, truncated].join("\n");
         fs::write(events.join("digits.jsonl"), lines).unwrap();
-        let [run] = &find_in(folder.path())[..] else {
+        let [run] = &find(Some(folder.path()))[..] else {
             panic!("expected exactly one run");
         };
         assert_eq!(

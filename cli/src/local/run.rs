@@ -1,42 +1,39 @@
 //! Drives one local run: starts the cluster, submits the job, reports its events and forwards stop
 //! requests. The supervisor restarts any child process that exits.
 
-use std::net::{IpAddr, Ipv4Addr};
+mod cluster;
+
 use std::path::Path;
 use std::process::ExitCode;
-use std::time::Duration;
 
 use muster_client::local_clusters::announce_for;
-use muster_client::{Client, Options, json};
+use muster_client::{Client, json};
+use muster_program::input::SharedInput;
 use muster_program::node::Node;
 use muster_program::snapshot::ARCHIVE_INPUT;
 use muster_proto::event::{Event, EventKind};
 use muster_proto::{JobState, v1};
 use tokio::task::JoinHandle;
 
-use super::access::worker_token;
 use super::followed_job::FollowedJob;
 use super::gpu_faults::wait_for_gpu_shortage;
 use super::gpu_pool::GpusByTask;
 use super::last_command;
-use super::output::{JobFailure, Output, WORKER_NAME_PREFIX};
+use super::output::{JobFailure, Output};
 use super::pinned_code::PinnedCode;
 use super::previous_run::PreviousRun;
 use super::queue_reporter::spawn_queue_reporter;
 use super::revision::Revision;
+use super::unsaved_steps::UnsavedSteps;
 use crate::failure::{Failure, INTERRUPTED, Outcome, exit_code_for_state};
 use crate::jobfile::{JobRequest, inputs};
+use crate::local::Supervisor;
 use crate::local::signals::{Signals, StopRequest};
-use crate::local::tasks::{Rendezvous, ServedCheckpoints, WorkerSettings};
-use crate::local::{ChildSpec, CoordinatorGroup, Supervisor, addresses, worker_spec};
+use crate::local::tasks::{Rendezvous, ServedCheckpoints};
 use crate::outputs::{download_from_hosts, print_location_on_hosts};
 use crate::render::output::eprint_line;
 use crate::render::report::Reporter;
 use crate::sources::Sources;
-
-/// The timeout for requests to this run's coordinator. It is long because the coordinator may be
-/// restarting.
-const COORDINATOR_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The file in the job's directory that a program creates if it displays its own progress. It
 /// has the word `validation` if the program displays those metrics too.
@@ -52,6 +49,8 @@ pub(super) struct Run<'a> {
     pub(super) served_checkpoints: Option<ServedCheckpoints>,
     /// The settings that `muster run` passes to this machine's ranks.
     pub(super) node: Option<&'a Node>,
+    /// This command's standard input, if the first rank may read it.
+    pub(super) input: Option<SharedInput>,
     pub(super) workers: u32,
     /// The GPU of each worker, or empty if the ranks run on the CPU.
     pub(super) gpus: &'a [u32],
@@ -160,7 +159,7 @@ impl Run<'_> {
                     // An earlier run of this command was killed. Skip the events that it already
                     // reported.
                     self.reporter.print_message(&format!(
-                        "job {job} was still running when the last run exited; resuming"
+                        "job {job} was still running when the last run exited"
                     ));
                     self.count_events(&client, &job).await?
                 }
@@ -177,12 +176,16 @@ impl Run<'_> {
                     supervisor.start_worker(worker)?;
                 }
                 has_workers = true;
+                if self.output.is_some() && self.checkpoints.is_some() {
+                    self.reporter.show_activity(&format!("starting job {job}"));
+                }
             }
             let followed = FollowedJob {
                 job: &job,
                 events: client.events(&job, first_event, true),
                 client: &client,
                 stop_requested: false,
+                unsaved: UnsavedSteps::start_at(reply.step),
             };
             let outcome = self.follow(followed, supervisor, signals).await?;
             let Some((state, stop_requested)) = outcome else {
@@ -207,70 +210,6 @@ impl Run<'_> {
         }
     }
 
-    /// Starts the coordinators. Returns their addresses, a client, and the workers to start.
-    async fn start_coordinators(
-        &self,
-        supervisor: &mut Supervisor,
-    ) -> Result<(Vec<String>, Client, Vec<ChildSpec>), Failure> {
-        let host = match self.rendezvous {
-            Some(rendezvous) => rendezvous.host().await?,
-            None => Ipv4Addr::LOCALHOST.into(),
-        };
-        let group = self.coordinators(host);
-        let members = group.start(supervisor).await?;
-        let options = Options {
-            timeout: COORDINATOR_TIMEOUT,
-            advice: format!(
-                "its log is in {}; run the same command to resume from the last checkpoint",
-                self.folder.display()
-            ),
-            ..Options::default()
-        };
-        let client = tokio::select! {
-            client = group.connect(&members, options) => client?,
-            Some(failure) = supervisor.failure_rx.recv() => return Err(failure),
-        };
-        let join = addresses(&members);
-        let workers = self.worker_specs(&join, &client).await?;
-        Ok((join, client, workers))
-    }
-
-    async fn worker_specs(
-        &self,
-        join: &[String],
-        client: &Client,
-    ) -> Result<Vec<ChildSpec>, Failure> {
-        let mut specs = Vec::new();
-        let prefix = self
-            .rendezvous
-            .and_then(|rendezvous| rendezvous.worker_prefix.as_deref())
-            .unwrap_or_default();
-        let threads = self.threads.to_string();
-        for index in 0..self.workers {
-            let gpu = self.gpus.get(index as usize).map(u32::to_string);
-            let gpus = gpu.as_deref().unwrap_or("none");
-            let mut extra_arguments = vec!["--threads", &threads, "--gpus", gpus];
-            if self.shares_gpus {
-                extra_arguments.push("--share-gpus");
-            }
-            let name = format!("{prefix}{WORKER_NAME_PREFIX}{index}");
-            let token = worker_token(client, &name).await?;
-            let mut spec =
-                worker_spec(self.folder, &name, join, token.as_deref(), &extra_arguments)?;
-            spec.variables
-                .extend(self.node.map(Node::to_variable).transpose()?);
-            let file = self.folder.join(PROGRESS_FILE).display().to_string();
-            spec.variables
-                .push(("MUSTER_PROGRESS_FILE".to_owned(), file));
-            if self.rendezvous.is_none() {
-                let name = muster_worker::ONE_MACHINE_ENV_VAR.to_owned();
-                spec.variables.push((name, "1".to_owned()));
-            }
-            specs.push(spec);
-        }
-        Ok(specs)
-    }
-
     /// Reports events until the job finishes. Returns its final state and whether this run
     /// requested the stop, or `None` after a second stop request.
     async fn follow(
@@ -291,6 +230,7 @@ impl Run<'_> {
                     if matches!(event.what, EventKind::Step { .. }) && !self.has_completed_step {
                         self.on_first_step();
                     }
+                    followed.unsaved.record(&event.what);
                     let is_last = self.output.is_some() && matches!(event.what, EventKind::Finished { .. });
                     if is_last {
                         self.final_event = Some((event.clone(), record.json));
@@ -327,12 +267,14 @@ impl Run<'_> {
                 request = signals.next() => {
                     if request == StopRequest::Immediate {
                         self.is_force_stopped = true;
+                        if self.checkpoints.is_some() {
+                            self.reporter.print_message(&followed.unsaved.stopped_message());
+                        }
                         return Ok(None);
                     }
-                    self.reporter.print_message(match self.output {
-                        Some(_) => "stopping the program; press Ctrl-C again to stop immediately",
-                        None => "saving a checkpoint and stopping at the next step; press Ctrl-C \
-                             again to stop immediately",
+                    self.reporter.print_message(&match self.checkpoints {
+                        Some(_) => followed.unsaved.stopping_message(),
+                        None => "stopping the program; press Ctrl-C again to stop immediately".to_owned(),
                     });
                     followed.request_stop(signals.stop_reason());
                 }
@@ -423,67 +365,7 @@ impl Run<'_> {
         }
         Ok(count)
     }
-
-    /// Returns the worker settings for the other machines of a multi-machine run. They match this
-    /// machine's settings.
-    fn worker_settings(&self, join: &[String]) -> WorkerSettings {
-        WorkerSettings {
-            job: self.request.job.spec.name.to_string(),
-            join: join.to_vec(),
-            slots: self.workers,
-            threads: self.threads,
-            has_gpus: !self.gpus.is_empty(),
-            task_gpus: self.task_gpus.clone(),
-            node: self.node.cloned(),
-            checkpoints: self
-                .served_checkpoints
-                .as_ref()
-                .map(ServedCheckpoints::access),
-        }
-    }
-
-    fn coordinators(&self, host: IpAddr) -> CoordinatorGroup {
-        let checkpoints = self.folder.join("checkpoints").display().to_string();
-        let detect_ms = self.detect_ms.to_string();
-        let gather = self
-            .rendezvous
-            .and_then(|rendezvous| rendezvous.last_call_timeout);
-        let gather_ms = gather.unwrap_or(GATHER_TIMEOUT).as_millis().to_string();
-        let arguments = [
-            "--checkpoints",
-            &checkpoints,
-            "--detect-ms",
-            &detect_ms,
-            "--gather-ms",
-            &gather_ms,
-            "--fallback-after-ms",
-            FALLBACK_AFTER_MS,
-            "--disk-reserve-mib=0",
-            "--no-compress-events",
-            "--dashboard",
-            "none",
-        ];
-        CoordinatorGroup {
-            folder: self.folder.to_owned(),
-            host,
-            num_members: self.coordinators,
-            port: 0,
-            is_secure: self
-                .rendezvous
-                .is_some_and(|rendezvous| rendezvous.is_secure),
-            arguments: arguments.map(str::to_owned).to_vec(),
-        }
-    }
 }
-
-/// The time that the job waits for more workers once it has the minimum number of ranks. A long
-/// wait is harmless, because all workers connect promptly unless one fails to start.
-const GATHER_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// The time without a heartbeat after which a worker is considered dead. In a local run, such a
-/// worker is left over from an earlier run that had more workers. The worker exited with that run,
-/// and any orphaned ranks exit after 30 s.
-const FALLBACK_AFTER_MS: &str = "40000";
 
 /// Downloads the job's outputs from the hosts. If a signal arrives first, prints where they are.
 async fn download_unless_interrupted(client: &Client, job: &str, signals: &mut Signals) {

@@ -54,6 +54,18 @@ pub(crate) fn print_transient(line: &str) {
     }
 }
 
+/// Like [`print_verbatim`], but on a terminal, the user types on the same line.
+pub(crate) fn print_prompt(text: &str) {
+    let is_echoed = io::stdin().is_terminal();
+    let mut stdout = stdout_at_empty_line();
+    let end = if is_echoed && stdout.is_terminal() {
+        ""
+    } else {
+        "\n"
+    };
+    let _ = write!(stdout, "{text}{end}").and_then(|()| stdout.flush());
+}
+
 /// Locks stdout, and erases the transient line if there is one.
 fn stdout_at_empty_line() -> io::StdoutLock<'static> {
     let mut stdout = io::stdout().lock();
@@ -87,6 +99,11 @@ pub(crate) fn escape_control_chars(text: &str) -> String {
         }
     };
     text.chars().map(escaped).collect()
+}
+
+/// Quotes a string as a single shell word.
+pub(crate) fn shell_quote(text: &str) -> String {
+    format!("'{}'", text.replace('\'', r"'\''"))
 }
 
 /// Escapes untrusted text for the content of an HTML or SVG element. Not for attribute values.

@@ -1,30 +1,21 @@
 //! Reports a run's events as a progress bar on a terminal, as plain lines in a file, or as JSON.
 //! JSON and the final summary go to stdout, everything else to stderr.
-//!
-//! `arena_hash` is the hash of all parameters, and `trace` is a running hash of the samples that
-//! the job has read.
 
 mod learning_check;
 mod progress;
+mod summary;
 
 use std::collections::BTreeMap;
 use std::io::IsTerminal as _;
+use std::os::unix::fs::FileTypeExt as _;
 
-use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
-use muster_data::BASELINES;
-use muster_inference::Score;
-use muster_proto::JobState;
 use muster_proto::event::{Event, EventKind};
 
 use self::learning_check::LearningCheck;
 pub(crate) use self::learning_check::forecast_problem;
 use self::progress::Progress;
 use crate::render::output::{eprint_line, escape_control_chars, has_cursor_control, print_lines};
-use crate::render::show::{self, short_hash};
-
-fn bar_style(template: &str) -> ProgressStyle {
-    ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar())
-}
+use crate::render::status_bar::StatusBar;
 
 /// The format in which events are reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,6 +35,17 @@ impl OutputFormat {
             Self::Terminal
         } else {
             Self::Lines
+        }
+    }
+
+    /// Like [`Self::for_stderr`], for a run that also prints its program's output. If that goes
+    /// through a pipe, as to `tee`, it may reach the terminal while the bar is drawn.
+    pub(crate) fn beside_stdout() -> Self {
+        let stdout = std::fs::metadata("/proc/self/fd/1");
+        if stdout.is_ok_and(|it| it.file_type().is_fifo()) {
+            Self::Lines
+        } else {
+            Self::for_stderr()
         }
     }
 }
@@ -75,6 +77,10 @@ pub(crate) struct EventFormatter {
     has_lost_rank: bool,
     /// The way to resume the job, if the same command would not.
     pub(crate) resume_advice: Option<&'static str>,
+    /// The options with which another command finds the job, each after a space.
+    pub(crate) locator_options: String,
+    /// The lines about a resume, until the program has accepted the checkpoint.
+    withheld: Option<Vec<String>>,
 }
 
 impl EventFormatter {
@@ -136,8 +142,33 @@ impl EventFormatter {
         }
     }
 
-    /// Returns the lines for an event, without progress lines.
+    /// Returns the lines for an event, without progress lines. A program may refuse its checkpoint,
+    /// so a resume is reported only once it has led to something.
     fn message_lines(&mut self, event: &Event) -> Vec<String> {
+        let lines = self.event_lines(event);
+        match (&event.what, &mut self.withheld) {
+            (EventKind::Submitted { from_step: 1.., .. }, _) if self.is_attached_program => {
+                self.withheld = Some(lines);
+                Vec::new()
+            }
+            (
+                EventKind::Generation { .. }
+                | EventKind::Rank { .. }
+                | EventKind::Checkpoint { .. },
+                Some(withheld),
+            ) => {
+                withheld.extend(lines);
+                Vec::new()
+            }
+            (EventKind::Finished { .. }, withheld) => {
+                *withheld = None;
+                lines
+            }
+            (_, withheld) => [withheld.take().unwrap_or_default(), lines].concat(),
+        }
+    }
+
+    fn event_lines(&mut self, event: &Event) -> Vec<String> {
         self.learning_check.record(&event.what);
         if let EventKind::Submitted { .. } = event.what {
             // Earlier progress belongs to another submission, which may have reached a later step.
@@ -188,24 +219,33 @@ impl EventFormatter {
 /// Prints events as they arrive.
 pub(crate) struct Reporter {
     format: OutputFormat,
-    bar: ProgressBar,
+    bar: StatusBar,
     formatter: EventFormatter,
 }
 
 impl Reporter {
     pub(crate) fn new(format: OutputFormat, formatter: EventFormatter) -> Self {
-        let target = if format == OutputFormat::Terminal {
-            ProgressDrawTarget::stderr()
+        let bar = if format == OutputFormat::Terminal {
+            StatusBar::on_terminal()
         } else {
-            ProgressDrawTarget::hidden()
+            StatusBar::default()
         };
-        let bar = ProgressBar::with_draw_target(None, target);
-        // The bar fills the width that the message does not use.
-        bar.set_style(bar_style("{wide_bar} {pos}/{len}  {msg}"));
         Self {
             format,
             bar,
             formatter,
+        }
+    }
+
+    pub(crate) fn bar(&self) -> &StatusBar {
+        &self.bar
+    }
+
+    /// Shows what the run is doing until its first step.
+    pub(crate) fn show_activity(&self, text: &str) {
+        match self.format {
+            OutputFormat::Terminal => self.bar.show_text(format!("{text} ...")),
+            _ => self.print_message(text),
         }
     }
 
@@ -222,6 +262,7 @@ impl Reporter {
     pub(crate) fn hide_progress(&mut self, has_own_validation: bool) {
         self.formatter.has_own_validation = has_own_validation;
         self.formatter.has_own_progress = true;
+        self.bar.hide_until(f64::INFINITY);
     }
 
     /// Reports an event; `json` is its line in the event log.
@@ -236,7 +277,7 @@ impl Reporter {
             OutputFormat::Terminal => self.formatter.message_lines(event),
         };
         if let EventKind::Finished { .. } = event.what {
-            self.bar.finish_and_clear();
+            self.bar.hide_until(0.0);
             if self.formatter.is_program {
                 // Stdout is reserved for the program's output.
                 lines.iter().for_each(|line| eprint_line(line));
@@ -249,13 +290,8 @@ impl Reporter {
         if self.format == OutputFormat::Terminal && matches!(event.what, EventKind::Step { .. }) {
             let progress = &mut self.formatter.progress;
             progress.record(event);
-            if progress.total == 0 {
-                self.bar.set_style(bar_style("step {pos}  {msg}"));
-            } else {
-                self.bar.set_length(progress.total);
-            }
-            self.bar.set_position(progress.step);
-            self.bar.set_message(progress.text());
+            self.bar
+                .show_progress(event.time, progress.step, progress.total, progress.text());
         }
     }
 }
@@ -340,154 +376,6 @@ pub(crate) fn format_metrics(metrics: &BTreeMap<String, f64>) -> String {
         _ => format!("{} {value:.4}", escape_control_chars(name)),
     };
     metrics.iter().map(number).collect::<Vec<_>>().join(", ")
-}
-
-impl EventFormatter {
-    /// Formats the last and best validation metrics, and warns if the model did not learn.
-    fn metric_lines(
-        &self,
-        metrics: &BTreeMap<String, f64>,
-        state: &str,
-        last_step: u64,
-    ) -> Vec<String> {
-        let mut lines = Vec::new();
-        let mut metrics = metrics.clone();
-        let mut best = BTreeMap::new();
-        let best_step = metrics.remove("best_step");
-        for name in Score::METRICS.into_iter().filter(|_| best_step.is_some()) {
-            best.extend(
-                metrics
-                    .remove(&format!("best_{name}"))
-                    .map(|value| (name.to_owned(), value)),
-            );
-        }
-        let baselines: BTreeMap<_, _> = (BASELINES.iter())
-            .filter_map(|(name, _)| metrics.remove_entry(*name))
-            .collect();
-        if !metrics.is_empty() {
-            // An interrupted run was usually last evaluated at an earlier step.
-            let step_suffix = self
-                .last_evaluated_step
-                .filter(|evaluated| *evaluated != last_step);
-            let step_suffix =
-                step_suffix.map_or_else(String::new, |step| format!(", at step {step}"));
-            lines.push(format!(
-                "validation  {}{step_suffix}",
-                format_metrics(&metrics)
-            ));
-        }
-        if let Some(step) = best_step {
-            lines.push(format!(
-                "best        {}, at step {step}",
-                format_metrics(&best)
-            ));
-            metrics = best;
-        }
-        if !baselines.is_empty() {
-            lines.push(format!("baselines   {}", format_metrics(&baselines)));
-            metrics.extend(baselines);
-        }
-        if *state == JobState::Completed
-            && let Some(problem) = self.learning_check.diagnose(&metrics)
-        {
-            lines.push(format!("warning     {problem}"));
-        }
-        lines
-    }
-
-    /// Formats the final summary of a run.
-    fn summary(&self, event: &Event) -> Vec<String> {
-        let EventKind::Finished {
-            state,
-            step,
-            steps_run,
-            steps_skipped,
-            arena_hash,
-            trace,
-            metrics,
-            goodput,
-            rank_time,
-            wall_s,
-            peak_memory_bytes,
-            reason,
-            path,
-            ..
-        } = &event.what
-        else {
-            return Vec::new();
-        };
-        let detail = if reason.is_empty() {
-            String::new()
-        } else {
-            format!(": {reason}")
-        };
-        // A failed run has usually completed a few steps since its last checkpoint.
-        let last_step = self.progress.step.max(*step);
-        let mut lines = vec![format!("{} {state} at step {last_step}{detail}", event.job)];
-        lines.extend(self.metric_lines(metrics, state, last_step));
-        #[expect(clippy::cast_precision_loss, reason = "the rate is only displayed")]
-        let rate = *steps_run as f64 / wall_s.max(f64::MIN_POSITIVE);
-        let decimals = if rate < 10.0 { 2 } else { 0 };
-        let lost = match self.num_lost {
-            0 => String::new(),
-            1 => ", 1 rank lost".to_owned(),
-            num => format!(", {num} ranks lost"),
-        };
-        lines.push(format!("time        {wall_s:.1} s, {steps_run} steps run, {rate:.decimals$} steps/s, goodput {goodput:.2}{lost}"));
-        if rank_time.total_s() > 0.0 {
-            lines.push(format!("rank time   {}", show::rank_time(rank_time)));
-        }
-        match steps_skipped {
-            0 => {}
-            1 => lines.push("skipped     1 update".to_owned()),
-            num => lines.push(format!("skipped     {num} updates")),
-        }
-        if !peak_memory_bytes.is_empty() {
-            let mut line = format!("memory      {}", peak_memory(peak_memory_bytes));
-            if self.is_attached_program {
-                line += ", excluding the program";
-            }
-            lines.push(line);
-        }
-        if !arena_hash.is_empty() {
-            lines.push(format!(
-                "hashes      parameters {}, samples {}",
-                short_hash(arena_hash),
-                short_hash(trace)
-            ));
-        }
-        match (path.is_empty(), last_step == *step) {
-            (false, true) => lines.push(format!("checkpoint  {path}")),
-            (false, false) => lines.push(format!("checkpoint  {path} (step {step})")),
-            (true, false) => {
-                lines.push("checkpoint  none; a rerun starts from the beginning".to_owned());
-            }
-            (true, true) => {}
-        }
-        if *state == JobState::Interrupted {
-            let default = "run the same command to resume";
-            lines.push(self.resume_advice.unwrap_or(default).to_owned());
-        }
-        lines
-    }
-}
-
-/// Formats the peak memory of each rank, or its range if there are many ranks.
-fn peak_memory(bytes: &[u64]) -> String {
-    const MAX_LISTED_RANKS: usize = 8;
-    let mib = |bytes: &u64| (bytes >> 20).to_string();
-    match (bytes.iter().min(), bytes.iter().max()) {
-        (Some(min), Some(max)) if bytes.len() > MAX_LISTED_RANKS => {
-            let num = bytes.len();
-            let min = mib(min);
-            let max = mib(max);
-            format!("peak {min} to {max} MiB across {num} ranks")
-        }
-        _ => {
-            let per_rank: Vec<String> = bytes.iter().map(mib).collect();
-            format!("peak {} MiB per rank", per_rank.join(", "))
-        }
-    }
 }
 
 #[cfg(test)]

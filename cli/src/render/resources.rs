@@ -61,3 +61,27 @@ pub(crate) fn gpu_rows(node: &v1::NodeView) -> impl Iterator<Item = Vec<String>>
         ]
     })
 }
+
+/// Formats the peak memory of each rank, or its range if there are many ranks.
+pub(crate) fn peak_memory(bytes: &[u64]) -> String {
+    const MAX_LISTED_RANKS: usize = 8;
+    let mib = |bytes: &u64| (bytes >> 20).to_string();
+    match (bytes.iter().min(), bytes.iter().max()) {
+        (Some(min), Some(max)) if bytes.len() > MAX_LISTED_RANKS => {
+            let num = bytes.len();
+            let min = mib(min);
+            let max = mib(max);
+            format!("peak {min} to {max} MiB across {num} ranks")
+        }
+        _ => {
+            let per_rank: Vec<String> = bytes.iter().map(mib).collect();
+            format!("peak {} MiB per rank", per_rank.join(", "))
+        }
+    }
+}
+
+/// Describes the memory that the ranks of a finished job have used.
+pub(crate) fn memory_use(job: &v1::JobView) -> Option<String> {
+    let bytes = &job.outcome.as_ref()?.peak_memory_bytes;
+    (!bytes.is_empty()).then(|| format!("memory: {}, excluding any program", peak_memory(bytes)))
+}

@@ -1,5 +1,7 @@
 //! Formats runs as a table of their results and the settings that differ between them.
 
+mod arguments;
+
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -96,13 +98,18 @@ pub(crate) fn cell(settings: &Settings, key: &str) -> String {
 }
 
 pub(crate) fn table(runs: &[RunSummary]) -> String {
+    let mut runs = runs.to_vec();
+    for run in &mut runs {
+        arguments::split_command(&mut run.settings);
+    }
     let mut keys: Vec<&str> = differing_keys(runs.iter().map(|run| &run.settings))
         .into_iter()
         .collect();
-    // List `data.*` keys last, because many are derived from the data and not chosen by the user.
+    // List a program's arguments first, and `data.*` keys last, because many of those are derived.
     // Within each group, list first the keys that the most runs have.
     keys.sort_by_cached_key(|key| {
         (
+            !arguments::is_argument(key),
             key.starts_with("data."),
             runs.iter()
                 .filter(|run| !run.settings.contains_key(*key))

@@ -1,5 +1,7 @@
 //! Formats job and worker views as aligned text. `muster-client` formats them as JSON.
 
+mod workers;
+
 use muster_client::json;
 use muster_cluster::partition::format_bytes;
 use muster_proto::event::RankTime;
@@ -7,6 +9,7 @@ use muster_proto::v1;
 
 use crate::render::output::escape_control_chars;
 use crate::render::{queue, resources, revisions};
+pub(crate) use workers::{gpu_fault_notes, nodes};
 
 /// Formats rows as a table whose columns are as wide as their widest cell. Control characters are
 /// escaped, and cells beyond the last title are omitted.
@@ -117,7 +120,7 @@ fn workers(job: &v1::JobView) -> String {
 }
 
 fn loss(job: &v1::JobView) -> String {
-    if job.step == 0 {
+    if job.step == 0 || job.loss.is_nan() {
         "-".to_owned()
     } else {
         format!("{:.4}", job.loss)
@@ -196,6 +199,7 @@ pub(crate) fn job(job: &v1::JobView, now_s: u64) -> String {
     if let Some(time) = job.rank_time {
         text += &format!("\nrank time {}", rank_time(&time.into()));
     }
+    text.extend(resources::memory_use(job).map(|line| format!("\n{line}")));
     // A distrusted worker is one that produced incorrect results.
     for distrusted in &job.distrusted {
         let v1::DistrustedView { worker, reason } = distrusted;
@@ -416,86 +420,6 @@ pub(crate) fn short_hash(hash: &str) -> String {
     hash.chars().take(12).collect()
 }
 
-/// Formats the list of workers. The canary is the hash of a small fixed computation, which differs
-/// between machines whose floating-point results differ.
-pub(crate) fn nodes(nodes: &[v1::NodeView]) -> String {
-    if nodes.is_empty() {
-        return "no workers; start one with `muster worker --join ADDRESS`".to_owned();
-    }
-    let row = |node: &v1::NodeView| {
-        #[expect(clippy::cast_precision_loss, reason = "the duration is only displayed")]
-        let seconds = node.last_seen_ms_ago as f64 / 1000.0;
-        let mut state = if node.connected {
-            "connected".to_owned()
-        } else {
-            format!("silent for {seconds:.1} s")
-        };
-        match json::health(node) {
-            Some("unhealthy") => state += ", unhealthy",
-            Some("checking") => state += ", checking health",
-            _ => {}
-        }
-        if node.draining {
-            state += if node.jobs.is_empty() {
-                ", drained"
-            } else {
-                ", draining"
-            };
-        }
-        let class = node
-            .class
-            .as_ref()
-            .map(|class| short_hash(&class.canary))
-            .unwrap_or_default();
-        let devices = format!("{}/{}", node.num_busy, node.num_devices);
-        let version = match &node.version {
-            Some(version) => crate::version::describe(&version.number, &version.commit),
-            None => "unknown".to_owned(),
-        };
-        let labels = (node.labels.iter()).map(|(key, value)| format!("{key}={value}"));
-        vec![
-            node.worker.clone(),
-            state,
-            devices,
-            node.host.clone(),
-            class,
-            version,
-            labels.collect::<Vec<_>>().join(","),
-        ]
-    };
-    let rows: Vec<Vec<String>> = nodes.iter().map(row).collect();
-    let mut header = vec!["WORKER", "STATE", "BUSY", "HOST", "CANARY", "VERSION"];
-    if nodes.iter().any(|node| !node.labels.is_empty()) {
-        header.push("LABELS");
-    }
-    let mut text = table(&header, &rows);
-    let allocation = resources::allocation_rows(nodes);
-    if !allocation.is_empty() {
-        text += "\n\n";
-        text += &table(&resources::ALLOCATION_HEADER, &allocation);
-    }
-    let gpus: Vec<Vec<String>> = nodes.iter().flat_map(resources::gpu_rows).collect();
-    if !gpus.is_empty() {
-        text += "\n\n";
-        text += &table(&["WORKER", "DEVICE", "NAME", "MEMORY", "JOB"], &gpus);
-    }
-    for note in nodes.iter().flat_map(gpu_fault_notes) {
-        text += &format!("\n{note}");
-    }
-    text
-}
-
-/// Returns one sentence for each faulty GPU of a worker.
-pub(crate) fn gpu_fault_notes(node: &v1::NodeView) -> impl Iterator<Item = String> {
-    let gpus = node.gpus.iter().filter_map(|view| view.gpu.as_ref());
-    gpus.filter(|gpu| !gpu.fault.is_empty()).map(|gpu| {
-        let v1::Gpu {
-            index, uuid, fault, ..
-        } = gpu;
-        format!("{}/cuda:{index} ({uuid}) is faulty: {fault}", node.worker)
-    })
-}
-
 /// Formats a worker's name, followed by the device if that is a GPU.
 fn worker_with_device(worker: &str, device: &str) -> String {
     if device.starts_with("cuda") {
@@ -510,7 +434,10 @@ pub(crate) fn log(line: &v1::LogRecord) -> String {
     if line.num_missing > 0 {
         return format!("warning: {}", line.text);
     }
-    format!("[g{} rank {}] {}", line.generation, line.rank, line.text)
+    let text = line
+        .text
+        .trim_end_matches(muster_program::input::PROMPT_END);
+    format!("[g{} rank {}] {text}", line.generation, line.rank)
 }
 
 #[cfg(test)]

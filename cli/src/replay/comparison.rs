@@ -45,7 +45,7 @@ impl Replayed {
         let gradient = (record.gradient.as_ref()).filter(|_| !result.grad_digest.is_empty());
         let Some((gradient, samples)) = gradient.zip(record.samples.as_ref()) else {
             let loss = result.loss?;
-            let recorded = record.loss;
+            let recorded = Some(record.loss).filter(|loss| !loss.is_nan())?;
             self.num_by_loss += 1;
             return (loss != recorded).then(|| format!("loss ({loss} instead of {recorded})"));
         };

@@ -134,6 +134,7 @@ fn describe(command: &Command) -> (String, String) {
         | Command::RecordHolders { .. }
         | Command::RecordOutputs { .. }
         | Command::EndBeforeStoring { .. }
+        | Command::ConfigureProgram { .. }
         | Command::Queue(_)
         | Command::Recovery(_)
         | Command::Finish { .. } => ("internal", job),

@@ -16,6 +16,8 @@ pub const FOLDER_ID: &str = "folder_id";
 pub const CODE: &str = "code";
 /// The files that differ from those of the job's previous revision, as text for people.
 pub const EDITED: &str = "edited";
+/// The seed that the program's code has set. A job without it has the seed 0.
+pub const SEED: &str = "seed";
 
 /// The size limit of all keys and values together.
 const MAX_BYTES: usize = 32 << 10;

@@ -34,6 +34,8 @@ pub struct ProgramFailure {
     pub rank: RankId,
     /// The exit code, or 128 plus the number of the signal that terminated the program.
     pub exit_code: u8,
+    /// The step that the program was computing, if it is known to have failed in one.
+    pub step: Option<Step>,
 }
 
 impl ProgramFailure {
@@ -41,7 +43,17 @@ impl ProgramFailure {
     #[must_use]
     pub fn new(rank: RankId, exit_code: u32) -> Option<Self> {
         let exit_code = u8::try_from(exit_code).ok().filter(|code| *code > 0)?;
-        Some(Self { rank, exit_code })
+        Some(Self {
+            rank,
+            exit_code,
+            step: None,
+        })
+    }
+
+    /// Returns the failure with the step in which it occurred.
+    #[must_use]
+    pub fn in_step(self, step: Option<Step>) -> Self {
+        Self { step, ..self }
     }
 }
 

@@ -49,6 +49,7 @@ mod recovery;
 mod removals;
 mod reports;
 mod send_budget;
+mod settings_requests;
 mod snapshots;
 mod stalls;
 mod submissions;

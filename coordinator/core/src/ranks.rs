@@ -32,6 +32,8 @@ pub struct WorldTracker {
     /// The two listen addresses of each process. Peer ranks connect to the first. Standbys
     /// (processes that replicate the state before joining) connect to the second.
     pub addresses: BTreeMap<ProcessId, v1::Ready>,
+    /// The requests of the ranks whose programs do not have the job's settings.
+    pub settings_requests: BTreeMap<ProcessId, v1::SettingsRequest>,
     /// The progress that each standby last reported.
     pub standby_progress: BTreeMap<ProcessId, v1::Following>,
     /// The durable files of incomplete checkpoints, by step and number of files.
@@ -85,8 +87,13 @@ impl WorldTracker {
             .retain(|process, _| !world.has(*process));
         let observed = self.observed.for_next_world(previous, world, now_ms);
         if world.recovery.is_none() {
+            // Processes continue in such a world only if their program has been configured.
+            self.pids.retain(|process, _| world.has(*process));
+            self.addresses.retain(|process, _| world.has(*process));
             return Self {
                 observed,
+                pids: self.pids,
+                addresses: self.addresses,
                 suspect_hosts: self.suspect_hosts,
                 ..Self::default()
             };

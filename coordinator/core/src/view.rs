@@ -267,6 +267,7 @@ impl Coordinator {
             workers_max: job.spec.workers.max,
             submitted_ms: self.state().wall_clock.past_wall_ms(job.submitted_ms),
             loss: latest.loss,
+            num_shards: job.spec.num_shards,
             identity: job.spec.work.identity.clone(),
             ranks: self.rank_views(name, job, applied_steps(job, progress)),
             manifests: job.manifests.iter().map(Into::into).collect(),

@@ -58,6 +58,15 @@ pub(super) fn encode(record: &v1::LogRecord) -> io::Result<Vec<u8>> {
     Ok(text)
 }
 
+/// Reads a job's output from the data directory of a coordinator, which need not be running.
+///
+/// # Errors
+/// Returns an error if a file exists but cannot be read.
+pub fn read_stored_output(data: &Path, job: &str) -> io::Result<Vec<v1::LogRecord>> {
+    let path = |suffix| file_path(&data.join("logs"), &format!("{job}{suffix}"));
+    read_tail(&[path(""), path(ROTATED_SUFFIX)], 0)
+}
+
 /// Returns the last lines of a job's files, oldest first. They include the last line and all lines
 /// from number `from`. `paths` has the newest file first.
 pub(super) fn read_tail(paths: &[PathBuf], from: u64) -> io::Result<Vec<v1::LogRecord>> {

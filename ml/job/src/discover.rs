@@ -25,11 +25,14 @@ pub(crate) fn resumable_checkpoints(
     owner: &str,
     accepts: &dyn Fn(&Description) -> bool,
 ) -> Result<Option<v1::Found>, CheckpointError> {
-    let settings = spec.table().settings();
+    let can_resume = |description: &Description| {
+        let spec = spec.clone().continuing(&description.settings);
+        description
+            .settings
+            .can_resume_with(&spec.table().settings())
+    };
     let is_compatible = |description: &Description| {
-        description.job == spec.name
-            && description.settings.can_resume_with(&settings)
-            && accepts(description)
+        description.job == spec.name && can_resume(description) && accepts(description)
     };
     let mut found = checkpoint::newest(folder, Some(&spec.name), is_compatible)?;
     if (found.as_ref()).is_some_and(|found| found.provenance.is_foreign_to(owner)) {
@@ -39,7 +42,7 @@ pub(crate) fn resumable_checkpoints(
     // The job was stored as `NAME@USER` if another user had its name.
     if let Some(name) = spec.name.with_user(owner) {
         let qualified = checkpoint::newest(folder, Some(&name), |it| {
-            it.job == name && it.settings.can_resume_with(&settings) && accepts(it)
+            it.job == name && can_resume(it) && accepts(it)
         })?;
         let candidates = found.into_iter().chain(qualified);
         found = candidates

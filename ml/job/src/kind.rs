@@ -65,7 +65,30 @@ fn resolve(submission: &Submission, existing: Option<&JobSpec>) -> Result<JobSpe
         muster_models::resolve_job(submission, existing)
     };
     let spec = spec?.with_inputs(&submission.inputs)?;
-    spec.with_source(&submission.source)
+    let spec = spec.with_source(&submission.source)?;
+    Ok(with_program_settings(spec, submission, existing))
+}
+
+/// Gives a resumed program the number of shards and the seed that its job has recorded.
+fn with_program_settings(
+    mut spec: JobSpec,
+    submission: &Submission,
+    existing: Option<&JobSpec>,
+) -> JobSpec {
+    // A rewind or a fork is submitted with the settings of its origin.
+    if !spec.is_program() || submission.branch.is_some() {
+        return spec;
+    }
+    let found = submission.found.as_ref().map(|found| &found.settings);
+    let earlier = Vec::from_iter(found.into_iter().chain(existing.map(JobSpec::table)));
+    if earlier.is_empty() && spec.groups().is_some() {
+        // Replica groups start their programs too late to have a number recorded.
+        return spec.with_program_seed(job::program_settings::SEED_OF_SCRIPT);
+    }
+    for table in earlier {
+        spec = spec.continuing(table);
+    }
+    spec
 }
 
 /// Adds the skipped steps that a resumed job had, if any. Its original command does not name those

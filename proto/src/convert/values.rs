@@ -97,6 +97,7 @@ pub fn finish(job: &JobName, generation: Generation, outcome: &Outcome) -> v1::F
         program_failure: outcome.program_failure.map(|failure| v1::ProgramFailure {
             rank: failure.rank.0,
             exit_code: failure.exit_code.into(),
+            step: failure.step.map(|step| step.0),
         }),
     }
 }
@@ -127,8 +128,9 @@ pub fn outcome(message: v1::Finish) -> Result<Outcome, BadMessage> {
         trace: message.trace,
         metrics: message.metrics,
         peak_memory_bytes: message.peak_memory_bytes,
-        program_failure: message
-            .program_failure
-            .and_then(|failure| ProgramFailure::new(RankId(failure.rank), failure.exit_code)),
+        program_failure: message.program_failure.and_then(|message| {
+            let failure = ProgramFailure::new(RankId(message.rank), message.exit_code)?;
+            Some(failure.in_step(message.step.map(Step)))
+        }),
     })
 }

@@ -13,6 +13,7 @@ from accelerate import PartialState
 
 from muster._adapter.run import AdapterRun
 from muster._host.launcher import (
+    expect_run,
     group_setting,
     has_process_group,
     is_in_group,
@@ -31,8 +32,6 @@ def is_first() -> bool:
     """Return whether this process is the one that prints and writes files."""
     if _run is not None:
         return _run.is_first
-    if "MUSTER_SHARDS_FILE" in os.environ:
-        return os.environ.get("RANK", "0") == "0"
     return starts_as_first_rank()
 
 
@@ -60,6 +59,7 @@ def warn(message: str) -> None:
 
 def leave_torchrun_mode(num_shards: int, is_default: bool) -> None:
     """If the script was launched in torchrun mode, have ``muster run`` relaunch it, or exit with instructions."""
+    expect_run()
     if not is_on_rank():
         # `TrainingArguments` has created this group from torchrun's variables, which the next launch does not have.
         if has_process_group() and ("MUSTER_SHARDS_FILE" in os.environ or torch.distributed.get_world_size() > 1):

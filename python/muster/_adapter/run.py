@@ -11,7 +11,7 @@ from muster._adapter.splitting import SplitMode, Splitting, choose_mode
 from muster._checks.monitor import LOSS_TOPICS
 from muster._loop.evaluation import Evaluator
 from muster._loop.step import Step
-from muster._run import Run
+from muster._run import DEFAULT_SHARDS, Run
 from muster._serialize import loads
 from muster._state.weights import Baseline
 
@@ -23,6 +23,7 @@ class AdapterRun(Run):
         advice: The last clause of a warning, by its topic, in terms of the framework's own hooks and options.
         is_stop_pending: Returns whether the trainer has received a stop request, which may take effect only later.
         settings: The trainer's settings that affect the results. A finished job is refused if one has changed.
+        default_shards: The number of shards if neither ``shards`` nor the job sets one.
         *parts, **options: The arguments of :class:`muster.Run`.
     """
 
@@ -32,8 +33,10 @@ class AdapterRun(Run):
         advice: dict[str, str],
         is_stop_pending: Callable[[], bool],
         settings: dict[str, Any],
+        default_shards: int = DEFAULT_SHARDS,
         **options: Any,
     ) -> None:
+        self._default_shards = default_shards
         super().__init__(*parts, **options)
         self._hooks = self._context.hooks
         self._hooks.is_stop_pending = is_stop_pending

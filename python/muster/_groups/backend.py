@@ -95,7 +95,7 @@ class GroupBackend(Backend):
             state,
             self._schedule,
             context.warnings,
-            context.run_seed,
+            context.settings.seed,
             context.hooks.settings,
             members,
             num_slices=num_slices,
@@ -107,7 +107,7 @@ class GroupBackend(Backend):
         self._agree()
         if state.meshes and state.meshes[0].device_type != "cpu":
             # Otherwise, each process's first random operation on a DTensor would broadcast the seed of position 0.
-            sharding.seed_dtensors(context.run_seed, state.meshes[0])
+            sharding.seed_dtensors(context.settings.seed, state.meshes[0])
 
         # Prepare the reductions with other groups, and contact the rank.
         self._column = Column(settings, state.local_shapes, state.device)

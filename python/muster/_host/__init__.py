@@ -9,5 +9,7 @@ Muster rank process that started the program. Under plain ``python``, an in-proc
 - ``launcher``: how this process was started, and the relaunch of a loop that was started like a torchrun script.
 - ``console``: keeps Muster's messages and progress apart from the program's progress bars.
 - ``libraries``: which modules are the user's own.
+- ``startup``: the hook that a rank loads before the script, which handles exits and prompts.
+- ``seeds``: the seeds that the script has set.
 - ``signals`` and ``local_rank``: changes to the process that ``import muster`` makes under a rank.
 """

@@ -1,20 +1,31 @@
 """Tells how this process was started, and detects a loop that every process of a torchrun launch would run alone.
 
-``muster run`` can recover from that mistake: it restarts the program with ``--shards``.
+``muster run`` predicts from a program's code whether it is a torchrun script. If the program finds that this was wrong,
+it asks to be started again.
 """
 
 import json
+import logging
 import os
+import sys
 import time
-from typing import Any
+from functools import cache
+from pathlib import Path
+from typing import Any, NoReturn
 
 import torch
 
+from muster._internals import frames
 from muster._types import JsonObject
 
 # The maximum time to wait for `muster run` to restart the program. It does so only after a rank on the first node has
 # written the report file.
 _RELAUNCH_TIMEOUT_S = 3600
+
+# The frameworks whose own trainers become distributed if they find torchrun's variables.
+_DISTRIBUTED_FRAMEWORKS = ("accelerate", "deepspeed", "ignite", "lightning", "lightning_fabric", "pytorch_lightning")
+
+_stock_trainer_hooks: list["torch.utils.hooks.RemovableHandle"] = []
 
 
 def is_on_rank() -> bool:
@@ -35,6 +46,17 @@ def group_setting(name: str) -> Any:
 def starts_as_first_rank() -> bool:
     """Return whether this process was started as rank 0, or without Muster. ``Run.is_first`` follows later changes."""
     return os.environ.get("MUSTER_IS_FIRST") != "0"
+
+
+def max_ranks() -> int:
+    """Return the number of ranks that the user has asked for, if the job's number of shards is not decided yet."""
+    return int(os.environ.get("MUSTER_PROGRAM_MAX_RANKS") or _world_size())
+
+
+def state_folder() -> Path:
+    """Return the user's state directory on this machine."""
+    base = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
+    return Path(os.environ.get("MUSTER_STATE") or Path(base, "muster")).absolute()
 
 
 def is_branch_start(step: int) -> bool:
@@ -88,14 +110,17 @@ def is_relaunch_expected() -> bool:
 def require_ranks(num_shards: int, is_default: bool = False) -> None:
     """Ensure that this process is not one of several that would each run the whole loop.
 
-    Returns in a plain single process. Under ``muster run`` without ``--shards``, asks the launcher to start the program
+    Returns in a plain single process. In a torchrun script of ``muster run``, asks the launcher to start the program
     again with ``num_shards``, and does not return. Under any other launcher of several processes, exits with advice.
     ``is_default`` means that the user has not chosen the number.
     """
     if is_relaunch_expected():
-        _request_relaunch(os.environ["MUSTER_SHARDS_FILE"], num_shards, is_default)
+        report = {"num_shards": num_shards, "is_default": is_default, "has_process_group": has_process_group()}
+        _request_relaunch(report, advice=f"pass --shards {num_shards}")
     world_size = _world_size()
     if world_size <= 1:
+        if "MUSTER_IS_FIRST" in os.environ:
+            _warn_about_unmanaged_state(num_shards)
         return
     if "MUSTER_RANK_JOB" in os.environ:
         advice = f"set train.logical_shards = {num_shards} in the job file, or submit with --shards {num_shards}"
@@ -106,22 +131,55 @@ def require_ranks(num_shards: int, is_default: bool = False) -> None:
     raise SystemExit(f"each of the {world_size} processes (WORLD_SIZE) would train its muster.Run alone; {advice}")
 
 
+def watch_for_stock_trainer() -> None:
+    """Have the program started as a torchrun script if a framework trains before it has created a run.
+
+    Each rank would otherwise train a model of its own.
+    """
+    register = getattr(sys.modules["torch.optim.optimizer"], "register_optimizer_step_pre_hook", None)
+    if register and is_on_rank() and int(os.environ.get("MUSTER_PROGRAM_MAX_RANKS") or 1) > 1:
+        _stock_trainer_hooks.append(register(_on_update_without_run))
+
+
+def expect_run() -> None:
+    """End :func:`watch_for_stock_trainer`, because the program is creating its run."""
+    while _stock_trainer_hooks:
+        _stock_trainer_hooks.pop().remove()
+
+
+def _on_update_without_run(*_: object) -> None:
+    callers = frames.calling_packages()
+    if framework := next((name for name in _DISTRIBUTED_FRAMEWORKS if name in callers), None):
+        reason = f"the program imports Muster, but trains with the stock classes of {framework}"
+        if "MUSTER_SHARDS_FILE" not in os.environ:
+            raise SystemExit(f"{reason}; submit it with --torchrun")
+        _request_relaunch({"reason": reason}, advice="pass --torchrun")
+
+
+@cache
+def _warn_about_unmanaged_state(num_shards: int) -> None:
+    logging.getLogger("muster").warning(
+        "warning: this job runs as a torchrun script, so Muster does not save the state of its muster.Run; remove any"
+        f" init_process_group, and pass --shards {num_shards} or set train.auto_shards = true"
+    )
+
+
 def _world_size() -> int:
     text = os.environ.get("WORLD_SIZE", "")
     return int(text) if text.isdecimal() else 1
 
 
-def _request_relaunch(report: str, num_shards: int, is_default: bool) -> None:
+def _request_relaunch(report: JsonObject, *, advice: str) -> NoReturn:
     """Write the report that `muster run` polls for, and wait to be killed."""
-    reason = "no rank on the first node called run.steps"
-    partial = f"{report}.{os.environ.get('RANK', '')}"
+    path = os.environ["MUSTER_SHARDS_FILE"]
+    reason = "no rank on the first node has asked for it"
+    partial = f"{path}.{os.environ.get('MUSTER_RANK_PROCESS', '')}"
     try:
         with open(partial, "w") as file:
-            fields = {"num_shards": num_shards, "is_default": is_default, "has_process_group": has_process_group()}
-            json.dump(fields, file)
-        os.replace(partial, report)
+            json.dump(report, file)
+        os.replace(partial, path)
     except OSError as error:
         # The directory exists only on the first node, whose ranks write the same report.
         reason = str(error)
     time.sleep(_RELAUNCH_TIMEOUT_S)
-    raise SystemExit(f"muster run did not learn the number of shards ({reason}); pass --shards {num_shards}")
+    raise SystemExit(f"muster run did not start the program again ({reason}); {advice}")

@@ -28,10 +28,15 @@ _MFD_CLOEXEC = 1
 _masks: dict[int, Iterable[int]] = {}
 
 
+def is_program_of_rank() -> bool:
+    """Return whether a rank has started this process, and not its program. Call this before installing the handlers."""
+    return is_on_rank() and _CHILD_VARIABLE not in os.environ
+
+
 def install_handlers() -> None:
     """When run by a rank, survive stop signals that the program does not handle, and enable stack dumps."""
     is_main_thread = threading.current_thread() is threading.main_thread()
-    if not is_on_rank() or _CHILD_VARIABLE in os.environ or not is_main_thread:
+    if not is_program_of_rank() or not is_main_thread:
         return
     os.environ[_CHILD_VARIABLE] = "1"
     for number in STOP_SIGNALS:

@@ -30,3 +30,9 @@ def calling_modules() -> list[str]:
 def calling_frame() -> FrameType:
     """Return the frame that has called the current function, for warnings about its variables."""
     return sys._getframe(2)
+
+
+def calling_packages() -> set[str]:
+    """Return the top-level packages of all functions on this thread's stack."""
+    stack = traceback.walk_stack(sys._getframe())
+    return {str(frame.f_globals.get("__name__")).partition(".")[0] for frame, _ in stack}

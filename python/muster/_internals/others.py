@@ -8,6 +8,10 @@ from muster._internals.library import Library, Patch
 
 ACCELERATE = Library("accelerate")
 _EMA = Library("torch_ema")
+_MLFLOW = Library("mlflow")
+_TENSORBOARD = Library("tensorboard")
+_TRANSFORMERS = Library("transformers")
+_WANDB = Library("wandb")
 
 # The attribute through which Hugging Face Datasets wraps the examples of a stream.
 WRAPPED_EXAMPLES = "_ex_iterable"
@@ -82,3 +86,34 @@ def progress_bars() -> list[Any]:
     """Return tqdm's open bars. Muster only tidies the terminal with them, so a missing name is not an error."""
     tqdm = getattr(sys.modules.get("tqdm"), "tqdm", None)
     return list(getattr(tqdm, "_instances", ()))
+
+
+def has_system_seed(numpy_random: Any) -> bool:
+    """Return whether NumPy's global generator still has its initial seed. ``seed()`` discards that sequence."""
+    generator = numpy_random.random_sample.__self__
+    sequence = getattr(getattr(generator, "_bit_generator", None), "_seed_seq", None)
+    if sequence is None or not isinstance(sequence.entropy, int) or sequence.entropy < 1 << 64:
+        return False
+    # `set_state` keeps the sequence.
+    initial = numpy_random.MT19937(sequence).state["state"]["key"]
+    return bool((generator.get_state(legacy=False)["state"].get("key") == initial).all())
+
+
+def wandb_patches(wandb: object) -> tuple[Patch, Patch]:
+    """Return the patches for ``init``, and for the ``log`` that is in place until then."""
+    return _WANDB.patch("init", of=wandb), _WANDB.patch("log", of=wandb)
+
+
+def mlflow_patch(module: object, method: str) -> Patch:
+    """Return the patch for a method of ``MlflowClient``, given the module ``mlflow.tracking.client``."""
+    return _MLFLOW.patch(method, of=_MLFLOW.get(module, "MlflowClient"))
+
+
+def summary_writer_patch(module: object) -> Patch:
+    """Return the patch for the constructor of a module's ``SummaryWriter``."""
+    return _TENSORBOARD.patch("__init__", of=_TENSORBOARD.get(module, "SummaryWriter"))
+
+
+def log_folder_patch(module: object) -> Patch | None:
+    """Return the patch for Transformers' default TensorBoard folder, if this version defines it in ``module``."""
+    return _TRANSFORMERS.patch("default_logdir", of=module) if hasattr(module, "default_logdir") else None

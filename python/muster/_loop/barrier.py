@@ -12,7 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from muster._host.launcher import is_on_rank, starts_as_first_rank, submission_id
+from muster._host.launcher import is_on_rank, starts_as_first_rank, state_folder, submission_id
 from muster._host.rank import COMBINE, COMPUTE, EVALUATE, EVALUATED, FINISH, LOAD_STATE, UPDATE
 
 # The host's actions, in the order in which they occur between two updates.
@@ -63,8 +63,7 @@ class Barrier:
             is_first = os.environ.get("RANK", "0") == "0"
         if self._path or not launch:
             return bool(launch)
-        base = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
-        folder = Path(os.environ.get("MUSTER_STATE") or Path(base, "muster"), ".barriers").absolute()
+        folder = state_folder() / ".barriers"
         self._path = folder / launch
         self._is_first = is_first
         with suppress(OSError):

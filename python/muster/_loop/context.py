@@ -1,15 +1,16 @@
 """``RunContext``: the data that the outer loop, the inner loop and the backend share."""
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from muster._checks.warnings import Warnings
 from muster._data.phases import PhaseSchedule
+from muster._host.seeds import seed_in_loop
 from muster._loop.evaluation import ON_REQUEST, DatasetEvaluator, Evaluation
 from muster._loop.first_rank import FirstRank
 from muster._loop.hooks import Hooks
 from muster._loop.identity import Identity
-from muster._random import seed
 from muster._state.state import State
 from muster._tensors.host_reads import HostReads
 
@@ -22,19 +23,25 @@ BETWEEN_PHASES = -2
 _AFTER_EVALUATION = -3
 
 
+@dataclass(frozen=True)
+class RunSettings:
+    """The arguments of a run, with their defaults. A job may replace the number of shards and ``not_finite``."""
+
+    seed: int
+    has_explicit_seed: bool
+    num_shards: int
+    has_explicit_shards: bool
+    not_finite: str
+
+
 class RunContext:
     """A run's settings and progress, with the operations on them that are the same for every backend."""
 
-    def __init__(
-        self, state: State, warnings: Warnings, first_rank: FirstRank, *, seed: int, shards: int, not_finite: str
-    ) -> None:
+    def __init__(self, state: State, warnings: Warnings, first_rank: FirstRank, settings: RunSettings) -> None:
         self.state = state
         self.warnings = warnings
         self.first_rank = first_rank
-        self.run_seed = seed
-        # The job's settings take precedence over these two.
-        self.default_shards = shards
-        self.default_not_finite = not_finite
+        self.settings = settings
         self.schedule = PhaseSchedule(state.position)
         self.reads = HostReads()
         self.hooks = Hooks()
@@ -52,8 +59,8 @@ class RunContext:
     def seed(self, shard: int, micro_batch: int = 0) -> None:
         """Seed from the run's seed, the step and the shard. After the last shard, all ranks use the same seed."""
         step = self.step + self.schedule.num_skipped
-        key = (self.run_seed * 1_000_003 + step) * 1_000_003 + shard + micro_batch * 2_654_435_761
-        seed(key % (1 << 62))
+        key = (self.settings.seed * 1_000_003 + step) * 1_000_003 + shard + micro_batch * 2_654_435_761
+        seed_in_loop(key % (1 << 62))
         if self.after_seed:
             self.after_seed()
 

@@ -7,6 +7,7 @@ import os
 from collections.abc import Callable
 
 from muster._checks.warnings import Warnings
+from muster._host import startup
 from muster._host.launcher import starts_as_first_rank
 from muster._host.rank import FINISH, LOAD_STATE, UPDATE
 from muster._internals import pytorch
@@ -14,6 +15,7 @@ from muster._loop.barrier import BARRIER
 from muster._probe.profiler import CHECKPOINTS, PROFILER
 from muster._state.export import write
 from muster._state.state import State
+from muster._trackers.job import JOB
 
 
 class FirstRank:
@@ -45,12 +47,15 @@ class FirstRank:
 
     def on_request(self, step: int) -> None:
         """Release the ranks that wait for this process. Call this before waiting for the host."""
+        self._step = step
         BARRIER.on_request(step)
 
     def on_action(self, action: int, *, is_first: bool) -> None:
         """Take over as rank 0 if the host assigns that role. Call this before executing the host's action."""
         self.is_first = self._warnings.is_printing = is_first
         BARRIER.on_action(action, is_first)
+        startup.follow_run(self._step, is_first=is_first)
+        JOB.is_first = is_first
         is_active = is_first and action != LOAD_STATE
         if self.in_first_group and action != LOAD_STATE:
             self._repeat_exports()

@@ -2,6 +2,7 @@
 
 import torch
 
+from muster._checks.hash_order import note_hash_order
 from muster._host.launcher import is_on_rank
 from muster._host.numerics import numerics
 from muster._host.rank import create_host
@@ -17,8 +18,12 @@ def negotiate_backend(context: RunContext) -> HostBackend:
     """Describe the run to its host, and return the backend that the host chooses."""
     state = context.state
     schedule = context.schedule
+    settings = context.settings
     if is_on_rank():
-        context.identity = Identity(state, schedule, context.warnings, context.run_seed, context.hooks.settings)
+        context.identity = Identity(state, schedule, context.warnings, settings.seed, context.hooks.settings)
+        context.identity.follows_script_seed = not settings.has_explicit_seed
+    else:
+        note_hash_order()
     hello = {
         "tensors": state.tensors,
         "num_of_model": state.num_model_tensors,
@@ -30,6 +35,9 @@ def negotiate_backend(context: RunContext) -> HostBackend:
         "evaluation": context.evaluation and context.evaluation.hello(),
         "is_on_device": is_on_device(state.device),
         "resident_problem": resident_problem(state),
+        "num_shards": settings.num_shards,
+        "has_explicit_shards": settings.has_explicit_shards,
+        "seed": None if settings.has_explicit_seed else settings.seed,
     }
-    host = create_host(hello, context.default_shards, state.num_elements, state.num_elements + state.length)
+    host = create_host(hello, settings.num_shards, state.num_elements, state.num_elements + state.length)
     return ResidentBackend(context, host) if host.resident else HostBackend(context, host)

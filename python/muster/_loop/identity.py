@@ -25,6 +25,7 @@ from muster._state.experiment import (
     weights_fingerprint,
 )
 from muster._state.fingerprints import fingerprint, matches
+from muster._state.settings import refresh_rates
 from muster._state.state import State
 
 FORCE_VARIABLE = "MUSTER_FORCE_RESUME"
@@ -49,6 +50,8 @@ class Identity:
         # Whether the next step must save this program's experiment.
         self._is_pending = True
         self._has_reread = False
+        # Whether the run has no `seed` argument.
+        self.follows_script_seed = False
 
     def check_restart(self, step: int) -> None:
         """Check the state that a killed program has left in its rank's memory."""
@@ -72,14 +75,22 @@ class Identity:
         if self._may_be_resumed:
             conflict = conflict or saved.seed_conflict(own)
             self._changes = saved.changes(own)
+            if self.follows_script_seed and saved.model_seed != own.model_seed:
+                self._changes.append(
+                    f"the script's seed changed from {saved.model_seed} to {own.model_seed} (the job keeps {own.seed})"
+                )
         if conflict and not self._is_forced:
             if REPLAY:
                 REPLAY.refuse(f"the job and its program now have {conflict}; restore the files that the job read")
-            raise SystemExit(
+            raise _refusal(
                 f"this job is at step {step} of another experiment: the saved run and this program have {conflict};"
                 f" {_NEW_JOB_ADVICE}. To continue it anyway, set {FORCE_VARIABLE}=1"
             )
-        self._is_pending = bool(conflict or saved.changes(own)) or saved.total_steps != own.total_steps
+        has_new_length = saved.total_steps != own.total_steps
+        self._is_pending = bool(conflict or self._changes or saved.changes(own)) or has_new_length
+        if has_new_length and step < own.total_steps:
+            # A schedule may be a function that knows the length, which no setting shows.
+            refresh_rates(self._state.others)
         if not conflict:
             # The first step has shown whether the samples are repeatable. By now, they may depend on the epoch.
             self._has_reread = True
@@ -102,7 +113,7 @@ class Identity:
         if self._is_forced or is_cut_short or not self._state.has_initial_settings:
             self._warnings.warn("settings", f"{problem}; raise epochs to continue it, or start over with --fresh")
             return
-        raise SystemExit(
+        raise _refusal(
             f"{problem}, so its model belongs to another experiment; {_NEW_JOB_ADVICE}. To extend the run, raise its"
             f" number of epochs; to use its model as it is, set {FORCE_VARIABLE}=1"
         )
@@ -125,7 +136,7 @@ class Identity:
         first, *others = (Experiment(**loads(data)) for data in announced)
         for other in (*others, self._own):
             if conflict := first.conflict(other):
-                raise SystemExit(
+                raise _refusal(
                     f"the ranks have {conflict}; load the same files on every rank, and call torch.manual_seed(0)"
                     " before creating the model and the data"
                 )
@@ -183,3 +194,8 @@ class Identity:
     def _saved(self) -> Experiment | None:
         """Return the saved experiment. A state from an earlier release has none."""
         return Experiment(**loads(self._state.experiment)) if self._state.experiment else None
+
+
+def _refusal(message: str) -> SystemExit:
+    """Return an exit with a message that `muster run` shows only once, although every rank prints it."""
+    return SystemExit(f"error: {message}")

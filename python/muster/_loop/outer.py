@@ -164,8 +164,8 @@ class OuterLoop:
         if isinstance(plain := schedule.phases[0].source, DatasetSource):
             # These keys are stored in checkpoints, and `State.load` quotes them in an error message.
             sizes = {"a dataset of length": plain.num_samples, "batch_size": plain.samples.batch_size}
-            state.order = {**sizes, "seed": self._context.run_seed}
-        state.describe_order = lambda: schedule.trailer(self._context.run_seed)
+            state.order = {**sizes, "seed": self._context.settings.seed}
+        state.describe_order = lambda: schedule.trailer(self._context.settings.seed)
         state.plan_layout()
 
     def _enter_phase(self, number: int) -> bool:

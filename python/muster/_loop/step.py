@@ -52,7 +52,7 @@ class Step:
         self._num_shards = host.num_shards
         self._next_action = next_action
         state = context.state
-        self._gradients = self._gradients_type(state, context.reads, host.not_finite or context.default_not_finite)
+        self._gradients = self._gradients_type(state, context.reads, host.not_finite or context.settings.not_finite)
         self._spikes = SpikeCheck(host, state.position)
         if self._spikes.may_skip:
             self._gradients.allow_skipping(needs_exact_norms=self._spikes.skips_spikes)

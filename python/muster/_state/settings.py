@@ -4,6 +4,7 @@ The state records the settings that the optimizers and schedulers started with. 
 program starts with another value.
 """
 
+import warnings
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -99,9 +100,49 @@ def recompute_rates(scheduler: Any, num_schedulers: int) -> None:
         )
     if is_closed_form:
         compute_rates = pytorch.closed_form(scheduler)
-        rates = compute_rates()
-        pytorch.last_rates.set(scheduler, rates)
-        for group, rate in zip(scheduler.optimizer.param_groups, rates, strict=True):
+        _set_rates(scheduler, compute_rates())
+    elif num_schedulers == 1:
+        _refresh_rates_of(scheduler)
+
+
+def refresh_rates(parts: Sequence[Any]) -> None:
+    """Ask each scheduler that is alone on its optimizer for the rates of the current step."""
+    schedulers = [part for part in parts if hasattr(part, "optimizer")]
+    for scheduler in schedulers:
+        if sum(other.optimizer is scheduler.optimizer for other in schedulers) == 1:
+            _refresh_rates_of(scheduler)
+
+
+def _refresh_rates_of(scheduler: Any) -> None:
+    """Set the rates from ``get_lr``, unless they follow from the previous ones, or the program has replaced them."""
+    groups = scheduler.optimizer.param_groups
+    current = [group["lr"] for group in groups]
+    if not hasattr(scheduler, "get_lr") or pytorch.last_rates.get(scheduler, []) != current:
+        return
+    results = []
+    try:
+        for previous in (0.0, 1e6):
+            for group in groups:
+                group["lr"] = previous
+            with warnings.catch_warnings():
+                warnings.simplefilter("ignore")
+                results.append(list(scheduler.get_lr()))
+    except (NotImplementedError, ValueError, ZeroDivisionError):
+        # This is a combination of schedulers, or a schedule that has ended.
+        return
+    finally:
+        for group, rate in zip(groups, current, strict=True):
+            group["lr"] = rate
+    if results[0] == results[1]:
+        _set_rates(scheduler, results[0])
+
+
+def _set_rates(scheduler: Any, rates: list[float]) -> None:
+    pytorch.last_rates.set(scheduler, rates)
+    for group, rate in zip(scheduler.optimizer.param_groups, rates, strict=True):
+        if isinstance(group["lr"], Tensor):
+            group["lr"].fill_(rate)
+        else:
             group["lr"] = rate
 
 

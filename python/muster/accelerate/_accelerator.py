@@ -53,7 +53,12 @@ class Accelerator(accelerate.Accelerator):
         handlers = arguments.get("kwargs_handlers") or ()
         arguments["kwargs_handlers"] = [each for each in handlers if not isinstance(each, InitProcessGroupKwargs)]
         self._training = Training(
-            self, choose_shards(shards), not_finite=not_finite, reserve_bytes=reserve_bytes, deterministic=deterministic
+            self,
+            choose_shards(shards),
+            shards=shards,
+            not_finite=not_finite,
+            reserve_bytes=reserve_bytes,
+            deterministic=deterministic,
         )
         super().__init__(**arguments)
         self.state.num_shards = self._training.num_shards

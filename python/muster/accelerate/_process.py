@@ -8,7 +8,7 @@ from typing import Any
 from accelerate.state import PartialState
 
 from muster._adapter.main_process import is_first, leave_torchrun_mode, patch_partial_state
-from muster._host.launcher import check_plan, has_process_group, is_in_group, is_on_rank
+from muster._host.launcher import check_plan, has_process_group, is_in_group, is_on_rank, max_ranks
 from muster._run import require_at_least
 from muster.accelerate import _internals as internals
 
@@ -16,13 +16,13 @@ SHARDS_VARIABLE = "MUSTER_NUM_SHARDS"
 
 
 def choose_shards(requested: int | None) -> int:
-    """Return the job's number of shards. If it has none yet, ``muster run`` launches the script again."""
+    """Return the job's number of shards, or choose one if it has none yet."""
     require_at_least(1, shards=requested)
-    if is_on_rank():
-        return int(os.environ.get(SHARDS_VARIABLE) or requested or 1)
     # `muster check` begins with one rank, but needs work for two.
-    default = 2 if check_plan() else int(os.environ.get("WORLD_SIZE") or 1)
+    default = 2 if check_plan() else max_ranks()
     leave_torchrun_mode(requested or default, is_default=requested is None)
+    if is_on_rank():
+        return int(os.environ.get(SHARDS_VARIABLE) or requested or default)
     return requested or 1
 
 

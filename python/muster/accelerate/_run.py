@@ -140,7 +140,7 @@ class ScriptRun(AdapterRun):
         """Return any training batch."""
         if self.current is None:
             self._schedule.seek(self.step)
-        num_shards = self._context.default_shards
+        num_shards = self._context.settings.num_shards
         # In a step with fewer batches than shards, some shards are empty.
         return next(batch for shard in range(num_shards) for batch, _ in self.source.read(shard).micro_batches)
 
@@ -149,7 +149,7 @@ class ScriptRun(AdapterRun):
         self.owes_epoch = self.is_first and not self._has_ended_epoch_as_first
 
     def _after_connect(self) -> None:
-        num_shards = self._context.default_shards
+        num_shards = self._context.settings.num_shards
         step = self._current_step
         if step.num_shards != num_shards:
             raise SystemExit(

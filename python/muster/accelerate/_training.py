@@ -99,7 +99,7 @@ class Training:
             source=self.data.create_source(self._accumulate),
             settings={"mixed_precision": accelerator.mixed_precision},
             seed=self.data.seed,
-            shards=self.num_shards,
+            default_shards=self.num_shards,
             unfreeze=[part for part in internals.registered_objects(accelerator) if isinstance(part, nn.Module)],
             **self._options,
         )

@@ -145,7 +145,8 @@ class Fit:
             settings=_settings_of(trainer),
             is_stop_pending=lambda: bool(trainer.should_stop),
             seed=self._seed,
-            shards=trainer._num_shards,
+            shards=trainer._shards,
+            default_shards=trainer._num_shards,
             unfreeze=self._parameters_to_unfreeze(),
             deterministic=trainer._deterministic,
         )

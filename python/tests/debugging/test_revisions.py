@@ -14,7 +14,7 @@ class BothPlaces:
         self.start("1")
         self.edit("mse_loss", "l1_loss")
         self.edit("1", "3", "config.json")
-        self.assertRegex(self.start("2"), "resumes after step 4, and since then config.json, train.py changed")
+        self.assertRegex(self.start("2"), "is at step 4, and since then config.json, train.py changed")
         self.assertEqual(self.revisions(), [(1, 4), (5, 8)])
         self.edit("l1_loss", "huber_loss")
         self.assertIn("7 steps: samples and gradient are bitwise identical", self.replay_train(7, "--from-start"))

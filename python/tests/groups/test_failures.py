@@ -29,8 +29,9 @@ class FailureTest(ShardedCase):
         faults = Faults(folder := self.folder())
         faults.arm("raise error", "backward", position=1, step=3)
         output = self.run_groups(folder, script=script(folder, steps=6), code=1)
-        self.assertRegex(output, r"job failed at step 3: rank 1 .*ValueError: a planted error")
-        self.assertIn("traceback of rank 1:", output)
+        self.assertIn("ValueError: a planted error", output)
+        self.assertRegex(output, r"job failed at step 4: rank 1 ")
+        self.assertIn("muster replay job --step 4", output)
         self.run_groups(folder, script=script(folder, steps=6))
         self.assert_undisturbed_result(folder)
 

@@ -54,6 +54,8 @@ pub(crate) use transport::{Event, Inbox, Transport};
 /// [`Group::close_in_background`] does the same in the background.
 #[derive(Debug)]
 pub struct Group {
+    /// See [`Self::extend_timeouts_if`].
+    was_paused: fn(Duration) -> bool,
     membership: Membership,
     topology: Arc<Topology>,
     transport: Box<dyn Transport>,
@@ -111,6 +113,7 @@ impl Group {
             is_running: false,
             overlap: None,
             num_sent: 0,
+            was_paused: |_| false,
             pending_events: VecDeque::new(),
             next_op_frames: VecDeque::new(),
             lost_peers: Vec::new(),
@@ -163,6 +166,12 @@ impl Group {
     #[must_use]
     pub fn pool(&self) -> Pool {
         self.pool.clone()
+    }
+
+    /// Restarts the timeout of an all-reduce or all-gather if `was_paused` returns true for its
+    /// length, which means that a rank was stopped on purpose within that time.
+    pub fn extend_timeouts_if(&mut self, was_paused: fn(Duration) -> bool) {
+        self.was_paused = was_paused;
     }
 
     /// Sets the pool for result vectors, so that buffers from an earlier generation are reused.

@@ -31,6 +31,7 @@ mod segments;
 mod slices;
 mod snapshot_plan;
 mod spikes;
+mod start;
 mod state;
 mod training;
 mod wire;
@@ -38,7 +39,6 @@ mod wire;
 use std::io;
 use std::net::IpAddr;
 use std::ops::Range;
-use std::path::Path;
 use std::time::Duration;
 
 use muster_cluster::job::JobSpec;
@@ -46,13 +46,14 @@ use muster_trainer::resident::ResidentState as _;
 use muster_trainer::spike::SkipPolicy;
 use muster_trainer::{EarlyEnd, Error, Layout, Progress, Step, StopVote};
 
-use crate::jobs::ProgramSpec;
 use audit::Audit;
 use commands::ShardPlan;
 use copy_policy::CopyPolicy;
 use memory::Memory;
+pub use process::no_step_error;
 use process::{Exit, Process};
 use resident::{Resident, lost_state};
+pub use start::{DEFAULT_SHARDS_ENV_VAR, StartOptions, StartedProgram};
 use wire::{Hello, LoopExit, Reply, Request, Welcome};
 
 /// A rank's program, together with the job's state.
@@ -146,19 +147,17 @@ pub(crate) fn unavailable(reason: impl std::fmt::Display) -> Error {
 }
 
 impl ProgramTrainer {
-    /// Starts the program and waits until it has built its model. `binary` is the executable to run
-    /// as the keeper, the process that supervises the program. `host` is this machine's address.
+    /// Gives a program the job's settings and the memory for its state. `host` is this machine's
+    /// address.
     ///
     /// # Errors
-    /// Returns an error if the program fails before that point or exits without running a step.
-    pub fn start(
-        spec: &JobSpec,
-        program: &ProgramSpec,
-        binary: &Path,
-        host: IpAddr,
-        is_rank_zero: bool,
-    ) -> Result<Self, Error> {
-        let (process, hello) = Process::start(program, binary, is_rank_zero)?;
+    /// Returns an error if the program fails, or cannot train with these settings.
+    pub fn new(started: StartedProgram, spec: &JobSpec, host: IpAddr) -> Result<Self, Error> {
+        let StartedProgram {
+            process,
+            hello,
+            is_rank_zero,
+        } = started.with_settings_of(spec)?;
         let extra_len = hello
             .tensors
             .last()
@@ -448,15 +447,21 @@ impl ProgramTrainer {
         if self.resident.as_ref().is_some_and(|own| !own.is_on_host) {
             return Err(lost_state());
         }
-        let step = self.progress.step;
+        let next_step = self.progress.step.0 + 1;
+        let place = if next_step > self.hello.total_steps {
+            "after its last step".to_owned()
+        } else {
+            format!("at step {next_step}")
+        };
         match self.process.last_signal {
             Some(signal) => tracing::warn!(
                 target: crate::failure::RESTART_LOG_TARGET,
-                "the program was killed by signal {signal}; restarting it at step {step}"
+                "the program {}; restarting it {place}",
+                crate::failure::describe_kill(signal)
             ),
-            None => tracing::warn!("restarting the program at step {step}"),
+            None => tracing::warn!("restarting the program {place}"),
         }
-        let hello = self.process.launch_and_wait_for_hello(self.is_rank_zero)?;
+        let hello = self.process.relaunch(self.is_rank_zero)?;
         if hello.tensors != self.hello.tensors {
             return Err(Error::Incompatible(
                 "the program's model or optimizer has different tensors after a restart: \

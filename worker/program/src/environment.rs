@@ -113,6 +113,12 @@ pub fn variables(position: &RankPosition, settings: &LaunchSettings<'_>) -> Vec<
         .collect()
 }
 
+/// Returns the variable that tells a program whether it starts as the first rank.
+#[must_use]
+pub fn first_rank_variable(is_first: bool) -> (String, String) {
+    ("MUSTER_IS_FIRST".to_owned(), u8::from(is_first).to_string())
+}
+
 /// Puts a directory first in the `PYTHONPATH` that a program gets from `variables` or inherits.
 pub(crate) fn prepend_python_path(variables: &mut Vec<(String, String)>, folder: &Path) {
     let own = variables.iter().rfind(|(name, _)| name == "PYTHONPATH");

@@ -9,7 +9,7 @@ use muster_cluster::device::GpuError;
 use rustix::fs::{FlockOperation, flock};
 use rustix::process::Signal;
 
-use crate::keeper::ExitReason;
+use crate::keeper::{ExitReason, UNKNOWN_SIGNAL};
 
 /// The target of the log record about a killed program that its rank restarts.
 pub const RESTART_LOG_TARGET: &str = "muster_program::restart";
@@ -39,7 +39,7 @@ pub fn describe(exit_reason: &ExitReason, log: &str) -> String {
         // Only a `muster.Run` program without groups lacks torchrun's variables.
         _ if description.contains("environment variable RANK expected") => format!(
             "{description}; to shard a model across K processes, pass --group-size K, and \
-             otherwise remove init_process_group"
+             otherwise remove init_process_group. A script without muster.Run needs --torchrun"
         ),
         _ => description,
     }
@@ -98,12 +98,20 @@ fn describe_exit(exit_reason: &ExitReason, log: &str) -> String {
         ExitReason::Signal(signal) => {
             let crash = is_crash(*signal).then(|| last_crash(log)).flatten();
             let crash = crash.map_or_else(String::new, |crash| format!(": {crash}"));
-            return format!("its program was killed by signal {signal}{crash}");
+            return format!("its program {}{crash}", describe_kill(*signal));
         }
     };
     match last_error(log) {
         Some(error) => format!("{summary}: {error}"),
         None => summary,
+    }
+}
+
+/// Returns the predicate of a sentence about a killed program.
+pub(crate) fn describe_kill(signal: i32) -> String {
+    match signal {
+        UNKNOWN_SIGNAL => "was killed".to_owned(),
+        _ => format!("was killed by signal {signal}"),
     }
 }
 
@@ -177,7 +185,8 @@ fn last_error(log: &str) -> Option<String> {
     let is_frame_line = |line: &&str| line.is_empty() || line.starts_with(' ');
     let error = traceback.iter().find(|line| !is_frame_line(line))?;
     let frames = traceback.iter().take_while(|line| is_frame_line(line));
-    let location = frames.filter_map(|line| parse_location(line)).last();
+    let frames: Vec<&str> = frames.copied().collect();
+    let location = own_location(frames.into_iter().rev());
     let location = location.map_or_else(String::new, |location| format!(" ({location})"));
     Some(truncate(error) + &location)
 }
@@ -195,23 +204,32 @@ pub(crate) fn is_crash(signal: i32) -> bool {
 }
 
 /// Returns the cause and source location of the last crash that Python's `faulthandler` printed.
-/// Prefers the innermost frame of the user's code to those of libraries.
 fn last_crash(log: &str) -> Option<String> {
     let (_, report) = log.rsplit_once("Fatal Python error: ")?;
     let cause = truncate(report.lines().next()?.trim());
     let is_header = |line: &str| line.starts_with("Current thread") || line.starts_with("Stack (");
     let frames = report.lines().skip_while(|line| !is_header(line)).skip(1);
-    let mut frames = frames.take_while(|line| line.starts_with(' '));
-    let is_library = |line: &str| {
-        let markers = ["/lib/python", "/lib64/python", "-packages/", "File \"<"];
-        markers.iter().any(|marker| line.contains(marker))
-    };
-    let own_frames = frames.clone().filter(|line| !is_library(line));
-    let location = own_frames.filter_map(parse_location).next();
-    match location.or_else(|| frames.find_map(parse_location)) {
+    match own_location(frames.take_while(|line| line.starts_with(' '))) {
         Some(location) => Some(format!("{cause} ({location})")),
         None => Some(cause),
     }
+}
+
+/// Returns the location of the innermost frame in the user's code, or else of the innermost one.
+/// `lines` are those of a stack, starting with that frame.
+fn own_location<'a>(mut lines: impl Iterator<Item = &'a str> + Clone) -> Option<String> {
+    let mut own_lines = lines.clone().filter(|line| !is_library_frame(line));
+    own_lines
+        .find_map(parse_location)
+        .or_else(|| lines.find_map(parse_location))
+}
+
+fn is_library_frame(line: &str) -> bool {
+    let markers = ["/lib/python", "/lib64/python", "-packages/", "File \"<"];
+    // Muster's package may be on PYTHONPATH instead. All of its modules are private.
+    let in_muster = line.rsplit_once("/muster/").map(|(_, path)| path);
+    markers.iter().any(|marker| line.contains(marker))
+        || in_muster.is_some_and(|path| path.starts_with('_') || path.contains("/_"))
 }
 
 /// Returns a line as a terminal would show it, without overwritten text such as progress bars.
@@ -300,7 +318,9 @@ mod tests {
     #[test]
     fn last_error_is_reported_with_its_location() {
         let log = "epoch 1\nTraceback (most recent call last):\n  File \"/a/b.py\", line 3, in <module>\n    f()\n  \
-                   File \"/a/train.py\", line 12, in f\n    raise ValueError(\"bad\")\nValueError: bad\nafter\n";
+                   File \"/a/train.py\", line 12, in f\n    model(x)\n  \
+                   File \"/src/muster/_loop/step.py\", line 7, in g\n  \
+                   File \"/env/site-packages/torch/linear.py\", line 134, in forward\nValueError: bad\nafter\n";
         assert_eq!(
             describe(&ExitReason::Code(1), log),
             "its program exited with code 1: ValueError: bad (train.py, line 12)"

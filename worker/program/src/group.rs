@@ -22,9 +22,9 @@ use serde::Serialize;
 
 use crate::attached::abort::AbortPipe;
 use crate::attached::allocator::HeapUse;
-use crate::attached::process::{launch_settings, listen};
+use crate::attached::process::{launch_settings, listen, seed_variable};
 use crate::attached::{invalid_message, unavailable};
-use crate::environment::{LaunchSettings, RankPosition, variables};
+use crate::environment::{LaunchSettings, RankPosition, first_rank_variable, variables};
 use crate::failure::{log_length, log_since};
 use crate::jobs::ProgramSpec;
 use crate::keeper::{Launch, Program};
@@ -121,6 +121,7 @@ impl GroupMember {
             HeapUse::ShardedModel
         };
         let mut launch = launch_settings(program_spec, &name, heap);
+        launch.variables.push(seed_variable(spec.program_seed()));
         if std::env::var_os("NCCL_NVLS_ENABLE").is_none() {
             // The sums of NVLink switches can vary between calls. The job's variables come later.
             launch
@@ -229,11 +230,10 @@ impl GroupProgram for GroupMember {
         self.settings.in_first_group = in_first_group;
         self.settings.aborted = self.abort.generation();
         let settings = serde_json::to_string(&self.settings).map_err(unavailable)?;
-        let is_first = u8::from(in_first_group && position == 0).to_string();
         let mut variables = self.torchrun_variables(position, members)?;
         variables.extend(self.launch.variables.iter().cloned());
         variables.push((SETTINGS_ENV_VAR.to_owned(), settings));
-        variables.push(("MUSTER_IS_FIRST".to_owned(), is_first));
+        variables.push(first_rank_variable(in_first_group && position == 0));
         self.connection = None;
         self.log_start = log_length();
         self.freeze.reset();

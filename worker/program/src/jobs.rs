@@ -6,14 +6,15 @@
 
 mod groups;
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 use std::time::Duration;
 
 use muster_cluster::command::Submission;
+use muster_cluster::job::program_settings::{
+    AUTO_SHARDS_PATH, DEFAULT_SHARDS, SHARDS_PATH, program_identity,
+};
 use muster_cluster::job::spec::{MAX_SHARDS, MAX_STEPS, StopSpec, sections, top_level};
-use muster_cluster::job::table::identity;
 use muster_cluster::job::{
     Affects, Error, JobDraft, JobSpec, Key, Kind, Resolved, Schema, Section, Table, TableError,
 };
@@ -146,13 +147,19 @@ const PROGRAM_KEYS: [Key; 12] = [
 
 const HANG_TIMEOUT_PATH: &str = "program.hang_timeout";
 
-const SHARDS_PATH: &str = "train.logical_shards";
-
 const SHARDS_KEY: Key = Key::integer("logical_shards", 1, MAX_SHARDS as u64, "8")
     .optional()
     .about(
         "Number of slices of a step's batch to distribute among ranks, for a program that \
          trains with muster.Run; default: the program manages its own state.",
+    );
+
+const AUTO_SHARDS_KEY: Key = Key::of("auto_shards", Kind::Flag, "true")
+    .optional()
+    .affects(Affects::Nothing)
+    .about(
+        "Let a program that trains with muster.Run choose logical_shards when the job first \
+         starts; default: false.",
     );
 
 const NOT_FINITE_KEY: Key = Key::choice(
@@ -209,10 +216,16 @@ pub fn schema() -> &'static Schema {
         };
         let train = Section {
             name: "train",
-            keys: [SHARDS_KEY, NOT_FINITE_KEY, AUDIT_KEY, REDUCTION_KEY]
-                .into_iter()
-                .chain(spike::KEYS)
-                .collect(),
+            keys: [
+                SHARDS_KEY,
+                AUTO_SHARDS_KEY,
+                NOT_FINITE_KEY,
+                AUDIT_KEY,
+                REDUCTION_KEY,
+            ]
+            .into_iter()
+            .chain(spike::KEYS)
+            .collect(),
             choice: None,
         };
         let program_sections = [top_level(), program, train].into_iter();
@@ -284,6 +297,11 @@ pub fn check(draft: &JobDraft, base_dir: &Path) -> Result<JobSpec, Error> {
     let number = |table: &Table, key| table.optional::<u32>(key).ok().flatten();
     let num_ranks = number(table, "workers.max").or(number(table, "workers.min"));
     let restarts = number(table, "program.restarts");
+    if table.get(AUTO_SHARDS_PATH) == Some("true") && table.get(SHARDS_PATH).is_none() {
+        // This number holds until the program has chosen another.
+        let initial = DEFAULT_SHARDS.max(num_ranks.unwrap_or(1));
+        table.set(SHARDS_PATH, initial, Affects::State);
+    }
     let num_shards = number(table, SHARDS_PATH);
     if let Some(threads) = table.remove("program.threads") {
         // The number of threads affects floating-point sums.
@@ -342,12 +360,7 @@ pub fn check(draft: &JobDraft, base_dir: &Path) -> Result<JobSpec, Error> {
             }
         }
     }
-    let entries = resolved.table.iter();
-    let entries = entries.filter(|(_, entry)| entry.affects != Affects::Nothing);
-    let keys: BTreeMap<&str, &str> = entries
-        .map(|(key, entry)| (key, entry.text.as_str()))
-        .collect();
-    let identity = identity(&keys);
+    let identity = program_identity(&resolved.table);
     // The program decides when training ends.
     let stop = StopSpec::Steps(MAX_STEPS);
     let num_shards_or_ranks = num_shards.or(num_ranks).unwrap_or(1);

@@ -13,9 +13,10 @@
 
 mod fork_server;
 mod handle;
-mod imports;
+pub(crate) mod imports;
 mod processes;
 mod published;
+mod startup;
 
 use std::ffi::OsString;
 use std::io::{self, BufRead as _, Write as _};
@@ -38,9 +39,15 @@ use fork_server::Interpreter;
 pub use handle::Program;
 use processes::group_handles;
 pub use processes::{children, is_python, kill_children_except};
+use startup::StartupHook;
 
+use crate::environment::first_rank_variable;
+use crate::input;
 use crate::signals::{catch_stop_signals, is_stop_signal};
 use crate::snapshot::SharedSnapshot;
+
+/// The number in [`ExitReason::Signal`] if the signal is not known.
+pub(crate) const UNKNOWN_SIGNAL: i32 = 0;
 
 /// The grace period after a stop signal kills a wrapper such as a shell script. It applies to the
 /// wrapped processes that handle the signal. The rank normally terminates them much earlier.
@@ -178,6 +185,8 @@ struct State {
     has_forked: bool,
     /// A launch that was sent to the interpreter but has not started yet.
     pending_launch: Option<Launch>,
+    /// The hook of the running program.
+    hook: Option<StartupHook>,
 }
 
 /// Runs the keeper until its rank exits.
@@ -191,6 +200,7 @@ pub fn keep() -> ExitCode {
     if let Err(error) = set_child_subreaper(Some(getpid())) {
         tracing::warn!(%error, "cannot become a subreaper; processes that a program leaves behind may keep running");
     }
+    input::release_controlling_terminal();
     let keeper = Arc::new(Keeper::default());
     let reaper = Arc::clone(&keeper);
     let reaper = thread::Builder::new()
@@ -209,7 +219,10 @@ pub fn keep() -> ExitCode {
         let request = line.ok().and_then(|line| serde_json::from_str(&line).ok());
         match request {
             Some(Request::Prepare { launch, modules }) => keeper.prepare(launch, modules),
-            Some(Request::Run(launch)) => keeper.run(launch),
+            Some(Request::Run(mut launch)) => {
+                keeper.lock().hook = StartupHook::install(&mut launch);
+                keeper.run(launch);
+            }
             Some(Request::Signal(signal)) => keeper.signal(signal),
             Some(Request::RemoveAtExit(folder)) => temporary_folder = Some(folder),
             Some(Request::Exit) | None => break,
@@ -221,6 +234,7 @@ pub fn keep() -> ExitCode {
     state.interpreter_id += 1;
     state.interpreter = None;
     kill_children_except(&[]);
+    state.hook = None;
     if let Some(folder) = temporary_folder {
         // The rank has usually removed it already.
         muster_storage::deletion::delete_or_warn(folder.as_ref());
@@ -260,12 +274,15 @@ impl State {
     }
 
     fn on_program_exit(&mut self, exit_reason: &ExitReason) {
-        self.program = None;
         let interpreter = self.interpreter.as_ref().map(Interpreter::pid);
         kill_children_except(interpreter.as_slice());
+        let exit_reason = match self.hook.take().zip(self.program.take()) {
+            Some((hook, program)) => hook.exit_of_training(program, exit_reason),
+            None => exit_reason.clone(),
+        };
         report(&Report::Exited(match exit_reason {
             ExitReason::Code(0) => self.sync_outputs(),
-            other => other.clone(),
+            other => other,
         }));
     }
 
@@ -380,11 +397,13 @@ impl Keeper {
         } else {
             program.into()
         };
+        let is_first = launch.variables.contains(&first_rank_variable(true));
+        let input = input::open_shared().filter(|_| is_first);
         let mut child = Command::new(program)
             .args(arguments)
             .current_dir(&launch.folder)
             .envs(launch.environment())
-            .stdin(Stdio::null())
+            .stdin(input.map_or_else(Stdio::null, Stdio::from))
             .stdout(log_output()?)
             .process_group(0)
             .spawn()?;
@@ -408,7 +427,9 @@ impl Keeper {
                 }
                 let mut state = keeper.lock();
                 state.signal(Signal::KILL);
-                let exit_reason = child.wait().map_or(ExitReason::Signal(0), ExitReason::from);
+                let exit_reason = child
+                    .wait()
+                    .map_or(ExitReason::Signal(UNKNOWN_SIGNAL), ExitReason::from);
                 state.on_program_exit(&exit_reason);
             })?;
         Ok(())

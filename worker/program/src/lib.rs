@@ -18,6 +18,8 @@
 //! 13. [`requirements`]: the files that define a program's Python environment.
 //! 14. [`snapshot`]: makes a program in a shared folder run the code that was submitted.
 //! 15. [`hang`]: finds the rank that blocks a torchrun script.
+//! 16. [`input`]: connects the first rank of a local run to its launcher's standard input.
+//! 17. [`prediction`]: tells from a command's code whether it trains with `muster.Run`.
 //!
 //! This crate does not manage worlds or talk to coordinators.
 //!
@@ -33,6 +35,7 @@ pub mod failure;
 pub mod group;
 pub mod hang;
 pub mod idle;
+pub mod input;
 pub mod jobs;
 pub mod keeper;
 pub mod log_files;
@@ -40,6 +43,7 @@ pub mod node;
 pub mod order;
 pub mod pmi;
 pub mod port;
+pub mod prediction;
 pub mod requirements;
 pub mod signals;
 pub mod snapshot;

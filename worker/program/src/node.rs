@@ -2,7 +2,7 @@
 //! because nodes may differ in their paths and options. A rank inherits them from its worker, in an
 //! environment variable.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
@@ -14,7 +14,7 @@ use crate::snapshot::{SharedSnapshot, read_index};
 const NODE_ENV_VAR: &str = "MUSTER_NODE";
 
 /// The environment variable that holds [`Node::shards_file`] for the program.
-pub const SHARDS_FILE_ENV_VAR: &str = "MUSTER_SHARDS_FILE";
+const SHARDS_FILE_ENV_VAR: &str = "MUSTER_SHARDS_FILE";
 
 /// The text in a program's arguments that is replaced by its local rank.
 pub const LOCAL_RANK_MACRO: &str = "${local_rank}";
@@ -37,7 +37,7 @@ pub struct Node {
     pub role: Option<String>,
     /// The files that a torchrun script's output is written to.
     pub log_files: Option<LogFiles>,
-    /// The file to which a script writes its [`ShardsReport`].
+    /// The file to which a script writes its [`ShardsReport`] or [`Relaunch`].
     pub shards_file: Option<PathBuf>,
     /// Whether the program must see no GPU.
     #[serde(default)]
@@ -57,6 +57,23 @@ pub struct ShardsReport {
     /// Whether the number is a trainer adapter's default, rather than the user's choice.
     #[serde(default)]
     pub is_default: bool,
+}
+
+/// The request of a program that was started for `muster.Run`, but needs torchrun's variables.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Relaunch {
+    /// The cause, as a clause for the user.
+    pub reason: String,
+}
+
+impl Relaunch {
+    /// Writes the request to [`Node::shards_file`].
+    ///
+    /// # Errors
+    /// Returns an error if the file cannot be written.
+    pub fn write(&self, file: &Path) -> std::io::Result<()> {
+        std::fs::write(file, serde_json::to_vec(self)?)
+    }
 }
 
 impl Node {
@@ -87,6 +104,10 @@ impl Node {
         // Any job that the program itself launches must not inherit the settings.
         let cleared = (NODE_ENV_VAR.to_owned(), String::new());
         program.variables.push(cleared);
+        if let Some(file) = &self.shards_file {
+            let variable = (SHARDS_FILE_ENV_VAR.to_owned(), file.display().to_string());
+            program.variables.push(variable);
+        }
         if let Some(root) = &self.snapshot
             && let Ok(index) = read_index(root)
         {

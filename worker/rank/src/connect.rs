@@ -94,6 +94,7 @@ impl Connector for WorldConnector {
             self.shared
                 .update(|control| control.on_collective_error(generation, &error))
         })?;
+        group.extend_timeouts_if(muster_program::input::was_at_prompt);
         failpoints::hit(&self.shared, "after rendezvous");
         if let Err(error) = environment::compare(&mut group, has_state, &self.shared, self.timeout)
         {

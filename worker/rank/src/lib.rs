@@ -52,6 +52,7 @@ mod rank_process;
 mod records;
 pub mod replay;
 mod resources;
+mod settings_request;
 mod shared;
 mod telemetry;
 mod transport;

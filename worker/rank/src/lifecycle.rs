@@ -16,10 +16,13 @@ use crate::environment;
 use crate::fault_injection::FaultInjector;
 use crate::feed::{FeedIdentity, FeedServer};
 use crate::inputs;
-use crate::prepare::{Build, Job, build_member, build_trainer, parse_job};
+use crate::prepare::{
+    Build, Job, attach_program, build_member, build_model, parse_job, start_program,
+};
 use crate::program;
 use crate::rank_process::{ProcessResources, RankProcess, block_on};
 use crate::resources::Heap;
+use crate::settings_request;
 use crate::shared::Shared;
 use crate::telemetry;
 use crate::transport::{cannot_listen, listen};
@@ -34,7 +37,7 @@ pub(crate) fn run_lifecycle(
     host: IpAddr,
 ) -> Result<(), RankError> {
     telemetry::begin(assignment);
-    let (spec, mut job) = parse_job(assignment, class)?;
+    let (mut spec, mut job) = parse_job(assignment, class)?;
     // The submitted files stay in the cache while this value exists.
     let _code = match &mut job {
         Job::Program(program) => {
@@ -61,9 +64,11 @@ pub(crate) fn run_lifecycle(
         (heap.free_memory)(true);
     }
     let device = PreparedDevice::new(assignment, build, class, host, (&spec, &job))?;
+    let is_encrypted = spec.is_encrypted();
+    let is_on_gpu = assignment.cuda.is_some() && !spec.is_program();
     let open_process = |num_elements| {
-        let listener = listen(host, spec.is_encrypted())?;
-        let identity = identity(assignment, spec.is_encrypted())?;
+        let listener = listen(host, is_encrypted)?;
+        let identity = identity(assignment, is_encrypted)?;
         let feed = FeedServer::start(host, identity, num_elements);
         let (feed, feed_address) = feed.map_err(|error| cannot_listen(host, &error))?;
         let ready = v1::Ready {
@@ -77,7 +82,7 @@ pub(crate) fn run_lifecycle(
             store,
             device,
             heap,
-            is_on_gpu: assignment.cuda.is_some() && !spec.is_program(),
+            is_on_gpu,
             feed,
             identity,
             feed_clients: Mutex::default(),
@@ -85,6 +90,7 @@ pub(crate) fn run_lifecycle(
         });
         Ok::<_, RankError>((process, ready))
     };
+    let mut configured = None;
     let (train, trainer) = match job {
         Job::Program(program) if spec.groups().is_some() => {
             let waiting = Arc::clone(shared);
@@ -96,8 +102,17 @@ pub(crate) fn run_lifecycle(
                 process, spec, member, assignment, ready,
             ));
         }
-        job => build_trainer(assignment, build, &spec, job, host)?,
+        Job::Program(program) => {
+            let started = start_program(assignment, &spec, program)?;
+            configured = settings_request::negotiate(shared, assignment, &spec, started.as_ref())?;
+            if let Some(assignment) = &configured {
+                (spec, _) = parse_job(assignment, class)?;
+            }
+            attach_program(started, &spec, host)?
+        }
+        Job::Model(recipe) => build_model(assignment, build, &spec, &recipe)?,
     };
+    let assignment = configured.as_ref().unwrap_or(assignment);
     let (process, ready) = open_process(trainer.num_elements())?;
     let job = muster_rank_engine::Job {
         spec,

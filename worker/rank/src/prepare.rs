@@ -8,8 +8,9 @@ use std::time::Duration;
 use muster_cluster::device::NumericsClass;
 use muster_cluster::job::JobSpec;
 use muster_cluster::job::spec::Partition;
+use muster_cluster::state::folder_name;
 use muster_cluster::{Device, error_chain};
-use muster_program::attached::ProgramTrainer;
+use muster_program::attached::{ProgramTrainer, StartOptions, StartedProgram, no_step_error};
 use muster_program::group::{GroupMember, MemberOptions};
 use muster_program::jobs::ProgramSpec;
 use muster_program::node::Node;
@@ -97,48 +98,59 @@ pub(crate) fn new_trainer(
     trainer.map_err(|error| fatal(error_chain(&error)))
 }
 
-/// Builds the trainer of a model or a program, together with its training settings.
-pub(crate) fn build_trainer(
+/// Builds the trainer of a built-in model, together with its training settings.
+pub(crate) fn build_model(
     assignment: &v1::Assignment,
     build: Build,
     spec: &JobSpec,
-    job: Job,
+    recipe: &Recipe,
+) -> Result<(TrainSpec, Box<dyn Training>), RankError> {
+    let needs_initial_values = starts_from_initial_values(assignment);
+    let partition = spec.workers.partition;
+    let trainer = new_trainer(recipe, assignment, build, partition, needs_initial_values)?;
+    let train = TrainSpec {
+        evaluate_every_steps: trainer.evaluate_every(),
+        ..recipe.train.clone()
+    };
+    Ok((train, Box::new(trainer)))
+}
+
+/// Starts a `muster.Run` program. Returns `None` if it exits successfully before its loop.
+pub(crate) fn start_program(
+    assignment: &v1::Assignment,
+    spec: &JobSpec,
+    mut program: ProgramSpec,
+) -> Result<Option<StartedProgram>, RankError> {
+    program.variables.extend(submission_variables(assignment));
+    if assignment.cuda.is_some() {
+        // The program sees only its own GPU, whatever rank it has in a later world.
+        program
+            .variables
+            .insert(0, ("LOCAL_RANK".to_owned(), "0".to_owned()));
+    }
+    // A standby process, which has not joined the job yet, has generation 0.
+    let is_standby = assignment.generation == 0;
+    if is_standby {
+        muster_program::idle::wait_for_idle_cpu();
+    }
+    let options = StartOptions {
+        binary: Path::new(CURRENT_EXE),
+        is_rank_zero: !is_standby && assignment.rank == 0,
+        is_configurable: assignment.is_configurable,
+    };
+    StartedProgram::start(spec, &program, options).map_err(|error| rank_error(&error))
+}
+
+/// Builds the trainer of a program from the result of [`start_program`] and the job's final settings.
+pub(crate) fn attach_program(
+    started: Option<StartedProgram>,
+    spec: &JobSpec,
     host: IpAddr,
 ) -> Result<(TrainSpec, Box<dyn Training>), RankError> {
-    match job {
-        Job::Program(mut program) => {
-            program.variables.extend(submission_variables(assignment));
-            // An Accelerate script derives its schedule from this before it connects.
-            let num_shards = ("MUSTER_NUM_SHARDS".to_owned(), spec.num_shards.to_string());
-            program.variables.push(num_shards);
-            if assignment.cuda.is_some() {
-                // The program sees only its own GPU, whatever rank it has in a later world.
-                program
-                    .variables
-                    .insert(0, ("LOCAL_RANK".to_owned(), "0".to_owned()));
-            }
-            // A standby process, which has not joined the job yet, has generation 0.
-            let is_standby = assignment.generation == 0;
-            if is_standby {
-                muster_program::idle::wait_for_idle_cpu();
-            }
-            let is_rank_zero = !is_standby && assignment.rank == 0;
-            let attached =
-                ProgramTrainer::start(spec, &program, Path::new(CURRENT_EXE), host, is_rank_zero);
-            let attached = attached.map_err(|error| rank_error(&error))?;
-            Ok((program_train_spec(spec, &attached), Box::new(attached)))
-        }
-        Job::Model(recipe) => {
-            let needs_initial_values = starts_from_initial_values(assignment);
-            let partition = spec.workers.partition;
-            let trainer = new_trainer(&recipe, assignment, build, partition, needs_initial_values)?;
-            let train = TrainSpec {
-                evaluate_every_steps: trainer.evaluate_every(),
-                ..recipe.train
-            };
-            Ok((train, Box::new(trainer)))
-        }
-    }
+    let started = started.ok_or_else(no_step_error);
+    let attached = started.and_then(|started| ProgramTrainer::new(started, spec, host));
+    let attached = attached.map_err(|error| rank_error(&error))?;
+    Ok((program_train_spec(spec, &attached), Box::new(attached)))
 }
 
 /// Prepares the program of a rank in a replica group. It starts only once the rank is in a world.
@@ -163,12 +175,17 @@ pub(crate) fn build_member(
 /// Returns the environment variables that tell a program whether it belongs to a new run. They are
 /// needed because Lightning picks its log directory before the program connects, and because only
 /// a checkpoint can hold the state of another experiment.
-fn submission_variables(assignment: &v1::Assignment) -> [(String, String); 4] {
+fn submission_variables(assignment: &v1::Assignment) -> [(String, String); 5] {
     let branch_step = assignment.branch_step.map(|step| step.to_string());
     let digits = assignment.trace.iter().map(|byte| format!("{byte:02x}"));
     let has_checkpoint = assignment.source.is_some() || assignment.committed_step > 0;
     [
         ("MUSTER_SUBMISSION".to_owned(), digits.collect()),
+        // This stays the same when the job resumes, and names its run in experiment trackers.
+        (
+            "MUSTER_PROGRAM_RUN_ID".to_owned(),
+            folder_name(&assignment.checkpoint_folder).to_owned(),
+        ),
         (
             "MUSTER_BRANCH_STEP".to_owned(),
             branch_step.unwrap_or_default(),

@@ -176,7 +176,9 @@ fn report_delays(shared: Arc<Shared>) -> io::Result<()> {
             if now < last_report + REPORT_INTERVAL {
                 continue;
             }
-            if let Some(busy) = shared.update(|control| control.busy(now)) {
+            if let Some(busy) = shared.update(|control| control.busy(now))
+                && !muster_program::input::was_at_prompt(REPORT_INTERVAL)
+            {
                 last_report = now;
                 shared.update(|control| control.report_best_effort(Report::Busy(busy)));
             }

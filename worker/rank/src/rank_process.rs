@@ -204,6 +204,10 @@ impl Process for RankProcess {
         Some(stream)
     }
 
+    fn was_at_prompt(&self, duration: Duration) -> bool {
+        muster_program::input::was_at_prompt(duration)
+    }
+
     fn uploads_checkpoints(&self) -> bool {
         self.0.store.is_slow()
     }

@@ -27,7 +27,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::checkpoints::folder_of;
 use crate::devices::PreparedDevice;
-use crate::prepare::{Build, Job, build_trainer};
+use crate::prepare::{Build, Job, attach_program, build_model, start_program};
 use crate::{code, environment};
 use error::failed;
 pub use recorder::DIFF_PLAN_ENV_VAR;
@@ -135,7 +135,12 @@ fn replay(plan: &Plan, build: Build, report: &mut dyn FnMut(Report)) -> Result<(
     };
     let class = assignment.class.clone().unwrap_or_default().into();
     let _device = PreparedDevice::new(&assignment, build, &class, HOST, (&spec, &job))?;
-    let (train, mut trainer) = build_trainer(&assignment, build, &spec, job, HOST)?;
+    let (train, mut trainer) = match job {
+        Job::Model(recipe) => build_model(&assignment, build, &spec, &recipe)?,
+        Job::Program(program) => {
+            attach_program(start_program(&assignment, &spec, program)?, &spec, HOST)?
+        }
+    };
     single::restore(&mut *trainer, assignment.source.as_ref(), files)?;
     single::replay(&mut *trainer, &train, plan, &spec, report)
 }

@@ -1,4 +1,4 @@
-//! `muster du`: shows the disk use of a cluster's jobs and users.
+//! `muster du`: shows the disk use of jobs, users and local runs.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -12,10 +12,12 @@ use muster_program::snapshot::name_some;
 use muster_proto::v1;
 use serde_json::{Value, json};
 
+use super::local_files::LocalFiles;
 use super::names::{Names, Target};
-use crate::connect::ClusterArguments;
+use super::place::JobPlace;
 use crate::failure::{Failure, Outcome};
-use crate::render::output::{escape_control_chars, print_lines};
+use crate::local::stored_run::StoredRun;
+use crate::render::output::{eprint_line, escape_control_chars, print_lines};
 use crate::render::show::table;
 
 const SIZE_TITLES: [&str; 5] = ["CHECKPOINTS", "WORK DIRS", "INPUTS", "HISTORY", "TOTAL"];
@@ -27,7 +29,7 @@ const SIZE_FIELDS: [&str; 5] = [
     "total_bytes",
 ];
 
-/// Show the disk use of a cluster's jobs and users
+/// Show the disk use of jobs, users and local runs
 #[derive(Debug, Args)]
 #[command(
     after_help = "CHECKPOINTS includes stored outputs. HISTORY is events and logs.\n\nExample: muster du"
@@ -36,7 +38,7 @@ pub(crate) struct Du {
     /// The names of jobs or job arrays [default: all jobs]
     jobs: Vec<String>,
     #[command(flatten)]
-    cluster: ClusterArguments,
+    place: JobPlace,
     /// Print one JSON object
     #[arg(long)]
     json: bool,
@@ -44,8 +46,23 @@ pub(crate) struct Du {
 
 impl Du {
     pub(crate) async fn run(self) -> Outcome {
-        let client = self.cluster.client_for_persistent_cluster()?;
-        let reply = Box::pin(measure(&client, &self.jobs)).await?;
+        let (runs, names) = if self.jobs.is_empty() {
+            (StoredRun::list(self.place.state()), Vec::new())
+        } else {
+            self.place.divide(&self.jobs).await?
+        };
+        let mut local = measure_local_runs(runs);
+        let asks_cluster = if self.jobs.is_empty() {
+            !self.place.local && (local.jobs.is_empty() || self.place.client()?.is_some())
+        } else {
+            !names.is_empty()
+        };
+        let reply = if asks_cluster {
+            let client = self.place.cluster.client_for_persistent_cluster()?;
+            Box::pin(measure(&client, &names)).await?
+        } else {
+            std::mem::take(&mut local)
+        };
         let mut users: BTreeMap<&str, Vec<&v1::JobDiskUse>> = BTreeMap::new();
         for job in &reply.jobs {
             users.entry(&job.owner).or_default().push(job);
@@ -56,6 +73,9 @@ impl Du {
             value["users"] = users
                 .map(|(user, jobs)| with_sizes(json!({ "user": user, "jobs": jobs.len() }), jobs))
                 .collect();
+            if !local.jobs.is_empty() {
+                value["local_runs"] = to_json(&local)["jobs"].take();
+            }
             print_lines([value.to_string()]);
             return Ok(ExitCode::SUCCESS);
         }
@@ -66,14 +86,33 @@ impl Du {
             &[&["USER", "JOBS"][..], &SIZE_TITLES].concat(),
             &Vec::from_iter(rows),
         );
-        print_lines([if reply.jobs.is_empty() {
+        let mut tables = Vec::new();
+        if !reply.jobs.is_empty() {
+            tables.extend([job_table(&reply), users]);
+        }
+        if !local.jobs.is_empty() {
+            tables.push(format!("local runs:\n{}", job_table(&local)));
+        }
+        print_lines([if tables.is_empty() {
             "no jobs".to_owned()
         } else {
-            format!("{}\n\n{users}", job_table(&reply))
+            tables.join("\n\n")
         }]);
         print_lines(remaining_lines(&reply));
         Ok(ExitCode::SUCCESS)
     }
+}
+
+fn measure_local_runs(runs: Vec<StoredRun>) -> v1::DiskUseReply {
+    let mut reply = v1::DiskUseReply::default();
+    for run in runs {
+        match LocalFiles::measure(run) {
+            Ok(files) => reply.jobs.push(files.disk_use),
+            Err(failure) => eprint_line(&format!("warning: {}", failure.text)),
+        }
+    }
+    reply.jobs.sort_by_key(|job| Reverse(total_bytes(&[job])));
+    reply
 }
 
 /// Measures jobs and arrays, or all jobs. The largest is first.

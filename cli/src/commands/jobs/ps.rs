@@ -5,26 +5,26 @@ use std::process::ExitCode;
 use clap::Args;
 use muster_client::json;
 use muster_cluster::text::format_count;
-use muster_proto::v1;
+use muster_proto::{JobState, v1};
 
-use crate::connect::ReadArguments;
 use crate::failure::Outcome;
 use crate::local::past_runs;
 use crate::render::output::{eprint_line, print_lines, terminal_width};
 use crate::render::{queue, show};
+use crate::run_locator::RunLocator;
 
 /// List jobs, with the reason that each queued job is waiting
 #[derive(Debug, Args)]
 #[command(
     after_help = "Running jobs come first, then waiting jobs in scheduling order, then finished \
-     jobs, newest first.\n\nThese columns appear when a job uses them: TEAM, PRIO (priority), TIME \
+     jobs, newest first. Local runs follow; with --json, only if there is no cluster.\n\nThese columns appear when a job uses them: TEAM, PRIO (priority), TIME \
      (running time and time limit), POS (position in the queue) and START (estimated start).\n\n\
      A submitter sees only their own jobs, followed by the load of the whole cluster.\n\n\
      Example: muster ps --coordinator 10.0.0.1:4600,10.0.0.2:4600"
 )]
 pub(crate) struct Ps {
     #[command(flatten)]
-    cluster: ReadArguments,
+    locator: RunLocator,
     /// Print one JSON object per line
     #[arg(long)]
     json: bool,
@@ -32,27 +32,35 @@ pub(crate) struct Ps {
 
 impl Ps {
     pub(crate) async fn run(self) -> Outcome {
-        if self.cluster.has_no_cluster() {
-            let runs = past_runs::find(None);
-            if !runs.is_empty() {
-                eprint_line(
-                    "no cluster of yours is running on this machine; showing runs of \
-                     `muster train`",
-                );
-                self.print(&runs);
-                return Ok(ExitCode::SUCCESS);
-            }
+        let cluster = &self.locator.cluster;
+        let mut local_runs = past_runs::find(self.locator.state.as_deref());
+        if cluster.has_no_cluster() && !local_runs.is_empty() {
+            eprint_line("no cluster of yours is running on this machine; showing local runs");
+            self.print(&local_runs);
+            return Ok(ExitCode::SUCCESS);
         }
-        let client = self.cluster.client()?;
+        let client = cluster.client()?;
         let mut jobs = if self.json {
             client.jobs_with_details().await?
         } else {
             client.jobs().await?
         };
         jobs.sort_by_cached_key(|job| queue::sort_key(&json::job_summary(job)));
-        self.print(&jobs);
+        // The cluster may be that of a local run.
+        local_runs.retain(|run| {
+            run.state != JobState::Running || jobs.iter().all(|it| it.job != run.job)
+        });
+        let shows_local_runs = !self.json && !local_runs.is_empty();
+        if !jobs.is_empty() || !shows_local_runs {
+            self.print(&jobs);
+        }
         if !self.json && client.connector().is_secure() {
             print_lines(describe_load(&client.nodes().await?));
+        }
+        if shows_local_runs {
+            let separator = if jobs.is_empty() { "" } else { "\n" };
+            print_lines([format!("{separator}local runs:")]);
+            self.print(&local_runs);
         }
         Ok(ExitCode::SUCCESS)
     }

@@ -16,8 +16,10 @@ use muster_job::checkpoint;
 use muster_proto::v1;
 
 use super::du;
-use crate::connect::ClusterArguments;
+use super::local_files::{LocalFiles, lock_for_removal};
+use super::place::JobPlace;
 use crate::failure::{Failure, Outcome};
+use crate::local::stored_run::StoredRun;
 use crate::project::lookup;
 use crate::render::output::{eprint_line, print_lines};
 
@@ -32,7 +34,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
     after_help = "This cannot be undone. The folder from which a job was submitted is never deleted. Workers that are offline delete their files when they return. The exit code is 1 if a deletion has failed, or has kept newer work or the files of another job.\n\nExample: muster rm digits"
 )]
 pub(crate) struct Rm {
-    /// The names of jobs or job arrays
+    /// The names of jobs, job arrays or local runs
     #[arg(required = true)]
     jobs: Vec<String>,
     /// Do not ask for confirmation
@@ -45,15 +47,72 @@ pub(crate) struct Rm {
     #[arg(long)]
     include_newer: bool,
     #[command(flatten)]
-    cluster: ClusterArguments,
+    place: JobPlace,
     /// Print the result as one JSON object
     #[arg(long, requires = "yes")]
     json: bool,
 }
 
 impl Rm {
-    pub(crate) async fn run(mut self) -> Outcome {
-        let client = self.cluster.client_for_persistent_cluster()?;
+    pub(crate) async fn run(self) -> Outcome {
+        let (runs, others) = self.place.divide(&self.jobs).await?;
+        match (runs.first(), others.first()) {
+            (None, _) => Box::pin(self.remove_from_cluster()).await,
+            // A script that cleans up a cluster, or repeats this command, must not delete a local run.
+            (Some(run), None) if self.yes && self.place.has_working_cluster().await? => {
+                Err(Failure::bad_input(format!(
+                    "the cluster has no job named {:?}; to delete the local run, pass --local",
+                    run.name
+                )))
+            }
+            (Some(_), None) => self.remove_local_runs(&runs),
+            (Some(run), Some(other)) => Err(Failure::bad_input(format!(
+                "{} is a local run, but {other} is not; remove them with separate commands",
+                run.name
+            ))),
+        }
+    }
+
+    fn remove_local_runs(&self, runs: &[StoredRun]) -> Outcome {
+        let _locks = runs
+            .iter()
+            .map(lock_for_removal)
+            .collect::<Result<Vec<_>, _>>()?;
+        let measured = runs.iter().cloned().map(LocalFiles::measure);
+        let measured = measured.collect::<Result<Vec<_>, _>>()?;
+        let mut remaining = StoredRun::list(self.place.state());
+        remaining.retain(|run| !runs.contains(run));
+        for reader in remaining.into_iter().flat_map(LocalFiles::measure) {
+            if let Some(needed) = measured.iter().find(|files| reader.needs(files)) {
+                return Err(Failure::bad_input(format!(
+                    "job {} needs the checkpoints of job {}; remove both, or let it finish first",
+                    reader.disk_use.job, needed.disk_use.job
+                )));
+            }
+        }
+        let mut plan = v1::DiskUseReply {
+            jobs: measured.iter().map(|it| it.disk_use.clone()).collect(),
+            ..v1::DiskUseReply::default()
+        };
+        let summary = self.confirm_plan(&plan, "local run")?;
+        for files in measured {
+            plan.leftovers.extend(files.delete(self.include_newer)?);
+        }
+        // A program that was started twice has also left the log of its first start.
+        for run in runs {
+            let first_start = StoredRun::find(&run.name, self.place.state());
+            if let Some(first_start) = first_start.filter(|it| it != run)
+                && let Ok(_lock) = lock_for_removal(&first_start)
+            {
+                muster_storage::deletion::delete_all(&first_start.folder)?;
+            }
+        }
+        print_lines(summary.map(|summary| format!("removed {summary}")));
+        self.report(&plan, false)
+    }
+
+    async fn remove_from_cluster(mut self) -> Outcome {
+        let client = self.place.cluster.client_for_persistent_cluster()?;
         for job in &mut self.jobs {
             *job = lookup::resolve(job, &client).await?;
         }
@@ -73,18 +132,7 @@ impl Rm {
             &plan,
             &login.map_or_else(muster_client::user_name, |it| it.name),
         )?;
-        let size = format_bytes(du::total_bytes(&Vec::from_iter(&plan.jobs)));
-        let summary = match &plan.jobs[..] {
-            [only] => format!("job {} ({size})", only.job),
-            jobs => format!("{} jobs ({size})", jobs.len()),
-        };
-        let is_shown = !self.json && !plan.jobs.is_empty();
-        if is_shown {
-            print_plan(&plan);
-            if !self.yes {
-                confirm(&summary)?;
-            }
-        }
+        let summary = self.confirm_plan(&plan, "job")?;
         let jobs = plan.jobs.iter().map(|it| (it.key.clone(), it.submitted_ms));
         let earlier = plan.deletions.iter().filter_map(files_of);
         let request = v1::RemoveJobsRequest {
@@ -97,14 +145,36 @@ impl Rm {
         // A long list takes several log entries, so exit code 2 would promise too much.
         let removed = client.remove_jobs(request).await;
         removed.map_err(|error| Failure::failed(Failure::from(error).text))?;
-        print_lines(is_shown.then(|| format!("removed {summary}")));
+        print_lines(summary.map(|summary| format!("removed {summary}")));
         let (remains, is_failed) = Box::pin(finish(&client, &keys)).await?;
         plan.deletions = remains.deletions;
         plan.leftovers = remains.leftovers;
+        self.report(&plan, is_failed)
+    }
+
+    /// Shows a plan and asks for confirmation. Returns its summary, unless nothing was shown.
+    fn confirm_plan(&self, plan: &v1::DiskUseReply, noun: &str) -> Result<Option<String>, Failure> {
+        if self.json || plan.jobs.is_empty() {
+            return Ok(None);
+        }
+        let size = format_bytes(du::total_bytes(&Vec::from_iter(&plan.jobs)));
+        let summary = match &plan.jobs[..] {
+            [only] => format!("{noun} {} ({size})", only.job),
+            jobs => format!("{} {noun}s ({size})", jobs.len()),
+        };
+        print_plan(plan);
+        if !self.yes {
+            confirm(&summary)?;
+        }
+        Ok(Some(summary))
+    }
+
+    /// Reports the files that are left.
+    fn report(&self, plan: &v1::DiskUseReply, is_failed: bool) -> Outcome {
         if self.json {
-            print_lines([du::to_json(&plan).to_string()]);
+            print_lines([du::to_json(plan).to_string()]);
         } else {
-            print_lines(du::remaining_lines(&plan));
+            print_lines(du::remaining_lines(plan));
         }
         let mut kept = plan.leftovers.iter().filter_map(|it| it.folder.as_ref());
         let has_kept_work = kept.any(|it| {

@@ -159,12 +159,7 @@ impl Submit {
     /// Generates the job for a command, if there is one.
     fn apply_command(&mut self) -> Result<(), Failure> {
         match &self.command[..] {
-            [] if self
-                .job
-                .file
-                .extension()
-                .is_some_and(|it| it == "py" || it == "sh") =>
-            {
+            [] if self.job.is_script() => {
                 let file = self.job.file.display();
                 return Err(Failure::bad_input(format!(
                     "{file} is a script, not a job file; run `muster submit -- {file}`"

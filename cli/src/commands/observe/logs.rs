@@ -8,8 +8,9 @@ use std::process::ExitCode;
 use clap::Args;
 
 use self::merged_log::{Contents, Line, MergedLog};
-use crate::connect::ClusterArguments;
+use crate::commands::jobs::place::JobPlace;
 use crate::failure::Outcome;
+use crate::local::is_in_use;
 use crate::project::lookup;
 use crate::render::output::{eprint_line, print_colored, print_lines};
 
@@ -24,7 +25,7 @@ pub(crate) struct Logs {
     /// The job's name
     job: String,
     #[command(flatten)]
-    cluster: ClusterArguments,
+    place: JobPlace,
     /// Keep printing new lines as they arrive
     #[arg(long, short)]
     follow: bool,
@@ -44,13 +45,24 @@ pub(crate) struct Logs {
 
 impl Logs {
     pub(crate) async fn run(mut self) -> Outcome {
-        let client = self.cluster.client_for_job(&self.job)?;
-        self.job = lookup::resolve_quietly(&self.job, &client).await?;
         let contents = match (self.events, self.rank, self.json) {
             (true, ..) => Contents::Events,
             (false, None, false) => Contents::Merged,
             (false, rank, is_json) => Contents::Output { rank, is_json },
         };
+        let local = Box::pin(self.place.find_local_run(&self.job)).await?;
+        if let Some(run) = local
+            .as_ref()
+            .filter(|run| !is_in_use(&run.folder) || self.place.is_explicit())
+        {
+            merged_log::read_stored(run, contents, self.tail, &mut print)?;
+            return Ok(ExitCode::SUCCESS);
+        }
+        if let Some(run) = local {
+            self.job = run.name;
+        }
+        let client = self.place.cluster.client_for_job(&self.job)?;
+        self.job = lookup::resolve_quietly(&self.job, &client).await?;
         let mut log = MergedLog::new(&client, &self.job, contents);
         let is_open = match self.tail {
             Some(count) => Box::pin(log.tail(count)).await?.into_iter().all(print),

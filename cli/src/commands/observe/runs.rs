@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use muster_inference::Score;
-use muster_proto::{JobState, v1};
+use muster_proto::v1;
 
 use crate::failure::{Failure, Outcome};
 use crate::local::past_runs;
@@ -15,7 +15,7 @@ use crate::run_locator::{RunLocator, Settings, fetch_settings};
 /// List local and cluster runs with their validation metrics and settings
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Only settings that differ between the runs are shown. Metrics are those at the end of each \
+    after_help = "Only settings and arguments that differ between the runs are shown. Metrics are those at the end of each \
      run, or at step BEST for a run that keeps its best parameters.\n\nExample: muster runs iris \
      --sort accuracy"
 )]
@@ -42,14 +42,10 @@ impl Runs {
                 Vec::new()
             }
         };
-        for mut view in past_runs::find(self.locator.state.as_deref())
+        for view in past_runs::find(self.locator.state.as_deref())
             .into_iter()
             .filter(|view| self.matches_prefix(view))
         {
-            if self.locator.is_running_locally(&view.job) {
-                view.state = JobState::Running.to_string();
-                view.reason = String::new();
-            }
             runs.push(summarize(
                 "local",
                 self.locator.local_settings(&view.job),
@@ -62,7 +58,7 @@ impl Runs {
             runs.sort_by(|a, b| a.compare_quality(b, metric));
         }
         if runs.is_empty() {
-            eprint_line("no matching runs; start one with `muster train JOB.toml`");
+            eprint_line("no matching runs; start one with `muster run train.py`");
         } else {
             print(&runs, self.json);
         }

@@ -4,7 +4,7 @@
 //! 1. `flags` and `torchrun`: torchrun's command line.
 //! 2. `program`, `ranks` and `devices`: the command to run, the number of ranks, and their GPUs.
 //! 3. `groups`: replica groups.
-//! 4. `launch`: builds and runs the job.
+//! 4. `launch`: builds and runs the job. Its `kind` decides how the program starts.
 //! 5. `options` and `submitted`: the options that `muster submit -- COMMAND` shares, and its job.
 
 mod devices;
@@ -17,7 +17,7 @@ mod ranks;
 pub(crate) mod submitted;
 mod torchrun;
 
-use clap::Args;
+use clap::{Arg, Args};
 
 use crate::arguments::parse_checkpoint_interval;
 use crate::failure::{Failure, Outcome};
@@ -31,15 +31,15 @@ use options::ProgramOptions;
 use ranks::NumRanks;
 use torchrun::{Launchers, Torchrun};
 
-/// The variable that tells a trainer adapter that its number of shards is its own default, and not
-/// the user's choice.
-pub(super) const DEFAULT_SHARDS_ENV_VAR: &str = "MUSTER_DEFAULT_SHARDS";
-
-/// Launch a program on several ranks, as a fault-tolerant torchrun replacement
+/// Run a training script with fault tolerance, in place of python or torchrun
 #[derive(Debug, Args)]
 #[command(
     args_override_self = true,
-    after_help = "Examples: muster run --nproc 4 train.py --lr 0.1\n          muster run --nproc gpu -m \
+    override_usage = "muster run [OPTIONS] <COMMAND>...",
+    after_help = "Example: muster run --nproc 4 train.py --lr 0.1\n\n\
+     Run the same command to resume. `muster run --help` lists all options, including torchrun's.",
+    mut_args = shorten_help,
+    after_long_help = "Examples: muster run --nproc 4 train.py --lr 0.1\n          muster run --nproc gpu -m \
      package.train\n          muster run --nnodes 2 --node-rank 0 --master-addr node0 \
      --nproc-per-node 8 train.py\n\nEach rank gets the environment variables that torchrun sets. \
      Each torchrun option may be spelled with underscores, or set in a variable such as \
@@ -137,6 +137,23 @@ impl Run {
             }
         }
     }
+}
+
+/// Limits `-h` to the most common options, with one line for each.
+fn shorten_help(arg: Arg) -> Arg {
+    let summary = match arg.get_id().as_str() {
+        "command" => "The script or program, and its arguments",
+        "nproc" => "Number of ranks: N, MIN:MAX or gpu",
+        "name" => "The job's name [default: the script's]",
+        "fresh" => "Discard the saved run, and start over",
+        "shards" => "Number of logical shards per step",
+        "checkpoint_every" => "In steps (500) or time (10m)",
+        "hosts" => "Further machines, as ssh host names",
+        "json" => "Print only events, as JSON lines",
+        _ => return arg.hide_short_help(true),
+    };
+    let details = arg.get_help().cloned().unwrap_or_default();
+    arg.long_help(details).help(summary)
 }
 
 /// Accepts a `--set` value, unless its key affects how ranks are started and so needs its own flag.

@@ -18,6 +18,7 @@ use crate::local::output::{Output, RankFilter};
 use crate::local::signals::StopRequest;
 use crate::local::{OUTPUT_TIMEOUT, SHUTDOWN_TIMEOUT, Signals, Supervisor, worker_spec};
 use crate::render::output::eprint_line;
+use crate::render::status_bar::StatusBar;
 
 /// The time that a launcher waits after a stop signal before it leaves the job. If the first
 /// launcher received the signal too, the whole job stops instead.
@@ -157,7 +158,11 @@ impl Follower {
         let mut output = None;
         if let Some(filter) = local.and_then(|local| local.filter.clone()) {
             let node = Some(self.name.clone());
-            let output = output.insert(Output::new(true, RankFilter { node, ..filter }));
+            let output = output.insert(Output::new(
+                true,
+                RankFilter { node, ..filter },
+                StatusBar::default(),
+            ));
             let connector = match &tokens.viewer {
                 Some(token) => {
                     Connector::default().acting_as(&token.parse().map_err(Failure::failed)?)

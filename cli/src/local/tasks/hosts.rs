@@ -11,6 +11,7 @@ use tokio::task::JoinSet;
 use super::task::{Task, ports};
 use crate::arguments::TOKEN_ENV_VAR;
 use crate::failure::Failure;
+use crate::render::output::shell_quote;
 use crate::startup::{machine_name, secret};
 
 /// The variables forwarded to remote tasks, so that they find the same programs and state.
@@ -82,11 +83,6 @@ pub(super) fn task_from_env() -> Result<Option<Task>, String> {
     task.hosts
         .extend(connection.split(' ').next().map(str::to_owned));
     Ok(Some(task))
-}
-
-/// Quotes a string as a single shell word.
-fn shell_quote(text: &str) -> String {
-    format!("'{}'", text.replace('\'', r"'\''"))
 }
 
 /// Whether a shell accepts this variable name.

@@ -15,8 +15,9 @@ pub(super) struct Progress {
     pub(super) total: u64,
     loss: f64,
     samples_per_s: f64,
-    /// The smoothed step time in seconds.
+    /// The smoothed step time in seconds. It leaves out the first step, which includes the warm-up.
     step_s: Option<f64>,
+    num_recorded: u32,
     /// The progress (in tenths of the run) and the Unix time at which the last line was printed.
     /// Until the first line, the time is that of the first step.
     last_line: (u64, f64),
@@ -38,12 +39,15 @@ impl Progress {
         };
         let latest_s = wall_ms / 1000.0;
         let mean = self.step_s.unwrap_or(latest_s);
+        // This is the plain mean of the first steps.
+        let weight = SMOOTHING.max(1.0 / f64::from(self.num_recorded.max(1)));
         *self = Self {
             step: *step,
             total: *total_steps,
             loss: *loss,
             samples_per_s: *samples_per_s,
-            step_s: Some(mean + SMOOTHING * (latest_s - mean)),
+            step_s: (self.num_recorded > 0).then_some(mean + weight * (latest_s - mean)),
+            num_recorded: self.num_recorded.saturating_add(1),
             last_line: self.last_line,
         };
         let tenth = (step * 10).checked_div(*total_steps).unwrap_or(0);
@@ -70,7 +74,11 @@ impl Progress {
     pub(super) fn text(&self) -> String {
         let loss = self.loss;
         let rate = self.samples_per_s;
-        let text = format!("loss {loss:.4}  {rate:.0} samples/s");
+        let decimals = if rate < 10.0 { 2 } else { 0 };
+        let mut text = format!("{rate:.decimals$} samples/s");
+        if !loss.is_nan() {
+            text = format!("loss {loss:.4}  {text}");
+        }
         match self.remaining_s() {
             Some(remaining_s) => format!("{text}  {} left", format_duration(remaining_s)),
             None => text,

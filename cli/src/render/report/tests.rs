@@ -3,6 +3,7 @@
 //! `arena_hash` is the hash of all parameters, and `trace` is the hash of the samples read.
 
 use super::*;
+use crate::render::resources::peak_memory;
 
 #[test]
 fn summary_shows_the_final_state_and_results() {
@@ -150,7 +151,10 @@ fn failed_run_shows_only_the_reason_and_time() {
         "steps_run":3,"arena_hash":"","optimizer_hash":"","trace":"","metrics":{},"goodput":1.0,
         "wall_s":0.0,"reason":"the loss is not finite","path":""}"#;
     let lines = EventFormatter::default().lines(&serde_json::from_str(json).unwrap());
-    assert_eq!(lines[0], "digits failed at step 3: the loss is not finite");
+    assert_eq!(
+        lines[0],
+        "digits failed after step 3: the loss is not finite"
+    );
     assert_eq!(
         lines.len(),
         2,
@@ -198,7 +202,7 @@ fn run_that_fails_after_its_last_checkpoint_shows_both_steps() {
         r#""event":"finished","state":"failed","step":10,"steps_run":12,"arena_hash":"",
         "optimizer_hash":"","trace":"","metrics":{},"goodput":1.0,"wall_s":1.0,"reason":"NaN","path":"/c""#,
     );
-    assert_eq!(summary[0], "digits failed at step 12: NaN");
+    assert_eq!(summary[0], "digits failed after step 12: NaN");
     assert_eq!(summary.last().unwrap(), "checkpoint  /c (step 10)");
 }
 

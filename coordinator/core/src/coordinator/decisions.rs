@@ -17,7 +17,7 @@ use muster_cluster::state::{Job, Manifest, Phase, World};
 use muster_proto::v1;
 
 use super::recovery::recovery_command;
-use super::{Coordinator, Now, Output, ProposalKind};
+use super::{Coordinator, Now, Output, ProposalKind, settings_requests};
 use crate::links::{Link, Session};
 use crate::ranks::WorldTracker;
 
@@ -276,6 +276,7 @@ impl Coordinator {
                 proposals.push((ProposalKind::Recover(name.clone()), command));
                 continue;
             }
+            proposals.extend(settings_requests::answer(job, tracker, world));
             let committed = job.latest_manifest().map(|manifest| manifest.step);
             if let Some(manifest) = tracker.manifest(job, committed) {
                 let command = Command::CommitManifest {
@@ -322,10 +323,12 @@ impl Coordinator {
                 proposals.push((ProposalKind::Finish(name.clone()), command));
             }
         }
-        // Events observed before a job ends must precede its `Finished` event in the event stream.
+        // Events observed before a job or its world ends must precede that end in the event stream.
         let num_proposals = proposals.len();
         proposals.retain(|(kind, _)| match kind {
-            ProposalKind::Finish(job) => !self.has_pending_observations(job),
+            ProposalKind::Finish(job) | ProposalKind::Plan(job) => {
+                !self.has_pending_observations(job)
+            }
             _ => true,
         });
         self.is_deferred = proposals.len() < num_proposals;

@@ -117,7 +117,9 @@ impl Coordinator {
         // A submission's events are built from the result alone, so skip cloning the command.
         let command = (!is_submission).then(|| stamped.command.clone());
         let last_world = match &command {
-            Some(Command::StartWorld { job, .. }) if self.is_leader => {
+            Some(Command::StartWorld { job, .. } | Command::ConfigureProgram { job, .. })
+                if self.is_leader =>
+            {
                 self.state.jobs.get(job).and_then(|job| job.world.clone())
             }
             _ => None,
@@ -144,11 +146,18 @@ impl Coordinator {
             }
             _ => {}
         }
+        let new_world = match &response {
+            Ok(Effect::WorldStarted { job }) if self.is_leader => {
+                let world = self.state.jobs.get(job).and_then(|job| job.world.clone());
+                world.map(|world| (job.clone(), world))
+            }
+            _ => None,
+        };
+        if let Some((job, world)) = &new_world {
+            self.track_next_world(job, last_world.as_ref(), world);
+        }
         if self.is_leader && response.is_ok() {
             match &command {
-                Some(Command::StartWorld { job, world, .. }) => {
-                    self.track_next_world(job, last_world.as_ref(), world);
-                }
                 Some(Command::Recovery(RecoveryCommand::IdentifyCluster(_))) => {
                     outputs.extend(self.links.iter().map(|(session, _)| self.welcome(session)));
                 }
@@ -187,10 +196,7 @@ impl Coordinator {
         {
             Arc::make_mut(progress).goodput.merges_steps = merges_steps;
         }
-        if self.is_leader
-            && response.is_ok()
-            && let Some(Command::StartWorld { job, world, .. }) = &command
-        {
+        if let Some((job, world)) = &new_world {
             self.observe_ranks(job, world);
         }
         self.finish_proposal(request, response, outputs);

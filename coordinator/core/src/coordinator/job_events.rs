@@ -59,14 +59,16 @@ impl Coordinator {
                     workers: Some(job.spec.workers.max),
                 }
             }
-            (Effect::WorldStarted { .. }, Some(Command::StartWorld { world, .. })) => {
-                let entry = job.ledger.last();
+            (Effect::WorldStarted { .. }, _) => {
+                let Some(world) = job.ledger.last() else {
+                    return;
+                };
                 EventKind::Generation {
                     generation: world.generation.0,
                     world_size: u32::try_from(world.ranks.len()).unwrap_or(u32::MAX),
                     from_step: world.first_step.0,
-                    reason: entry.map_or_else(String::new, |entry| entry.reason.clone()),
-                    ledger_hash: entry.map_or_else(String::new, |entry| entry.hash.clone()),
+                    reason: world.reason.clone(),
+                    ledger_hash: world.hash.clone(),
                 }
             }
             (
@@ -252,6 +254,9 @@ impl Coordinator {
                 .unwrap_or_default(),
             failed_rank: outcome.program_failure.map(|failure| failure.rank.0),
             exit_code: outcome.program_failure.map(|failure| failure.exit_code),
+            failed_step: outcome
+                .program_failure
+                .and_then(|failure| Some(failure.step?.0)),
             outputs_problem,
         }
     }

@@ -61,7 +61,8 @@ impl Coordinator {
                         "rank {rank} on {worker}: {}{workers}",
                         failed.message
                     ));
-                    tracker.program_failure = ProgramFailure::new(rank, failed.program_exit_code);
+                    let failure = ProgramFailure::new(rank, failed.program_exit_code);
+                    tracker.program_failure = failure.map(|it| it.in_step(failed.step.map(Step)));
                 }
             }
             Report::Exiting(exiting) => self.on_rank_lost(&job, &worker, rank, key, exiting.reason),
@@ -91,6 +92,9 @@ impl Coordinator {
             }
             Report::Done(done) => {
                 tracker.final_reports.insert(process, done);
+            }
+            Report::SettingsRequest(request) => {
+                tracker.settings_requests.insert(process, request);
             }
             Report::Arrangement(arrangement) => {
                 if tracker.record_arrangement(&arrangement) {

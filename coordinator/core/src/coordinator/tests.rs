@@ -18,6 +18,7 @@ mod late_reports;
 mod recovery;
 mod replica_groups;
 mod retention;
+mod settings_requests;
 mod silence;
 mod snapshots;
 mod stalls;

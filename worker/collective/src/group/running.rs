@@ -79,6 +79,10 @@ impl Group {
                         None => continue,
                     },
                     NextEvent::Revoked => Input::Revoke,
+                    NextEvent::TimedOut if (self.was_paused)(timeout) => {
+                        deadline = Instant::now().checked_add(timeout);
+                        continue;
+                    }
                     NextEvent::TimedOut if num_grace_periods < machine.num_grace_periods() => {
                         num_grace_periods += 1;
                         deadline = Instant::now().checked_add(timeout / TIMEOUT_PER_GRACE_PERIOD);

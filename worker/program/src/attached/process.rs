@@ -17,6 +17,7 @@ use rustix::process::{Signal, getuid};
 use super::allocator::{self, HeapUse};
 use super::unavailable;
 use super::wire::Hello;
+use crate::environment::first_rank_variable;
 use crate::failure::{describe, gpu_error, is_crash, log_length, log_since};
 use crate::jobs::ProgramSpec;
 use crate::keeper::{ExitReason, Launch, Program};
@@ -52,6 +53,8 @@ pub(super) enum Exit {
 #[derive(Debug)]
 pub(super) struct Process {
     launch: Launch,
+    /// The variables with the job's settings, which may change after the first launch.
+    pub(super) settings: Vec<(String, String)>,
     program: Program,
     events: Receiver<Event>,
     stream: UnixStream,
@@ -104,7 +107,14 @@ pub(crate) fn launch_settings(spec: &ProgramSpec, socket: &str, heap: HeapUse) -
     }
 }
 
-fn no_step_error() -> Error {
+/// Returns the variable with the seed of a run that has no `seed` argument.
+pub(crate) fn seed_variable(seed: &str) -> (String, String) {
+    ("MUSTER_PROGRAM_SEED".to_owned(), seed.to_owned())
+}
+
+/// Returns the error for a program that has exited successfully before its training loop.
+#[must_use]
+pub fn no_step_error() -> Error {
     Error::Incompatible(
         "the program exited without running a step: with shards, it must train in `for step \
          in muster.Run(...).steps(...)`; otherwise run it without --shards"
@@ -113,12 +123,8 @@ fn no_step_error() -> Error {
 }
 
 impl Process {
-    /// Starts the program and waits for its first message, the [`Hello`].
-    pub(super) fn start(
-        spec: &ProgramSpec,
-        binary: &Path,
-        is_rank_zero: bool,
-    ) -> Result<(Self, Hello), Error> {
+    /// Starts the keeper, and preloads the program's modules.
+    pub(super) fn new(spec: &ProgramSpec, binary: &Path) -> Result<Self, Error> {
         let (events, receiver) = channel();
         let (listener, name) = listen().map_err(unavailable)?;
         let thread_events = events.clone();
@@ -145,8 +151,9 @@ impl Process {
             .prepare(&launch, spec.preload.as_deref())
             .map_err(unavailable)?;
         let (stream, _) = UnixStream::pair().map_err(unavailable)?;
-        let mut process = Self {
+        Ok(Self {
             launch,
+            settings: Vec::new(),
             program,
             events: receiver,
             stream,
@@ -155,19 +162,24 @@ impl Process {
             last_signal: None,
             log_start: 0,
             startup_time: Duration::ZERO,
-        };
-        let hello = process.launch_and_wait_for_hello(is_rank_zero)?;
-        Ok((process, hello))
+        })
     }
 
-    /// Launches the program and waits for its hello. If the program is killed before sending the
-    /// hello, launches it again.
-    pub(super) fn launch_and_wait_for_hello(&mut self, is_rank_zero: bool) -> Result<Hello, Error> {
+    /// Launches a program that has reached its loop before, and waits for its hello.
+    pub(super) fn relaunch(&mut self, is_rank_zero: bool) -> Result<Hello, Error> {
+        self.launch_and_wait_for_hello(is_rank_zero)?
+            .ok_or_else(no_step_error)
+    }
+
+    /// Launches the program and waits for its hello, or returns `None` if it exits successfully
+    /// instead. If the program is killed before sending the hello, launches it again.
+    pub(super) fn launch_and_wait_for_hello(
+        &mut self,
+        is_rank_zero: bool,
+    ) -> Result<Option<Hello>, Error> {
         let mut launch = self.launch.clone();
-        let is_first = u8::from(is_rank_zero).to_string();
-        launch
-            .variables
-            .push(("MUSTER_IS_FIRST".to_owned(), is_first));
+        launch.variables.extend(self.settings.iter().cloned());
+        launch.variables.push(first_rank_variable(is_rank_zero));
         loop {
             self.log_start = log_length();
             self.last_signal = None;
@@ -178,10 +190,10 @@ impl Process {
                     self.stream = stream;
                     self.startup_time = self.program.age();
                     match hello {
-                        Ok(hello) => return Ok(hello),
+                        Ok(hello) => return Ok(Some(hello)),
                         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
                             if self.classify_exit()? == Exit::Succeeded {
-                                return Err(no_step_error());
+                                return Ok(None);
                             }
                         }
                         Err(error) => {
@@ -191,7 +203,7 @@ impl Process {
                         }
                     }
                 }
-                Ok(Event::Exited(Ok(ExitReason::Code(0)))) => return Err(no_step_error()),
+                Ok(Event::Exited(Ok(ExitReason::Code(0)))) => return Ok(None),
                 Ok(Event::Exited(Ok(ExitReason::Signal(signal))))
                     if self.try_count_restart(signal) => {}
                 Ok(Event::Exited(exit_reason)) => return Err(self.to_error(exit_reason)),
@@ -288,7 +300,16 @@ impl Process {
     /// Returns an error if the program exited with an error, which a restart would repeat, or if it
     /// has been killed too often.
     pub(super) fn classify_exit(&mut self) -> Result<Exit, Error> {
-        match self.wait_for_exit() {
+        let exit_reason = match self.events.recv() {
+            Ok(Event::Exited(exit_reason)) => exit_reason,
+            // A wrapper with a retry loop has started the program again. That is this rank's task.
+            Ok(Event::Connected(_)) => self
+                .program
+                .signal(Signal::KILL)
+                .and_then(|()| self.wait_for_exit()),
+            Err(_) => Err(io::ErrorKind::BrokenPipe.into()),
+        };
+        match exit_reason {
             Ok(ExitReason::Signal(signal)) if self.try_count_restart(signal) => Ok(Exit::Killed),
             Ok(ExitReason::Code(0)) => Ok(Exit::Succeeded),
             exit_reason => Err(self.to_error(exit_reason)),

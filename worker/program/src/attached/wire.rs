@@ -85,6 +85,15 @@ pub(super) struct Hello {
     /// Whether the package carries out a [`SkipPolicy`].
     #[serde(default)]
     pub(super) can_skip: bool,
+    /// The number of shards that the program would use on its own. Absent before 0.5.0.
+    #[serde(default)]
+    pub(super) num_shards: Option<u32>,
+    /// Whether the user's code specifies that number.
+    #[serde(default)]
+    pub(super) has_explicit_shards: bool,
+    /// The seed of the run, unless it has a `seed` argument.
+    #[serde(default)]
+    pub(super) seed: Option<u32>,
 }
 
 fn outdated_package() -> Option<String> {

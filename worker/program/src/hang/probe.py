@@ -46,6 +46,7 @@ def install(c10d: Any, path: str) -> None:
         def wrapper(*args: Any, **kwargs: Any) -> Any:
             with contextlib.suppress(Exception):
                 probe.start()
+                record_exit()
             return function(*args, **kwargs)
 
         return wrapper
@@ -54,6 +55,12 @@ def install(c10d: Any, path: str) -> None:
     # passes its own store.
     for name in ("rendezvous", "_update_default_pg"):
         setattr(c10d, name, starting(getattr(c10d, name)))
+
+
+def record_exit() -> None:
+    """Makes the keeper judge this process instead of its wrapper. A parent that has spawned it judges it itself."""
+    if sys.modules["multiprocessing"].parent_process() is None:
+        sys.modules["_muster_startup"].exits.record_as("training")
 
 
 def main_frames() -> list[FrameType]:

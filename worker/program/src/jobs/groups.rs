@@ -3,10 +3,7 @@
 use muster_cluster::job::spec::MAX_SHARDS;
 use muster_cluster::job::{Affects, GroupSpec, Key, Kind, Resolved};
 
-use super::{LOCATION_PATH, SHARDS_KEY, SHARDS_PATH};
-
-/// The default of the `shards` argument of `muster.Run`.
-const DEFAULT_SHARDS: u32 = 8;
+use super::{AUTO_SHARDS_PATH, DEFAULT_SHARDS, LOCATION_PATH, SHARDS_KEY, SHARDS_PATH};
 
 pub(super) const KEYS: [Key; 3] = [
     Key::integer("group_size", 1, MAX_SHARDS as u64, "8")
@@ -33,7 +30,12 @@ pub(super) const KEYS: [Key; 3] = [
 ];
 
 /// The settings that replica groups do not support: the key, its values, and the reason.
-const CONFLICTS: [(&str, &[&str], &str); 4] = [
+const CONFLICTS: [(&str, &[&str], &str); 5] = [
+    (
+        AUTO_SHARDS_PATH,
+        &["true"],
+        "groups are formed before their programs start",
+    ),
     (
         "workers.redundancy",
         &["shadow", "none"],

@@ -107,8 +107,8 @@ def serve_stack_dumps() -> None:
         faulthandler.register(signal.SIGURG, ctypes.CDLL(None).memfd_create(b"muster-stacks", mfd_cloexec))
 
 
-def load_watchdog(path: str) -> None:
-    """Runs the hang watchdog's hook, which an interpreter that is not preloaded imports at its start."""
+def run_hook(path: str) -> None:
+    """Runs a sitecustomize file, which an interpreter that is not preloaded imports at its start."""
     with contextlib.suppress(OSError), open(path, "rb") as file:
         exec(compile(file.read(), path, "exec"), {"__name__": "muster", "__file__": path})
 
@@ -170,11 +170,12 @@ def main() -> None:
     signal.pthread_sigmask(signal.SIG_SETMASK, [])
     os.environ.update(request["variables"])
     os.chdir(request["folder"])
-    if hook := request["variables"].get("MUSTER_PROGRAM_WATCHDOG"):
-        load_watchdog(hook)
     if "numpy" in sys.modules:
         # Reseed, so that an unseeded program gets different random numbers on each start, as it would without a fork.
         sys.modules["numpy"].random.seed()
+    for name in ("MUSTER_PROGRAM_STARTUP", "MUSTER_PROGRAM_WATCHDOG"):
+        if hook := request["variables"].get(name):
+            run_hook(hook)
     try:
         run(request["arguments"])
     except SystemExit:

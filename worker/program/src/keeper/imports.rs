@@ -64,7 +64,7 @@ fn code_lines(source: &str) -> impl Iterator<Item = &str> {
     lines.flat_map(|line| line.split(';'))
 }
 
-fn words(line: &str) -> impl Iterator<Item = &str> {
+pub(crate) fn words(line: &str) -> impl Iterator<Item = &str> {
     line.split(|c: char| !c.is_alphanumeric() && c != '_')
 }
 

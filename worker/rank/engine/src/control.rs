@@ -2,6 +2,7 @@
 //! pending reports. The process owns this state and carries out the [`Effects`] of each change.
 
 mod activity;
+mod exit;
 mod handoff;
 mod leaving;
 mod mailbox;
@@ -10,7 +11,6 @@ mod program_event;
 use std::fmt;
 use std::time::Duration;
 
-use muster_cluster::device::GPU_FAULT_EXIT_CODE;
 use muster_collective::Error;
 use muster_proto::v1;
 use v1::rank_directive::Directive;
@@ -21,6 +21,7 @@ use crate::machine::{Cause, RankMachine, RankPlan};
 use crate::outbox::Outbox;
 use activity::Activity;
 pub use activity::ActivityKind;
+pub use exit::{FAILURE_LOG_TARGET, ProcessExit};
 use handoff::Handoff;
 pub(crate) use handoff::{Received, RendezvousEvent, RendezvousResult};
 pub use leaving::GracePeriod;
@@ -28,9 +29,6 @@ pub(crate) use leaving::IdleAction;
 use mailbox::Mailbox;
 pub use mailbox::{Event, ReceivedPart, StandbyMessage};
 pub use program_event::ProgramEvent;
-
-/// The target of the log record about an error that fails the job.
-pub const FAILURE_LOG_TARGET: &str = "muster_rank_engine::control::failure";
 
 /// The maximum number of unacknowledged step records (metrics). A rank that reaches it blocks.
 const MAX_UNACKED: usize = 65_536;
@@ -99,23 +97,6 @@ pub struct Effects {
     pub should_exit: bool,
 }
 
-/// The way in which a process exits.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ProcessExit {
-    /// The coordinator ordered the process to exit because its work is done.
-    Completed,
-    /// The process has lost its world or its worker.
-    Orphaned,
-    /// The process failed. Its worker reports the exit status and the last log line.
-    Fault {
-        /// The last log line.
-        message: String,
-        exit_code: u8,
-    },
-    /// The process has reported its failure and is waiting for the order to exit.
-    Reported,
-}
-
 impl<L> Control<L> {
     /// Creates the initial state of a process from its first assignment.
     #[must_use]
@@ -161,11 +142,7 @@ impl<L> Control<L> {
 
     /// Records the start of an activity after `step` steps.
     pub(crate) fn begin(&mut self, kind: ActivityKind, step: u64, now: Duration) {
-        self.activity = Activity {
-            kind,
-            step,
-            since: now,
-        };
+        self.activity.begin(kind, step, now);
     }
 
     /// Returns a report on the current activity if it has been running for a long time.
@@ -388,6 +365,14 @@ impl<L> Control<L> {
         }
     }
 
+    /// Returns the next assignment without taking it, if it is newer than `generation`.
+    #[must_use]
+    pub fn assignment_after(&self, generation: u64) -> Option<&v1::Assignment> {
+        self.assignment
+            .as_ref()
+            .filter(|it| it.generation > generation)
+    }
+
     /// Returns the addresses of a world's ranks once they are known.
     pub fn peers(&self, generation: u64) -> Option<Result<v1::Peers, RankError>> {
         if !self.machine.is_open() {
@@ -442,74 +427,6 @@ impl<L> Control<L> {
             return Some(Err(RankError::Closed));
         }
         (self.machine.num_unacked() < MAX_UNACKED).then_some(Ok(()))
-    }
-
-    /// Converts the result of the rank's lifecycle into a [`ProcessExit`], and queues a report if
-    /// one is needed.
-    pub fn resolve_exit(&mut self, result: Result<(), RankError>) -> ProcessExit {
-        let report = match result.map_err(RankError::with_gpu_cause) {
-            Ok(()) => return ProcessExit::Completed,
-            Err(RankError::Closed) => return ProcessExit::Orphaned,
-            Err(RankError::Fault(message)) => {
-                let exit_code = 1;
-                return ProcessExit::Fault { message, exit_code };
-            }
-            Err(RankError::GpuFault(message)) => {
-                let exit_code = GPU_FAULT_EXIT_CODE;
-                return ProcessExit::Fault { message, exit_code };
-            }
-            Err(RankError::Program {
-                message,
-                exit_code,
-                was_killed,
-            }) => {
-                return if was_killed {
-                    if exit_code == GPU_FAULT_EXIT_CODE {
-                        // A program's own exit code must not take a GPU out of service.
-                        ProcessExit::Fault {
-                            message,
-                            exit_code: 1,
-                        }
-                    } else {
-                        ProcessExit::Fault { message, exit_code }
-                    }
-                } else {
-                    self.fail_job(message, Vec::new(), exit_code)
-                };
-            }
-            Err(RankError::HostUnusable(reason)) => {
-                tracing::error!(reason, "this machine cannot run a rank of the job");
-                Report::HostUnusable(v1::HostUnusable { reason })
-            }
-            Err(RankError::Damaged {
-                history,
-                step,
-                reason,
-            }) => {
-                tracing::warn!(step, reason, "the checkpoint is damaged");
-                Report::CheckpointDamaged(v1::CheckpointDamaged {
-                    history,
-                    step,
-                    reason,
-                })
-            }
-            Err(RankError::Failed(message)) => return self.fail_job(message, Vec::new(), 0),
-            Err(RankError::Inconclusive { message, ranks }) => {
-                return self.fail_job(message, ranks, 0);
-            }
-        };
-        self.report(report);
-        ProcessExit::Reported
-    }
-
-    fn fail_job(&mut self, message: String, ranks: Vec<u32>, exit_code: u8) -> ProcessExit {
-        tracing::error!(target: FAILURE_LOG_TARGET, reason = message, "the job cannot continue");
-        self.machine.on_failed(v1::Failed {
-            message,
-            ranks,
-            program_exit_code: exit_code.into(),
-        });
-        ProcessExit::Reported
     }
 
     /// Whether the coordinator has ordered this process to exit.

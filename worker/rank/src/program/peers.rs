@@ -3,9 +3,11 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use muster_program::environment::{Framework, LaunchSettings, RankPosition, variables};
+use muster_program::environment::{
+    Framework, LaunchSettings, RankPosition, first_rank_variable, variables,
+};
 use muster_program::keeper::Launch;
-use muster_program::node::{LOCAL_RANK_MACRO, SHARDS_FILE_ENV_VAR};
+use muster_program::node::LOCAL_RANK_MACRO;
 use muster_proto::v1;
 use muster_rank_engine::RankError;
 use muster_storage::TemporaryFolder;
@@ -123,9 +125,7 @@ impl ProgramRunner<'_> {
                 nccl_error_handling: nccl_error_handling.as_deref(),
             },
         );
-        if let Some(file) = &node.shards_file {
-            variables.push((SHARDS_FILE_ENV_VAR.to_owned(), file.display().to_string()));
-        }
+        variables.push(first_rank_variable(assignment.rank == 0));
         if let Some(framework) = self.program_spec.framework {
             let addresses: Vec<SocketAddr> = peers.iter().map(|peer| peer.free_address).collect();
             variables.extend(framework.variables(&position, &addresses));

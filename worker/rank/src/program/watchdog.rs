@@ -128,7 +128,10 @@ impl Watchdog {
                  init_process_group, or its command replaces or ignores PYTHONPATH"
             );
         }
-        let hang = diagnose(&self.statuses)?;
+        let mut hang = diagnose(&self.statuses)?;
+        if let Some(elapsed) = muster_program::input::time_since_prompt() {
+            hang.duration_ms = hang.duration_ms.min(elapsed.as_millis() as u64);
+        }
         let response = self.alarm.respond(&hang)?;
         let seconds = hang.duration_ms / 1000;
         let restart = response.restarts.then(|| Restart {

@@ -225,6 +225,7 @@ impl ProgramRunner<'_> {
                                 message: reason.clone(),
                                 ranks: Vec::new(),
                                 program_exit_code: exit_reason.exit_code().into(),
+                                step: None,
                             };
                             self.shared
                                 .update(|control| control.report(Report::Failed(failed)));

@@ -103,14 +103,17 @@ impl Array {
         jobs.collect()
     }
 
-    /// Returns the identity that these arguments give the job with an index.
-    pub(super) fn identity_at(arguments: &JobArguments, index: u32) -> Result<String, Failure> {
+    /// Returns the settings that these arguments give the job with an index.
+    pub(super) fn spec_at(
+        arguments: &JobArguments,
+        index: u32,
+    ) -> Result<Option<muster_cluster::job::JobSpec>, Failure> {
         let array = Self {
             indices: BTreeSet::from([index]),
             limit: None,
         };
         let job = array.jobs(arguments)?.pop();
-        Ok(job.map(|it| it.job.spec.work.identity).unwrap_or_default())
+        Ok(job.map(|it| it.job.spec))
     }
 
     fn overrides(&self, name: &str) -> impl Iterator<Item = Override> {

@@ -212,11 +212,12 @@ impl Submission<'_> {
         if self.naming == Naming::AfterFolder {
             return Ok(Fit::Same);
         }
-        let identity = match self.array.zip(array::index_of(&jobs[0].job)) {
-            Some((arguments, index)) => Array::identity_at(arguments, index)?,
-            None => request.job.spec.work.identity.clone(),
+        let spec = match self.array.zip(array::index_of(&jobs[0].job)) {
+            Some((arguments, index)) => Array::spec_at(arguments, index)?,
+            None => Some(request.job.spec.clone()),
         };
-        let is_same = jobs[0].identity == identity;
+        let spec = spec.map(|spec| spec.with_program_shards(jobs[0].num_shards));
+        let is_same = spec.is_some_and(|spec| spec.work.identity == jobs[0].identity);
         let has_ended = |job: &&v1::JobView| {
             job.is_storing_outputs || JobState::parse(&job.state).is_some_and(JobState::has_ended)
         };

@@ -7,6 +7,8 @@ use muster_client::{Client, Error, Events, Logs, json};
 use muster_proto::v1;
 use tokio::sync::mpsc;
 
+use crate::failure::Failure;
+use crate::local::stored_run::StoredRun;
 use crate::render::output::escape_lines;
 use crate::render::report::EventFormatter;
 use crate::render::show;
@@ -200,34 +202,70 @@ impl<'a> MergedLog<'a> {
     /// Advances past a record, and returns its lines.
     fn format(&mut self, record: Record) -> Vec<Line> {
         match record {
-            Record::Line(line) => {
+            Record::Line(ref line) => {
                 self.next_line = line.seq + 1;
                 self.num_output_lines += 1;
-                vec![match self.contents {
-                    Contents::Output { .. } if line.num_missing > 0 => {
-                        Line::Notice(show::log(&line))
-                    }
-                    Contents::Output { is_json: true, .. } => {
-                        Line::Json(json::log(&line).to_string())
-                    }
-                    _ => Line::Text(show::log(&line)),
-                }]
             }
+            Record::Event(ref record) => self.next_event = record.seq + 1,
+        }
+        self.contents.format(record, &mut self.formatter)
+    }
+}
+
+impl Contents {
+    fn format(self, record: Record, formatter: &mut EventFormatter) -> Vec<Line> {
+        match record {
+            Record::Line(line) => vec![match self {
+                Self::Output { .. } if line.num_missing > 0 => Line::Notice(show::log(&line)),
+                Self::Output { is_json: true, .. } => Line::Json(json::log(&line).to_string()),
+                _ => Line::Text(show::log(&line)),
+            }],
+            Record::Event(record) if self == Self::Events => vec![Line::Json(record.json)],
             Record::Event(record) => {
-                self.next_event = record.seq + 1;
-                if self.contents == Contents::Events {
-                    vec![Line::Json(record.json)]
-                } else {
-                    let event = json::event(&record);
-                    let lines = event.map_or_else(Vec::new, |event| self.formatter.lines(&event));
-                    lines
-                        .iter()
-                        .map(|line| Line::Text(escape_lines(line)))
-                        .collect()
-                }
+                let event = json::event(&record);
+                let lines = event.map_or_else(Vec::new, |event| formatter.lines(&event));
+                lines
+                    .iter()
+                    .map(|line| Line::Text(escape_lines(line)))
+                    .collect()
             }
         }
     }
+}
+
+/// Prints the log of a local run from its files, or only its last `tail` lines.
+pub(super) fn read_stored(
+    run: &StoredRun,
+    contents: Contents,
+    tail: Option<usize>,
+    print: &mut impl FnMut(Line) -> bool,
+) -> Result<(), Failure> {
+    let mut output = VecDeque::from(run.output()?);
+    output.retain(|line| match contents {
+        Contents::Merged => true,
+        Contents::Events => false,
+        Contents::Output { rank, .. } => rank.is_none_or(|rank| rank == line.rank),
+    });
+    let has_events = !matches!(contents, Contents::Output { .. });
+    let mut events = run.events()?.take_while(|_| has_events).peekable();
+    let mut formatter = EventFormatter::default();
+    let mut lines = VecDeque::new();
+    loop {
+        let line_time = output.front().map_or(f64::INFINITY, |line| line.time);
+        let event = events.next_if(|it| !it.as_ref().is_ok_and(|it| line_time < event_time(it)));
+        let event = event.transpose()?.map(Record::Event);
+        let Some(record) = event.or_else(|| output.pop_front().map(Record::Line)) else {
+            break;
+        };
+        lines.extend(contents.format(record, &mut formatter));
+        if let Some(count) = tail {
+            lines.drain(..lines.len().saturating_sub(count));
+        } else if !lines.drain(..).all(&mut *print) {
+            break;
+        }
+    }
+    lines.into_iter().all(print);
+    Ok(())
 }
 
 /// Returns an event's time in seconds since the epoch. Returns 0 for an unknown event from a newer

@@ -1,9 +1,9 @@
 //! Runs the program under `muster run`, with a plan that tells its probe what to do.
 
+use muster_program::attached::DEFAULT_SHARDS_ENV_VAR;
 use serde::Serialize;
 
 use super::recording::{Program, Recording};
-use crate::commands::train::run::DEFAULT_SHARDS_ENV_VAR;
 use crate::commands::train::trial::{Abort, Trials};
 
 /// The conditions of one run.
@@ -31,7 +31,7 @@ pub(super) struct Runner {
     trials: Trials,
     /// The value of `--shards`.
     requested_shards: Option<u32>,
-    /// The program's settings in the first run. Passing them saves each later run a relaunch.
+    /// The program's settings in the first run. The later runs must have the same.
     program: Option<Program>,
 }
 

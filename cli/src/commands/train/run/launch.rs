@@ -1,36 +1,33 @@
-//! Builds and runs the job of `muster run`. Without `--shards`, the program starts as a torchrun
-//! script. If it then reports that it trains with `muster.Run`, that job is discarded, and the
-//! program starts again with the reported number of shards.
+//! Builds the job of `muster run`: its name, ranks, GPUs and settings.
+
+mod kind;
 
 use std::num::NonZero;
 use std::path::Path;
-use std::time::Duration;
 
 use muster_cluster::job::GroupSpec;
+use muster_cluster::job::program_settings::{AUTO_SHARDS_PATH, SHARDS_PATH};
+use muster_program::attached::DEFAULT_SHARDS_ENV_VAR;
 use muster_program::jobs::{draft, quoted};
-use muster_program::node::{LOCAL_RANK_MACRO, Node, ShardsReport};
+use muster_program::node::Node;
 
+use self::kind::Kind;
 use super::devices::{DeviceChoice, GpuDemand, GpuSelection, find_gpus};
+use super::groups;
 use super::options::ProgramOptions;
 use super::program::{derive_job_name, resolve_command, sanitize_name};
 use super::ranks::{NumRanks, Ranks};
 use super::torchrun::Torchrun;
-use super::{DEFAULT_SHARDS_ENV_VAR, groups};
 use crate::failure::{Failure, Outcome};
 use crate::jobfile::prepare_program;
 use crate::local::gpu_pool::{GpuPool, GpusByTask};
 use crate::local::is_in_use;
 use crate::local::local_job::{LocalJob, LocalOptions};
 use crate::local::output::RankFilter;
-use crate::local::past_runs::saved_shards;
 use crate::local::tasks::Rendezvous;
 use crate::local::tasks::nodes::{LocalNode, NodeOptions, run_on_nodes};
 use crate::project::claim::{Claim, DefaultName};
 use crate::render::output::eprint_line;
-use crate::startup::secret;
-
-/// The interval for checking whether the program has reported its number of shards.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The options that are specific to Muster; see [`super::Run`].
 pub(super) struct JobOptions {
@@ -183,124 +180,11 @@ impl<'a> Launch<'a> {
         .await
     }
 
-    /// Runs the job.
-    pub(super) async fn run(mut self, rendezvous: Option<&Rendezvous>) -> Outcome {
-        if let Some(spec) = self.options.groups {
-            let name = self.name(true)?;
-            let options = self.options;
-            let saved = saved_shards(&options.local.runs_dir(true)?, &name);
-            let saved = saved.filter(|_| !options.is_fresh);
-            let shards = groups::choose_shards(spec, self.ranks, options.program.shards, saved)?;
-            return self.run_with_shards(&name, shards, rendezvous).await;
-        }
-        if let Some(shards) = self.options.program.shards {
-            let name = self.name(true)?;
-            return self.run_with_shards(&name, shards, rendezvous).await;
-        }
-        if self.options.checkpoint_every.is_some() {
-            eprint_line(
-                "warning: unless the program trains with muster.Run, --checkpoint-every has no \
-                 effect, and the program must save its own checkpoints",
-            );
-        }
-        let name = self.name(false)?;
-        let folder = self.options.local.runs_dir(false)?.join(&name);
-        let file = folder.join(format!("shards-{}.json", secret()?));
-        self.node.shards_file = Some(file.clone());
-        let mut ranks = self.ranks;
-        let is_per_gpu = matches!(self.request, NumRanks::Gpus | NumRanks::Auto);
-        if is_per_gpu && self.demand == GpuDemand::Required && self.node.index.is_none() {
-            // The user asked for no particular size, so the script continues without a faulty GPU.
-            ranks.min = 1;
-        }
-        let job = self.job(&name, ranks, None, rendezvous)?;
-        // Other runs may have the GPUs while the script chooses its own.
-        let releases_gpus = job.gpus.is_empty() && rendezvous.is_none();
-        if releases_gpus {
-            self.pool = GpuPool::default();
-        }
-        let report = tokio::select! {
-            outcome = job.run() => return outcome,
-            Some(failure) = async { Some(rendezvous?.wait_for_too_few_nodes().await) } => return Err(failure),
-            // Dropping the job kills its processes.
-            report = wait_for_report(&file) => report,
-        };
-        self.node.shards_file = None;
-        if report.has_process_group {
-            return Err(Failure::bad_input(
-                "the program calls both init_process_group and muster.Run.steps; Muster averages \
-                 the gradients itself, so remove init_process_group and DistributedDataParallel, \
-                 or pass --group-size if the program shards its model",
-            ));
-        }
-        if releases_gpus {
-            self.pool = find_gpus(self.options.device, self.request, None).await;
-        }
-        let name = self.name(true)?;
-        let mut shards = report.num_shards;
-        // The default follows the batch size, which may change when a job resumes.
-        if report.is_default && !self.options.is_fresh {
-            shards = saved_shards(&self.options.local.runs_dir(true)?, &name).unwrap_or(shards);
-        }
-        self.has_default_shards = report.is_default;
-        eprint_line(&format!(
-            "the program trains with muster.Run; starting it again with --shards {shards}"
-        ));
-        self.run_with_shards(&name, shards, rendezvous).await
-    }
-
-    async fn run_with_shards(
-        &self,
-        name: &str,
-        shards: u32,
-        rendezvous: Option<&Rendezvous>,
-    ) -> Outcome {
-        if self
-            .node
-            .command
-            .iter()
-            .any(|word| word.contains(LOCAL_RANK_MACRO))
-        {
-            return Err(Failure::bad_input(format!(
-                "{LOCAL_RANK_MACRO} is not available with muster.Run, whose ranks are renumbered \
-                 while they run; remove it from the arguments"
-            )));
-        }
-        if self.node.log_files.is_some() {
-            eprint_line("note: --log-dir, --redirects and --tee have no effect with muster.Run");
-        }
-        let mut ranks = self.ranks;
-        if ranks.min > shards && self.has_default_shards {
-            eprint_line(&format!(
-                "warning: using only {shards} of the {} ranks, because each needs a shard; to give \
-                 the others work, use a larger global batch with more accumulated batches",
-                ranks.min
-            ));
-            ranks.min = shards;
-        }
-        let max_ranks = (self.options.groups).map_or(shards, |groups| groups.max_ranks(shards));
-        if ranks.min > max_ranks {
-            return Err(Failure::bad_input(format!(
-                "{} ranks are more than the {shards} shards, and each rank needs a shard; start \
-                 fewer ranks, or raise --shards",
-                ranks.min
-            )));
-        }
-        ranks.max = ranks.max.min(max_ranks);
-        // Any rank can compute any part of a step. The surviving ranks can therefore continue
-        // without waiting for a replacement. The minimum is rounded up to a whole replica group.
-        if !matches!(self.request, NumRanks::Range(..)) {
-            ranks.min = 1;
-        }
-        let job = self.job(name, ranks, Some(shards), rendezvous)?;
-        job.run().await
-    }
-
     fn job<'r>(
         &self,
         name: &str,
         ranks: Ranks,
-        shards: Option<u32>,
+        kind: Kind,
         rendezvous: Option<&'r Rendezvous>,
     ) -> Result<LocalJob<'r>, Failure> {
         let options = self.options;
@@ -311,8 +195,13 @@ impl<'a> Launch<'a> {
             ("program.threads", threads.to_string()),
             ("program.restarts", self.torchrun.max_restarts.to_string()),
         ];
-        if let Some(shards) = shards {
-            keys.push(("train.logical_shards", shards.to_string()));
+        match kind {
+            Kind::Script => {}
+            Kind::Run => keys.push((AUTO_SHARDS_PATH, true.to_string())),
+            Kind::RunWithShards(shards) => keys.push((SHARDS_PATH, shards.to_string())),
+        }
+        let has_managed_state = kind != Kind::Script;
+        if has_managed_state {
             keys.extend(options.program.managed_state_keys());
             if let Some(interval) = &options.checkpoint_every {
                 keys.push(("checkpoint.every", quoted(interval)));
@@ -323,21 +212,23 @@ impl<'a> Launch<'a> {
             let variable = quoted(&format!("{DEFAULT_SHARDS_ENV_VAR}=1"));
             keys.push(("program.variables", format!("[{variable}]")));
         }
-        if options.program.encrypt && shards.is_none() {
+        if options.program.encrypt && !has_managed_state {
             eprint_line(
                 "warning: unless the program trains with muster.Run, its connections (NCCL, \
                  gloo, TCPStore) stay unencrypted despite --encrypt",
             );
         }
-        match (&options.program.hang_timeout, shards) {
-            (Some(timeout), None) => keys.push(("program.hang_timeout", quoted(timeout))),
-            (Some(_), Some(_)) => eprint_line("note: --hang-timeout has no effect with muster.Run"),
-            (None, _) => {}
+        match &options.program.hang_timeout {
+            Some(_) if has_managed_state => {
+                eprint_line("note: --hang-timeout has no effect with muster.Run");
+            }
+            Some(timeout) => keys.push(("program.hang_timeout", quoted(timeout))),
+            None => {}
         }
         if let Some(seconds) = self.torchrun.shutdown_timeout_s {
             keys.push(("program.shutdown_timeout_s", seconds.to_string()));
         }
-        let (mut task_gpus, warning) = self.assign_gpus(ranks, shards.is_some(), rendezvous);
+        let (mut task_gpus, warning) = self.assign_gpus(ranks, has_managed_state, rendezvous);
         let gpus = task_gpus.get(&0).cloned().unwrap_or_default();
         if self.node.index.is_some() {
             // Each launcher chooses its own GPUs.
@@ -348,12 +239,16 @@ impl<'a> Launch<'a> {
         }
         keys.extend(options.program.keys());
         let text = draft(&self.node.command, &keys);
-        let set = shards.map_or(&[][..], |_| &options.set[..]);
+        let set = if has_managed_state {
+            &options.set[..]
+        } else {
+            &[]
+        };
         if set.len() < options.set.len() {
             eprint_line("note: --set takes effect only if the program trains with muster.Run");
         }
         let mut request = prepare_program(&text, name, &self.node.folder, set)?;
-        request.is_fresh = options.is_fresh && shards.is_some();
+        request.is_fresh = options.is_fresh && has_managed_state;
         request.takes_over = options.takes_over;
         let preferred = derive_job_name(&options.command_line, self.torchrun.kind);
         let is_renamed = options.program.name.is_none() && name != preferred;
@@ -453,18 +348,5 @@ impl<'a> Launch<'a> {
         let mut numbered = (2..).map(|number| format!("{name}-{number}"));
         let free = numbered.find(|name| !is_in_use(&runs_dir.join(name)));
         Ok(free.unwrap_or(name))
-    }
-}
-
-/// Waits until a rank has reported the program's number of shards in `file`. The file may be
-/// written on another machine, so it is polled.
-async fn wait_for_report(file: &Path) -> ShardsReport {
-    loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
-        let bytes = tokio::fs::read(file).await.unwrap_or_default();
-        if let Ok(report) = serde_json::from_slice(&bytes) {
-            let _ = std::fs::remove_file(file);
-            return report;
-        }
     }
 }

@@ -1,12 +1,14 @@
 //! The options that `muster run` and `muster submit -- COMMAND` share, and the job keys they set.
 
 use std::num::NonZero;
+use std::path::Path;
 
 use clap::Args;
 use muster_cluster::job::GroupSpec;
 use muster_program::environment::Framework;
 use muster_program::hang::HangPolicy;
 use muster_program::jobs::{group_conflict, quoted, string_array};
+use muster_program::prediction::{Prediction, predict};
 
 use super::groups::GroupFlags;
 use crate::arguments::parse_nonzero;
@@ -22,6 +24,10 @@ pub(super) struct ProgramOptions {
     /// muster.Run, or 8 with --group-size]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub(super) shards: Option<u32>,
+    /// Start the program with torchrun's variables, although its code imports muster.Run or an
+    /// adapter
+    #[arg(long, conflicts_with_all = ["shards", "group_size"])]
+    torchrun: bool,
     #[command(flatten)]
     groups: GroupFlags,
     /// Restart a torchrun script whose ranks have waited this long (5m) for a stuck rank; "off"
@@ -67,6 +73,19 @@ pub(super) struct ProgramOptions {
 }
 
 impl ProgramOptions {
+    /// Predicts whether a command without `--shards` trains with `muster.Run`.
+    pub(super) fn predict(&self, command: &[String], folder: &Path) -> Prediction {
+        if self.torchrun || self.env.is_some() {
+            return Prediction::Script;
+        }
+        let python_path = std::env::var_os("PYTHONPATH").unwrap_or_default();
+        predict(
+            command,
+            folder,
+            &Vec::from_iter(std::env::split_paths(&python_path)),
+        )
+    }
+
     /// Returns the replica groups, and refuses the flags that they do not support.
     pub(super) fn resolve_groups(&self) -> Result<Option<GroupSpec>, Failure> {
         let groups = self.groups.resolve()?;

@@ -4,7 +4,9 @@ use std::path::Path;
 
 use clap::Args;
 use muster_cluster::job::Override;
+use muster_cluster::job::program_settings::{AUTO_SHARDS_PATH, SHARDS_PATH};
 use muster_program::jobs::{draft, quoted};
+use muster_program::prediction::Prediction;
 
 use super::devices::DeviceChoice;
 use super::groups;
@@ -18,14 +20,10 @@ use crate::jobfile::JobArguments;
 #[derive(Debug, Default, PartialEq, Args)]
 #[command(
     next_help_heading = "Options for a command",
-    mut_arg("shards", |arg| arg.help(
-        "Split each step into this many logical shards. Required for a program that trains with \
-         muster.Run [default: 8 with --group-size]"
-    )),
     mut_arg("threads", |arg| arg.help("OMP_NUM_THREADS for each rank [default: 1]"))
 )]
 pub(crate) struct CommandOptions {
-    /// Number of ranks in the whole job: N, or MIN:MAX for an elastic job. With --shards, N means
+    /// Number of ranks in the whole job: N, or MIN:MAX for an elastic job. With muster.Run, N means
     /// 1:N [default: 1]
     #[arg(long, value_name = "N", value_parser = parse_nproc)]
     nproc: Option<NumRanks>,
@@ -78,12 +76,16 @@ impl CommandOptions {
             shards = Some(groups::choose_shards(spec, ranks, shards, None)?);
             keys.extend(groups::keys(spec));
         }
-        if let Some(shards) = shards {
-            keys.push(("train.logical_shards", shards.to_string()));
-            if !matches!(self.nproc, Some(NumRanks::Range(..))) {
-                ranks.min = 1;
-            }
+        let shards_key = match shards {
+            Some(shards) => Some((SHARDS_PATH, shards.to_string())),
+            None => self
+                .has_auto_shards(&command, job)
+                .then(|| (AUTO_SHARDS_PATH, true.to_string())),
+        };
+        if shards_key.is_some() && !matches!(self.nproc, Some(NumRanks::Range(..))) {
+            ranks.min = 1;
         }
+        keys.extend(shards_key);
         let Ranks { min, max } = ranks;
         keys.extend([
             ("workers.min", min.to_string()),
@@ -100,6 +102,20 @@ impl CommandOptions {
         job.use_generated(draft(&command, &keys));
         job.flags.extend(self.overrides());
         Ok(())
+    }
+
+    /// Whether the command trains with `muster.Run`, and no option decides how it starts.
+    fn has_auto_shards(&self, command: &[String], job: &JobArguments) -> bool {
+        let deciding_keys = [
+            SHARDS_PATH,
+            AUTO_SHARDS_PATH,
+            "program.group_size",
+            "program.hang_timeout",
+        ];
+        let mut keys = job.set.iter().filter_map(|it| it.split('=').next());
+        !keys.any(|key| deciding_keys.contains(&key.trim()))
+            && self.program.hang_timeout.is_none()
+            && self.program.predict(command, Path::new(".")) != Prediction::Script
     }
 
     fn overrides(&self) -> Vec<Override> {

@@ -81,6 +81,7 @@ fn unattributable_mismatch_fails_the_job_and_names_both_workers() {
     harness.step(&rank_a, 1);
     let failed = v1::Failed {
         program_exit_code: 0,
+        step: None,
         message: "two ranks have different results".to_owned(),
         ranks: vec![0, 1, 7],
     };

@@ -52,12 +52,30 @@ pub(super) struct Activity {
     pub(super) kind: ActivityKind,
     pub(super) step: u64,
     pub(super) since: Duration,
+    /// The step that the rank has begun but not applied, counting from 1.
+    pub(super) unfinished_step: Option<u64>,
 }
 
 impl Activity {
+    /// Records the start of an activity after `step` steps.
+    pub(super) fn begin(&mut self, kind: ActivityKind, step: u64, now: Duration) {
+        let unfinished_step = match kind {
+            ActivityKind::Computing(_) | ActivityKind::Updating => Some(step + 1),
+            _ => self.unfinished_step.filter(|unfinished| *unfinished > step),
+        };
+        *self = Self {
+            kind,
+            step,
+            since: now,
+            unfinished_step,
+        };
+    }
+
     /// Returns a report if the activity has lasted at least [`REPORT_THRESHOLD`].
     pub(super) fn busy(&self, now: Duration) -> Option<v1::Busy> {
-        let Activity { kind, step, since } = *self;
+        let Activity {
+            kind, step, since, ..
+        } = *self;
         let elapsed = now.saturating_sub(since);
         (kind != ActivityKind::Idle && elapsed >= REPORT_THRESHOLD).then(|| v1::Busy {
             activity: kind.description(),

@@ -87,7 +87,7 @@ impl Recorder {
         let verdict = report.verdict.clone();
         Some(Record::Applied(v1::StepApplied {
             step,
-            loss: metrics.remove("loss").unwrap_or_default(),
+            loss: metrics.remove("loss").unwrap_or(f64::NAN),
             metrics,
             samples_per_s: report.num_samples as f64 / wall.max(1e-6),
             learning_rate: report.learning_rate.unwrap_or(f64::NAN),

@@ -171,7 +171,8 @@ impl<P: Process> GroupRank<P> {
         let is_late = self
             .member
             .reduce_deadline
-            .is_some_and(|deadline| deadline <= now);
+            .is_some_and(|deadline| deadline <= now)
+            && !self.process.was_at_prompt(world.collective_timeout);
         let error = self
             .member
             .reduce_error

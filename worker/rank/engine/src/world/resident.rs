@@ -292,14 +292,15 @@ impl<P: Process> TrainingLoop<P> {
             GroupOperation::FindBadLink { .. } => SEARCH_TIMEOUT_FACTOR,
             _ => 1,
         };
-        let deadline = self.process.now() + world.collective_timeout * factor;
+        let timeout = world.collective_timeout * factor;
+        let deadline = self.process.now() + timeout;
         let started = self.resident().start_operation(operation);
         started.map_err(|error| rank_error(&error))?;
         let mut interruption = None;
         while interruption.is_none() && !self.resident().wait_for_operation(WATCH_INTERVAL) {
             if let Err(error) = links.watch() {
                 interruption = Some(self.close_on_error(&error));
-            } else if self.process.now() >= deadline {
+            } else if self.process.now() >= deadline && !self.process.was_at_prompt(timeout) {
                 let waiting_for = Vec::new();
                 let reason = Error::TimedOut { waiting_for }.to_string();
                 interruption = Some(self.on_group_failure(world, reason));

@@ -98,7 +98,7 @@ impl<P: Process> TrainingLoop<P> {
         let checkpoint_us = rank_timings().map(|timings| timings.checkpoint).max();
         let applied = Record::Applied(v1::StepApplied {
             step: report.step.0,
-            loss: metrics.remove("loss").unwrap_or_default(),
+            loss: metrics.remove("loss").unwrap_or(f64::NAN),
             metrics,
             samples_per_s: throughput(batch, wall),
             learning_rate: report.learning_rate,

@@ -1,0 +1,147 @@
+//! The coordinators and the workers of one local run.
+
+use std::net::{IpAddr, Ipv4Addr};
+use std::time::Duration;
+
+use muster_client::{Client, Options};
+use muster_program::input::SharedInput;
+use muster_program::node::Node;
+
+use super::{PROGRESS_FILE, Run};
+use crate::failure::Failure;
+use crate::local::access::worker_token;
+use crate::local::output::WORKER_NAME_PREFIX;
+use crate::local::tasks::{ServedCheckpoints, WorkerSettings};
+use crate::local::{ChildSpec, CoordinatorGroup, Supervisor, addresses, worker_spec};
+
+/// The timeout for requests to this run's coordinator. It is long because the coordinator may be
+/// restarting.
+const COORDINATOR_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The time that the job waits for more workers once it has the minimum number of ranks. A long
+/// wait is harmless, because all workers connect promptly unless one fails to start.
+const GATHER_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The time without a heartbeat after which a worker is considered dead. In a local run, such a
+/// worker is left over from an earlier run that had more workers. The worker exited with that run,
+/// and any orphaned ranks exit after 30 s.
+const FALLBACK_AFTER_MS: &str = "40000";
+
+impl Run<'_> {
+    /// Starts the coordinators. Returns their addresses, a client, and the workers to start.
+    pub(super) async fn start_coordinators(
+        &self,
+        supervisor: &mut Supervisor,
+    ) -> Result<(Vec<String>, Client, Vec<ChildSpec>), Failure> {
+        let host = match self.rendezvous {
+            Some(rendezvous) => rendezvous.host().await?,
+            None => Ipv4Addr::LOCALHOST.into(),
+        };
+        let group = self.coordinators(host);
+        let members = group.start(supervisor).await?;
+        let options = Options {
+            timeout: COORDINATOR_TIMEOUT,
+            advice: format!(
+                "its log is in {}; run the same command to resume from the last checkpoint",
+                self.folder.display()
+            ),
+            ..Options::default()
+        };
+        let client = tokio::select! {
+            client = group.connect(&members, options) => client?,
+            Some(failure) = supervisor.failure_rx.recv() => return Err(failure),
+        };
+        let join = addresses(&members);
+        let workers = self.worker_specs(&join, &client).await?;
+        Ok((join, client, workers))
+    }
+
+    async fn worker_specs(
+        &self,
+        join: &[String],
+        client: &Client,
+    ) -> Result<Vec<ChildSpec>, Failure> {
+        let mut specs = Vec::new();
+        let prefix = self
+            .rendezvous
+            .and_then(|rendezvous| rendezvous.worker_prefix.as_deref())
+            .unwrap_or_default();
+        let threads = self.threads.to_string();
+        for index in 0..self.workers {
+            let gpu = self.gpus.get(index as usize).map(u32::to_string);
+            let gpus = gpu.as_deref().unwrap_or("none");
+            let mut extra_arguments = vec!["--threads", &threads, "--gpus", gpus];
+            if self.shares_gpus {
+                extra_arguments.push("--share-gpus");
+            }
+            let name = format!("{prefix}{WORKER_NAME_PREFIX}{index}");
+            let token = worker_token(client, &name).await?;
+            let mut spec =
+                worker_spec(self.folder, &name, join, token.as_deref(), &extra_arguments)?;
+            spec.variables
+                .extend(self.node.map(Node::to_variable).transpose()?);
+            let file = self.folder.join(PROGRESS_FILE).display().to_string();
+            spec.variables
+                .push(("MUSTER_PROGRESS_FILE".to_owned(), file));
+            spec.variables
+                .extend(self.input.iter().flat_map(SharedInput::variables));
+            if self.rendezvous.is_none() {
+                let name = muster_worker::ONE_MACHINE_ENV_VAR.to_owned();
+                spec.variables.push((name, "1".to_owned()));
+            }
+            specs.push(spec);
+        }
+        Ok(specs)
+    }
+
+    /// Returns the worker settings for the other machines of a multi-machine run. They match this
+    /// machine's settings.
+    pub(super) fn worker_settings(&self, join: &[String]) -> WorkerSettings {
+        WorkerSettings {
+            job: self.request.job.spec.name.to_string(),
+            join: join.to_vec(),
+            slots: self.workers,
+            threads: self.threads,
+            has_gpus: !self.gpus.is_empty(),
+            task_gpus: self.task_gpus.clone(),
+            node: self.node.cloned(),
+            checkpoints: self
+                .served_checkpoints
+                .as_ref()
+                .map(ServedCheckpoints::access),
+        }
+    }
+
+    fn coordinators(&self, host: IpAddr) -> CoordinatorGroup {
+        let checkpoints = self.folder.join("checkpoints").display().to_string();
+        let detect_ms = self.detect_ms.to_string();
+        let gather = self
+            .rendezvous
+            .and_then(|rendezvous| rendezvous.last_call_timeout);
+        let gather_ms = gather.unwrap_or(GATHER_TIMEOUT).as_millis().to_string();
+        let arguments = [
+            "--checkpoints",
+            &checkpoints,
+            "--detect-ms",
+            &detect_ms,
+            "--gather-ms",
+            &gather_ms,
+            "--fallback-after-ms",
+            FALLBACK_AFTER_MS,
+            "--disk-reserve-mib=0",
+            "--no-compress-events",
+            "--dashboard",
+            "none",
+        ];
+        CoordinatorGroup {
+            folder: self.folder.to_owned(),
+            host,
+            num_members: self.coordinators,
+            port: 0,
+            is_secure: self
+                .rendezvous
+                .is_some_and(|rendezvous| rendezvous.is_secure),
+            arguments: arguments.map(str::to_owned).to_vec(),
+        }
+    }
+}

@@ -1,0 +1,126 @@
+//! Reads the job, the events and the output of a local run from its directory, without a coordinator.
+
+use std::fs::{self, File};
+use std::io::{BufRead as _, BufReader};
+use std::path::{Path, PathBuf};
+
+use muster_cluster::error_chain;
+use muster_cluster::ids::JobName;
+use muster_coordinator::{StoredJob, read_stored_job, read_stored_output};
+use muster_proto::{JobState, v1};
+use muster_storage::TemporaryFolder;
+use serde::de::IgnoredAny;
+
+use super::lock::is_in_use;
+use super::past_runs;
+use crate::arguments::state_folder;
+use crate::failure::Failure;
+
+/// A local run, whether or not it is running.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct StoredRun {
+    pub(crate) name: String,
+    pub(crate) folder: PathBuf,
+}
+
+impl StoredRun {
+    pub(crate) fn new(name: &str, folder: &Path) -> Self {
+        Self {
+            name: name.to_owned(),
+            folder: folder.to_owned(),
+        }
+    }
+
+    /// Returns the run with this name, or else the torchrun script.
+    pub(crate) fn find(name: &str, state: Option<&Path>) -> Option<Self> {
+        JobName::new(name).ok()?;
+        let state = std::path::absolute(state_folder(state).ok()?).ok()?;
+        let runs = ["train", "run"].map(|kind| Self::new(name, &state.join(kind).join(name)));
+        runs.into_iter().find(|run| !run.members().is_empty())
+    }
+
+    /// Returns all runs.
+    pub(crate) fn list(state: Option<&Path>) -> Vec<Self> {
+        let folders = past_runs::folders(state).into_iter();
+        folders
+            .filter_map(|folder| Self::find(folder.file_name()?.to_str()?, state))
+            .collect()
+    }
+
+    /// Returns the job as a restarted coordinator would report it.
+    pub(crate) fn read(&self) -> Result<StoredJob, Failure> {
+        let scratch = TemporaryFolder::new("muster-log-")?;
+        let job = read_stored_job(
+            &JobName::new(&self.name).map_err(|error| self.unreadable(&error))?,
+            &self.members(),
+            &self.folder.join("checkpoints"),
+            scratch.path(),
+            &muster_job::resolver(),
+        );
+        let job = job.map_err(|error| self.unreadable(&error))?;
+        let mut job = job.ok_or_else(|| past_runs::unknown_job_error(&self.name))?;
+        job.view.queue = None;
+        if job.view.outcome.is_none() && !is_in_use(&self.folder) {
+            job.view = v1::JobView {
+                state: JobState::Interrupted.to_string(),
+                reason: past_runs::KILLED_REASON.to_owned(),
+                world_size: 0,
+                ranks: Vec::new(),
+                standbys: Vec::new(),
+                rank_time: None,
+                ..job.view
+            };
+        }
+        Ok(job)
+    }
+
+    /// Iterates over the events, oldest first.
+    pub(crate) fn events(
+        &self,
+    ) -> Result<impl Iterator<Item = Result<v1::EventRecord, Failure>>, Failure> {
+        let file = format!("events/{}.jsonl", self.name);
+        let files = self.members().into_iter().map(|data| data.join(&file));
+        let longest = files.max_by_key(|path| path.metadata().map_or(0, |it| it.len()));
+        let file =
+            File::open(longest.unwrap_or_default()).map_err(|error| self.unreadable(&error))?;
+        let lines = BufReader::new(file).split(b'\n');
+        // Skip lines that a crash left truncated.
+        let is_truncated = |line: &Vec<u8>| serde_json::from_slice::<IgnoredAny>(line).is_err();
+        let lines = lines.filter(move |line| !line.as_ref().is_ok_and(is_truncated));
+        Ok((0..).zip(lines).map(|(seq, line)| {
+            let line = line.map_err(|error| self.unreadable(&error))?;
+            Ok(v1::EventRecord {
+                seq,
+                json: String::from_utf8_lossy(&line).into_owned(),
+            })
+        }))
+    }
+
+    /// Returns the stored output of the ranks, oldest first.
+    pub(crate) fn output(&self) -> Result<Vec<v1::LogRecord>, Failure> {
+        let mut lines = Vec::new();
+        for data in self.members() {
+            lines.extend(
+                read_stored_output(&data, &self.name).map_err(|error| self.unreadable(&error))?,
+            );
+        }
+        lines.sort_by_key(|line| line.seq);
+        lines.dedup_by_key(|line| line.seq);
+        Ok(lines)
+    }
+
+    /// Returns the data directories of the run's coordinators.
+    fn members(&self) -> Vec<PathBuf> {
+        let entries = fs::read_dir(&self.folder).into_iter().flatten().flatten();
+        let paths = entries.map(|entry| entry.path());
+        paths.filter(|path| path.join("events").is_dir()).collect()
+    }
+
+    fn unreadable(&self, error: &dyn std::error::Error) -> Failure {
+        let folder = self.folder.display();
+        Failure::bad_input(format!(
+            "cannot read the run in {folder}: {}",
+            error_chain(error)
+        ))
+    }
+}

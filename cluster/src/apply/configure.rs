@@ -1,0 +1,73 @@
+//! Applies the settings that a program has chosen, without starting it again. See ADR 59.
+
+use super::{CommandResult, Effect, Refusal};
+use crate::ids::{Generation, JobName};
+use crate::job::ProgramSettings;
+use crate::plan::segments;
+use crate::state::{ClusterState, Job};
+use crate::tree;
+
+impl Job {
+    /// Whether the job's world starts a `muster.Run` program from nothing, so that no state depends
+    /// on its number of shards or its seed. A rewind or a fork keeps those of its origin.
+    #[must_use]
+    pub fn is_configurable(&self) -> bool {
+        let spec = &self.spec;
+        let is_run = spec.is_program() && spec.restarts.is_none() && spec.groups().is_none();
+        let has_new_ranks = self.world.as_ref().is_some_and(|it| it.recovery.is_none());
+        is_run && has_new_ranks && self.manifests.is_empty() && self.branches.is_empty()
+    }
+}
+
+impl ClusterState {
+    pub(super) fn configure_program(
+        &mut self,
+        name: &JobName,
+        generation: Generation,
+        settings: ProgramSettings,
+    ) -> CommandResult {
+        let wall_ms = self.wall_clock.to_wall_ms(self.stamp_ms);
+        let job = self.job_mut(name)?;
+        let is_valid = job.generation == generation && job.is_configurable();
+        let Some(mut world) = job.world.clone().filter(|_| is_valid) else {
+            return Err(Refusal::Stale {
+                job: name.clone(),
+                command: "a program's settings",
+                actual: generation,
+                current: job.generation,
+            });
+        };
+        let spec = job.spec.clone().with_program_shards(settings.num_shards);
+        job.spec = spec.with_program_seed(&settings.seed.to_string());
+
+        // The ledger's hash covers this text, so it must never change.
+        let num_shards = job.spec.num_shards;
+        let mut reason = format!("the program uses shards={num_shards}");
+        if settings.seed != 0 {
+            reason += &format!(", seed={}", settings.seed);
+        }
+        let num_started = world.ranks.len();
+        world.ranks.truncate(num_shards as usize);
+        if world.ranks.len() < num_started {
+            reason += &format!(
+                "; using only {num_shards} of the {num_started} ranks, because each needs a shard"
+            );
+        }
+
+        let num_ranks = u32::try_from(world.ranks.len()).unwrap_or(u32::MAX);
+        let ranges = tree::split_evenly(num_shards, num_ranks).unwrap_or_default();
+        for (rank, shards) in world.ranks.iter_mut().zip(ranges) {
+            rank.shards = shards;
+        }
+        let workers = &job.spec.workers;
+        world.segments =
+            segments::initial(workers.redundancy, workers.partition, world.ranks.len());
+        world.generation = generation.next();
+        job.generation = world.generation;
+        // These were started with the previous settings.
+        job.standbys.clear();
+        let class = job.ledger.last().and_then(|entry| entry.class.clone());
+        job.enter_world(world, class, reason, wall_ms);
+        Ok(Effect::WorldStarted { job: name.clone() })
+    }
+}

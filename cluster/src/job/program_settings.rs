@@ -1,0 +1,96 @@
+//! The settings that a program chooses in its own code, and that its job records before the first
+//! step. See ADR 59.
+
+use super::spec::MAX_SHARDS;
+use super::table::identity;
+use super::{Affects, JobSpec, Table, source};
+
+/// The key with the number of shards.
+pub const SHARDS_PATH: &str = "train.logical_shards";
+
+/// The key that lets the program replace that number.
+pub const AUTO_SHARDS_PATH: &str = "train.auto_shards";
+
+/// The number of shards of a `muster.Run` that does not specify one.
+pub const DEFAULT_SHARDS: u32 = 8;
+
+/// The value in place of a seed that makes each process use the seed of its script.
+pub const SEED_OF_SCRIPT: &str = "script";
+
+/// The reason of a job whose program has succeeded without a training loop.
+pub const NO_TRAINING_REASON: &str = "the program exited without training";
+
+/// The settings that a program passes to `muster.Run`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ProgramSettings {
+    /// The number of logical shards.
+    pub num_shards: u32,
+    /// The seed of a run that has no `seed` argument.
+    pub seed: u32,
+}
+
+impl JobSpec {
+    /// Whether the program chooses the number of shards.
+    #[must_use]
+    pub fn has_auto_shards(&self) -> bool {
+        self.table().get(AUTO_SHARDS_PATH) == Some("true")
+    }
+
+    /// Returns the recorded seed, which is a number or [`SEED_OF_SCRIPT`].
+    #[must_use]
+    pub fn program_seed(&self) -> &str {
+        self.table().source_value(source::SEED).unwrap_or("0")
+    }
+
+    /// Returns the recorded settings.
+    #[must_use]
+    pub fn program_settings(&self) -> ProgramSettings {
+        ProgramSettings {
+            num_shards: self.num_shards,
+            seed: self.program_seed().parse().unwrap_or_default(),
+        }
+    }
+
+    /// Returns the job with a recorded seed.
+    #[must_use]
+    pub fn with_program_seed(mut self, seed: &str) -> Self {
+        let key = format!("{}{}", source::PREFIX, source::SEED);
+        self.work.table.set(&key, seed, Affects::Nothing);
+        self
+    }
+
+    /// Returns the job with the number of shards that its program has chosen, and with no more
+    /// ranks than that. The job is unchanged if the user has set the number, or if it is invalid.
+    #[must_use]
+    pub fn with_program_shards(mut self, num_shards: u32) -> Self {
+        if !self.has_auto_shards() || !(1..=MAX_SHARDS).contains(&num_shards) {
+            return self;
+        }
+        self.num_shards = num_shards;
+        self.workers.min = self.workers.min.min(num_shards);
+        self.workers.max = self.workers.max.min(num_shards);
+        self.work.table.set(SHARDS_PATH, num_shards, Affects::State);
+        self.work.identity = program_identity(&self.work.table);
+        self
+    }
+
+    /// Returns the job with the settings that its program has chosen in an `earlier` submission.
+    #[must_use]
+    pub fn continuing(mut self, earlier: &Table) -> Self {
+        if let Some(seed) = earlier.source_value(source::SEED) {
+            self = self.with_program_seed(seed);
+        }
+        match earlier.value(SHARDS_PATH) {
+            Ok(num_shards) => self.with_program_shards(num_shards),
+            Err(_) => self,
+        }
+    }
+}
+
+/// Returns the identity of a program's job.
+#[must_use]
+pub fn program_identity(table: &Table) -> String {
+    let settings = table.settings();
+    let texts = settings.iter().map(|(key, it)| (key, it.text.as_str()));
+    identity(&texts.collect())
+}

@@ -1,0 +1,76 @@
+//! The leader's answer to ranks whose programs do not have the job's settings. See ADR 59.
+
+use muster_cluster::command::{Command, OutcomeKind};
+use muster_cluster::job::ProgramSettings;
+use muster_cluster::job::program_settings::NO_TRAINING_REASON;
+use muster_cluster::state::{Job, Phase, World};
+
+use super::ProposalKind;
+use crate::ranks::WorldTracker;
+
+/// The state of a rank whose program has finished its start.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Started {
+    /// The program has the job's settings, and can no longer change them.
+    Ready,
+    Requesting(ProgramSettings),
+    ExitedWithoutTraining,
+}
+
+/// Returns the proposal that answers the requests of a world, once all of its programs have started.
+pub(super) fn answer(
+    job: &Job,
+    tracker: &WorldTracker,
+    world: &World,
+) -> Option<(ProposalKind, Command)> {
+    if tracker.settings_requests.is_empty()
+        || tracker.failure_reason.is_some()
+        || job.phase != Phase::Running
+    {
+        return None;
+    }
+    let ranks = world.ranks.iter().map(|rank| {
+        match tracker
+            .settings_requests
+            .get(&rank.process)
+            .map(|it| it.settings)
+        {
+            Some(Some(settings)) => Some(Started::Requesting(settings.into())),
+            Some(None) => Some(Started::ExitedWithoutTraining),
+            None => tracker.addresses.get(&rank.process).map(|_| Started::Ready),
+        }
+    });
+    let ranks: Vec<Started> = ranks.collect::<Option<_>>()?;
+    let name = job.spec.name.clone();
+    let generation = job.generation;
+    let first = *ranks.first()?;
+    let have_all_exited = ranks.iter().all(|it| *it == Started::ExitedWithoutTraining);
+    let outcome = if have_all_exited {
+        job.outcome_at_checkpoint(OutcomeKind::Completed, NO_TRAINING_REASON.to_owned())
+    } else if ranks.contains(&Started::ExitedWithoutTraining) {
+        let reason = "the program trains on some ranks, but has exited on others; every rank must \
+             call run.steps";
+        job.failed(reason.to_owned(), None)
+    } else if !job.is_configurable() || first != Started::Ready && ranks.contains(&Started::Ready) {
+        let reason = "the ranks have different seeds or numbers of shards; pass the same values to \
+             muster.Run on every rank";
+        job.failed(reason.to_owned(), None)
+    } else {
+        let settings = match first {
+            Started::Requesting(settings) => settings,
+            _ => job.spec.program_settings(),
+        };
+        let command = Command::ConfigureProgram {
+            job: name.clone(),
+            generation,
+            settings,
+        };
+        return Some((ProposalKind::Plan(name), command));
+    };
+    let command = Command::Finish {
+        job: name.clone(),
+        generation,
+        outcome,
+    };
+    Some((ProposalKind::Finish(name), command))
+}

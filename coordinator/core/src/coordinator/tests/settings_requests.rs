@@ -1,0 +1,73 @@
+//! Programs that choose their job's number of shards and its seed.
+
+use super::*;
+
+/// Starts a program on two workers. Neither rank is ready yet.
+fn start_program() -> (Harness, [(Session, v1::RankKey); 2]) {
+    let mut harness = Harness::new();
+    let sessions = ["a", "b"].map(|name| harness.hello(name, 1, Vec::new()));
+    let mut submission = submission();
+    submission.draft += "[train]\nauto_shards = true\n[program]\ncommand = train\n";
+    harness.request(1, Command::submit(submission));
+    harness.advance(3_000, &sessions);
+    let ranks = sessions.map(|session| {
+        let assignment = harness.take_assignment(session).unwrap();
+        assert!(assignment.is_configurable);
+        (session, assignment.key())
+    });
+    (harness, ranks)
+}
+
+fn request(num_shards: u32, seed: u32) -> Report {
+    let settings = Some(v1::ProgramSettings { num_shards, seed });
+    Report::SettingsRequest(v1::SettingsRequest { settings })
+}
+
+#[test]
+fn same_processes_get_the_first_ranks_settings_and_the_log_keeps_them() {
+    let (mut harness, [(a, first), (b, second)]) = start_program();
+    harness.report(a, &first, request(6, 42));
+    assert_eq!(harness.take_assignment(a), None);
+    harness.report(b, &second, request(6, 43));
+    for (session, key) in [(a, &first), (b, &second)] {
+        let assignment = harness.take_assignment(session).unwrap();
+        assert_eq!(
+            assignment.key(),
+            v1::RankKey {
+                generation: 2,
+                ..key.clone()
+            }
+        );
+        let spec = convert::job_from_proto(assignment.job_spec.unwrap()).unwrap();
+        assert_eq!((spec.num_shards, spec.program_seed()), (6, "42"));
+    }
+    let jobs = harness.coordinator.state().jobs.clone();
+    assert_eq!(harness.restart().coordinator.state().jobs, jobs);
+}
+
+#[test]
+fn rank_without_a_shard_leaves_the_job() {
+    let (mut harness, ranks) = start_program();
+    for (session, key) in &ranks {
+        harness.report(*session, key, request(1, 0));
+    }
+    assert_eq!(harness.take_assignment(ranks[0].0).unwrap().num_ranks(), 1);
+    let sent = harness.take_sent(ranks[1].0);
+    assert!(
+        sent.iter()
+            .any(|message| matches!(message, ToWorker::End(_))),
+        "{sent:?}"
+    );
+}
+
+#[test]
+fn job_completes_only_if_every_program_exits_without_training() {
+    let exited = || Report::SettingsRequest(v1::SettingsRequest::default());
+    for (other, expected) in [(exited(), "completed"), (request(4, 0), "failed")] {
+        let (mut harness, [(a, first), (b, second)]) = start_program();
+        harness.report(a, &first, exited());
+        assert_eq!(harness.coordinator.job_view(JOB).unwrap().outcome, None);
+        harness.report(b, &second, other);
+        assert_eq!(harness.coordinator.job_view(JOB).unwrap().state, expected);
+    }
+}

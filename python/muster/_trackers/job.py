@@ -1,0 +1,33 @@
+"""The job on whose behalf this process opens a tracker."""
+
+import os
+
+from muster._host.launcher import starts_as_first_rank
+
+
+class Job:
+    """The identity of the job, and this process's role in it."""
+
+    def __init__(self) -> None:
+        self._is_first: bool | None = None
+
+    @property
+    def name(self) -> str:
+        """The job's name with a random id. A fork, a rewind and ``--fresh`` change that id. Empty outside a job."""
+        return os.environ.get("MUSTER_PROGRAM_RUN_ID", "")
+
+    @property
+    def is_first(self) -> bool:
+        """Whether this process writes to the job's run. Two processes must not do so at once."""
+        return starts_as_first_rank() if self._is_first is None else self._is_first
+
+    @is_first.setter
+    def is_first(self, is_first: bool) -> None:
+        self._is_first = is_first
+
+    def run_key(self, number: int) -> str:
+        """Return the name for a run that the program opens after ``number`` others."""
+        return f"{self.name}-{number + 1}" if number else self.name
+
+
+JOB = Job()

@@ -1,0 +1,92 @@
+"""Makes ``wandb.init`` continue the job's run."""
+
+import hashlib
+import json
+import os
+from collections.abc import Callable
+from contextlib import suppress
+from functools import wraps
+from typing import Any
+
+from muster._host.launcher import state_folder
+from muster._internals import others
+from muster._trackers.job import JOB
+
+# The arguments, settings and variables with which the user chooses the run.
+_CHOOSING_ARGUMENTS = ("id", "fork_from", "resume_from")
+_CHOOSING_SETTINGS = ("run_id", "fork_from", "resume_from")
+_CHOOSING_VARIABLES = ("WANDB_RUN_ID", "WANDB_SWEEP_ID", "WANDB_FORK_FROM", "WANDB_RESUME_FROM")
+
+# The arguments that another process needs to find the run.
+_LOCATING_ARGUMENTS = ("entity", "project", "dir", "mode")
+
+_ID_LENGTH = 16
+
+
+def patch(wandb: Any) -> None:
+    """Patch the module. A folder of logs with the same name can be imported too, and is left alone."""
+    if hasattr(wandb, "init"):
+        init, log = others.wandb_patches(wandb)
+        runs = _Runs(wandb)
+        init.wrap(runs.with_id)
+        log.wrap(runs.with_implicit_init)
+
+
+class _Runs:
+    """The runs that this process has opened."""
+
+    def __init__(self, wandb: Any) -> None:
+        self._wandb = wandb
+        self._ids: set[str] = set()
+        self._location_file = state_folder() / ".trackers" / JOB.name
+
+    def with_id(self, original: Callable[..., Any]) -> Callable[..., Any]:
+        @wraps(original)
+        def init(*args: Any, **kwargs: Any) -> Any:
+            if not JOB.is_first or _has_chosen_run(kwargs):
+                return original(*args, **kwargs)
+            run_id = hashlib.sha256(JOB.run_key(len(self._ids)).encode()).hexdigest()[:_ID_LENGTH]
+            options = {**kwargs, "id": run_id, "resume": "allow"}
+            if options.get("allow_val_change") is None:
+                # An extended run has another number of epochs.
+                options["allow_val_change"] = True
+            run = original(*args, **options)
+            if not self._ids:
+                self._save_location(kwargs)
+            self._ids.add(run.id)
+            return run
+
+        return init
+
+    def with_implicit_init(self, original: Callable[..., Any]) -> Callable[..., Any]:
+        """Open the run in a process that has become the first rank after the script's call of ``init``."""
+
+        @wraps(original)
+        def log(*args: Any, **kwargs: Any) -> Any:
+            if self._wandb.run is None and JOB.is_first and not self._ids and self._location_file.exists():
+                self._wandb.init(**json.loads(self._location_file.read_text()))
+            run = self._wandb.run
+            return run.log(*args, **kwargs) if run else original(*args, **kwargs)
+
+        return log
+
+    def _save_location(self, kwargs: dict[str, Any]) -> None:
+        location = {name: str(kwargs[name]) for name in _LOCATING_ARGUMENTS if kwargs.get(name)}
+        partial = self._location_file.with_name(f"{JOB.name}.partial")
+        # Without the file, the script has to call `init` from `run.on_first`.
+        with suppress(OSError):
+            partial.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            partial.write_text(json.dumps(location))
+            partial.replace(self._location_file)
+
+
+def _has_chosen_run(kwargs: dict[str, Any]) -> bool:
+    settings = kwargs.get("settings") or {}
+    if not isinstance(settings, dict):
+        settings = {name: getattr(settings, name, None) for name in _CHOOSING_SETTINGS}
+    return (
+        any(map(kwargs.get, _CHOOSING_ARGUMENTS))
+        or any(map(settings.get, _CHOOSING_SETTINGS))
+        or any(map(os.environ.get, _CHOOSING_VARIABLES))
+        or (kwargs.get("resume") or os.environ.get("WANDB_RESUME") or "allow") != "allow"
+    )

@@ -1,0 +1,119 @@
+//! A program between its hello and its first step, when it may still choose the job's settings.
+
+use std::path::Path;
+
+use muster_cluster::job::program_settings::SEED_OF_SCRIPT;
+use muster_cluster::job::spec::MAX_SHARDS;
+use muster_cluster::job::{JobSpec, ProgramSettings};
+use muster_trainer::Error;
+
+use super::process::{Process, seed_variable};
+use super::wire::Hello;
+use crate::jobs::ProgramSpec;
+
+/// The variable that tells a program that the user has not passed `--shards`.
+pub const DEFAULT_SHARDS_ENV_VAR: &str = "MUSTER_DEFAULT_SHARDS";
+
+/// The circumstances in which a program starts.
+#[derive(Clone, Copy, Debug)]
+pub struct StartOptions<'a> {
+    /// The executable to run as the keeper, the process that supervises the program.
+    pub binary: &'a Path,
+    /// Whether the program starts as the first rank.
+    pub is_rank_zero: bool,
+    /// Whether the job has no state yet, so that the program may choose its settings.
+    pub is_configurable: bool,
+}
+
+/// A program that has built its model, and waits at the start of its loop.
+#[derive(Debug)]
+pub struct StartedProgram {
+    pub(super) process: Process,
+    pub(super) hello: Hello,
+    pub(super) is_rank_zero: bool,
+}
+
+impl StartedProgram {
+    /// Starts a program and waits for its loop. Returns `None` if it exits successfully instead.
+    ///
+    /// # Errors
+    /// Returns an error if the program fails.
+    pub fn start(
+        spec: &JobSpec,
+        program: &ProgramSpec,
+        options: StartOptions<'_>,
+    ) -> Result<Option<Self>, Error> {
+        let mut process = Process::new(program, options.binary)?;
+        process.settings = variables(spec, options.is_configurable);
+        let is_rank_zero = options.is_rank_zero;
+        let hello = process.launch_and_wait_for_hello(is_rank_zero)?;
+        Ok(hello.map(|hello| Self {
+            process,
+            hello,
+            is_rank_zero,
+        }))
+    }
+
+    /// Returns the settings that the program chooses for the job. Returns `None` if it has to choose
+    /// the number of shards, but its package is too old for that.
+    #[must_use]
+    pub fn settings(&self, spec: &JobSpec) -> Option<ProgramSettings> {
+        let mut settings = spec.program_settings();
+        settings.seed = self.hello.seed.unwrap_or(settings.seed);
+        if spec.has_auto_shards() {
+            settings.num_shards = self.hello.num_shards?;
+        }
+        Some(settings)
+    }
+
+    /// Makes the program and its later restarts use the settings that the job has recorded.
+    pub(super) fn with_settings_of(mut self, spec: &JobSpec) -> Result<Self, Error> {
+        let recorded = spec.program_settings();
+        let own = self.settings(spec).unwrap_or(recorded);
+        if own.num_shards > MAX_SHARDS {
+            return Err(Error::Incompatible(format!(
+                "the program has shards={}, but the limit is {MAX_SHARDS}",
+                own.num_shards
+            )));
+        }
+        if self.hello.has_explicit_shards && own.num_shards != recorded.num_shards {
+            return Err(Error::Incompatible(format!(
+                "the program has shards={}, but the job started with {1}; pass --shards {1} to \
+                 continue it, or start over with --fresh",
+                own.num_shards, recorded.num_shards
+            )));
+        }
+        self.process.settings = variables(spec, false);
+        if own.seed != recorded.seed {
+            tracing::warn!(
+                "this rank's script has the seed {}; starting it again to train with the first \
+                 rank's seed, {}",
+                own.seed,
+                recorded.seed
+            );
+            self.process.kill()?;
+            self.hello = self.process.relaunch(self.is_rank_zero)?;
+        }
+        Ok(self)
+    }
+}
+
+/// Returns the variables with the job's settings. A program needs them before it connects: the seed
+/// orders its samples, and an Accelerate script derives its schedule from the number of shards.
+fn variables(spec: &JobSpec, is_configurable: bool) -> Vec<(String, String)> {
+    let seed = if is_configurable {
+        SEED_OF_SCRIPT
+    } else {
+        spec.program_seed()
+    };
+    let (name, number) = if is_configurable && spec.has_auto_shards() {
+        ("MUSTER_PROGRAM_MAX_RANKS", spec.workers.max)
+    } else {
+        ("MUSTER_NUM_SHARDS", spec.num_shards)
+    };
+    let mut variables = vec![seed_variable(seed), (name.to_owned(), number.to_string())];
+    if spec.has_auto_shards() {
+        variables.push((DEFAULT_SHARDS_ENV_VAR.to_owned(), "1".to_owned()));
+    }
+    variables
+}

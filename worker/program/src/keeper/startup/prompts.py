@@ -1,0 +1,175 @@
+"""Makes ``input()`` and ``breakpoint()`` work in a local run. ``input.rs`` has the launcher's side.
+
+Only the first rank reads. It adds each answer to a file in the launcher's memory, where the other ranks and restarted
+processes find it. It locks that file while it waits, which suspends the watchdogs.
+"""
+
+import builtins
+import os
+import sys
+import time
+
+from .imports import when_imported
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from typing import Any
+
+_INPUT = os.environ.get("MUSTER_RANK_INPUT", "")
+_ANSWERS = os.environ.get("MUSTER_RANK_PROMPTS", "")
+# Set for the children of a process that has the input. They inherit it, or have been given another.
+_CHILD_VARIABLE = "MUSTER_PROGRAM_HAS_INPUT"
+_PROMPT_END = "\x1b]133;B\x07"
+_POLL_INTERVAL_S = 0.05
+# The time after which a rank stops waiting for an answer, unless the first rank is at a prompt.
+_PATIENCE_S = 60
+
+_read_line = builtins.input
+_is_first = os.environ.get("MUSTER_IS_FIRST") == "1"
+_is_installed = False
+_is_at_prompt = False
+_has_skipped_breakpoint = False
+# The position of the program, and the number of times that it has shown each prompt there.
+_position = os.environ.get("TORCHELASTIC_RESTART_COUNT", "")
+_counts: "dict[str, int]" = {}
+
+
+def install() -> None:
+    """Does nothing unless the launcher shares its input, and the command has not redirected that of this process."""
+    global _is_installed
+    if not _INPUT or _CHILD_VARIABLE in os.environ or not (_is_input(_INPUT) or _is_input(os.devnull)):
+        return
+    os.environ[_CHILD_VARIABLE] = "1"
+    _is_installed = True
+    vars(builtins)["input"] = _input
+    when_imported("pdb", _patch_debugger)
+    if _is_first:
+        _attach_input()
+
+
+def follow_run(step: int, is_first: bool) -> None:
+    """Records the step of a ``muster.Run``, and whether this process is its first rank now."""
+    global _is_first, _position
+    if is_first and not _is_first and _is_installed:
+        _attach_input()
+    _is_first = is_first
+    position = "step " + str(step)
+    if position != _position:
+        _position = position
+        _counts.clear()
+
+
+def _is_input(path: str) -> bool:
+    try:
+        return os.path.samestat(os.fstat(0), os.stat(path))
+    except OSError:
+        return False
+
+
+def _attach_input() -> None:
+    if not _is_input(_INPUT):
+        try:
+            descriptor = os.open(_INPUT, os.O_RDONLY | os.O_NOCTTY | os.O_NONBLOCK)
+        except OSError:
+            return
+        os.set_blocking(descriptor, True)
+        os.dup2(descriptor, 0)
+        os.close(descriptor)
+    if os.isatty(0):
+        read = sys.stdin.readline
+        vars(sys.stdin)["readline"] = lambda *size: read(*size) if _is_at_prompt else _ask("", lambda: read(*size))
+
+
+def _at_prompt(function: "Callable[[], Any]") -> "Any":
+    """Calls a function that waits for the user."""
+    import fcntl
+
+    global _is_at_prompt
+    if _is_at_prompt:
+        return function()
+    with open(_ANSWERS, "a") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        _is_at_prompt = True
+        try:
+            return function()
+        finally:
+            _is_at_prompt = False
+            file.write("\n")
+
+
+def _ask(prompt: str, read: "Callable[[], str]") -> str:
+    # Only complete lines reach the launcher.
+    print(prompt + _PROMPT_END, flush=True)
+    return str(_at_prompt(read))
+
+
+def _input(prompt: object = "") -> str:
+    """Replaces ``input``."""
+    import json
+
+    text = str(prompt)
+    if sys.stdin is not sys.__stdin__:
+        return _read_line(text)
+    if _is_at_prompt:
+        # The commands of a debugger are for this process alone.
+        return _ask(text, _read_line)
+    _counts[text] = _counts.get(text, 0) + 1
+    key = json.dumps([_position, text, _counts[text]])
+    answer = _find_answer(key)
+    if answer is None and _is_first:
+        try:
+            answer = json.dumps(_ask(text, _read_line))
+        except EOFError:
+            answer = "null"
+        with open(_ANSWERS, "a") as file:
+            file.write(key + answer + "\n")
+    line = json.loads(answer or _wait_for_answer(key))
+    if line is None:
+        raise EOFError("EOF when reading a line")
+    return str(line)
+
+
+def _find_answer(key: str) -> "str | None":
+    with open(_ANSWERS) as file:
+        return next((line[len(key) :] for line in file if line.startswith(key) and line.endswith("\n")), None)
+
+
+def _wait_for_answer(key: str) -> str:
+    deadline = time.monotonic() + _PATIENCE_S
+    while time.monotonic() < deadline:
+        answer = _find_answer(key)
+        if answer:
+            return answer
+        if _is_first_rank_at_prompt():
+            deadline = time.monotonic() + _PATIENCE_S
+        time.sleep(_POLL_INTERVAL_S)
+    raise EOFError("only the first rank reads standard input, and it has not called input() with this prompt")
+
+
+def _is_first_rank_at_prompt() -> bool:
+    import fcntl
+
+    with open(_ANSWERS) as file:
+        try:
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return True
+    return False
+
+
+def _patch_debugger(pdb: "Any") -> None:
+    interact = pdb.Pdb.interaction
+
+    def interaction(debugger: "Any", *args: object, **kwargs: object) -> None:
+        global _has_skipped_breakpoint
+        # A remote debugger has an input of its own.
+        if _is_first or not debugger.use_rawinput:
+            _at_prompt(lambda: interact(debugger, *args, **kwargs))
+            return
+        if not _has_skipped_breakpoint:
+            _has_skipped_breakpoint = True
+            print("note: only the first rank stops at breakpoints; to stop at all of them, pass --nproc 1", flush=True)
+        debugger.set_continue()
+
+    pdb.Pdb.interaction = interaction

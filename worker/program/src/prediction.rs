@@ -1,0 +1,214 @@
+//! Predicts from a command's code whether it trains with `muster.Run`.
+//!
+//! Such a program and a torchrun script need different GPUs and variables from their first line on,
+//! so the launcher must choose before it starts one. The running program confirms the choice or
+//! corrects it. See ADR 59.
+
+mod python;
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use crate::keeper::imports::words;
+
+/// The limits of the search.
+const MAX_FILES: usize = 2000;
+const MAX_FILE_BYTES: u64 = 1 << 20;
+
+/// The names with which a script finds its position under torchrun.
+const RANK_VARIABLES: [&str; 2] = ["RANK", "WORLD_SIZE"];
+
+/// The functions that need those variables.
+const GROUP_FUNCTIONS: [&str; 3] = ["init_process_group", "init_device_mesh", "init_distributed"];
+
+/// The kind of program that a command probably runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Prediction {
+    /// The program trains with `muster.Run` or an adapter.
+    Run,
+    /// The same, but it may read torchrun's variables first, and then act as a torchrun script.
+    RunAfterReadingRank,
+    /// Any other program.
+    Script,
+}
+
+/// Reads the scripts that a command names, and the modules in `folder` and `python_path` that they
+/// import.
+#[must_use]
+pub fn predict(command: &[String], folder: &Path, python_path: &[PathBuf]) -> Prediction {
+    if command.iter().any(|word| word == "--help" || word == "-h") {
+        return Prediction::Script;
+    }
+    let mut search = Search::default();
+    search.roots.extend([folder.to_owned(), folder.join("src")]);
+    search
+        .roots
+        .extend(python_path.iter().map(|path| folder.join(path)));
+    search.read_command(command, folder);
+    while let Some(path) = search.pending.pop() {
+        search.read_file(&path);
+    }
+    if !search.trains || search.is_distributed {
+        Prediction::Script
+    } else if search.reads_rank {
+        Prediction::RunAfterReadingRank
+    } else {
+        Prediction::Run
+    }
+}
+
+#[derive(Default)]
+struct Search {
+    /// The folders that may have a module or a script.
+    roots: BTreeSet<PathBuf>,
+    /// The files that the command or a shell script names.
+    scripts: BTreeSet<PathBuf>,
+    found: BTreeSet<PathBuf>,
+    pending: Vec<PathBuf>,
+    /// Whether some code creates a run.
+    trains: bool,
+    /// Whether some code mentions torchrun's variables before that.
+    reads_rank: bool,
+    /// Whether some code cannot do without them.
+    is_distributed: bool,
+}
+
+impl Search {
+    fn read_command(&mut self, command: &[String], folder: &Path) {
+        // The program may be the console script of a project that is installed in editable mode.
+        let path = std::env::var_os("PATH").unwrap_or_default();
+        let mut programs =
+            std::env::split_paths(&path).filter_map(|it| Some(it.join(command.first()?)));
+        if let Some(program) = programs.find(|it| it.is_file()) {
+            self.add_script(&program);
+        }
+        for word in command {
+            self.add_script(&folder.join(word));
+        }
+        self.read_shell(&command.join(" "));
+        for pair in command.windows(2).filter(|pair| pair[0] == "-c") {
+            self.read_python(&pair[1], &folder.join("-c"));
+        }
+    }
+
+    fn read_file(&mut self, path: &Path) {
+        let bytes = fs::read(path).unwrap_or_default();
+        let text = String::from_utf8_lossy(&bytes);
+        let text = text.trim_start_matches('\u{feff}');
+        let interpreter = text.lines().next().filter(|line| line.starts_with("#!"));
+        let extension = path.extension().unwrap_or_default();
+        if extension == "py" || interpreter.is_some_and(|line| line.contains("python")) {
+            self.read_python(text, path);
+        } else if extension == "sh" || interpreter.is_some() {
+            self.read_shell(text);
+        }
+    }
+
+    /// Follows each word that names a script or a module. Variables are not expanded.
+    fn read_shell(&mut self, text: &str) {
+        let lines = text
+            .lines()
+            .filter(|line| !line.trim_start().starts_with('#'));
+        let is_separator = |c: char| c.is_whitespace() || "\"'`;|&()<>={}\\".contains(c);
+        let mut previous = "";
+        for word in lines
+            .flat_map(|line| line.split(is_separator))
+            .filter(|it| !it.is_empty())
+        {
+            self.reads_rank |= RANK_VARIABLES.contains(&word.trim_start_matches('$'));
+            // As in Hydra's `trainer._target_=muster.lightning.Trainer`.
+            self.trains |= python::is_adapter(word);
+            // The variable in `$DIR/train.py` usually holds the folder of a script.
+            let after_variable = word
+                .split_once('/')
+                .filter(|_| word.starts_with(['$', '/']));
+            for root in self.roots.clone() {
+                match previous {
+                    "cd" if root.join(word).is_dir() => {
+                        self.roots.extend(root.join(word).canonicalize());
+                    }
+                    "-m" => self.add_module(&root, &format!("{word}.__main__")),
+                    _ => {
+                        self.add_script(&root.join(word));
+                        if let Some((_, name)) = after_variable {
+                            self.add_script(&root.join(name));
+                        }
+                    }
+                }
+            }
+            previous = word;
+        }
+    }
+
+    fn read_python(&mut self, source: &str, path: &Path) {
+        let statements = python::statements(source);
+        let imports = Vec::from_iter(statements.iter().flat_map(python::imports));
+        let run_position = python::run_position(&statements, &imports);
+        let mentions = |names: &[&str], statements: &[python::Statement]| {
+            let mut all = statements.iter().flat_map(|it| words(&it.text));
+            all.any(|word| names.contains(&word))
+        };
+        let before_run = &statements[..run_position.unwrap_or(statements.len())];
+        let reads_rank = mentions(&RANK_VARIABLES, before_run);
+        self.trains |= run_position.is_some();
+        self.reads_rank |= reads_rank;
+        // An evaluation script may import its model from the file that trains it.
+        let only_reads_rank = reads_rank && run_position.is_none() && self.scripts.contains(path);
+        self.is_distributed |= only_reads_rank || mentions(&GROUP_FUNCTIONS, &statements);
+
+        for name in imports.iter().filter(|name| !python::is_from_muster(name)) {
+            let module = name.trim_start_matches('.');
+            let roots = match name.len() - module.len() {
+                0 => self.roots.clone(),
+                level => path
+                    .ancestors()
+                    .nth(level)
+                    .map(Path::to_owned)
+                    .into_iter()
+                    .collect(),
+            };
+            for root in roots {
+                self.add_module(&root, module);
+            }
+        }
+    }
+
+    fn add_script(&mut self, path: &Path) {
+        let may_be_code = path
+            .extension()
+            .is_none_or(|it| it == "py" || it == "sh" || it == "bash");
+        if may_be_code && let Some(path) = self.add_file(path) {
+            self.roots.extend(path.parent().map(Path::to_owned));
+            self.scripts.insert(path);
+        }
+    }
+
+    /// Adds the files that importing a dotted name runs.
+    fn add_module(&mut self, root: &Path, module: &str) {
+        let mut path = root.to_owned();
+        for part in module.split('.') {
+            path.push(part);
+            self.add_file(&path.join("__init__.py"));
+            self.add_file(&path.with_extension("py"));
+        }
+    }
+
+    /// Returns the real path of a file if it is new. Installed packages are not searched.
+    fn add_file(&mut self, path: &Path) -> Option<PathBuf> {
+        let metadata = path.metadata().ok()?;
+        let path = path.canonicalize().ok()?;
+        let is_searched = metadata.is_file()
+            && (1..=MAX_FILE_BYTES).contains(&metadata.len())
+            && self.found.len() < MAX_FILES
+            && !path.to_string_lossy().contains("-packages/");
+        if !is_searched || !self.found.insert(path.clone()) {
+            return None;
+        }
+        self.pending.push(path.clone());
+        Some(path)
+    }
+}
+
+#[cfg(test)]
+mod tests;
