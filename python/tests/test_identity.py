@@ -48,7 +48,8 @@ def train(data=None, count=2, stop_at=None, base_seed=0, model_seed=0, lr=0.1, d
     model = nn.Sequential(base, nn.Dropout(dropout), nn.Linear(4, 1))
     model[2].bias.data += bias
     optimizer = torch.optim.SGD(model[2].parameters(), lr)
-    run = muster.Run(model, optimizer, shards=2)
+    # A job keeps the seed of its first start, whatever the script sets later.
+    run = muster.Run(model, optimizer, shards=2, seed=0)
     data = Rows() if data is None else data
     options = {} if isinstance(data, DataLoader | muster.Stream) else {"batch_size": 4}
     with captured_warnings() as run.warnings:

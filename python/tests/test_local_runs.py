@@ -6,7 +6,9 @@ import pty
 import select
 import shutil
 import signal
+import subprocess
 import sys
+from contextlib import suppress
 
 import pytest
 from everyday_case import EverydayCase
@@ -94,7 +96,7 @@ class MessageTest(EverydayCase):
         self.assertEqual((output.count("Traceback"), output.count("cannot be multiplied")), (1, 1), output)
         self.assertRegex(output, r"train failed at step 3: .*\(train.py, line 25\)")
         self.assertIn("muster replay train --step 3 --pdb\n", output)
-        self.assertIn("cannot be multiplied", self.muster("replay", "train", "--step=3", code=1))
+        self.assertIn("cannot be multiplied", self.muster("replay", "train", "--step=3", code=2))
         self.assertEqual(self.events("finished")[0]["failed_step"], 3)
 
     def test_gradient_that_is_not_finite_has_one_step_number(self):
@@ -115,7 +117,11 @@ class MessageTest(EverydayCase):
         launcher.process.send_signal(signal.SIGINT)
         launcher.wait_until(lambda: "and discard steps 1 to 2" in launcher.read())
         # Signals in quick succession count as one.
-        launcher.wait_until(lambda: launcher.process.send_signal(signal.SIGINT) or "discarded" in launcher.read())
+        for _ in range(TIMEOUT_S):
+            launcher.process.send_signal(signal.SIGINT)
+            with suppress(subprocess.TimeoutExpired):
+                launcher.process.wait(1)
+                break
         self.assertIn("discarded steps 1 to 2; there is no checkpoint", launcher.read())
 
     def test_run_ends_if_its_state_folder_is_deleted(self):
@@ -156,6 +162,16 @@ class FinishedRunTest(EverydayCase):
         self.muster("rm", "--yes", "a", "b")
         self.assertEqual(list(folder.iterdir()), [folder / "notes.txt"])
         self.assertEqual(list(self.directory.glob("state/*/[ab]")), [])
+
+    def test_rm_leaves_another_projects_run_with_the_same_name(self):
+        self.write()
+        self.start()
+        other = self.directory.with_name(self.directory.name + "-other")
+        other.mkdir()
+        self.addCleanup(shutil.rmtree, other)
+        for arguments in (["run", "--name=train", "--", "true"], ["rm", "--yes", "train"]):
+            subprocess.run([MUSTER, *arguments], cwd=other, env=self.environment, check=True, timeout=TIMEOUT_S)
+        self.assertEqual(list(self.directory.glob("state/*/train")), [self.directory / "state/train/train"])
 
     def test_train_points_to_run(self):
         self.assertIn("run `muster run train.py`", self.muster("train", "train.py", code=2))

@@ -19,7 +19,7 @@ from loops import (
     train,
     two_layers,
 )
-from muster._random import seed_if_unseeded
+from muster._host.seeds import seed_unseeded_generators
 from torch import nn, optim
 
 
@@ -191,5 +191,5 @@ class StateTest(unittest.TestCase):
 
     def test_unseeded_program_seeds_cuda_before_it_starts(self):
         with mock.patch("torch.initial_seed", return_value=1 << 50), mock.patch("torch.cuda.manual_seed_all") as seed:
-            seed_if_unseeded()
+            seed_unseeded_generators()
         seed.assert_called_with(0)

@@ -15,6 +15,7 @@ use super::lock::is_in_use;
 use super::past_runs;
 use crate::arguments::state_folder;
 use crate::failure::Failure;
+use crate::project::claim::Claim;
 
 /// A local run, whether or not it is running.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,10 +34,19 @@ impl StoredRun {
 
     /// Returns the run with this name, or else the torchrun script.
     pub(crate) fn find(name: &str, state: Option<&Path>) -> Option<Self> {
-        JobName::new(name).ok()?;
         let state = std::path::absolute(state_folder(state).ok()?).ok()?;
-        let runs = ["train", "run"].map(|kind| Self::new(name, &state.join(kind).join(name)));
-        runs.into_iter().find(|run| !run.members().is_empty())
+        let mut kinds = ["train", "run"].into_iter();
+        kinds.find_map(|kind| Self::find_in(&state.join(kind), name))
+    }
+
+    pub(crate) fn find_in(runs_dir: &Path, name: &str) -> Option<Self> {
+        JobName::new(name).ok()?;
+        Some(Self::new(name, &runs_dir.join(name))).filter(|run| !run.members().is_empty())
+    }
+
+    /// Returns the folder from which the run was started.
+    pub(crate) fn project_folder(&self) -> Option<PathBuf> {
+        Claim::read(&self.folder).map(|(claim, _)| claim.project.folder)
     }
 
     /// Returns all runs.

@@ -81,6 +81,11 @@ impl Candidates {
         self.holder.is_none() && self.aliased.is_empty()
     }
 
+    /// Whether one of the jobs belongs to the project in the current directory.
+    pub(crate) fn has_own_job(&self) -> bool {
+        self.own_job().is_some() || self.holder.as_ref().and_then(distance).is_some()
+    }
+
     fn add_alias(&mut self, name: &str, stored: &str, source: &Source) {
         if source.get(ALIAS).is_some_and(|alias| alias == name)
             && self.aliased.iter().all(|(known, _)| known != stored)

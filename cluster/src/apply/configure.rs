@@ -2,7 +2,7 @@
 
 use super::{CommandResult, Effect, Refusal};
 use crate::ids::{Generation, JobName};
-use crate::job::ProgramSettings;
+use crate::job::{ProgramSettings, source};
 use crate::plan::segments;
 use crate::state::{ClusterState, Job};
 use crate::tree;
@@ -15,7 +15,11 @@ impl Job {
         let spec = &self.spec;
         let is_run = spec.is_program() && spec.restarts.is_none() && spec.groups().is_none();
         let has_new_ranks = self.world.as_ref().is_some_and(|it| it.recovery.is_none());
-        is_run && has_new_ranks && self.manifests.is_empty() && self.branches.is_empty()
+        // A fresh start keeps the records of branches, but not their seed.
+        let is_fresh = self.previous_checkpoints.is_some()
+            || spec.table().source_value(source::SEED).is_none();
+        let is_branch = !self.branches.is_empty() && !is_fresh;
+        is_run && has_new_ranks && self.manifests.is_empty() && !is_branch
     }
 }
 

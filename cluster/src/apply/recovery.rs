@@ -63,7 +63,8 @@ impl ClusterState {
             job.adopt_checkpoints(found);
             return Ok(Effect::Registered);
         }
-        let has_other_settings = !found.settings.changed(job.spec.table()).is_empty();
+        let spec = job.spec.clone().continuing(&found.settings);
+        let has_other_settings = !found.settings.changed(spec.table()).is_empty();
         job.adopt_checkpoints(found);
         let reason = adopted(job.committed_step().0);
         if job.outcome().is_some() {

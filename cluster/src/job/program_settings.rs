@@ -54,8 +54,7 @@ impl JobSpec {
     /// Returns the job with a recorded seed.
     #[must_use]
     pub fn with_program_seed(mut self, seed: &str) -> Self {
-        let key = format!("{}{}", source::PREFIX, source::SEED);
-        self.work.table.set(&key, seed, Affects::Nothing);
+        self.work.table.set(&seed_key(), seed, Affects::Nothing);
         self
     }
 
@@ -77,6 +76,7 @@ impl JobSpec {
     /// Returns the job with the settings that its program has chosen in an `earlier` submission.
     #[must_use]
     pub fn continuing(mut self, earlier: &Table) -> Self {
+        self.work.table.remove(&seed_key());
         if let Some(seed) = earlier.source_value(source::SEED) {
             self = self.with_program_seed(seed);
         }
@@ -85,6 +85,10 @@ impl JobSpec {
             Err(_) => self,
         }
     }
+}
+
+fn seed_key() -> String {
+    format!("{}{}", source::PREFIX, source::SEED)
 }
 
 /// Returns the identity of a program's job.

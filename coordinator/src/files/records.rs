@@ -217,7 +217,7 @@ impl Records {
             found.settings.restore_variables(spec.table());
             let stamp_ms = submission.found.as_ref().map(|it| it.provenance.stamp_ms);
             let is_usable = found.provenance.owner == spec.owner
-                && found.settings.can_resume_with(spec.table())
+                && found.is_resumable_by(spec)
                 && Some(found.provenance.stamp_ms) > stamp_ms;
             if !is_usable {
                 continue;

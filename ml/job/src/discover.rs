@@ -52,6 +52,7 @@ pub(crate) fn resumable_checkpoints(
         project.file_name().and_then(|name| name.to_str()) == Some(spec.name.as_str());
     if found.is_none() && is_named_after_project && folder.starts_with(project) {
         found = checkpoint::newest(folder, None, |description| {
+            let spec = spec.clone().continuing(&description.settings);
             description.manifest.identity == spec.work.identity
                 && description.job.user().is_none_or(|user| user == owner)
         })?;

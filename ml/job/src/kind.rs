@@ -69,26 +69,29 @@ fn resolve(submission: &Submission, existing: Option<&JobSpec>) -> Result<JobSpe
     Ok(with_program_settings(spec, submission, existing))
 }
 
-/// Gives a resumed program the number of shards and the seed that its job has recorded.
+/// Gives a resumed program the number of shards and the seed that its job has recorded. Imported
+/// checkpoints bring their own.
 fn with_program_settings(
-    mut spec: JobSpec,
+    spec: JobSpec,
     submission: &Submission,
     existing: Option<&JobSpec>,
 ) -> JobSpec {
-    // A rewind or a fork is submitted with the settings of its origin.
-    if !spec.is_program() || submission.branch.is_some() {
+    if !spec.is_program() {
         return spec;
     }
-    let found = submission.found.as_ref().map(|found| &found.settings);
-    let earlier = Vec::from_iter(found.into_iter().chain(existing.map(JobSpec::table)));
-    if earlier.is_empty() && spec.groups().is_some() {
+    if submission.branch.is_some() {
+        // A rewind or a fork keeps the seed of its origin, even if that is the default.
+        let seed = spec.program_seed().to_owned();
+        return spec.with_program_seed(&seed);
+    }
+    match existing {
+        Some(existing) => spec.continuing(existing.table()),
         // Replica groups start their programs too late to have a number recorded.
-        return spec.with_program_seed(job::program_settings::SEED_OF_SCRIPT);
+        None if spec.groups().is_some() => {
+            spec.with_program_seed(job::program_settings::SEED_OF_SCRIPT)
+        }
+        None => spec,
     }
-    for table in earlier {
-        spec = spec.continuing(table);
-    }
-    spec
 }
 
 /// Adds the skipped steps that a resumed job had, if any. Its original command does not name those

@@ -20,7 +20,7 @@ _loop_seed: int | None = None
 
 def seed_unseeded_generators() -> None:
     """Seed with 0 what the program has not seeded, so that all ranks get the same initial weights and file order."""
-    # PyTorch's default seed has 53 random bits. A seed chosen by the user is assumed to fit in 32.
+    # PyTorch's default seed has 64 random bits. A seed chosen by the user is assumed to fit in 32.
     if torch.initial_seed() > _MAX_SEED:
         torch.default_generator.manual_seed(0)
         # CUDA seeds itself randomly on initialization. This call is deferred until then, and does not initialize CUDA.

@@ -104,6 +104,11 @@ def wandb_patches(wandb: object) -> tuple[Patch, Patch]:
     return _WANDB.patch("init", of=wandb), _WANDB.patch("log", of=wandb)
 
 
+def wandb_config_patch(wandb: object) -> Patch:
+    """Return the patch for the method that refuses a new value in a run's configuration."""
+    return _WANDB.patch("_sanitize", of=_WANDB.get(wandb, "Config"))
+
+
 def mlflow_patch(module: object, method: str) -> Patch:
     """Return the patch for a method of ``MlflowClient``, given the module ``mlflow.tracking.client``."""
     return _MLFLOW.patch(method, of=_MLFLOW.get(module, "MlflowClient"))

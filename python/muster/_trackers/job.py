@@ -1,6 +1,9 @@
 """The job on whose behalf this process opens a tracker."""
 
 import os
+import re
+import sys
+from pathlib import Path
 
 from muster._host.launcher import starts_as_first_rank
 
@@ -27,7 +30,9 @@ class Job:
 
     def run_key(self, number: int) -> str:
         """Return the name for a run that the program opens after ``number`` others."""
-        return f"{self.name}-{number + 1}" if number else self.name
+        # A shell script may run several programs.
+        script = re.sub(r"\W", "_", Path(sys.argv[0]).stem)
+        return f"{self.name}/{script}/{number + 1}"
 
 
 JOB = Job()

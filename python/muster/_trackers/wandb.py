@@ -30,6 +30,7 @@ def patch(wandb: Any) -> None:
         runs = _Runs(wandb)
         init.wrap(runs.with_id)
         log.wrap(runs.with_implicit_init)
+        others.wandb_config_patch(wandb).wrap(runs.with_changeable_values)
 
 
 class _Runs:
@@ -46,17 +47,24 @@ class _Runs:
             if not JOB.is_first or _has_chosen_run(kwargs):
                 return original(*args, **kwargs)
             run_id = hashlib.sha256(JOB.run_key(len(self._ids)).encode()).hexdigest()[:_ID_LENGTH]
-            options = {**kwargs, "id": run_id, "resume": "allow"}
-            if options.get("allow_val_change") is None:
-                # An extended run has another number of epochs.
-                options["allow_val_change"] = True
-            run = original(*args, **options)
+            run = original(*args, **{**kwargs, "id": run_id, "resume": "allow"})
             if not self._ids:
                 self._save_location(kwargs)
             self._ids.add(run.id)
             return run
 
         return init
+
+    def with_changeable_values(self, original: Callable[..., Any]) -> Callable[..., Any]:
+        """Let the script change the configuration of a continued run. An extended one has another number of epochs."""
+
+        @wraps(original)
+        def check(config: object, key: str, val: object, allow_val_change: bool | None = None) -> Any:
+            run = self._wandb.run
+            is_continued = run is not None and run.id in self._ids and run.resumed
+            return original(config, key, val, allow_val_change or is_continued or None)
+
+        return check
 
     def with_implicit_init(self, original: Callable[..., Any]) -> Callable[..., Any]:
         """Open the run in a process that has become the first rank after the script's call of ``init``."""

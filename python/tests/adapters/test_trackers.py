@@ -52,7 +52,7 @@ class TrackerTest(ReplayCase):
     def test_fork_gets_a_new_run_and_a_chosen_id_is_kept(self):
         self.start("plain", 2, WANDB_RUN_ID="chosen")
         self.assertEqual(self.runs()[1], {"chosen"})
-        self.muster("fork", "train", "other", "--step=1", "--from-start", "--detect-ms=20000")
+        self.muster("fork", "train", "other", "--step=1", "--from-start", "--same-outputs", "--detect-ms=20000")
         self.assertEqual([len(runs) for runs in self.runs()], [2, 2, 2])
 
     @pytest.mark.full

@@ -53,7 +53,8 @@ def warm_python(*modules):
         )
     atexit.register(server.communicate)
     atexit.register(server.kill)
-    assert server.stdout.readline() == b"ready\n", "the server could not import torch"
+    # A module may print something when it is imported.
+    assert b"ready\n" in server.stdout, "the server could not import its modules"
 
     client = shlex.join([sys.executable, "-I", "-S", str(_HERE / "client.py"), address])
     command = folder / "python"

@@ -416,7 +416,11 @@ impl ProgramTrainer {
             resident.on_exit(left.is_some());
         }
         let point = left.as_ref().and_then(|request| request.status.left);
-        match (self.process.classify_exit(), left) {
+        let exit = match left {
+            Some(_) => self.process.classify_exit_after_loop(),
+            None => self.process.classify_exit(),
+        };
+        match (exit, left) {
             (Ok(Exit::Killed), _) => CallError::Killed,
             (Ok(Exit::Succeeded), Some(request)) => CallError::Left(Box::new(request)),
             (Ok(Exit::Succeeded), None) => CallError::Other(Error::Incompatible(

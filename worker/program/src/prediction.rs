@@ -27,9 +27,7 @@ const GROUP_FUNCTIONS: [&str; 3] = ["init_process_group", "init_device_mesh", "i
 pub enum Prediction {
     /// The program trains with `muster.Run` or an adapter.
     Run,
-    /// The same, but it may read torchrun's variables first, and then act as a torchrun script.
-    RunAfterReadingRank,
-    /// Any other program.
+    /// Any other program, or one that may need torchrun's variables before it creates its run.
     Script,
 }
 
@@ -49,10 +47,8 @@ pub fn predict(command: &[String], folder: &Path, python_path: &[PathBuf]) -> Pr
     while let Some(path) = search.pending.pop() {
         search.read_file(&path);
     }
-    if !search.trains || search.is_distributed {
+    if !search.trains || search.needs_torchrun {
         Prediction::Script
-    } else if search.reads_rank {
-        Prediction::RunAfterReadingRank
     } else {
         Prediction::Run
     }
@@ -68,10 +64,8 @@ struct Search {
     pending: Vec<PathBuf>,
     /// Whether some code creates a run.
     trains: bool,
-    /// Whether some code mentions torchrun's variables before that.
-    reads_rank: bool,
-    /// Whether some code cannot do without them.
-    is_distributed: bool,
+    /// Whether some code may read torchrun's variables before that.
+    needs_torchrun: bool,
 }
 
 impl Search {
@@ -116,7 +110,7 @@ impl Search {
             .flat_map(|line| line.split(is_separator))
             .filter(|it| !it.is_empty())
         {
-            self.reads_rank |= RANK_VARIABLES.contains(&word.trim_start_matches('$'));
+            self.needs_torchrun |= RANK_VARIABLES.contains(&word.trim_start_matches('$'));
             // As in Hydra's `trainer._target_=muster.lightning.Trainer`.
             self.trains |= python::is_adapter(word);
             // The variable in `$DIR/train.py` usually holds the folder of a script.
@@ -150,12 +144,13 @@ impl Search {
             all.any(|word| names.contains(&word))
         };
         let before_run = &statements[..run_position.unwrap_or(statements.len())];
-        let reads_rank = mentions(&RANK_VARIABLES, before_run);
         self.trains |= run_position.is_some();
-        self.reads_rank |= reads_rank;
+        self.needs_torchrun |= mentions(&RANK_VARIABLES, before_run);
+        self.needs_torchrun |= mentions(&GROUP_FUNCTIONS, &statements);
         // An evaluation script may import its model from the file that trains it.
-        let only_reads_rank = reads_rank && run_position.is_none() && self.scripts.contains(path);
-        self.is_distributed |= only_reads_rank || mentions(&GROUP_FUNCTIONS, &statements);
+        if run_position.is_none() && self.scripts.contains(path) {
+            self.needs_torchrun |= imports.iter().any(|name| python::is_stock_trainer(name));
+        }
 
         for name in imports.iter().filter(|name| !python::is_from_muster(name)) {
             let module = name.trim_start_matches('.');

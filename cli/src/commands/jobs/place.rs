@@ -37,6 +37,11 @@ impl JobPlace {
         ReadArguments::from(self.cluster.clone()).has_explicit_coordinator()
     }
 
+    /// Whether there is a long-running cluster, and the user has not excluded it.
+    pub(crate) fn has_cluster(&self) -> Result<bool, Failure> {
+        Ok(self.client()?.is_some())
+    }
+
     /// Returns a client for the long-running cluster, if there is one.
     pub(super) fn client(&self) -> Result<Option<Client>, Failure> {
         if self.local {
@@ -48,15 +53,7 @@ impl JobPlace {
     /// Returns the local run that a name means in this project. A cluster's job takes precedence,
     /// except over a run in progress.
     pub(crate) async fn find_local_run(&self, name: &str) -> Result<Option<StoredRun>, Failure> {
-        let run = state_folder(self.state()).ok().and_then(|state| {
-            let all =
-                ["train", "run"].map(|kind| Candidates::of_local_runs(name, &state.join(kind)));
-            let candidates = all
-                .into_iter()
-                .find(|it| !it.is_empty())
-                .unwrap_or_default();
-            StoredRun::find(&candidates.choose(name), self.state())
-        });
+        let run = self.choose_local_run(name);
         let Some(run) = run else {
             let has_local_runs = || !StoredRun::list(self.state()).is_empty();
             let has_no_cluster = || ReadArguments::from(self.cluster.clone()).has_no_cluster();
@@ -72,6 +69,16 @@ impl JobPlace {
             Some(client) if Box::pin(is_on_cluster(name, &client)).await? => Ok(None),
             _ => Ok(Some(run)),
         }
+    }
+
+    /// Prefers this project's run, and then one with checkpoints to a torchrun script.
+    fn choose_local_run(&self, name: &str) -> Option<StoredRun> {
+        let state = std::path::absolute(state_folder(self.state()).ok()?).ok()?;
+        let folders = ["train", "run"].map(|kind| state.join(kind));
+        let mut all = folders.map(|folder| (Candidates::of_local_runs(name, &folder), folder));
+        all.sort_by_key(|(candidates, _)| !candidates.has_own_job());
+        all.iter()
+            .find_map(|(candidates, folder)| StoredRun::find_in(folder, &candidates.choose(name)))
     }
 
     /// Divides names into local runs and the names of a cluster's jobs.

@@ -79,10 +79,19 @@ impl Rm {
             .map(lock_for_removal)
             .collect::<Result<Vec<_>, _>>()?;
         let measured = runs.iter().cloned().map(LocalFiles::measure);
-        let measured = measured.collect::<Result<Vec<_>, _>>()?;
+        let measured = measured
+            .collect::<Result<Vec<_>, _>>()
+            .map_err(|mut failure| {
+                failure.text += "\nto remove it anyway, delete that folder";
+                failure
+            })?;
         let mut remaining = StoredRun::list(self.place.state());
         remaining.retain(|run| !runs.contains(run));
-        for reader in remaining.into_iter().flat_map(LocalFiles::measure) {
+        let warn = |failure: &Failure| eprint_line(&format!("warning: {}", failure.text));
+        let readers = remaining
+            .into_iter()
+            .flat_map(|run| LocalFiles::measure(run).inspect_err(warn));
+        for reader in readers {
             if let Some(needed) = measured.iter().find(|files| reader.needs(files)) {
                 return Err(Failure::bad_input(format!(
                     "job {} needs the checkpoints of job {}; remove both, or let it finish first",
@@ -94,16 +103,23 @@ impl Rm {
             jobs: measured.iter().map(|it| it.disk_use.clone()).collect(),
             ..v1::DiskUseReply::default()
         };
+        let current = std::env::current_dir().unwrap_or_default();
+        for run in runs {
+            if let Some(folder) = run.project_folder().filter(|it| !current.starts_with(it)) {
+                eprint_line(&format!(
+                    "job {} belongs to the project in {}",
+                    run.name,
+                    folder.display()
+                ));
+            }
+        }
+        let first_starts = Vec::from_iter(runs.iter().filter_map(first_start_of));
         let summary = self.confirm_plan(&plan, "local run")?;
         for files in measured {
             plan.leftovers.extend(files.delete(self.include_newer)?);
         }
-        // A program that was started twice has also left the log of its first start.
-        for run in runs {
-            let first_start = StoredRun::find(&run.name, self.place.state());
-            if let Some(first_start) = first_start.filter(|it| it != run)
-                && let Ok(_lock) = lock_for_removal(&first_start)
-            {
+        for first_start in first_starts {
+            if let Ok(_lock) = lock_for_removal(&first_start) {
                 muster_storage::deletion::delete_all(&first_start.folder)?;
             }
         }
@@ -207,6 +223,13 @@ impl Rm {
         }
         Ok(())
     }
+}
+
+/// Returns the log that a program has left if it was first started as a torchrun script.
+fn first_start_of(run: &StoredRun) -> Option<StoredRun> {
+    let scripts = run.folder.parent()?.with_file_name("run");
+    let script = StoredRun::find_in(&scripts, &run.name)?;
+    (script != *run && script.project_folder() == run.project_folder()).then_some(script)
 }
 
 fn print_plan(plan: &v1::DiskUseReply) {

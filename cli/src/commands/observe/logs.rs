@@ -50,7 +50,13 @@ impl Logs {
             (false, None, false) => Contents::Merged,
             (false, rank, is_json) => Contents::Output { rank, is_json },
         };
-        let local = Box::pin(self.place.find_local_run(&self.job)).await?;
+        // A program that asks a cluster about a job must not get a local run with the same name.
+        let is_for_cluster = (self.json || self.events) && self.place.has_cluster()?;
+        let local = if is_for_cluster {
+            None
+        } else {
+            Box::pin(self.place.find_local_run(&self.job)).await?
+        };
         if let Some(run) = local
             .as_ref()
             .filter(|run| !is_in_use(&run.folder) || self.place.is_explicit())

@@ -127,6 +127,7 @@ impl Job {
         found: FoundCheckpoints,
         from_step: Step,
     ) {
+        self.spec = self.spec.clone().continuing(&found.settings);
         self.record_imported_steps(&found, from_step);
         let FoundCheckpoints {
             settings,
@@ -150,12 +151,15 @@ impl Job {
 
 impl FoundCheckpoints {
     /// Returns whether a job can resume from these checkpoints, possibly with different settings.
-    pub(super) fn is_resumable_by(&self, spec: &JobSpec) -> bool {
+    #[must_use]
+    pub fn is_resumable_by(&self, spec: &JobSpec) -> bool {
+        let spec = spec.clone().continuing(&self.settings);
         self.settings.can_resume_with(spec.table())
     }
 
     /// Returns whether running `spec` from the start would reproduce these checkpoints bit for bit.
     fn matches_identity(&self, spec: &JobSpec) -> bool {
+        let spec = spec.clone().continuing(&self.settings);
         let newest = self.manifests.last();
         newest.is_some_and(|newest| newest.identity == spec.work.identity)
     }

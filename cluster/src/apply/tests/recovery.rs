@@ -1,6 +1,7 @@
 //! Tests of job ids, of whose checkpoints a job resumes from, and of adopting lost checkpoints.
 
 mod branches;
+mod program_settings;
 mod removal;
 mod revisions;
 

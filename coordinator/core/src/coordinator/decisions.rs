@@ -276,7 +276,8 @@ impl Coordinator {
                 proposals.push((ProposalKind::Recover(name.clone()), command));
                 continue;
             }
-            proposals.extend(settings_requests::answer(job, tracker, world));
+            let progress = self.progress.get(name).map(AsRef::as_ref);
+            proposals.extend(settings_requests::answer(job, tracker, world, progress));
             let committed = job.latest_manifest().map(|manifest| manifest.step);
             if let Some(manifest) = tracker.manifest(job, committed) {
                 let command = Command::CommitManifest {

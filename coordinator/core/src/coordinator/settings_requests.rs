@@ -6,6 +6,7 @@ use muster_cluster::job::program_settings::NO_TRAINING_REASON;
 use muster_cluster::state::{Job, Phase, World};
 
 use super::ProposalKind;
+use crate::job_progress::JobProgress;
 use crate::ranks::WorldTracker;
 
 /// The state of a rank whose program has finished its start.
@@ -22,6 +23,7 @@ pub(super) fn answer(
     job: &Job,
     tracker: &WorldTracker,
     world: &World,
+    progress: Option<&JobProgress>,
 ) -> Option<(ProposalKind, Command)> {
     if tracker.settings_requests.is_empty()
         || tracker.failure_reason.is_some()
@@ -45,7 +47,12 @@ pub(super) fn answer(
     let generation = job.generation;
     let first = *ranks.first()?;
     let have_all_exited = ranks.iter().all(|it| *it == Started::ExitedWithoutTraining);
-    let outcome = if have_all_exited {
+    let has_trained = progress.is_some_and(|it| it.steps_run > 0);
+    let outcome = if have_all_exited && has_trained {
+        let reason = "the program was restarted after a failure, but then exited without training; \
+             it must call run.steps on every start";
+        job.failed(reason.to_owned(), None)
+    } else if have_all_exited {
         job.outcome_at_checkpoint(OutcomeKind::Completed, NO_TRAINING_REASON.to_owned())
     } else if ranks.contains(&Started::ExitedWithoutTraining) {
         let reason = "the program trains on some ranks, but has exited on others; every rank must \

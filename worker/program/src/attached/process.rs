@@ -117,7 +117,7 @@ pub(crate) fn seed_variable(seed: &str) -> (String, String) {
 pub fn no_step_error() -> Error {
     Error::Incompatible(
         "the program exited without running a step: with shards, it must train in `for step \
-         in muster.Run(...).steps(...)`; otherwise run it without --shards"
+         in muster.Run(...).steps(...)`; otherwise run it without --shards, and with --torchrun"
             .to_owned(),
     )
 }
@@ -309,6 +309,17 @@ impl Process {
                 .and_then(|()| self.wait_for_exit()),
             Err(_) => Err(io::ErrorKind::BrokenPipe.into()),
         };
+        self.classify(exit_reason)
+    }
+
+    /// Like [`Self::classify_exit`], for a program that has reported leaving its loop. Its wrapper
+    /// may go on to other commands.
+    pub(super) fn classify_exit_after_loop(&mut self) -> Result<Exit, Error> {
+        let exit_reason = self.wait_for_exit();
+        self.classify(exit_reason)
+    }
+
+    fn classify(&mut self, exit_reason: io::Result<ExitReason>) -> Result<Exit, Error> {
         match exit_reason {
             Ok(ExitReason::Signal(signal)) if self.try_count_restart(signal) => Ok(Exit::Killed),
             Ok(ExitReason::Code(0)) => Ok(Exit::Succeeded),

@@ -46,7 +46,7 @@ def install(c10d: Any, path: str) -> None:
         def wrapper(*args: Any, **kwargs: Any) -> Any:
             with contextlib.suppress(Exception):
                 probe.start()
-                record_exit()
+                record_exit(*args[:1])
             return function(*args, **kwargs)
 
         return wrapper
@@ -57,10 +57,14 @@ def install(c10d: Any, path: str) -> None:
         setattr(c10d, name, starting(getattr(c10d, name)))
 
 
-def record_exit() -> None:
-    """Makes the keeper judge this process instead of its wrapper. A parent that has spawned it judges it itself."""
-    if sys.modules["multiprocessing"].parent_process() is None:
-        sys.modules["_muster_startup"].exits.record_as("training")
+def record_exit(url: object) -> None:
+    """Makes the keeper judge this process instead of its shell, if it joins the job's process group.
+
+    An inference server has a group of its own, and a Python parent judges its children itself.
+    """
+    exits = sys.modules["_muster_startup"].exits
+    if url == "env://" and exits.is_outermost_python():
+        exits.record_as("training")
 
 
 def main_frames() -> list[FrameType]:

@@ -12,6 +12,22 @@ const ADAPTERS: [&str; 6] = [
     "trl",
 ];
 
+/// The packages and the classes that become distributed if they find torchrun's variables.
+const FRAMEWORKS: [&str; 5] = [
+    "accelerate",
+    "lightning",
+    "lightning_fabric",
+    "pytorch_lightning",
+    "transformers",
+];
+const STOCK_TRAINERS: [&str; 5] = [
+    "Accelerator",
+    "Fabric",
+    "PartialState",
+    "Seq2SeqTrainer",
+    "Trainer",
+];
+
 /// A simple statement, or the header of a block.
 pub(super) struct Statement {
     /// The code, on one line. Comments and strings of more than one word are left out.
@@ -95,6 +111,14 @@ pub(super) fn is_adapter(name: &str) -> bool {
             .split('.')
             .nth(1)
             .is_some_and(|it| ADAPTERS.contains(&it))
+}
+
+pub(super) fn is_stock_trainer(name: &str) -> bool {
+    let mut parts = name.split('.');
+    parts.next().is_some_and(|it| FRAMEWORKS.contains(&it))
+        && parts
+            .next_back()
+            .is_some_and(|it| STOCK_TRAINERS.contains(&it))
 }
 
 /// Joins continuation lines, and removes comments and the strings that cannot be names.

@@ -1,6 +1,6 @@
 //! Tests of the prediction, on small projects.
 
-use super::Prediction::{Run, RunAfterReadingRank, Script};
+use super::Prediction::{Run, Script};
 use super::*;
 
 const LOOP: &str = "import muster, torch\nrun = muster.Run(model)\n";
@@ -36,10 +36,7 @@ fn script_is_judged_by_its_code_and_not_by_its_comments() {
             "import muster\nmuster.Run(x)\nprint(os.environ.get('RANK'))",
             Run,
         ),
-        (
-            "import muster\nos.getenv('RANK')\nmuster.Run(x)",
-            RunAfterReadingRank,
-        ),
+        ("import muster\nos.getenv('RANK')\nmuster.Run(x)", Script),
         (
             "import muster\nif ddp:\n  dist.init_process_group()\nmuster.Run(x)",
             Script,
@@ -75,6 +72,10 @@ fn wrappers_and_imports_are_followed() {
         ("lib/shared.py", LOOP),
         ("tool", "#!/usr/bin/env python3\nfrom net.fit import main"),
         ("evaluate.py", "import shared\nos.environ['RANK']"),
+        (
+            "sample.py",
+            "import shared\nfrom accelerate import PartialState",
+        ),
         ("other.sh", "# python jobs/train.py\nsh other.sh"),
     ];
     for (command, expected) in [
@@ -89,6 +90,7 @@ fn wrappers_and_imports_are_followed() {
         (&["./tool"], Run),
         (&["python", "jobs/train.py", "--help"], Script),
         (&["python", "evaluate.py"], Script),
+        (&["python", "sample.py"], Script),
         (&["sh", "other.sh"], Script),
     ] {
         assert_eq!(predict_in(&files, command), expected, "{command:?}");

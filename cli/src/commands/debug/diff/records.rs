@@ -72,7 +72,14 @@ pub(super) fn first_divergence([a, b]: &[Records; 2]) -> Option<Divergence> {
     };
     a.steps.iter().find_map(|(&step, left)| {
         let right = b.steps.get(&step)?;
-        let numbers = |it: &StepRecord| [it.loss, it.grad_norm].map(f64::to_bits);
+        // A loss that was not logged is NaN.
+        let have_losses = !left.loss.is_nan() && !right.loss.is_nan();
+        let numbers = |it: &StepRecord| {
+            (
+                have_losses.then_some(it.loss.to_bits()),
+                it.grad_norm.to_bits(),
+            )
+        };
         let gradient = differ(left.gradient.as_ref(), right.gradient.as_ref());
         let kind = if differ(left.samples.as_ref(), right.samples.as_ref()) == Some(true) {
             Kind::SampleIndices

@@ -27,7 +27,7 @@ pub(super) struct ProgramOptions {
     /// Start the program with torchrun's variables, although its code imports muster.Run or an
     /// adapter
     #[arg(long, conflicts_with_all = ["shards", "group_size"])]
-    torchrun: bool,
+    pub(super) torchrun: bool,
     #[command(flatten)]
     groups: GroupFlags,
     /// Restart a torchrun script whose ranks have waited this long (5m) for a stuck rank; "off"

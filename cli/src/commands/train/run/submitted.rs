@@ -115,7 +115,7 @@ impl CommandOptions {
         let mut keys = job.set.iter().filter_map(|it| it.split('=').next());
         !keys.any(|key| deciding_keys.contains(&key.trim()))
             && self.program.hang_timeout.is_none()
-            && self.program.predict(command, Path::new(".")) != Prediction::Script
+            && self.program.predict(command, Path::new(".")) == Prediction::Run
     }
 
     fn overrides(&self) -> Vec<Override> {

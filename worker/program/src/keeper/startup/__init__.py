@@ -12,17 +12,21 @@ import os
 from . import exits, prompts
 from .imports import when_imported
 
-__all__ = ["exits", "prepare_process", "prompts", "when_imported"]
+__all__ = ["exits", "prepare_process", "prompts", "seed_generators", "when_imported"]
 
-# Set for the children of the program's own process, which must not all draw the same random numbers.
+# Set for the children of a process with PyTorch, which must not all draw the same random numbers. A launcher has none.
 _CHILD_VARIABLE = "MUSTER_PROGRAM_SEEDED"
 
 
-def prepare_process(is_before_script: bool) -> None:
+def prepare_process() -> None:
     """Runs once in each process."""
+    exits.note_outermost_python()
     prompts.install()
-    if is_before_script and "MUSTER_PROGRAM_SEED" in os.environ and _CHILD_VARIABLE not in os.environ:
-        # The ranks of a `muster.Run` must prepare the same data, even if the script sets no seed.
-        os.environ[_CHILD_VARIABLE] = "1"
+
+
+def seed_generators() -> None:
+    """Makes the ranks of a ``muster.Run`` prepare the same data, even if the script sets no seed."""
+    if "MUSTER_PROGRAM_SEED" in os.environ and _CHILD_VARIABLE not in os.environ:
+        when_imported("torch", lambda _: os.environ.setdefault(_CHILD_VARIABLE, "1"))
         for name in ("random", "numpy.random"):
             when_imported(name, lambda module: module.seed(0))

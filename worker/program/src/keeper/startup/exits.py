@@ -15,13 +15,30 @@ _RECORD_BYTES = 64
 _STATUS_OFFSET = 8
 _MAP_FIXED = 0x10
 
+# The variables with the ids of two ancestors, or of the process itself.
+_OUTERMOST_VARIABLE = "MUSTER_PROGRAM_PYTHON_PID"
+_TRAINING_VARIABLE = "MUSTER_PROGRAM_TRAINING_PID"
+
 # The file of each process that has a record. A forked child inherits the entry of its parent.
 _paths: "dict[int, str]" = {}
+
+
+def note_outermost_python() -> None:
+    """Tells this process's descendants that another Python has started them."""
+    os.environ.setdefault(_OUTERMOST_VARIABLE, str(os.getpid()))
+
+
+def is_outermost_python() -> bool:
+    """Returns whether no other Python process of the program has started this one."""
+    return os.environ.get(_OUTERMOST_VARIABLE) == str(os.getpid())
 
 
 def record_as(role: str) -> None:
     """Makes this process the ``"training"`` one, or a ``"starting"`` one, which counts until a process trains."""
     pid = os.getpid()
+    if role == "training" and os.environ.setdefault(_TRAINING_VARIABLE, str(pid)) != str(pid):
+        # The training process may end its own children as it likes.
+        return
     try:
         if pid not in _paths:
             _paths[pid] = _create_record(pid)

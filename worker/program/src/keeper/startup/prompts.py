@@ -18,8 +18,6 @@ if TYPE_CHECKING:
 
 _INPUT = os.environ.get("MUSTER_RANK_INPUT", "")
 _ANSWERS = os.environ.get("MUSTER_RANK_PROMPTS", "")
-# Set for the children of a process that has the input. They inherit it, or have been given another.
-_CHILD_VARIABLE = "MUSTER_PROGRAM_HAS_INPUT"
 _PROMPT_END = "\x1b]133;B\x07"
 _POLL_INTERVAL_S = 0.05
 # The time after which a rank stops waiting for an answer, unless the first rank is at a prompt.
@@ -38,22 +36,20 @@ _counts: "dict[str, int]" = {}
 def install() -> None:
     """Does nothing unless the launcher shares its input, and the command has not redirected that of this process."""
     global _is_installed
-    if not _INPUT or _CHILD_VARIABLE in os.environ or not (_is_input(_INPUT) or _is_input(os.devnull)):
+    if not _INPUT or not (_is_input(_INPUT) or _is_input(os.devnull)):
         return
-    os.environ[_CHILD_VARIABLE] = "1"
     _is_installed = True
     vars(builtins)["input"] = _input
     when_imported("pdb", _patch_debugger)
-    if _is_first:
-        _attach_input()
+    _watch_terminal_reads()
 
 
 def follow_run(step: int, is_first: bool) -> None:
     """Records the step of a ``muster.Run``, and whether this process is its first rank now."""
     global _is_first, _position
-    if is_first and not _is_first and _is_installed:
-        _attach_input()
-    _is_first = is_first
+    if is_first != _is_first:
+        _is_first = is_first
+        attach_input()
     position = "step " + str(step)
     if position != _position:
         _position = position
@@ -67,15 +63,21 @@ def _is_input(path: str) -> bool:
         return False
 
 
-def _attach_input() -> None:
-    if not _is_input(_INPUT):
-        try:
-            descriptor = os.open(_INPUT, os.O_RDONLY | os.O_NOCTTY | os.O_NONBLOCK)
-        except OSError:
-            return
-        os.set_blocking(descriptor, True)
-        os.dup2(descriptor, 0)
-        os.close(descriptor)
+def attach_input() -> None:
+    """Gives the launcher's input to a first rank that was started without it."""
+    if not _is_installed or not _is_first or _is_input(_INPUT):
+        return
+    try:
+        descriptor = os.open(_INPUT, os.O_RDONLY | os.O_NOCTTY | os.O_NONBLOCK)
+    except OSError:
+        return
+    os.set_blocking(descriptor, True)
+    os.dup2(descriptor, 0)
+    os.close(descriptor)
+    _watch_terminal_reads()
+
+
+def _watch_terminal_reads() -> None:
     if os.isatty(0):
         read = sys.stdin.readline
         vars(sys.stdin)["readline"] = lambda *size: read(*size) if _is_at_prompt else _ask("", lambda: read(*size))
@@ -115,8 +117,9 @@ def _input(prompt: object = "") -> str:
         # The commands of a debugger are for this process alone.
         return _ask(text, _read_line)
     _counts[text] = _counts.get(text, 0) + 1
-    key = json.dumps([_position, text, _counts[text]])
-    answer = _find_answer(key)
+    key = json.dumps([sys.argv[0], _position, text, _counts[text]])
+    # Only a `muster.Run` restarts its first rank while the others go on with the earlier answer.
+    answer = _find_answer(key) if "MUSTER_PROGRAM" in os.environ else None
     if answer is None and _is_first:
         try:
             answer = json.dumps(_ask(text, _read_line))

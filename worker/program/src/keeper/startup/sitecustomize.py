@@ -31,5 +31,10 @@ try:
     if __name__ == "sitecustomize":
         _import_shadowed_module()
 finally:
+    _package.prepare_process()
     # The `muster` package runs this file after the script has started, when it may have set its seeds.
-    _package.prepare_process(is_before_script=__name__ != "muster._host.startup")
+    if __name__ != "muster._host.startup":
+        _package.seed_generators()
+    # A preloaded interpreter was started before the rank knew its role.
+    if __name__ == "muster":
+        _package.prompts.attach_input()

@@ -111,6 +111,9 @@ impl Launch<'_> {
         }
         let name = self.name(false)?;
         let file = self.expect_report(&self.options.local.runs_dir(false)?.join(&name))?;
+        if self.options.program.torchrun {
+            self.node.shards_file = None;
+        }
         let mut ranks = self.ranks;
         let is_per_gpu = matches!(self.request, NumRanks::Gpus | NumRanks::Auto);
         if is_per_gpu && self.demand == GpuDemand::Required && self.node.index.is_none() {
