@@ -1,6 +1,7 @@
 """Hooks for the tests of the Python package."""
 
 import gc
+import sys
 
 import pytest
 from launcher import MUSTER
@@ -20,3 +21,10 @@ def pytest_collection():
     finally:
         gc.freeze()
         gc.enable()
+
+
+@pytest.fixture(autouse=True)
+def default_seed():
+    """Start each test with the seed of a new process, because a run's sample order follows the last one."""
+    if torch := sys.modules.get("torch"):
+        torch.default_generator.manual_seed(0)

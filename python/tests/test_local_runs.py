@@ -60,7 +60,12 @@ class InputTest(EverydayCase):
         terminal.expect("train completed at step 4")
         self.assertEqual(terminal.wait(), 0)
         self.assertRegex(terminal.output, r"█ 4/4  loss 1.5000  [\d.]+ samples/s")
-        self.assertIn("only the first rank stops at breakpoints", terminal.output)
+        self.assertNotIn("(Pdb) [1]", terminal.output)
+
+    def test_other_ranks_say_that_they_skip_a_breakpoint(self):
+        self.write(outer="if not run.is_first: breakpoint()")
+        output = self.muster("run", "--detect-ms=20000", "--nproc=2", "--", sys.executable, "train.py", typed="")
+        self.assertEqual(output.count("only the first rank stops at breakpoints"), 1, output)
 
     def test_one_answer_reaches_every_rank(self):
         self.write(setup='note("answers", input("a? ") + input("b? "))')

@@ -17,6 +17,7 @@ from muster._host.rank import LOAD_STATE, UPDATE, InProcessHost, Rank, Reply, Sh
 from torch import Tensor, nn
 from torch.utils.data import IterableDataset, TensorDataset
 
+SEED = 2
 DATA = TensorDataset(torch.arange(12) % 5, torch.linspace(-1, 1, 12))
 
 
@@ -129,7 +130,7 @@ JobFactory = Callable[[], Job]
 
 def make_job(kind: JobFactory) -> Job:
     """Build a job with a fixed seed."""
-    torch.manual_seed(2)
+    torch.manual_seed(SEED)
     return kind()
 
 
@@ -208,7 +209,7 @@ class TrainingLoopTest(unittest.TestCase):
             self.assertTrue(is_same, (kind.__name__, name, found[name], tensor))
 
     def test_one_shard_is_bitwise_identical_to_a_plain_loop(self) -> None:
-        samples = Samples(DATA, 6, 0)
+        samples = Samples(DATA, 6, SEED)
         for kind in self.kinds:
             job = make_job(kind)
             before = weights(job)

@@ -12,6 +12,9 @@ use crate::render::status_bar::StatusBar;
 /// The time for which a program's own progress bar takes the place of the run's.
 const OWN_BAR_LIFETIME_S: f64 = 5.0;
 
+/// The start of the note that a rank prints when it skips a breakpoint.
+const BREAKPOINT_NOTE: &str = "note: only the first rank stops";
+
 /// The sequence with which tqdm returns from a nested bar. Among other lines, it would make the
 /// next one overwrite its predecessor.
 const CURSOR_UP: &str = "\x1b[A";
@@ -23,6 +26,8 @@ pub(super) struct Console {
     is_verbose: bool,
     /// The previous line, if it was a progress bar.
     last_bar: Option<String>,
+    /// Whether the previous line was a prompt.
+    is_at_prompt: bool,
     status_bar: StatusBar,
 }
 
@@ -42,6 +47,7 @@ impl Console {
         Self {
             is_verbose,
             last_bar: None,
+            is_at_prompt: false,
             status_bar,
         }
     }
@@ -64,6 +70,11 @@ impl Console {
     }
 
     fn classify(&mut self, text: &str) -> Line {
+        // The note would appear where the user is typing, and the first rank has stopped anyway.
+        if self.is_at_prompt && text.starts_with(BREAKPOINT_NOTE) {
+            return Line::Hidden;
+        }
+        self.is_at_prompt = text.ends_with(PROMPT_END);
         if let Some(prompt) = text.strip_suffix(PROMPT_END) {
             return Line::Prompt(prompt.to_owned());
         }

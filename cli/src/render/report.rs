@@ -160,6 +160,13 @@ impl EventFormatter {
                 withheld.extend(lines);
                 Vec::new()
             }
+            // After an exception in a replica group, the next world may only end the job.
+            (EventKind::Generation { reason, .. }, None)
+                if self.is_attached_program && reason.contains("its program exited with code") =>
+            {
+                self.withheld = Some(lines);
+                Vec::new()
+            }
             (EventKind::Finished { .. }, withheld) => {
                 *withheld = None;
                 lines

@@ -1,6 +1,7 @@
 """The features and errors of ``muster.Run`` in a replica group."""
 
 import json
+import subprocess
 import unittest
 from unittest import mock
 
@@ -9,6 +10,7 @@ import pytest
 import torch
 from faults import Faults
 from group_support import HERE, VARIABLES, GroupTest, group_python
+from launcher import MUSTER
 from muster._checks.unsaved import UnsavedState
 from muster._checks.warnings import Warnings
 from muster._groups.loss_scaling import LossScaler
@@ -116,8 +118,13 @@ print("finite:", model[1].weight.full_tensor().isfinite().all().item())
 
 
 class LoopTest(GroupTest):
-    def assert_one_error(self, output, message):
-        self.assertRegex(output, f"(?m)^job failed.*{message}")
+    def assert_one_error(self, main, message, *options):
+        folder = self.folder(main=main)
+        output = self.run_groups(folder, *options, code=1)
+        # The summary does not repeat an error that is on the screen.
+        shown = subprocess.check_output([MUSTER, "logs", "job", "--events", "--local", f"--state={folder}/state"])
+        self.assertRegex(json.loads(shown.splitlines()[-1])["reason"], message)
+        self.assertNotIn("resuming", output)
         self.assertEqual(output.count("job failed"), 1, output)
         self.assertNotIn(" ERROR ", output)
 
@@ -154,20 +161,18 @@ class LoopTest(GroupTest):
         self.assertIn("reduced to torch.float32", self.run_groups(self.folder(main=SETUP + UNFROZEN)))
 
     def test_unsupported_programs_are_refused_before_training(self):
-        self.assert_one_error(self.run_groups(self.folder(main=SETUP + REFUSED), code=1), "all were refused")
+        self.assert_one_error(SETUP + REFUSED, "all were refused")
 
     @pytest.mark.full
     def test_mistakes_in_the_loop_fail_the_job(self):
         for message, changes in MISTAKES.items():
             with self.subTest(message):
-                output = self.run_groups(self.folder(main=program(**changes)), code=1)
-                self.assert_one_error(output, message)
+                self.assert_one_error(program(**changes), message)
 
     @pytest.mark.full
     def test_error_of_one_member_is_not_reported_as_a_lost_peer(self):
         main = program(before="assert (run.step, position) != (1, 1), 'planted'")
-        output = self.run_groups(self.folder(main=main), "--no-shadows", code=1)
-        self.assert_one_error(output, "rank 1 .*planted")
+        self.assert_one_error(main, "rank 1 .*planted", "--no-shadows")
 
     def test_bad_flags_print_one_line(self):
         for flags, message in [(["--nproc=3"], "not a multiple"), (["--nproc=2", "--shard-optimizer"], "conflicts")]:

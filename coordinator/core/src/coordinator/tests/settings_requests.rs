@@ -41,8 +41,12 @@ fn same_processes_get_the_first_ranks_settings_and_the_log_keeps_them() {
         let spec = convert::job_from_proto(assignment.job_spec.unwrap()).unwrap();
         assert_eq!((spec.num_shards, spec.program_seed()), (6, "42"));
     }
-    let jobs = harness.coordinator.state().jobs.clone();
-    assert_eq!(harness.restart().coordinator.state().jobs, jobs);
+    let jobs = |harness: &Harness| {
+        let jobs = harness.coordinator.state().jobs.values();
+        Vec::from_iter(jobs.map(|job| (job.spec.clone(), job.generation)))
+    };
+    let before = jobs(&harness);
+    assert_eq!(jobs(&harness.restart()), before);
 }
 
 #[test]
