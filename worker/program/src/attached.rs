@@ -23,6 +23,7 @@ pub(crate) mod allocator;
 mod audit;
 mod commands;
 mod copy_policy;
+mod errors;
 mod extra;
 mod memory;
 pub(crate) mod process;
@@ -49,6 +50,7 @@ use muster_trainer::{EarlyEnd, Error, Layout, Progress, Step, StopVote};
 use audit::Audit;
 use commands::ShardPlan;
 use copy_policy::CopyPolicy;
+pub(crate) use errors::{invalid_message, unavailable};
 use memory::Memory;
 pub use process::no_step_error;
 use process::{Exit, Process};
@@ -136,14 +138,6 @@ impl From<Error> for CallError {
     fn from(error: Error) -> Self {
         CallError::Other(error)
     }
-}
-
-pub(crate) fn invalid_message(error: &io::Error) -> Error {
-    Error::Incompatible(format!("invalid message from the program: {error}"))
-}
-
-pub(crate) fn unavailable(reason: impl std::fmt::Display) -> Error {
-    Error::Unavailable(reason.to_string())
 }
 
 impl ProgramTrainer {

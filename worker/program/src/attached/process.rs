@@ -15,7 +15,7 @@ use rustix::net::sockopt::socket_peercred;
 use rustix::process::{Signal, getuid};
 
 use super::allocator::{self, HeapUse};
-use super::unavailable;
+use super::errors::unavailable;
 use super::wire::Hello;
 use crate::environment::first_rank_variable;
 use crate::failure::{describe, gpu_error, is_crash, log_length, log_since};
