@@ -70,7 +70,7 @@ pub(crate) fn event_file(job: &str, state: Option<&Path>) -> Option<PathBuf> {
 }
 
 /// Returns the event file in a job's directory, if it has one.
-pub(crate) fn events_in(folder: &Path, job: &str) -> Option<PathBuf> {
+pub(super) fn events_in(folder: &Path, job: &str) -> Option<PathBuf> {
     newest_events(folder, job).map(|(_, path)| path)
 }
 

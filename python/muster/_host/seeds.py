@@ -7,6 +7,7 @@ import numpy
 import torch
 
 from muster import _random
+from muster._host.launcher import is_on_rank
 from muster._internals import others
 
 _MAX_SEED = (1 << 32) - 1
@@ -42,7 +43,7 @@ def seed_of_script() -> int:
 
 def seed_of_job(own: int) -> int:
     """Return the seed that the job has recorded, or ``own`` if the program may choose."""
-    if "MUSTER_PROGRAM" not in os.environ:
+    if not is_on_rank():
         return own
     recorded = os.environ.get("MUSTER_PROGRAM_SEED", "0")
     return own if recorded == "script" else int(recorded)

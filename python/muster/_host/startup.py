@@ -20,7 +20,7 @@ def load() -> None:
 
 
 def record_exit(role: str) -> None:
-    """Have the rank judge the exit of this process, and not that of a shell or launcher around it."""
+    """Have the rank use the exit status of this process, and not that of a shell or launcher around it."""
     if package := sys.modules.get(_PACKAGE):
         package.exits.record_as(role)
 

@@ -24,6 +24,7 @@ class FirstRank:
     def __init__(self, state: State, warnings: Warnings) -> None:
         self._state = state
         self._warnings = warnings
+        self._step = 0
         self.is_first = warnings.is_printing = starts_as_first_rank()
         self.callbacks: list[Callable[[], None]] = []
         self._has_run_callbacks = False

@@ -118,9 +118,11 @@ print("finite:", model[1].weight.full_tensor().isfinite().all().item())
 
 
 class LoopTest(GroupTest):
-    def assert_one_error(self, main, message, *options):
+    def assert_one_error(self, main, message, *options, rank=r"\d"):
         folder = self.folder(main=main)
         output = self.run_groups(folder, *options, code=1)
+        self.assertRegex(output, message)
+        self.assertRegex(output, f"(?m)^job failed.*rank {rank} ")
         # The summary does not repeat an error that is on the screen.
         shown = subprocess.check_output([MUSTER, "logs", "job", "--events", "--local", f"--state={folder}/state"])
         self.assertRegex(json.loads(shown.splitlines()[-1])["reason"], message)
@@ -172,7 +174,7 @@ class LoopTest(GroupTest):
     @pytest.mark.full
     def test_error_of_one_member_is_not_reported_as_a_lost_peer(self):
         main = program(before="assert (run.step, position) != (1, 1), 'planted'")
-        self.assert_one_error(main, "rank 1 .*planted", "--no-shadows")
+        self.assert_one_error(main, "planted", "--no-shadows", rank=1)
 
     def test_bad_flags_print_one_line(self):
         for flags, message in [(["--nproc=3"], "not a multiple"), (["--nproc=2", "--shard-optimizer"], "conflicts")]:

@@ -53,7 +53,7 @@ impl Du {
         };
         let mut local = measure_local_runs(runs);
         let asks_cluster = if self.jobs.is_empty() {
-            !self.place.local && (local.jobs.is_empty() || self.place.client()?.is_some())
+            !self.place.local && (local.jobs.is_empty() || self.place.has_cluster()?)
         } else {
             !names.is_empty()
         };

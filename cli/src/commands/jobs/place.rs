@@ -14,7 +14,7 @@ use crate::local::past_runs::unknown_job_error;
 use crate::local::stored_run::StoredRun;
 use crate::project::lookup::Candidates;
 
-/// The options of a command that works on both.
+/// The options of a command that works on a cluster's jobs and on local runs.
 #[derive(Debug, Args)]
 pub(crate) struct JobPlace {
     /// State directory of local runs [default: muster in the XDG state directory]
@@ -43,7 +43,7 @@ impl JobPlace {
     }
 
     /// Returns a client for the long-running cluster, if there is one.
-    pub(super) fn client(&self) -> Result<Option<Client>, Failure> {
+    fn client(&self) -> Result<Option<Client>, Failure> {
         if self.local {
             return Ok(None);
         }
@@ -53,8 +53,7 @@ impl JobPlace {
     /// Returns the local run that a name means in this project. A cluster's job takes precedence,
     /// except over a run in progress.
     pub(crate) async fn find_local_run(&self, name: &str) -> Result<Option<StoredRun>, Failure> {
-        let run = self.choose_local_run(name);
-        let Some(run) = run else {
+        let Some(run) = self.choose_local_run(name) else {
             let has_local_runs = || !StoredRun::list(self.state()).is_empty();
             let has_no_cluster = || ReadArguments::from(self.cluster.clone()).has_no_cluster();
             if self.local || has_no_cluster() && has_local_runs() {

@@ -313,7 +313,7 @@ impl Process {
     }
 
     /// Like [`Self::classify_exit`], for a program that has reported leaving its loop. Its wrapper
-    /// may go on to other commands.
+    /// may then run other commands.
     pub(super) fn classify_exit_after_loop(&mut self) -> Result<Exit, Error> {
         let exit_reason = self.wait_for_exit();
         self.classify(exit_reason)

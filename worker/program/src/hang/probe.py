@@ -58,9 +58,9 @@ def install(c10d: Any, path: str) -> None:
 
 
 def record_exit(url: object) -> None:
-    """Makes the keeper judge this process instead of its shell, if it joins the job's process group.
+    """Makes the keeper use this process's exit status instead of its shell's, if it joins the job's process group.
 
-    An inference server has a group of its own, and a Python parent judges its children itself.
+    An inference server has a group of its own, and a Python parent handles its children's exits itself.
     """
     exits = sys.modules["_muster_startup"].exits
     if url == "env://" and exits.is_outermost_python():

@@ -15,7 +15,7 @@ _RECORD_BYTES = 64
 _STATUS_OFFSET = 8
 _MAP_FIXED = 0x10
 
-# The variables with the ids of two ancestors, or of the process itself.
+# The process ids of the program's outermost Python and of its training process. Their children inherit them.
 _OUTERMOST_VARIABLE = "MUSTER_PROGRAM_PYTHON_PID"
 _TRAINING_VARIABLE = "MUSTER_PROGRAM_TRAINING_PID"
 

@@ -118,7 +118,7 @@ def _input(prompt: object = "") -> str:
         return _ask(text, _read_line)
     _counts[text] = _counts.get(text, 0) + 1
     key = json.dumps([sys.argv[0], _position, text, _counts[text]])
-    # Only a `muster.Run` restarts its first rank while the others go on with the earlier answer.
+    # Only a `muster.Run` restarts its first rank while the others continue with the earlier answer.
     answer = _find_answer(key) if "MUSTER_PROGRAM" in os.environ else None
     if answer is None and _is_first:
         try:

@@ -91,7 +91,8 @@ impl Launch<'_> {
     ) -> Result<Attempt<Relaunch>, Failure> {
         let runs_dir = self.options.local.runs_dir(true)?;
         let file = self.expect_report(&runs_dir.join(name))?;
-        // A job that was started twice has this variable, and must not seem to have changed.
+        // A job that was first started as a torchrun script has `MUSTER_DEFAULT_SHARDS` among its
+        // variables. Leaving it out would count as a changed setting.
         let saved = saved_settings(&runs_dir, name).filter(|_| !self.options.is_fresh);
         self.has_default_shards = saved.is_some_and(|it| it.contains_key(variables::KEY));
         let job = self.managed_job(name, self.ranks, Kind::Run, rendezvous)?;
