@@ -160,9 +160,12 @@ impl EventFormatter {
                 withheld.extend(lines);
                 Vec::new()
             }
-            // After an exception in a replica group, the next world may only end the job.
+            // After an error in a replica group, the next world may only end the job. A kill is
+            // reported at once, because the restart can take long.
             (EventKind::Generation { reason, .. }, None)
-                if self.is_attached_program && reason.contains("its program exited with code") =>
+                if self.is_attached_program
+                    && reason.contains("resuming")
+                    && !reason.contains("killed") =>
             {
                 self.withheld = Some(lines);
                 Vec::new()
