@@ -12,7 +12,8 @@ import torch
 import torch.distributed as dist
 from muster._reduction import nccl
 from muster._reduction.group import Group, GroupError
-from simulated_device import DEVICE, SimulatedNccl
+from simulated_device import DEVICE
+from simulated_nccl import SimulatedNccl
 
 TIMEOUT_S = 20
 # The time for which a test watches for an abort that must not happen.
