@@ -25,7 +25,7 @@ from muster._reduction import nccl
 _NO_TIMEOUT = timedelta(days=365)
 # The store is listening before any program learns its address.
 _STORE_TIMEOUT = timedelta(seconds=10)
-_CONNECT_TIMEOUT = timedelta(seconds=120)
+_CONNECT_TIMEOUT = nccl.CONNECT_TIMEOUT
 
 _DATA_TAG = 0
 _UNUSED_TAG = 1
@@ -73,7 +73,7 @@ class Group:
         """
         if self.size > 1:
             if not self._is_gloo:
-                nccl.set_variables(_CONNECT_TIMEOUT)
+                nccl.set_variables()
             # Nothing can interrupt a backend's constructor, so it runs in a thread that can be abandoned.
             arguments = store, host, prefix, num_values
             threading.Thread(target=self._open, args=arguments, name="muster-connect", daemon=True).start()
@@ -85,7 +85,7 @@ class Group:
         """Send ``inputs[r]`` to rank ``r``, and receive ``outputs[r]`` from it. This rank's own entries are ignored.
 
         Every rank must make the same number of calls, even if it has nothing to transfer. With NCCL, a call only queues
-        the transfers on the current stream.
+        the transfers on the current stream, and its tensors must have the same dtype.
         """
         if self.size == 1:
             return
@@ -98,7 +98,9 @@ class Group:
                 for work in works:
                     work.wait(self.timeout)
             else:
-                empty = torch.empty(0, device=self._device)
+                # PyTorch 2.16 also compares the dtypes of empty tensors.
+                dtypes = (tensor.dtype for tensor in (*receives.values(), *sends.values()))
+                empty = torch.empty(0, dtype=next(dtypes, torch.float32), device=self._device)
                 received = [receives.get(peer, empty) for peer in range(self.size)]
                 sent = [sends.get(peer, empty) for peer in range(self.size)]
                 self._backend.run("alltoall", received, sent)

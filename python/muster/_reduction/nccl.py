@@ -3,6 +3,8 @@
 - An abort is safe only if the communicator is non-blocking, and no other thread is in a call to it.
 - An abort ends the kernels at once, but may return only after the machine's other ranks have aborted or exited.
 - A network error raises no exception. The operation never completes, and only the error state shows why.
+
+In PyTorch 2.16, ``ProcessGroupNCCL`` is an alias of another implementation, ``ProcessGroupNCCL2``.
 """
 
 import logging
@@ -19,6 +21,8 @@ import torch
 import torch.distributed as dist
 
 from muster._internals import distributed
+
+CONNECT_TIMEOUT = timedelta(seconds=120)
 
 _POLL_INTERVAL_S = 0.1
 # The time that an abort waits for a call to return. The rank kills a program that has not responded after 10 s.
@@ -59,10 +63,8 @@ class Communicator:
         wait_for_aborts()
         if device.type == "cuda":
             torch.cuda.set_device(device)
-        options = dist.ProcessGroupNCCL.Options()
-        distributed.set_timeout(options, timeout)
-        options.config.blocking = 0
-        self._backend: Any = dist.ProcessGroupNCCL(store, rank, size, options)
+        self._backend = create_backend(device, store, rank, size, timeout)
+        self._timeout = timeout
         self._device = device
         self._rank = rank
         self._call_lock = threading.Lock()
@@ -81,6 +83,8 @@ class Communicator:
             if self._is_aborted.is_set():
                 raise RuntimeError("the communicator was aborted")
             work = getattr(self._backend, name)(*arguments)
+            if not self._is_connected and _is_nccl2():
+                self._backend.set_timeout(self._timeout)
             self._is_connected = True
         work.wait()
         if (event := _record_event(self._device)) is not None:
@@ -109,10 +113,29 @@ class Communicator:
             _aborting.discard(self._thread)
 
 
-def set_variables(connect_timeout: timedelta) -> None:
+def create_backend(device: torch.device, store: "dist.Store", rank: int, size: int, timeout: timedelta) -> Any:
+    """Return a non-blocking backend whose first call connects within ``CONNECT_TIMEOUT``.
+
+    NCCL2 has one time limit for connecting and for operations, so the caller must set ``timeout`` after that call.
+    """
+    backend_type: Any = dist.ProcessGroupNCCL
+    options = backend_type.Options()
+    options.config.blocking = 0
+    if not _is_nccl2():
+        distributed.set_timeout(options, timeout)
+        return backend_type(store, rank, size, options)
+    distributed.set_timeout(options, CONNECT_TIMEOUT)
+    # `wait_for_aborts` would not know of a communicator that is still connecting in the constructor.
+    if hasattr(options, "lazy_init"):
+        options.lazy_init = True
+    # Without `device_id`, NCCL2 derives a GPU from the rank, and ignores the current device.
+    return backend_type(store, rank, size, options, device_id=device)
+
+
+def set_variables() -> None:
     """Set the environment variables that a communicator needs."""
     os.environ.update(_VARIABLES)
-    os.environ.setdefault("TORCH_NCCL_NONBLOCKING_TIMEOUT", str(connect_timeout.seconds))
+    os.environ.setdefault("TORCH_NCCL_NONBLOCKING_TIMEOUT", str(CONNECT_TIMEOUT.seconds))
 
 
 def wait_for_aborts(extra_s: float = 0.0) -> None:
@@ -120,6 +143,10 @@ def wait_for_aborts(extra_s: float = 0.0) -> None:
     deadline = time.monotonic() + _FREE_TIMEOUT_S + extra_s
     for thread in _aborting.copy():
         thread.join(max(0.0, deadline - time.monotonic()))
+
+
+def _is_nccl2() -> bool:
+    return dist.ProcessGroupNCCL is getattr(dist, "ProcessGroupNCCL2", None)
 
 
 def _record_event(device: torch.device) -> "torch.cuda.Event | None":

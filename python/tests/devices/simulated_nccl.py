@@ -1,6 +1,8 @@
-"""A stand-in for PyTorch's NCCL backend, for the tensors of ``simulated_device``."""
+"""Stand-ins for PyTorch's two NCCL backends, for the tensors of ``simulated_device``."""
 
+import os
 import threading
+from collections.abc import Callable
 from contextlib import suppress
 from datetime import timedelta
 from types import SimpleNamespace
@@ -8,6 +10,10 @@ from types import SimpleNamespace
 import torch
 import torch.distributed as dist
 from torch._C._distributed_c10d import ErrorType
+
+# The longest acceptable time limit for connecting, and the shortest for an operation.
+_MAX_CONNECT_TIMEOUT = timedelta(minutes=2)
+_MIN_OPERATION_TIMEOUT = timedelta(days=1)
 
 
 class SimulatedNccl:
@@ -35,6 +41,9 @@ class SimulatedNccl:
         self._error = ErrorType.SUCCESS
         self.violations = []
         self.is_link_broken = False
+        self._is_connected = False
+        self._forbid(os.environ.get("TORCH_NCCL_ASYNC_ERROR_HANDLING") != "0", "the watchdog handles errors")
+        self._forbid(os.environ.get("TORCH_NCCL_BLOCKING_WAIT", "0") != "0", "no watchdog sets the error state")
 
     def enqueue(self):
         """The part of each call that is inside NCCL. A test replaces it to keep a thread there."""
@@ -77,11 +86,19 @@ class SimulatedNccl:
             self.violations.append(violation)
             print(f"NCCL violation: {violation}", flush=True)
 
+    def _connect_timeout(self) -> timedelta:
+        return timedelta(seconds=int(os.environ.get("TORCH_NCCL_NONBLOCKING_TIMEOUT", "1800")))
+
     def _work(self, transfer, outputs):
         self._forbid(self._is_in_call, "concurrent calls")
         self._is_in_call = True
         self._forbid(self._is_aborted.is_set(), "call after an abort")
+        if self._is_connected:
+            self._forbid(self._timeout < _MIN_OPERATION_TIMEOUT, "a slow peer would cause a timeout")
+        else:
+            self._forbid(self._connect_timeout() > _MAX_CONNECT_TIMEOUT, "connecting to a dead peer would not end")
         self.enqueue()
+        self._is_connected = True
         self._is_in_call = False
 
         def wait():
@@ -105,5 +122,59 @@ class SimulatedNccl:
         return [tensor.values_ for tensor in tensors]
 
 
+class SimulatedNccl2(SimulatedNccl):
+    """``ProcessGroupNCCL2``, in a process that sees one device per rank."""
+
+    @staticmethod
+    def Options() -> SimpleNamespace:
+        return SimpleNamespace(config=SimpleNamespace(blocking=1), lazy_init=False)
+
+    def __init__(
+        self, store: dist.Store, rank: int, size: int, options: SimpleNamespace, device_id: torch.device | None = None
+    ) -> None:
+        super().__init__(store, rank, size, options)
+        self._device = device_id or torch.device("sim", rank)
+        if self._device.index is None:
+            raise RuntimeError("setBoundDeviceId must have an index")
+        self._forbid(not options.lazy_init, "connecting in the constructor")
+
+    def set_timeout(self, timeout: timedelta) -> None:
+        self._timeout = timeout
+
+    def alltoall(self, outputs: list[torch.Tensor], inputs: list[torch.Tensor]) -> SimpleNamespace:
+        if len({tensor.dtype for tensor in outputs + inputs}) > 1:
+            raise TypeError("Tensors must have identical type")
+        return super().alltoall(outputs, inputs)
+
+    def abort(self) -> None:
+        self._error = ErrorType.COMM_ERROR
+        super().abort()
+
+    def _connect_timeout(self) -> timedelta:
+        return self._timeout
+
+    def _work(self, transfer: Callable[[], object], outputs: list[torch.Tensor]) -> SimpleNamespace:
+        """Unlike with the old backend, a call or a wait that starts in the error state raises an error."""
+        if self._error != ErrorType.SUCCESS:
+            self._forbid(self._is_aborted.is_set(), "call after an abort")
+            raise RuntimeError("NCCL Async Error: remote process exited or there was a network error")
+        work = super()._work(transfer, outputs)
+
+        def wait() -> None:
+            if self._error != ErrorType.SUCCESS:
+                raise dist.DistBackendError("NCCL operation failed")
+            work.wait()
+
+        return SimpleNamespace(wait=wait)
+
+    def _unwrap(self, tensors: list[torch.Tensor]) -> list[torch.Tensor]:
+        if any(tensor.device != self._device for tensor in tensors):
+            raise RuntimeError(f"expected tensors on {self._device}")
+        return super()._unwrap(tensors)
+
+
 def install() -> None:
-    dist.ProcessGroupNCCL = SimulatedNccl
+    """Replace this PyTorch's NCCL backend with its stand-in."""
+    is_nccl2 = hasattr(dist, "ProcessGroupNCCL2") and dist.ProcessGroupNCCL is dist.ProcessGroupNCCL2
+    dist.ProcessGroupNCCL = SimulatedNccl2 if is_nccl2 else SimulatedNccl
+    dist.ProcessGroupNCCL2 = SimulatedNccl2

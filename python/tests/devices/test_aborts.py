@@ -1,4 +1,4 @@
-"""Tests that a group follows NCCL's rules for aborts and errors. Its two ranks are threads, and rank 1 is silent."""
+"""Tests that a group follows the rules of both NCCL backends. Its ranks are threads, and rank 1 is usually silent."""
 
 import os
 import threading
@@ -13,7 +13,7 @@ import torch.distributed as dist
 from muster._reduction import nccl
 from muster._reduction.group import Group, GroupError
 from simulated_device import DEVICE
-from simulated_nccl import SimulatedNccl
+from simulated_nccl import SimulatedNccl, SimulatedNccl2
 
 TIMEOUT_S = 20
 # The time for which a test watches for an abort that must not happen.
@@ -42,7 +42,10 @@ def transfer(group):
 
 
 class AbortTest(unittest.TestCase):
+    backend_type = SimulatedNccl
+
     def setUp(self):
+        self.patch(mock.patch.object(dist, "ProcessGroupNCCL", self.backend_type))
         self.patch(mock.patch.dict(os.environ))
         self.pool = ThreadPoolExecutor(4)
         self.gate = Gate()
@@ -60,6 +63,7 @@ class AbortTest(unittest.TestCase):
     def start_connecting(self):
         self.stores.append(store := dist.TCPStore("127.0.0.1", 0, is_master=True))
         groups = [Group(DEVICE, generation=1, rank=rank, size=2) for rank in range(2)]
+        self.peer = groups[1]
         for group in groups:
             self.addCleanup(group.abort)
         return groups[0], [self.pool.submit(group.connect, f"127.0.0.1:{store.port}", "127.0.0.1") for group in groups]
@@ -78,6 +82,16 @@ class AbortTest(unittest.TestCase):
         self.assertFalse(backend._is_aborted.wait(WATCH_S))
         self.gate.opened.set()
         self.assertTrue(backend._is_aborted.wait(TIMEOUT_S))
+        self.assertEqual(backend.violations, [])
+
+    def test_exchange_of_a_dtype_other_than_the_default(self) -> None:
+        group, backend = self.connect()
+        sent = torch.tensor([1, 2], dtype=torch.bfloat16).to(DEVICE)
+        received = torch.zeros_like(sent)
+        sending = self.pool.submit(self.peer.exchange, [], [sent])
+        self.pool.submit(group.exchange, [None, received], []).result(TIMEOUT_S)
+        sending.result(TIMEOUT_S)
+        self.assertEqual(received.tolist(), [1, 2])
         self.assertEqual(backend.violations, [])
 
     def test_abort_waits_for_a_call(self):
@@ -150,3 +164,7 @@ class AbortTest(unittest.TestCase):
         with self.assertLogs("muster"), self.assertRaisesRegex(GroupError, "NCCL reported COMM_ERROR on rank 0"):
             self.pool.submit(transfer, group).result(TIMEOUT_S)
         self.assertEqual(backend.violations, [])
+
+
+class Nccl2AbortTest(AbortTest):
+    backend_type = SimulatedNccl2
