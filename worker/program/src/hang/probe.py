@@ -36,6 +36,14 @@ COLLECTIVE_FILES = ("/torch/distributed/distributed_c10d.py", "/torch/distribute
 # One in these directories may be computing instead.
 DDP_FOLDERS = ("/torch/autograd/", "/torch/nn/parallel/")
 
+# The function and the arguments that dump each Flight Recorder. In PyTorch 2.16, "nccl" groups record as "nccl2".
+RECORDERS: tuple[tuple[str, dict[str, str]], ...] = (
+    ("_dump_fr_trace_json", {}),
+    ("_dump_fr_trace_json", {"backend": "nccl2"}),
+    ("_dump_fr_trace_json", {"backend": "nccl-lazy"}),
+    ("_dump_nccl_trace_json", {}),
+)
+
 
 def install(c10d: Any, path: str) -> None:
     """Enables stack dumps, and makes ``init_process_group`` start the thread."""
@@ -93,12 +101,12 @@ def is_new_call(frame: FrameType) -> bool:
 
 
 def flight_records(*, with_entries: bool) -> list[dict[str, Any]]:
-    """Returns the dumps of the Flight Recorders that this PyTorch has. NCCL has its own."""
+    """Returns the dumps of the Flight Recorders that this PyTorch has."""
     records = []
-    for name in ("_dump_fr_trace_json", "_dump_nccl_trace_json"):
+    for name, arguments in RECORDERS:
         with contextlib.suppress(Exception):
             dump = getattr(sys.modules["torch"]._C._distributed_c10d, name)
-            records.append(json.loads(dump(includeCollectives=with_entries, onlyActive=True)))
+            records.append(json.loads(dump(includeCollectives=with_entries, onlyActive=True, **arguments)))
     return records
 
 
