@@ -84,7 +84,7 @@ def _gather(layout: Layout, name: str, weights: Mapping[str, Tensor]) -> Iterato
             own = layout.values(name, weights[name])[owners[layout.position].overlap(box)]
         if layout.position != 0:
             if own is not None and own.numel():
-                dist.send(as_bytes(own).to(_transport_device()), dst=0)
+                _send(own)
             continue
         piece = torch.empty(box.sizes, dtype=dtype, device="cpu")
         for position, part in owners.items():
@@ -96,6 +96,15 @@ def _gather(layout: Layout, name: str, weights: Mapping[str, Tensor]) -> Iterato
                 dist.recv(as_bytes(received), src=position)
                 target.copy_(received)
         yield as_bytes(piece)
+
+
+def _send(values: Tensor) -> None:
+    """Send a tensor to position 0, and wait for the transfer."""
+    data = as_bytes(values).to(_transport_device())
+    dist.send(data, dst=0)
+    # NCCL only queues a send, but starts its timeout at once. The last one would have to outlast the whole export.
+    if data.device.type != "cpu":
+        getattr(torch, data.device.type).current_stream(data.device).synchronize()
 
 
 def _split(box: Part, max_elements: int, dim: int = 0) -> Iterator[Part]:
