@@ -7,6 +7,6 @@ The checks only observe the loop, and never change its results.
 - ``unsaved``: names the attributes that change, but are not saved. ``variables`` does so for the loop's own numbers.
 - ``duplicates``: notices if all shards get the same data.
 - ``hash_order``: names a set whose order differs between plain ``python`` and a rank.
-- ``devices``: warns about avoidable copies from a GPU.
+- ``devices``: warns about avoidable copies from a GPU, and about code that is recompiled for it.
 - ``versions``: warns about untested versions of PyTorch and of frameworks.
 """

@@ -1,14 +1,18 @@
-"""Warnings about avoidable copies from a GPU to the host."""
+"""Warnings about avoidable copies from a GPU to the host, and about code that is recompiled for a GPU."""
 
 import logging
 import os
+import re
 
 import torch
 
 from muster._checks.warnings import Warnings
 from muster._host.launcher import starts_as_first_rank
+from muster._internals import pytorch
 
 _LARGE_BYTES = 1 << 20
+# A failed guard on a static or a symbolic shape. The program's source may follow it, as a comment or on further lines.
+_SHAPE_GUARD = re.compile(r"[^#\n]*(size mismatch|rank mismatch|\.size\(\)\[)")
 
 
 def warn_if_unassigned(device: torch.device) -> None:
@@ -29,3 +33,18 @@ def warn_about_large_objects(device_bytes: int, warnings: Warnings) -> None:
             f"run.state and the objects with a state_dict hold {device_bytes >> 20} MiB on the GPU, which every step"
             " copies to the host; keep large tensors in an nn.Module, and pass that to muster.Run",
         )
+
+
+def recompilation_warning() -> str | None:
+    """Return a warning if results should be reproducible, but ``torch.compile`` has recompiled for another shape."""
+    if not torch.are_deterministic_algorithms_enabled():
+        return None
+    for code, reasons in list(pytorch.recompilation_reasons().items()):
+        if any(_SHAPE_GUARD.match(str(reason)) for reason in reasons):
+            return (
+                f"torch.compile recompiled {code.co_name} ({os.path.basename(code.co_filename)}:{code.co_firstlineno})"
+                " because an input's shape changed. Its GPU kernels can depend on the shapes that a process saw first,"
+                " so results may not be bitwise identical after a restart or on another number of ranks; pad the"
+                " inputs to one shape, or compile a few shapes with dynamic=False and ignore this warning"
+            )
+    return None

@@ -8,6 +8,7 @@ from typing import Any
 
 from torch import Tensor
 
+from muster._checks.devices import recompilation_warning
 from muster._checks.loss_graph import LossAnalysis, reads_samples
 from muster._checks.warnings import Warnings
 from muster._internals import pytorch
@@ -55,6 +56,7 @@ class LoopMonitor:
         self._parameter_digests: list[int] | None = None
         self._num_steps = 0
         self._is_on_device = is_on_device(state.device)
+        self._computes_on_device = state.computes_on_device
         self._is_first_shard = True
         self._backward: Any = None
 
@@ -249,6 +251,8 @@ class LoopMonitor:
                 f"the module attribute {caches[0]} changed, but is not saved or shared between ranks; unless it is a"
                 " cache or is set from run.step in every step, make it a persistent buffer or keep it in run.state"
             )
+        if self._computes_on_device and (warning := recompilation_warning()):
+            findings["recompilation"] = warning
         return findings
 
 

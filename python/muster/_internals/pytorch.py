@@ -1,7 +1,9 @@
 """PyTorch's private names and patches: tensors, modules, autograd, optimizers and data loaders."""
 
-from collections.abc import Callable
+import sys
+from collections.abc import Callable, Mapping, Sequence
 from operator import attrgetter
+from types import CodeType
 from typing import Any
 
 import torch
@@ -88,6 +90,12 @@ def saved_for_backward(node: object, name: str) -> Any:
     if getattr(getattr(node, f"_raw_saved_{name}", None), "unpack_hook", None):
         return None
     return getattr(node, f"_saved_{name}", None)
+
+
+def recompilation_reasons() -> Mapping[CodeType, Sequence[object]]:
+    """Return the failed guards of each function that ``torch.compile`` has compiled again."""
+    # Importing the compiler takes seconds. Only a warning needs this name, so its absence is not an error.
+    return getattr(sys.modules.get("torch._dynamo.utils"), "guard_failures", {})
 
 
 def create_worker_info(dataset: object, number: int, num_workers: int) -> object:
