@@ -26,6 +26,9 @@ FROM ${BASE_IMAGE}
 USER 0
 RUN [ -s /etc/ssl/certs/ca-certificates.crt ] || \
     { apt-get update && apt-get install -y --no-install-recommends ca-certificates && rm -r /var/lib/apt/lists/*; }
+# On GPUs, `torch.compile` uses Triton, which compiles C at run time.
+RUN command -v gcc || \
+    { apt-get update && apt-get install -y --no-install-recommends gcc libc6-dev && rm -r /var/lib/apt/lists/*; }
 RUN --mount=from=wheel,target=/mnt \
     PIP_BREAK_SYSTEM_PACKAGES=1 python3 -m pip install --no-cache-dir /mnt/*.whl uv
 # A new Docker volume takes the owner of its mount point.

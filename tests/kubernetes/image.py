@@ -18,6 +18,8 @@ from typing import Any
 REPOSITORY = Path(__file__).resolve().parents[2]
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 WHEEL_MOUNT = "--mount=from=wheel,target=/mnt"
+# The instructions run without a network, so the base includes the packages that they would install.
+BASE_PACKAGES = ("python3", "python3-pip", "ca-certificates", "gcc", "libc6-dev")
 
 
 def run(*command: str | Path, env: dict[str, str] | None = None) -> None:
@@ -25,14 +27,14 @@ def run(*command: str | Path, env: dict[str, str] | None = None) -> None:
 
 
 def prepare_base(cache: Path) -> Path:
-    """Return a Debian system with Python and pip, and with uv's wheel in /srv."""
-    base = cache / "base"
+    """Return a Debian system with Python, pip and gcc, and with uv's wheel in /srv."""
+    base = cache / "_".join(BASE_PACKAGES)
     partial = cache / "partial"
     if not base.exists():
         print("creating the base system, which is needed only once")
         shutil.rmtree(partial, ignore_errors=True)
         partial.mkdir(parents=True)
-        packages = "--include=python3,python3-pip,ca-certificates"
+        packages = "--include=" + ",".join(BASE_PACKAGES)
         # The namespaces keep debootstrap's mounts out of the cache.
         run("unshare", "--mount", "--pid", "--fork", "debootstrap", "--variant=minbase", packages, "bookworm", partial)
         run(sys.executable, "-m", "pip", "download", "--dest", partial / "srv", "uv")
