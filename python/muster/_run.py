@@ -117,6 +117,7 @@ class Run:
             num_shards=num_shards,
             has_explicit_shards=shards is not None,
             not_finite=not_finite,
+            is_deterministic=deterministic,
         )
         self._context = RunContext(state, self._warnings, self._first_rank, settings)
         self._schedule = self._context.schedule

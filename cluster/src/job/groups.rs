@@ -15,6 +15,8 @@ pub struct GroupSpec {
     pub has_shadows: bool,
     /// Whether a lone group may run with fewer than `size` ranks.
     pub is_elastic: bool,
+    /// Whether the job waits rather than train on a group that sums in another order.
+    pub has_strict_order: bool,
 }
 
 impl GroupSpec {
@@ -25,6 +27,7 @@ impl GroupSpec {
             size: table.group_size().filter(|size| *size > 0)?,
             has_shadows: table.get("program.shadows") != Some("false"),
             is_elastic: table.get("program.elastic_group") == Some("true"),
+            has_strict_order: table.get("program.strict_reduction_order") == Some("true"),
         })
     }
 

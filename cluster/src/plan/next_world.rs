@@ -139,9 +139,16 @@ impl<'a> NextWorld<'a> {
         // Ranks also pause when they run out of memory; only their report gives that cause.
         let is_healthy =
             self.survivors.len() == ranks.len() && ranks.len() >= running.required_ranks();
+        // A notice must reach the ledger even if the world has also closed for another reason.
+        let mut reports = self.survivors.iter().map(|survivor| survivor.report);
+        let notice = reports.find_map(|report| report.group.notice.as_ref());
+        let cause = match notice {
+            Some(notice) if *notice != self.reason => format!("{}; {notice}", self.reason),
+            _ => self.reason.clone(),
+        };
         let reason = WorldReason {
-            cause: &self.reason,
-            is_planned: self.is_planned() && is_healthy,
+            cause: &cause,
+            is_planned: self.is_planned() && is_healthy && notice.is_none(),
             drained,
             draining,
             disconnected: disconnected

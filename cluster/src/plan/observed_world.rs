@@ -65,6 +65,10 @@ pub struct ObservedWorld {
     pub required_ranks: u32,
     /// The replica groups that have the state, as last reported.
     pub active_groups: BTreeSet<u32>,
+    /// The replica groups that may not train, because they sum in another order than the job.
+    pub excluded_groups: BTreeSet<u32>,
+    /// The time at which those two sets were reported.
+    pub groups_reported_ms: u64,
 }
 
 /// The first samples of suspected shards.
@@ -112,6 +116,8 @@ pub struct GroupHoldings {
     /// Whether the rank's program is running, and has the state of its position.
     pub is_active: bool,
     pub shadows: Vec<ShadowCopy>,
+    /// A clause for the next world's ledger entry, if the rank has closed its world to record one.
+    pub notice: Option<String>,
 }
 
 /// A copy of one position's state in a rank's memory.

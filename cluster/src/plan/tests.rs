@@ -132,6 +132,7 @@ scenarios! {
     group_restarts
     group_without_shadows
     elastic_group
+    excluded_groups
     groups_drain
     groups_in_the_queue
     groups_fair_share

@@ -17,8 +17,9 @@ pub(crate) fn with_group(
     let num_ranks = world.ranks.len() as u32;
     let size = groups.size_in(num_ranks);
     let index = view.rank / size;
-    if view.rank < groups.num_members(num_ranks) {
-        let observed = tracker.map(|tracker| &tracker.observed);
+    let observed = tracker.map(|tracker| &tracker.observed);
+    let is_excluded = observed.is_some_and(|observed| observed.excluded_groups.contains(&index));
+    if view.rank < groups.num_members(num_ranks) && !is_excluded {
         view.group = Some(v1::GroupMember {
             index,
             position: view.rank % size,

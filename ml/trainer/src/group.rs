@@ -8,7 +8,7 @@
 //! [`Command`]. A rank sends a command only to a program that has answered the previous one, and
 //! never blocks on the answer. On the socket, each message is one line of JSON.
 //! During an update, the program also sends a [`crate::spike::Query`] in an array, which is answered
-//! at once.
+//! at once. At any time, it may send an [`Event::Saved`] as a number or as `null`.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -62,12 +62,19 @@ pub trait GroupProgram {
     /// # Errors
     /// Returns an error if the system refuses it.
     fn new_buffer(&mut self) -> Result<Box<dyn Buffer>, Error>;
+
+    /// Opens another rank's buffer for reading, by its [`Buffer::handle`]. The contents then outlive
+    /// that rank. Returns `None` if the system does not allow it.
+    fn open_buffer(&mut self, handle: &str) -> Option<Box<dyn Buffer>>;
 }
 
 /// A file in the rank's memory, which outlives the program. It grows, but never shrinks.
 pub trait Buffer: fmt::Debug {
     /// Returns the path at which the program opens the buffer.
     fn path(&self) -> String;
+
+    /// Returns the text with which another rank on this machine opens the buffer.
+    fn handle(&self) -> String;
 
     /// Writes `bytes` at `offset`.
     ///
@@ -81,7 +88,8 @@ pub trait Buffer: fmt::Debug {
     /// Returns an error if the buffer is shorter.
     fn read(&self, len: u64) -> Result<Bytes, Error>;
 
-    /// Whether a result of [`Self::read`] still refers to the buffer, which must not change then.
+    /// Whether another rank or a result of [`Self::read`] still refers to the buffer, which must not
+    /// change then.
     fn is_borrowed(&self) -> bool;
 }
 
@@ -90,6 +98,8 @@ pub trait Buffer: fmt::Debug {
 pub struct Contact {
     /// The address of its machine.
     pub host: String,
+    /// The boot id of its kernel. Containers on one machine share it, but not their address.
+    pub boot_id: String,
     /// A name for its worker that is unique on the machine.
     pub worker: String,
     /// The address of the key-value store that its rank serves.
@@ -105,6 +115,9 @@ pub struct Contact {
 pub enum Event {
     /// The program is waiting for a command.
     Status(Box<ProgramStatus>),
+    /// A [`Command::SaveState`] has ended in the background, with the length of its file. There is
+    /// none if the program has changed its state during the copy.
+    Saved(Option<u64>),
     /// The program is no longer running.
     Exited(Exit),
 }
@@ -125,7 +138,7 @@ pub struct Exit {
 pub enum ExitKind {
     /// The exit code is 0.
     Succeeded,
-    /// A signal ended the program.
+    /// A signal ended the program, or a CUDA error that need not be its own fault.
     Killed,
     /// The program raised an error about its connection to another member.
     LostPeer,
@@ -161,6 +174,9 @@ pub enum Command {
     SaveState {
         /// The buffer to write to.
         path: String,
+        /// Whether the program may answer at once, and send [`Event::Saved`] later. It gets neither
+        /// `Update` nor another command to save until then.
+        in_background: bool,
     },
     /// Write the mean gradient, and everything else that `Update` needs.
     SaveMean {
@@ -194,8 +210,17 @@ pub enum Command {
         /// The [`ProgramStatus::results`] of all members, by group and then by position.
         results: Vec<String>,
     },
+    /// Add a value to [`ProgramStatus::accepted_orders`].
+    AcceptOrder {
+        /// The [`ProgramStatus::order`] of a group that is about to train.
+        order: u64,
+    },
     /// Run the rest of the step with the mean gradient.
-    Update,
+    Update {
+        /// Whether the groups sum in different orders. The update's own reductions must then add in
+        /// the order of the positions, or the groups would diverge.
+        has_mixed_orders: bool,
+    },
     /// Evaluate one group's share of the validation set.
     Evaluate {
         /// This group's index.
@@ -244,10 +269,16 @@ pub struct ProgramStatus {
     /// This member's terms in the hashes of the parameters and of the optimizer state, until the
     /// next update. Their wrapping sums over a group do not depend on the layout.
     pub hashes: Option<[u64; 2]>,
-    /// The length of the file that the last command has written.
+    /// The length of the file that the last command has completed, or 0.
     pub saved_bytes: u64,
     /// The expected size of two states and one mean gradient of this member.
     pub shadow_bytes: u64,
+    /// A checksum that identifies the order in which the group's collectives sum.
+    pub order: u64,
+    /// The orders with which the state may be trained. Empty if the program checks that itself.
+    pub accepted_orders: Vec<u64>,
+    /// Whether the program has passed `deterministic=False`.
+    pub allows_any_order: bool,
     /// The reason why the last command failed, if that was `Reduce`.
     pub error: Option<String>,
 }

@@ -172,6 +172,7 @@ impl From<v1::GroupHoldings> for GroupHoldings {
         Self {
             is_active: message.is_active,
             shadows: shadows.collect(),
+            notice: Some(message.notice).filter(|text| !text.is_empty()),
         }
     }
 }

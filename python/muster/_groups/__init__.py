@@ -8,6 +8,8 @@ the data mesh. Data sources, seeds and results treat a slice as they treat a sha
 - ``backend`` and ``connection``: the rank's commands. ``step`` and ``evaluation``: those that run the program's code.
 - ``accumulator``, ``loss_scaling``, ``sums``, ``results`` and ``gradients``: from micro-batches to the mean gradient.
 - ``state`` and ``saving``: what is saved. ``layout``, ``files``, ``file_format``, ``hashing`` and ``export``: how.
+- ``shadows`` and ``host_copy``: the copies to the rank's memory, which run beside training.
 - ``support``, ``agreement`` and ``identity``: the checks within a group, and against a saved state.
+- ``ordered_sums``: keeps groups with different topologies identical. ``probe``: records for ``muster check``.
 - ``members`` and ``fsdp``: messages within the group, and access to FSDP.
 """

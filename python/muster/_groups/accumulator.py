@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor
 
-from muster._data.sources import MicroBatch
+from muster._data.sources import MicroBatch, ShardData
 from muster._groups.checksum import PartChecksum
 from muster._groups.loss_scaling import LossScaler
 from muster._groups.members import Members
@@ -34,7 +34,7 @@ class Accumulator:
         self._state = state
         self._members = members
         self.num_slices = num_shards * members.data_size
-        self.sums = PartialSums(num_shards, state.device)
+        self.sums = PartialSums(num_shards, state.local_shapes, state.device)
         self.scaler = LossScaler()
         # Whether the members' weights can differ. If not, the gradients are scaled after the backward pass.
         self.scales_losses = members.data_size > 1
@@ -58,6 +58,10 @@ class Accumulator:
         data = step.read(own)
         sizes = self._gather_sizes([size for _, size in data.micro_batches])
         longest = max(sizes, key=len)
+        if not longest:
+            self._record_empty(step, own, data)
+            self._add((shard, shard + 1), None)
+            return
         totals: dict[int, Tensor] = {}
         all_results = []
         for number, usual_size in enumerate(longest):
@@ -73,10 +77,14 @@ class Accumulator:
         step.record(own, data, all_results, tensors, unused)
         self._add((shard, shard + 1), tensors)
 
-    def _add(self, node: Node, tensors: list[Tensor]) -> None:
-        """Take the gradient of a node, which is a single shard in an audited step."""
+    def _record_empty(self, step: "GroupStep", number: int, data: ShardData) -> None:
+        step.record(number, data, results=[], gradients=[], unused=list(range(len(self._state.parameters))))
+
+    def _add(self, node: Node, tensors: list[Tensor] | None) -> None:
+        """Take the gradient of a node, which is a single shard in an audited step. None stands for zeros."""
         if self.is_audited:
-            self.checksums.append((node[0], to_integer(self._checksum(tensors).tolist())))
+            checksum = 0 if tensors is None else to_integer(self._checksum(tensors).tolist())
+            self.checksums.append((node[0], checksum))
         if not self.is_recomputing:
             self.sums.add(node, tensors)
 

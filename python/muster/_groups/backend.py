@@ -3,7 +3,7 @@
 import math
 import os
 from collections.abc import Sequence
-from contextlib import AbstractContextManager, ExitStack
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from functools import partial
 
 from torch import Tensor, nn
@@ -16,13 +16,17 @@ from muster._groups.agreement import Agreement
 from muster._groups.connection import Command, Connection, metric_strings, pack, unpack
 from muster._groups.elastic import ElasticAccumulator
 from muster._groups.evaluation import assign_chunks, merge_chunks
+from muster._groups.host_copy import write_file
 from muster._groups.identity import GroupIdentity
 from muster._groups.membership import Membership
+from muster._groups.ordered_sums import OrderedSums
 from muster._groups.results import Mean, merge_reports
+from muster._groups.shadows import CopyWriter, PauseMeter
 from muster._groups.stage_seeds import StageSeeds
 from muster._groups.step import GroupStep
 from muster._groups.stock_clipping import refuse_clipping
 from muster._groups.sums import Column
+from muster._host.launcher import check_plan
 from muster._host.rank import (
     COMPUTE,
     EVALUATE,
@@ -115,6 +119,12 @@ class GroupBackend(Backend):
         release_freed_memory()
         self._shadow_bytes = saving.estimate_shadow_bytes(state)
         self._connection = Connection(num_slices, settings)
+        self._writer = CopyWriter(state.device, self._connection)
+        self._pauses = PauseMeter(context.warnings, self._shadow_bytes)
+        if plan := check_plan():
+            from muster._groups.probe import MemberProbe
+
+            context.probe = MemberProbe(plan, context, settings.num_shards, members)
         return self._connection
 
     def create_step(self) -> GroupStep:
@@ -134,11 +144,14 @@ class GroupBackend(Backend):
         assert result is None, "a member's results are part of its status"
         if self._state.progress.step != self._context.step:
             self._end_update()
+        if self._step._is_inner_loop_pending:
+            self._pauses.pause()
         fields: dict[str, object] = {}
         while True:
             self._first_group.on_request(self._context.step)
             command = self._postponed or self._connection.next_command({**self._program_status(), **fields})
             self._postponed = None
+            self._pauses.on_command(command["name"])
             if command["name"] in _PROGRAM_COMMANDS:
                 if self._is_newly_loaded:
                     # The program must first move to the loop of the loaded phase.
@@ -150,6 +163,8 @@ class GroupBackend(Backend):
                 case "compute" | "recompute":
                     return Compute(command["shards"])
                 case "update":
+                    self._writer.release_closed()
+                    self._step.reduction_mode = OrderedSums() if command.get("has_mixed_orders") else nullcontext()
                     return Update(precedes_checkpoint=command.get("precedes_checkpoint", False))
                 case "finish":
                     return Finish()
@@ -182,7 +197,7 @@ class GroupBackend(Backend):
 
     def detach(self) -> None:
         self._backup = create_file(length=0)
-        saving.write_state(f"/proc/self/fd/{self._backup}", self._state, origin={})
+        write_file(f"/proc/self/fd/{self._backup}", saving.encode_state(self._state, origin={}))
 
     def reattach(self) -> None:
         self._state.fsdp.reshard()
@@ -241,10 +256,12 @@ class GroupBackend(Backend):
             case "load":
                 self._load(command)
             case "save_state":
-                return {"saved_bytes": saving.write_state(command["path"], state, self._identity.origin)}
+                return self._save_state(command)
             case "save_mean":
                 assert self._step.mean is not None
-                return {"saved_bytes": saving.write_mean(command["path"], state, self._step.mean)}
+                return {"saved_bytes": self._writer.write(command["path"], saving.encode_mean(state, self._step.mean))}
+            case "accept_order":
+                self._identity.accepted_orders.add(command["order"])
             case "hash":
                 self._hashes = self._hashes or files.hash_terms(state.layout, state.saved_tensors, state.optimizers)
             case "reduce":
@@ -260,8 +277,13 @@ class GroupBackend(Backend):
         return {}
 
     def _program_status(self) -> dict[str, object]:
+        properties = {
+            "shadow_bytes": self._shadow_bytes,
+            "order": self._identity.order,
+            "allows_any_order": not self._context.settings.is_deterministic,
+        }
         if not self._has_state:
-            return {"step": None, "shadow_bytes": self._shadow_bytes}
+            return {"step": None, **properties}
         state = self._state
         step = self._step
         end = None if step._is_inner_loop_pending else self._end_reason()
@@ -279,7 +301,8 @@ class GroupBackend(Backend):
             "end": end,
             "update": self._update_report,
             "hashes": self._hashes,
-            "shadow_bytes": self._shadow_bytes,
+            "accepted_orders": sorted(self._identity.accepted_orders),
+            **properties,
         }
 
     def _end_reason(self) -> str | None:
@@ -306,6 +329,14 @@ class GroupBackend(Backend):
         self._hashes = None
         if self._agreement.check(self._context.is_stopping or self._schedule.is_stopped):
             self._record_stop()
+
+    def _save_state(self, command: Command) -> dict[str, object]:
+        contents = saving.encode_state(self._state, self._identity.origin)
+        # A check must know from which step a killed or stopped group continues.
+        if command.get("in_background") and not check_plan():
+            self._writer.write_in_background(command["path"], contents)
+            return {}
+        return {"saved_bytes": self._writer.write(command["path"], contents)}
 
     def _load(self, command: Command) -> None:
         context = self._context

@@ -6,6 +6,7 @@ import base64
 import json
 import os
 import socket
+import threading
 from collections.abc import Mapping
 from dataclasses import dataclass, fields
 from typing import Any
@@ -53,6 +54,8 @@ class Connection:
         self._socket.settimeout(None)
         self._socket.connect("\0" + os.environ["MUSTER_PROGRAM"])
         self.sockets = [self._socket]
+        self._send_lock = threading.Lock()
+        self._error: Exception | None = None
 
     def next_command(self, status: Mapping[str, Any]) -> Command:
         """Send a status, and wait for the next command."""
@@ -62,11 +65,26 @@ class Connection:
         """Return the spike detector's next history, and its verdict."""
         return self._call([query])
 
+    def report_saved(self, length: int | None) -> None:
+        """Report the length of a file that was written in the background, or None if it is invalid. Thread-safe."""
+        self._send(length)
+
+    def interrupt(self, error: Exception) -> None:
+        """Raise another thread's error in the main thread, when that waits for a command."""
+        self._error = error
+        self._socket.shutdown(socket.SHUT_RD)
+
+    def _send(self, message: object) -> None:
+        with self._send_lock:
+            self._socket.sendall(json.dumps(message, allow_nan=False).encode() + b"\n")
+
     def _call(self, message: object) -> Any:
-        self._socket.sendall(json.dumps(message, allow_nan=False).encode() + b"\n")
+        self._send(message)
         line = bytearray()
         while not line.endswith(b"\n"):
             if not (part := self._socket.recv(1 << 16)):
+                if self._error is not None:
+                    raise self._error
                 # The rank has exited, and the job's events say why.
                 raise SystemExit(1)
             line += part

@@ -90,6 +90,12 @@ class ElasticAccumulator(Accumulator):
         data = step.read(shards[position]) if position < len(shards) else None
         own = data.micro_batches if data else []
         counts = self._members.gather("the inner loop", len(own))
+        if not any(counts):
+            if data:
+                self._record_empty(step, shards[position], data)
+            for leaf in _leaves(shards):
+                self._add(leaf, None)
+            return
         longest = shards[counts.index(max(counts))]
         # A shard's micro-batches must be added up before the shard is added to another.
         nodes = _leaves(shards) if max(counts) > 1 or self.is_audited else _largest_subtrees(self.sums.root, shards)

@@ -3,7 +3,6 @@
 import json
 import math
 import mmap
-import os
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
@@ -36,8 +35,8 @@ class File(NamedTuple):
     objects: bytes
 
 
-def write(path: str, layout: Layout, entries: Mapping[str, Entry], objects: bytes) -> int:
-    """Write a file over the start of ``path``, copying each value once, and return its length."""
+def encode(layout: Layout, entries: Mapping[str, Entry], objects: bytes) -> list[Tensor]:
+    """Return tensors whose bytes, one after another, form a file. The entries' values are not copied."""
     stored_objects = Entry(from_bytes(objects), Part.whole([len(objects)], OWNER), {"kind": "objects"})
     entries = dict(sorted({**entries, _objects_name(layout.position): stored_objects}.items()))
     group = {
@@ -51,19 +50,7 @@ def write(path: str, layout: Layout, entries: Mapping[str, Entry], objects: byte
     offsets = {name: {"saved_offsets": entry.part.offsets} for name, entry in entries.items()}
     metadata = {_GROUP_KEY: json.dumps(group), _OFFSETS_KEY: json.dumps(offsets)}
     header, names = encode_header({name: entry.values for name, entry in entries.items()}, metadata)
-    with open(os.open(path, os.O_RDWR | os.O_CREAT, 0o666), "r+b") as file:
-        file.write(header)
-        for name in names:
-            values = entries[name].values
-            if type(values) is Tensor and values.device.type == "cpu" and values.is_contiguous():
-                # Unlike a new mapping, a system call causes no page faults.
-                file.write(as_bytes(values).numpy().data)
-            elif size := values.numel() * values.element_size():
-                start = file.tell()
-                os.posix_fallocate(file.fileno(), start, size)
-                _view(mmap.mmap(file.fileno(), start + size), start, values.dtype, values.shape).copy_(values)
-                file.seek(start + size)
-        return file.tell()
+    return [from_bytes(header), *(entries[name].values for name in names)]
 
 
 def read(path: str) -> File:

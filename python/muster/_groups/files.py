@@ -26,21 +26,21 @@ from muster._tensors.subclasses import is_wrapper
 _OTHER_MODEL = "restore the model and optimizer that saved it, or start over with --fresh"
 
 
-def write_state(
-    path: str, layout: Layout, tensors: Mapping[str, Tensor], optimizers: Sequence[Optimizer], objects: bytes
-) -> int:
-    """Write this member's state over the start of ``path``, and return its length."""
+def encode_state(
+    layout: Layout, tensors: Mapping[str, Tensor], optimizers: Sequence[Optimizer], objects: bytes
+) -> list[Tensor]:
+    """Return the tensors that form the file of this member's state."""
     entries = _model_entries(layout, tensors) | _optimizer_entries(layout, tensors, optimizers)
-    return file_format.write(path, layout, entries, objects)
+    return file_format.encode(layout, entries, objects)
 
 
-def write_gradients(path: str, layout: Layout, gradients: Mapping[str, Tensor], objects: bytes) -> int:
-    """Like :func:`write_state`, for gradients by parameter name. Each has the shape of its parameter's local part."""
+def encode_gradients(layout: Layout, gradients: Mapping[str, Tensor], objects: bytes) -> list[Tensor]:
+    """Like :func:`encode_state`, for gradients by parameter name. Each has the shape of its parameter's local part."""
     entries = {
         name: Entry(layout.values(name, gradient), layout.parts[name], {"kind": "gradient"})
         for name, gradient in gradients.items()
     }
-    return file_format.write(path, layout, entries, objects)
+    return file_format.encode(layout, entries, objects)
 
 
 def hash_terms(layout: Layout, tensors: Mapping[str, Tensor], optimizers: Sequence[Optimizer]) -> list[int]:
@@ -130,7 +130,7 @@ class _Reader:
 
 
 class StateReader(_Reader):
-    """Restores ``tensors`` in place, and replaces the optimizers' state, from files of :func:`write_state`."""
+    """Restores ``tensors`` in place, and replaces the optimizers' state, from files of :func:`encode_state`."""
 
     def __init__(self, layout: Layout, tensors: Mapping[str, Tensor], optimizers: Sequence[Optimizer]) -> None:
         super().__init__(layout)
@@ -167,7 +167,7 @@ class StateReader(_Reader):
 
 
 class GradientReader(_Reader):
-    """Restores files of :func:`write_gradients` in place, into ``targets``: local tensors by parameter name.
+    """Restores files of :func:`encode_gradients` in place, into ``targets``: local tensors by parameter name.
 
     Attributes:
         names: The targets that the files have a gradient for. The others are left unchanged.

@@ -66,15 +66,28 @@ class GroupIdentity(Identity):
         inputs = {**first.inputs, INITIAL_WEIGHTS: (sum(initial) % MODULUS, 0.0, 0.0)}
         self._own = replace(first, inputs=inputs, frozen={"their hash": (sum(frozen_terms) % MODULUS, 0.0, 0.0)})
         # The properties of this group that affect its results.
-        self.origin: dict[str, Any] = {
+        self._origin: dict[str, Any] = {
             "libraries": sorted(set(libraries)) if is_elastic else list(libraries),
             "reduction": sum(trials),
             "num_slices": num_slices,
         }
+        # The orders of summation that the state may be trained with. The ranks decide on any other.
+        self.accepted_orders = {self.order}
+
+    @property
+    def order(self) -> int:
+        """A checksum that identifies the order in which this group's collectives sum."""
+        return self._origin["reduction"]
+
+    @property
+    def origin(self) -> dict[str, Any]:
+        """The description that is saved with the state."""
+        return {**self._origin, "accepted_orders": sorted(self.accepted_orders)}
 
     def check_origin(self, origin: Mapping[str, Any], step: int, is_checkpoint: bool) -> None:
         """Raise an error if this group cannot continue the state that it has just loaded."""
         self._may_be_resumed = is_checkpoint
+        self.accepted_orders = set(origin.get("accepted_orders", [origin["reduction"]]))
         if not is_checkpoint:
             self._check_peer(origin)
         is_stream = isinstance(self._schedule.phases[self._schedule.number].source, StreamSource)
@@ -90,10 +103,8 @@ class GroupIdentity(Identity):
         if origin["libraries"] != self.origin["libraries"]:
             own, other = (", ".join(dict.fromkeys(each["libraries"])) for each in (self.origin, origin))
             problem = f"has {own}, but its run has {other}; use the same PyTorch and hardware at each position"
-        elif origin != self.origin:
-            problem = (
-                "sums in another order than its run; give all groups the same mesh, interconnect and NCCL settings"
-            )
+        elif origin["num_slices"] != self.origin["num_slices"]:
+            problem = "has another size of data_mesh than its run; give all groups the same mesh"
         elif saved and not self._is_forced and (conflict := saved.data_conflict(self._own)):
             problem = f"and its run have {conflict}; restore the files, or set {FORCE_VARIABLE}=1 if that is intended"
         else:

@@ -1,4 +1,4 @@
-"""Writes and reads a member's state and mean gradient, for checkpoints, shadow copies and joining groups."""
+"""Encodes and reads a member's state and mean gradient, for checkpoints, shadow copies and joining groups."""
 
 from typing import Any
 
@@ -12,17 +12,17 @@ from muster._serialize import dumps, loads
 from muster._tensors.dtensor import local
 
 
-def write_state(path: str, state: GroupState, origin: dict[str, Any]) -> int:
-    """Write the saved state and a description of this group, and return the file's length."""
+def encode_state(state: GroupState, origin: dict[str, Any]) -> list[torch.Tensor]:
+    """Return the contents of a file with the saved state and a description of this group."""
     objects = dumps({**state.saved_objects(), "origin": origin})
-    return files.write_state(path, state.layout, state.saved_tensors, state.optimizers, objects)
+    return files.encode_state(state.layout, state.saved_tensors, state.optimizers, objects)
 
 
-def write_mean(path: str, state: GroupState, mean: Mean) -> int:
-    """Write the inputs of an update, and return the file's length."""
+def encode_mean(state: GroupState, mean: Mean) -> list[torch.Tensor]:
+    """Return the contents of a file with the inputs of an update."""
     gradients = {name: tensor for (name, _), tensor in zip(state.parameters, mean.tensors, strict=True)}
     slices = [[vars(result) for result in results] for results in mean.slices]
-    return files.write_gradients(path, state.layout, gradients, dumps((slices, mean.digest)))
+    return files.encode_gradients(state.layout, gradients, dumps((slices, mean.digest)))
 
 
 def estimate_shadow_bytes(state: GroupState) -> int:

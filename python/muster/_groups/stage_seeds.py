@@ -22,9 +22,10 @@ class StageSeeds:
         self.reset()
 
     def reset(self) -> None:
-        """Derive the following seeds from the one that the loop has just set."""
+        """Derive the seeds of stages and DTensors from the one that the loop has just set."""
         self._key = torch.initial_seed()
         self._num_passes: Counter[int] = Counter()
+        sharding.reseed_dtensors()
 
     def install(self, patches: ExitStack) -> None:
         """Wrap the stages' forward pass until ``patches`` is closed."""
@@ -38,9 +39,13 @@ class StageSeeds:
             self.has_seeded = True
             self._num_passes[stage.stage_index] += 1
             number = self._num_passes[stage.stage_index]
-            seed_for(self._key, number, stage.stage_index)
+            self._seed(number, stage.stage_index)
             output = original(stage, *args, **kwargs)
-            seed_for(self._key, number)
+            self._seed(number)
             return output
 
         patches.enter_context(patch.installed(forward_one_chunk))
+
+    def _seed(self, *keys: int) -> None:
+        seed_for(self._key, *keys)
+        sharding.reseed_dtensors()

@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Generator, Iterator, Sequence
-from contextlib import ExitStack, nullcontext
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from typing import Any
 
 import torch
@@ -54,6 +54,8 @@ class GroupStep(Step):
         self.reports: list[SliceReport] = []
         self.mean: Mean | None = None
         self.update_context = ExitStack()
+        # The context that decides how the next update's collectives sum.
+        self.reduction_mode: AbstractContextManager[object] = nullcontext()
         self._checksum = PartChecksum(state, is_audit=False)
         # The fields of the update's report that identify its gradient and its samples.
         self.digests: dict[str, Any] = {}
@@ -71,7 +73,10 @@ class GroupStep(Step):
 
     def read(self, number: int) -> ShardData:
         """Read a slice of this step's batch."""
-        return self.source.read(number)
+        data = self.source.read(number)
+        if self._context.probe:
+            self._context.probe.record_read()
+        return data
 
     def micro_batch(
         self, slice_number: int, number: int, micro_batch: MicroBatch, is_filler: bool = False
@@ -128,6 +133,9 @@ class GroupStep(Step):
 
         if gradients:
             context.reads.add(torch.stack(operators.norm_of_each(list(gradients))), check)
+        elif self._state.parameters:
+            # An empty shard has a gradient of zeros.
+            check([0.0] * len(self._state.parameters))
         self._unreported.append((number, data.digest, results))
 
     def _inner_loop(self) -> Iterator[Batch]:
@@ -156,6 +164,7 @@ class GroupStep(Step):
         self.mean = None
         self._is_inner_loop_pending = False
         self.update_context.enter_context(self._accumulator.updating())
+        self.update_context.enter_context(self.reduction_mode)
 
     def _report(self) -> None:
         self._context.reads.flush()

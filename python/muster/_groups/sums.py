@@ -21,12 +21,13 @@ class PartialSums:
     """The sums of complete subtrees of the fixed tree. The root is already divided by the number of shards.
 
     A sum has one contiguous float32 tensor per trained parameter. These are the tensors that FSDP has allocated, so a
-    lone group never copies its gradients.
+    lone group never copies its gradients. The sum of empty shards is None, except at the root.
     """
 
-    def __init__(self, num_shards: int, device: torch.device) -> None:
+    def __init__(self, num_shards: int, shapes: Sequence[torch.Size], device: torch.device) -> None:
         self.root = (0, num_shards)
-        self.by_node: dict[Node, list[Tensor]] = {}
+        self.by_node: dict[Node, list[Tensor] | None] = {}
+        self._shapes = shapes
         # As in `AllReduce`: CUDA would divide by a Python number through its reciprocal.
         self._divisor = torch.full((), num_shards, dtype=torch.float32, device=device)
 
@@ -35,22 +36,33 @@ class PartialSums:
         """The shards that have been added."""
         return sorted(shard for node in self.by_node for shard in range(*node))
 
-    def add(self, node: Node, tensors: list[Tensor]) -> None:
+    def add(self, node: Node, tensors: list[Tensor] | None) -> None:
         """Take over the sum of a node, and merge it with its siblings."""
         _, num_shards = self.root
         while node != self.root:
             parent, sibling = parent_and_sibling(node, num_shards)
             if sibling not in self.by_node:
                 break
-            totals = self.by_node.pop(sibling)
-            if tensors:
-                operators.add_each(totals, tensors)
+            tensors = _add_in_place(self.by_node.pop(sibling), tensors)
             node = parent
-            tensors = totals
-        if node == self.root and num_shards > 1:
-            for tensor in tensors:
-                tensor.div_(self._divisor)
+        if node == self.root:
+            if tensors is None:
+                tensors = [self._divisor.new_zeros(shape) for shape in self._shapes]
+            if num_shards > 1:
+                for tensor in tensors:
+                    tensor.div_(self._divisor)
         self.by_node[node] = tensors
+
+
+def _add_in_place(first: list[Tensor] | None, second: list[Tensor] | None) -> list[Tensor] | None:
+    if first and second:
+        operators.add_each(first, second)
+        return first
+    only = first or second
+    if only:
+        # Adding zero turns -0.0 into 0.0, as it does if another group holds the empty shards and sends zeros.
+        operators.add_each(only, 0.0)
+    return only
 
 
 class Column:
@@ -71,7 +83,9 @@ class Column:
         holdings = [[(start, end) for start, end in nodes] for nodes in command["holdings"]]
         if len(holdings) == 1:
             self._result = self._worker.reducer = None
-            return list(sums.by_node[sums.root])
+            mean = sums.by_node[sums.root]
+            assert mean is not None
+            return list(mean)
         sizes = [shape.numel() for shape in self._shapes]
         if not sum(sizes):
             return [torch.empty(shape, dtype=torch.float32, device=self._device) for shape in self._shapes]
@@ -105,11 +119,14 @@ class Column:
 class _ScatteredTerm(Term):
     """A partial sum in separate tensors, which are packed one bucket at a time."""
 
-    def __init__(self, tensors: list[Tensor]) -> None:
-        self._vectors = [tensor.view(-1) for tensor in tensors]
+    def __init__(self, tensors: list[Tensor] | None) -> None:
+        self._vectors = [tensor.view(-1) for tensor in tensors or []]
         self._starts = [0, *itertools.accumulate(map(len, self._vectors))]
 
     def read(self, bucket: Bucket, reducer: Reducer, scratch: Views) -> Views:
+        if not self._vectors:
+            scratch.whole.zero_()
+            return scratch
         pieces = []
         first = bisect.bisect_right(self._starts, bucket.start) - 1
         for index in range(first, bisect.bisect_left(self._starts, bucket.end)):

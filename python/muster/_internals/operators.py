@@ -15,7 +15,7 @@ TorchDispatchMode: Any = TORCH.find("torch.utils._python_dispatch", "TorchDispat
 schema: Field[torch.FunctionSchema] = TORCH.field("_schema")
 TORCH.require(torch.ops.aten.add.Tensor, schema.name)
 
-add_each: Callable[[Sequence[Tensor], Sequence[Tensor]], None] = TORCH.function("_foreach_add_", of=torch)
+add_each: Callable[[Sequence[Tensor], Sequence[Tensor] | float], None] = TORCH.function("_foreach_add_", of=torch)
 scale_each: Callable[[Sequence[Tensor], float], None] = TORCH.function("_foreach_mul_", of=torch)
 norm_of_each: Callable[[Sequence[Tensor]], list[Tensor]] = TORCH.function("_foreach_norm", of=torch)
 

@@ -1,10 +1,11 @@
 """The private names and patches of FSDP2, DTensor and pipelining. A replica group may use any subset of them."""
 
 import sys
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
 
 import torch
+import torch.distributed as dist
 from torch import Tensor
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import FSDPModule
@@ -39,6 +40,48 @@ def parameter_groups(module: FSDPModule) -> list[Any]:
 def seed_dtensors(seed: int, mesh: DeviceMesh) -> None:
     """Seed the random operations on DTensors."""
     TORCH.find("torch.distributed.tensor._random", "manual_seed")(seed, mesh)
+
+
+def reseed_dtensors() -> None:
+    """Give DTensors the seed of the global generators, if they have their own state, as in PyTorch 2.8."""
+    tracker = getattr(sys.modules.get("torch.distributed.tensor._random"), "_rng_tracker", None)
+    if hasattr(tracker, "rng_states"):
+        # This also resets the offset.
+        TORCH.get(tracker, "set_seed")("parallel-rng", torch.initial_seed())
+
+
+class Collective(NamedTuple):
+    """A call of a collective's operator."""
+
+    group: dist.ProcessGroup
+    # The positional arguments, by name.
+    arguments: dict[str, Any]
+    overwrites_input: bool
+
+
+def summing_collective(operator: Any, args: Sequence[Any]) -> Collective | None:
+    """Describe a call that a dispatch mode receives, if it sums or averages over a process group."""
+    if operator.namespace not in ("c10d", "_c10d_functional"):
+        return None
+    schema = TORCH.get(operator, "_schema")
+    arguments = {parameter.name: value for parameter, value in zip(schema.arguments, args, strict=False)}
+    if "reduce_op" not in arguments:
+        return None
+    kind = arguments["reduce_op"]
+    if isinstance(kind, torch.ScriptObject):
+        kind = dist.ReduceOp.RedOpType(kind.op()).name
+    elif isinstance(kind, dist.ReduceOp):
+        kind = kind.op.name
+    if kind.lower() not in ("sum", "avg", "premul_sum"):
+        return None
+    if operator.namespace == "c10d":
+        group = dist.ProcessGroup.unbox(arguments["process_group"])
+        gets_result = arguments.get("root_rank", group.rank()) == group.rank()
+        return Collective(group, arguments, overwrites_input="tensors" in arguments and gets_result)
+    group = arguments["group_name"]
+    if isinstance(group, str):
+        group = TORCH.get(dist.distributed_c10d, "_resolve_process_group")(group)
+    return Collective(group, arguments, overwrites_input=schema.name.endswith("_"))
 
 
 def stage_forward_patch() -> Patch | None:

@@ -32,6 +32,7 @@ class RunSettings:
     num_shards: int
     has_explicit_shards: bool
     not_finite: str
+    is_deterministic: bool
 
 
 class RunContext:

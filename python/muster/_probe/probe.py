@@ -8,6 +8,7 @@ import signal
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from pathlib import Path
+from typing import Any, NoReturn
 
 from muster._data.phases import PhaseSchedule
 from muster._data.sources import IndexedSource, IterableSource
@@ -21,6 +22,9 @@ from muster._types import Batch
 
 class Probe(Recorder):
     """A recorder of all steps, which also records the script's variables."""
+
+    # In a replica group, only one member reports starts, and is killed.
+    _is_first_member = True
 
     def __init__(self, plan: str, state: State, schedule: PhaseSchedule, num_shards: int, has_evaluation: bool) -> None:
         super().__init__(plan, state)
@@ -48,12 +52,12 @@ class Probe(Recorder):
     def begin_step(self, step: int) -> None:
         """Record the state after ``step`` completed steps. Exits if the plan ends there."""
         self._step = step + 1
-        if self._variable_names is None:
+        if self._variable_names is None and self._is_first_member:
             self._records.write("started", step=step)
         self.record_state(step)
         self._record_variables(step)
         if step >= self._plan["last_step"]:
-            self._records.stop_program()
+            self._stop()
 
     def end_step(self) -> None:
         """Do nothing: the state is recorded when the next step begins, or when the run ends."""
@@ -71,7 +75,7 @@ class Probe(Recorder):
             yield
         self._is_random |= has_drawn_since_seeding()
         marker = self._folder / f"killed-{self._step}"
-        if self._step in self._plan["kills"] and not marker.exists():
+        if self._is_first_member and self._step in self._plan["kills"] and not marker.exists():
             marker.touch()
             os.kill(os.getpid(), signal.SIGKILL)
 
@@ -90,7 +94,13 @@ class Probe(Recorder):
         )
         super().record_gradient(ends_epoch)
         if self._split:
-            self._records.write("gradient", step=self._step, **self._split.take_gradient())
+            self._record_split(self._split.take_gradient())
+
+    def _stop(self) -> NoReturn:
+        self._records.stop_program()
+
+    def _record_split(self, summary: dict[str, Any]) -> None:
+        self._records.write("gradient", step=self._step, **summary)
 
     def _record_variables(self, step: int) -> None:
         state = self._state
@@ -98,5 +108,5 @@ class Probe(Recorder):
         variables = describe_variables(saved=[*tensors, *state.optimizers, state.values])
         if self._variable_names is None:
             self._variable_names = set(variables)
-        values = [(name, text) for name, text in variables.items() if name in self._variable_names]
+        values = [(name + self._location, text) for name, text in variables.items() if name in self._variable_names]
         self._records.write("values", step=step, stage="variables", values=values)

@@ -18,6 +18,9 @@ class Recorder:
     This class records a range of steps for ``muster diff``, and the state before the first of them.
     """
 
+    # A suffix for the names of values that processes are expected to differ in.
+    _location = ""
+
     def __init__(self, plan: str, state: State) -> None:
         self._plan = json.loads(plan)
         self._state = state
@@ -89,4 +92,5 @@ class Recorder:
     def _write_values(self, step: int, stage: str, named: Iterable[tuple[str, Any]], suffix: str = "") -> None:
         if self._step >= self._first_step:
             texts = [pair for name, value in named for pair in describe_all(name, value).items()]
-            self._records.write("values", step=step, stage=stage, values=[(key + suffix, text) for key, text in texts])
+            values = [(key + suffix + self._location, text) for key, text in texts]
+            self._records.write("values", step=step, stage=stage, values=values)

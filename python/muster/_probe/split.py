@@ -21,6 +21,7 @@ from muster._internals.library import Patch
 from muster._probe.values import leaves
 from muster._random import seed
 from muster._state.state import State
+from muster._tensors.dtensor import local
 from muster._types import Batch
 
 _SKETCH_LENGTH = 16
@@ -81,9 +82,9 @@ class SplitMeasurement:
         sketches = []
         for name, parameter in self._state.parameters:
             if parameter.grad is not None:
-                if (sketch := _sketch(parameter.grad)).isfinite().all():
+                if (sketch := _sketch(local(parameter.grad))).isfinite().all():
                     sketches.append((name, sketch.tolist()))
-                parameter.grad.fill_(_CONSTANT_GRADIENT)
+                local(parameter.grad).fill_(_CONSTANT_GRADIENT)
         loss = self._state.means.get("loss", numpy.nan)
         summary = {
             "sketches": sketches,

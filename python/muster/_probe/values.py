@@ -58,7 +58,11 @@ def leaves(name: str, value: object, depth: int = _MAX_DEPTH) -> Iterator[tuple[
 
 def _describe_tensor(tensor: Tensor) -> str | None:
     try:
-        values = largest_part(tensor).detach().to_dense().cpu().reshape(-1)
+        dense = largest_part(tensor).detach().to_dense()
+        if dense.numel() and not dense.data_ptr():
+            # FSDP has freed the memory of this gathered parameter.
+            return None
+        values = dense.cpu().reshape(-1)
         if len(values) <= 1:
             return repr(values.tolist()).strip("[]") or "empty"
         return _checksum(values.contiguous().view(torch.uint8).numpy())

@@ -101,7 +101,7 @@ def like(parameter: Tensor, flat: Tensor) -> Tensor:
 
 def pin(memory: Tensor, device: torch.device, owner: object) -> None:
     """Page-lock the shared memory while ``owner`` lives, if possible, so that a GPU copies to and from it directly."""
-    runtime = torch.cuda.cudart()  # type: ignore[no-untyped-call]
+    runtime = getattr(torch, device.type).cudart()
     pid = os.getpid()
 
     def unpin() -> None:

@@ -4,12 +4,11 @@ Its tensors wrap CPU tensors, so results equal those on the CPU. As with CUDA, o
 collectives reject host tensors. ``counters`` records the traffic to and from the host. This needs PyTorch 2.13.
 """
 
-import time
-from collections import Counter
-
 import simulated_nccl
+import simulated_runtime
 import torch
 from muster._state import weights
+from simulated_runtime import counters, current_stream, is_pinned, stream
 from torch.utils._python_dispatch import return_and_correct_aliasing
 from torch.utils.backend_registration import _setup_privateuseone_for_python_backend
 
@@ -21,56 +20,10 @@ _INDEXING = {aten.index.Tensor, aten.index_put_.default, aten._index_put_impl_.d
 # These operations return a Python value, so the host waits for the device.
 _READS = {aten._local_scalar_dense.default, aten.equal.default, aten.is_nonzero.default}
 
-# The keys are "bytes" (copied in either direction) and "waits" (for a value on the device).
-counters = Counter()
+# Functions that receive each operation, its arguments and its result. They may keep the current stream busy.
+observers = []
 
-
-class Stream:
-    """The device's queue. Operations compute their values at once, so only :meth:`launch` keeps it busy."""
-
-    _busy_until = 0.0
-
-    def launch(self, seconds):
-        """Queue a kernel of this duration, without waiting for it."""
-        self._busy_until = self.completion_time() + seconds
-
-    def completion_time(self):
-        return max(self._busy_until, time.monotonic())
-
-    def synchronize(self):
-        _sleep_until(self._busy_until)
-
-
-class Event:
-    """A ``torch.cuda.Event``."""
-
-    def __init__(self, enable_timing=False):
-        self._has_timing = enable_timing
-
-    def record(self, stream):
-        self._time = stream.completion_time()
-
-    def query(self):
-        return self._time <= time.monotonic()
-
-    def synchronize(self):
-        counters["waits"] += 1
-        _sleep_until(self._time)
-
-    def elapsed_time(self, end):
-        if not all(event._has_timing and event.query() for event in (self, end)):
-            raise RuntimeError("both events must have timing enabled, and be completed")
-        return (end._time - self._time) * 1000
-
-
-def _sleep_until(deadline):
-    while (seconds := deadline - time.monotonic()) > 0:
-        time.sleep(seconds)
-
-
-stream = Stream()
-torch.sim.Event = Event
-torch.sim.current_stream = lambda device=None: stream
+simulated_runtime.install(torch.sim)
 
 
 class DeviceTensor(torch.Tensor):
@@ -88,6 +41,9 @@ class DeviceTensor(torch.Tensor):
 
     def data_ptr(self):
         return self.values_.data_ptr()
+
+    def untyped_storage(self):
+        return self.values_.untyped_storage()
 
     def __deepcopy__(self, memo):
         copy = DeviceTensor(self.values_.clone()).requires_grad_(self.requires_grad)
@@ -126,18 +82,35 @@ class DeviceTensor(torch.Tensor):
         target = options.get("device")
         if target is not None:
             options["device"] = torch.device("cpu")
+        is_download = is_copy and not isinstance(args[0], cls)
+        if is_download and args[2:] == (True,) and is_pinned(args[0]):
+            current_stream().copy_later(args[0], inner[1])
+            _on_download(func, args, args[0])
+            return args[0]
         result = func(*inner, **options)
         if func in _READS:
             counters["waits"] += 1
-            stream.synchronize()
-        if (target is not None and torch.device(target).type == "cpu") or (is_copy and not isinstance(args[0], cls)):
-            counters.update(bytes=result.nbytes, waits=1)
-            stream.synchronize()
+            current_stream().synchronize()
+        if is_download or (target is not None and torch.device(target).type == "cpu"):
+            counters["waits"] += 1
+            _on_download(func, args, result)
+            current_stream().synchronize()
             return result
         if is_copy and on_host:
             counters["bytes"] += result.nbytes
         result = _map_tensors(cls, result)
+        for observer in observers:
+            observer(func, args, result)
+        if result is None or func.namespace == "c10d":
+            return result
         return return_and_correct_aliasing(func, args, kwargs, result)
+
+
+def _on_download(func, args, result):
+    counters["bytes"] += result.nbytes
+    counters["awaited bytes" if current_stream() is stream else "overlapped bytes"] += result.nbytes
+    for observer in observers:
+        observer(func, args, result)
 
 
 def _map_tensors(function, value):

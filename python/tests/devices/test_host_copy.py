@@ -135,7 +135,7 @@ class HostCopyTest(unittest.TestCase):
         for code, num_launches in [(0, 0), (2, 1)]:
             runtime.cudaHostRegister.return_value = code
             launch = mock.Mock(side_effect=RuntimeError("CUDA error: out of memory"))
-            with mock.patch("torch.cuda.cudart", lambda: runtime), mock.patch("torch.ones", launch):
+            with mock.patch("torch.sim.cudart", lambda: runtime), mock.patch("torch.ones", launch):
                 pin(memory, DEVICE, set())
             runtime.cudaHostRegister.assert_called_with(memory.data_ptr(), 32, 0)
             self.assertEqual(launch.call_count, num_launches)

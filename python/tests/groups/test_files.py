@@ -13,7 +13,8 @@ from unittest.mock import patch
 import torch
 import torch.distributed as dist
 from muster._groups import export, file_format, hashing
-from muster._groups.files import GradientReader, StateReader, _encode, hash_terms, write_gradients, write_state
+from muster._groups.files import GradientReader, StateReader, _encode, encode_gradients, encode_state, hash_terms
+from muster._groups.host_copy import write_file
 from muster._groups.layout import Layout, distribute_like
 from muster._state.export import write
 from muster._tensors.dtensor import local
@@ -65,6 +66,10 @@ def in_group(size):
 @functools.cache
 def mesh_of(*shape):
     return init_device_mesh("cpu", shape, mesh_dim_names=("outer", "inner")[: len(shape)])
+
+
+def write_state(path, *arguments):
+    return write_file(path, encode_state(*arguments))
 
 
 def assert_equal(actual, expected):
@@ -210,7 +215,8 @@ class FilesTest(unittest.TestCase):
     def test_gradients_are_resharded_and_absent_ones_stay_absent(self):
         source = Member("2d")
         target = Member("fsdp")
-        write_gradients(self.folder / str(dist.get_rank()), source.layout, {"up.weight": source.model.up.weight}, b"")
+        contents = encode_gradients(source.layout, {"up.weight": source.model.up.weight}, b"")
+        write_file(self.folder / str(dist.get_rank()), contents)
         dist.barrier()
         gradients = {name: torch.zeros_like(values) for name, values in target.values().items()}
         reader = GradientReader(target.layout, gradients)

@@ -122,6 +122,6 @@ class MemoryTest(ShardedCase):
         faults = Faults(folder := self.folder())
         cluster = Cluster(self, folder)
         cluster.start_worker("w", devices=2, prefix=prefix)
-        cluster.submit([group_python(), *script(folder, "fsdp", 1, 512, 2)], groups=1, size=2)
+        cluster.submit([group_python(), *script(folder, "fsdp", 1, 512, 4)], groups=1, size=2)
         self.assertRegex(cluster.muster("wait", "job", code=1), r"shadow copies need \d+ MiB.*--no-shadows")
         self.assertEqual(faults.trace(), [])

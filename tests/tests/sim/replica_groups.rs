@@ -71,6 +71,12 @@ pub(crate) fn run(seed: u64, size: Option<u64>, bug: PlantedBug, enable_log: boo
         last_step: rng.between(4, 11),
         stops_early: rng.chance(25),
         evaluate_every: rng.chance(60).then(|| rng.between(2, 6)),
+        num_orders: if !has_bug && !is_elastic && rng.chance(40) {
+            3
+        } else {
+            1
+        },
+        allows_any_order: rng.chance(40),
     };
     let min = if is_elastic { 1 } else { group_size };
     let max = group_size * num_groups;

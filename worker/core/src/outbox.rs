@@ -66,6 +66,7 @@ mod tests {
         let active = |group| {
             Report::ActiveGroups(v1::ActiveGroups {
                 groups: vec![group],
+                excluded: Vec::new(),
             })
         };
         let closed = Report::Closed(v1::Closed::default());

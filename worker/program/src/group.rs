@@ -213,6 +213,7 @@ impl GroupProgram for GroupMember {
         };
         Ok(Contact {
             host: host.to_string(),
+            boot_id: boot_id(),
             // The path of a worker's socket stays the same if its daemon restarts.
             worker: variable("MUSTER_RANK_DOOR"),
             gpu: gpu_variable("CUDA_VISIBLE_DEVICES"),
@@ -248,7 +249,8 @@ impl GroupProgram for GroupMember {
         let line = serde_json::to_vec(&CommandLine {
             command,
             in_first_group,
-            precedes_checkpoint: (*command == Command::Update).then_some(self.precedes_checkpoint),
+            precedes_checkpoint: matches!(command, Command::Update { .. })
+                .then_some(self.precedes_checkpoint),
         });
         let mut line = line.expect("a command has only strings as keys");
         line.push(b'\n');
@@ -281,13 +283,9 @@ impl GroupProgram for GroupMember {
                         self.connection = Some((pid, stream));
                     }
                 }
-                Message::Status(pid, _) if self.connected_pid() != Some(pid) => {}
-                Message::Status(_, status) => {
-                    return Some(
-                        status
-                            .map(Event::Status)
-                            .map_err(|error| invalid_message(&error)),
-                    );
+                Message::Event(pid, _) if self.connected_pid() != Some(pid) => {}
+                Message::Event(_, event) => {
+                    return Some(event.map_err(|error| invalid_message(&error)));
                 }
                 Message::Exited(reason) => {
                     self.connection = None;
@@ -313,4 +311,12 @@ impl GroupProgram for GroupMember {
     fn new_buffer(&mut self) -> Result<Box<dyn Buffer>, Error> {
         Ok(Box::new(MemoryFile::new()?))
     }
+
+    fn open_buffer(&mut self, handle: &str) -> Option<Box<dyn Buffer>> {
+        Some(Box::new(MemoryFile::open(handle)?))
+    }
+}
+
+fn boot_id() -> String {
+    std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default()
 }

@@ -22,7 +22,7 @@ use muster_trainer::spike;
 
 use crate::environment::Framework;
 use crate::hang::HangPolicy;
-pub use groups::{default_group_shards, group_conflict};
+pub use groups::group_conflict;
 pub use muster_trainer::spike::parse_range;
 
 /// The program that a job's ranks run.

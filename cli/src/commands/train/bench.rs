@@ -15,8 +15,8 @@ use clap::{Args, value_parser};
 use muster_proto::event::{Event, EventKind};
 use serde_json::json;
 
-use super::trial::{Abort, Trials, refuse_groups};
-use crate::failure::Outcome;
+use super::trial::{Abort, Trials};
+use crate::failure::{Failure, Outcome};
 use crate::render::output::{eprint_line, print_lines};
 use crate::sandbox::SandboxOptions;
 use profile::Profile;
@@ -91,8 +91,12 @@ struct RunOptions {
 
 impl Bench {
     pub(crate) async fn run(self) -> Outcome {
-        let advice = "the step events of `muster run --json` have the times of each step";
-        refuse_groups("bench", self.group_size, advice)?;
+        if self.group_size.is_some() {
+            return Err(Failure::bad_input(
+                "muster bench does not support replica groups (--group-size); the step events of \
+                 `muster run --json` have the times of each step",
+            ));
+        }
         let timeout = Duration::from_secs(self.timeout);
         let program = self.command.clone();
         let mut trials = Trials::new(

@@ -18,12 +18,12 @@ use std::time::Duration;
 
 use clap::{Args, value_parser};
 
-use super::trial::{Trials, refuse_groups};
-use crate::failure::Outcome;
+use super::trial::Trials;
+use crate::failure::{Failure, Outcome};
 use crate::render::output::eprint_line;
 use crate::sandbox::SandboxOptions;
 use report::Report;
-use runner::Runner;
+use runner::{Replica, Runner};
 
 /// Test whether failures, ranks or shards change a program's results
 #[derive(Debug, Args)]
@@ -38,9 +38,16 @@ pub(crate) struct Check {
     /// Maximum number of steps per run. It should include the end of an epoch and an evaluation
     #[arg(long, value_name = "N", default_value_t = 60, value_parser = value_parser!(u64).range(2..))]
     steps: u64,
-    /// Number of ranks to compare with one rank; at most one per shard is started
-    #[arg(long, value_name = "N", default_value_t = 2, value_parser = value_parser!(u32).range(2..))]
-    nproc: u32,
+    /// Number of ranks to compare with one rank or replica group; at most one of those per shard is
+    /// started [default: 2, or two groups]
+    #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(2..))]
+    nproc: Option<u32>,
+    /// For a program that shards its model: the number of ranks in a replica group, as in muster run
+    #[arg(long, value_name = "K", value_parser = value_parser!(u32).range(1..))]
+    group_size: Option<u32>,
+    /// With --group-size: compute the gradients as muster run --elastic-group does
+    #[arg(long, requires = "group_size")]
+    elastic_group: bool,
     /// Number of logical shards, as in muster run [default: the program's own]
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..))]
     shards: Option<u32>,
@@ -52,8 +59,6 @@ pub(crate) struct Check {
     /// Print the results as one JSON object
     #[arg(long)]
     json: bool,
-    #[arg(long, hide = true)]
-    group_size: Option<u32>,
     /// The program and its arguments, as in muster run
     #[arg(required = true, trailing_var_arg = true)]
     command: Vec<String>,
@@ -61,8 +66,21 @@ pub(crate) struct Check {
 
 impl Check {
     pub(crate) async fn run(self) -> Outcome {
-        let advice = "check a small, unsharded version of the model instead";
-        refuse_groups("check", self.group_size, advice)?;
+        let replica = match self.group_size {
+            Some(size) => Replica::Group {
+                size,
+                is_elastic: self.elastic_group,
+            },
+            None => Replica::Rank,
+        };
+        let size = replica.num_ranks();
+        if let Some(num_ranks) = self.nproc.filter(|it| !it.is_multiple_of(size)) {
+            return Err(Failure::bad_input(format!(
+                "--nproc {num_ranks} is not a multiple of --group-size {size}; leave it out to \
+                 compare one replica group with two"
+            )));
+        }
+        let num_replicas = self.nproc.map_or(2, |num_ranks| num_ranks / size);
         let timeout = Duration::from_secs(self.timeout);
         let trials = Trials::new(
             "check",
@@ -71,13 +89,13 @@ impl Check {
             timeout,
             &self.sandbox,
         )?;
-        let mut runner = Runner::new(trials, self.shards);
+        let mut runner = Runner::new(trials, replica, self.shards);
         eprint_line(&format!(
             "running up to {} steps of the program several times; its changes to files are discarded",
             self.steps
         ));
         let mut report = Report::new(self.json);
-        match scenarios::run_all(&mut runner, self.steps, self.nproc, &mut report).await {
+        match scenarios::run_all(&mut runner, self.steps, num_replicas, &mut report).await {
             Ok(()) => Ok(report.finish()),
             Err(abort) => abort.into_outcome("check"),
         }

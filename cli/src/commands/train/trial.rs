@@ -26,19 +26,6 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) const NO_TRAINING: &str = "it exited without training with muster.Run or an adapter \
     such as muster.transformers, or its muster package is older than this command";
 
-/// Refuses `--group-size`, because the probe does not run in replica groups.
-pub(super) fn refuse_groups(
-    task: &str,
-    group_size: Option<u32>,
-    advice: &str,
-) -> Result<(), Failure> {
-    group_size.map_or(Ok(()), |_| {
-        Err(Failure::bad_input(format!(
-            "muster {task} does not support replica groups (--group-size); {advice}"
-        )))
-    })
-}
-
 /// The reason that a command ends without a result.
 #[derive(Debug)]
 pub(super) enum Abort {

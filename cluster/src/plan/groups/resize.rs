@@ -11,6 +11,12 @@ use crate::plan::verdict::{CloseDirective, Verdict};
 use crate::state::{Phase, World};
 use crate::text::format_count;
 
+/// The time after which a job whose groups are all excluded is placed again.
+const FIRST_RETRY_DELAY_MS: u64 = 10_000;
+
+/// The number of times that this delay doubles while the job stays at one step.
+const MAX_RETRY_DOUBLINGS: usize = 6;
+
 /// The way in which a world changes, with the reason.
 enum Change {
     Pause(String),
@@ -64,6 +70,7 @@ fn find_change(
         let groups = (0u32..).zip(world.ranks.chunks_exact(sizes.group));
         let mut staying = groups
             .filter(|(_, ranks)| !ranks.iter().any(|rank| is_leaving(running, rank)))
+            .filter(|(group, _)| !observed.excluded_groups.contains(group))
             .peekable();
         if staying.peek().is_none() {
             return Some(Change::Suspend(reason));
@@ -73,6 +80,9 @@ fn find_change(
     }
     if sizes.max < sizes.group {
         return Some(Change::Suspend(scaling_reason(running, sizes)));
+    }
+    if observed.excluded_groups.len() == (num_ranks / sizes.group).max(1) {
+        return retry_placement(running, world, observed);
     }
     // A world that closes before any group has the state may have to start over.
     if observed.active_groups.is_empty() {
@@ -100,6 +110,28 @@ fn find_change(
             "releasing {ranks}, because too few devices are free for another group"
         ))
     })
+}
+
+/// Gives up devices on which no group may train. Only running programs can tell their order of
+/// summation, so the job must try again to find suitable ones.
+fn retry_placement(
+    running: &RunningJob<'_>,
+    world: &World,
+    observed: &ObservedWorld,
+) -> Option<Change> {
+    let earlier = running
+        .job
+        .ledger
+        .iter()
+        .rev()
+        .skip(1)
+        .take(MAX_RETRY_DOUBLINGS);
+    let num_attempts = earlier
+        .take_while(|entry| entry.first_step == world.first_step)
+        .count();
+    let due_ms = observed.groups_reported_ms + (FIRST_RETRY_DELAY_MS << num_attempts);
+    let reason = "its devices sum in another order, and program.strict_reduction_order is set";
+    (running.now_ms >= due_ms).then(|| Change::Suspend(reason.to_owned()))
 }
 
 fn scaling_reason(running: &RunningJob<'_>, sizes: Sizes) -> String {

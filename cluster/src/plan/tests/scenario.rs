@@ -33,8 +33,10 @@
 //!                                     isolated=2,3: the machine of these ranks has a bad link;
 //!                                     active: its replica group's program has the state;
 //!                                     shadows=0/2: it has a copy of position 0 of 2;
+//!                                     notice=TEXT: a clause for the ledger;
 //!                                     rank=0,1: several ranks report the same
 //! active j1 groups=0,1                these replica groups have the state
+//! excluded j1 groups=1                these sum in another order, and may not train
 //! ready j1 p5                         a standby is initialized
 //! follows j1 p5 [reaches=1,2]         it follows the steps and reaches these processes, or all
 //! standby-gone j1 p5 signal 9         a worker observed its exit
@@ -174,6 +176,11 @@ impl Scenario {
             "active" => {
                 self.observed_world(name).active_groups =
                     line.numbers("groups").into_iter().collect();
+            }
+            "excluded" => {
+                let observed = self.observed_world(name);
+                observed.excluded_groups = line.numbers("groups").into_iter().collect();
+                observed.groups_reported_ms = now_ms;
             }
             "ready" => {
                 let standbys = &mut self.observed_world(name).standbys;

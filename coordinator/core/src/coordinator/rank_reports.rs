@@ -103,6 +103,8 @@ impl Coordinator {
             }
             Report::ActiveGroups(active) => {
                 tracker.observed.active_groups = active.groups.into_iter().collect();
+                tracker.observed.excluded_groups = active.excluded.into_iter().collect();
+                tracker.observed.groups_reported_ms = now.monotonic_ms;
             }
             Report::NewerCheckpoints(found) => self.on_newer_checkpoints(&job, found.into()),
             Report::ScriptHang(hang) => self.on_script_hang(&job, key, hang),

@@ -139,6 +139,17 @@ impl GroupProgram for ProgramHandle {
             .insert(path.clone(), Bytes::new());
         Ok(Box::new(SimBuffer { path, channel }))
     }
+
+    /// Fails for about half of the buffers, whose contents the ranks must then send.
+    fn open_buffer(&mut self, handle: &str) -> Option<Box<dyn Buffer>> {
+        let contents: Vec<u8> = handle
+            .split_whitespace()
+            .map(|byte| byte.parse().unwrap())
+            .collect();
+        let mut buffer = self.new_buffer().ok()?;
+        buffer.write(0, &contents).ok()?;
+        (blake3::hash(&contents).as_bytes()[0] < 128).then_some(buffer)
+    }
 }
 
 #[derive(Debug)]
@@ -150,6 +161,16 @@ struct SimBuffer {
 impl Buffer for SimBuffer {
     fn path(&self) -> String {
         self.path.clone()
+    }
+
+    /// Returns the contents, because simulated ranks share no memory.
+    fn handle(&self) -> String {
+        let channel = self.channel.borrow();
+        let bytes: Vec<String> = channel.buffers[&self.path]
+            .iter()
+            .map(u8::to_string)
+            .collect();
+        bytes.join(" ")
     }
 
     fn write(&mut self, offset: u64, bytes: &[u8]) -> Result<(), Error> {

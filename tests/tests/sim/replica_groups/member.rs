@@ -15,6 +15,7 @@ pub(super) struct Member {
     script: Script,
     pub(super) position: u32,
     pub(super) size: u32,
+    order: u64,
     state: State,
     mean: Option<Values>,
     shards: BTreeSet<u32>,
@@ -30,7 +31,7 @@ pub(super) fn runs_user_code(command: &Command) -> bool {
     matches!(
         command,
         Command::Compute { .. }
-            | Command::Update
+            | Command::Update { .. }
             | Command::Evaluate { .. }
             | Command::Evaluated { .. }
             | Command::Finish
@@ -38,11 +39,12 @@ pub(super) fn runs_user_code(command: &Command) -> bool {
 }
 
 impl Member {
-    pub(super) fn new(script: Script, position: u32, size: u32) -> Self {
+    pub(super) fn new(script: Script, position: u32, size: u32, order: u64) -> Self {
         Self {
             script,
             position,
             size,
+            order,
             state: State::default(),
             mean: None,
             shards: BTreeSet::new(),
@@ -77,6 +79,15 @@ impl Member {
         }
     }
 
+    fn accepts(&self, order: u64) -> bool {
+        self.state.accepted_orders & (1 << order) != 0
+    }
+
+    /// Returns the file of the state.
+    pub(super) fn encode(&self) -> Vec<u8> {
+        self.state.encode()
+    }
+
     fn wants_evaluation(&self) -> bool {
         let is_due = self
             .script
@@ -85,8 +96,13 @@ impl Member {
     }
 
     pub(super) fn status(&self) -> ProgramStatus {
+        let empty = ProgramStatus {
+            order: self.order,
+            allows_any_order: self.script.allows_any_order,
+            ..ProgramStatus::default()
+        };
         let Some(step) = self.step() else {
-            return ProgramStatus::default();
+            return empty;
         };
         let metrics = || MetricStrings::from([("loss".to_owned(), step.to_string())]);
         ProgramStatus {
@@ -108,7 +124,10 @@ impl Member {
             }),
             hashes: self.hashes,
             saved_bytes: self.saved_bytes,
-            ..ProgramStatus::default()
+            accepted_orders: (0..self.script.num_orders)
+                .filter(|order| self.accepts(*order))
+                .collect(),
+            ..empty
         }
     }
 
@@ -125,6 +144,7 @@ impl Member {
             Command::Begin => {
                 require(self.state.step == 0, "has overwritten its initial values")?;
                 self.state.values = self.own_part(self.script.parameters(0));
+                self.state.accepted_orders = 1 << self.order;
             }
             Command::Load {
                 state,
@@ -134,12 +154,19 @@ impl Member {
                 ..
             } => {
                 if *is_first {
-                    *self = Self::new(self.script, self.position, self.size);
+                    *self = Self::new(self.script, self.position, self.size, self.order);
                 }
                 self.load(state, mean.as_deref(), channel)?;
                 require(!is_last || self.step().is_some(), "lacks some parts")?;
             }
-            Command::SaveState { path } => self.save(self.state.values.clone(), path, channel)?,
+            Command::AcceptOrder { order } => self.state.accepted_orders |= 1 << order,
+            Command::SaveState {
+                in_background: true,
+                ..
+            } => {}
+            Command::SaveState { path, .. } => {
+                self.save(self.state.values.clone(), path, channel)?
+            }
             Command::SaveMean { path } => {
                 self.save(self.mean.clone().ok_or("has no mean")?, path, channel)?;
             }
@@ -158,7 +185,7 @@ impl Member {
             } => {
                 self.reduce(*index as usize, holdings, results)?;
             }
-            Command::Update => self.update()?,
+            Command::Update { .. } => self.update()?,
             Command::Evaluate { index, count } => self.evaluated_share = Some((*index, *count)),
             Command::Evaluated { results } => {
                 let (_, count) = self.evaluated_share.take().ok_or("has not evaluated")?;
@@ -230,6 +257,7 @@ impl Member {
             self.state.step < self.script.last_step,
             "trains past the end",
         )?;
+        require(self.accepts(self.order), "sums in an unreported order")?;
         require(!self.wants_evaluation(), "skips an evaluation")?;
         let mean = self.mean.take().ok_or("has no mean")?;
         for (index, value) in &mut self.state.values {

@@ -52,6 +52,8 @@ struct Program {
     command: Option<Command>,
     in_first_group: bool,
     phase: Phase,
+    /// The time at which a copy in the background ends, and the path of its buffer.
+    copy: Option<(Time, String)>,
 }
 
 /// All programs, and a summary of their work.
@@ -125,14 +127,17 @@ impl Programs {
                 let description = format!("the start-up of {members:?}");
                 communicator.enter(position, members.len(), description)?;
                 require(communicator.collectives.len() == 1, "reuses a store")?;
+                let order = u64::from(blake3::hash(group.as_bytes()).as_bytes()[0])
+                    % self.script.num_orders;
                 let program = Program {
                     handle: handle.clone(),
-                    member: Member::new(self.script, position, members.len() as u32),
+                    member: Member::new(self.script, position, members.len() as u32, order),
                     group,
                     column: None,
                     command: None,
                     in_first_group: false,
                     phase: Phase::Blocked,
+                    copy: None,
                 };
                 require(self.running.insert(pid, program).is_none(), "runs twice")
             }
@@ -166,14 +171,18 @@ impl Programs {
                 let is_allowed = self.may_lose_steps || step >= self.committed;
                 require(is_allowed, "computes a committed step again")?;
             }
-            Command::Update => self.committed = self.committed.max(step + 1),
+            Command::Update { .. } => {
+                require(program.copy.is_none(), "overwrites the source of a copy")?;
+                self.committed = self.committed.max(step + 1);
+            }
             // A save that is interrupted leaves a damaged file.
-            Command::SaveState { path } | Command::SaveMean { path } => {
+            Command::SaveState { path, .. } | Command::SaveMean { path } => {
+                require(program.copy.is_none(), "writes two copies at once")?;
                 program
                     .handle
                     .channel
                     .borrow_mut()
-                    .write(path, 0, &[0xff; 32])?;
+                    .write(path, 0, &[0xff; 40])?;
             }
             Command::Reduce {
                 column,
@@ -220,6 +229,7 @@ impl Programs {
             return Ok(());
         };
         let now = env.net.now;
+        program.finish_copy_if_due(pid, env)?;
         if program.is_aborted() {
             let column = program.column.as_ref().unwrap();
             self.communicators.get_mut(column).unwrap().is_broken = true;
@@ -251,7 +261,16 @@ impl Programs {
                     let mut channel = program.handle.channel.borrow_mut();
                     program.member.apply(command, &mut channel)?;
                 }
-                env.oracle.counts.steps += u64::from(program.command == Some(Command::Update));
+                match &program.command {
+                    Some(Command::Update { .. }) => env.oracle.counts.steps += 1,
+                    Some(Command::SaveState {
+                        path,
+                        in_background: true,
+                    }) => {
+                        program.copy = Some((schedule((100, 80 * MS), env), path.clone()));
+                    }
+                    _ => {}
+                }
                 if program.command == Some(Command::Finish) {
                     self.has_finished |= program.in_first_group && program.member.position == 0;
                     self.exit(pid, ExitKind::Succeeded, env);
@@ -352,6 +371,22 @@ impl Program {
             && self.handle.channel.borrow().is_aborted(*generation)
     }
 
+    /// Ends a copy in the background. Rarely, the program turns out to have changed its source.
+    fn finish_copy_if_due(&mut self, pid: u32, env: &mut Env) -> Check {
+        let due = self.copy.take_if(|(time, _)| *time <= env.net.now);
+        let Some((_, path)) = due.filter(|_| self.is_alive()) else {
+            return Ok(());
+        };
+        let mut length = None;
+        if env.net.rng.chance(98) {
+            let bytes = self.member.encode();
+            self.handle.channel.borrow_mut().write(&path, 0, &bytes)?;
+            length = Some(bytes.len() as u64);
+        }
+        self.notify(pid, Event::Saved(length), env);
+        Ok(())
+    }
+
     fn answer(&mut self, pid: u32, error: Option<String>, env: &mut Env) {
         self.phase = Phase::Idle;
         let status = ProgramStatus {
@@ -413,7 +448,7 @@ fn failpoint_and_duration(command: Option<&Command>) -> (Failpoint, (Time, Time)
         Command::Begin | Command::Load { .. } => Failpoint::Receiving,
         Command::SaveState { .. } | Command::SaveMean { .. } | Command::Hash => Failpoint::Copying,
         Command::Reduce { .. } => Failpoint::Reducing,
-        Command::Update | Command::End => Failpoint::Applying,
+        Command::Update { .. } | Command::AcceptOrder { .. } | Command::End => Failpoint::Applying,
         Command::Evaluate { .. } | Command::Evaluated { .. } => Failpoint::Evaluating,
         Command::Finish => Failpoint::Done,
     };

@@ -19,6 +19,9 @@ pub(crate) struct Script {
     /// Whether only the last member of a group knows the last step, and calls `run.stop()` in it.
     pub(super) stops_early: bool,
     pub(super) evaluate_every: Option<u64>,
+    /// The number of different orders of summation that groups report. They change no result.
+    pub(super) num_orders: u64,
+    pub(super) allows_any_order: bool,
 }
 
 impl Script {
@@ -79,6 +82,8 @@ pub(super) struct State {
     pub(super) step: u64,
     pub(super) is_evaluated: bool,
     pub(super) has_stopped: bool,
+    /// One bit for each accepted order of summation.
+    pub(super) accepted_orders: u64,
     pub(super) values: Values,
 }
 
@@ -88,6 +93,7 @@ impl State {
             self.step,
             self.is_evaluated.into(),
             self.has_stopped.into(),
+            self.accepted_orders,
             self.values.len() as u64,
         ];
         let values = self
@@ -112,6 +118,7 @@ impl State {
             step: words.next()?,
             is_evaluated: words.next()? == 1,
             has_stopped: words.next()? == 1,
+            accepted_orders: words.next()?,
             values: (0..words.next()?)
                 .map(|_| words.next().zip(words.next()))
                 .collect::<Option<Values>>()?,

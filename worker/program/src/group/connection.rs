@@ -5,7 +5,7 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::sync::Arc;
 use std::thread;
 
-use muster_trainer::group::ProgramStatus;
+use muster_trainer::group::Event;
 use muster_trainer::spike::{Query, SkipPolicy};
 use rustix::net::sockopt::socket_peercred;
 use rustix::process::{Pid, getuid};
@@ -19,7 +19,7 @@ const MAX_LINE_BYTES: u64 = 1 << 30;
 #[derive(Debug)]
 pub(super) enum Message {
     Connected(Pid, UnixStream),
-    Status(Pid, io::Result<Box<ProgramStatus>>),
+    Event(Pid, io::Result<Event>),
     Exited(io::Result<ExitReason>),
 }
 
@@ -59,7 +59,7 @@ fn read_statuses(
     {
         let advice =
             "the Python package is older than the muster command; install the same version";
-        post(Message::Status(peer.pid, Err(io::Error::other(advice))));
+        post(Message::Event(peer.pid, Err(io::Error::other(advice))));
     }
     loop {
         let mut line = Vec::new();
@@ -75,9 +75,8 @@ fn read_statuses(
             reader.get_mut().write_all(&answer)?;
             continue;
         }
-        post(Message::Status(
-            peer.pid,
-            serde_json::from_slice(&line).map_err(Into::into),
-        ));
+        let saved = serde_json::from_slice(&line).map(Event::Saved);
+        let event = saved.or_else(|_| serde_json::from_slice(&line).map(Event::Status));
+        post(Message::Event(peer.pid, event.map_err(Into::into)));
     }
 }

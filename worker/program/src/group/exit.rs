@@ -10,7 +10,7 @@ use crate::failure::{describe, gpu_error};
 use crate::keeper::ExitReason;
 
 /// Text in the errors that gloo, NCCL and the store raise when a connection breaks.
-const CONNECTION_ERRORS: [&str; 8] = [
+const CONNECTION_ERRORS: [&str; 10] = [
     "gloo/transport",
     "Gloo connectFullMesh",
     "Connection closed by peer",
@@ -19,6 +19,9 @@ const CONNECTION_ERRORS: [&str; 8] = [
     "ncclRemoteError",
     "remote process exited",
     "NCCL communicator was aborted",
+    // PyTorch 2.16 gives no cause when a wait fails because of a peer.
+    "NCCL operation failed",
+    "NCCL Async Error",
 ];
 
 /// Describes a program's exit. Returns an error if the rank cannot start another program.
@@ -33,9 +36,12 @@ pub(super) fn classify(
         ))
     })?;
     let kind = match (&reason, gpu_error(&reason, log)) {
-        (_, Some((GpuError::Hardware | GpuError::Ambiguous, line))) => {
+        (_, Some((GpuError::Hardware, line))) => {
             return Err(Error::Device(DeviceError(line)));
         }
+        // Healthy GPUs report these too, and the rank has shadow copies. Its worker kills it if the
+        // driver reports this GPU.
+        (_, Some((GpuError::Ambiguous, _))) => ExitKind::Killed,
         (_, Some((GpuError::OutOfMemory, _))) => ExitKind::Failed,
         (ExitReason::Code(0), _) => ExitKind::Succeeded,
         (ExitReason::Signal(_), _) => ExitKind::Killed,
@@ -72,12 +78,22 @@ mod tests {
     use super::*;
 
     #[test]
+    fn only_a_fault_of_its_own_gpu_ends_the_rank() {
+        let exit = |log| classify(Ok(ExitReason::Code(1)), log, false);
+        let link = exit("RuntimeError: CUDA error: uncorrectable NVLink error detected\n");
+        assert_eq!(link.unwrap().kind, ExitKind::Killed);
+        let memory = exit("RuntimeError: CUDA error: uncorrectable ECC error encountered\n");
+        assert!(matches!(memory, Err(Error::Device(_))));
+    }
+
+    #[test]
     fn only_connection_errors_count_as_a_lost_peer() {
         let kind = |log| classify(Ok(ExitReason::Code(1)), log, false).unwrap().kind;
         let lost =
             "[rank0]: RuntimeError: [gloo/transport/tcp/pair.cc:544] Connection closed by peer\n";
         let wrapped = format!("{lost}RuntimeError: stage 1 failed to run forward\n");
         assert_eq!(kind(lost), ExitKind::LostPeer);
+assert_eq!(kind("DistBackendError: NCCL operation failed\n"), ExitKind::LostPeer);
         assert_eq!(kind(&wrapped), ExitKind::LostPeer);
         assert_eq!(
             kind("[W] gloo/transport: slow\nValueError: bad label\n"),

@@ -5,7 +5,7 @@ use muster_cluster::job::{Affects, GroupSpec, Key, Kind, Resolved};
 
 use super::{AUTO_SHARDS_PATH, DEFAULT_SHARDS, LOCATION_PATH, SHARDS_KEY, SHARDS_PATH};
 
-pub(super) const KEYS: [Key; 3] = [
+pub(super) const KEYS: [Key; 4] = [
     Key::integer("group_size", 1, MAX_SHARDS as u64, "8")
         .optional()
         .affects(Affects::Nothing)
@@ -26,6 +26,13 @@ pub(super) const KEYS: [Key; 3] = [
         .about(
             "Whether a lone FSDP group shrinks, down to workers.min, if a member cannot be \
              replaced; default: false.",
+        ),
+    Key::of("strict_reduction_order", Kind::Flag, "false")
+        .optional()
+        .affects(Affects::Nothing)
+        .about(
+            "Whether the job waits for other devices if no replica group sums in its original \
+             order, so that results stay bitwise identical; default: false.",
         ),
 ];
 
@@ -54,12 +61,6 @@ const CONFLICTS: [(&str, &[&str], &str); 5] = [
     ),
 ];
 
-/// Returns the number of shards for a job with replica groups that does not set one.
-#[must_use]
-pub fn default_group_shards(num_groups: u32) -> u32 {
-    DEFAULT_SHARDS.max(num_groups)
-}
-
 /// Returns the reason why replica groups do not support a setting, if they do not.
 #[must_use]
 pub fn group_conflict(path: &str, value: &str) -> Option<&'static str> {
@@ -71,7 +72,11 @@ pub fn group_conflict(path: &str, value: &str) -> Option<&'static str> {
 /// Validates the keys of replica groups, and fills in the defaults that depend on them.
 pub(super) fn resolve(resolved: &mut Resolved<'_>) {
     let Some(groups) = GroupSpec::from_table(&resolved.table) else {
-        for (key, value) in [("shadows", "false"), ("elastic_group", "true")] {
+        for (key, value) in [
+            ("shadows", "false"),
+            ("elastic_group", "true"),
+            ("strict_reduction_order", "true"),
+        ] {
             let path = format!("program.{key}");
             if resolved.table.get(&path) == Some(value) {
                 let message = format!(
@@ -107,7 +112,8 @@ pub(super) fn resolve(resolved: &mut Resolved<'_>) {
         resolved.table.set("workers.min", min, Affects::Nothing);
     }
     if resolved.table.get(SHARDS_PATH).is_none() {
-        let num_shards = default_group_shards(max.unwrap_or(min).div_ceil(size));
+        // A job file that asks for more groups than the default allows must stay valid.
+        let num_shards = DEFAULT_SHARDS.max(max.unwrap_or(min).div_ceil(size));
         resolved
             .table
             .set(SHARDS_PATH, num_shards, SHARDS_KEY.affects);

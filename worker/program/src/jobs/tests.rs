@@ -142,6 +142,11 @@ fn each_invalid_group_setting_gets_one_error() {
         (size, "workers.encrypt = true", "not encrypted"),
         ("", "program.shadows = false", "set group_size"),
         ("", "program.elastic_group = true", "set group_size"),
+        (
+            "",
+            "program.strict_reduction_order = true",
+            "set group_size",
+        ),
     ] {
         let text = format!("program.command = [\"a\"]\ntrain.logical_shards = 2\n{size}\n{keys}");
         let error = parse_and_check(&text).unwrap_err();

@@ -3,7 +3,8 @@
 //! A world runs in *rounds*. In each, the ranks all-gather their `status`, summarize it as a
 //! `survey`, `decide` on the same `action`, and `execute` it. Recovery takes the same path as
 //! training, because a decision depends only on the statuses. `member` tracks the rank's program,
-//! `copies` holds states and gradients in the rank's memory, and `shadows` places them.
+//! `copies` holds states and gradients in the rank's memory, and `shadows` places them. `order`
+//! handles groups whose collectives sum in another order.
 //!
 //! Guarantees:
 //!
@@ -16,6 +17,7 @@ mod copies;
 mod decide;
 mod execute;
 mod member;
+mod order;
 mod rank;
 mod records;
 mod rounds;

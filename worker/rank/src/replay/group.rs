@@ -128,7 +128,9 @@ impl Group {
             holdings: vec![vec![(0, num_shards)]],
             results: results.clone(),
         })?;
-        self.run(|_| Command::Update)?;
+        self.run(|_| Command::Update {
+            has_mixed_orders: false,
+        })?;
         let first = &self.statuses[0];
         let update = first.update.clone().unwrap_or_default();
         Ok(StepResult {
@@ -157,6 +159,7 @@ impl Group {
         let buffers = buffers.collect::<Result<Vec<_>, _>>().map_err(failed)?;
         self.run(|position| Command::SaveState {
             path: buffers[position].path(),
+            in_background: false,
         })?;
         let states = buffers.iter().zip(&self.statuses);
         let states = states.map(|(buffer, status)| buffer.read(status.saved_bytes));
@@ -185,7 +188,7 @@ impl Group {
             self.wakeups.recv().map_err(failed)?;
             for (member, last) in self.members.iter_mut().zip(&mut self.statuses) {
                 match member.poll().transpose().map_err(failed)? {
-                    None => continue,
+                    None | Some(Event::Saved(_)) => continue,
                     Some(Event::Status(status)) => *last = *status,
                     Some(Event::Exited(exit)) if exit.kind == ExitKind::LostPeer => {
                         problem = Some(exit.message);

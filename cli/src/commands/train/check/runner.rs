@@ -15,9 +15,9 @@ pub(super) struct Plan {
     pub(super) kills: Vec<u64>,
     /// Whether to record gradients for a comparison between numbers of shards.
     pub(super) measures_split: bool,
-    /// The number of ranks, or `None` for one.
+    /// The number of ranks or replica groups, or `None` for one.
     #[serde(skip)]
-    pub(super) num_ranks: Option<u32>,
+    pub(super) num_replicas: Option<u32>,
     /// A number of shards that overrides the user's or the program's.
     #[serde(skip)]
     pub(super) num_shards: Option<u32>,
@@ -26,9 +26,33 @@ pub(super) struct Plan {
     pub(super) resumes: bool,
 }
 
+/// The processes that hold one copy of the model.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Replica {
+    Rank,
+    Group { size: u32, is_elastic: bool },
+}
+
+impl Replica {
+    pub(super) fn num_ranks(self) -> u32 {
+        match self {
+            Self::Rank => 1,
+            Self::Group { size, .. } => size,
+        }
+    }
+
+    pub(super) fn noun(self) -> &'static str {
+        match self {
+            Self::Rank => "rank",
+            Self::Group { .. } => "replica group",
+        }
+    }
+}
+
 /// Starts the runs of a check.
 pub(super) struct Runner {
     trials: Trials,
+    pub(super) replica: Replica,
     /// The value of `--shards`.
     requested_shards: Option<u32>,
     /// The program's settings in the first run. The later runs must have the same.
@@ -36,9 +60,10 @@ pub(super) struct Runner {
 }
 
 impl Runner {
-    pub(super) fn new(trials: Trials, requested_shards: Option<u32>) -> Self {
+    pub(super) fn new(trials: Trials, replica: Replica, requested_shards: Option<u32>) -> Self {
         Self {
             trials,
+            replica,
             requested_shards,
             program: None,
         }
@@ -56,8 +81,13 @@ impl Runner {
                 .is_some_and(|program| program.has_default_shards);
         let shards = shards.or(self.program.map(|program| program.num_shards));
         let mut command = self.trials.command()?;
+        if let Replica::Group { size, is_elastic } = self.replica {
+            command.arg(format!("--group-size={size}"));
+            command.args(is_elastic.then_some("--elastic-group"));
+        }
+        let num_ranks = plan.num_replicas.unwrap_or(1) * self.replica.num_ranks();
         command
-            .arg(format!("--nproc={}", plan.num_ranks.unwrap_or(1)))
+            .arg(format!("--nproc={num_ranks}"))
             .args(shards.map(|shards| format!("--shards={shards}")))
             .envs(is_default.then_some((DEFAULT_SHARDS_ENV_VAR, "1")));
         let trial = self.trials.run(command, serde_json::json!(plan), |_| {});

@@ -6,7 +6,7 @@ use super::difference::Reference;
 use super::interruptions::Interruptions;
 use super::recording::{Program, Recording};
 use super::report::{Report, Scenario, Verdict};
-use super::runner::{Plan, Runner};
+use super::runner::{Plan, Replica, Runner};
 use super::split::{self, Comparison};
 use crate::commands::train::trial::{Abort, NO_TRAINING};
 use crate::step_values::Stage;
@@ -21,7 +21,7 @@ const NOT_REPEATABLE: &str = "even undisturbed runs differ";
 pub(super) async fn run_all(
     runner: &mut Runner,
     max_steps: u64,
-    num_ranks: u32,
+    num_replicas: u32,
     report: &mut Report,
 ) -> Result<(), Abort> {
     let plan = Plan {
@@ -36,8 +36,9 @@ pub(super) async fn run_all(
     report.warnings.clone_from(&recording.warnings);
     let shards = format_count(u64::from(program.num_shards), "shard");
     let description = format!(
-        "undisturbed: {} steps on 1 rank, with {shards}",
-        report.steps
+        "undisturbed: {} steps on 1 {}, with {shards}",
+        report.steps,
+        runner.replica.noun()
     );
     report.add(Scenario::Undisturbed, description, Verdict::Passed);
     for event in &interruptions.missed {
@@ -60,7 +61,7 @@ pub(super) async fn run_all(
         reference,
         is_repeatable: None,
     };
-    scenarios.ranks(num_ranks).await?;
+    scenarios.ranks(num_replicas).await?;
     scenarios.interrupt(&interruptions).await?;
     let verdict = scenarios.one_shard().await?;
     report.add(Scenario::OneShard, "with one shard".to_owned(), verdict);
@@ -90,20 +91,27 @@ struct Scenarios<'a> {
 
 impl Scenarios<'_> {
     async fn ranks(&mut self, requested: u32) -> Result<(), Abort> {
-        let num_ranks = requested.min(self.program.num_shards);
-        if num_ranks == 1 {
-            let verdict = Verdict::skipped("only one rank can compute a single shard");
+        let noun = self.runner.replica.noun();
+        let num_replicas = requested.min(self.program.num_shards);
+        if num_replicas == 1 {
+            let verdict = Verdict::skipped(match requested {
+                1 => "--nproc allows only one".to_owned(),
+                _ => format!("only one {noun} can compute a single shard"),
+            });
             self.report
-                .add(Scenario::Ranks, "on several ranks".to_owned(), verdict);
+                .add(Scenario::Ranks, format!("on several {noun}s"), verdict);
             return Ok(());
         }
         let plan = Plan {
-            num_ranks: Some(num_ranks),
+            num_replicas: Some(num_replicas),
             ..self.plan.clone()
         };
         let verdict = self.compare(Scenario::Ranks, &plan, &[0, 0]).await?;
-        self.report
-            .add(Scenario::Ranks, format!("on {num_ranks} ranks"), verdict);
+        self.report.add(
+            Scenario::Ranks,
+            format!("on {num_replicas} {noun}s"),
+            verdict,
+        );
         Ok(())
     }
 
@@ -147,6 +155,15 @@ impl Scenarios<'_> {
             return Ok(Verdict::skipped(NOT_REPEATABLE));
         }
         let run = self.run(plan).await?;
+        // One replica group often takes all of a machine's GPUs.
+        let has_several_groups =
+            scenario == Scenario::Ranks && self.runner.replica != Replica::Rank;
+        if has_several_groups
+            && run.program.is_none()
+            && let Some(error) = &run.error
+        {
+            return Ok(Verdict::skipped(format!("they could not start: {error}")));
+        }
         if self.reference.compare(&run, scenario).is_some() && !self.repeat().await? {
             return Ok(Verdict::skipped(NOT_REPEATABLE));
         }

@@ -2,7 +2,7 @@
 
 use clap::{Args, value_parser};
 use muster_cluster::job::GroupSpec;
-use muster_program::jobs::default_group_shards;
+use muster_cluster::job::program_settings::DEFAULT_SHARDS;
 
 use super::ranks::Ranks;
 use crate::failure::Failure;
@@ -23,6 +23,10 @@ pub(super) struct GroupFlags {
     /// shrink if a member cannot be replaced, down to 1 rank or the MIN of --nproc MIN:MAX
     #[arg(long)]
     elastic_group: bool,
+    /// With --group-size: if no group sums in the job's original order, as can happen after a GPU
+    /// is replaced, wait for other devices instead of letting results differ by rounding
+    #[arg(long)]
+    strict_reduction_order: bool,
 }
 
 impl GroupFlags {
@@ -30,6 +34,7 @@ impl GroupFlags {
         for (flag, is_set) in [
             ("--no-shadows", self.no_shadows),
             ("--elastic-group", self.elastic_group),
+            ("--strict-reduction-order", self.strict_reduction_order),
         ] {
             if is_set && self.group_size.is_none() {
                 return Err(Failure::bad_input(format!(
@@ -41,16 +46,17 @@ impl GroupFlags {
             size,
             has_shadows: !self.no_shadows,
             is_elastic: self.elastic_group,
+            has_strict_order: self.strict_reduction_order,
         }))
     }
 }
 
 /// Checks that the ranks form groups, and returns the number of shards: the `requested` one, the
 /// one of the `saved` checkpoint, or the default. The program cannot report its own number, because
-/// it runs only in a group.
+/// it runs only in a group. Lowers `ranks` if the default has too few shards for them.
 pub(super) fn choose_shards(
     groups: GroupSpec,
-    ranks: Ranks,
+    ranks: &mut Ranks,
     requested: Option<u32>,
     saved: Option<u32>,
 ) -> Result<u32, Failure> {
@@ -64,9 +70,15 @@ pub(super) fn choose_shards(
             num_groups.saturating_mul(size)
         )));
     }
-    let shards = requested
-        .or(saved)
-        .unwrap_or(default_group_shards(num_groups));
+    let shards = requested.or(saved).unwrap_or(DEFAULT_SHARDS);
+    if requested.is_none() && num_groups > shards {
+        eprint_line(&format!(
+            "warning: using only {shards} of the {num_groups} replica groups, because each needs a \
+             shard; to use all, start a new job with --shards {num_groups}"
+        ));
+        ranks.max = shards * size;
+        ranks.min = ranks.min.min(ranks.max);
+    }
     if ranks.min.div_ceil(size) > shards {
         return Err(Failure::bad_input(format!(
             "{} replica groups are more than --shards {shards}, and each group needs a shard; \
@@ -77,17 +89,48 @@ pub(super) fn choose_shards(
     if requested.is_none() {
         eprint_line(&format!(
             "note: using --shards {shards}; with --group-size, a number of shards in the program \
-             has no effect"
+             has no effect, and one shard per group needs the least memory for gradients"
         ));
     }
     Ok(shards)
 }
 
 /// Returns the job file keys for `groups`.
-pub(super) fn keys(groups: GroupSpec) -> [(&'static str, String); 3] {
-    [
+pub(super) fn keys(groups: GroupSpec) -> Vec<(&'static str, String)> {
+    let mut keys = vec![
         ("program.group_size", groups.size.to_string()),
         ("program.shadows", groups.has_shadows.to_string()),
         ("program.elastic_group", groups.is_elastic.to_string()),
-    ]
+    ];
+    // Older coordinators refuse this key.
+    if groups.has_strict_order {
+        keys.push(("program.strict_reduction_order", true.to_string()));
+    }
+    keys
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn default_number_of_shards_does_not_depend_on_the_ranks() {
+        let flags = GroupFlags {
+            group_size: Some(2),
+            ..GroupFlags::default()
+        };
+        let groups = flags.resolve().unwrap().unwrap();
+        for (num_ranks, saved, expected) in [
+            (2, None, (8, 2)),
+            (20, None, (8, 16)),
+            (20, Some(10), (10, 20)),
+        ] {
+            let mut ranks = Ranks {
+                min: num_ranks,
+                max: num_ranks,
+            };
+            let shards = choose_shards(groups, &mut ranks, None, saved).unwrap();
+            assert_eq!((shards, ranks.max), expected);
+        }
+    }
 }

@@ -73,7 +73,7 @@ impl CommandOptions {
         let mut ranks = self.nproc.unwrap_or(NumRanks::Exact(1)).resolve(0);
         let mut shards = self.program.shards;
         if let Some(spec) = self.program.resolve_groups()? {
-            shards = Some(groups::choose_shards(spec, ranks, shards, None)?);
+            shards = Some(groups::choose_shards(spec, &mut ranks, shards, None)?);
             keys.extend(groups::keys(spec));
         }
         let shards_key = match shards {

@@ -126,6 +126,7 @@ impl<'a> Line<'a> {
             group: GroupHoldings {
                 is_active: self.has("active"),
                 shadows: shadows.collect(),
+                notice: self.find("notice").map(str::to_owned),
             },
         }
     }

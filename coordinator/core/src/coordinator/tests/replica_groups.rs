@@ -25,9 +25,25 @@ fn group_is_starting_until_it_is_reported_as_active() {
             .collect()
     };
     assert_eq!(members(&harness), [(0, 0, false), (0, 1, false)]);
-    let active = v1::ActiveGroups { groups: vec![0] };
+    let active = v1::ActiveGroups {
+        groups: vec![0],
+        excluded: Vec::new(),
+    };
     harness.report(session, &key, Report::ActiveGroups(active));
     assert_eq!(members(&harness), [(0, 0, true), (0, 1, true)]);
+}
+
+#[test]
+fn ranks_of_an_excluded_group_are_idle() {
+    let (mut harness, [(session, key), _]) = start_group();
+    let active = v1::ActiveGroups {
+        groups: Vec::new(),
+        excluded: vec![0],
+    };
+    harness.report(session, &key, Report::ActiveGroups(active));
+    let ranks = harness.coordinator.job_view(JOB).unwrap().ranks;
+    let states: Vec<&str> = ranks.iter().map(|rank| rank.state.as_str()).collect();
+    assert_eq!(states, ["idle", "idle"]);
 }
 
 #[test]

@@ -3,14 +3,15 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::status::{CopyInfo, CopySet, LaunchId, Summary};
+use super::status::{CopyInfo, CopySet, LaunchId, Notice, Summary};
 
 /// The outcome of a round.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) enum Action {
-    /// Wait for the programs that are carrying out a command.
-    #[default]
-    WaitForPrograms,
+    /// Wait for the programs that are carrying out a command, and send these copies meanwhile.
+    WaitForPrograms(Vec<Transfer>),
+    /// Wait for the programs that are writing a copy in the background.
+    WaitForCopies,
     /// Wait for something else, such as a start or a commit.
     Idle,
     /// Kill the programs of these ranks.
@@ -22,7 +23,11 @@ pub(super) enum Action {
     /// Give groups a state that their ranks have copies of.
     Load(Vec<LaunchId>, Source),
     /// Have each member of a group write its own copy, unless its rank has it.
-    Save(LaunchId, CopySet),
+    Save {
+        group: LaunchId,
+        set: CopySet,
+        in_background: bool,
+    },
     Copy(Vec<Transfer>),
     Hash(Vec<LaunchId>),
     Compute {
@@ -38,6 +43,7 @@ pub(super) enum Action {
     Update {
         groups: Vec<LaunchId>,
         step: u64,
+        has_mixed_orders: bool,
     },
     Evaluate(Vec<LaunchId>),
     Evaluated(Vec<LaunchId>, Vec<String>),
@@ -54,6 +60,10 @@ pub(super) enum Action {
     Done(Summary),
     /// Close the world as the coordinator has asked.
     Pause(String),
+    /// Close the world, so that the next one has this text in its ledger entry.
+    Record(Notice, String),
+    /// Let groups record that their state may be trained with this order of summation.
+    AcceptOrder(Vec<LaunchId>, u64),
     /// Close the world without a state.
     FallBack,
     Fail(Failure),
@@ -92,6 +102,8 @@ pub(super) struct Transfer {
     pub(super) from: usize,
     pub(super) to: usize,
     pub(super) copy: CopyInfo,
+    /// Whether both ranks are on one machine, and try to share the memory instead.
+    pub(super) is_local: bool,
 }
 
 /// The error that ends a job.

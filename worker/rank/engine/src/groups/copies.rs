@@ -8,7 +8,7 @@ use muster_proto::v1;
 use muster_trainer::checkpoint::Bytes;
 use muster_trainer::group::{Buffer, GroupProgram};
 
-use super::action::Transfer;
+use super::action::{Source, Transfer};
 use super::status::{CopyInfo, CopyKind, CopySet};
 use crate::error::{RankError, rank_error};
 use crate::process::Links;
@@ -21,14 +21,23 @@ const WINDOW: u64 = 4;
 
 #[derive(Debug, Default)]
 pub(super) struct Copies {
-    held: BTreeMap<(CopySet, u32), (CopyInfo, Box<dyn Buffer>)>,
-    /// The buffers of the copies that were dropped last. Reusing them avoids page faults.
-    spare: Vec<(CopyKind, Box<dyn Buffer>)>,
+    held: BTreeMap<(CopySet, u32), Held>,
+    /// The buffers of dropped copies, with their kind and position. Reusing one for the same
+    /// purpose avoids page faults, and lets the program keep it mapped and pinned.
+    spare: Vec<((CopyKind, u32), Box<dyn Buffer>)>,
+}
+
+#[derive(Debug)]
+struct Held {
+    info: CopyInfo,
+    buffer: Box<dyn Buffer>,
+    /// Whether this rank has created the buffer, and may therefore reuse it.
+    is_own: bool,
 }
 
 impl Copies {
     pub(super) fn list(&self) -> Vec<CopyInfo> {
-        self.held.values().map(|(info, _)| info.clone()).collect()
+        self.held.values().map(|held| held.info.clone()).collect()
     }
 
     /// Returns the states that the copies can restore.
@@ -46,42 +55,116 @@ impl Copies {
     }
 
     pub(super) fn path(&self, set: CopySet, position: u32) -> Option<String> {
-        let (_, buffer) = self.held.get(&(set, position))?;
-        Some(buffer.path())
+        Some(self.held.get(&(set, position))?.buffer.path())
     }
 
     /// Returns a copy that this rank has listed in the current round.
     pub(super) fn read(&self, set: CopySet, position: u32) -> Result<Bytes, RankError> {
-        let (info, buffer) = &self.held[&(set, position)];
+        let Held { info, buffer, .. } = &self.held[&(set, position)];
         buffer.read(info.bytes).map_err(|error| rank_error(&error))
     }
 
     pub(super) fn insert(&mut self, info: CopyInfo, buffer: Box<dyn Buffer>) {
-        self.held.insert((info.set, info.position), (info, buffer));
+        self.held.insert(
+            (info.set, info.position),
+            Held {
+                info,
+                buffer,
+                is_own: true,
+            },
+        );
     }
 
     /// Drops the copies of the steps before `step`.
     pub(super) fn drop_before(&mut self, step: u64) {
-        let held = std::mem::take(&mut self.held).into_iter();
-        let (old, current): (BTreeMap<_, _>, _) = held.partition(|((set, _), _)| set.step < step);
-        self.held = current;
-        self.spare = old
-            .into_values()
-            .map(|(info, buffer)| (info.set.kind, buffer))
-            .collect();
+        self.drop_if(|set| set.step < step);
+    }
+
+    /// Drops the incomplete sets that follow `source`. The group that computes them again may round
+    /// differently, so its copies must not be mixed with these.
+    pub(super) fn drop_after(&mut self, source: Source) {
+        let last_kind = if source.has_mean {
+            CopyKind::Mean
+        } else {
+            CopyKind::State
+        };
+        self.drop_if(|set| (set.step, set.kind) > (source.state.step, last_kind));
+    }
+
+    fn drop_if(&mut self, is_dropped: impl Fn(CopySet) -> bool) {
+        let positions: Vec<u32> = self.held.keys().map(|(_, position)| *position).collect();
+        self.spare
+            .retain(|((_, position), _)| positions.contains(position));
+        for ((set, position), held) in std::mem::take(&mut self.held) {
+            if !is_dropped(set) {
+                self.held.insert((set, position), held);
+            } else if held.is_own {
+                self.spare.push(((set.kind, position), held.buffer));
+            }
+        }
     }
 
     /// Returns a buffer for a new copy.
     pub(super) fn buffer(
         &mut self,
         kind: CopyKind,
+        position: u32,
         program: &mut dyn GroupProgram,
     ) -> Result<Box<dyn Buffer>, RankError> {
         let mut spare = self.spare.iter();
-        match spare.position(|(other, buffer)| *other == kind && !buffer.is_borrowed()) {
+        match spare
+            .position(|(purpose, buffer)| *purpose == (kind, position) && !buffer.is_borrowed())
+        {
             Some(index) => Ok(self.spare.swap_remove(index).1),
             None => program.new_buffer().map_err(|error| rank_error(&error)),
         }
+    }
+
+    /// Lets the receivers of local transfers open the senders' buffers. Returns the transfers of
+    /// `rank` that remain.
+    async fn share<'a>(
+        &mut self,
+        transfers: &'a [Transfer],
+        rank: usize,
+        links: &mut impl Links,
+        program: &mut dyn GroupProgram,
+    ) -> Result<Vec<&'a Transfer>, muster_collective::Error> {
+        let own = transfers
+            .iter()
+            .filter(|it| it.from == rank || it.to == rank);
+        let (local, mut remaining): (Vec<&Transfer>, Vec<_>) = own.partition(|it| it.is_local);
+        let (outgoing, incoming): (Vec<&Transfer>, Vec<_>) =
+            local.into_iter().partition(|it| it.from == rank);
+        for Transfer { to, copy, .. } in &outgoing {
+            let handle = self.held[&(copy.set, copy.position)].buffer.handle();
+            links.send(RankId(*to as u32), handle.into_bytes()).await?;
+        }
+        for transfer in incoming {
+            let sender = RankId(transfer.from as u32);
+            let handle = links.recv(sender).await?;
+            let opened = program.open_buffer(&String::from_utf8_lossy(&handle));
+            links.send(sender, vec![u8::from(opened.is_some())]).await?;
+            let Some(buffer) = opened else {
+                remaining.push(transfer);
+                continue;
+            };
+            let info = transfer.copy.clone();
+            self.held.insert(
+                (info.set, info.position),
+                Held {
+                    info,
+                    buffer,
+                    is_own: false,
+                },
+            );
+        }
+        for transfer in outgoing {
+            let is_opened = links.recv(RankId(transfer.to as u32)).await? == [1];
+            if !is_opened {
+                remaining.push(transfer);
+            }
+        }
+        Ok(remaining)
     }
 
     /// Carries out the part of `rank` in `transfers`. All transfers advance together, and a rank
@@ -94,20 +177,24 @@ impl Copies {
         program: &mut dyn GroupProgram,
         on_error: impl Fn(muster_collective::Error) -> RankError,
     ) -> Result<(), RankError> {
+        let transfers = self
+            .share(transfers, rank, links, program)
+            .await
+            .map_err(&on_error)?;
         let mut outgoing = Vec::new();
         let mut incoming = Vec::new();
-        for Transfer { from, to, copy } in transfers {
+        for Transfer { from, to, copy, .. } in transfers.iter().copied() {
             if *from == rank {
                 outgoing.push((
                     RankId(*to as u32),
                     copy,
                     self.read(copy.set, copy.position)?,
                 ));
-            } else if *to == rank {
+            } else {
                 incoming.push((
                     RankId(*from as u32),
                     copy,
-                    self.buffer(copy.set.kind, program)?,
+                    self.buffer(copy.set.kind, copy.position, program)?,
                 ));
             }
         }
@@ -127,7 +214,10 @@ impl Copies {
                     links.send(*to, chunk.to_vec()).await.map_err(&on_error)?;
                 }
             }
-            for (from, copy, buffer) in &mut incoming {
+            let unfinished = incoming
+                .iter_mut()
+                .filter(|(_, copy, _)| first < num_chunks(copy));
+            for (from, copy, buffer) in unfinished {
                 for offset in offsets(copy) {
                     let chunk = links.recv(*from).await.map_err(&on_error)?;
                     buffer
@@ -136,7 +226,10 @@ impl Copies {
                 }
                 links.send(*from, vec![1]).await.map_err(&on_error)?;
             }
-            for (to, ..) in &outgoing {
+            for (to, ..) in outgoing
+                .iter()
+                .filter(|(_, copy, _)| first < num_chunks(copy))
+            {
                 links.recv(*to).await.map_err(&on_error)?;
             }
         }

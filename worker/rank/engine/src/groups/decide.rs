@@ -5,8 +5,9 @@ use std::collections::BTreeSet;
 use muster_cluster::job::GroupSpec;
 
 use super::action::{Action, Failure, Occasion, Source};
+use super::order::{Orders, Response};
 use super::shadows;
-use super::status::{CopySet, LaunchId, ProgramState, Summary};
+use super::status::{CopySet, LaunchId, Notice, ProgramState, Summary};
 use super::survey::{Group, Phase, Survey, launches, programs, results};
 use crate::audit::program::{self as audit, Decision, INCONCLUSIVE_ADVICE};
 use crate::process::part_range;
@@ -16,6 +17,7 @@ struct Round<'a> {
     survey: &'a Survey<'a>,
     /// The groups that have the state, oldest first.
     active: Vec<&'a Group<'a>>,
+    orders: Orders<'a>,
     spec: GroupSpec,
     num_shards: u32,
 }
@@ -24,6 +26,7 @@ pub(super) fn decide(survey: &Survey<'_>, spec: GroupSpec, num_shards: u32) -> A
     let round = Round {
         survey,
         active: survey.in_phase(Phase::Active),
+        orders: Orders::new(survey, spec),
         spec,
         num_shards,
     };
@@ -37,11 +40,12 @@ pub(super) fn decide(survey: &Survey<'_>, spec: GroupSpec, num_shards: u32) -> A
         return action;
     }
     if survey.has_phase(Phase::Busy) {
-        return Action::WaitForPrograms;
+        return Action::WaitForPrograms(shadows::ready_to_send(survey, spec));
     }
     match round.active.first() {
         Some(first) => round
-            .between_steps(first)
+            .check_order(first)
+            .or_else(|| round.between_steps(first))
             .unwrap_or_else(|| round.step(first)),
         None => round.without_programs().unwrap_or_else(|| round.restore()),
     }
@@ -55,7 +59,7 @@ impl Round<'_> {
         let is_useless = |group: &Group<'_>| match group.phase {
             // The group that was writing the results is lost, so another must start over.
             Phase::Broken | Phase::Finishing | Phase::Finished => true,
-            Phase::Active => Some(group.state().step) < newest,
+            Phase::Active => Some(group.state().step) < newest || self.orders.diverges(group),
             Phase::Absent | Phase::Starting | Phase::Empty | Phase::Busy => false,
         };
         let ranks = (0..survey.statuses.len()).filter(|rank| {
@@ -90,7 +94,7 @@ impl Round<'_> {
     /// Serves the coordinator's requests while no group has the state.
     fn without_programs(&self) -> Option<Action> {
         let survey = self.survey;
-        if !survey.any(|status| status.is_stopped || status.is_leaving) {
+        if !survey.is_stopping() {
             return self.pause();
         }
         let mut summary = Summary {
@@ -164,11 +168,38 @@ impl Round<'_> {
         non_empty(transfers).map_or_else(|| Action::Load(launches(groups), source), Action::Copy)
     }
 
-    /// Has a group write `set`, unless each of its ranks has its own copy.
+    /// Has a group write `set`, and waits until each of its ranks has its own copy.
     fn save(&self, group: &Group<'_>, set: CopySet) -> Option<Action> {
-        let mut members = group.ranks.clone().zip(0..);
-        let is_saved = members.all(|(rank, position)| self.survey.has_copy(rank, set, position));
-        (!is_saved).then_some(Action::Save(group.launch, set))
+        if self.survey.is_saving() {
+            return Some(Action::WaitForCopies);
+        }
+        let save = Action::Save {
+            group: group.launch,
+            set,
+            in_background: false,
+        };
+        (!self.survey.has_begun_saving(group, set)).then_some(save)
+    }
+
+    /// Returns the next action if an active group may not train yet because of its order.
+    fn check_order(&self, first: &Group<'_>) -> Option<Action> {
+        let response = self.orders.response()?;
+        let can_repeat_update =
+            first.state().step < self.survey.step && response != Response::WaitForDevices;
+        if self.survey.is_stopping() && !can_repeat_update {
+            return Some(self.compare_hashes().unwrap_or_else(|| self.end(first)));
+        }
+        Some(match response {
+            Response::Accept(action) => action,
+            // The other group then starts from the copies.
+            Response::HandOver => {
+                let kill = || Action::Kill(first.ranks.clone().collect());
+                self.save(first, first.state()).unwrap_or_else(kill)
+            }
+            Response::WaitForStart | Response::WaitForDevices => {
+                self.pause().unwrap_or(Action::Idle)
+            }
+        })
     }
 
     /// Returns the next action that is due before a step begins.
@@ -186,17 +217,20 @@ impl Round<'_> {
         if programs(active).any(|program| program.wants_evaluation) {
             return Some(self.evaluate());
         }
-        if is_last || survey.any(|status| status.is_stopped || status.is_leaving) {
+        if is_last || survey.is_stopping() {
             return Some(self.compare_hashes().unwrap_or_else(|| self.end(first)));
         }
         if survey.any(|status| status.checkpoints.is_due) && !survey.is_saved(state.step) {
             let checkpoint = || self.checkpoint_group(first, Occasion::Periodic);
             return Some(self.compare_hashes().unwrap_or_else(checkpoint));
         }
-        if let Some(joining) = non_empty(survey.in_phase(Phase::Empty)) {
+        if let Some(joining) = non_empty(self.orders.joining()) {
             let has_mean = false;
             let load = || self.load(&joining, Source { state, has_mean });
             return Some(self.save(first, state).unwrap_or_else(load));
+        }
+        if let Some(action) = self.orders.report_exclusion() {
+            return Some(action);
         }
         let pause = self.pause()?;
         // An elastic group restarts from its copies if the next world changes its size.
@@ -218,7 +252,7 @@ impl Round<'_> {
         }
     }
 
-    /// Has all groups hash their states, and fails the job if they differ.
+    /// Has all groups hash their states, and fails the job if those with one order differ.
     fn compare_hashes(&self) -> Option<Action> {
         if programs(&self.active).any(|program| program.hashes.is_none()) {
             return Some(Action::Hash(launches(&self.active)));
@@ -228,6 +262,14 @@ impl Round<'_> {
         let other = others
             .iter()
             .find(|other| other.summary().hashes != expected.hashes)?;
+        if other.order() != first.order() {
+            let text = format!(
+                "replica group {} has diverged from group {}, because the update depends on their \
+                 orders of summation, so its state is discarded",
+                other.index, first.index
+            );
+            return Some(Action::Record(Notice::Diverged, text));
+        }
         Some(Action::Fail(Failure {
             rank: other.ranks.start,
             message: format!(
@@ -254,7 +296,10 @@ impl Round<'_> {
     fn save_before_failing(&self) -> Option<Action> {
         let survey = self.survey;
         if survey.has_phase(Phase::Busy) {
-            return Some(Action::WaitForPrograms);
+            return Some(Action::WaitForPrograms(Vec::new()));
+        }
+        if survey.is_saving() {
+            return Some(Action::WaitForCopies);
         }
         let state = match self.active.first() {
             Some(first) => first.state(),
@@ -316,41 +361,57 @@ impl Round<'_> {
         let missing = |set| needs_shadows.then(|| shadows::missing(self.survey, first, set));
         let save = |set| self.save(first, set).filter(|_| needs_shadows);
         let copy = |set| non_empty(missing(set)?).map(Action::Copy);
-        if let Some(action) = save(state) {
-            return action;
+        let complete = |set| save(set).or_else(|| copy(set));
+        if needs_shadows && !self.survey.has_begun_saving(first, state) {
+            return Action::Save {
+                group: first.launch,
+                set: state,
+                in_background: shadows::may_overlap(self.survey),
+            };
         }
         if programs(&self.active).all(|program| program.has_mean) {
             let update = Action::Update {
                 groups: launches(&self.active),
                 step: state.step,
+                has_mixed_orders: self.orders.are_mixed(),
             };
-            let shadow = save(state.mean()).or_else(|| copy(state));
-            return shadow.or_else(|| copy(state.mean())).unwrap_or(update);
+            return complete(state)
+                .or_else(|| complete(state.mean()))
+                .unwrap_or(update);
         }
         match non_empty(self.assign_shards()) {
             Some(shards) => Action::Compute {
                 shards,
                 shadows: missing(state),
             },
-            None => copy(state)
+            None => complete(state)
                 .or_else(|| self.audit(state.step + 1))
                 .unwrap_or(Action::Reduce),
         }
     }
 
-    /// Returns the next action of the step's audit. A wrong result fails the job, because a group's
-    /// collectives mix its members' gradients, so that the faulty member is unknown.
+    /// Returns the next action of the step's audit. Only groups with the same order can check each
+    /// other's results.
     fn audit(&self, step: u64) -> Option<Action> {
-        let checksums: Vec<_> = self.active.iter().map(|group| group.checksums()).collect();
+        let mut groups = self.active.clone();
+        groups.sort_by_key(|group| group.order());
+        let mut comparable = groups.chunk_by(|a, b| a.order() == b.order());
+        comparable.find_map(|groups| self.audit_groups(groups, step))
+    }
+
+    /// Audits the shards of some groups. A wrong result fails the job, because a group's collectives
+    /// mix its members' gradients, so that the faulty member is unknown.
+    fn audit_groups(&self, groups: &[&Group<'_>], step: u64) -> Option<Action> {
+        let checksums: Vec<_> = groups.iter().map(|group| group.checksums()).collect();
         let (group, problem) = match audit::decide(&checksums) {
             Decision::Pass => return None,
             Decision::Recompute(work) => {
-                let shares = launches(&self.active).into_iter().zip(work);
+                let shares = launches(groups).into_iter().zip(work);
                 let shares = shares.filter(|(_, shards)| !shards.is_empty());
                 return Some(Action::Recompute(shares.collect()));
             }
             Decision::Faulty { suspects, .. } => {
-                let group = self.active[suspects[0] as usize];
+                let group = groups[suspects[0] as usize];
                 let problem = format!(
                     "replica group {} (ranks {} to {}) computed a wrong gradient; test its devices, \
                      and resume without the faulty one",
@@ -364,7 +425,7 @@ impl Round<'_> {
                 let problem = format!(
                     "shard {shard} was computed with different results; {INCONCLUSIVE_ADVICE}"
                 );
-                (self.active[0], problem)
+                (groups[0], problem)
             }
         };
         let failure = Action::Fail(Failure {

@@ -23,9 +23,9 @@ use crate::process::{Process, Task, wait_for};
 pub(super) const ROUND_TIMEOUT: Duration = Duration::from_millis(250);
 
 impl<P: Process> GroupRank<P> {
-    /// Sends the command of an action that runs the user's code. This needs no other rank, so the
-    /// next world can do it for a rank that has missed the action, and so has no `survey`.
-    pub(super) fn run_user_code(&mut self, action: &Action, survey: Option<&Survey<'_>>) {
+    /// Carries out the part of an action that no rank may miss, above all the commands that run the
+    /// user's code. The next world does that for a rank that has missed it, and so has no `survey`.
+    pub(super) fn begin_action(&mut self, action: &Action, survey: Option<&Survey<'_>>) {
         let (groups, activity) = match action {
             Action::Compute { shards, .. } => {
                 self.member.set_first_group(shards[0].0);
@@ -34,7 +34,7 @@ impl<P: Process> GroupRank<P> {
             Action::Recompute(shards) => {
                 return self.send_share(shards, |shards| Command::Recompute { shards });
             }
-            Action::Update { groups, step } => {
+            Action::Update { groups, step, .. } => {
                 self.step = self.step.max(step + 1);
                 self.publish_holdings();
                 if let Some(survey) = survey {
@@ -53,11 +53,14 @@ impl<P: Process> GroupRank<P> {
                 self.summary = Some(summary.clone());
                 (groups, ActivityKind::Idle)
             }
+            Action::Load(_, source) => return self.member.copies.drop_after(*source),
             _ => return,
         };
         self.member.set_first_group(groups[0]);
         self.member.send_in(groups, |index| match action {
-            Action::Update { .. } => Command::Update,
+            &Action::Update {
+                has_mixed_orders, ..
+            } => Command::Update { has_mixed_orders },
             Action::Evaluate(_) => Command::Evaluate {
                 index: index as u32,
                 count: groups.len() as u32,
@@ -90,7 +93,7 @@ impl<P: Process> GroupRank<P> {
         action: &Action,
     ) -> Result<(), RankError> {
         match action {
-            Action::WaitForPrograms
+            Action::WaitForCopies
             | Action::Recompute(_)
             | Action::Update { .. }
             | Action::Evaluate(_)
@@ -108,8 +111,13 @@ impl<P: Process> GroupRank<P> {
                 self.member.set_first_group(first);
                 self.load_copies(groups, *source).await?;
             }
-            Action::Save(launch, set) => self.member.save(*launch, *set)?,
+            Action::Save {
+                group,
+                set,
+                in_background,
+            } => self.member.save(*group, *set, *in_background)?,
             Action::Copy(transfers)
+            | Action::WaitForPrograms(transfers)
             | Action::Compute {
                 shadows: Some(transfers),
                 ..
@@ -138,6 +146,12 @@ impl<P: Process> GroupRank<P> {
                 };
                 return Err(self.close(world, cause));
             }
+            Action::Record(notice, text) => {
+                return Err(self.close_with_notice(world, *notice, text));
+            }
+            Action::AcceptOrder(groups, order) => self
+                .member
+                .send_in(groups, |_| Command::AcceptOrder { order: *order }),
             Action::FallBack => {
                 self.machine(|machine| {
                     machine.set_group_holdings(None, v1::GroupHoldings::default());
@@ -402,5 +416,5 @@ fn ends_at(survey: &Survey<'_>, step: u64) -> bool {
         }
         _ => false,
     });
-    is_last || survey.any(|status| status.is_stopped || status.is_leaving)
+    is_last || survey.is_stopping()
 }

@@ -28,8 +28,10 @@ pub(super) struct Member {
     pub(super) reduce_deadline: Option<Duration>,
     /// The reason why the last reduction failed.
     pub(super) reduce_error: Option<String>,
-    /// The copy that the program is writing.
-    saving: Option<(CopySet, Box<dyn Buffer>)>,
+    /// The copy that the program is writing. Its length is not known yet.
+    saving: Option<(CopyInfo, Box<dyn Buffer>)>,
+    /// Whether a program has changed its state while it was being copied in the background.
+    pub(super) changes_state_early: bool,
     /// The checkpoint file that the program is reading.
     pub(super) loading: Option<Box<dyn Buffer>>,
     in_first_group: bool,
@@ -48,6 +50,7 @@ impl Member {
             reduce_deadline: None,
             reduce_error: None,
             saving: None,
+            changes_state_early: false,
             loading: None,
             in_first_group: false,
             num_deaths: 0,
@@ -101,18 +104,44 @@ impl Member {
     }
 
     /// Has the program write its copy in `set`, if it belongs to `launch` and the rank lacks it.
-    pub(super) fn save(&mut self, launch: LaunchId, set: CopySet) -> Result<(), RankError> {
-        let lacks_copy = |own: Membership| self.copies.path(set, own.position).is_none();
-        if self.idle_in(launch).is_some_and(lacks_copy) {
-            let buffer = self.copies.buffer(set.kind, &mut *self.program)?;
-            let path = buffer.path();
-            self.saving = Some((set, buffer));
-            self.send(&match set.kind {
-                CopyKind::State => Command::SaveState { path },
-                CopyKind::Mean => Command::SaveMean { path },
-            });
+    pub(super) fn save(
+        &mut self,
+        launch: LaunchId,
+        set: CopySet,
+        in_background: bool,
+    ) -> Result<(), RankError> {
+        let (Some(own), ProgramState::Idle(status)) = (self.idle_in(launch), &self.state) else {
+            return Ok(());
+        };
+        if self.saving.is_some() || self.copies.path(set, own.position).is_some() {
+            return Ok(());
         }
+        let info = CopyInfo {
+            set,
+            position: own.position,
+            bytes: 0,
+            trace: status.trace.clone(),
+        };
+        let buffer = self
+            .copies
+            .buffer(set.kind, own.position, &mut *self.program)?;
+        let path = buffer.path();
+        self.saving = Some((info, buffer));
+        self.send(&match set.kind {
+            CopyKind::State => Command::SaveState {
+                path,
+                in_background,
+            },
+            CopyKind::Mean => Command::SaveMean { path },
+        });
         Ok(())
+    }
+
+    /// Returns the set of the copy that the program is writing.
+    pub(super) fn saving(&self) -> Option<CopySet> {
+        let is_killed = self.state == ProgramState::Stopping;
+        let (info, _) = self.saving.as_ref().filter(|_| !is_killed)?;
+        Some(info.set)
     }
 
     pub(super) fn kill(&mut self) -> Result<(), RankError> {
@@ -147,6 +176,14 @@ impl Member {
                     self.on_status(status);
                 }
             }
+            // Another group may already have continued from the previous copies.
+            Event::Saved(_) if self.state == ProgramState::Stopping => {}
+            Event::Saved(Some(bytes)) => self.on_saved(bytes),
+            // Only the previous copies can now give the state from before this step.
+            Event::Saved(None) => {
+                self.changes_state_early = true;
+                self.kill()?;
+            }
             Event::Exited(exit) => {
                 self.saving = None;
                 self.loading = None;
@@ -165,15 +202,15 @@ impl Member {
         Ok(())
     }
 
+    fn on_saved(&mut self, bytes: u64) {
+        if let Some((info, buffer)) = self.saving.take() {
+            self.copies.insert(CopyInfo { bytes, ..info }, buffer);
+        }
+    }
+
     fn on_status(&mut self, mut status: Box<ProgramStatus>) {
-        if let Some(((set, buffer), own)) = self.saving.take().zip(self.membership) {
-            let info = CopyInfo {
-                set,
-                position: own.position,
-                bytes: status.saved_bytes,
-                trace: status.trace.clone(),
-            };
-            self.copies.insert(info, buffer);
+        if status.saved_bytes > 0 {
+            self.on_saved(status.saved_bytes);
         }
         // A repeated update is no progress, because the program may die again right after it.
         if status.has_mean && status.update.is_some() {

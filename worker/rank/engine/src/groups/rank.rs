@@ -1,5 +1,6 @@
 //! The state that a rank keeps from one world to the next, and the status that it derives from it.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use muster_cluster::job::spec::CheckpointInterval;
@@ -11,7 +12,7 @@ use muster_trainer::group::GroupProgram;
 use super::action::Action;
 use super::member::Member;
 use super::records::Recorder;
-use super::status::{CheckpointStatus, ProgramState, Status, Summary};
+use super::status::{CheckpointStatus, Notice, ProgramState, Status, Summary};
 use crate::checkpoints::COMMIT_TIMEOUT;
 use crate::control::ActivityKind;
 use crate::error::{RankError, rank_error};
@@ -37,6 +38,7 @@ pub(super) struct GroupRank<P> {
     pub(super) checkpoint_folder: String,
     pub(super) checkpoint_period: Option<Duration>,
     pub(super) recorder: Recorder,
+    notices: BTreeSet<Notice>,
 }
 
 /// A rank's state in one world.
@@ -51,8 +53,8 @@ pub(super) struct World<L> {
     pub(super) has_reduced: bool,
     /// As in [`CheckpointStatus::last`], with the last time at which a rank was writing it.
     pub(super) last_checkpoint: Option<(u64, Duration)>,
-    /// The active groups that were last reported to the coordinator.
-    pub(super) reported_groups: Option<Vec<u32>>,
+    /// The groups that were last reported to the coordinator.
+    pub(super) reported_groups: Option<v1::ActiveGroups>,
 }
 
 impl<P: Process> GroupRank<P> {
@@ -95,6 +97,7 @@ impl<P: Process> GroupRank<P> {
             checkpoint_folder: assignment.checkpoint_folder.clone(),
             checkpoint_period,
             recorder: Recorder::default(),
+            notices: BTreeSet::new(),
         };
         rank.machine(|machine| {
             machine.on_prepared(settings, start_step);
@@ -119,10 +122,41 @@ impl<P: Process> GroupRank<P> {
         RankError::Closed
     }
 
+    /// Closes the world with a text for the ledger. If it is closed already, a later round decides
+    /// on the notice again.
+    pub(super) fn close_with_notice(
+        &mut self,
+        world: &World<P::Links>,
+        notice: Notice,
+        text: &str,
+    ) -> RankError {
+        let holdings = v1::GroupHoldings {
+            notice: text.to_owned(),
+            ..self.holdings()
+        };
+        let cause = Cause {
+            reason: text.to_owned(),
+            paused: true,
+            ..Cause::default()
+        };
+        let was_open = self.machine(|machine| {
+            let was_open = machine.is_open();
+            machine.set_group_holdings(Some(self.step), holdings);
+            machine.close(world.generation, cause);
+            was_open
+        });
+        self.publish_holdings();
+        if was_open {
+            self.notices.insert(notice);
+        }
+        RankError::Closed
+    }
+
     fn holdings(&self) -> v1::GroupHoldings {
         v1::GroupHoldings {
             is_active: self.member.step.is_some() || self.start_step == Some(self.step),
             shadows: self.member.copies.restorable(),
+            notice: String::new(),
         }
     }
 
@@ -186,6 +220,9 @@ impl<P: Process> GroupRank<P> {
                 membership: member.membership,
                 program: member.state.clone(),
                 copies: member.copies.list(),
+                saving: member.saving(),
+                changes_state_early: member.changes_state_early,
+                notices: self.notices.clone(),
                 step: self.step,
                 start_step: self.start_step,
                 memory: memory.map(|memory| (memory.pool, memory.free_bytes)),

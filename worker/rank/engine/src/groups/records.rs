@@ -40,14 +40,16 @@ impl Recorder {
     pub(super) fn begin(&mut self, action: &Action, now: Duration) {
         self.add_time(now);
         self.part = match action {
-            Action::WaitForPrograms | Action::Kill(_) | Action::Launch(_) => self.part,
+            Action::WaitForPrograms(_) | Action::Kill(_) | Action::Launch(_) => self.part,
             Action::Compute { .. } | Action::Recompute(_) => Part::Compute,
             Action::Reduce => Part::Reduce,
             Action::Update { .. } => Part::Update,
             Action::Evaluate(_) | Action::Evaluated(..) => Part::Evaluate,
-            Action::Hash(_) | Action::Save(..) | Action::Copy(_) | Action::Checkpoint { .. } => {
-                Part::Checkpoint
-            }
+            Action::Hash(_)
+            | Action::Save { .. }
+            | Action::WaitForCopies
+            | Action::Copy(_)
+            | Action::Checkpoint { .. } => Part::Checkpoint,
             _ => Part::Other,
         };
     }

@@ -13,10 +13,11 @@ use v1::step_record::Record;
 use super::action::Action;
 use super::decide::decide;
 use super::execute::ROUND_TIMEOUT;
+use super::order::Orders;
 use super::rank::{GroupRank, World};
 use super::records;
 use super::status::{ProgramState, Status};
-use super::survey::{Phase, Survey};
+use super::survey::{Group, Phase, Survey};
 use crate::control::{ActivityKind, Revoker};
 use crate::error::{RankError, fatal};
 use crate::machine::{Cause, RankMachine, RankPlan, WorldStart};
@@ -25,6 +26,10 @@ use crate::wire::{decode_records, encode_records};
 
 /// The interval between rounds while no program is training.
 const IDLE_INTERVAL: Duration = Duration::from_millis(40);
+
+/// The interval between rounds while a copy is written beside a computation. A round must follow
+/// soon after the last member's copy, to start the transfers.
+const COPY_INTERVAL: Duration = Duration::from_millis(25);
 
 /// The time in which a program must confirm that it has aborted a reduction.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -114,11 +119,13 @@ impl<P: Process> GroupRank<P> {
             self.round += 1;
             self.last_action = action.clone();
             self.recorder.begin(&action, self.process.now());
-            self.run_user_code(&action, Some(&survey));
+            self.begin_action(&action, Some(&survey));
             self.execute(world, &survey, &action).await?;
             timeout = match (&action, &self.member.state) {
                 (Action::Done(_), _) => return Ok(()),
                 (Action::Kill(_), _) => Duration::ZERO,
+                (Action::WaitForCopies, _) if self.member.saving().is_some() => ROUND_TIMEOUT,
+                (_, ProgramState::Busy) if survey.is_saving() => COPY_INTERVAL,
                 (_, ProgramState::Busy) => ROUND_TIMEOUT,
                 (Action::Idle, _) => IDLE_INTERVAL,
                 _ => Duration::ZERO,
@@ -156,7 +163,7 @@ impl<P: Process> GroupRank<P> {
         self.process
             .inject_fault(FaultSite::CatchUp(&mut is_behind));
         if is_behind {
-            self.run_user_code(&action, None);
+            self.begin_action(&action, None);
         }
         self.round = newest;
         self.last_action = action;
@@ -229,13 +236,30 @@ impl<P: Process> GroupRank<P> {
             }
         }
         if world.rank == 0 && !survey.has_phase(Phase::Busy) && self.summary.is_none() {
-            let mut groups: Vec<u32> = active.iter().map(|group| group.index as u32).collect();
-            groups.sort_unstable();
-            if world.reported_groups.replace(groups.clone()).as_ref() != Some(&groups) {
-                let report = Report::ActiveGroups(v1::ActiveGroups { groups });
-                self.process.update(|control| control.report(report));
-            }
+            self.report_groups(world, survey);
         }
+    }
+
+    /// Tells the coordinator which groups train, if that has changed.
+    fn report_groups(&self, world: &mut World<P::Links>, survey: &Survey<'_>) {
+        let indexes = |groups: Vec<&Group<'_>>| -> Vec<u32> {
+            groups.iter().map(|group| group.index as u32).collect()
+        };
+        let excluded = indexes(Orders::new(survey, self.spec).excluded());
+        let mut groups = indexes(survey.in_phase(Phase::Active));
+        groups.retain(|index| !excluded.contains(index));
+        let report = v1::ActiveGroups { groups, excluded };
+        if world.reported_groups.replace(report.clone()).as_ref() == Some(&report) {
+            return;
+        }
+        if report.groups.is_empty() && !report.excluded.is_empty() {
+            tracing::warn!(
+                "waiting for suitable devices, because these sum in another order than the job; \
+                 restore the original topology, or resume without --strict-reduction-order"
+            );
+        }
+        self.process
+            .update(|control| control.report(Report::ActiveGroups(report)));
     }
 
     fn record(&self, record: Record) -> v1::StepRecord {
@@ -263,7 +287,7 @@ impl<P: Process> GroupRank<P> {
             Action::Reduce => Some(LifecyclePoint::Reduce),
             Action::Update { .. } => Some(LifecyclePoint::Update),
             Action::Evaluate(_) => Some(LifecyclePoint::Evaluate(0)),
-            Action::Save(..) => Some(LifecyclePoint::Copy),
+            Action::Save { .. } => Some(LifecyclePoint::Copy),
             Action::Copy(_) => Some(LifecyclePoint::Send),
             Action::Load(..) => Some(LifecyclePoint::Receive),
             Action::Checkpoint { .. } => Some(LifecyclePoint::Snapshot),

@@ -1,11 +1,13 @@
 //! Places the shadow copies of a lone group. A member's rank keeps one, and another member's rank
-//! keeps the second.
+//! keeps the second. Two ranks on one machine share the memory.
 
 use std::collections::BTreeMap;
 
+use muster_cluster::job::GroupSpec;
+
 use super::action::{Failure, Transfer};
-use super::status::{CopySet, Status};
-use super::survey::{Group, Survey};
+use super::status::{CopyKind, CopySet, Status};
+use super::survey::{Group, Phase, Survey};
 
 /// Returns the position that keeps the second copy of each position. It is on another machine if
 /// possible, or else under another worker.
@@ -15,9 +17,10 @@ fn neighbors(members: &[Status]) -> Vec<usize> {
         let others = (1..members.len()).map(|offset| (position + offset) % members.len());
         let best = others.min_by_key(|other| {
             let contact = &members[*other].contact;
+            let shares_kernel = contact.boot_id == member.contact.boot_id;
             let shares_host = contact.host == member.contact.host;
             let shares_worker = shares_host && contact.worker == member.contact.worker;
-            (shares_host, shares_worker, loads[*other])
+            (shares_kernel, shares_host, shares_worker, loads[*other])
         });
         let best = best.unwrap_or(position);
         loads[best] += 1;
@@ -35,12 +38,36 @@ pub(super) fn missing(survey: &Survey<'_>, group: &Group<'_>, set: CopySet) -> V
     neighbors.filter_map(transfer).collect()
 }
 
+/// Whether the state may be copied while the next step is computed. Until that is complete, the
+/// previous copies must be able to restore it.
+pub(super) fn may_overlap(survey: &Survey<'_>) -> bool {
+    survey.source().is_some() && !survey.any(|status| status.changes_state_early)
+}
+
+/// Returns the transfers of a state that a lone group has written since it began to compute.
+pub(super) fn ready_to_send(survey: &Survey<'_>, spec: GroupSpec) -> Vec<Transfer> {
+    let [group] = survey.in_phase(Phase::Busy)[..] else {
+        return Vec::new();
+    };
+    // All transfers start together, because no round takes place during one.
+    if !spec.has_shadows || survey.has_phase(Phase::Active) || survey.is_saving() {
+        return Vec::new();
+    }
+    let state = CopySet {
+        step: survey.step,
+        group_size: group.size(),
+        kind: CopyKind::State,
+    };
+    missing(survey, group, state)
+}
+
 /// Returns an error if the shadow copies of a group that waits for its state do not fit in memory.
 pub(super) fn check_memory(group: &Group<'_>) -> Option<Failure> {
     let mut needed_bytes: BTreeMap<u64, u64> = BTreeMap::new();
     let members = group.programs().zip(neighbors(group.members));
     for (position, (program, neighbor)) in members.enumerate() {
-        let second = (neighbor != position).then_some(neighbor);
+        let is_shared = group.members[position].is_local_to(&group.members[neighbor]);
+        let second = (!is_shared).then_some(neighbor);
         for holder in second.into_iter().chain([position]) {
             let (pool, _) = group.members[holder].memory?;
             *needed_bytes.entry(pool).or_default() += program.shadow_bytes;
@@ -79,6 +106,17 @@ mod tests {
             status
         };
         neighbors(&locations.iter().map(member).collect::<Vec<_>>())
+    }
+
+    #[test]
+    fn pods_on_one_node_do_not_hold_both_copies() {
+        let pods = [("1", "a"), ("1", "b"), ("2", "c"), ("2", "d")].map(|(node, address)| {
+            let mut status = Status::default();
+            status.contact.boot_id = node.to_owned();
+            status.contact.host = address.to_owned();
+            status
+        });
+        assert_eq!(neighbors(&pods), [2, 3, 0, 1]);
     }
 
     #[test]

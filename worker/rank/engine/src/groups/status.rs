@@ -1,5 +1,7 @@
 //! The status that each rank sends to all others in every round.
 
+use std::collections::BTreeSet;
+
 use muster_trainer::group::{Contact, Exit, ProgramStatus};
 use serde::{Deserialize, Serialize};
 
@@ -12,6 +14,12 @@ pub(super) struct Status {
     pub(super) membership: Option<Membership>,
     pub(super) program: ProgramState,
     pub(super) copies: Vec<CopyInfo>,
+    /// The copy that the program is writing.
+    pub(super) saving: Option<CopySet>,
+    /// Whether a program has changed its state while it was being copied in the background.
+    pub(super) changes_state_early: bool,
+    /// The notices that this rank has had recorded in the ledger.
+    pub(super) notices: BTreeSet<Notice>,
     /// The number of steps that the rank knows to be committed.
     pub(super) step: u64,
     /// The step of the checkpoint or initial values that the process was started from, if any.
@@ -26,6 +34,24 @@ pub(super) struct Status {
     pub(super) is_leaving: bool,
     /// The reason to close the world between two steps.
     pub(super) pause: Option<String>,
+}
+
+impl Status {
+    /// Whether two ranks can expect to open each other's buffers.
+    pub(super) fn is_local_to(&self, other: &Self) -> bool {
+        self.contact.boot_id == other.contact.boot_id && self.contact.host == other.contact.host
+    }
+}
+
+/// A fact about an order of summation that the job reports once.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) enum Notice {
+    /// Groups with this order stay idle.
+    Excluded(u64),
+    /// Groups with this order train, so results may differ by rounding.
+    Accepted(u64),
+    /// Groups with different orders have reached different states, and no longer train together.
+    Diverged,
 }
 
 /// A rank's view of the job's checkpoints.

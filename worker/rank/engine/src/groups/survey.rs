@@ -74,6 +74,16 @@ impl<'a> Survey<'a> {
         self.statuses.iter().any(holds)
     }
 
+    /// Whether the job is being stopped, or a rank is leaving it.
+    pub(super) fn is_stopping(&self) -> bool {
+        self.any(|status| status.is_stopped || status.is_leaving)
+    }
+
+    /// Whether any program is writing a copy.
+    pub(super) fn is_saving(&self) -> bool {
+        self.any(|status| status.saving.is_some())
+    }
+
     /// Returns the groups in a phase, oldest first.
     pub(super) fn in_phase(&self, phase: Phase) -> Vec<&Group<'a>> {
         let mut groups: Vec<_> = self
@@ -104,11 +114,24 @@ impl<'a> Survey<'a> {
         holders.any(|(holder, _)| *holder == rank)
     }
 
+    /// Whether each member of a group has written its own copy in `set`, or is writing it.
+    pub(super) fn has_begun_saving(&self, group: &Group<'_>, set: CopySet) -> bool {
+        group.ranks.clone().zip(0..).all(|(rank, position)| {
+            self.has_copy(rank, set, position) || self.statuses[rank].saving == Some(set)
+        })
+    }
+
     /// Returns the transfer that gives a copy to rank `to`, if it lacks it.
     pub(super) fn transfer(&self, to: usize, set: CopySet, position: u32) -> Option<Transfer> {
         let &(from, copy) = self.holders(set, position).first()?;
         let copy = copy.clone();
-        (!self.has_copy(to, set, position)).then_some(Transfer { from, to, copy })
+        let is_local = self.statuses[from].is_local_to(&self.statuses[to]);
+        (!self.has_copy(to, set, position)).then_some(Transfer {
+            from,
+            to,
+            copy,
+            is_local,
+        })
     }
 
     /// Returns the most recent copies that restore all committed steps.
@@ -198,11 +221,16 @@ impl<'a> Group<'a> {
             })
     }
 
-    /// Returns the program at position 0 of an active group.
+    /// Returns the program at position 0 of an active or empty group.
     pub(super) fn first(&self) -> &'a ProgramStatus {
         self.programs()
             .next()
-            .expect("the programs of an active group are idle")
+            .expect("the programs of such a group are idle")
+    }
+
+    /// Returns the order of summation of an active or empty group.
+    pub(super) fn order(&self) -> u64 {
+        self.first().order
     }
 
     /// Returns the set that holds an active group's state.

@@ -51,7 +51,8 @@ impl Launch<'_> {
         if let Some(spec) = options.groups {
             let name = self.name(true)?;
             let saved = saved_shards(&runs_dir, &name).filter(|_| !options.is_fresh);
-            let shards = groups::choose_shards(spec, self.ranks, options.program.shards, saved)?;
+            let shards =
+                groups::choose_shards(spec, &mut self.ranks, options.program.shards, saved)?;
             return self.run_with_shards(&name, shards, rendezvous).await;
         }
         if let Some(shards) = options.program.shards {

@@ -1,0 +1,98 @@
+"""Tests of the memory and the shadow copies of replica groups, with FSDP2 on the simulated device."""
+
+from functools import cache
+
+import pytest
+from device_case import DeviceCase, lines
+from fsdp_case import STOCK, in_groups, train
+
+SMALL = {"layers": 2, "steps": 6}
+# A member's part of a float32 gradient of that model.
+GRADIENT_BYTES = 2 * 128 * 256 * 4
+
+
+def bytes_per_parameter(options, **settings):
+    return lines(train(options, measures_memory=True, steps=2, **settings), "step")[-1]["bytes_per_parameter"]
+
+
+@cache
+def undisturbed(**settings):
+    (result,) = lines(train(in_groups("--no-shadows"), **SMALL, **settings), "result")
+    return result
+
+
+def steps_of(outcome, kind):
+    return [line["step"] for line in lines(outcome, kind)]
+
+
+class MemoryTest(DeviceCase):
+    def check(self, device):
+        stock = bytes_per_parameter(STOCK, device=device)
+        # The parameters, their gradients and two moments.
+        self.assertGreater(stock, 16)
+        self.assertLess(bytes_per_parameter(in_groups("--no-shadows", shards=8), device=device), 1.1 * stock)
+        accumulating = bytes_per_parameter(in_groups("--no-shadows"), device=device, micro_batches=3)
+        self.assertLess(accumulating, bytes_per_parameter(STOCK, device=device, micro_batches=3) + 4)
+
+    def test_group_on_a_device_needs_the_memory_of_fsdp(self):
+        self.check("sim")
+
+    @pytest.mark.full
+    def test_group_on_cpus_needs_the_memory_of_fsdp(self):
+        self.check("cpu")
+
+    def test_empty_shards_give_the_same_gradients_on_two_groups(self):
+        outcomes = [train(in_groups("--json", shards=4), ranks=ranks, layers=2) for ranks in (2, 4)]
+        one, two = ([event["grad_digest"] for event in outcome.events("step")] for outcome in outcomes)
+        self.assertEqual(len(one), 3)
+        self.assertEqual(one, two)
+
+
+class ShadowTest(DeviceCase):
+    def assert_undisturbed(self, outcome, **settings):
+        self.assertNotIn("falling back", outcome.output)
+        self.assertEqual(lines(outcome, "result"), [undisturbed(**settings)], outcome.output)
+
+    def test_training_waits_only_for_the_copy_of_the_gradient(self):
+        outcome = train(in_groups(), holds_copies=True, **SMALL)
+        self.assert_undisturbed(outcome)
+        before, after = (step["counters"] for step in lines(outcome, "step")[-3::2])
+        per_step = {name: (after[name] - before[name]) / 2 for name in after}
+        # The rest is a few scalars.
+        self.assertAlmostEqual(per_step["overlapped bytes"], 3 * GRADIENT_BYTES, delta=100)
+        self.assertAlmostEqual(per_step["awaited bytes"], GRADIENT_BYTES, delta=100)
+        self.assertEqual(per_step["pins"], 0)
+
+    def check_kills(self, ranks):
+        outcome = train(in_groups(), ranks, holds_copies=True, problems={2: "kill program", 4: "kill rank"}, **SMALL)
+        self.assert_undisturbed(outcome)
+        self.assertEqual(sorted(steps_of(outcome, "forward")), [0, 1, 2, 2, 3, 4, 4, 5])
+        self.assertEqual(sorted(steps_of(outcome, "step")), [0, 1, 1, 2, 3, 3, 4, 5])
+
+    def test_kill_during_a_copy_repeats_only_the_last_update(self):
+        self.check_kills(ranks=2)
+
+    def test_kill_during_a_copy_between_machines_repeats_only_the_last_update(self):
+        self.check_kills(ranks=[1, 1])
+
+    def test_state_that_changes_during_its_copy_is_never_restored(self):
+        outcome = train(in_groups(), holds_copies=True, changes_moments_early=True, **SMALL)
+        self.assertIn("from now on pauses for its shadow copies", outcome.output)
+        self.assert_undisturbed(outcome, changes_moments_early=True)
+        self.assertNotIn("overlapped bytes", lines(outcome, "step")[-1]["counters"])
+
+    @pytest.mark.full
+    def test_link_error_in_a_copy_restarts_only_the_programs(self):
+        error = "CUDA error: uncorrectable NVLink error detected during the execution"
+        outcome = train(in_groups(), holds_copies=True, copy_error=error, **SMALL)
+        self.assertIn(error, outcome.output)
+        self.assertNotIn("lost rank", outcome.output)
+        self.assert_undisturbed(outcome)
+
+    @pytest.mark.full
+    def test_exception_during_a_copy_loses_no_step(self):
+        folder = self.folder()
+        train(in_groups(), folder=folder, code=1, holds_copies=True, problems={3: "raise"}, **SMALL)
+        outcome = train(in_groups(), folder=folder, **SMALL)
+        self.assertEqual(steps_of(outcome, "forward"), [3, 4, 5])
+        self.assert_undisturbed(outcome)
