@@ -4,14 +4,14 @@
 #     sh scripts/gpu-check.sh muster.xz [FOLDER]
 #
 # `muster.xz` is a stripped release build with CUDA, compressed (scripts/gpu-pack.sh makes it). The
-# results go into FOLDER [gpu-results]: gpu-results.md, which sums them up, and the full
+# results go into FOLDER [gpu-results]: gpu-results.md, the one file to attach to a report, and the full
 # output of each part. Parts that cannot run here are named as skipped, and so are those for which no time
 # is left of ten minutes; a part that fails does not keep the others from running, and makes the exit code
 # 1. Most of the time goes into compiling and tuning kernels, which are kept in FOLDER/kernels, or where
 # MUSTER_KERNELS says: a second run begins with them, and gets further.
 #
 # MUSTER_CHECK_ONLY="gpt2 torch-gpt2-eager" runs these parts alone, each as long as there is time, and
-# MUSTER_CHECK_SECONDS says how long that is altogether [540].
+# MUSTER_CHECK_SECONDS says how long that is altogether [540, and 300 more for replica groups on several GPUs].
 #
 # With MUSTER_CHECK_DEVICE=cpu the small jobs run on processors instead, which tries the script itself
 # where there is no GPU.
@@ -31,6 +31,7 @@ budget=${MUSTER_CHECK_SECONDS:-540}
 only=${MUSTER_CHECK_ONLY:-}
 ran=
 failed=0
+attached=
 report=$out/gpu-results.md
 
 say() { printf '%s\n' "$*" | tee -a "$report"; }
@@ -68,6 +69,9 @@ part() {
             failed=1
             ;;
     esac
+    if [ "$status" -ne 0 ] || [ "$name" = groups ]; then
+        attached="$attached $name"
+    fi
     [ "$status" -eq 0 ]
 }
 
@@ -104,6 +108,12 @@ say "| part | |"
 say "|---|---|"
 
 part doctor 60 "$muster" doctor
+if [ "$device" = cpu ] || python3 -c 'import torch; assert torch.cuda.device_count() > 1' 2>/dev/null; then
+    [ -n "${MUSTER_CHECK_SECONDS:-}" ] || budget=$((budget + 300))
+    part groups 300 env NCCL_DEBUG="${NCCL_DEBUG:-WARN}" sh "$root/scripts/gpu-check-groups.sh" "$muster" "$device"
+else
+    skipped groups "there is no PyTorch that sees two GPUs"
+fi
 if [ "$device" = cpu ] || python3 -c 'import torch; assert torch.cuda.is_available()' 2>/dev/null; then
     part programs 150 sh "$root/scripts/gpu-check-programs.sh" "$muster" "$device"
     part speed 150 sh "$root/scripts/gpu-check-speed.sh" "$muster" "$device"
@@ -272,6 +282,14 @@ for log in torch-gpt2-eager torch-gpt2-compile gpt2 gpt2-two gpt2-stages gpt2-tw
     say "$(grep -E '"model"|samples/s|^partition|^time|^rank time' "$out/$log.log" | tail -n 8)"
     say '```'
 done
+if nvidia-smi topo -m >"$out/topology.log" 2>/dev/null; then
+    attached="topology $attached"
+fi
+for log in $attached; do
+    printf '\nThe end of %s:\n\n' "$log.log"
+    tail -n 400 "$out/$log.log" | sed 's/^/    /'
+done >>"$report"
 say ""
 say "All of it took $(($(date +%s) - began)) s; the full output lies beside this file."
+echo "To report the results, attach $report"
 exit $failed

@@ -195,7 +195,7 @@ pub enum Command {
         /// The shards, in ascending order.
         shards: Vec<u32>,
     },
-    /// All-reduce the partial sums along the column. They stay valid until the update.
+    /// All-reduce the partial sums along the column. The mean may overwrite them.
     Reduce {
         /// The generation whose abort ends this command.
         generation: u64,
@@ -210,6 +210,8 @@ pub enum Command {
         /// The [`ProgramStatus::results`] of all members, by group and then by position.
         results: Vec<String>,
     },
+    /// Forget the partial sums and any mean gradient.
+    Discard,
     /// Add a value to [`ProgramStatus::accepted_orders`].
     AcceptOrder {
         /// The [`ProgramStatus::order`] of a group that is about to train.
@@ -249,6 +251,8 @@ pub struct ProgramStatus {
     pub trace: String,
     /// The shards of the next step that are in the partial sums.
     pub shards: Vec<u32>,
+    /// Whether a reduction has overwritten those sums, so that it cannot be repeated.
+    pub has_overwritten_sums: bool,
     /// In an audited step, each shard that was computed, with this member's term in the checksum of
     /// its gradient. All members list the same shards.
     pub checksums: Vec<(u32, u64)>,

@@ -66,7 +66,7 @@ class Accumulator:
         all_results = []
         for number, usual_size in enumerate(longest):
             is_filler = number >= len(data.micro_batches)
-            batch = step.source.example(first + sizes.index(longest)) if is_filler else data.micro_batches[number]
+            batch = step.slices.example(first + sizes.index(longest)) if is_filler else data.micro_batches[number]
             results, weight = yield from self._run(step, (own, number), batch, is_filler, usual_size)
             self._take_gradients(totals, factor=weight / step._unit_weight())
             all_results.append(results)

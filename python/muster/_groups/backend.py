@@ -9,10 +9,10 @@ from functools import partial
 from torch import Tensor, nn
 
 from muster._data.phases import UNKNOWN_STEPS
-from muster._data.sources import DatasetSource
 from muster._groups import files, saving
 from muster._groups.accumulator import Accumulator
 from muster._groups.agreement import Agreement
+from muster._groups.column import Column
 from muster._groups.connection import Command, Connection, metric_strings, pack, unpack
 from muster._groups.elastic import ElasticAccumulator
 from muster._groups.evaluation import assign_chunks, merge_chunks
@@ -22,10 +22,10 @@ from muster._groups.membership import Membership
 from muster._groups.ordered_sums import OrderedSums
 from muster._groups.results import Mean, merge_reports
 from muster._groups.shadows import CopyWriter, PauseMeter
+from muster._groups.slices import Slices
 from muster._groups.stage_seeds import StageSeeds
 from muster._groups.step import GroupStep
 from muster._groups.stock_clipping import refuse_clipping
-from muster._groups.sums import Column
 from muster._host.launcher import check_plan
 from muster._host.rank import (
     COMPUTE,
@@ -92,7 +92,10 @@ class GroupBackend(Backend):
         state.open()
         self._accumulator = self._create_accumulator()
         num_slices = self._accumulator.num_slices
-        self._divide_data(num_slices)
+        self._slices = [
+            Slices(phase.source, settings.num_shards, num_slices, is_trainer=context.hooks.has_equal_weights)
+            for phase in self._schedule.phases
+        ]
 
         # Check that all members start the same experiment.
         self._identity = GroupIdentity(
@@ -114,7 +117,7 @@ class GroupBackend(Backend):
             sharding.seed_dtensors(context.settings.seed, state.meshes[0])
 
         # Prepare the reductions with other groups, and contact the rank.
-        self._column = Column(settings, state.local_shapes, state.device)
+        self._column = Column(settings, state.device)
         # The program may have built the whole model before sharding it, and the rank checks the free memory next.
         release_freed_memory()
         self._shadow_bytes = saving.estimate_shadow_bytes(state)
@@ -130,7 +133,9 @@ class GroupBackend(Backend):
     def create_step(self) -> GroupStep:
         state = self._state
         members = self._members
-        self._step = GroupStep(self._context, self._connection, self.next_action, state, members, self._accumulator)
+        self._step = GroupStep(
+            self._context, self._connection, self.next_action, state, members, self._accumulator, self._slices
+        )
         self._context.after_seed = self._stage_seeds.reset
         self._stage_seeds.install(self._patches)
         # An elastic group refuses every use of a gradient in the inner loop.
@@ -231,16 +236,6 @@ class GroupBackend(Backend):
             accumulator.scales_losses = False
         return accumulator
 
-    def _divide_data(self, num_slices: int) -> None:
-        num_shards = self._settings.num_shards
-        for source in (phase.source for phase in self._schedule.phases):
-            if isinstance(source, DatasetSource) and num_slices > num_shards and source.samples.batch_size % num_slices:
-                raise SystemExit(
-                    f"batch_size={source.batch_size} is not divisible into {num_shards} shards for each of the"
-                    f" {self._members.data_size} members of data_mesh; use a multiple of {num_slices}, or fewer shards"
-                )
-            source.check_shards(num_slices)
-
     def _begin_program_command(self, command: Command) -> None:
         self._first_group.on_command(_PROGRAM_COMMANDS[command["name"]], in_first_group=command["in_first_group"])
         if interval := self._settings.audit_every:
@@ -266,6 +261,9 @@ class GroupBackend(Backend):
                 self._hashes = self._hashes or files.hash_terms(state.layout, state.saved_tensors, state.optimizers)
             case "reduce":
                 return self._reduce(command)
+            case "discard":
+                self._step.forget_shards()
+                self._step.mean = None
             case "evaluate":
                 self._evaluate(command)
             case "evaluated":
@@ -292,6 +290,7 @@ class GroupBackend(Backend):
             "step": self._context.step,
             "trace": state.progress.trace.hex(),
             "shards": self._accumulator.sums.shards,
+            "has_overwritten_sums": self._accumulator.sums.is_overwritten,
             "checksums": self._accumulator.checksums,
             "results": pack(self._chunks or [tuple(report) for report in step.reports]),
             "has_mean": step.mean is not None,

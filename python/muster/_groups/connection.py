@@ -27,6 +27,8 @@ class Settings:
     audit_every: int | None
     skip_policy: JsonObject | None
     is_elastic: bool
+    # Whether the rank has the shards computed again after an interrupted reduction. That of Muster 0.4.0 does not.
+    may_overwrite_sums: bool | None
     in_first_group: bool
     # This machine's address.
     host: str

@@ -110,7 +110,7 @@ class ElasticAccumulator(Accumulator):
                 own_sums += backward.own_sums
                 unused -= backward.gradients.keys()
             else:
-                yield from self._run_pass(backward, (longest, number), step.source.example(longest), is_filler=True)
+                yield from self._run_pass(backward, (longest, number), step.slices.example(longest), is_filler=True)
         if data:
             step.record(shards[position], data, all_results, own_sums, sorted(unused))
         for node, tensors in totals.by_node.items():

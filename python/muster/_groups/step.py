@@ -8,12 +8,13 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from muster._data.sources import MicroBatch, ShardData, Source
+from muster._data.sources import MicroBatch, ShardData
 from muster._groups.accumulator import Accumulator
 from muster._groups.checksum import PartChecksum
 from muster._groups.gradients import GroupGradients
 from muster._groups.members import Members
 from muster._groups.results import Mean, SliceReport
+from muster._groups.slices import Slices
 from muster._groups.state import GroupState
 from muster._host.rank import Endpoint
 from muster._internals import operators
@@ -42,11 +43,13 @@ class GroupStep(Step):
         state: GroupState,
         members: Members,
         accumulator: Accumulator,
+        slices_by_phase: Sequence[Slices],
     ) -> None:
         super().__init__(context, host, next_action)
         self._state = state
         self._members = members
         self._accumulator = accumulator
+        self._slices_by_phase = slices_by_phase
         self._is_filler = False
         self._unreported: list[tuple[int, bytes, list[Results]]] = []
         # The weight of the current or last micro-batch.
@@ -61,9 +64,9 @@ class GroupStep(Step):
         self.digests: dict[str, Any] = {}
 
     @property
-    def source(self) -> Source:
+    def slices(self) -> Slices:
         """The data of the current phase."""
-        return self._phase.source
+        return self._slices_by_phase[self._context.schedule.number]
 
     def weigh(self, weight: float | Tensor) -> None:
         super().weigh(weight)
@@ -73,7 +76,7 @@ class GroupStep(Step):
 
     def read(self, number: int) -> ShardData:
         """Read a slice of this step's batch."""
-        data = self.source.read(number)
+        data = self.slices.read(number)
         if self._context.probe:
             self._context.probe.record_read()
         return data
@@ -97,7 +100,7 @@ class GroupStep(Step):
         with probing, self._observing(batch, results):
             if REPLAY and not is_filler:
                 peers = self._members.data_positions
-                REPLAY.begin_micro_batch(context.step, slice_number, self.num_shards, self.source.rows, peers)
+                REPLAY.begin_micro_batch(context.step, slice_number, self.num_shards, self.slices.rows, peers)
             yield batch
         self._results = None
         self._require_unchanged(versions)
@@ -138,6 +141,12 @@ class GroupStep(Step):
             check([0.0] * len(self._state.parameters))
         self._unreported.append((number, data.digest, results))
 
+    def forget_shards(self) -> None:
+        """Release the gradients and the results of the shards that this member has computed."""
+        self._accumulator.sums.clear()
+        self._accumulator.checksums.clear()
+        self.reports = []
+
     def _inner_loop(self) -> Iterator[Batch]:
         if self._gradients.are_parameters_modified():
             raise RuntimeError(
@@ -156,9 +165,7 @@ class GroupStep(Step):
             self._action = self._request()
         assert isinstance(self._action, Update) and self.mean is not None, self._action
         self._state.fsdp.reshard()
-        self._accumulator.sums.by_node.clear()
-        self.reports = []
-        self._accumulator.checksums.clear()
+        self.forget_shards()
         self._receive(self.mean.slices)
         self._state.extend_trace(self.mean.digest)
         self.mean = None
@@ -173,6 +180,10 @@ class GroupStep(Step):
             payload = b"".join(results.encode(limit) for results in all_results)
             self.reports.append(SliceReport(number, self._state.stage, digest, payload))
         self._unreported = []
+
+    def _rows(self, width: int, shard: int) -> list[int]:
+        numbers = range(shard * width, (shard + 1) * width)
+        return [row for number in numbers for row in self.slices.rows(number)]
 
     def _log(self, values: dict[str, float | Tensor]) -> None:
         super()._log({name: whole(value) for name, value in values.items()})

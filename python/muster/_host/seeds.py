@@ -43,10 +43,12 @@ def seed_of_script() -> int:
 
 def seed_of_job(own: int) -> int:
     """Return the seed that the job has recorded, or ``own`` if the program may choose."""
-    if not is_on_rank():
-        return own
-    recorded = os.environ.get("MUSTER_PROGRAM_SEED", "0")
-    return own if recorded == "script" else int(recorded)
+    return own if follows_script_seed() else int(os.environ.get("MUSTER_PROGRAM_SEED", "0"))
+
+
+def follows_script_seed() -> bool:
+    """Return whether the program chooses the seed, because no job has fixed one."""
+    return not is_on_rank() or os.environ.get("MUSTER_PROGRAM_SEED") == "script"
 
 
 def seed_in_loop(key: int) -> None:

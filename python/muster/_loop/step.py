@@ -378,8 +378,8 @@ class Step:
         self._gradients.follow(self._spikes.verdict(context.step + 1, kind, shards, partial(self._rows, width)))
 
     def _rows(self, width: int, shard: int) -> list[int]:
-        numbers = range(shard * width, (shard + 1) * width)
-        return [row for number in numbers for row in self._phase.source.rows(number)]
+        """Return the dataset indices of a shard. Only in a replica group does it have several slices."""
+        return self._phase.source.rows(shard)
 
     def _begin(self, action: Action) -> None:
         self._action = action

@@ -38,11 +38,14 @@ class Reducer:
         """Return the views of a bucket."""
         known = self._views.setdefault(area, {})
         if (start, end) not in known:
-            whole = area.flat[start:end]
-            slicing = _Slicing(end - start, self.group.size)
-            targets = [slicing.split(whole, stage.targets) for stage in self._stages]
-            known[start, end] = Views(whole, targets, [slicing.select(whole, stage.own) for stage in self._stages])
+            known[start, end] = self.views_of(area.flat[start:end])
         return known[start, end]
+
+    def views_of(self, bucket: Tensor) -> Views:
+        """Return new views of a vector."""
+        slicing = _Slicing(len(bucket), self.group.size)
+        targets = [slicing.split(bucket, stage.targets) for stage in self._stages]
+        return Views(bucket, targets, [slicing.select(bucket, stage.own) for stage in self._stages])
 
     def reduce(self, sums: Iterable[Views], divisor: Tensor, mean: Views) -> None:
         """Write the total of all ranks' ``sums``, divided by ``divisor``, to ``mean``.

@@ -9,13 +9,14 @@ import os
 import signal
 import threading
 import weakref
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from pathlib import Path
 
 import muster
 import simulated_device
 import torch
 import torch.distributed as dist
+from muster._groups import column
 from simulated_clock import Clock
 from simulated_runtime import counters, current_stream, stream
 from torch import nn
@@ -30,7 +31,7 @@ SETTINGS = json.loads(os.environ["SETTINGS"])
 DEVICE = SETTINGS.get("device", "sim")
 NUM_STEPS = SETTINGS.get("steps", 3)
 NUM_LAYERS = SETTINGS.get("layers", 16)
-WIDTH = 256
+WIDTH = SETTINGS.get("width", 256)
 NUM_PARAMETERS = NUM_LAYERS * WIDTH * WIDTH
 # The micro-batches of each member in a step, over all groups. Each has one sample.
 NUM_MICRO_BATCHES = SETTINGS.get("micro_batches", 1)
@@ -80,10 +81,11 @@ class CopyGate:
 
 
 def happens_once(name):
-    if dist.get_rank() != 0 or Path(name).exists():
-        return False
-    Path(name).touch()
-    return True
+    if dist.get_rank() == 0:
+        with suppress(FileExistsError):
+            Path(name).touch(exist_ok=False)
+            return True
+    return False
 
 
 def backward(batch):
@@ -91,9 +93,12 @@ def backward(batch):
 
 
 def interfere(step):
-    """Cause the planned problem while the copy of the state is incomplete."""
+    """Cause the planned problem in the middle of a reduction, or else while the copy of the state is incomplete."""
     problem = SETTINGS.get("problems", {}).get(str(step))
     if problem is None or not happens_once(f"problem {step}"):
+        return
+    if problem == "kill in reduction":
+        column._Vector.write = lambda vector, start, values: start and os.kill(os.getpid(), signal.SIGKILL)
         return
     gate.wait_for_copy()
     if problem == "raise":
@@ -142,6 +147,8 @@ def train_without_muster():
         update(step, dist.get_rank() == 0)
 
 
+# The buckets are as small, relative to the model, as they are for a large one. This size leaves a short last bucket.
+column._BUCKET_SIZE = 10_000
 dist.init_process_group("gloo")
 mesh = init_device_mesh(DEVICE, (dist.get_world_size() // 2, 2), mesh_dim_names=("replicate", "shard"))
 torch.manual_seed(0)

@@ -26,20 +26,31 @@ def steps_of(outcome, kind):
 
 
 class MemoryTest(DeviceCase):
-    def check(self, device):
-        stock = bytes_per_parameter(STOCK, device=device)
+    def check(self, **model):
+        stock = bytes_per_parameter(STOCK, **model)
         # The parameters, their gradients and two moments.
         self.assertGreater(stock, 16)
-        self.assertLess(bytes_per_parameter(in_groups("--no-shadows", shards=8), device=device), 1.1 * stock)
-        accumulating = bytes_per_parameter(in_groups("--no-shadows"), device=device, micro_batches=3)
-        self.assertLess(accumulating, bytes_per_parameter(STOCK, device=device, micro_batches=3) + 4)
+        self.assertLess(bytes_per_parameter(in_groups("--no-shadows", shards=8), **model), 1.1 * stock)
+        accumulating = bytes_per_parameter(in_groups("--no-shadows"), micro_batches=3, **model)
+        self.assertLess(accumulating, bytes_per_parameter(STOCK, micro_batches=3, **model) + 4)
 
     def test_group_on_a_device_needs_the_memory_of_fsdp(self):
-        self.check("sim")
+        self.check(device="sim")
 
     @pytest.mark.full
     def test_group_on_cpus_needs_the_memory_of_fsdp(self):
-        self.check("cpu")
+        # Muster has a table of 2 MB in host memory, which is as much as a gradient of the default model.
+        self.check(device="cpu", width=2048)
+
+    def test_two_groups_need_the_memory_of_fsdp(self):
+        two_groups = bytes_per_parameter(in_groups(shards=8), ranks=4, micro_batches=2)
+        self.assertLess(two_groups, 1.1 * bytes_per_parameter(STOCK))
+
+    def test_sums_that_an_interrupted_reduction_has_overwritten_are_computed_again(self):
+        options = in_groups(shards=2)
+        outcome = train(options, ranks=4, micro_batches=2, problems={2: "kill in reduction"}, **SMALL)
+        self.assertIn("killed by signal 9; resuming at step 2", outcome.output)
+        self.assertEqual(lines(outcome, "result")[:1], lines(train(options, micro_batches=2, **SMALL), "result"))
 
     def test_empty_shards_give_the_same_gradients_on_two_groups(self):
         outcomes = [train(in_groups("--json", shards=4), ranks=ranks, layers=2) for ranks in (2, 4)]

@@ -33,7 +33,9 @@ class CheckTest(GroupTest):
         options = ["--group-size=2", "--shards=2", "--steps=5", "--json", *options]
         command = [MUSTER, "check", *options, "--", group_python(), script]
         variables = os.environ | VARIABLES
-        result = subprocess.run(command, cwd=folder, env=variables, capture_output=True, text=True, timeout=5 * TIMEOUT_S)
+        result = subprocess.run(
+            command, cwd=folder, env=variables, capture_output=True, text=True, timeout=5 * TIMEOUT_S
+        )
         self.assertEqual(result.returncode, code, result.stdout + result.stderr)
         if code == 2:
             return result.stderr

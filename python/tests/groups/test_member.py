@@ -4,14 +4,17 @@ import os
 import unittest
 from unittest import mock
 
+import muster
 import torch
 from muster._checks.warnings import Warnings
 from muster._groups import host_copy
 from muster._groups.shadows import PauseMeter
+from muster._groups.slices import Slices
 from muster._groups.stage_seeds import StageSeeds
 from muster._groups.sums import PartialSums
 from muster._tensors.memory import create_file
 from torch.distributed.tensor import _random
+from torch.utils.data import DataLoader
 
 CPU = torch.device("cpu")
 
@@ -26,6 +29,26 @@ class SumsTest(unittest.TestCase):
 
         for full_shards in ([], [0], [4], [1, 2]):
             self.assertEqual(mean(lambda: None, full_shards), mean(lambda: [torch.zeros(2)], full_shards))
+
+
+class SlicesTest(unittest.TestCase):
+    def shards_with_samples(self, batch_size, recorded_seed):
+        run = muster.Run(torch.nn.Linear(1, 1))
+        run.steps(DataLoader(torch.ones(64, 1), batch_size), epochs=1)
+        source = run._schedule.phases[0].source
+        with mock.patch.dict(os.environ, MUSTER_PROGRAM="rank", MUSTER_PROGRAM_SEED=recorded_seed):
+            slices = Slices(source, num_shards=8, num_slices=32, is_trainer=False)
+        source.seek(0, None)
+        self.assertEqual([row for number in range(32) for row in slices.rows(number)], list(range(batch_size)))
+        return sorted({number // 4 for number in range(32) if slices.read(number).micro_batches})
+
+    def test_small_batch_fills_whole_shards(self):
+        self.assertEqual(self.shards_with_samples(4, "script"), [0])
+        self.assertEqual(self.shards_with_samples(7, "script"), [0, 4])
+        self.assertEqual(self.shards_with_samples(64, "script"), list(range(8)))
+
+    def test_job_of_an_earlier_release_keeps_its_split(self):
+        self.assertEqual(self.shards_with_samples(4, "0"), [1, 3, 5, 7])
 
 
 class HostCopyTest(unittest.TestCase):

@@ -77,6 +77,8 @@ struct Settings {
     audit_every: Option<u64>,
     skip_policy: SkipPolicy,
     is_elastic: bool,
+    /// Tells the package that this rank knows [`Command::Discard`].
+    may_overwrite_sums: bool,
     in_first_group: bool,
     host: IpAddr,
     abort_pipe: String,
@@ -144,6 +146,7 @@ impl GroupMember {
                 not_finite: spec.work.table.get("train.not_finite").map(str::to_owned),
                 skip_policy,
                 is_elastic: spec.groups().is_some_and(|groups| groups.is_elastic),
+                may_overwrite_sums: true,
                 in_first_group: false,
                 host: options.host,
                 abort_pipe: abort.path(),

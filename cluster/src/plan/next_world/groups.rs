@@ -116,7 +116,9 @@ impl<'a> NextWorld<'a> {
             .collect();
         // An elastic group restarts from copies of its state in order to grow.
         let has_shrunk = sizes.group < sizes.groups.size as usize;
-        let may_join = is_running && !(has_shrunk && state.shadow_holders.is_empty());
+        // A stopping job may need a whole group too, to repeat its last update from the copies.
+        let needs_members = is_running || state.active_groups.is_empty();
+        let may_join = needs_members && !(has_shrunk && state.shadow_holders.is_empty());
         let needed = self.needed_ranks(state, &leaving, sizes);
         let candidate = |process, location: &'a DeviceLocation, rank: Option<usize>| Candidate {
             process,

@@ -19,6 +19,7 @@ pub(super) struct Member {
     state: State,
     mean: Option<Values>,
     shards: BTreeSet<u32>,
+    has_overwritten_sums: bool,
     evaluated_share: Option<(u32, u32)>,
     hashes: Option<[u64; 2]>,
     saved_bytes: u64,
@@ -48,6 +49,7 @@ impl Member {
             state: State::default(),
             mean: None,
             shards: BTreeSet::new(),
+            has_overwritten_sums: false,
             evaluated_share: None,
             hashes: None,
             saved_bytes: 0,
@@ -83,6 +85,16 @@ impl Member {
         self.state.accepted_orders & (1 << order) != 0
     }
 
+    /// Checks a command that is about to run. A reduction has an effect even if it is interrupted.
+    pub(super) fn begin(&mut self, command: &Command) -> Check {
+        if matches!(command, Command::Compute { .. } | Command::Reduce { .. }) {
+            require(!self.has_overwritten_sums, "uses overwritten sums")?;
+        }
+        self.has_overwritten_sums |=
+            matches!(command, Command::Reduce { holdings, .. } if holdings.len() > 1);
+        Ok(())
+    }
+
     /// Returns the file of the state.
     pub(super) fn encode(&self) -> Vec<u8> {
         self.state.encode()
@@ -109,6 +121,7 @@ impl Member {
             step: Some(step),
             trace: script::trace(step),
             shards: self.shards.iter().copied().collect(),
+            has_overwritten_sums: self.has_overwritten_sums,
             results: match self.evaluated_share {
                 Some(share) => format!("{share:?}"),
                 None => format!("{:?}", self.shards),
@@ -175,6 +188,11 @@ impl Member {
                 self.mean = None;
                 let are_new = shards.iter().all(|shard| self.shards.insert(*shard));
                 require(are_new, "already has one of the shards")?;
+            }
+            Command::Discard => {
+                self.shards.clear();
+                self.has_overwritten_sums = false;
+                self.mean = None;
             }
             Command::Recompute { .. } => require(false, "is not audited")?,
             Command::Reduce {
@@ -268,6 +286,7 @@ impl Member {
         self.state.has_stopped =
             self.state.step == self.script.last_step && self.position + 1 == self.size;
         self.shards.clear();
+        self.has_overwritten_sums = false;
         self.hashes = None;
         self.has_updated = true;
         let expected = self.own_part(self.script.parameters(self.state.step));

@@ -164,6 +164,7 @@ impl Programs {
         program.phase = Phase::Blocked;
         program.in_first_group = in_first_group;
         let command: &Command = program.command.insert(command);
+        program.member.begin(command)?;
         let Member { position, size, .. } = program.member;
         let step = program.member.step().unwrap_or_default();
         match command {
@@ -447,7 +448,7 @@ fn failpoint_and_duration(command: Option<&Command>) -> (Failpoint, (Time, Time)
         }
         Command::Begin | Command::Load { .. } => Failpoint::Receiving,
         Command::SaveState { .. } | Command::SaveMean { .. } | Command::Hash => Failpoint::Copying,
-        Command::Reduce { .. } => Failpoint::Reducing,
+        Command::Reduce { .. } | Command::Discard => Failpoint::Reducing,
         Command::Update { .. } | Command::AcceptOrder { .. } | Command::End => Failpoint::Applying,
         Command::Evaluate { .. } | Command::Evaluated { .. } => Failpoint::Evaluating,
         Command::Finish => Failpoint::Done,

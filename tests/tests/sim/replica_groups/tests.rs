@@ -27,6 +27,11 @@ fn groups_reach_the_same_final_state_under_random_faults() {
 }
 
 #[test]
+fn group_that_loses_a_rank_while_it_is_drained_loses_no_step() {
+    check_seeds([702]);
+}
+
+#[test]
 fn rank_that_skips_a_missed_action_causes_a_deadlock() {
     let found = (0..200).find_map(|seed| {
         let violation = run(seed, Some(1), PlantedBug::SkipMissedAction, false).violation?;

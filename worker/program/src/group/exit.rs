@@ -93,7 +93,10 @@ mod tests {
             "[rank0]: RuntimeError: [gloo/transport/tcp/pair.cc:544] Connection closed by peer\n";
         let wrapped = format!("{lost}RuntimeError: stage 1 failed to run forward\n");
         assert_eq!(kind(lost), ExitKind::LostPeer);
-assert_eq!(kind("DistBackendError: NCCL operation failed\n"), ExitKind::LostPeer);
+        assert_eq!(
+            kind("DistBackendError: NCCL operation failed\n"),
+            ExitKind::LostPeer
+        );
         assert_eq!(kind(&wrapped), ExitKind::LostPeer);
         assert_eq!(
             kind("[W] gloo/transport: slow\nValueError: bad label\n"),

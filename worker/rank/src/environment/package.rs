@@ -38,7 +38,7 @@ static FILES: &[(&str, &str)] = embed! {
     "_groups/membership.py" "_groups/results.py" "_groups/saving.py" "_groups/stage_seeds.py"
     "_groups/state.py" "_groups/step.py" "_groups/stock_clipping.py" "_groups/sums.py"
     "_groups/support.py" "_groups/host_copy.py" "_groups/ordered_sums.py" "_groups/probe.py"
-    "_groups/shadows.py"
+    "_groups/shadows.py" "_groups/slices.py" "_groups/column.py"
     "_host/__init__.py" "_host/console.py" "_host/launcher.py" "_host/libraries.py"
     "_host/local_rank.py" "_host/numerics.py" "_host/rank.py" "_host/signals.py" "_host/tree.py"
     "_host/seeds.py" "_host/startup.py"

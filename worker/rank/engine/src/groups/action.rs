@@ -39,6 +39,8 @@ pub(super) enum Action {
     Recompute(Vec<(LaunchId, Vec<u32>)>),
     /// Reduce among all active groups.
     Reduce,
+    /// Have groups forget their shards after an interrupted reduction.
+    Discard(Vec<LaunchId>),
     /// Commit the step after `step`, and apply it.
     Update {
         groups: Vec<LaunchId>,

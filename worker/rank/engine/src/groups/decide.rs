@@ -379,6 +379,10 @@ impl Round<'_> {
                 .or_else(|| complete(state.mean()))
                 .unwrap_or(update);
         }
+        let spoiled = self.active.iter().filter(|group| !group.has_valid_sums());
+        if let Some(groups) = non_empty(spoiled.map(|group| group.launch).collect()) {
+            return Action::Discard(groups);
+        }
         match non_empty(self.assign_shards()) {
             Some(shards) => Action::Compute {
                 shards,

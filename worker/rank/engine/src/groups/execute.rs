@@ -127,6 +127,7 @@ impl<P: Process> GroupRank<P> {
             Action::Compute { shadows: None, .. } => self.member.copies = Copies::default(),
             Action::Hash(groups) => self.member.send_in(groups, |_| Command::Hash),
             Action::Reduce => self.reduce(world, &survey.in_phase(Phase::Active)),
+            Action::Discard(groups) => self.member.send_in(groups, |_| Command::Discard),
             Action::End(groups) => self.member.send_in(groups, |_| Command::End),
             Action::Checkpoint {
                 state,

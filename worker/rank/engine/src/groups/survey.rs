@@ -233,6 +233,13 @@ impl<'a> Group<'a> {
         self.first().order
     }
 
+    /// Whether all members of an active group have the partial sums of the same shards.
+    pub(super) fn has_valid_sums(&self) -> bool {
+        let shards = &self.first().shards;
+        self.programs()
+            .all(|program| !program.has_overwritten_sums && program.shards == *shards)
+    }
+
     /// Returns the set that holds an active group's state.
     pub(super) fn state(&self) -> CopySet {
         CopySet {
