@@ -20,7 +20,7 @@ from report.tables import format_header, format_row
 FOLDERS = [str(ROOT / "python" / name) for name in ("", "tests", "tests/adapters", "tests/devices")]
 LINKS = {"nvlink": "NVLink", "network": "InfiniBand", "pcie": "PCIe", "tcp": "TCP"}
 # The first steps create the optimizer's state, and pin the files.
-WARM_UP_STEPS = 3
+WARM_UP_STEPS = 5
 
 
 class Setting(NamedTuple):

@@ -138,8 +138,10 @@ pub struct Exit {
 pub enum ExitKind {
     /// The exit code is 0.
     Succeeded,
-    /// A signal ended the program, or a CUDA error that need not be its own fault.
+    /// A signal ended the program.
     Killed,
+    /// The program raised a CUDA error that its GPU, another GPU or a link may have caused.
+    DeviceError,
     /// The program raised an error about its connection to another member.
     LostPeer,
     /// The program raised any other error.
@@ -285,6 +287,14 @@ pub struct ProgramStatus {
     pub allows_any_order: bool,
     /// The reason why the last command failed, if that was `Reduce`.
     pub error: Option<String>,
+}
+
+impl ProgramStatus {
+    /// Whether the program has a mean gradient although it has never computed a shard.
+    #[must_use]
+    pub fn has_loaded_mean(&self) -> bool {
+        self.has_mean && self.shards.is_empty() && self.update.is_none()
+    }
 }
 
 /// The results of a step.

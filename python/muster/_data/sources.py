@@ -39,6 +39,9 @@ class Source:
     A cursor is a saved position in the data, whose form depends on the source.
     """
 
+    # Whether no batch has more than `batch_size` samples, and the shards beyond `num_shards` read as empty.
+    may_use_fewer_shards = False
+
     def __init__(self, batch_size: int | None) -> None:
         # The settings that determine the batches. A run can resume only with the same ones.
         self.description = f"no dataset, batch_size={batch_size}"
@@ -256,6 +259,7 @@ class LoaderSource(IndexedSource):
         batches = plan.batches
         super().__init__(plan, micro_batch_size, workers)
         self._is_batched = batches.loader.batch_sampler is not None
+        self.may_use_fewer_shards = batches.loader.batch_size is not None or not self._is_batched
         self._micro_batches = _MicroBatches(plan, micro_batch_size, self._is_batched)
         self._initialize_worker = partial(initialize_worker, batches.loader)
         self._pin_memory = batches.loader.pin_memory
@@ -387,6 +391,8 @@ class _SequentialSource(Source):
 
 class IterableSource(_SequentialSource):
     """A ``DataLoader`` over an ``IterableDataset``. Every rank reads all samples, and collates those of its shards."""
+
+    may_use_fewer_shards = True
 
     def __init__(
         self,

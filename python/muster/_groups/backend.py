@@ -19,7 +19,7 @@ from muster._groups.evaluation import assign_chunks, merge_chunks
 from muster._groups.host_copy import write_file
 from muster._groups.identity import GroupIdentity
 from muster._groups.membership import Membership
-from muster._groups.ordered_sums import OrderedSums
+from muster._groups.ordered_sums import summing_in_order
 from muster._groups.results import Mean, merge_reports
 from muster._groups.shadows import CopyWriter, PauseMeter
 from muster._groups.slices import Slices
@@ -169,7 +169,7 @@ class GroupBackend(Backend):
                     return Compute(command["shards"])
                 case "update":
                     self._writer.release_closed()
-                    self._step.reduction_mode = OrderedSums() if command.get("has_mixed_orders") else nullcontext()
+                    self._step.reduction_mode = summing_in_order() if command.get("has_mixed_orders") else nullcontext()
                     return Update(precedes_checkpoint=command.get("precedes_checkpoint", False))
                 case "finish":
                     return Finish()
@@ -354,6 +354,8 @@ class GroupBackend(Backend):
         context.is_stopping = False
         self._schedule.check_position(context.step)
         self._identity.check_origin(objects["origin"], context.step, command["is_checkpoint"])
+        if self._settings.has_old_rank:
+            self._identity.require_accepted_order(command["is_checkpoint"])
         self._step.mean = loader.mean()
         self._loader = None
         self._has_state = True

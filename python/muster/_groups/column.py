@@ -21,7 +21,7 @@ class Column:
 
     def __init__(self, settings: Settings, device: torch.device) -> None:
         self._host = settings.host
-        self._may_overwrite_sums = settings.may_overwrite_sums
+        self._may_overwrite_sums = not settings.has_old_rank
         self._device = device
         self._listener = AbortListener(settings.abort_pipe, settings.aborted)
         self._group: Group | None = None

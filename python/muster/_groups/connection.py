@@ -27,14 +27,18 @@ class Settings:
     audit_every: int | None
     skip_policy: JsonObject | None
     is_elastic: bool
-    # Whether the rank has the shards computed again after an interrupted reduction. That of Muster 0.4.0 does not.
-    may_overwrite_sums: bool | None
+    protocol_version: int | None
     in_first_group: bool
     # This machine's address.
     host: str
     # The arguments of `AbortListener`.
     abort_pipe: str
     aborted: int
+
+    @property
+    def has_old_rank(self) -> bool:
+        """Whether the rank is that of Muster 0.4.0, which repeats reductions, and does not compare their orders."""
+        return self.protocol_version is None
 
     @staticmethod
     def from_environment() -> "Settings":

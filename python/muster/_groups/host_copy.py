@@ -21,9 +21,9 @@ _RESERVE_FRACTION = 1 / 128
 
 
 class MappedFile:
-    """The first ``length`` bytes of a file, which are allocated, mapped, and pinned if ``device`` is a GPU."""
+    """The first ``length`` bytes of a file, which are allocated and mapped."""
 
-    def __init__(self, path: str, length: int, device: torch.device) -> None:
+    def __init__(self, path: str, length: int) -> None:
         self._path = path
         with open(path, "a+b") as file:
             self._status = os.fstat(file.fileno())
@@ -33,8 +33,13 @@ class MappedFile:
         # A loader's workers would keep the memory after the rank has released it.
         mapping.madvise(mmap.MADV_DONTFORK)
         self.bytes = torch.frombuffer(mapping, dtype=torch.uint8)
-        if is_on_device(device):
+        self._is_pinned = False
+
+    def pin_for(self, device: torch.device) -> None:
+        """Let ``device`` copy to the file directly, if it is a GPU."""
+        if is_on_device(device) and not self._is_pinned:
             pin(self.bytes, device, owner=self)
+            self._is_pinned = True
 
     def exists(self) -> bool:
         """Return whether the path still leads to this file. A rank reuses the paths of files that it has closed."""
@@ -56,9 +61,12 @@ class MappedFiles:
         self.release_closed()
         if path in self._files and len(self._files[path].bytes) < length:
             del self._files[path]
-        if path not in self._files:
+        if path in self._files:
+            # Pinning does not pay for a file that is written only once, as for a checkpoint of several groups.
+            self._files[path].pin_for(self._device)
+        else:
             reserve = mmap.PAGESIZE + int(length * _RESERVE_FRACTION)
-            self._files[path] = MappedFile(path, length + reserve, self._device)
+            self._files[path] = MappedFile(path, length + reserve)
         return self._files[path].bytes[:length]
 
     def release_closed(self) -> None:
@@ -73,7 +81,7 @@ def total_bytes(tensors: Sequence[Tensor]) -> int:
 
 def write_file(path: str, tensors: Sequence[Tensor]) -> int:
     """Write ``tensors`` over the start of a file that is written only once, and return their length."""
-    file = MappedFile(path, total_bytes(tensors), torch.device("cpu"))
+    file = MappedFile(path, total_bytes(tensors))
     copy_now(tensors, file.bytes)
     return len(file.bytes)
 

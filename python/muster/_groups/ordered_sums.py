@@ -3,7 +3,8 @@
 Groups with different topologies would otherwise get different gradient norms, for example, and then different weights.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -18,7 +19,15 @@ _INPUTS = ("input", "inputs", "input_tensor", "input_tensors", "tensors")
 _PIECE_ELEMENTS = 1 << 22
 
 
-class OrderedSums(operators.TorchDispatchMode):
+@contextmanager
+def summing_in_order() -> Iterator[None]:
+    """Return a context in which reductions add in the order of the ranks."""
+    # Under a dispatch mode, compiled functions run eagerly anyway, but those with `fullgraph=True` would raise.
+    with torch.compiler.set_stance("force_eager"), _OrderedSums():
+        yield
+
+
+class _OrderedSums(operators.TorchDispatchMode):
     """Gives a reduction the total on its first rank, and zeros on the others. Their sum is the same in any order."""
 
     def __torch_dispatch__(

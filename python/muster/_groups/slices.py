@@ -2,7 +2,7 @@
 
 import math
 
-from muster._data.sources import DatasetSource, IterableSource, LoaderSource, MicroBatch, ShardData, Source
+from muster._data.sources import DatasetSource, MicroBatch, ShardData, Source
 from muster._host.seeds import follows_script_seed
 
 
@@ -19,7 +19,7 @@ class Slices:
         # A trainer assigns whole batches itself. Only jobs of Muster 0.4.0 have a fixed seed, and keep their split.
         may_pack = width > 1 and not is_trainer and follows_script_seed()
         num_used = num_shards
-        if may_pack and isinstance(source, LoaderSource | IterableSource) and source.batch_size:
+        if may_pack and source.may_use_fewer_shards and source.batch_size:
             # A shard with any sample costs every member a backward pass and a gradient.
             num_used = min(num_shards, math.ceil(source.batch_size / width))
         source.check_shards(num_used * width)

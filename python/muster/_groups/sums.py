@@ -12,8 +12,8 @@ from muster._internals import operators
 class PartialSums:
     """The sums of complete subtrees of the fixed tree. The root is already divided by the number of shards.
 
-    A sum has one contiguous float32 tensor per trained parameter. These are the tensors that FSDP has allocated, and they
-    also receive the mean. The sum of empty shards is None, except at the root.
+    A sum has one contiguous float32 tensor per trained parameter. These are the tensors that FSDP has allocated, and
+    they also receive the mean. The sum of empty shards is None, except at the root.
     """
 
     def __init__(self, num_shards: int, shapes: Sequence[torch.Size], device: torch.device) -> None:

@@ -137,6 +137,8 @@ def train_in_group():
             backward(batch)
             gate.is_open.set()
         gate.close()
+        if SETTINGS.get("uses_last_batch"):
+            assert len(batch) == 1
         update(run.step, run.is_first)
 
 

@@ -72,7 +72,8 @@ class ShadowTest(DeviceCase):
         # The rest is a few scalars.
         self.assertAlmostEqual(per_step["overlapped bytes"], 3 * GRADIENT_BYTES, delta=100)
         self.assertAlmostEqual(per_step["awaited bytes"], GRADIENT_BYTES, delta=100)
-        self.assertEqual(per_step["pins"], 0)
+        # Two states and one gradient.
+        self.assertEqual(after["pins"], 3)
 
     def check_kills(self, ranks):
         outcome = train(in_groups(), ranks, holds_copies=True, problems={2: "kill program", 4: "kill rank"}, **SMALL)
@@ -85,6 +86,12 @@ class ShadowTest(DeviceCase):
 
     def test_kill_during_a_copy_between_machines_repeats_only_the_last_update(self):
         self.check_kills(ranks=[1, 1])
+
+    def test_update_that_needs_its_inner_loop_survives_a_kill_during_a_copy(self):
+        outcome = train(in_groups(), holds_copies=True, uses_last_batch=True, problems={2: "kill program"}, **SMALL)
+        self.assertIn("so the whole step is computed again", outcome.output)
+        self.assertEqual(steps_of(outcome, "forward"), [0, 1, 2, 1, 2, 3, 4, 5])
+        self.assert_undisturbed(outcome)
 
     def test_state_that_changes_during_its_copy_is_never_restored(self):
         outcome = train(in_groups(), holds_copies=True, changes_moments_early=True, **SMALL)

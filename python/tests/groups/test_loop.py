@@ -202,11 +202,12 @@ class LoopTest(GroupTest):
 
     @pytest.mark.full
     def test_sharded_model_needs_a_group_size(self):
-        for options in ([], ["--shards=2"]):
+        # Without --shards, the command reads the program, and refuses it before it starts.
+        for options, code in (([], 2), (["--shards=2"], 1)):
             command = [group_python(), "main.py"]
             launcher = self.launch(self.folder(main=program()), "--nproc=2", *options, command=command, **VARIABLES)
-            self.assertEqual(launcher.wait(), 1, launcher.read())
-            self.assert_one_error(launcher.read(), "--group-size K")
+            self.assertEqual(launcher.wait(), code, launcher.read())
+            self.assertEqual(launcher.read().count("pass --group-size"), 1, launcher.read())
 
 
 class InProcessTest(unittest.TestCase):

@@ -32,9 +32,9 @@ class SumsTest(unittest.TestCase):
 
 
 class SlicesTest(unittest.TestCase):
-    def shards_with_samples(self, batch_size, recorded_seed):
+    def shards_with_samples(self, batch_size, recorded_seed, batch_sampler=None):
         run = muster.Run(torch.nn.Linear(1, 1))
-        run.steps(DataLoader(torch.ones(64, 1), batch_size), epochs=1)
+        run.steps(DataLoader(torch.ones(64, 1), batch_size, batch_sampler=batch_sampler), epochs=1)
         source = run._schedule.phases[0].source
         with mock.patch.dict(os.environ, MUSTER_PROGRAM="rank", MUSTER_PROGRAM_SEED=recorded_seed):
             slices = Slices(source, num_shards=8, num_slices=32, is_trainer=False)
@@ -46,6 +46,9 @@ class SlicesTest(unittest.TestCase):
         self.assertEqual(self.shards_with_samples(4, "script"), [0])
         self.assertEqual(self.shards_with_samples(7, "script"), [0, 4])
         self.assertEqual(self.shards_with_samples(64, "script"), list(range(8)))
+
+    def test_batches_of_varying_size_keep_all_shards(self):
+        self.assertEqual(self.shards_with_samples(1, "script", batch_sampler=[[0], list(range(1, 64))]), [7])
 
     def test_job_of_an_earlier_release_keeps_its_split(self):
         self.assertEqual(self.shards_with_samples(4, "0"), [1, 3, 5, 7])

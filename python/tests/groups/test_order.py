@@ -10,7 +10,7 @@ import torch.distributed as dist
 from faults import Faults
 from group_support import HERE, GroupTest
 from launcher import MUSTER
-from muster._groups.ordered_sums import OrderedSums
+from muster._groups.ordered_sums import summing_in_order
 from other_order import OtherOrder
 from test_files import in_group, mesh_of
 from torch.distributed.tensor import DTensor, Partial
@@ -80,9 +80,9 @@ class OrderTest(GroupTest):
     @pytest.mark.full
     def test_group_that_diverges_because_of_its_order_is_left_out(self):
         folder = self.prepare("other-when-late", "any-order", "diverge")
-        _, ledger = self.finish(self.start(folder, "--checkpoint-every=3", groups=2))
+        _, ledger = self.finish(self.start(folder, groups=2))
         self.assertIn("replica group 1 has diverged", ledger)
-        self.assertEqual(reordered_steps(folder), [0, 1, 2])
+        self.assertEqual(reordered_steps(folder), [0])
 
     @pytest.mark.full
     def test_resume_in_another_order_is_reported_once(self):
@@ -134,5 +134,10 @@ class OrderedSumsTest(GroupTest):
 
         with OtherOrder():
             self.assertFalse(all(reduce_all()))
-            with OrderedSums():
+            with summing_in_order():
                 self.assertEqual(reduce_all(), [True] * 4)
+
+    def test_fully_compiled_update_still_runs(self):
+        double = torch.compile(lambda values: 2 * values, backend="eager", fullgraph=True)
+        with summing_in_order():
+            self.assertEqual(double(torch.ones(())).item(), 2)

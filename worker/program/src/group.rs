@@ -36,6 +36,9 @@ use freeze::FreezeDetector;
 /// The variable that holds the [`Settings`].
 const SETTINGS_ENV_VAR: &str = "MUSTER_GROUP";
 
+/// Version 2 adds [`Command::Discard`] and [`Command::AcceptOrder`].
+const PROTOCOL_VERSION: u32 = 2;
+
 /// The time after which an idle program that does not read its command is killed.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -77,8 +80,7 @@ struct Settings {
     audit_every: Option<u64>,
     skip_policy: SkipPolicy,
     is_elastic: bool,
-    /// Tells the package that this rank knows [`Command::Discard`].
-    may_overwrite_sums: bool,
+    protocol_version: u32,
     in_first_group: bool,
     host: IpAddr,
     abort_pipe: String,
@@ -146,7 +148,7 @@ impl GroupMember {
                 not_finite: spec.work.table.get("train.not_finite").map(str::to_owned),
                 skip_policy,
                 is_elastic: spec.groups().is_some_and(|groups| groups.is_elastic),
-                may_overwrite_sums: true,
+                protocol_version: PROTOCOL_VERSION,
                 in_first_group: false,
                 host: options.host,
                 abort_pipe: abort.path(),

@@ -284,7 +284,7 @@ impl Programs {
                 let code = match kind {
                     ExitKind::Succeeded => 0,
                     ExitKind::Killed => 137,
-                    ExitKind::LostPeer | ExitKind::Failed => 1,
+                    ExitKind::LostPeer | ExitKind::DeviceError | ExitKind::Failed => 1,
                 };
                 let message = format!("{kind:?}");
                 program.notify(

@@ -41,7 +41,7 @@ pub(super) fn classify(
         }
         // Healthy GPUs report these too, and the rank has shadow copies. Its worker kills it if the
         // driver reports this GPU.
-        (_, Some((GpuError::Ambiguous, _))) => ExitKind::Killed,
+        (_, Some((GpuError::Ambiguous, _))) => ExitKind::DeviceError,
         (_, Some((GpuError::OutOfMemory, _))) => ExitKind::Failed,
         (ExitReason::Code(0), _) => ExitKind::Succeeded,
         (ExitReason::Signal(_), _) => ExitKind::Killed,
@@ -81,7 +81,7 @@ mod tests {
     fn only_a_fault_of_its_own_gpu_ends_the_rank() {
         let exit = |log| classify(Ok(ExitReason::Code(1)), log, false);
         let link = exit("RuntimeError: CUDA error: uncorrectable NVLink error detected\n");
-        assert_eq!(link.unwrap().kind, ExitKind::Killed);
+        assert_eq!(link.unwrap().kind, ExitKind::DeviceError);
         let memory = exit("RuntimeError: CUDA error: uncorrectable ECC error encountered\n");
         assert!(matches!(memory, Err(Error::Device(_))));
     }

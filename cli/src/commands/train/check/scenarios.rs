@@ -253,10 +253,13 @@ impl Scenarios<'_> {
             return Ok(Verdict::skipped(format!("the measurement failed: {error}")));
         }
         let mut steps = whole.gradients.iter().zip(&split.gradients);
-        self.explain_expected_differences(
-            steps.any(|(whole, split)| split.max_samples < whole.max_samples),
-        );
+        let is_batch_split = steps.any(|(whole, split)| split.max_samples < whole.max_samples);
+        self.explain_expected_differences(is_batch_split);
         Ok(match split::compare(&whole.gradients, &split.gradients) {
+            // The members divide a batch even with one shard.
+            Comparison::Equal if !is_batch_split && self.runner.replica != Replica::Rank => {
+                Verdict::skipped("each member gets the same micro-batches with one shard")
+            }
             Comparison::Equal => Verdict::Passed,
             Comparison::Different(problem) => Verdict::Failed(problem),
             Comparison::Unknown(reason) => Verdict::skipped(reason),

@@ -74,7 +74,7 @@ pub(super) fn choose_shards(
     if requested.is_none() && num_groups > shards {
         eprint_line(&format!(
             "warning: using only {shards} of the {num_groups} replica groups, because each needs a \
-             shard; to use all, start a new job with --shards {num_groups}"
+             shard; pass --shards {num_groups} to start or resume a job with that many"
         ));
         ranks.max = shards * size;
         ranks.min = ranks.min.min(ranks.max);

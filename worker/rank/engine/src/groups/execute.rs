@@ -34,7 +34,12 @@ impl<P: Process> GroupRank<P> {
             Action::Recompute(shards) => {
                 return self.send_share(shards, |shards| Command::Recompute { shards });
             }
-            Action::Update { groups, step, .. } => {
+            Action::Update {
+                groups,
+                step,
+                has_mixed_orders,
+            } => {
+                self.num_mixed_updates += u64::from(*has_mixed_orders);
                 self.step = self.step.max(step + 1);
                 self.publish_holdings();
                 if let Some(survey) = survey {

@@ -32,6 +32,10 @@ pub(super) struct Member {
     saving: Option<(CopyInfo, Box<dyn Buffer>)>,
     /// Whether a program has changed its state while it was being copied in the background.
     pub(super) changes_state_early: bool,
+    /// Whether the program is in an update whose mean gradient it has loaded from a copy.
+    is_repeating_update: bool,
+    /// Whether a program has failed in such an update.
+    pub(super) needs_inner_loop: bool,
     /// The checkpoint file that the program is reading.
     pub(super) loading: Option<Box<dyn Buffer>>,
     in_first_group: bool,
@@ -51,6 +55,8 @@ impl Member {
             reduce_error: None,
             saving: None,
             changes_state_early: false,
+            is_repeating_update: false,
+            needs_inner_loop: false,
             loading: None,
             in_first_group: false,
             num_deaths: 0,
@@ -77,6 +83,7 @@ impl Member {
     ) -> Result<(), RankError> {
         self.membership = Some(membership);
         self.state = ProgramState::Starting;
+        self.is_repeating_update = false;
         let launched = self
             .program
             .launch(membership.position, members, in_first_group);
@@ -96,6 +103,8 @@ impl Member {
     /// Sends a command to an idle program.
     pub(super) fn send(&mut self, command: &Command) {
         let in_first_group = self.in_first_group;
+        self.is_repeating_update = matches!(command, Command::Update { .. })
+            && matches!(&self.state, ProgramState::Idle(status) if status.has_loaded_mean());
         self.state = match command {
             Command::Finish => ProgramState::Finishing { in_first_group },
             _ => ProgramState::Busy,
@@ -135,6 +144,11 @@ impl Member {
             CopyKind::Mean => Command::SaveMean { path },
         });
         Ok(())
+    }
+
+    /// Stops waiting for the copy that the program is writing.
+    pub(super) fn abandon_saving(&mut self) {
+        self.saving = None;
     }
 
     /// Returns the set of the copy that the program is writing.
@@ -195,6 +209,14 @@ impl Member {
                     {
                         self.state = ProgramState::Finished { in_first_group };
                     }
+                    // A restart has not helped, and the rank has nothing to lose. Its replacement
+                    // may get another device.
+                    _ if exit.kind == ExitKind::DeviceError
+                        && self.num_deaths > 0
+                        && self.copies.list().is_empty() =>
+                    {
+                        return Err(RankError::Fault(exit.message));
+                    }
                     _ => self.on_death(exit),
                 }
             }
@@ -217,6 +239,7 @@ impl Member {
             self.num_deaths = 0;
         }
         self.step = status.step;
+        self.is_repeating_update = false;
         self.loading = None;
         self.reduce_deadline = None;
         self.reduce_error = status.error.take();
@@ -225,8 +248,16 @@ impl Member {
 
     fn on_death(&mut self, mut exit: Exit) {
         self.num_deaths += 1;
+        if exit.kind == ExitKind::Failed && self.is_repeating_update && !self.needs_inner_loop {
+            tracing::warn!(
+                "the update failed when it was repeated without its inner loop, so the whole step \
+                 is computed again; after the inner loop, use run.means instead of its variables"
+            );
+            self.needs_inner_loop = true;
+            exit.kind = ExitKind::Killed;
+        }
         let is_over_limit = match exit.kind {
-            ExitKind::Killed => self.num_deaths >= MAX_KILLS,
+            ExitKind::Killed | ExitKind::DeviceError => self.num_deaths >= MAX_KILLS,
             ExitKind::LostPeer => self.num_deaths >= MAX_LOST_PEERS,
             ExitKind::Failed | ExitKind::Succeeded => false,
         };

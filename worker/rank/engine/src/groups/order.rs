@@ -115,6 +115,16 @@ impl<'a> Orders<'a> {
             .any(|group| self.differs_from_first(group))
     }
 
+    /// Whether to compare the groups' states now: after 1, 2, 4, ... updates with mixed orders.
+    pub(super) fn is_comparison_due(&self) -> bool {
+        let counts = self
+            .survey
+            .statuses
+            .iter()
+            .map(|status| status.num_mixed_updates);
+        self.are_mixed() && counts.max().is_some_and(u64::is_power_of_two)
+    }
+
     /// Whether a group's update is known to give another state than that of the first group.
     pub(super) fn diverges(&self, group: &Group<'_>) -> bool {
         self.differs_from_first(group) && self.has_recorded(Notice::Diverged)

@@ -39,6 +39,7 @@ pub(super) struct GroupRank<P> {
     pub(super) checkpoint_period: Option<Duration>,
     pub(super) recorder: Recorder,
     notices: BTreeSet<Notice>,
+    pub(super) num_mixed_updates: u64,
 }
 
 /// A rank's state in one world.
@@ -49,6 +50,8 @@ pub(super) struct World<L> {
     pub(super) collective_timeout: Duration,
     /// Whether the death of this rank's program would be news to the other ranks.
     pub(super) is_group_whole: bool,
+    /// The last time at which that was so, or at which the world began.
+    pub(super) last_whole: Duration,
     /// Whether the program has been sent a reduction in this world.
     pub(super) has_reduced: bool,
     /// As in [`CheckpointStatus::last`], with the last time at which a rank was writing it.
@@ -98,6 +101,7 @@ impl<P: Process> GroupRank<P> {
             checkpoint_period,
             recorder: Recorder::default(),
             notices: BTreeSet::new(),
+            num_mixed_updates: 0,
         };
         rank.machine(|machine| {
             machine.on_prepared(settings, start_step);
@@ -222,6 +226,8 @@ impl<P: Process> GroupRank<P> {
                 copies: member.copies.list(),
                 saving: member.saving(),
                 changes_state_early: member.changes_state_early,
+                needs_inner_loop: member.needs_inner_loop,
+                num_mixed_updates: self.num_mixed_updates,
                 notices: self.notices.clone(),
                 step: self.step,
                 start_step: self.start_step,

@@ -31,6 +31,9 @@ const IDLE_INTERVAL: Duration = Duration::from_millis(40);
 /// soon after the last member's copy, to start the transfers.
 const COPY_INTERVAL: Duration = Duration::from_millis(25);
 
+/// The time that a failing job waits for the copy of a broken group, whose GPUs may be stuck.
+const BROKEN_COPY_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// The time in which a program must confirm that it has aborted a reduction.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -93,6 +96,7 @@ impl<P: Process> GroupRank<P> {
             rank: assignment.rank as usize,
             collective_timeout: Duration::from_millis(assignment.collective_timeout_ms),
             is_group_whole: false,
+            last_whole: self.process.now(),
             has_reduced: false,
             last_checkpoint: None,
             reported_groups: None,
@@ -213,6 +217,11 @@ impl<P: Process> GroupRank<P> {
         self.step = survey.step;
         let own = survey.group_of(world.rank);
         world.is_group_whole = own.is_some_and(|group| group.phase != Phase::Broken);
+        if world.is_group_whole {
+            world.last_whole = now;
+        } else if now > world.last_whole + BROKEN_COPY_TIMEOUT {
+            self.member.abandon_saving();
+        }
         if let Some((_, time)) = &mut world.last_checkpoint
             && survey.any(|status| status.checkpoints.is_writing)
         {
@@ -255,7 +264,8 @@ impl<P: Process> GroupRank<P> {
         if report.groups.is_empty() && !report.excluded.is_empty() {
             tracing::warn!(
                 "waiting for suitable devices, because these sum in another order than the job; \
-                 restore the original topology, or resume without --strict-reduction-order"
+                 restore the original topology, group size and mesh, or resume without \
+                 --strict-reduction-order"
             );
         }
         self.process

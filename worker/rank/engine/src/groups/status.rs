@@ -18,6 +18,10 @@ pub(super) struct Status {
     pub(super) saving: Option<CopySet>,
     /// Whether a program has changed its state while it was being copied in the background.
     pub(super) changes_state_early: bool,
+    /// Whether a program has failed in an update that it repeated from a copy of the gradient.
+    pub(super) needs_inner_loop: bool,
+    /// The number of updates that this rank has seen groups with different orders apply.
+    pub(super) num_mixed_updates: u64,
     /// The notices that this rank has had recorded in the ledger.
     pub(super) notices: BTreeSet<Notice>,
     /// The number of steps that the rank knows to be committed.

@@ -294,8 +294,10 @@ impl<'a> Group<'a> {
             ProgramState::Exited(exit) => Some((rank, exit)),
             _ => None,
         });
-        let was_killed =
-            (exits.clone()).any(|(_, exit)| exit.kind == ExitKind::Killed && exit.code != ABORTED);
+        let was_killed = (exits.clone()).any(|(_, exit)| {
+            exit.kind == ExitKind::DeviceError
+                || (exit.kind == ExitKind::Killed && exit.code != ABORTED)
+        });
         let is_stopping = |member: &Status| member.program == ProgramState::Stopping;
         if was_killed || !self.is_intact() || self.members.iter().any(is_stopping) {
             return None;
