@@ -81,6 +81,8 @@ pub(crate) struct EventFormatter {
     pub(crate) locator_options: String,
     /// The lines about a resume, until the program has accepted the checkpoint.
     withheld: Option<Vec<String>>,
+    /// The step from which the job was submitted.
+    from_step: u64,
 }
 
 impl EventFormatter {
@@ -151,6 +153,8 @@ impl EventFormatter {
                 self.withheld = Some(lines);
                 Vec::new()
             }
+            // A job that then fails has still saved this step.
+            (EventKind::Checkpoint { step, .. }, Some(_)) if *step > self.from_step => lines,
             (
                 EventKind::Generation { .. }
                 | EventKind::Rank { .. }
@@ -180,7 +184,8 @@ impl EventFormatter {
 
     fn event_lines(&mut self, event: &Event) -> Vec<String> {
         self.learning_check.record(&event.what);
-        if let EventKind::Submitted { .. } = event.what {
+        if let EventKind::Submitted { from_step, .. } = event.what {
+            self.from_step = from_step;
             // Earlier progress belongs to another submission, which may have reached a later step.
             self.progress = Progress::default();
             self.num_lost = 0;

@@ -123,6 +123,24 @@ fn lost_program_is_one_line_unless_the_job_rolls_back() {
 }
 
 #[test]
+fn new_checkpoint_is_reported_even_while_a_resume_is_withheld() {
+    let mut formatter = EventFormatter {
+        withheld: Some(vec!["resuming from step 4".to_owned()]),
+        from_step: 4,
+        ..EventFormatter::for_attached_program()
+    };
+    let mut lines = |step: u64| {
+        let json = format!(
+            r#"{{"time":1.0,"job":"a","history":1,"event":"checkpoint","step":{step},"path":"",
+            "bytes":1,"manifest_hash":""}}"#
+        );
+        formatter.lines(&serde_json::from_str(&json).unwrap())
+    };
+    assert_eq!(lines(4), [""; 0]);
+    assert_eq!(lines(5), ["step 5: checkpoint saved"]);
+}
+
+#[test]
 fn submission_from_step_zero_prints_nothing() {
     assert_eq!(
         event_line(r#""event":"submitted","from_step":0,"workers":2"#),
