@@ -17,6 +17,9 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.utils.data import DataLoader, TensorDataset
 
+# Without groups, parameters have another alignment, which changes the rounding of MKL's default kernels on AMD CPUs.
+os.environ["MKL_CBWR"] = "AUTO,STRICT"
+
 IGNORED = -100
 folder = Path(sys.argv[1])
 num_steps = int(sys.argv[2])

@@ -5,7 +5,8 @@ import os
 import subprocess
 
 import pytest
-from group_support import ROOT, VARIABLES, GroupTest, group_python
+import test_trainers
+from group_support import HERE, ROOT, VARIABLES, GroupTest, group_python
 from launcher import MUSTER, TIMEOUT_S
 
 PROGRAM = """
@@ -28,10 +29,10 @@ for step in run.steps(torch.randn(64, 4), batch_size=8, epochs=1):
 
 
 class CheckTest(GroupTest):
-    def check(self, *options, loss="errors.mean()", script="main.py", code=0):
+    def check(self, *options, loss="errors.mean()", script=("main.py",), modules=(), code=0):
         folder = self.folder(main=PROGRAM.format(loss=loss))
         options = ["--group-size=2", "--shards=2", "--steps=5", "--json", *options]
-        command = [MUSTER, "check", *options, "--", group_python(), script]
+        command = [MUSTER, "check", *options, "--", group_python(*modules), *script]
         variables = os.environ | VARIABLES
         result = subprocess.run(
             command, cwd=folder, env=variables, capture_output=True, text=True, timeout=5 * TIMEOUT_S
@@ -54,7 +55,7 @@ class CheckTest(GroupTest):
 
     @pytest.mark.full
     def test_example_passes_as_an_elastic_group(self):
-        self.assert_all_pass(self.check("--elastic-group", script=ROOT / "examples/pytorch/llama.py"))
+        self.assert_all_pass(self.check("--elastic-group", script=[ROOT / "examples/pytorch/llama.py"]))
 
     @pytest.mark.full
     def test_unsaved_counter_is_named(self):
@@ -67,3 +68,10 @@ class CheckTest(GroupTest):
         scenarios = self.check("--nproc=2", loss="errors.sum()", code=1)
         self.assertEqual(scenarios["ranks"]["result"], "skipped")
         self.assertIn("the loss is a sum over samples", scenarios["one_shard"]["cause"])
+
+    @pytest.mark.full
+    def test_trainers_pass(self):
+        for case in (test_trainers.TransformersTest, test_trainers.LightningTest):
+            with self.subTest(case.SCRIPT):
+                scenarios = self.check(script=[HERE / case.SCRIPT, "muster", '{"dropout": 0.1}'], modules=case.MODULES)
+                self.assertEqual([scenarios[name]["result"] for name in ("ranks", "kills", "resume")], ["passed"] * 3)
