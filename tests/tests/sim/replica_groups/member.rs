@@ -178,7 +178,7 @@ impl Member {
                 ..
             } => {}
             Command::SaveState { path, .. } => {
-                self.save(self.state.values.clone(), path, channel)?
+                self.save(self.state.values.clone(), path, channel)?;
             }
             Command::SaveMean { path } => {
                 self.save(self.mean.clone().ok_or("has no mean")?, path, channel)?;
