@@ -95,7 +95,7 @@ def copy_now(tensors: Sequence[Tensor], target: Tensor) -> None:
 
 
 class ConcurrentCopy:
-    """A copy that another thread makes on a side stream, while the program goes on using the tensors.
+    """A copy that another thread makes on a side stream, while the program continues to use the tensors.
 
     No version counter reveals every change, such as one through ``.data`` that is undone later. The copied values are
     therefore compared, by a checksum, with those at the time when this object was created.
