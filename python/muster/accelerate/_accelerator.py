@@ -21,7 +21,7 @@ from muster.accelerate import _internals as internals
 from muster.accelerate._batches import Stage
 from muster.accelerate._data import PreparedLoader, TrainingData
 from muster.accelerate._optimizers import PreparedOptimizer, PreparedScheduler, require_backward
-from muster.accelerate._options import check_options
+from muster.accelerate._options import check_methods, check_options
 from muster.accelerate._process import choose_shards
 from muster.accelerate._training import Training
 
@@ -49,11 +49,13 @@ class Accelerator(accelerate.Accelerator):
     ) -> None:
         arguments = dict(inspect.signature(accelerate.Accelerator).bind(*args, **kwargs).arguments)
         check_options(arguments)
+        check_methods(self, Accelerator)
         # There is no process group to configure.
         handlers = arguments.get("kwargs_handlers") or ()
         arguments["kwargs_handlers"] = [each for each in handlers if not isinstance(each, InitProcessGroupKwargs)]
         self._training = Training(
             self,
+            super(),
             choose_shards(shards),
             shards=shards,
             not_finite=not_finite,
@@ -71,6 +73,7 @@ class Accelerator(accelerate.Accelerator):
         """
         if not isinstance(epochs, Iterable | None):
             raise TypeError(f"accelerator.epochs takes the numbers of the epochs; pass range({epochs!r})")
+        check_methods(self, Accelerator)
         return self._training.iterate_epochs(itertools.count() if epochs is None else epochs, frames.calling_frame())
 
     @property
@@ -259,6 +262,9 @@ class Accelerator(accelerate.Accelerator):
     def load_state(self, input_dir: Any = None, *args: Any, **kwargs: Any) -> None:
         """Load a checkpoint. A new job starts at its step, whereas a job with a state of its own keeps that."""
         training = self._training
+        if training.run and not training.epochs:
+            training.keep_own_state(training.checkpoints.locate(input_dir))
+            return
         training.require_unstarted("load_state")
         if training.has_ended:
             self.wait_for_everyone()

@@ -4,15 +4,15 @@ import json
 import os
 import shutil
 from collections.abc import Callable, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-import accelerate
 from accelerate import Accelerator
 
 from muster._adapter.main_process import is_first, warn
 from muster._adapter.staging import remove_abandoned, staging_folder
+from muster._host.launcher import submission_id
 from muster._types import StrPath
 from muster.accelerate import _internals as internals
 from muster.accelerate._run import Position
@@ -22,10 +22,30 @@ _PREFIX = "checkpoint_"
 _STAGING_PREFIX = ".muster-partial-"
 
 
-class Checkpoints:
-    """Writes and reads the folders of ``save_state``. ``progress`` returns the current position."""
+@dataclass
+class Record:
+    """The contents of ``muster.json``. Earlier releases, and users, write only the position."""
 
-    def __init__(self, accelerator: Accelerator, progress: Callable[[], Position]) -> None:
+    position: Position
+    shards: int | None
+    # The `submission_id` of the writer.
+    launch: str | None
+    # The script's step counters, each with its difference from the step.
+    offsets: dict[str, int] | None
+
+
+class Checkpoints:
+    """Writes and reads the folders of ``save_state``. The callables return the current values for a ``Record``."""
+
+    def __init__(
+        self,
+        accelerator: Accelerator,
+        stock: Accelerator,
+        progress: Callable[[], Position],
+        offsets: Callable[[], dict[str, int] | None],
+    ) -> None:
+        self._stock = stock
+        self._offsets = offsets
         self._accelerator = accelerator
         self._progress = progress
         # The last checkpoint that this process has left to the main one.
@@ -60,19 +80,20 @@ class Checkpoints:
     def load(self, input_dir: StrPath | None, *args: Any, **kwargs: Any) -> Path:
         """Load a checkpoint, and return its folder."""
         accelerator = self._accelerator
-        folder = self._locate(input_dir)
+        folder = self.locate(input_dir)
         registered = internals.registered_objects(accelerator)
         if registered and internals.load_hooks(accelerator) and not any(folder.glob("custom_checkpoint_*")):
             # The scripts of diffusers save their moving average only through hooks.
             warn(f"{folder} has no registered objects, so only the script's own hooks can restore them")
             internals.registered_objects.set(accelerator, [])
         try:
-            accelerate.Accelerator.load_state(accelerator, str(folder), *args, **kwargs)
+            self._stock.load_state(str(folder), *args, **kwargs)
         finally:
             internals.registered_objects.set(accelerator, registered)
         return folder
 
-    def _locate(self, input_dir: StrPath | None) -> Path:
+    def locate(self, input_dir: StrPath | None) -> Path:
+        """Return the folder that an argument of ``load_state`` refers to."""
         if input_dir is not None:
             return Path(input_dir).expanduser()
         if not (numbered := self._numbered()):
@@ -89,10 +110,11 @@ class Checkpoints:
             written = staging / folder.resolve().name
             accelerator.project_configuration = replace(project, automatic_checkpoint_naming=False)
             try:
-                accelerate.Accelerator.save_state(accelerator, str(written), **options)
+                self._stock.save_state(str(written), **options)
             finally:
                 accelerator.project_configuration = project
-            (written / _POSITION_FILE).write_text(json.dumps(self._progress()._asdict()))
+            origin = {"shards": accelerator.state.num_processes, "launch": submission_id(), "offsets": self._offsets()}
+            (written / _POSITION_FILE).write_text(json.dumps(self._progress()._asdict() | origin))
             _move(written, folder)
         if project.total_limit:
             for _, old in sorted(self._numbered().items())[: -project.total_limit]:
@@ -119,12 +141,53 @@ def position_of(folder: Path, optimizers: Sequence[Any], steps_per_epoch: Callab
     return Position(max(counts), *divmod(max(counts), steps_per_epoch()))
 
 
-def _read_position(folder: Path) -> Position | None:
+def check_processes(folder: Path, step: int, schedulers: Sequence[Any], num_shards: int) -> None:
+    """Warn if a loaded checkpoint has another number of processes. The script may have made up for the difference."""
+    count = _count_processes(folder, step, schedulers)
+    if count is None:
+        warn(
+            f"{folder} does not show how many processes saved it; unless their number was {num_shards}, the global"
+            " batch changes, so start over with --fresh, and pass that number as --shards"
+        )
+    elif count != num_shards:
+        processes = "1 process" if count == 1 else f"{count} processes"
+        warn(
+            f"{folder} was trained with {processes}, but this job trains as {num_shards}, which changes the global"
+            " batch, the position in the data and the learning rate schedule; to continue unchanged, start over with"
+            f" `muster run --fresh --shards {count}`, or pass shards={count} to the Accelerator"
+        )
+
+
+def _count_processes(folder: Path, step: int, schedulers: Sequence[Any]) -> int | None:
+    if (record := read_record(folder)) and record.shards:
+        return record.shards
+    # Each process saves its generators, unless only the main one calls `save_state`, or the disk is not shared.
+    num_files = len(list(folder.glob("random_states_*.pkl")))
+    counts = [num_files] if num_files > 1 else []
+    for prepared in schedulers:
+        # A prepared scheduler steps once for each process.
+        count, remainder = divmod(getattr(prepared.scheduler, "last_epoch", 0), step)
+        if prepared.step_with_optimizer and count > 0 and not remainder:
+            counts.append(count)
+    return max(counts, default=None)
+
+
+def read_record(folder: Path) -> Record | None:
+    """Return the record of a checkpoint, or None for a stock one."""
     file = folder / _POSITION_FILE
+    if not file.is_file():
+        return None
     try:
-        return Position(**json.loads(file.read_text())) if file.is_file() else None
+        values = dict(json.loads(file.read_text()))
+        origin = {name: values.pop(name, None) for name in ("shards", "launch", "offsets")}
+        return Record(Position(**values), **origin)
     except (TypeError, ValueError) as error:
         raise ValueError(f"{file} is invalid ({error}); it needs the integers {', '.join(Position._fields)}") from error
+
+
+def _read_position(folder: Path) -> Position | None:
+    record = read_record(folder)
+    return record.position if record else None
 
 
 def _move(source: Path, target: Path) -> None:

@@ -3,11 +3,13 @@
 import logging
 import time
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 
 from muster._adapter.main_process import is_first
+from muster._host.console import print_line
 from muster._scan.clocks import clock_of
 from muster.accelerate._state import Notes
-from muster.accelerate._variables import script_literals, script_variables
+from muster.accelerate._variables import assign, script_literals, script_variables
 
 # The prefix of a limit that is an integer in the script's code. Checkpoints hold these names.
 _LITERAL = "the number "
@@ -33,12 +35,30 @@ class Counters:
         self._previous = dict(self._initial)
         self._checked_at = time.monotonic()
 
+    def correct(self, checkpoint_step: int) -> None:
+        """Move the counters that the script has set from a checkpoint to the step of the job's own state."""
+        if checkpoint_step == self._first_step:
+            return
+        for name, offset in self._notes.values.get("offsets", {}).items():
+            if self._initial.get(name) != checkpoint_step + offset:
+                continue
+            value = self._first_step + offset
+            with suppress(AttributeError, TypeError):
+                assign(name, value)
+            if self._read().get(name) != value:
+                raise RuntimeError(
+                    f"the variable {name} follows the checkpoint of step {checkpoint_step}, but the job continues after"
+                    f" step {self._first_step}; set it from accelerator.completed_steps after load_state"
+                )
+            print_line(f"changed {name} from the checkpoint's {self._initial[name]} to the job's {value}")
+            self._initial[name] = self._previous[name] = value
+
     def check(self, step: int, may_count_steps: bool) -> None:
         """Warn about the numbers that a restart would reset. Raises an error if a restart has lost the step count.
 
         Args:
             step: The number of completed steps.
-            may_count_steps: Whether the script has read ``completed_steps``, and can tell the last batch of a step.
+            may_count_steps: Whether the script knows its first step, and can tell the last batch of a step.
         """
         numbers = self._read()
         counters = [
@@ -53,6 +73,7 @@ class Counters:
             )
         self._earlier_counters = []
         self._notes.values["counters"] = counters
+        self._notes.values["offsets"] = {name: int(numbers[name]) - step for name in counters}
 
         names = []
         for name, previous in list(self._previous.items()):

@@ -25,6 +25,25 @@ load_hooks: Field[dict[int, object]] = ACCELERATE.field("_load_model_state_pre_h
 original_step: Field[Callable[..., object]] = ACCELERATE.field("_optimizer_original_step_method")
 observed_step: Field[Callable[..., object]] = ACCELERATE.field("_optimizer_patched_step_method")
 
+# The stock methods and properties that the adapter replaces without calling them in training.
+REPLACED_METHODS = (
+    "accumulate",
+    "backward",
+    "check_trigger",
+    "gather",
+    "is_last_process",
+    "local_process_index",
+    "num_processes",
+    "prepare_data_loader",
+    "process_index",
+    "reduce",
+    "set_trigger",
+    "skip_first_batches",
+    "sync_gradients",
+)
+# Only the stock `accumulate` calls this.
+UNUSED_METHODS = ("_do_sync",)
+
 PROCESS_DECORATORS = [
     ACCELERATE.patch(name, of=PartialState) for name in ("on_main_process", "on_local_main_process", "on_last_process")
 ]

@@ -4,7 +4,9 @@ import os
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from muster._adapter.replacements import find_replacements
 from muster._host.launcher import is_in_group
+from muster.accelerate import _internals as internals
 
 _SHARDING_ADVICE = "remove it, or use accelerate.Accelerator, whose ranks `muster run` restarts after a failure"
 
@@ -23,6 +25,20 @@ def check_options(arguments: Mapping[str, Any]) -> None:
         raise unsupported(option, advice)
 
 
+def check_methods(accelerator: object, adapter: type) -> None:
+    """Raise an error that names a patch or an override which the class ``adapter`` would keep from running."""
+    classes = type(accelerator).__mro__
+    hidden = classes[classes.index(adapter) + 1 :]
+    for replacement in find_replacements(accelerator, internals.REPLACED_METHODS, ["accelerate"]):
+        if replacement.owner in hidden:
+            raise unsupported(
+                f"{replacement}, which it would never call",
+                "override it in a subclass of muster.accelerate.Accelerator, and call super() there",
+            )
+    for replacement in find_replacements(accelerator, internals.UNUSED_METHODS, ["accelerate"]):
+        raise unsupported(str(replacement), "remove it, because Muster decides when a step's gradient is complete")
+
+
 def unsupported(option: str, advice: str) -> ValueError:
     """Return the error for an unsupported option."""
     return ValueError(f"muster.accelerate does not support {option}; {advice}")
@@ -37,7 +53,9 @@ def _unsupported(arguments: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
             yield f"{name} ({variable})", _SHARDING_ADVICE
     if str(arguments.get("mixed_precision") or os.environ.get("ACCELERATE_MIXED_PRECISION")).lower() == "fp8":
         yield 'FP8 (mixed_precision="fp8")', 'use "bf16"'
-    if any(getattr(handler, "comm_hook", "no") != "no" for handler in arguments.get("kwargs_handlers") or ()):
+    # The other fields of DDP's handler do not change the gradients. Accelerate's enums do not equal their strings.
+    hooks = [getattr(handler, "comm_hook", None) for handler in arguments.get("kwargs_handlers") or ()]
+    if any(hook and str(hook) != "no" for hook in hooks):
         yield "DDP communication hooks (comm_hook)", "remove it, because Muster averages the gradients itself"
     if getattr(arguments.get("dataloader_config"), "use_stateful_dataloader", False):
         yield "use_stateful_dataloader", "remove it, because Muster saves the position in the data itself"

@@ -1,8 +1,7 @@
 """Connects the objects that a script has prepared to a run."""
 
 import math
-from collections.abc import Iterable, Iterator
-from functools import partial
+from collections.abc import Iterable, Iterator, Sized
 from pathlib import Path
 from types import FrameType
 from typing import TYPE_CHECKING, Any
@@ -14,13 +13,14 @@ from torch import Tensor, nn
 
 from muster._adapter.main_process import set_run, warn
 from muster._host.console import print_line
+from muster._host.launcher import submission_id
 from muster._host.libraries import is_installed
 from muster._internals import frames
 from muster._loop.step import Step
 from muster._types import Batch
 from muster.accelerate import _internals as internals
 from muster.accelerate._batches import Batches, Stage
-from muster.accelerate._checkpoints import Checkpoints, position_of
+from muster.accelerate._checkpoints import Checkpoints, check_processes, position_of, read_record
 from muster.accelerate._collectives import Collectives
 from muster.accelerate._counters import Counters
 from muster.accelerate._data import PreparedLoader, TrainingData
@@ -34,23 +34,33 @@ from muster.accelerate._trackers import Trackers
 if TYPE_CHECKING:
     from muster.accelerate._accelerator import Accelerator
 
+_LOAD_FIRST = "read accelerator.completed_steps only after load_state and all other code that restores state"
+
 
 class Training:
-    """The training of one accelerator. ``options`` are those of ``muster.Run``."""
+    """The training of one accelerator. ``stock`` is its ``super()``, and ``options`` are those of ``muster.Run``."""
 
-    def __init__(self, accelerator: "Accelerator", num_shards: int, **options: Any) -> None:
+    def __init__(self, accelerator: "Accelerator", stock: Any, num_shards: int, **options: Any) -> None:
         self._accelerator = accelerator
         self.num_shards = num_shards
         self._options = options
         self.calls = Calls()
         self.collectives = Collectives(num_shards)
-        self.checkpoints = Checkpoints(accelerator, lambda: self.run.progress() if self.run else self._initial())
-        self.trackers = Trackers(partial(accelerate.Accelerator.init_trackers, accelerator))
+        self.checkpoints = Checkpoints(
+            accelerator,
+            stock,
+            progress=lambda: self.run.progress() if self.run else self._initial(),
+            offsets=lambda: self.run.notes.values.get("offsets") if self.run else None,
+        )
+        self.trackers = Trackers(lambda *args: stock.init_trackers(*args))
         self.data: TrainingData | None = None
         self.run: ScriptRun | None = None
         self.epochs: Epochs | None = None
         # The checkpoint that the script has loaded before training.
         self.loaded: Path | None = None
+        self._loaded_step: int | None = None
+        # The state's versions when `keep_own_state` was called. The script may go on to restore more by itself.
+        self._kept_versions: object = None
         # The number of unfinished loops over other loaders that began in the epoch loop, before any backward pass.
         self._num_side_loops = 0
         self._has_trained = False
@@ -105,16 +115,40 @@ class Training:
         )
         set_run(run)
         run.on_first(self.checkpoints.repair)
-        run.start(self._initial())
+        initial = self._initial()
+        run.start(initial)
+        if self.loaded:
+            self._loaded_step = initial.step
+            # With `split_batches`, neither the global batch nor the schedule depends on the number of processes.
+            if initial.step and not run.step and not accelerator.split_batches:
+                check_processes(self.loaded, initial.step, internals.schedulers(accelerator), self.num_shards)
         if run.is_first:
             print_line(self._describe(run))
         return run
+
+    def keep_own_state(self, folder: Path) -> None:
+        """Stand in for a ``load_state`` that comes after the job's state was restored."""
+        run = self.start()
+        record = read_record(folder)
+        if not run.step:
+            if not (record and record.launch and record.launch == submission_id() and record.offsets is not None):
+                raise RuntimeError(f"a new job cannot start from {folder} once its step was read; {_LOAD_FIRST}")
+            # All ranks failed before the job's first checkpoint, so it repeats the steps that led to this folder.
+            run.notes.values["offsets"] = record.offsets
+            run.position["first_epoch"] = record.position.first_epoch
+        self.loaded = folder
+        self._loaded_step = record.position.step if record else None
+        self._kept_versions = self._versions()
+        if run.is_first:
+            print_line(f"the job's own state is used instead of {folder}")
 
     def iterate_epochs(self, numbers: Iterable[int], caller: FrameType) -> Iterator[int]:
         """Return the epochs that the script must run."""
         if self.epochs:
             raise RuntimeError("accelerator.epochs was already called; use one loop for all epochs")
         run = self.start()
+        if self._kept_versions is not None and self._kept_versions != self._versions():
+            raise RuntimeError(f"the script has changed the job's restored state after load_state; {_LOAD_FIRST}")
         registered = internals.registered_objects(self._accelerator)
         prepared = {id(_unwrap(part)) for part in self._prepared()}
         unprepared = [part for part in registered if id(_unwrap(part)) not in prepared]
@@ -127,11 +161,16 @@ class Training:
             )
         saved = {*objects.saved_ids, id(self._accelerator.project_configuration)}
         counters = Counters(saved, source.stopping_variables(), run.notes, run.progress().step, is_resumed=run.step > 0)
+        if self._loaded_step is not None:
+            self.calls.has_read_step = True
+            counters.correct(self._loaded_step)
         monitor = Monitor(self.calls, counters, objects, self._accumulate, self.num_shards)
         self.epochs = Epochs(run, Batches(run, monitor, self._compute), monitor)
         if self.loaded and isinstance(numbers, range) and numbers.step == 1:
             # The script starts at its checkpoint's epoch, which may be later than that of the job's own state.
             numbers = range(min(numbers.start, run.progress().first_epoch), numbers.stop)
+        if isinstance(numbers, Sized) and not len(numbers) and (self._loaded_step or 0) > run.progress().step:
+            raise RuntimeError(f"the job has not reached {self.loaded} yet; pass all epochs to accelerator.epochs")
         return self.epochs.iterate(numbers)
 
     def iterate_loader(self, loader: PreparedLoader) -> Iterator[Batch]:
@@ -194,6 +233,10 @@ class Training:
             accelerator.scaler,
         ]
         return [part for part in prepared if part is not None]
+
+    def _versions(self) -> object:
+        registered = internals.registered_objects(self._accelerator)
+        return self.start()._state.versions(), Objects(registered, registered).digest_registered()
 
     def _initial(self) -> Position:
         data = self.data

@@ -1,5 +1,6 @@
 """Finds the variables of the script, including the attributes of its own objects and of its configuration."""
 
+import ctypes
 import sys
 from argparse import Namespace
 from collections.abc import Collection, Iterable
@@ -31,6 +32,20 @@ def script_variables(saved: Collection[int]) -> dict[str, Any]:
 
     variables = variables_of(script_frames(_WRAPPERS))
     return {name: value for name, value in walk(variables.items(), expand, _MAX_DEPTH) if id(value) not in saved}
+
+
+def assign(name: str, value: int) -> None:
+    """Set one of the :func:`script_variables`, such as ``step`` or ``self.progress['step']``."""
+    frames = script_frames(_WRAPPERS)
+    if not name.isidentifier():
+        exec(f"{name} = {value}", variables_of(frames))
+        return
+    frame = next(frame for frame in frames if name in frame.f_locals or name in frame.f_globals)
+    scope = frame.f_locals if name in frame.f_locals else frame.f_globals
+    scope[name] = value
+    if sys.version_info < (3, 13):
+        # Before PEP 667, a function's `f_locals` is a copy.
+        ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(0))
 
 
 def script_literals() -> set[int]:

@@ -9,6 +9,18 @@ class Rows(torch.utils.data.IterableDataset):
     def __len__(self): return 28
 loader = DataLoader(Rows(), batch_size=2)
 """
+DDP = "accelerate.DistributedDataParallelKwargs(find_unused_parameters=True, broadcast_buffers=False)"
+OVERRIDES = """
+class Base(accelerate.Accelerator): pass
+class Accelerator(Accelerator, Base): pass
+def observe(cls, name):
+    original = getattr(cls, name)
+    setattr(cls, name, lambda *args, **kwargs: record("calls", name) or original(*args, **kwargs))
+observe(accelerate.Accelerator, "clip_grad_norm_")
+observe(Base, "save_state")
+observe(Base, "init_trackers")
+observe(Accelerator, "backward")
+accelerator = """
 
 
 def numbers(value):
@@ -75,6 +87,14 @@ class StockTest(AccelerateTest):
         )
 
     @pytest.mark.full
+    def test_unused_parameters_match(self):
+        edits = {
+            "average = ": "model[0].spare = nn.Parameter(torch.ones(1))\naverage = ",
+            "cpu=True": f"cpu=True, kwargs_handlers=[{DDP}]",
+        }
+        self.assert_close(self.train(edits, shards=2).final, self.train_stock(edits, processes=2).final)
+
+    @pytest.mark.full
     def test_autocast_matches(self):
         # In later steps, rounding to bfloat16 would amplify the differences.
         edits = {"loss = F.": "record('dtypes', str((inputs @ inputs.T).dtype))\nloss = F."}
@@ -92,7 +112,33 @@ class StockTest(AccelerateTest):
         self.assertEqual(loaded.final["weights"], ours.final["weights"])
 
 
+class CustomizationTest(AccelerateTest):
+    def test_handlers_without_a_communication_hook_are_accepted(self):
+        others = "accelerate.AutocastKwargs(), accelerate.GradScalerKwargs(), accelerate.ProfileKwargs()"
+        self.assertEqual(self.train(option(f"kwargs_handlers=[{DDP}, {others}]")).warnings, [])
+
+    def test_overrides_and_patches_are_called(self):
+        calls = self.train({"accelerator = ": OVERRIDES}).calls
+        self.assertEqual(set(calls), {"clip_grad_norm_", "save_state", "init_trackers", "backward"})
+
+
 class CheckpointTest(AccelerateTest):
+    def test_checkpoint_of_another_number_of_processes_is_named(self):
+        folder = self.train(shards=2).folder / "step_9"
+
+        def warnings(*edits, shards):
+            return "".join(self.train(resume_from(folder), *edits, shards=shards).warnings)
+
+        self.assertRegex(warnings(shards=5), "2 processes.*--shards 2")
+        # Without a record, the scheduler shows the number, or else the files of the generators do.
+        (folder / "muster.json").write_text('{"step": 9, "epoch": 1, "step_in_epoch": 4}')
+        self.assertIn("--shards 2", warnings(shards=1))
+        self.assertEqual(warnings(shards=2), "")
+        no_schedule = option("step_scheduler_with_optimizer=False") | {"scheduler.step()": ""}
+        self.assertIn("does not show how many", warnings(no_schedule, shards=1))
+        (folder / "random_states_1.pkl").touch()
+        self.assertIn("--shards 2", warnings(no_schedule, shards=1))
+
     def test_load_state_continues_in_the_middle_of_an_epoch(self):
         expected = self.train(RANDOM_LAYERS)
         skips = {"in loader:": "in accelerator.skip_first_batches(loader, 4 if epoch == 1 else 0):"}

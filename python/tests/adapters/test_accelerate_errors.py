@@ -20,6 +20,17 @@ class ErrorsTest(AccelerateTest):
         )
         self.assert_fails("support DeepSpeed (ACCELERATE_USE_DEEPSPEED)", ACCELERATE_USE_DEEPSPEED="true")
 
+    def test_methods_that_would_not_be_called_are_refused_by_name(self):
+        patch = "accelerate.Accelerator.backward = lambda *_: None"
+        base = "class Base(accelerate.Accelerator): gather = lambda *_: 0\nclass Accelerator(Accelerator, Base): pass"
+        self.assert_all_fail(
+            ("Accelerator.backward (from the script)", {"# Before training.": patch}),
+            ("Base.gather (from the script)", {"accelerator = ": f"{base}\naccelerator = "}),
+        )
+
+    def test_new_job_must_load_before_reading_its_step(self):
+        self.assert_fails("only after load_state", {"for epoch in": "accelerator.load_state('old')\nfor epoch in"})
+
     def test_counters_that_a_restart_would_break_are_named_in_the_first_launch(self):
         cases = [
             ("global_step would start over", {"accelerator.completed_steps": "0"}),

@@ -18,6 +18,19 @@ accelerator.register_for_checkpointing(patience)
     "# After the epoch.": "patience.left -= 1\nif not patience.left: break",
 }
 
+# The `--resume_from_checkpoint latest` of the examples of Diffusers and Transformers.
+LATEST = {
+    "for epoch in accelerator.epochs(range(3))": """
+first_epoch = skipped = 0
+if found := [int(path.name[5:]) for path in Path().glob("step_*")]:
+    accelerator.load_state(f"step_{max(found)}")
+    global_step = max(found)
+    first_epoch, skipped = divmod(global_step, 4)
+    # After loading.
+for epoch in accelerator.epochs(range(first_epoch, 3))""",
+    "in loader:": "in accelerator.skip_first_batches(loader, 2 * skipped if epoch == first_epoch else 0):",
+}
+
 
 def checkpoints(result):
     return {path.parent.name: path.read_bytes() for path in result.folder.glob("step_*/model.safetensors")}
@@ -111,6 +124,52 @@ class RanksTest(AccelerateTest):
     def test_script_that_loads_its_latest_checkpoint_survives_kills(self):
         edits = {"# Before training.": "if found := list(Path().glob('step_?')): accelerator.load_state(max(found))"}
         self.compare(edits, ranks=1, kills=[kill("forward", 4), kill("update", 8, whole_rank=True)])
+
+    def test_counter_from_the_latest_checkpoint_follows_the_job(self):
+        self.compare(LATEST, step_limit(10), ranks=1, kills=[kill("forward", 5)])
+
+    @pytest.mark.full
+    def test_counters_in_functions_and_containers_follow_the_job(self):
+        function = """
+global_step = None
+def main():
+    done = accelerator.completed_steps
+    counts = {"next": done + 1}
+    if Path("saved").exists():
+        accelerator.load_state("saved")
+        done, counts["next"] = 3, 4
+    for epoch in accelerator.epochs(range(2)):
+        for _, inputs, _ in loader:
+            kill_point("forward", done)
+            with accelerator.accumulate(model):
+                accelerator.backward(model(inputs).mean())
+                optimizer.zero_grad()
+            if accelerator.sync_gradients:
+                done += 1
+                counts["next"] += 1
+                if done == 3: accelerator.save_state("saved")
+    Path("result.json").write_text(json.dumps([done, counts["next"]]))
+raise SystemExit(main())"""
+        self.assertEqual(
+            self.train({"# Before training.": function}, ranks=1, kills=[kill("forward", 4)]).final, [8, 9]
+        )
+
+    @pytest.mark.full
+    def test_latest_checkpoint_may_be_ahead_of_the_job(self):
+        kills = [kill("forward", 7, whole_rank=True), kill("evaluation", 12)]
+        self.assertIn("checkpoint's 6 to the job's 0", self.compare(LATEST, ranks=1, kills=kills).output)
+
+    @pytest.mark.full
+    def test_latest_checkpoint_may_replace_the_read_of_the_step(self):
+        edits = {"accelerator.completed_steps": "0", "for epoch in": "else: accelerator.completed_steps\nfor epoch in"}
+        self.compare(LATEST, edits, ranks=2, kills=[kill("forward", 4), kill("forward", 5), kill("forward", 8)])
+
+    @pytest.mark.full
+    def test_state_from_the_latest_checkpoint_must_not_overwrite_that_of_the_job(self):
+        for change in ("average.count = global_step", "scheduler.step()"):
+            with self.subTest(change):
+                edits = {"# After loading.": change}
+                self.assert_fails("changed the job's restored", LATEST, edits, ranks=1, kills=[kill("forward", 4)])
 
     @pytest.mark.full
     def test_trigger_of_one_batch_stops_all_ranks(self):
