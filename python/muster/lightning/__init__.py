@@ -17,6 +17,7 @@ if not (_spec and _spec.origin) and find_spec("pytorch_lightning"):
 else:
     import lightning
 
+    from muster.lightning._stock import reexport as _reexport
     from muster.lightning._trainer import Trainer
 
 
@@ -28,4 +29,4 @@ def __getattr__(name: str) -> Any:
         return LightningCLI
     if name.startswith("_") and name != "__version__":
         raise AttributeError(name)
-    return getattr(lightning, name)
+    return _reexport(lightning, name)

@@ -30,7 +30,7 @@ from muster.lightning._data import IndexedData, IterableData, Layout
 from muster.lightning._effects import StepEffects
 from muster.lightning._outputs import Outputs
 from muster.lightning._progress import Progress
-from muster.lightning._support import refuse
+from muster.lightning._support import check_replacements, refuse
 from muster.lightning._training import TrainingStep
 from muster.lightning._validation import Validation
 from muster.lightning._warnings import ADVICE
@@ -121,6 +121,8 @@ class Fit:
         if trainer.progress_bar_callback is not None:
             claim_progress_display()
         self._loop.on_run_start()
+        # The `on_train_start` hooks may have added patches.
+        check_replacements(trainer)
         # The initial state must be identical on all ranks. Defer `should_stop` to the first step, which checks that the
         # ranks agree on it.
         self._stops_at_start = trainer.should_stop

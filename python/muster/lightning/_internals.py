@@ -1,12 +1,14 @@
 """The private names of Lightning and TorchMetrics. ``muster.pytorch_lightning`` runs this file for its own package."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from datetime import timedelta
 from typing import Any
 
+from lightning.fabric import Fabric
 from lightning.pytorch import LightningModule, Trainer
 from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger
 from lightning.pytorch.loggers.csv_logs import ExperimentWriter
+from lightning.pytorch.strategies import SingleDeviceStrategy
 from lightning.pytorch.trainer import call
 from lightning.pytorch.utilities.combined_loader import CombinedLoader
 from torch import Tensor
@@ -17,32 +19,35 @@ from muster.lightning._packages import PACKAGE
 
 _LIGHTNING = Library(PACKAGE)
 _METRICS = Library("torchmetrics")
-_ROOT = "lightning.pytorch" if PACKAGE == "lightning" else PACKAGE
-_CONNECTORS = f"{_ROOT}.trainer.connectors"
+ROOT = "lightning.pytorch" if PACKAGE == "lightning" else PACKAGE
+_CONNECTORS = f"{ROOT}.trainer.connectors"
 
-FitLoop: Any = _LIGHTNING.find(f"{_ROOT}.loops", "_FitLoop")
+FitLoop: Any = _LIGHTNING.find(f"{ROOT}.loops", "_FitLoop")
 ResultCollection: Any = _LIGHTNING.find(f"{_CONNECTORS}.logger_connector.result", "_ResultCollection")
 LogMetadata: Any = _LIGHTNING.find(f"{_CONNECTORS}.logger_connector.result", "_Metadata")
-_EpochLoop: Any = _LIGHTNING.find(f"{_ROOT}.loops", "_TrainingEpochLoop")
-_EvaluationLoop: Any = _LIGHTNING.find(f"{_ROOT}.loops", "_EvaluationLoop")
-_Optimization: Any = _LIGHTNING.find(f"{_ROOT}.loops.optimization", "_AutomaticOptimization")
+_EpochLoop: Any = _LIGHTNING.find(f"{ROOT}.loops", "_TrainingEpochLoop")
+_EvaluationLoop: Any = _LIGHTNING.find(f"{ROOT}.loops", "_EvaluationLoop")
+_Optimization: Any = _LIGHTNING.find(f"{ROOT}.loops.optimization", "_AutomaticOptimization")
 _LoggerConnector: Any = _LIGHTNING.find(f"{_CONNECTORS}.logger_connector", "_LoggerConnector")
 _CheckpointConnector: Any = _LIGHTNING.find(f"{_CONNECTORS}.checkpoint_connector", "_CheckpointConnector")
-_LOADER_MODES = _LIGHTNING.find(f"{_ROOT}.utilities.combined_loader", "_SUPPORTED_MODES")
+_LOADER_MODES = _LIGHTNING.find(f"{ROOT}.utilities.combined_loader", "_SUPPORTED_MODES")
 
 # Muster's subclasses override these.
-_LIGHTNING.require(Trainer, "_run")
+_LIGHTNING.require(Trainer, "_run", "_run_stage")
 _LIGHTNING.require_fields(FitLoop, "_data_fetcher")
 
 # The functions at the end of this file use these.
 _LIGHTNING.require_fields(Trainer, "_data_connector", "_signal_connector")
 _LIGHTNING.require_fields(CombinedLoader, "_iterator", "_mode")
 
+FABRIC_CONSTRUCTOR = _LIGHTNING.patch("__init__", of=Fabric)
+STOCK_FIT = _LIGHTNING.patch("fit", of=Trainer)
+
 # The trainer.
 options_from_environment: Callable[[type], object] = _LIGHTNING.find(
-    f"{_ROOT}.utilities.argparse", "_parse_env_variables"
+    f"{ROOT}.utilities.argparse", "_parse_env_variables"
 )
-log_hyperparameters: Callable[[Trainer], None] = _LIGHTNING.find(f"{_ROOT}.loggers.utilities", "_log_hyperparams")
+log_hyperparameters: Callable[[Trainer], None] = _LIGHTNING.find(f"{ROOT}.loggers.utilities", "_log_hyperparams")
 root_folder: Field[str] = _LIGHTNING.field("_default_root_dir", of=Trainer)
 accelerator_connector: Field[Any] = _LIGHTNING.field("_accelerator_connector", of=Trainer)
 logger_connector: Field[_LoggerConnector] = _LIGHTNING.field("_logger_connector", of=Trainer)
@@ -128,6 +133,29 @@ metric_batch_value: Field[Any] = _METRICS.field("_forward_cache", of=Metric)
 metric_reductions: Field[dict[str, object]] = _METRICS.field("_reductions")
 metric_num_updates: Field[int] = _METRICS.field("_update_count")
 metric_cached_result: Field[object] = _METRICS.field("_computed")
+
+
+def skipped_methods(trainer: Trainer) -> Iterator[tuple[object, list[str]]]:
+    """Yield each part of a trainer with the methods that only Lightning's own ``fit`` calls. A test measures them."""
+    epoch_loop = trainer.fit_loop.epoch_loop
+    iteration = ["run", "reset", "on_iteration_done", "reset_restart_stage", "update_restart_stage"]
+    fetching = ["_on_before_fetch", "_on_after_fetch"]
+    closure = ["_make_closure", "_make_step_fn", "_make_backward_fn", "_make_zero_grad_fn"]
+    backward = ["pre_backward", "backward", "post_backward"]
+    yield trainer, ["save_checkpoint"]
+    yield trainer._data_connector, ["prepare_data"]
+    yield trainer.fit_loop, [*iteration, "advance", "done", "skip", "on_save_checkpoint"]
+    yield epoch_loop, [*iteration, *fetching, "advance", "done", "on_run_start", "on_advance_end"]
+    yield epoch_loop.automatic_optimization, ["run", "_training_step", *closure]
+    if trainer.enable_validation:
+        yield epoch_loop.val_loop, [*iteration, *fetching, "_evaluation_step"]
+    yield trainer.precision_plugin, ["post_backward"]
+    yield trainer.strategy, [*backward, "on_train_batch_start", "post_training_step"]
+    yield trainer.strategy, ["is_global_zero", "set_world_ranks", "remove_checkpoint"]
+    if isinstance(trainer.strategy, SingleDeviceStrategy):
+        yield trainer.strategy, ["barrier"]
+    if not saves_sharded_checkpoints.get(trainer.strategy, False):
+        yield trainer.strategy, ["save_checkpoint"]
 
 
 def restart_metric(metric: Metric, state: dict[str, object]) -> None:

@@ -7,9 +7,12 @@ from typing import Any, NoReturn
 from lightning.pytorch import Trainer
 from lightning.pytorch.callbacks import ModelCheckpoint, OnExceptionCheckpoint
 
+from muster._adapter.replacements import Replacement, find_replacements
 from muster._host.launcher import group_setting, is_in_group
 from muster.lightning import _internals as internals
 from muster.lightning._packages import PACKAGE
+
+LIGHTNING_PACKAGES = ("lightning", "lightning_fabric", "lightning_utilities", "pytorch_lightning")
 
 _TORCHRUN_MODE = (
     "or keep Lightning's own Trainer, which `muster run` starts as torchrun would (see docs/guides/torchrun.md)"
@@ -105,6 +108,28 @@ def check_fit(trainer: Trainer) -> None:
             refuse("ModelCheckpoint(train_time_interval=...)", f"{_CLOCK_REASON}; use every_n_train_steps")
         if is_in_group() and (isinstance(part, OnExceptionCheckpoint) or getattr(part, "save_on_exception", False)):
             refuse("OnExceptionCheckpoint or save_on_exception in a replica group", "saving needs all members")
+
+
+def check_replacements(trainer: Trainer) -> None:
+    """Reject the overrides and patches that ``fit`` would ignore."""
+    reason = "Muster runs its own training loop, which calls the hooks of the module and the callbacks"
+    if not any(map(_is_own, type(trainer.fit_loop).__mro__)):
+        refuse(f"replacing trainer.fit_loop with a {type(trainer.fit_loop).__name__}", reason)
+    for part, names in internals.skipped_methods(trainer):
+        for replacement in find_replacements(part, names, LIGHTNING_PACKAGES):
+            if not _overrides_own_method(part, replacement):
+                refuse(str(replacement), f"{reason}, but not this method")
+
+
+def _overrides_own_method(part: object, replacement: Replacement) -> bool:
+    """Return whether a replacement takes precedence over Muster's version of the method, and is therefore called."""
+    classes = type(part).__mro__
+    start = 0 if replacement.owner is part else classes.index(replacement.owner)
+    return any(_is_own(base) and replacement.name in vars(base) for base in classes[start:])
+
+
+def _is_own(kind: type) -> bool:
+    return kind.__module__.startswith("muster.")
 
 
 def _is_model_parallel(strategy: object) -> bool:

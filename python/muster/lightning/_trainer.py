@@ -28,7 +28,7 @@ from muster.lightning._fit import Fit
 from muster.lightning._outputs import Outputs, adopt_initial_rank
 from muster.lightning._packages import PACKAGE, needs_standalone_trainer, package_of
 from muster.lightning._record import JobRecord
-from muster.lightning._support import check_fit, check_group, check_placement
+from muster.lightning._support import check_fit, check_group, check_placement, check_replacements
 
 _DEFAULT_SHARDS = 8
 _MAX_DEFAULT_SHARDS = 64
@@ -108,6 +108,11 @@ class Trainer(StockTrainer, metaclass=_TrainerType):
             # Store the initial `ckpt_path`, so that a restart does not pick up a checkpoint that this run has written.
             ckpt_path = self._record.get_or_choose("ckpt_path", lambda: ckpt_path and str(ckpt_path))
         return super()._run(model, ckpt_path=ckpt_path, **kwargs)
+
+    def _run_stage(self) -> Any:
+        if self.state.fn == TrainerFn.FITTING:
+            check_replacements(self)
+        return super()._run_stage()
 
     def _prepare(self) -> None:
         """Replace Lightning's ``prepare_data``, which is the first call after the module's callbacks are added."""

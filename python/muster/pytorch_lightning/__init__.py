@@ -54,4 +54,4 @@ def __getattr__(name: str) -> Any:
         return import_module(f"{__name__}._cli").LightningCLI
     if name.startswith("_") and name != "__version__":
         raise AttributeError(name)
-    return getattr(pytorch_lightning, name)
+    return import_module(f"{__name__}._stock").reexport(pytorch_lightning, name)
