@@ -18,6 +18,7 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset
 from torchmetrics import Metric
 
+from muster._host.launcher import adapted_replicas
 from muster._internals import pytorch
 from muster._scan.clocks import clock_of
 from muster._scan.exclusions import local_keys
@@ -198,6 +199,9 @@ class Attributes:
         counts = [len(items) for items in lists]
         if len(lists) == 1 or not any(counts):
             return lists[0]
+        if adapted_replicas():
+            # Each list is from a whole batch.
+            return [item for items in lists for item in items]
         matches_samples = counts == merger.sizes
         # In a later batch the counts may match by coincidence, so keep the decision made for the first batch.
         is_per_sample = self._is_per_sample.get(name, matches_samples and counts[0] > 1) or len(set(counts)) > 1

@@ -18,6 +18,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from muster._adapter.run import AdapterRun
 from muster._data.phases import UNKNOWN_STEPS, Steps
 from muster._host.console import claim_progress_display
+from muster._host.launcher import adapted_replicas
 from muster._loop.step import Step
 from muster._scan.digests import tensor_digests
 from muster._state.experiment import numeric_settings
@@ -224,7 +225,11 @@ class Fit:
             )
         self._run.prepare_inner_loop(self._training.splitting(step))
         if not self._has_printed_batch_size:
-            self._print_batch_size(step)
+            if adapted_replicas():
+                self._print_adapted_batch_size()
+            else:
+                self._print_batch_size(step)
+            self._warn_about_steps()
             self._has_printed_batch_size = True
         self._training.compute(step)
         self._require_agreement(step, "stops")
@@ -312,7 +317,15 @@ class Fit:
                 f" {split_note}. DDP on N devices would use {size * per_step} x N; to match it, set"
                 f" accumulate_grad_batches={per_step} x N"
             )
-        self._warn_about_steps()
+
+    def _print_adapted_batch_size(self) -> None:
+        per_step = self._trainer.accumulate_grad_batches
+        size = self._data.layout.batch_size or self._data.sizes()[0]
+        if self._run.is_first:
+            logging.getLogger("muster").warning(
+                f"global batch size: {size * per_step} on any number of ranks, as in Lightning with"
+                f" world_size={self._trainer.world_size} and accumulate_grad_batches={per_step}"
+            )
 
     def _warn_about_steps(self) -> None:
         """Warn about validation that is delayed, and about steps that bypass ``self.log``."""

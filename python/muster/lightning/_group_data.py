@@ -1,4 +1,7 @@
-"""The data of a replica group. Each member gets the batches that its ``DistributedSampler`` would give it."""
+"""The data of a replica group. Each member gets the batches that its ``DistributedSampler`` would give it.
+
+With ``--adapt``, the members of all shards divide each round. Without replica groups, a shard is one member.
+"""
 
 import copy
 from collections.abc import Iterator, Sequence
@@ -6,28 +9,49 @@ from dataclasses import dataclass
 from typing import Any
 
 from lightning.fabric.utilities.distributed import DistributedSamplerWrapper
+from lightning.pytorch import Trainer
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 
 from muster._adapter.groups import rounds_of, with_sampling
+from muster._data.samples import unwrap_all
+from muster._host.launcher import is_in_group
+from muster._types import Batch
 from muster.lightning import _internals as internals
 from muster.lightning._data import Layout
 from muster.lightning._support import refuse
+from muster.lightning._validation import Validation
+
+
+def round_width(trainer: Trainer) -> int:
+    """Return the number of batches in a round."""
+    return trainer.distributed_sampler_kwargs["num_replicas"]
+
+
+def undivided_loader(loader: Any) -> Any:
+    """Return a loader that also has the samples that its ``DistributedSampler`` leaves to other processes."""
+    if isinstance(loader, DataLoader) and type(loader.sampler) in (DistributedSampler, DistributedSamplerWrapper):
+        return internals.with_sampler(loader, _AllReplicas(loader.sampler))
+    for part in unwrap_all(loader):
+        if isinstance(part, DistributedSampler) and part.num_replicas > 1:
+            refuse(f"this {type(part).__name__}", "it would leave out the samples of the other processes")
+    return loader
 
 
 def group_loader(loader: Any, width: int) -> DataLoader[Any]:
     """Return a loader of whole rounds, given a member's loader. Member ``i`` takes the rows ``i::width`` of each."""
-    advice = "all members need equally many batches, from a DataLoader with a map-style dataset and a batch_size"
+    where = "in a replica group" if is_in_group() else "unless the job has --shards 1"
+    advice = "all processes need equally many batches, from a DataLoader with a map-style dataset and a batch_size"
     if not isinstance(loader, DataLoader):
-        refuse(f"a {type(loader).__name__} as a loader in a replica group", advice)
+        refuse(f"a {type(loader).__name__} as a loader {where}", advice)
     if isinstance(loader.dataset, IterableDataset):
-        refuse("an IterableDataset in a replica group", advice)
+        refuse(f"an IterableDataset {where}", advice)
     batcher = loader.batch_sampler
     if type(batcher) is not BatchSampler:
-        refuse("a custom batch_sampler or batch_size=None in a replica group", advice)
+        refuse(f"a custom batch_sampler or batch_size=None {where}", advice)
     sampler = batcher.sampler
     if type(sampler) not in (DistributedSampler, DistributedSamplerWrapper) or sampler.num_replicas != width:
         refuse(
-            f"this {type(sampler).__name__} in a replica group",
+            f"this {type(sampler).__name__} {where}",
             f"it needs use_distributed_sampler=True, or a plain DistributedSampler with num_replicas={width}",
         )
     size = batcher.batch_size * width
@@ -40,9 +64,31 @@ class GroupLayout(Layout):
 
     width: int
 
+    def num_parts(self, num_shards: int) -> int:
+        return 1
+
     def parts(self, batches: Sequence[range], shard: int, num_shards: int) -> list[tuple[int, range]]:
         rounds = rounds_of(len(batches), shard, num_shards, self.width)
         return [(number, batches[number][shard % self.width :: self.width]) for number in rounds]
+
+
+class RoundValidation(Validation):
+    """Each round is one chunk per member, all with the same ``batch_idx``."""
+
+    def __init__(self, trainer: Trainer, *arguments: Any) -> None:
+        self._width = round_width(trainer)
+        super().__init__(trainer, *arguments)
+        self._chunks = [chunk for chunk in self._chunks for _ in range(self._width)]
+        self.num_chunks = len(self._chunks)
+
+    def _find_loaders(self) -> list[Any]:
+        return [group_loader(loader, self._width) for loader in super()._find_loaders()]
+
+    def _read(self, chunk: int) -> Iterator[Batch]:
+        number, batch = self._chunks[chunk]
+        starts = self._loaders[number].epoch(0).starts
+        offsets = range(starts[batch] + chunk % self._width, starts[batch + 1], self._width)
+        yield self._loaders[number].read_at([(0, offset) for offset in offsets])
 
 
 class _AllReplicas:

@@ -2,7 +2,6 @@
 
 import logging
 import warnings
-from collections.abc import Iterator
 from contextlib import ExitStack
 from typing import Any
 
@@ -18,10 +17,9 @@ from muster.lightning._data import IndexedData
 from muster.lightning._fit import Fit
 from muster.lightning._group_checkpoints import GroupCheckpoints
 from muster.lightning._group_collectives import refuse_collectives_in_hooks
-from muster.lightning._group_data import GroupLayout, group_loader
+from muster.lightning._group_data import GroupLayout, RoundValidation, group_loader, round_width
 from muster.lightning._support import refuse
 from muster.lightning._training import TrainingStep
-from muster.lightning._validation import Validation
 
 
 class _GroupStep(TrainingStep):
@@ -33,34 +31,15 @@ class _GroupStep(TrainingStep):
 
     def _weigh(self, step: Step, number: int, denominator: float | Tensor | None) -> float:
         # FSDP averages over the members, and Lightning over the accumulated batches.
-        step.weigh(self._sizes[0] / _data_mesh(self._trainer).size())
+        step.weigh(self._sizes[0] / round_width(self._trainer))
         return step.num_samples
-
-
-class _GroupValidation(Validation):
-    """Each round is one chunk per member, all with the same ``batch_idx``."""
-
-    def __init__(self, trainer: Trainer, *arguments: Any) -> None:
-        self._width = _data_mesh(trainer).size()
-        super().__init__(trainer, *arguments)
-        self._chunks = [chunk for chunk in self._chunks for _ in range(self._width)]
-        self.num_chunks = len(self._chunks)
-
-    def _find_loaders(self) -> list[Any]:
-        return [group_loader(loader, self._width) for loader in super()._find_loaders()]
-
-    def _read(self, chunk: int) -> Iterator[Batch]:
-        number, batch = self._chunks[chunk]
-        starts = self._loaders[number].epoch(0).starts
-        offsets = range(starts[batch] + chunk % self._width, starts[batch + 1], self._width)
-        yield self._loaders[number].read_at([(0, offset) for offset in offsets])
 
 
 class GroupFit(Fit):
     """One call of ``Trainer.fit`` with ``ModelParallelStrategy``."""
 
     _training_type = _GroupStep
-    _validation_type = _GroupValidation
+    _validation_type = RoundValidation
     _checkpoints: GroupCheckpoints
     _run: GroupAdapterRun
 
@@ -85,7 +64,7 @@ class GroupFit(Fit):
         setattr(owner, name, value)
 
     def _create_data(self, loader: DataLoader[Any], limit: int | None) -> IndexedData:
-        width = _data_mesh(self._trainer).size()
+        width = round_width(self._trainer)
         loader = group_loader(loader, width)
         layout = GroupLayout(self._trainer.accumulate_grad_batches, loader.batch_size, min_size=1, width=width)
         return IndexedData(loader, layout, self._seed, limit)
@@ -108,7 +87,6 @@ class GroupFit(Fit):
         num_rounds = self._data.layout.batches_per_step
         if self._run.is_first:
             logging.getLogger("muster").warning(self._run.describe_batches(size, num_rounds, "accumulate_grad_batches"))
-        self._warn_about_steps()
 
 
 def _data_mesh(trainer: Trainer) -> Any:

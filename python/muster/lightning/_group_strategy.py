@@ -10,7 +10,7 @@ from lightning.pytorch.strategies import ModelParallelStrategy
 from lightning.pytorch.utilities import rank_zero_only
 from torch import Tensor
 
-from muster._host.launcher import starts_as_first_rank
+from muster._host.launcher import adapted_replicas, starts_as_first_rank
 from muster._types import StrPath
 from muster.lightning import _internals as internals
 
@@ -32,7 +32,10 @@ def place_in_group(options: dict[str, Any]) -> None:
         internals.tensor_parallel_size.set(strategy, size // num_nodes)
     data_size = internals.data_parallel_size(strategy)
     tensor_size = internals.tensor_parallel_size(strategy)
-    if data_size * tensor_size != size:
+    if data_size * tensor_size == size * (adapted_replicas() or 1) and size % tensor_size == 0:
+        # An unchanged script has the sizes of all groups together.
+        internals.data_parallel_size.set(strategy, size // tensor_size)
+    elif data_size * tensor_size != size:
         raise ValueError(
             f"data_parallel_size={data_size} and tensor_parallel_size="
             f"{tensor_size} do not match --group-size {size}; set both, so that their product is the"

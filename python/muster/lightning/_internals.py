@@ -121,6 +121,12 @@ checkpoint_time_interval: Field[timedelta | None] = _LIGHTNING.field("_train_tim
 link_checkpoint: Field[Callable[..., None]] = _LIGHTNING.field("_link_checkpoint")
 strip_protocol: Callable[[object, str], str] = Library("fsspec").method("_strip_protocol")
 
+# `--adapt`.
+communication_hook: Field[object] = _LIGHTNING.field("_ddp_comm_hook")
+given_checkpoint_io: Field[object] = _LIGHTNING.field("_checkpoint_io")
+given_precision: Field[object] = _LIGHTNING.field("_precision_plugin")
+with_sampler: Callable[[object, object], Any] = _LIGHTNING.find(f"{ROOT}.utilities.data", "_update_dataloader")
+
 # Replica groups.
 data_parallel_size: Field[Any] = _LIGHTNING.field("_data_parallel_size")
 tensor_parallel_size: Field[Any] = _LIGHTNING.field("_tensor_parallel_size")

@@ -8,7 +8,7 @@ from lightning.pytorch import Trainer
 from lightning.pytorch.callbacks import ModelCheckpoint, OnExceptionCheckpoint
 
 from muster._adapter.replacements import Replacement, find_replacements
-from muster._host.launcher import group_setting, is_in_group
+from muster._host.launcher import adapted_replicas, group_setting, is_in_group
 from muster.lightning import _internals as internals
 from muster.lightning._packages import PACKAGE
 
@@ -44,6 +44,8 @@ _REFUSED_CLASSES = {
 
 def refuse(feature: str, reason: str) -> NoReturn:
     """Raise the error for an unsupported feature."""
+    if adapted_replicas():
+        raise NotImplementedError(f"--adapt does not support {feature}: {reason}. To keep it, run without --adapt")
     raise NotImplementedError(f"muster.lightning does not support {feature}: {reason}. Remove it, {_TORCHRUN_MODE}")
 
 
@@ -58,9 +60,8 @@ def check_placement(options: Mapping[str, Any]) -> None:
         refuse("ModelParallelStrategy without replica groups", "it needs `muster run --group-size K`")
     if strategy not in ("auto", "single_device"):
         name = _name_of(strategy)
-        sharding_advice = "to shard a model, use ModelParallelStrategy with `muster run --group-size K`"
-        is_ddp = "ddp" in name.lower()
-        refuse(f"strategy={name}", batch_size_advice if is_ddp else sharding_advice)
+        is_ddp = "ddp" in name.lower() and not adapted_replicas()
+        refuse(f"strategy={name}", batch_size_advice if is_ddp else _sharding_advice(strategy))
     if devices not in ("auto", 1, "1", [0], "0,"):
         refuse(f"devices={devices!r}", f"Muster gives each rank one device; {batch_size_advice}")
     if options.get("num_nodes", 1) != 1:
@@ -74,7 +75,7 @@ def check_group(options: Mapping[str, Any]) -> None:
     if not _is_model_parallel(strategy := options.get("strategy", "auto")):
         refuse(
             f"strategy={_name_of(strategy)} in a replica group",
-            "--group-size needs ModelParallelStrategy, with FSDP2 (fully_shard) or tensor parallelism",
+            f"--group-size needs FSDP2 or tensor parallelism; {_sharding_advice(strategy)}",
         )
     if group_setting("is_elastic"):
         refuse("--elastic-group", "the batches and the gradient's norm would depend on the size of the group")
@@ -130,6 +131,20 @@ def _overrides_own_method(part: object, replacement: Replacement) -> bool:
 
 def _is_own(kind: type) -> bool:
     return kind.__module__.startswith("muster.")
+
+
+def _sharding_advice(strategy: object) -> str:
+    """Return the FSDP2 settings that correspond to a strategy."""
+    advice = "to shard a model, use ModelParallelStrategy with `muster run --group-size K`"
+    name = _name_of(strategy).lower()
+    if "deepspeed" in name:
+        config = getattr(strategy, "config", None) or {}
+        reshards = "stage_3" in name or config.get("zero_optimization", {}).get("stage") == 3
+    elif "fsdp" in name:
+        reshards = str(getattr(strategy, "sharding_strategy", "FULL_SHARD")).endswith(("FULL_SHARD", "HYBRID_SHARD"))
+    else:
+        return advice
+    return f"{advice}, and call FSDP2's fully_shard(..., reshard_after_forward={reshards}) in configure_model"
 
 
 def _is_model_parallel(strategy: object) -> bool:

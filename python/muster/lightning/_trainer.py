@@ -2,32 +2,31 @@
 
 import socket
 from abc import ABCMeta
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial, wraps
 from importlib import import_module
 from typing import Any
 
 from lightning.pytorch import LightningModule, __version__
 from lightning.pytorch import Trainer as StockTrainer
-from lightning.pytorch.strategies import SingleDeviceStrategy
 from lightning.pytorch.trainer.states import TrainerFn
-from lightning.pytorch.utilities import rank_zero_only
 from lightning.pytorch.utilities.combined_loader import CombinedLoader
 from lightning.pytorch.utilities.model_helpers import is_overridden
 
 from muster._checks.versions import warn_if_untested
-from muster._host.launcher import is_in_group, is_on_rank, is_trial, require_ranks
-from muster._internals import frames
+from muster._host.launcher import adapted_replicas, expect_run, is_in_group, is_on_rank, is_trial, require_ranks
 from muster._loop.barrier import BARRIER
 from muster._run import require_at_least
-from muster._types import StateDict, StrPath
+from muster._types import StateDict
 from muster.lightning import _internals as internals
-from muster.lightning._attributes import Attributes
 from muster.lightning._checkpoints import Checkpoints
+from muster.lightning._ddp_fit import DdpFit
+from muster.lightning._ddp_options import remove_placement
 from muster.lightning._fit import Fit
 from muster.lightning._outputs import Outputs, adopt_initial_rank
 from muster.lightning._packages import PACKAGE, needs_standalone_trainer, package_of
 from muster.lightning._record import JobRecord
+from muster.lightning._strategy import AdaptedDdpStrategy, RankStrategy
 from muster.lightning._support import check_fit, check_group, check_placement, check_replacements
 
 _DEFAULT_SHARDS = 8
@@ -59,11 +58,27 @@ class Trainer(StockTrainer, metaclass=_TrainerType):
             reserve_bytes: The space for outputs and metric states that are collected during a training epoch. The
                 default is 16 MiB if the module or a callback has a list, a dict or a large metric.
         """
+        self._construct(super().__init__, kwargs, shards=shards, reserve_bytes=reserve_bytes)
+
+    def _construct(
+        self,
+        stock_constructor: Callable[..., None],
+        kwargs: dict[str, Any],
+        shards: int | None = None,
+        reserve_bytes: int | None = None,
+    ) -> None:
+        """Initialize the trainer. ``--adapt`` calls this from within Lightning's constructor."""
         # Lightning derives the PL_TRAINER_* variable names from the constructor's signature, which `**kwargs` hides.
         kwargs = {**vars(internals.options_from_environment(StockTrainer)), **kwargs}
+        strategy_type = RankStrategy
+        if num_replicas := adapted_replicas():
+            expect_run()
+            shards = num_replicas
+            if remove_placement(kwargs, num_replicas):
+                strategy_type = AdaptedDdpStrategy
         self._fit_type, checkpoints_type = _place(kwargs)
         require_at_least(1, shards=shards)
-        super().__init__(**kwargs)
+        stock_constructor(**kwargs)
         self._shards = shards
         self._reserve_bytes = reserve_bytes
         self._deterministic = kwargs.get("deterministic") is not False
@@ -71,7 +86,7 @@ class Trainer(StockTrainer, metaclass=_TrainerType):
         internals.root_folder.set(self, self._record.root)
         self._checkpoints = checkpoints_type(self, self._record)
         if not is_in_group():
-            internals.accelerator_connector(self).strategy = _Strategy(self.strategy, self._checkpoints)
+            internals.accelerator_connector(self).strategy = strategy_type(self.strategy, self._checkpoints)
         self._outputs = Outputs(self, self._record)
         self._outputs.choose_folders()
         self._checkpoints.choose_folders()
@@ -83,7 +98,7 @@ class Trainer(StockTrainer, metaclass=_TrainerType):
 
     @wraps(StockTrainer.fit)
     def fit(self, model: Any, *args: Any, **kwargs: Any) -> None:
-        if (package := package_of(model)) not in (None, PACKAGE):
+        if (package := package_of(model)) not in (None, PACKAGE) and not adapted_replicas():
             raise TypeError(
                 f"{type(model).__name__} is a module of {package}, but this trainer is for {PACKAGE}; import Trainer"
                 f" from muster.{package}, and all callbacks and loggers from {package}"
@@ -95,6 +110,27 @@ class Trainer(StockTrainer, metaclass=_TrainerType):
         if self.model is None:
             raise AttributeError("there is no model to save: call fit, validate, test or predict first")
         self._checkpoints.save(filepath, weights_only, storage_options)
+
+    @property
+    def world_size(self) -> int:
+        """The number of processes whose batches make up a step. Scripts scale batch sizes and learning rates by it."""
+        num_groups = (adapted_replicas() or 1) if is_in_group() else 1
+        return super().world_size * num_groups
+
+    @property
+    def num_devices(self) -> int:
+        """The number of devices per node. With ``--adapt``, its product with ``num_nodes`` is ``world_size``."""
+        return self.world_size // self.num_nodes if adapted_replicas() else super().num_devices
+
+    @property
+    def distributed_sampler_kwargs(self) -> dict[str, Any] | None:
+        """The arguments of ``DistributedSampler``. With ``--adapt``, ``fit`` divides the data among all shards."""
+        options = super().distributed_sampler_kwargs
+        if num_replicas := adapted_replicas():
+            options = dict(options or {"num_replicas": 1, "rank": 0})
+            if self.state.fn == TrainerFn.FITTING:
+                options["num_replicas"] *= num_replicas
+        return options
 
     @property
     def _num_shards(self) -> int:
@@ -136,7 +172,8 @@ def _place(options: dict[str, Any]) -> tuple[type[Fit], type[Checkpoints]]:
     if not is_in_group():
         check_placement(options)
         options.update(devices=1, strategy="auto")
-        return Fit, Checkpoints
+        fit_type = Fit if adapted_replicas() in (None, 1) else DdpFit
+        return fit_type, Checkpoints
     check_group(options)
     from muster.lightning._group_checkpoints import GroupCheckpoints
     from muster.lightning._group_fit import GroupFit
@@ -144,42 +181,6 @@ def _place(options: dict[str, Any]) -> tuple[type[Fit], type[Checkpoints]]:
 
     place_in_group(options)
     return GroupFit, GroupCheckpoints
-
-
-class _Strategy(SingleDeviceStrategy):
-    """A single-device strategy that reports global rank 0 only on Muster's rank 0."""
-
-    def __init__(self, original: SingleDeviceStrategy, checkpoints: Checkpoints) -> None:
-        super().__init__(original.root_device, original.accelerator, original.checkpoint_io, original.precision_plugin)
-        self._checkpoints = checkpoints
-        self.global_rank = self.local_rank = min(1, rank_zero_only.rank)
-
-    @property
-    def is_global_zero(self) -> bool:
-        return self.global_rank == 0
-
-    def set_first(self, is_first: bool) -> None:
-        """Gain or lose the role of the process that writes logs and checkpoints."""
-        rank_zero_only.rank = self.global_rank = self.local_rank = 0 if is_first else 1
-
-    def barrier(self, *args: Any, **kwargs: Any) -> None:
-        # Lightning's own barriers guard files that the adapter coordinates itself.
-        if not frames.calling_module().startswith(f"{PACKAGE}."):
-            BARRIER.wait("strategy.barrier")
-
-    def remove_checkpoint(self, filepath: StrPath) -> None:
-        self._checkpoints.remove(filepath)
-
-    def validation_step(self, *args: Any, **kwargs: Any) -> Any:
-        trainer = self.lightning_module.trainer
-        if not trainer.sanity_checking:
-            return super().validation_step(*args, **kwargs)
-        # Use the sanity check to reject changes that ranks cannot share, instead of failing after the first epoch.
-        attributes = Attributes(trainer)
-        before = attributes.snapshot()
-        output = super().validation_step(*args, **kwargs)
-        attributes.pack(attributes.additions(before, "validation_step"))
-        return output
 
 
 class _NoOpFetcher:

@@ -15,6 +15,7 @@ from torch import Tensor
 
 from muster._adapter.run import AdapterRun
 from muster._adapter.splitting import SplitMode, Splitting
+from muster._host.launcher import adapted_replicas
 from muster._loop.step import Step
 from muster._serialize import dumps, loads
 from muster._tensors.dtensor import whole
@@ -205,11 +206,9 @@ class TrainingStep:
             loss = with_loss[0]["loss"].new_tensor(losses[0]) / trainer.accumulate_grad_batches
             output["loss"] = loss.to(trainer.lightning_module.device)
         weights = [record["weight"] if with_loss else record["size"] for record in records]
-        self._report(self._effects.replay(records, weights, merger), is_split=len(records) > 1)
-        extras = [unpack_placed(record["extra"], trainer.lightning_module.device) for record in records]
-        for key in extras[0]:
-            with suppress(UnmergeableError):
-                output[key] = merger.merge([extra.get(key) for extra in extras])
+        is_split = len(records) > 1 and not adapted_replicas()
+        self._report(self._effects.replay(records, weights, merger), is_split=is_split)
+        output.update(self._extra_outputs(records, merger))
         if not internals.should_accumulate(loop):
             self._step_optimizer(output.get("loss"))
         loop.batch_progress.increment_processed()
@@ -221,6 +220,15 @@ class TrainingStep:
         loop.batch_progress.increment_completed()
         connector.update_train_step_metrics()
         return losses
+
+    def _extra_outputs(self, records: list[Record], merger: Merger) -> dict[str, Any]:
+        """Return the batch's result of ``training_step``, without the loss."""
+        output = {}
+        extras = [unpack_placed(record["extra"], self._trainer.lightning_module.device) for record in records]
+        for key in extras[0]:
+            with suppress(UnmergeableError):
+                output[key] = merger.merge([extra.get(key) for extra in extras])
+        return output
 
     def _step_optimizer(self, loss: Tensor | None) -> None:
         was_called = False

@@ -1,0 +1,38 @@
+"""``Trainer.fit`` with ``--adapt``. Each shard computes the batches of one DDP process."""
+
+from typing import Any
+
+from torch.utils.data import DataLoader
+
+from muster._types import Batch
+from muster.lightning._data import IndexedData
+from muster.lightning._effects import Record
+from muster.lightning._fit import Fit
+from muster.lightning._group_data import GroupLayout, RoundValidation, group_loader, round_width
+from muster.lightning._merge import Merger
+from muster.lightning._training import TrainingStep
+
+
+class _DdpData(IndexedData):
+    def read_batch(self, number: int) -> Batch:
+        """Return the batch of DDP's first process, for the hooks."""
+        plan = self._loader_plan
+        return plan.read_at(plan.parts(self._number, 0, self.num_shards)[number])
+
+
+class _DdpStep(TrainingStep):
+    def _extra_outputs(self, records: list[Record], merger: Merger) -> dict[str, Any]:
+        return super()._extra_outputs(records[:1], Merger(merger.sizes[:1]))
+
+
+class DdpFit(Fit):
+    """One call of ``Trainer.fit`` with the batches of several DDP processes."""
+
+    _training_type = _DdpStep
+    _validation_type = RoundValidation
+
+    def _create_data(self, loader: DataLoader[Any], limit: int | None) -> IndexedData:
+        width = round_width(self._trainer)
+        loader = group_loader(loader, width)
+        layout = GroupLayout(self._trainer.accumulate_grad_batches, loader.batch_size, min_size=1, width=width)
+        return _DdpData(loader, layout, self._seed, limit)

@@ -1,0 +1,74 @@
+"""Translates the strategy and the devices of an unchanged script. With ``--adapt``, Muster places the processes."""
+
+import logging
+import os
+from functools import cache
+from typing import Any
+
+from lightning.pytorch.strategies import DDPStrategy, DeepSpeedStrategy, Strategy, StrategyRegistry
+
+from muster._adapter.replacements import find_replacements
+from muster._host.launcher import is_in_group, starts_as_first_rank
+from muster.lightning import _internals as internals
+from muster.lightning._support import LIGHTNING_PACKAGES, refuse
+
+
+def remove_placement(options: dict[str, Any], num_replicas: int) -> bool:
+    """Reduce a trainer's arguments to those of one replica. Returns whether Lightning would distribute the data."""
+    group_size = int(os.environ["WORLD_SIZE"]) if is_in_group() else 1
+    num_devices = _count_devices(options.pop("devices", "auto"))
+    num_nodes = options.pop("num_nodes", 1)
+    num_requested = num_devices * num_nodes if num_devices else None
+    if num_requested and num_requested != num_replicas * group_size and starts_as_first_rank():
+        _warn_about_devices(num_requested, num_replicas, group_size)
+    if is_in_group():
+        # `ModelParallelStrategy` derives the sizes that are "auto" from the number of nodes.
+        options["num_nodes"] = max(1, group_size // num_devices if num_devices else num_nodes // num_replicas)
+        return True
+    strategy = options.get("strategy", "auto")
+    is_distributed = max(num_replicas, num_requested or num_nodes) > 1
+    if strategy == "auto" and is_distributed:
+        strategy = "ddp"
+    if isinstance(strategy, str) and strategy.startswith("ddp") and strategy in StrategyRegistry:
+        strategy = StrategyRegistry.get(strategy)
+    if isinstance(strategy, DDPStrategy) and not isinstance(strategy, DeepSpeedStrategy):
+        _remove_ddp(options, strategy)
+        return True
+    return is_distributed
+
+
+def _remove_ddp(options: dict[str, Any], strategy: DDPStrategy) -> None:
+    """Replace a ``DDPStrategy`` with the plugins that it was given."""
+    reason = "Muster averages the gradients itself, without DistributedDataParallel"
+    if internals.communication_hook(strategy) is not None:
+        refuse("DDPStrategy(ddp_comm_hook=...)", reason)
+    members = {name: getattr(DDPStrategy, name) for name in dir(DDPStrategy) if not name.startswith("__")}
+    methods = [name for name, member in members.items() if callable(member) or isinstance(member, property)]
+    for replacement in find_replacements(strategy, methods, LIGHTNING_PACKAGES):
+        # Muster's strategy inherits the patches of the base class.
+        if replacement.owner is not Strategy:
+            refuse(str(replacement), reason)
+    plugins = options.get("plugins") or []
+    plugins = list(plugins) if isinstance(plugins, list | tuple) else [plugins]
+    plugins += filter(None, [internals.given_checkpoint_io(strategy), internals.given_precision(strategy)])
+    options.update(strategy="auto", plugins=plugins)
+    if strategy.accelerator is not None:
+        options["accelerator"] = strategy.accelerator
+
+
+def _count_devices(devices: Any) -> int | None:
+    """Return the number of devices per node, or None if the script takes all that it finds."""
+    if str(devices).strip() in ("auto", "-1"):
+        return None
+    if isinstance(devices, str) and "," in devices:
+        return len(devices.strip(", ").split(","))
+    return int(devices) if isinstance(devices, int | str) else len(devices)
+
+
+@cache
+def _warn_about_devices(num_requested: int, num_replicas: int, group_size: int) -> None:
+    logging.getLogger("muster").warning(
+        f"warning: the trainer's devices x num_nodes is {num_requested}, but this job has the global batch of"
+        f" {num_replicas * group_size} (--shards {num_replicas}); to keep the script's global batch, start over with"
+        f" --fresh --shards {max(1, num_requested // group_size)}"
+    )
