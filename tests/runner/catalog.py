@@ -4,7 +4,7 @@ from . import commands
 from .commands import CommandSuite
 from .environments import OLDEST_FRAMEWORKS, OLDEST_TORCH, OLDEST_TRANSFORMERS_5
 from .gpu import CudaSuite, KernelSuite
-from .python import ALL_FILES, PythonSuite
+from .python import ALL_FILES, PythonSuite, RecipeSuite
 from .rust import RustSuite
 from .suite import Suite, Tier
 
@@ -55,6 +55,7 @@ OTHER_SUITES: list[Suite] = [
     CommandSuite("dashboard", Tier.CI, "the dashboard, in Chromium", commands.dashboard, ("tests/page/*.test.js",)),
     CommandSuite("alerts", Tier.CI, "the Prometheus alerts", commands.alerts),
     PythonSuite("runner", Tier.CI, "this test runner", folder="tests/runner/tests"),
+    RecipeSuite("recipes", Tier.FULL, "LLaMA-Factory and Axolotl with --adapt", folder="python/tests/recipes"),
     PythonSuite("systemd", Tier.FULL, "limits under cgroup v2 and systemd, in user-mode Linux", folder="tests/systemd"),
     PythonSuite(
         "team",

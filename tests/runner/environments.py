@@ -18,6 +18,8 @@ class Environment:
 
     name: str
     python_version: str
+    # Packages that are installed without their dependencies, such as a tool without its web interface and GPU kernels.
+    bare_packages: tuple[str, ...] = ()
 
     def requirements(self) -> str:
         return (SOURCES / f"{self.name}.txt").read_text()
@@ -26,7 +28,8 @@ class Environment:
         """Return the latest versions that the list of packages allows."""
         options = ["--quiet", "--no-header", "--no-annotate", f"--python-version={self.python_version}"]
         resolved = output(tools.uv(), "pip", "compile", *options, SOURCES / f"{self.name}.in")
-        return "".join(line for line in resolved.splitlines(keepends=True) if not line.startswith(GPU_PACKAGES))
+        packages = [line for line in resolved.splitlines() if not line.startswith(GPU_PACKAGES)]
+        return "".join(f"{package}\n" for package in (*packages, *self.bare_packages))
 
     def pin(self) -> None:
         header = f"# Generated from {self.name}.in by `sh scripts/test.sh pin`.\n"
@@ -43,6 +46,9 @@ class Environment:
                 run(tools.uv(), "pip", "install", "--quiet", "--no-deps", "--python", python, *requirements)
                 for torch in folder.glob("lib/python*/site-packages/torch"):
                     cuda_stubs.build(torch / "lib")
+                # This optional extension is built for CUDA.
+                for extension in folder.glob("lib/python*/site-packages/torchaudio/lib/*.so"):
+                    extension.unlink()
         return python
 
     def _base_python(self) -> str | Path:
@@ -63,7 +69,21 @@ NEWEST = Environment("newest", python_version="3.13")
 OLDEST_TORCH = Environment("oldest-torch", python_version="3.10")
 OLDEST_FRAMEWORKS = Environment("oldest-frameworks", python_version="3.11")
 OLDEST_TRANSFORMERS_5 = Environment("oldest-transformers-5", python_version="3.11")
+LLAMAFACTORY = Environment(
+    "llamafactory", python_version="3.13", bare_packages=("llamafactory==0.9.5", "torchaudio==2.11.1")
+)
+AXOLOTL = Environment(
+    "axolotl",
+    python_version="3.13",
+    bare_packages=(
+        "axolotl==0.21.0",
+        "axolotl-contribs-lgpl==0.0.7",
+        "axolotl-contribs-mit==0.0.6",
+        "nvidia-ml-py==12.560.30",
+        "triton==3.7.1",
+    ),
+)
 LINTERS = Environment("linters", python_version="3.13")
 UNPINNED = UnpinnedEnvironment("unpinned", python_version="3.13")
 
-PINNED = (NEWEST, OLDEST_TORCH, OLDEST_FRAMEWORKS, OLDEST_TRANSFORMERS_5, LINTERS)
+PINNED = (NEWEST, OLDEST_TORCH, OLDEST_FRAMEWORKS, OLDEST_TRANSFORMERS_5, LLAMAFACTORY, AXOLOTL, LINTERS)

@@ -95,3 +95,11 @@ class PythonSuite(Suite):
             "WANDB_ERROR_REPORTING": "false",
             "WANDB_MODE": "offline",
         }
+
+
+class RecipeSuite(PythonSuite):
+    """Recipes of fine-tuning tools, each of which runs in an environment of its own."""
+
+    def prepare(self) -> dict[str, str]:
+        tools = {"LLAMAFACTORY_PYTHON": environments.LLAMAFACTORY, "AXOLOTL_PYTHON": environments.AXOLOTL}
+        return super().prepare() | {name: str(environment.python()) for name, environment in tools.items()}

@@ -30,7 +30,7 @@ pub struct ProgramSettings {
 }
 
 impl JobSpec {
-    /// Whether the program chooses the number of shards.
+    /// Whether the job's first start decides the number of shards.
     #[must_use]
     pub fn has_auto_shards(&self) -> bool {
         self.table().get(AUTO_SHARDS_PATH) == Some("true")
@@ -59,15 +59,18 @@ impl JobSpec {
     }
 
     /// Returns the job with the number of shards that its program has chosen, and with no more
-    /// ranks than that. The job is unchanged if the user has set the number, or if it is invalid.
+    /// ranks than can have one. The job is unchanged if the user has set the number, or if it is
+    /// invalid.
     #[must_use]
     pub fn with_program_shards(mut self, num_shards: u32) -> Self {
         if !self.has_auto_shards() || !(1..=MAX_SHARDS).contains(&num_shards) {
             return self;
         }
         self.num_shards = num_shards;
-        self.workers.min = self.workers.min.min(num_shards);
-        self.workers.max = self.workers.max.min(num_shards);
+        let groups = self.groups();
+        let max_ranks = groups.map_or(num_shards, |groups| groups.max_ranks(num_shards));
+        self.workers.min = self.workers.min.min(max_ranks);
+        self.workers.max = self.workers.max.min(max_ranks);
         self.work.table.set(SHARDS_PATH, num_shards, Affects::State);
         self.work.identity = program_identity(&self.work.table);
         self

@@ -79,7 +79,7 @@ class Codec:
             return "datetime", None, value.isoformat()
         if isinstance(value, datetime.timedelta):
             return "timedelta", None, (value.days, value.seconds, value.microseconds)
-        if self._classes.get(_class_name(value)) is type(value) and not isinstance(value, CONTAINERS):
+        if self._classes.get(_class_name(value)) is type(value) and not isinstance(value, (*CONTAINERS, Tensor)):
             return "instance", _class_name(value), fields(value)
         return None
 

@@ -122,6 +122,9 @@ class Batches:
         indices = self.epoch(positions[0][0]).indices
         samples = []
         with single_threaded():
+            if self._is_batched and (fetch := pytorch.replaced_fetcher(self.loader)):
+                self._owned.seed(self.seed, *positions[0])
+                return fetch([indices[offset] for _, offset in positions])
             if self._is_batched and getattr(dataset, "__getitems__", None):
                 self._owned.seed(self.seed, *positions[0])
                 samples = _read_batch(dataset, [indices[offset] for _, offset in positions])

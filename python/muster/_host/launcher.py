@@ -43,6 +43,12 @@ def group_setting(name: str) -> Any:
     return json.loads(os.environ.get("MUSTER_GROUP", "{}")).get(name)
 
 
+def adapted_replicas() -> int | None:
+    """With ``--adapt``, return the number of processes or replica groups whose global batch the job has."""
+    text = os.environ.get("MUSTER_PROGRAM_ADAPT")
+    return int(text) if text else None
+
+
 def starts_as_first_rank() -> bool:
     """Return whether this process was started as rank 0, or without Muster. ``Run.is_first`` follows later changes."""
     return os.environ.get("MUSTER_IS_FIRST") != "0"
@@ -137,7 +143,8 @@ def watch_for_stock_trainer() -> None:
     Each rank would otherwise train a model of its own.
     """
     register = getattr(sys.modules["torch.optim.optimizer"], "register_optimizer_step_pre_hook", None)
-    if register and is_on_rank() and int(os.environ.get("MUSTER_PROGRAM_MAX_RANKS") or 1) > 1:
+    has_several_ranks = int(os.environ.get("MUSTER_PROGRAM_MAX_RANKS") or 1) > 1
+    if register and is_on_rank() and (has_several_ranks or adapted_replicas()):
         _stock_trainer_hooks.append(register(_on_update_without_run))
 
 
@@ -150,6 +157,11 @@ def expect_run() -> None:
 def _on_update_without_run(*_: object) -> None:
     callers = frames.calling_packages()
     if framework := next((name for name in _DISTRIBUTED_FRAMEWORKS if name in callers), None):
+        if adapted_replicas():
+            raise SystemExit(
+                f"--adapt does not support a training loop with {framework}, only trainers; run it without --adapt, or"
+                " see docs/guides/adapt.md for the adapters of loops"
+            )
         reason = f"the program imports Muster, but trains with the stock classes of {framework}"
         if "MUSTER_SHARDS_FILE" not in os.environ:
             raise SystemExit(f"{reason}; submit it with --torchrun")

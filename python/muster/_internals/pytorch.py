@@ -109,3 +109,11 @@ def set_worker_info(info: object) -> None:
     if info is not torch.utils.data.get_worker_info():
         worker = TORCH.find("torch.utils.data._utils", "worker")
         TORCH.patch("_worker_info", of=worker).install(info)
+
+
+def replaced_fetcher(loader: Any) -> Callable[[list[Any]], Any] | None:
+    """Return the function that reads a batch, if a library has replaced PyTorch's, as Axolotl does for packing."""
+    fetcher = getattr(sys.modules.get("torch.utils.data._utils.fetch"), "_MapDatasetFetcher", None)
+    if fetcher is None or fetcher.__module__.startswith("torch."):
+        return None
+    return fetcher(loader.dataset, auto_collation=True, collate_fn=loader.collate_fn, drop_last=False).fetch

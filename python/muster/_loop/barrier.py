@@ -25,6 +25,7 @@ _PATIENCE_S = 10
 # The same, if rank 0 may still be starting, or saving the last checkpoint.
 _LONG_PATIENCE_S = 60
 _POLL_INTERVAL_S = 0.005
+_EXIT_POLL_INTERVAL_S = 0.1
 _RETENTION_S = 30 * 24 * 3600
 
 
@@ -112,6 +113,16 @@ class Barrier:
             if action == FINISH:
                 # The rank that replaces rank 0 runs the code after the loop again.
                 raise SystemExit(0)
+
+    def wait_for_exit(self) -> None:
+        """After the loop, return once rank 0 has exited. A later command of a shell script may need its files."""
+        deadline = time.monotonic() + _LONG_PATIENCE_S
+        while self._path:
+            first, is_alive = self._read()
+            # Until it has left its loop, rank 0 may be waiting for this rank.
+            if not (first and is_alive) or (_STAGES[first.stage] != FINISH and time.monotonic() > deadline):
+                return
+            time.sleep(_EXIT_POLL_INTERVAL_S)
 
     def _wait_for_first_rank(self) -> bool:
         """Return False if the wait times out. A timeout is not repeated, or reported again, until rank 0 moves on."""

@@ -88,6 +88,11 @@ def local_keys(value: object) -> set[str]:
     return keys
 
 
+def declare_local(owner: object, *keys: str) -> None:
+    """Add to the local attributes of an object."""
+    setattr(owner, LOCAL_DECLARATION, tuple(sorted({*local_keys(owner), *keys})))
+
+
 def cache_keys(value: object) -> set[str]:
     """Return the attributes that a library is known to compute again in each process."""
     keys = set(_library_caches(type(value)))  # type: ignore[arg-type]

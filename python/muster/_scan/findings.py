@@ -1,6 +1,7 @@
 """The warning that names the attributes which a restarted process would not restore."""
 
 import re
+import sys
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 from types import FunctionType
@@ -8,12 +9,15 @@ from typing import NamedTuple
 
 from torch import nn
 
+from muster._host.launcher import adapted_replicas
 from muster._scan.exclusions import LOCAL_DECLARATION
 from muster._scan.owners import CONTENTS, Attribute
 from muster._scan.scanner import Scanner
 
 _SINGULAR = {"s": "s", "has": "has", "is": "is", "was": "was", "it": "it", "them": "it"}
 _PLURAL = {"s": "", "has": "have", "is": "are", "was": "were", "it": "they", "them": "them"}
+
+_LIBRARY_REMEDY = "which `muster check --adapt` tests, turn off the option that uses {them}, or run without --adapt"
 
 _INDEX = re.compile(r"(?<=[.\[])\d+(?=[.\]])")
 
@@ -50,6 +54,8 @@ class Findings:
         if self._is_reported(name) or name in self._pending or self._scanner.is_local(attribute):
             return
         finding = (name, problem.description, problem.remedy, self._declaration(attribute))
+        if adapted_replicas() and _is_installed(type(self._scanner.owners[attribute[0]].value)):
+            finding = (name, problem.description, _LIBRARY_REMEDY, "")
         self._pending[name] = finding
         self.unsent.append(finding)
 
@@ -76,10 +82,11 @@ class Findings:
             predicate = f"{problem.description}; if training depends on {{them}}, {problem.remedy}"
             words = _SINGULAR if len(names) == 1 else _PLURAL
             sentences.append(f"{', '.join(subjects)} {predicate.format_map(words)}")
-        first_name, _, _, declaration = findings[0]
-        if len(findings) == 1:
+        first_name = findings[0][0]
+        declaration = next((declaration for *_, declaration in findings if declaration), None)
+        if declaration and len(findings) == 1:
             sentences.append(f"Otherwise declare it local with {declaration}")
-        else:
+        elif declaration:
             sentences.append(f"Declare the others local, as with {declaration}")
         self._warn(first_name, ". ".join(sentences))
 
@@ -103,6 +110,11 @@ class Findings:
         if is_function:
             return f'{owner.value.__name__}.{LOCAL_DECLARATION} = ["{key}"]'
         return f'{LOCAL_DECLARATION} = ["{key}"] in {type(owner.value).__name__}'
+
+
+def _is_installed(cls: type) -> bool:
+    """Return whether a class is from a library, which the user cannot be asked to edit."""
+    return "-packages/" in (getattr(sys.modules.get(cls.__module__), "__file__", None) or "")
 
 
 def _abbreviate(names: list[str]) -> list[str]:

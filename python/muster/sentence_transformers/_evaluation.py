@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 class EncoderEvaluator(TrainerEvaluator):
     """Puts the trainer's ``evaluator`` in the first chunk, because it usually takes longest."""
 
-    _known_packages = ("transformers.", "sentence_transformers.", "muster.")
+    _known_packages = ("sentence_transformers",)
 
     def __init__(
         self, trainer: "TrainerMixin", ignore_keys: list[str] | None, finish: Callable[[dict[str, float]], None]

@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader
 from transformers import TrainingArguments
 
 from muster._adapter.splitting import SplitMode
-from muster._host.launcher import is_in_group
+from muster._host.launcher import adapted_replicas, is_in_group
 from muster._types import Batch
 
 BATCH_VARIABLE = "MUSTER_GLOBAL_BATCH_SIZE"
@@ -32,6 +32,8 @@ class Batching:
     width: int = 1
     # Whether a batch is never split, whatever the number of shards.
     keeps_whole: bool = False
+    # With `--adapt`, each shard takes the batches of one of this many stock processes or replica groups.
+    num_replicas: int = 1
 
     @classmethod
     def choose(cls, args: TrainingArguments, global_batch_size: int | None, keeps_whole: bool = False) -> "Batching":
@@ -44,6 +46,14 @@ class Batching:
         if global_batch_size is None:
             name = BATCH_VARIABLE
             text = os.environ.get(BATCH_VARIABLE) or str(stock_size)
+        if num_replicas := adapted_replicas():
+            size = num_replicas * stock_size
+            if (global_batch_size or os.environ.get(BATCH_VARIABLE)) and text != str(size):
+                raise ValueError(
+                    f"{name}={text} conflicts with --adapt, whose global batch size is {stock_size} x --shards"
+                    f" ({num_replicas}); remove it"
+                )
+            return cls(per_device, size // per_device, stock_size, width, keeps_whole=True, num_replicas=num_replicas)
         if not text.isdecimal() or not int(text) or int(text) % (per_device * width):
             factor = f" x --group-size ({width})" if width > 1 else ""
             raise ValueError(
@@ -56,6 +66,11 @@ class Batching:
     def size(self) -> int:
         """The number of samples in a full step."""
         return self.per_device * self.num_batches
+
+    @property
+    def num_processes(self) -> int:
+        """The number of stock processes that take turns in reading batches."""
+        return self.width * self.num_replicas
 
     @property
     def default_shards(self) -> int:
@@ -71,6 +86,7 @@ class Batching:
     def describe(self, num_shards: int, num_processes: int | None) -> str:
         """Return the batch size message that is printed at the start of training."""
         text = f"global batch size {self.size} for any number of ranks, in {num_shards} shards"
+        num_processes = adapted_replicas() or num_processes
         if num_processes is None:
             match = f"N processes, set {BATCH_VARIABLE} or global_batch_size to N x {self.stock_size}"
         elif num_processes * self.stock_size == self.size:

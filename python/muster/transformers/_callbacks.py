@@ -8,6 +8,7 @@ import copy
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import cache
 from typing import Any
 
 from transformers import TrainerState, TrainingArguments
@@ -20,6 +21,8 @@ from transformers.trainer_callback import (
     TrainerControl,
 )
 
+from muster._adapter.overrides import overriding
+from muster._adapter.profile import Profile
 from muster._serialize import loads
 from muster.transformers._history import checked_dumps
 from muster.transformers._process import in_first_group, is_first
@@ -28,8 +31,9 @@ from muster.transformers._process import in_first_group, is_first
 class Callbacks(CallbackHandler):
     """A ``CallbackHandler`` for a process that can restart, or take over as rank 0, at any step."""
 
-    def __init__(self, stock: CallbackHandler) -> None:
+    def __init__(self, stock: CallbackHandler, profile: Profile) -> None:
         self.__dict__.update(vars(stock))
+        self._profile = profile
         self._is_training = self._is_muted = False
         self._started_as_first_rank = self._are_trackers_open = False
 
@@ -41,7 +45,7 @@ class Callbacks(CallbackHandler):
         is_tracked = is_open and is_first()
         selected = []
         if not self._is_muted:
-            selected = [callback for callback in self.callbacks if is_tracked or not _is_tracker(callback)]
+            selected = [callback for callback in self.callbacks if is_tracked or not self._is_tracker(callback)]
         return self._call(selected, event, args, state, control, **kwargs)
 
     def begin(self, args: TrainingArguments, state: TrainerState, control: TrainerControl) -> TrainerControl:
@@ -56,15 +60,18 @@ class Callbacks(CallbackHandler):
         if self._are_trackers_open:
             return
         # All members of the first replica group repeat the event, because it may use collectives.
-        callbacks = [callback for callback in self.callbacks if is_first() or not _is_tracker(callback)]
-        selected = [callback for callback in callbacks if _is_tracker(callback) or not self._started_as_first_rank]
+        callbacks = [callback for callback in self.callbacks if is_first() or not self._is_tracker(callback)]
+        selected = [callback for callback in callbacks if self._is_tracker(callback) or not self._started_as_first_rank]
         self._call(selected, "on_train_begin", args, state, TrainerControl())
         self._are_trackers_open = True
         # The previous rank 0 may have failed before it sent the latest log entries to the trackers.
-        trackers = [callback for callback in callbacks if _is_tracker(callback)]
-        for entry in [entry for entry in state.log_history if entry.get("step") == state.global_step]:
-            logs = {name: value for name, value in entry.items() if name != "step"}
-            self._call(trackers, "on_log", args, state, TrainerControl(), logs=logs)
+        trackers = [callback for callback in callbacks if self._is_tracker(callback)]
+        for index, entry in enumerate(state.log_history):
+            if entry.get("step") == state.global_step:
+                logs = {name: value for name, value in entry.items() if name != "step"}
+                # Some trackers read the last entry instead of `logs`.
+                with overriding(state, log_history=state.log_history[: index + 1]):
+                    self._call(trackers, "on_log", args, state, TrainerControl(), logs=logs)
 
     def end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl) -> TrainerControl:
         """Send ``on_train_end``."""
@@ -74,7 +81,11 @@ class Callbacks(CallbackHandler):
 
     def remove_integrations(self) -> None:
         """Remove the callbacks that report to TensorBoard or to an experiment tracker."""
-        self.callbacks[:] = [callback for callback in self.callbacks if not _is_integration(callback)]
+        self.callbacks[:] = [
+            callback
+            for callback in self.callbacks
+            if not (_is_integration(type(callback)) or self._profile.is_tracker(callback))
+        ]
 
     @contextmanager
     def muted(self) -> Iterator[None]:
@@ -111,26 +122,33 @@ class Callbacks(CallbackHandler):
     ) -> TrainerControl:
         state.is_world_process_zero = state.is_local_process_zero = is_first()
         handler = copy.copy(self)
-        handler.callbacks = callbacks
-        return CallbackHandler.call_event(handler, event, args, state, control, **kwargs)
+        for callback in callbacks:
+            handler.callbacks = [callback]
+            values = kwargs
+            if self._is_tracker(callback):
+                # Its changes on one rank must not reach other callbacks, or the choice of the best checkpoint.
+                values = {name: dict(value) if type(value) is dict else value for name, value in kwargs.items()}
+            control = CallbackHandler.call_event(handler, event, args, state, control, **values)
+        return control
+
+    def _is_tracker(self, callback: TrainerCallback) -> bool:
+        """Return whether a callback is an integration, a progress bar or a printer, or extends one."""
+        is_display = isinstance(callback, ProgressCallback | PrinterCallback)
+        return is_display or _is_integration(type(callback)) or self._profile.is_tracker(callback)
 
     def named(self) -> Iterator[tuple[str, TrainerCallback]]:
         """Yield the callbacks that run on every rank, with unique names."""
         counts: Counter[str] = Counter()
         for callback in self.callbacks:
-            if not _is_tracker(callback):
+            if not self._is_tracker(callback):
                 name = type(callback).__name__
                 counts[name] += 1
                 yield name if counts[name] == 1 else f"{name} #{counts[name]}", callback
 
 
-def _is_tracker(callback: TrainerCallback) -> bool:
-    """Return whether a callback is one of Transformers' integrations, progress bars or printers, or extends one."""
-    return isinstance(callback, ProgressCallback | PrinterCallback) or _is_integration(callback)
-
-
-def _is_integration(callback: TrainerCallback) -> bool:
+@cache
+def _is_integration(cls: type) -> bool:
     return any(
         base.__module__.startswith(("transformers.integrations.", "transformers.utils.notebook"))
-        for base in type(callback).__mro__
+        for base in cls.__mro__
     )

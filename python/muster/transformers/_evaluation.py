@@ -20,6 +20,7 @@ from muster.transformers import _internals as internals
 from muster.transformers import _trl
 from muster.transformers._batches import plain_loader
 from muster.transformers._history import is_timing
+from muster.transformers._methods import needed
 from muster.transformers._process import warn
 
 PREFIX = "eval_"
@@ -42,8 +43,8 @@ class TrainerEvaluator:
     The names of its metrics lack the ``eval_`` prefix, so that the dashboard pairs them with the training metrics.
     """
 
-    # The packages whose `evaluate` and `evaluation_loop` this class reproduces.
-    _known_packages: tuple[str, ...] = ("transformers.", "trl.")
+    # The other packages whose `evaluate` and `evaluation_loop` this class reproduces.
+    _known_packages: tuple[str, ...] = ("trl",)
 
     def __init__(
         self, trainer: transformers.Trainer, ignore_keys: list[str] | None, finish: Callable[[dict[str, float]], None]
@@ -94,9 +95,8 @@ class TrainerEvaluator:
     def _plan_chunks(self) -> str | None:
         """Split the validation sets into chunks, or return the reason why they cannot be split."""
         trainer = self._trainer
-        for name in ("evaluate", "evaluation_loop"):
-            if not getattr(trainer, name).__module__.startswith(self._known_packages):
-                return f"{type(trainer).__name__} overrides {name}"
+        if found := needed(trainer, ("evaluate", "evaluation_loop", *internals.WRAPPING_METHODS), self._known_packages):
+            return f"{type(trainer).__name__} overrides {found[0].name}"
         if trainer.args.batch_eval_metrics:
             return "batch_eval_metrics keeps totals from batch to batch"
         keys = list(trainer.eval_dataset) if isinstance(trainer.eval_dataset, dict) else [None]

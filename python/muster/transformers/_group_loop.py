@@ -10,7 +10,6 @@ from torch.distributed.fsdp import register_fsdp_forward_method
 from torch.utils.data import DataLoader
 
 from muster._adapter.groups import GroupAdapterRun, broadcast, saving_optimizers
-from muster._data.sources import Source
 from muster._groups.fsdp import FsdpModules
 from muster._host.console import print_line
 from muster._internals import operators
@@ -21,8 +20,9 @@ from muster.transformers import _trl, _update
 from muster.transformers._batches import count_labels
 from muster.transformers._checkpoints import Checkpoints
 from muster.transformers._evaluation import TrainerEvaluator
-from muster.transformers._group_data import group_loader, group_source
 from muster.transformers._loop import Loop
+from muster.transformers._options import reject_in_group
+from muster.transformers._rounds import group_loader
 from muster.transformers._setup import Preparation
 
 
@@ -54,13 +54,15 @@ class _GroupEvaluator(TrainerEvaluator):
 
 class _GroupPreparation(Preparation):
     def loader(self, prepared: Any) -> DataLoader[Any]:
-        return group_loader(prepared, self._trainer.args.world_size)
+        return group_loader(prepared, self._trainer.accelerator.num_processes)
 
     def model_and_optimizer(self, max_steps: int) -> Any:
         trainer = self._trainer
         # An evaluation before training has already sharded the model, and left some parameters gathered.
         FsdpModules([trainer.model]).reshard()
         trainer.create_optimizer()
+        if self._wrapped_model() is not trainer.model:
+            reject_in_group("a _wrap_model that returns another module")
         # This puts the sharded parameters into the optimizer. The loop does not need Accelerate's wrapper around it.
         trainer.model, _ = trainer.accelerator.prepare(trainer.model, trainer.optimizer)
         trainer.create_optimizer_and_scheduler(num_training_steps=max_steps)
@@ -80,15 +82,10 @@ class FsdpLoop(Loop):
     def _create_run(self, *parts: Any, **options: Any) -> GroupAdapterRun:
         return GroupAdapterRun(*parts, data_mesh=FsdpModules(parts).meshes()[0], **options)
 
-    def _create_source(self) -> Source:
-        setup = self._setup
-        args = self._args
-        return group_source(setup.loader, args.seed, setup.batching.num_batches, args.world_size)
-
     def _backward(self, step: Step, batch: Batch) -> None:
         trainer = self._trainer
-        # The count covers the batches of all members.
-        (batch,), count = trainer.get_batch_samples(iter([batch]), 1, self._args.device)
+        # Unless it is a mean, the count covers the batches of all members.
+        batch, count, is_mean_count = self._labels.count(step, batch)
         _update.count_inputs(trainer, step, batch)
         has_labels = count_labels(batch) != 0
         with self._counting_once(step) as sums:
@@ -98,7 +95,8 @@ class FsdpLoop(Loop):
                 return
             loss, is_mean, is_divided = _update.training_step(trainer, self._setup.model, batch, count)
             sums.update(losses=1, means=int(is_mean), divided=int(is_divided))
-        step.weigh(self._setup.batching.per_device if is_mean else count)
+        step.weigh(self._setup.batching.per_device if is_mean or is_mean_count else count)
+        step.add(**trainer._profile.take_counts(trainer))
         metrics = _trl.take_metrics(trainer, "train")
         # A member without labels has to take part in the collectives, but its mean is NaN.
         if has_labels or not is_mean:
@@ -117,6 +115,8 @@ class FsdpLoop(Loop):
         return False
 
     def _clip_gradients(self, scale: float) -> float:
+        if self._has_own_clipping:
+            return super()._clip_gradients(scale)
         parameters = [parameter for parameter in self._trainer.model.parameters() if parameter.grad is not None]
         if not parameters:
             return 0.0
@@ -126,6 +126,7 @@ class FsdpLoop(Loop):
         return float(whole(torch.nn.utils.clip_grad_norm_(parameters, limit)))
 
     def _print_batch_size(self, step: Step) -> None:
-        size = self._setup.batching.per_device
-        num_rounds = self._args.gradient_accumulation_steps
-        print_line(self._run.describe_batches(size, num_rounds, "gradient_accumulation_steps") + self._resume_note())
+        batching = self._setup.batching
+        option = "gradient_accumulation_steps" + (" x --shards" if batching.num_replicas > 1 else "")
+        text = self._run.describe_batches(batching.per_device, batching.num_batches // batching.width, option)
+        print_line(text + self._resume_note())

@@ -3,6 +3,7 @@
 import io
 from typing import Any
 
+from muster._adapter.profile import Profile
 from muster._serialize import dumps_loadable, load
 from muster.transformers._process import warn
 
@@ -20,14 +21,15 @@ def is_timing(name: object) -> bool:
 class PackedHistory:
     """The entries of a log without their timings. Each is serialized only once."""
 
-    def __init__(self) -> None:
+    def __init__(self, profile: Profile) -> None:
+        self._profile = profile
         self._packed = bytearray()
         self._num_entries = 0
 
     def pack(self, entries: list[dict[str, Any]]) -> bytearray:
         """Return the serialized form of a log that has grown since the last call. It is extended in place."""
         if len(entries) != self._num_entries:
-            self._packed += b"".join(_serialize(entry) for entry in entries[self._num_entries :])
+            self._packed += b"".join(_serialize(entry, self._profile) for entry in entries[self._num_entries :])
             self._num_entries = len(entries)
         if len(self._packed) > MAX_BYTES:
             warn(
@@ -62,6 +64,8 @@ def checked_dumps(value: object, owner: str) -> bytes:
         ) from None
 
 
-def _serialize(entry: dict[str, Any]) -> bytes:
-    values = {name: value for name, value in entry.items() if not is_timing(name)}
+def _serialize(entry: dict[str, Any], profile: Profile) -> bytes:
+    values = {
+        name: value for name, value in entry.items() if not is_timing(name) and not profile.is_process_metric(name)
+    }
     return checked_dumps(values, f"the log entry with {', '.join(map(str, values))}")

@@ -1,6 +1,7 @@
 """The private names and patches of Transformers."""
 
 from collections.abc import Callable
+from typing import Any
 
 from transformers import Trainer, TrainingArguments
 from transformers.trainer_utils import TrainerMemoryTracker
@@ -14,7 +15,7 @@ TRL = Library("trl")
 TRANSFORMERS.require(Trainer, "_inner_training_loop", "_get_output_dir")
 
 # Parts of the stock training loop, which the adapter does not call. Each version has only some of them.
-REPLACED_METHODS = (
+LOOP_METHODS = (
     "_inner_training_loop",
     "_init_training_state",
     "_prepare_for_training",
@@ -22,9 +23,25 @@ REPLACED_METHODS = (
     "_maybe_log_save_evaluate",
     "_evaluate",
     "_finalize_training",
-    "_clip_grad_norm",
     "set_initial_training_values",
 )
+
+# The helpers of that loop, and what the adapter does in their place.
+UNUSED_METHODS = {
+    "_load_rng_state": "seeds each micro-batch",
+    "_rotate_checkpoints": "deletes old checkpoints",
+    "_sorted_checkpoints": "deletes old checkpoints",
+    "_track_num_input_tokens": "counts the input tokens",
+    "get_resumed_dataloader": "restores the position in the data",
+}
+
+# The adapter calls these only if one is replaced. Transformers 4 has only `_wrap_model`.
+CLIPPING_METHODS = ("_clip_grad_norm", "_get_grad_norm")
+WRAPPING_METHODS = ("_wrap_model",)
+clip_gradients: Callable[..., object] = TRANSFORMERS.method("_clip_grad_norm")
+gradient_norm: Callable[..., Any] = TRANSFORMERS.method("_get_grad_norm")
+wrap_model: Callable[..., Any] = TRANSFORMERS.method("_wrap_model")
+HAS_CLIPPING_METHODS = all(hasattr(Trainer, name) for name in CLIPPING_METHODS)
 
 learning_rate: Callable[[Trainer], float] = TRANSFORMERS.method("_get_learning_rate", of=Trainer)
 save_checkpoint: Callable[..., None] = TRANSFORMERS.method("_save_checkpoint", of=Trainer)
@@ -47,6 +64,9 @@ push_checkpoint: Callable[[Trainer, str], None] = TRANSFORMERS.method("_push_fro
 # `TrainerMixin` supports TRL's `SFTTrainer` without `muster.trl`.
 trl_metrics: Field[dict[str, dict[str, list[float]]]] = TRL.field("_metrics")
 trl_num_tokens: Field[int] = TRL.field("_total_train_tokens")
+# TRL 0.x keeps a list for each metric here. Axolotl keeps a dict with the list and a reduction.
+stored_metrics: Field[dict[str, dict[str, Any]]] = TRL.field("_stored_metrics")
+checkpointing_function: Field[object] = TRANSFORMERS.field("_gradient_checkpointing_func")
 
 OUTPUT_CONDITIONS = [TRANSFORMERS.patch(name, of=TrainingArguments) for name in ("should_save", "should_log")]
 PROCESS_INDICES = [TRANSFORMERS.patch(name, of=TrainingArguments) for name in ("process_index", "local_process_index")]

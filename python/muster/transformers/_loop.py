@@ -13,11 +13,13 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 from transformers import TrainerControl
 from transformers.trainer_utils import TrainOutput, speed_metrics
 
+from muster._adapter.refusals import reject
 from muster._adapter.run import AdapterRun
 from muster._adapter.splitting import Splitting
 from muster._data.phases import create_source
 from muster._data.sources import Source
 from muster._host.console import claim_progress_display, print_line
+from muster._host.launcher import adapted_replicas, is_in_group
 from muster._loop.step import Step
 from muster._types import Batch
 from muster.transformers import _history, _trl, _update
@@ -25,8 +27,11 @@ from muster.transformers import _internals as internals
 from muster.transformers._batches import BATCH_VARIABLE
 from muster.transformers._checkpoints import Checkpoints
 from muster.transformers._evaluation import PREFIX, TrainerEvaluator
+from muster.transformers._label_counts import LabelCounter, PerProcessLabelCounter
+from muster.transformers._methods import has_own_clipping
 from muster.transformers._process import claim_output_dir, is_first, set_run
 from muster.transformers._progress import Progress
+from muster.transformers._rounds import rounds_source
 from muster.transformers._settings import settings_of
 from muster.transformers._setup import Preparation, Setup
 
@@ -52,6 +57,8 @@ class Loop:
         self._setup = setup
         self._resume = resume
         self._ignore_keys = ignore_keys
+        self._has_own_clipping = has_own_clipping(trainer)
+        self._labels = LabelCounter(trainer)
         # The steps and samples since this process started.
         self._num_steps = self._num_samples = 0
         self._progress = self._progress_type(trainer)
@@ -61,7 +68,7 @@ class Loop:
         if self._args.logging_strategy != "no":
             claim_progress_display(shows_validation=True)
         if is_first():
-            claim_output_dir(self._args.output_dir)
+            claim_output_dir(self._args)
         trainer.control = trainer.callback_handler.begin(self._args, trainer.state, trainer.control)
         self._progress.track_attributes(setup.loader, lambda topic, text: self._run.warnings.warn(topic, text))
         self._run: AdapterRun = self._create_run(
@@ -89,6 +96,8 @@ class Loop:
         """Run the remaining steps."""
         trainer = self._trainer
         source = self._create_source()
+        if self._setup.batching.num_processes > 1 and not self._args.average_tokens_across_devices:
+            self._labels = PerProcessLabelCounter(trainer, source)
         start = time.time()
         epochs = self._setup.max_epochs(trainer.state.max_steps)
         for step in self._run.steps(source, epochs=epochs, count=trainer.state.max_steps):
@@ -111,7 +120,7 @@ class Loop:
         return [trainer.model, trainer.optimizer, trainer.lr_scheduler, *scalers, self._progress]
 
     def _settings(self) -> dict[str, Any]:
-        return settings_of(self._trainer)
+        return {**settings_of(self._trainer), **self._trainer._profile.settings(self._trainer)}
 
     def _can_evaluate(self) -> bool:
         return self._trainer.eval_dataset is not None
@@ -121,6 +130,10 @@ class Loop:
 
     def _create_source(self) -> Source:
         setup = self._setup
+        if setup.batching.num_processes > 1 or is_in_group():
+            return rounds_source(
+                setup.loader, self._args.seed, setup.batching.num_batches, setup.batching.num_processes
+            )
         return create_source(setup.loader, self._args.seed, accumulate=setup.batching.num_batches, keep_whole=True)
 
     def _compute(self, step: Step) -> None:
@@ -138,7 +151,7 @@ class Loop:
                     step.gather(ranks=[os.environ.get("MUSTER_RANK_PROCESS")], resume=[resume] if resume else [])
                 if not resume:
                     self._backward(step, batch)
-                    if not self._ends_step(step) and self._setup.batching.num_batches > self._setup.batching.width:
+                    if not self._ends_step(step) and self._args.gradient_accumulation_steps > 1:
                         self._call_event("on_substep_end")
         except RuntimeError:
             if self._run.has_diverged:
@@ -152,7 +165,11 @@ class Loop:
             self._begin_step(step)
 
     def _backward(self, step: Step, batch: Batch) -> None:
-        _update.backward(self._trainer, self._setup.model, self._run, step, batch, self._setup.batching)
+        self._compute_gradient(step, batch)
+
+    def _compute_gradient(self, step: Step, batch: Batch) -> dict[str, float]:
+        counted = self._labels.count(step, batch)
+        return _update.backward(self._trainer, self._setup.model, self._run, step, counted, self._setup.batching)
 
     def _count_metrics(self, step: Step) -> None:
         self._progress.counters.add(self._run.means)
@@ -164,6 +181,8 @@ class Loop:
         return self._setup.batching.is_split(step.num_shards, self._run.split_mode)
 
     def _clip_gradients(self, scale: float) -> float:
+        if self._has_own_clipping:
+            return _update.clip_with_trainer(self._trainer, self._setup.model, scale)
         return _update.clip_gradients(self._trainer, scale)
 
     def _splitting(self, step: Step) -> Splitting:
@@ -222,6 +241,8 @@ class Loop:
                 trainer, internals.trl_num_tokens(trainer) + int(step.sums.get(_trl.NUM_TOKENS, 0))
             )
             counters.latest[_trl.NUM_TOKENS] = internals.trl_num_tokens(trainer)
+        if totals := trainer._profile.totals(trainer):
+            trainer._profile.set_totals(trainer, {name: totals[name] + int(step.sums.get(name, 0)) for name in totals})
         state.total_flos += float(step.sums["flos"])
         state.num_input_tokens_seen += int(step.sums["input_tokens"])
         state.global_step += 1
@@ -335,6 +356,8 @@ class Loop:
         trainer = self._trainer
         trainer.control = getattr(trainer.callback_handler, event)(self._args, trainer.state, trainer.control, *values)
         if name := self._run.find_undeclared_parameter():
+            if adapted_replicas():
+                reject(f"a callback that unfreezes {name} during training")
             raise RuntimeError(
                 f"{name} was frozen when training began, but is now trainable; pass it or its module to the trainer as"
                 " unfreeze=[...], so that memory is reserved for it"

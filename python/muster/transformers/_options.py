@@ -7,27 +7,19 @@ from typing import TYPE_CHECKING
 import transformers
 from torch import nn
 
-from muster._host.launcher import group_setting, is_in_group
-from muster.transformers import _internals as internals
+from muster._adapter.refusals import reject, reject_deepspeed
+from muster._host.launcher import adapted_replicas, group_setting, is_in_group
 
 if TYPE_CHECKING:
     from muster.transformers._trainer import TrainerMixin
 
-_ADVICE = (
-    "remove it, or import the trainer from its own package and use `muster run` as a replacement for torchrun, which"
-    " restarts from your last checkpoint"
-)
-
 _UNSUPPORTED_ARGUMENTS = (
-    "deepspeed",
     "parallelism_config",
     "auto_find_batch_size",
     "enable_jit_checkpoint",
     "save_on_each_node",
     "use_legacy_prediction_loop",
 )
-
-_UNSUPPORTED_VARIABLES = ("ACCELERATE_USE_DEEPSPEED", "ACCELERATE_USE_MEGATRON_LM")
 
 # These optimizers update during the backward pass, or keep projector objects in their state. The run checks all others.
 _UNSUPPORTED_OPTIMIZERS = ("lomo", "adalomo", "galore_", "apollo_")
@@ -38,8 +30,9 @@ _GROUP_OPTIMIZERS = ("adamw_torch", "adamw_torch_fused", "rmsprop", "sgd")
 
 def check_arguments(args: transformers.TrainingArguments) -> None:
     """Raise an error for unsupported ``TrainingArguments``."""
+    check_deepspeed(args.deepspeed)
     reject(next(_argument_problems(args), None))
-    has_variable = os.environ.get("ACCELERATE_USE_FSDP", "").lower() in ("1", "true")
+    has_variable = _is_set("ACCELERATE_USE_FSDP")
     if is_in_group():
         if not (args.fsdp or has_variable):
             raise ValueError("--group-size needs a sharded model; set fsdp=True, or run without --group-size")
@@ -47,6 +40,14 @@ def check_arguments(args: transformers.TrainingArguments) -> None:
     elif args.fsdp or has_variable:
         name = "fsdp" if args.fsdp else "ACCELERATE_USE_FSDP"
         reject(f"{name} without replica groups (`muster run --group-size K`)")
+
+
+def check_deepspeed(config: object) -> None:
+    """Raise an error if the ``deepspeed`` argument or ``accelerate launch`` turns on DeepSpeed."""
+    if config:
+        reject_deepspeed(config)
+    if _is_set("ACCELERATE_USE_DEEPSPEED"):
+        reject_deepspeed(None, name="ACCELERATE_USE_DEEPSPEED")
 
 
 def check_class(trainer_class: type, known_classes: tuple[type, ...]) -> None:
@@ -57,14 +58,14 @@ def check_class(trainer_class: type, known_classes: tuple[type, ...]) -> None:
         # TRL's other trainers keep rollouts or reference outputs between micro-batches.
         if base.__module__.startswith("trl.") and base.__name__.lstrip("_") not in ("SFTTrainer", "BaseTrainer"):
             reject(f"TRL's {base.__name__} (only the trainers in muster.trl, and their subclasses)")
-        if base is not transformers.Trainer and not base.__module__.startswith("muster."):
-            for name in vars(base).keys() & internals.REPLACED_METHODS:
-                reject(f"overriding {name}, as {base.__name__} does")
 
 
 def check_training(trainer: "TrainerMixin", trial: object) -> None:
     """Raise an error for an unsupported model, device or search."""
     check_arguments(trainer.args)
+    reject(next(trainer._profile.unsupported_options(trainer), None))
+    if adapted_replicas() and not is_in_group() and trainer.accelerator.num_processes > 1:
+        reject("a launcher that starts several processes on each rank, such as mpirun or deepspeed")
     if trial is not None:
         reject("hyperparameter_search")
     if trainer.is_model_parallel:
@@ -85,12 +86,6 @@ def check_training(trainer: "TrainerMixin", trial: object) -> None:
         reject_in_group(next(_group_training_problems(trainer), None))
 
 
-def reject(name: str | None, adapter: str = "muster.transformers") -> None:
-    """Raise an error for an unsupported feature, unless ``name`` is None."""
-    if name:
-        raise ValueError(f"{adapter} does not support {name}; {_ADVICE}")
-
-
 def reject_in_group(name: str | None) -> None:
     """Raise an error for a feature that a replica group does not support, unless ``name`` is None."""
     reject(name and f"{name} in a replica group")
@@ -107,7 +102,7 @@ def _group_argument_problems(args: transformers.TrainingArguments) -> Iterator[s
         yield "fp16 (only bf16)"
     if (optimizer := getattr(args.optim, "value", args.optim)) not in _GROUP_OPTIMIZERS:
         yield f"optim={optimizer!r} (only {', '.join(_GROUP_OPTIMIZERS)})"
-    if not args.average_tokens_across_devices and args.world_size > 1:
+    if not args.average_tokens_across_devices and args.world_size > 1 and not adapted_replicas():
         yield "average_tokens_across_devices=False"
     if not args.accelerator_config.even_batches:
         yield "even_batches=False"
@@ -131,7 +126,8 @@ def _group_training_problems(trainer: "TrainerMixin") -> Iterator[str]:
 
 def _argument_problems(args: transformers.TrainingArguments) -> Iterator[str]:
     yield from (name for name in _UNSUPPORTED_ARGUMENTS if getattr(args, name, None))
-    yield from (name for name in _UNSUPPORTED_VARIABLES if os.environ.get(name, "").lower() in ("1", "true"))
+    if _is_set("ACCELERATE_USE_MEGATRON_LM"):
+        yield "ACCELERATE_USE_MEGATRON_LM"
     if (optimizer := getattr(args.optim, "value", args.optim)).startswith(_UNSUPPORTED_OPTIMIZERS):
         yield f"optim={optimizer!r}"
     if getattr(args, "past_index", -1) >= 0:
@@ -140,3 +136,7 @@ def _argument_problems(args: transformers.TrainingArguments) -> Iterator[str]:
         yield "train_sampling_strategy='batch_rebalance'"
     if args.accelerator_config.split_batches:
         yield "split_batches"
+
+
+def _is_set(variable: str) -> bool:
+    return os.environ.get(variable, "").lower() in ("1", "true")

@@ -32,12 +32,24 @@ __all__ = ["in_first_group", "is_first", "is_in_other_group", "leave_torchrun_mo
 _JOB_FILE = ".muster-job"
 
 
-def claim_output_dir(output_dir: str) -> None:
+def claim_output_dir(args: TrainingArguments) -> None:
     """Record that the files in ``output_dir`` belong to this job, for scripts that require an empty directory."""
-    if is_on_rank() and hasattr(TrainingArguments, "overwrite_output_dir"):
+    output_dir = args.output_dir
+    if is_on_rank() and hasattr(args, "overwrite_output_dir"):
         os.makedirs(output_dir, exist_ok=True)
         if not _is_claimed(output_dir):
             Path(output_dir, _JOB_FILE).write_text(os.environ["MUSTER_RANK_JOB"])
+
+
+def allow_own_output_files(args: TrainingArguments) -> None:
+    """Allow this job's files in ``output_dir``. Some programs fail if it has files but no checkpoint."""
+    if "MUSTER_RANK_JOB" not in os.environ or not hasattr(args, "overwrite_output_dir"):
+        return
+    folder = args.output_dir
+    # Rank 0 may write to an empty directory before this rank's script checks it.
+    is_empty = not (os.path.isdir(folder) and set(os.listdir(folder)) - {_JOB_FILE})
+    if is_empty or (_is_claimed(folder) and get_last_checkpoint(folder) is None):
+        args.overwrite_output_dir = True
 
 
 def follow_first_rank() -> None:
@@ -51,25 +63,18 @@ def follow_first_rank() -> None:
     internals.MAIN_PROCESS_FIRST.wrap(with_lock)
     patch_partial_state()
     if hasattr(TrainingArguments, "overwrite_output_dir"):
-        internals.POST_INIT.wrap(_allow_own_output_files)
+        internals.POST_INIT.wrap(_allowing_own_files)
 
 
 def _only_in_first_group(original: property) -> property:
     return property(lambda self: original.__get__(self) and not is_in_other_group())
 
 
-def _allow_own_output_files(original: Callable[[TrainingArguments], None]) -> Callable[[TrainingArguments], None]:
-    """Allow this job's files in ``output_dir``. Transformers 4 scripts fail if it has files but no checkpoint."""
-
+def _allowing_own_files(original: Callable[[TrainingArguments], None]) -> Callable[[TrainingArguments], None]:
     @wraps(original)
     def post_init(args: TrainingArguments) -> None:
         original(args)
-        if "MUSTER_RANK_JOB" in os.environ:
-            folder = args.output_dir
-            # Rank 0 may write to an empty directory before this rank's script checks it.
-            is_empty = not (os.path.isdir(folder) and set(os.listdir(folder)) - {_JOB_FILE})
-            if is_empty or (_is_claimed(folder) and get_last_checkpoint(folder) is None):
-                args.overwrite_output_dir = True
+        allow_own_output_files(args)
 
     return post_init
 

@@ -82,7 +82,7 @@ class Progress:
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
-        self._history = PackedHistory()
+        self._history = PackedHistory(trainer._profile)
         self.journal = Journal()
         self.counters = Counters()
         self.num_loads = 0
@@ -123,7 +123,7 @@ class Progress:
 
     def state_dict(self) -> StateDict:
         trainer = self._trainer
-        return {
+        values = {
             "state": {name: getattr(trainer.state, name) for name in _STATE_FIELDS},
             "history": self.journal.write(self._history.pack(trainer.state.log_history)),
             "control": vars(trainer.control),
@@ -131,6 +131,9 @@ class Progress:
             "counters": vars(self.counters),
             "num_tokens": internals.trl_num_tokens.get(trainer, 0),
         }
+        if totals := trainer._profile.totals(trainer):
+            values["totals"] = totals
+        return values
 
     def load_state_dict(self, state_dict: StateDict) -> None:
         self._load(state_dict)
@@ -156,6 +159,8 @@ class Progress:
         self.counters = Counters(**state_dict["counters"])
         if _trl.has_metrics(trainer):
             internals.trl_num_tokens.set(trainer, state_dict["num_tokens"])
+        if "totals" in state_dict:
+            trainer._profile.set_totals(trainer, state_dict["totals"])
 
     @contextmanager
     def discarding_changes(self) -> Iterator[None]:

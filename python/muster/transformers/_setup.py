@@ -9,8 +9,11 @@ from torch.utils.data import DataLoader, IterableDataset
 from transformers import Trainer, TrainerControl, TrainerState
 from transformers.trainer_utils import has_length
 
+from muster._host.launcher import adapted_replicas
 from muster.transformers import _internals as internals
 from muster.transformers._batches import Batching, plain_loader
+from muster.transformers._methods import replaced
+from muster.transformers._rounds import in_rounds
 
 
 @dataclass(frozen=True)
@@ -53,8 +56,17 @@ class Preparation:
 
     def model_and_optimizer(self, max_steps: int) -> Any:
         """Create the optimizer and the scheduler, and return the model to train."""
-        self._trainer.create_optimizer_and_scheduler(num_training_steps=max_steps)
-        return self._trainer.accelerator.prepare_model(self._trainer.model)
+        trainer = self._trainer
+        trainer.create_optimizer_and_scheduler(num_training_steps=max_steps)
+        model = self._wrapped_model()
+        # The stock trainer leaves a wrapper to handle devices and precision itself.
+        return trainer.accelerator.prepare_model(model) if model is trainer.model else model
+
+    def _wrapped_model(self) -> nn.Module:
+        trainer = self._trainer
+        if replaced(trainer, internals.WRAPPING_METHODS):
+            return internals.wrap_model(trainer, trainer.model)
+        return trainer.model
 
 
 def prepare(
@@ -69,9 +81,10 @@ def prepare(
     args = trainer.args
     trainer.accelerator.free_memory()
     prepared = trainer.get_train_dataloader()
-    loader = preparation.loader(prepared)
+    loader = in_rounds(preparation.loader(prepared), batching.num_processes, trainer.accelerator.even_batches)
     size = loader.batch_size or getattr(loader.batch_sampler, "batch_size", None) or batching.per_device
-    if size != batching.per_device:
+    # With `--adapt`, a step has the stock number of batches, whatever their size. Packing changes that size.
+    if size != batching.per_device and not adapted_replicas():
         raise ValueError(
             f"get_train_dataloader returned batches of {size} samples, but the global batch is derived from"
             f" per_device_train_batch_size={batching.per_device}; set it to {size}"

@@ -11,6 +11,7 @@ import transformers
 from transformers.trainer_utils import TrainOutput
 
 from muster._adapter.overrides import overriding
+from muster._adapter.profile import Profile
 from muster._host.launcher import is_branch_start, is_in_group, is_trial
 from muster._host.rank import Rank
 from muster._replay.session import REPLAY
@@ -20,6 +21,7 @@ from muster.transformers import _internals as internals
 from muster.transformers._batches import Batching
 from muster.transformers._callbacks import Callbacks
 from muster.transformers._loop import Loop
+from muster.transformers._methods import check_loop_methods, warn_about_unused_methods
 from muster.transformers._options import check_arguments, check_class, check_training, reject_in_group
 from muster.transformers._process import is_in_other_group, leave_torchrun_mode
 from muster.transformers._setup import prepare
@@ -46,6 +48,7 @@ class TrainerMixin(transformers.Trainer):
     _supports_groups = True
     # The library's classes whose training logic the adapter handles. `check_class` accepts them and their bases.
     _known_classes: tuple[type, ...] = ()
+    _profile = Profile()
 
     def __init__(
         self,
@@ -59,6 +62,7 @@ class TrainerMixin(transformers.Trainer):
         **kwargs: Any,
     ) -> None:
         check_class(type(self), self._known_classes)
+        check_loop_methods(self)
         if is_in_group() and not self._supports_groups:
             reject_in_group(type(self).__name__)
         require_at_least(1, shards=shards)
@@ -70,6 +74,7 @@ class TrainerMixin(transformers.Trainer):
         self._reserve_bytes = reserve_bytes
         self._deterministic = deterministic
         self._loop: Loop | None = None
+        self._resume_from_checkpoint: Any = None
         self._cached_num_parameters: Callable[..., int] | None = None
         arguments = {**inspect.signature(super().__init__).bind_partial(*args, **kwargs).arguments, **kwargs}
         if isinstance(arguments.get("args"), transformers.TrainingArguments):
@@ -79,18 +84,21 @@ class TrainerMixin(transformers.Trainer):
             if arguments.get("train_dataset") is not None:
                 leave_torchrun_mode(shards or batching.default_shards, is_default=shards is None)
         super().__init__(*args, **kwargs)
-        self.callback_handler: Callbacks = Callbacks(self.callback_handler)
+        self.callback_handler: Callbacks = Callbacks(self.callback_handler, self._profile)
 
     def train(self, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> TrainOutput:
         """Train, as the stock trainer does. ``resume_from_checkpoint`` applies only if the job has no state yet."""
+        check_loop_methods(self)
+        warn_about_unused_methods(self)
         # The stock method would load the checkpoint immediately, even on a restarted rank that already has the job's
         # state.
-        self._resume_from_checkpoint = None if is_trial() else resume_from_checkpoint
-        if (REPLAY or is_branch_start(0)) and _is_own_checkpoint(resume_from_checkpoint, self.args.output_dir):
-            self._resume_from_checkpoint = None
+        self._resume_from_checkpoint = resume_from_checkpoint
         if is_trial():
             # The sandbox does not know every tracker that `report_to` can name.
             self.callback_handler.remove_integrations()
+        if resume_from_checkpoint is None and not args and _can_call(super().train, kwargs):
+            # A subclass's method may not have that parameter.
+            return super().train(**kwargs)
         return super().train(None, *args, **kwargs)
 
     def is_world_process_zero(self) -> bool:
@@ -113,7 +121,12 @@ class TrainerMixin(transformers.Trainer):
         return Batching.choose(args, self._global_batch_size, self._keeps_batches_whole)
 
     def _inner_training_loop(
-        self, *_: object, trial: object = None, ignore_keys_for_eval: list[str] | None = None, **__: object
+        self,
+        *_: object,
+        resume_from_checkpoint: Any = None,
+        trial: object = None,
+        ignore_keys_for_eval: list[str] | None = None,
+        **__: object,
     ) -> TrainOutput:
         check_training(self, trial)
         if Rank.is_connected:
@@ -125,11 +138,15 @@ class TrainerMixin(transformers.Trainer):
         num_shards = self._shards or batching.default_shards
         leave_torchrun_mode(num_shards, is_default=self._shards is None)
         # Samplers, trackers and model cards derive the global batch from this.
-        self.args.gradient_accumulation_steps = batching.num_batches // batching.width
+        self.args.gradient_accumulation_steps = batching.num_batches // batching.num_processes
         loop_type = _group_loop_type() if is_in_group() else self._loop_type
         setup = prepare(self, loop_type.preparation_type(self), batching, num_shards, self._not_finite, self._unfreeze)
         initial_seed = torch.initial_seed()
-        self._loop = loop_type(self, setup, self._resume_from_checkpoint, ignore_keys_for_eval)
+        # A subclass's `train` may have chosen a checkpoint itself.
+        resume = resume_from_checkpoint or self._resume_from_checkpoint
+        if is_trial() or ((REPLAY or is_branch_start(0)) and _is_own_checkpoint(resume, self.args.output_dir)):
+            resume = None
+        self._loop = loop_type(self, setup, resume, ignore_keys_for_eval)
         if isinstance(self.model, transformers.PreTrainedModel):
             self._cached_num_parameters = cache(self.model.num_parameters)
         try:
@@ -165,6 +182,14 @@ def _group_loop_type() -> type[Loop]:
     from muster.transformers._group_loop import FsdpLoop
 
     return FsdpLoop
+
+
+def _can_call(function: Callable[..., object], kwargs: dict[str, Any]) -> bool:
+    try:
+        inspect.signature(function).bind(**kwargs)
+    except TypeError:
+        return False
+    return True
 
 
 def _is_own_checkpoint(resume: Any, output_dir: Any) -> bool:

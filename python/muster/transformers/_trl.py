@@ -5,9 +5,13 @@ from contextlib import contextmanager
 from statistics import fmean
 from typing import Any
 
+from torch import nn
 from transformers import Trainer
 
 from muster._adapter.overrides import overriding
+from muster._adapter.refusals import reject
+from muster._host.launcher import adapted_replicas
+from muster._scan.exclusions import declare_local
 from muster.transformers import _internals as internals
 
 # The name of the running total of training tokens.
@@ -22,12 +26,43 @@ def has_metrics(trainer: Trainer) -> bool:
 def take_metrics(trainer: Trainer, mode: str) -> dict[str, float]:
     """Remove the metrics of the ``"train"`` or ``"eval"`` batches since the last call, and return their means."""
     if not has_metrics(trainer):
-        return {}
+        return _take_stored_metrics(trainer, mode) if adapted_replicas() else {}
     means = {name: fmean(values) for name, values in internals.trl_metrics(trainer)[mode].items() if values}
     internals.trl_metrics(trainer)[mode].clear()
     if mode == "train":
         means.pop(NUM_TOKENS, None)
     return means
+
+
+def _take_stored_metrics(trainer: Trainer, mode: str) -> dict[str, float]:
+    stored = internals.stored_metrics.get(trainer, {}).get(mode, {})
+    means = {}
+    for name, entry in stored.items():
+        if isinstance(entry, dict) and entry["reduction"] != "mean":
+            reject(f"the metric {name} with the reduction {entry['reduction']!r}")
+        if values := entry["values"] if isinstance(entry, dict) else entry:
+            means[name.removeprefix("eval_")] = fmean(map(float, values))
+    stored.clear()
+    return means
+
+
+def freeze_reference(trainer: Trainer) -> list[tuple[str, nn.Parameter]]:
+    """Freeze and return the parameters that only the reference model has."""
+    shared = set(trainer.model.parameters())
+    own = [(name, each) for name, each in trainer.ref_model.named_parameters("ref_model") if each not in shared]
+    for _, parameter in own:
+        parameter.requires_grad_(False)
+    return own
+
+
+def declare_rebound_attributes_local(model: nn.Module) -> None:
+    """Disregard what TRL rebinds when it turns off activation checkpointing and adapters for a reference pass."""
+    declare_local(model, "forward", "prepare_inputs_for_generation")
+    for module in model.modules():
+        if "active_adapter" in vars(module):
+            declare_local(module, "active_adapter")
+        if internals.checkpointing_function.exists(module):
+            declare_local(module, internals.checkpointing_function.name)
 
 
 @contextmanager

@@ -12,9 +12,12 @@ from muster._adapter.run import AdapterRun
 from muster._adapter.splitting import SplitMode
 from muster._internals import operators
 from muster._loop.step import Step
+from muster._tensors.dtensor import whole
 from muster._types import Batch
+from muster.transformers import _internals as internals
 from muster.transformers import _trl
 from muster.transformers._batches import Batching, count_labels
+from muster.transformers._label_counts import CountedBatch
 
 # The value that `clip_grad_norm_` adds to the norm.
 _EPSILON = 1e-6
@@ -41,7 +44,7 @@ class _Divisor(torch.Tensor):
 
 
 def backward(
-    trainer: Trainer, model: nn.Module, run: AdapterRun, step: Step, batch: Batch, batching: Batching
+    trainer: Trainer, model: nn.Module, run: AdapterRun, step: Step, counted: CountedBatch, batching: Batching
 ) -> dict[str, float]:
     """Compute the gradient of a micro-batch, and set its weight in the step's mean. Returns the trainer's own metrics.
 
@@ -49,10 +52,10 @@ def backward(
     its number of batches, or by neither. The method signatures do not show which applies, so both divisors record
     whether they were used, for :func:`stock_scale`.
     """
-    (batch,), count = trainer.get_batch_samples(iter([batch]), 1, trainer.args.device)
+    batch, count, is_mean_count = counted
     count_inputs(trainer, step, batch)
     step.add(micro_batches=1)
-    if (num_labels := count_labels(batch)) == 0:
+    if (num_labels := count_labels(batch)) == 0 and not is_mean_count:
         step.weigh(0)
         return {}
     # The all-reduce can overlap with the backward pass only if the weight is known by then. This is its usual value.
@@ -60,7 +63,7 @@ def backward(
     weight: float | None = num_labels if is_split else batching.per_device
     if is_split and run.split_mode is SplitMode.BY_SAMPLES:
         weight = step.num_samples
-    elif count is not None:
+    elif count is not None and not is_mean_count:
         weight = float(count)
     if weight:
         step.weigh(weight)
@@ -69,6 +72,7 @@ def backward(
     metrics = _trl.take_metrics(trainer, "train")
     run.log(loss=loss, **metrics)
     step.add(losses=1, means=int(is_mean), divided=int(is_divided))
+    step.add(**trainer._profile.take_counts(trainer))
     if is_mean and not is_split:
         step.weigh(batching.per_device)
     elif not weight and not is_mean:
@@ -112,16 +116,14 @@ def stock_scale(step: Step, batching: Batching, is_split: bool) -> float:
     num_losses = float(sums.get("losses", 1))
     if is_split:
         num_batches = num_losses = min(batching.num_batches, math.ceil(step.batch_size / batching.per_device))
-    multiplier = num_losses if sums.get("means") else 1
-    divisor = num_batches if sums.get("divided") else 1
+    multiplier = num_losses / batching.num_replicas if sums.get("means") else 1
+    divisor = num_batches / batching.num_replicas if sums.get("divided") else 1
     return multiplier / divisor
 
 
 def clip_gradients(trainer: Trainer, scale: float) -> float:
     """Multiply the step's gradients by ``scale`` and clip them. Returns their norm before clipping."""
-    if trainer.accelerator.scaler is not None and _has_gradients(trainer):
-        trainer.accelerator.scaler.unscale_(trainer.optimizer)
-    gradients = [parameter.grad for parameter in trainer.model.parameters() if parameter.grad is not None]
+    gradients = _unscaled_gradients(trainer)
     norm = scale * float(torch.stack(operators.norm_of_each(gradients)).norm()) if gradients else 0.0
     # Unlike `clip_grad_norm_`, this saves a pass over gradients that are below the limit.
     if math.isfinite(norm) and 0 < (trainer.args.max_grad_norm or 0) < norm + _EPSILON:
@@ -129,6 +131,24 @@ def clip_gradients(trainer: Trainer, scale: float) -> float:
     if gradients and scale != 1:
         operators.scale_each(gradients, scale)
     return norm
+
+
+def clip_with_trainer(trainer: Trainer, model: nn.Module, scale: float) -> float:
+    """Act like :func:`clip_gradients`, but through the same calls as the stock loop, because one is replaced."""
+    gradients = _unscaled_gradients(trainer)
+    if not gradients:
+        return 0.0
+    if scale != 1:
+        operators.scale_each(gradients, scale)
+    limit = trainer.args.max_grad_norm or 0
+    if internals.HAS_CLIPPING_METHODS:
+        clipped = internals.clip_gradients(trainer, model) if limit > 0 else None
+        norm = internals.gradient_norm(trainer, model, grad_norm=clipped)
+    else:
+        norm = trainer.accelerator.clip_grad_norm_(model.parameters(), limit) if limit > 0 else None
+    if norm is None:
+        norm = torch.stack(operators.norm_of_each(gradients)).norm()
+    return float(whole(norm))
 
 
 def step_optimizer(trainer: Trainer) -> bool:
@@ -141,6 +161,12 @@ def step_optimizer(trainer: Trainer) -> bool:
     scaler.step(trainer.optimizer)
     scaler.update()
     return scaler.get_scale() >= scale
+
+
+def _unscaled_gradients(trainer: Trainer) -> list[torch.Tensor]:
+    if trainer.accelerator.scaler is not None and _has_gradients(trainer):
+        trainer.accelerator.scaler.unscale_(trainer.optimizer)
+    return [parameter.grad for parameter in trainer.model.parameters() if parameter.grad is not None]
 
 
 def _has_gradients(trainer: Trainer) -> bool:

@@ -5,7 +5,8 @@
 TRL's other names, such as its configurations, can be imported from here too. Its other trainers cannot.
 """
 
-from typing import Any
+import sys
+from typing import TYPE_CHECKING, Any
 
 import trl
 
@@ -17,15 +18,23 @@ if trl.__version__.startswith("0."):
         " with this version's SFTTrainer"
     )
 
-from muster.trl._grpo import GRPOTrainer
 from muster.trl._trainers import DPOTrainer, KTOTrainer, RewardTrainer, SFTTrainer
+
+if TYPE_CHECKING:
+    from muster.trl._grpo import GRPOTrainer
 
 __all__ = ["DPOTrainer", "GRPOTrainer", "KTOTrainer", "RewardTrainer", "SFTTrainer"]
 
-warn_if_untested("trl", trl.__version__, "1.20", "1.21")
+# Axolotl pins its version, and is tested with it.
+warn_if_untested("trl", trl.__version__, "1.14" if "axolotl" in sys.modules else "1.20", "1.21")
 
 
 def __getattr__(name: str) -> Any:
+    if name == "GRPOTrainer":
+        # It needs names that older versions of TRL lack.
+        from muster.trl._grpo import GRPOTrainer
+
+        return GRPOTrainer
     if name not in trl.__all__ and name != "__version__":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     if name.endswith("Trainer"):

@@ -9,8 +9,8 @@ from typing import Any
 import trl
 
 from muster._adapter.overrides import overriding
+from muster._adapter.refusals import reject
 from muster.transformers._batches import Batching
-from muster.transformers._options import reject
 from muster.trl import _internals as internals
 from muster.trl._grpo_data import EpochSampler, GroupBatching, sampling_by_prompt
 from muster.trl._grpo_loop import BATCH_LOSSES, TOKEN_LOSSES, GrpoLoop, Rollout
@@ -81,7 +81,8 @@ class GRPOTrainer(TrlMixin, trl.GRPOTrainer):
             )
         args.generation_batch_size = batching.size
         args.steps_per_generation = batching.num_batches
-        return GroupBatching(**vars(batching), num_generations=args.num_generations)
+        # Shards take whole groups of completions, and not the batches of one stock process each.
+        return GroupBatching(**vars(batching) | {"num_replicas": 1}, num_generations=args.num_generations)
 
     def _get_train_sampler(self, dataset: Any = None) -> Any:
         sampler = super()._get_train_sampler(dataset)

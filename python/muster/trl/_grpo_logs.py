@@ -8,10 +8,13 @@ from typing import Any
 
 from torch import Tensor
 from trl import GRPOTrainer
-from trl.trainer.utils import nanstd, strip_images_from_messages
+from trl.trainer.utils import nanstd
 
 from muster.transformers._evaluation import TrainerEvaluator
+from muster.transformers._internals import TRL
 from muster.trl import _internals as internals
+
+strip_images_from_messages = TRL.find("trl.trainer.utils", "strip_images_from_messages")
 
 
 class GrpoEvaluator(TrainerEvaluator):

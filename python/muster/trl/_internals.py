@@ -5,11 +5,10 @@ from typing import Any
 import trl
 
 from muster._internals.library import Field, Library
-from muster.transformers._internals import TRANSFORMERS, TRL
+from muster.transformers._internals import TRL
 
 metrics: Field[dict[str, dict[str, list[float]]]] = TRL.field("_metrics", of=trl.SFTTrainer)
 num_tokens: Field[float] = TRL.field("_total_train_tokens", of=trl.SFTTrainer)
-checkpointing_function: Field[object] = TRANSFORMERS.field("_gradient_checkpointing_func")
 dataset_fingerprint: Field[str] = Library("datasets").field("_fingerprint")
 
 # The fields of `GRPOTrainer`.

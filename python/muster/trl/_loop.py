@@ -9,13 +9,12 @@ from transformers import TrainingArguments
 from muster._adapter.run import AdapterRun
 from muster._host.console import print_line
 from muster._loop.step import Step
-from muster._scan.exclusions import LOCAL_DECLARATION, local_keys
+from muster._scan.exclusions import declare_local
 from muster._types import Batch
-from muster.transformers import _update
+from muster.transformers import _trl
 from muster.transformers._checkpoints import Checkpoints
 from muster.transformers._loop import Loop
 from muster.transformers._setup import Setup
-from muster.trl import _internals as internals
 from muster.trl._reference import ReferenceCheckpoints, has_changing_reference
 
 if TYPE_CHECKING:
@@ -32,27 +31,18 @@ class TrlLoop(Loop):
 
     def __init__(self, trainer: "TrainerMixin", setup: Setup, resume: Any, ignore_keys: list[str] | None) -> None:
         self._reference = getattr(trainer, "ref_model", None)
-        # Around each reference pass, TRL switches off activation checkpointing and adapters, which rebinds functions.
-        _declare_local(trainer.model, "forward", "prepare_inputs_for_generation")
-        for module in trainer.model.modules():
-            if "active_adapter" in vars(module):
-                _declare_local(module, "active_adapter")
-            if internals.checkpointing_function.exists(module):
-                _declare_local(module, internals.checkpointing_function.name)
+        _trl.declare_rebound_attributes_local(trainer.model)
         if has_changing_reference(trainer):
             # The run stores this model, so it is not saved a second time as a callback's attribute.
             for callback in trainer.callback_handler.callbacks:
                 if keys := [key for key, value in vars(callback).items() if value is self._reference]:
-                    _declare_local(callback, *keys)
+                    declare_local(callback, *keys)
         super().__init__(trainer, setup, resume, ignore_keys)
 
     def _create_run(self, *parts: Any, **options: Any) -> AdapterRun:
         if self._reference is None:
             return super()._create_run(*parts, **options)
-        shared = set(self._trainer.model.parameters())
-        own = [(name, each) for name, each in self._reference.named_parameters("ref_model") if each not in shared]
-        for _, parameter in own:
-            parameter.requires_grad_(False)
+        own = _trl.freeze_reference(self._trainer)
         if has_changing_reference(self._trainer):
             options["unfreeze"] = [*options["unfreeze"], self._reference]
             return super()._create_run(*parts, self._reference, **options)
@@ -68,7 +58,7 @@ class TrlLoop(Loop):
         return {**super()._settings(), **own}
 
     def _backward(self, step: Step, batch: Batch) -> None:
-        metrics = _update.backward(self._trainer, self._setup.model, self._run, step, batch, self._setup.batching)
+        metrics = self._compute_gradient(step, batch)
         if not self._is_split(step):
             step.gather(batch_metrics=[metrics])
 
@@ -88,7 +78,3 @@ class TrlLoop(Loop):
                 f"KTO estimates its KL term from each batch of {batching.per_device} samples, as in a single process;"
                 " torchrun would average it over the processes"
             )
-
-
-def _declare_local(owner: object, *keys: str) -> None:
-    setattr(owner, LOCAL_DECLARATION, tuple(sorted({*local_keys(owner), *keys})))

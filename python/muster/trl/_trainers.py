@@ -5,9 +5,9 @@ from typing import Any
 import trl
 from transformers.trainer_utils import TrainOutput
 
+from muster._adapter.refusals import reject
 from muster.transformers import TrainerMixin
 from muster.transformers._loop import Loop
-from muster.transformers._options import reject
 from muster.trl import _internals as internals
 from muster.trl._loop import TrlLoop
 from muster.trl._reference import precomputing

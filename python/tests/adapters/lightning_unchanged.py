@@ -30,7 +30,7 @@ class Model(L.LightningModule):
         return [optimizer], [{"scheduler": schedule, "interval": "step"}]
 
     def loader(self, count, shuffle=False):
-        rows = list(torch.randn(count, 4, generator=torch.Generator().manual_seed(count)))
+        rows = torch.randn(count, 4, generator=torch.Generator().manual_seed(count))
         distributed = DistributedSampler(rows, self.trainer.world_size, self.global_rank, shuffle, seed=5)
         sampler = {"default": None, "distributed": distributed, "reversed": range(count)[::-1]}[self.sampler]
         return DataLoader(rows, 6 // self.trainer.world_size, sampler=sampler)

@@ -54,9 +54,16 @@ pub(super) fn submit_model(site: &Site, name: &str, options: &[&str]) {
 /// Waits until no server has a path that contains one of these texts.
 pub(super) fn wait_until_gone(site: &Site, texts: &[&str]) {
     for machine in site.servers() {
+        let mut reported = String::new();
         eventually(TIMEOUT, &format!("the deletion on {machine}"), || {
             let paths = site.output_of(machine, "cd $DISK && find . ! -type d");
-            (!texts.iter().any(|text| paths.contains(text))).then_some(())
+            let is_left = |path: &&str| texts.iter().any(|text| path.contains(text));
+            let left = Vec::from_iter(paths.lines().filter(is_left).take(5)).join(" ");
+            if left != reported {
+                println!("{machine} still has: {left}");
+                reported = left;
+            }
+            reported.is_empty().then_some(())
         });
     }
 }

@@ -4,6 +4,7 @@
 //! Each key uses [`Affects`] to declare the effect of changing it. A [`Table`] holds a job's
 //! resolved settings.
 
+mod adapt;
 mod groups;
 
 use std::path::{Path, PathBuf};
@@ -22,6 +23,7 @@ use muster_trainer::spike;
 
 use crate::environment::Framework;
 use crate::hang::HangPolicy;
+pub use adapt::{ADAPT_PATH, is_adapted};
 pub use groups::group_conflict;
 pub use muster_trainer::spike::parse_range;
 
@@ -45,6 +47,8 @@ pub struct ProgramSpec {
     /// The number of shards per step, if the program passes its gradients to Muster. `None` if the
     /// program manages its own state.
     pub num_shards: Option<u32>,
+    /// Whether an import hook adds Muster's adapter to the program's trainer.
+    pub is_adapted: bool,
     /// The time that a program which manages its own state may take to exit after a signal.
     pub shutdown_timeout: Duration,
     /// The response to a hang of such a program.
@@ -54,13 +58,14 @@ pub struct ProgramSpec {
 /// The default of `program.shutdown_timeout_s`, the same as in torchrun.
 const DEFAULT_SHUTDOWN_TIMEOUT_S: u64 = 30;
 
-const PROGRAM_KEYS: [Key; 12] = [
+const PROGRAM_KEYS: [Key; 13] = [
     Key::of("command", Kind::TextList, "[\"python\", \"train.py\"]")
         .affects(Affects::Steps)
         .about(
             "The program that each rank runs, and its arguments. It gets its rank the same way \
              as under torchrun.",
         ),
+    adapt::KEY,
     Key::of("folder", Kind::Path, "\".\"")
         .optional()
         .affects(Affects::Nothing)
@@ -288,6 +293,7 @@ pub fn resolve_job(submission: &Submission) -> Result<JobSpec, Error> {
 pub fn check(draft: &JobDraft, base_dir: &Path) -> Result<JobSpec, Error> {
     let mut resolved = draft.resolve(schema(), base_dir);
     if resolved.is_valid() {
+        adapt::resolve(&mut resolved);
         groups::resolve(&mut resolved);
     }
     let table = &mut resolved.table;
@@ -447,6 +453,7 @@ impl ProgramSpec {
             threads: table.value("program.threads")?,
             preload: optional_strings(table, "program.preload")?,
             num_shards: table.optional(SHARDS_PATH)?,
+            is_adapted: is_adapted(table),
             hang_policy: table.optional(HANG_TIMEOUT_PATH)?.unwrap_or_default(),
             shutdown_timeout: Duration::from_secs(
                 shutdown_timeout_s.unwrap_or(DEFAULT_SHUTDOWN_TIMEOUT_S),

@@ -284,6 +284,13 @@ impl SharedSnapshot {
 /// writes, which must not be redirected.
 #[must_use]
 pub fn is_config(option: &str, name: &str) -> bool {
+    // A recipe, as in `llamafactory-cli train sft.yaml` and `-m axolotl.cli.train sft.yaml`.
+    let is_yaml = Path::new(name)
+        .extension()
+        .is_some_and(|it| it == "yaml" || it == "yml");
+    if is_yaml && option.rsplit('.').next() == Some("train") {
+        return true;
+    }
     let has_option = option.starts_with('-') && !["-c", "--"].contains(&option);
     let text = if has_option { option } else { name }.to_lowercase();
     let mut words = text.split(|c: char| !c.is_alphabetic());

@@ -25,9 +25,9 @@ use profile::Profile;
 #[derive(Debug, Args)]
 #[command(
     after_help = "Example: muster bench --nproc 2 -- python train.py --lr 0.1\n\nThe program must \
-     train with muster.Run or one of Muster's framework adapters. The files that it writes are \
-     discarded, and its uploads and trackers are turned off.\n\nExit code: 0 measured, 2 the program \
-     could not be measured, 130 interrupted."
+     train with muster.Run or one of Muster's framework adapters, or run with --adapt. The files \
+     that it writes are discarded, and its uploads and trackers are turned off.\n\nExit code: 0 \
+     measured, 2 the program could not be measured, 130 interrupted."
 )]
 pub(crate) struct Bench {
     /// Number of steps to measure
@@ -66,6 +66,9 @@ struct RunOptions {
     /// The ranks' GPUs: auto, cuda, cpu or unmanaged
     #[arg(long)]
     device: Option<String>,
+    /// Make the program's trainer fault tolerant without changing its code
+    #[arg(long)]
+    adapt: bool,
     /// Number of logical shards
     #[arg(long, value_name = "N")]
     shards: Option<String>,
@@ -196,6 +199,7 @@ impl RunOptions {
         values
             .into_iter()
             .filter_map(|(name, value)| Some(format!("--{name}={}", value.as_ref()?)))
+            .chain(self.adapt.then(|| "--adapt".to_owned()))
             .chain(self.shard_optimizer.then(|| "--shard-optimizer".to_owned()))
     }
 }

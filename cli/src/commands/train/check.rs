@@ -23,16 +23,16 @@ use crate::failure::{Failure, Outcome};
 use crate::render::output::eprint_line;
 use crate::sandbox::SandboxOptions;
 use report::Report;
-use runner::{Replica, Runner};
+use runner::{Replica, Runner, Shards};
 
 /// Test whether failures, ranks or shards change a program's results
 #[derive(Debug, Args)]
 #[command(
     after_help = "Example: muster check -- python train.py --lr 0.1\n\nThe program must train with \
-     muster.Run or one of Muster's framework adapters. Its first steps run undisturbed, on \
-     several ranks, with kills, with a stop and resume, and with one shard. The files that it \
-     writes are discarded, and its uploads and trackers are turned off.\n\nExit code: 0 no \
-     problem found, 1 a problem found, 2 the program could not be checked, 130 interrupted."
+     muster.Run or one of Muster's framework adapters, or run with --adapt. Its first steps run \
+     undisturbed, on several ranks, with kills, with a stop and resume, and with one shard. The \
+     files that it writes are discarded, and its uploads and trackers are turned off.\n\nExit \
+     code: 0 no problem found, 1 a problem found, 2 the program could not be checked, 130 interrupted."
 )]
 pub(crate) struct Check {
     /// Maximum number of steps per run. It should include the end of an epoch and an evaluation
@@ -48,7 +48,11 @@ pub(crate) struct Check {
     /// With --group-size: compute the gradients as muster run --elastic-group does
     #[arg(long, requires = "group_size")]
     elastic_group: bool,
-    /// Number of logical shards, as in muster run [default: the program's own]
+    /// Make the program's trainer fault tolerant without changing its code, as in muster run
+    #[arg(long)]
+    adapt: bool,
+    /// Number of logical shards, as in muster run [default: the program's own, or with --adapt one
+    /// per rank or replica group]
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..))]
     shards: Option<u32>,
     /// Maximum time that the program may take to start, or for one step or evaluation
@@ -89,7 +93,12 @@ impl Check {
             timeout,
             &self.sandbox,
         )?;
-        let mut runner = Runner::new(trials, replica, self.shards);
+        let shards = match self.shards {
+            _ if self.adapt => Shards::Adapted(self.shards.unwrap_or(num_replicas)),
+            Some(number) => Shards::Requested(number),
+            None => Shards::OfProgram,
+        };
+        let mut runner = Runner::new(trials, replica, shards);
         eprint_line(&format!(
             "running up to {} steps of the program several times; its changes to files are discarded",
             self.steps

@@ -24,7 +24,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The explanation for a run that succeeded without writing records.
 pub(super) const NO_TRAINING: &str = "it exited without training with muster.Run or an adapter \
-    such as muster.transformers, or its muster package is older than this command";
+    such as muster.transformers, or its muster package is older than this command; for a \
+    framework's own trainer, pass --adapt";
 
 /// The reason that a command ends without a result.
 #[derive(Debug)]

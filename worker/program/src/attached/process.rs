@@ -94,6 +94,7 @@ pub(crate) fn launch_settings(spec: &ProgramSpec, socket: &str, heap: HeapUse) -
     let extra_variables = extra_variables
         .into_iter()
         .map(|(name, value)| (name.to_owned(), value.to_owned()))
+        .chain(adapt_variable(spec))
         .chain(allocator::default_variables(heap, names.chain(inherited)));
     Launch {
         command: spec.command.clone(),
@@ -105,6 +106,12 @@ pub(crate) fn launch_settings(spec: &ProgramSpec, socket: &str, heap: HeapUse) -
             .chain(extra_variables)
             .collect(),
     }
+}
+
+/// Returns the variable that turns on the import hook of `--adapt`. Its value is the number of shards.
+fn adapt_variable(spec: &ProgramSpec) -> Option<(String, String)> {
+    let num_shards = spec.num_shards.filter(|_| spec.is_adapted)?;
+    Some(("MUSTER_PROGRAM_ADAPT".to_owned(), num_shards.to_string()))
 }
 
 /// Returns the variable with the seed of a run that has no `seed` argument.

@@ -9,10 +9,15 @@ use muster_trainer::Error;
 
 use super::process::{Process, seed_variable};
 use super::wire::Hello;
-use crate::jobs::ProgramSpec;
+use crate::jobs::{ProgramSpec, is_adapted};
 
 /// The variable that tells a program that the user has not passed `--shards`.
 pub const DEFAULT_SHARDS_ENV_VAR: &str = "MUSTER_DEFAULT_SHARDS";
+
+/// The error for an adapted program that has exited successfully before training.
+const NO_TRAINER_MESSAGE: &str = "the program exited without training with a trainer \
+    that --adapt supports (Transformers, TRL, Sentence Transformers or Lightning); run it without \
+    --adapt, or check that the command keeps PYTHONPATH and does not run python -I, -E or -S";
 
 /// The circumstances in which a program starts.
 #[derive(Clone, Copy, Debug)]
@@ -37,7 +42,7 @@ impl StartedProgram {
     /// Starts a program and waits for its loop. Returns `None` if it exits successfully instead.
     ///
     /// # Errors
-    /// Returns an error if the program fails.
+    /// Returns an error if the program fails, or if an adapted one does not train.
     pub fn start(
         spec: &JobSpec,
         program: &ProgramSpec,
@@ -47,6 +52,9 @@ impl StartedProgram {
         process.settings = variables(spec, options.is_configurable);
         let is_rank_zero = options.is_rank_zero;
         let hello = process.launch_and_wait_for_hello(is_rank_zero)?;
+        if hello.is_none() && program.is_adapted {
+            return Err(Error::Incompatible(NO_TRAINER_MESSAGE.to_owned()));
+        }
         Ok(hello.map(|hello| Self {
             process,
             hello,
@@ -60,7 +68,7 @@ impl StartedProgram {
     pub fn settings(&self, spec: &JobSpec) -> Option<ProgramSettings> {
         let mut settings = spec.program_settings();
         settings.seed = self.hello.seed.unwrap_or(settings.seed);
-        if spec.has_auto_shards() {
+        if chooses_shards(spec) {
             settings.num_shards = self.hello.num_shards?;
         }
         Some(settings)
@@ -98,6 +106,11 @@ impl StartedProgram {
     }
 }
 
+/// Whether the program chooses the number of shards. That of an adapted job follows from its ranks.
+fn chooses_shards(spec: &JobSpec) -> bool {
+    spec.has_auto_shards() && !is_adapted(spec.table())
+}
+
 /// Returns the variables with the job's settings. A program needs them before it connects: the seed
 /// orders its samples, and an Accelerate script derives its schedule from the number of shards.
 fn variables(spec: &JobSpec, is_configurable: bool) -> Vec<(String, String)> {
@@ -106,13 +119,13 @@ fn variables(spec: &JobSpec, is_configurable: bool) -> Vec<(String, String)> {
     } else {
         spec.program_seed()
     };
-    let (name, number) = if is_configurable && spec.has_auto_shards() {
+    let (name, number) = if is_configurable && chooses_shards(spec) {
         ("MUSTER_PROGRAM_MAX_RANKS", spec.workers.max)
     } else {
         ("MUSTER_NUM_SHARDS", spec.num_shards)
     };
     let mut variables = vec![seed_variable(seed), (name.to_owned(), number.to_string())];
-    if spec.has_auto_shards() {
+    if chooses_shards(spec) {
         variables.push((DEFAULT_SHARDS_ENV_VAR.to_owned(), "1".to_owned()));
     }
     variables

@@ -3,7 +3,7 @@
 use muster_cluster::job::spec::MAX_SHARDS;
 use muster_cluster::job::{Affects, GroupSpec, Key, Kind, Resolved};
 
-use super::{AUTO_SHARDS_PATH, DEFAULT_SHARDS, LOCATION_PATH, SHARDS_KEY, SHARDS_PATH};
+use super::{AUTO_SHARDS_PATH, DEFAULT_SHARDS, LOCATION_PATH, SHARDS_KEY, SHARDS_PATH, is_adapted};
 
 pub(super) const KEYS: [Key; 4] = [
     Key::integer("group_size", 1, MAX_SHARDS as u64, "8")
@@ -88,6 +88,10 @@ pub(super) fn resolve(resolved: &mut Resolved<'_>) {
         return;
     };
     for (path, ..) in CONFLICTS {
+        // The number of shards of an adapted job does not depend on its program.
+        if path == AUTO_SHARDS_PATH && is_adapted(&resolved.table) {
+            continue;
+        }
         if let Some(reason) = resolved
             .table
             .get(path)

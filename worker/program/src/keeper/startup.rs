@@ -14,10 +14,12 @@ use crate::environment::prepend_python_path;
 const HOOK_ENV_VAR: &str = "MUSTER_PROGRAM_STARTUP";
 
 const PACKAGE: &str = "_muster_startup";
-const PACKAGE_FILES: [(&str, &str); 4] = [
+const PACKAGE_FILES: [(&str, &str); 6] = [
     ("__init__.py", include_str!("startup/__init__.py")),
+    ("adapt.py", include_str!("startup/adapt.py")),
     ("exits.py", include_str!("startup/exits.py")),
     ("imports.py", include_str!("startup/imports.py")),
+    ("launchers.py", include_str!("startup/launchers.py")),
     ("prompts.py", include_str!("startup/prompts.py")),
 ];
 

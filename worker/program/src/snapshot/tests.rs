@@ -57,6 +57,11 @@ fn edited_scripts_and_settings_are_replaced_but_outputs_are_not() {
             "a --cfg small.yaml",
             "a --cfg CONFIGS/small.yaml",
         ),
+        (
+            "small.yaml",
+            "a train small.yaml",
+            "a train CONFIGS/small.yaml",
+        ),
         ("result.json", "a result.json", "a result.json"),
         (
             "result.json",

@@ -49,22 +49,30 @@ impl Replica {
     }
 }
 
+/// The number of shards of a check.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Shards {
+    OfProgram,
+    Requested(u32),
+    /// With `--adapt`, the number also sets the global batch.
+    Adapted(u32),
+}
+
 /// Starts the runs of a check.
 pub(super) struct Runner {
     trials: Trials,
     pub(super) replica: Replica,
-    /// The value of `--shards`.
-    requested_shards: Option<u32>,
+    pub(super) shards: Shards,
     /// The program's settings in the first run. The later runs must have the same.
     program: Option<Program>,
 }
 
 impl Runner {
-    pub(super) fn new(trials: Trials, replica: Replica, requested_shards: Option<u32>) -> Self {
+    pub(super) fn new(trials: Trials, replica: Replica, shards: Shards) -> Self {
         Self {
             trials,
             replica,
-            requested_shards,
+            shards,
             program: None,
         }
     }
@@ -74,13 +82,21 @@ impl Runner {
         if !plan.resumes {
             self.trials.discard_state()?;
         }
-        let shards = plan.num_shards.or(self.requested_shards);
+        let mut command = self.trials.command()?;
+        let requested = match self.shards {
+            Shards::OfProgram => None,
+            Shards::Requested(number) => Some(number),
+            Shards::Adapted(number) => {
+                command.arg("--adapt");
+                Some(number)
+            }
+        };
+        let shards = plan.num_shards.or(requested);
         let is_default = shards.is_none()
             && self
                 .program
                 .is_some_and(|program| program.has_default_shards);
         let shards = shards.or(self.program.map(|program| program.num_shards));
-        let mut command = self.trials.command()?;
         if let Replica::Group { size, is_elastic } = self.replica {
             command.arg(format!("--group-size={size}"));
             command.args(is_elastic.then_some("--elastic-group"));

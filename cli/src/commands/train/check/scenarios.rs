@@ -6,7 +6,7 @@ use super::difference::Reference;
 use super::interruptions::Interruptions;
 use super::recording::{Program, Recording};
 use super::report::{Report, Scenario, Verdict};
-use super::runner::{Plan, Replica, Runner};
+use super::runner::{Plan, Replica, Runner, Shards};
 use super::split::{self, Comparison};
 use crate::commands::train::trial::{Abort, NO_TRAINING};
 use crate::step_values::Stage;
@@ -220,6 +220,9 @@ impl Scenarios<'_> {
     }
 
     async fn one_shard(&mut self) -> Result<Verdict, Abort> {
+        if let Shards::Adapted(_) = self.runner.shards {
+            return Ok(Verdict::skipped("with --adapt, no batch is split"));
+        }
         if self.program.num_shards == 1 {
             return Ok(Verdict::skipped("the program already has one shard"));
         }

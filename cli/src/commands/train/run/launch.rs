@@ -15,7 +15,7 @@ use self::kind::Kind;
 use super::devices::{DeviceChoice, GpuDemand, GpuSelection, find_gpus};
 use super::groups;
 use super::options::ProgramOptions;
-use super::program::{derive_job_name, resolve_command, sanitize_name};
+use super::program::{resolve_command, sanitize_name};
 use super::ranks::{NumRanks, Ranks};
 use super::torchrun::Torchrun;
 use crate::failure::{Failure, Outcome};
@@ -250,7 +250,9 @@ impl<'a> Launch<'a> {
         let mut request = prepare_program(&text, name, &self.node.folder, set)?;
         request.is_fresh = options.is_fresh && has_managed_state;
         request.takes_over = options.takes_over;
-        let preferred = derive_job_name(&options.command_line, self.torchrun.kind);
+        let preferred = options
+            .program
+            .default_name(&options.command_line, self.torchrun.kind);
         let is_renamed = options.program.name.is_none() && name != preferred;
         request.claim.alias = is_renamed.then_some(preferred);
         Ok(LocalJob {
@@ -325,7 +327,10 @@ impl<'a> Launch<'a> {
             return Ok(name.clone());
         }
         let folder = &self.node.folder;
-        let preferred = derive_job_name(&self.options.command_line, self.torchrun.kind);
+        let preferred = self
+            .options
+            .program
+            .default_name(&self.options.command_line, self.torchrun.kind);
         if has_managed_state && self.options.takes_over {
             return Ok(preferred);
         }

@@ -7,10 +7,11 @@ use clap::Args;
 use muster_cluster::job::GroupSpec;
 use muster_program::environment::Framework;
 use muster_program::hang::HangPolicy;
-use muster_program::jobs::{group_conflict, quoted, string_array};
+use muster_program::jobs::{ADAPT_PATH, group_conflict, quoted, string_array};
 use muster_program::prediction::{Prediction, predict};
 
 use super::groups::GroupFlags;
+use super::program::{ProgramKind, derive_job_name, recipe_name};
 use crate::arguments::parse_nonzero;
 use crate::failure::Failure;
 
@@ -21,9 +22,14 @@ pub(super) struct ProgramOptions {
     pub(super) name: Option<String>,
     /// Split each step into this many logical shards, for a program that trains with muster.Run.
     /// Results are bitwise identical for any number of ranks [default: the shards argument of
-    /// muster.Run, or 8 with --group-size]
+    /// muster.Run, 8 with --group-size, or with --adapt the first launch's ranks or groups]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub(super) shards: Option<u32>,
+    /// Make the program's trainer fault tolerant without changing its code: Transformers, TRL,
+    /// Sentence Transformers, Lightning, LLaMA-Factory or Axolotl. The global batch is that of
+    /// --shards processes
+    #[arg(long, conflicts_with_all = ["torchrun", "env"])]
+    pub(super) adapt: bool,
     /// Start the program with torchrun's variables, although its code imports muster.Run or an
     /// adapter
     #[arg(long, conflicts_with_all = ["shards", "group_size"])]
@@ -73,6 +79,12 @@ pub(super) struct ProgramOptions {
 }
 
 impl ProgramOptions {
+    /// Returns the name of a job without `--name`.
+    pub(super) fn default_name(&self, command: &[String], kind: ProgramKind) -> String {
+        let recipe = recipe_name(command).filter(|_| self.adapt);
+        recipe.unwrap_or_else(|| derive_job_name(command, kind))
+    }
+
     /// Predicts whether a command without `--shards` trains with `muster.Run`.
     pub(super) fn predict(&self, command: &[String], folder: &Path) -> Prediction {
         if self.torchrun || self.env.is_some() {
@@ -115,6 +127,9 @@ impl ProgramOptions {
             ("program.env", self.env.as_deref()),
             ("program.copy_state", self.copy_state.as_deref()),
         ]);
+        if self.adapt {
+            keys.push((ADAPT_PATH, true.to_string()));
+        }
         if self.encrypt {
             keys.push(("workers.encrypt", true.to_string()));
         }

@@ -121,6 +121,33 @@ pub(super) fn derive_job_name(command: &[String], kind: ProgramKind) -> String {
     sanitize_name(&stem.to_string_lossy())
 }
 
+/// Derives a job name from the recipe or the script that a tool or a launcher gets. The tool's own
+/// name would be the same for all recipes.
+pub(super) fn recipe_name(command: &[String]) -> Option<String> {
+    let has_extension = |word: &str, extensions: &[&str]| {
+        let extension = Path::new(word).extension().unwrap_or_default();
+        !word.contains('=') && extensions.iter().any(|it| extension == *it)
+    };
+    let is_recipe = |word: &str| has_extension(word, &["yaml", "yml", "json"]);
+    let is_script = |word: &&String| has_extension(word, &["py", "sh"]);
+    let mut pairs = command.windows(2);
+    // A file after an option may configure the launcher, or hold data.
+    let positional =
+        pairs.find(|pair| is_recipe(&pair[1]) && !pair[0].starts_with('-') && !is_recipe(&pair[0]));
+    let recipe = positional.map(|pair| &pair[1]);
+    let configuration = || {
+        command
+            .iter()
+            .rfind(|it| has_extension(it, &["yaml", "yml"]))
+    };
+    let file = recipe
+        .or(command.iter().find(is_script))
+        .or_else(configuration)?;
+    Some(sanitize_name(
+        &Path::new(file).file_stem()?.to_string_lossy(),
+    ))
+}
+
 /// Replaces all characters that are invalid in a job name.
 pub(super) fn sanitize_name(text: &str) -> String {
     let sanitize = |c: char| {
@@ -140,6 +167,25 @@ pub(super) fn sanitize_name(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn adapted_job_is_named_after_its_recipe() {
+        for (command, name) in [
+            ("llamafactory-cli train a/sft.yaml x=y.json", Some("sft")),
+            ("torchrun src/train.py dpo.json", Some("dpo")),
+            (
+                "accelerate launch --config_file a.yaml -m tool b.yml",
+                Some("b"),
+            ),
+            ("accelerate launch --config_file a.yaml b.py", Some("b")),
+            ("python b.py --data c.json d.json", Some("b")),
+            ("trl sft --config chat.yaml", Some("chat")),
+            ("trl sft --output_dir out", None),
+        ] {
+            let words = Vec::from_iter(command.split(' ').map(str::to_owned));
+            assert_eq!(recipe_name(&words).as_deref(), name, "{command}");
+        }
+    }
 
     #[test]
     fn job_is_named_after_its_program() {

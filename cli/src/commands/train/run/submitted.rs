@@ -11,7 +11,7 @@ use muster_program::prediction::Prediction;
 use super::devices::DeviceChoice;
 use super::groups;
 use super::options::ProgramOptions;
-use super::program::{ProgramKind, derive_job_name, resolve_command};
+use super::program::{ProgramKind, resolve_command};
 use super::ranks::{NumRanks, Ranks};
 use crate::failure::Failure;
 use crate::jobfile::JobArguments;
@@ -68,12 +68,14 @@ impl CommandOptions {
             command_line.to_vec()
         };
         let name = self.program.name.clone();
-        let name = name.unwrap_or_else(|| derive_job_name(command_line, kind));
+        let name = name.unwrap_or_else(|| self.program.default_name(command_line, kind));
         let mut keys = vec![("name", quoted(&name))];
         let mut ranks = self.nproc.unwrap_or(NumRanks::Exact(1)).resolve(0);
         let mut shards = self.program.shards;
         if let Some(spec) = self.program.resolve_groups()? {
-            shards = Some(groups::choose_shards(spec, &mut ranks, shards, None)?);
+            if shards.is_some() || !self.program.adapt {
+                shards = Some(groups::choose_shards(spec, &mut ranks, shards, None)?);
+            }
             keys.extend(groups::keys(spec));
         }
         let shards_key = match shards {
@@ -82,7 +84,8 @@ impl CommandOptions {
                 .has_auto_shards(&command, job)
                 .then(|| (AUTO_SHARDS_PATH, true.to_string())),
         };
-        if shards_key.is_some() && !matches!(self.nproc, Some(NumRanks::Range(..))) {
+        let has_managed_state = shards_key.is_some() || self.program.adapt;
+        if has_managed_state && !matches!(self.nproc, Some(NumRanks::Range(..))) {
             ranks.min = 1;
         }
         keys.extend(shards_key);

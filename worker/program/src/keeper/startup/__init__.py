@@ -1,5 +1,7 @@
 """Prepares a Python process that a rank has started, whether or not it has the ``muster`` package.
 
+- ``adapt`` connects the frameworks to the ``muster`` package for ``--adapt``, or suggests that option.
+- ``launchers`` makes a torchrun inside an adapted program start one process.
 - ``exits`` records how the training process ends.
 - ``prompts`` makes ``input()`` and ``breakpoint()`` work in a local run.
 - ``imports`` delays a change to a module until the program imports it.
@@ -9,7 +11,7 @@ Every Python that the program starts loads this package, so it avoids slow impor
 
 import os
 
-from . import exits, prompts
+from . import adapt, exits, prompts
 from .imports import when_imported
 
 __all__ = ["exits", "prepare_process", "prompts", "seed_generators", "when_imported"]
@@ -22,6 +24,7 @@ def prepare_process() -> None:
     """Runs once in each process."""
     exits.note_outermost_python()
     prompts.install()
+    adapt.install()
 
 
 def seed_generators() -> None:

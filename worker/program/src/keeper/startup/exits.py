@@ -33,6 +33,11 @@ def is_outermost_python() -> bool:
     return os.environ.get(_OUTERMOST_VARIABLE) == str(os.getpid())
 
 
+def has_training_ancestor() -> bool:
+    """Returns whether the training process has started this one."""
+    return _TRAINING_VARIABLE in os.environ
+
+
 def record_as(role: str) -> None:
     """Makes this process the ``"training"`` one, or a ``"starting"`` one, which counts until a process trains."""
     pid = os.getpid()

@@ -268,7 +268,7 @@ impl Member {
             let message = match self.state {
                 ProgramState::Starting => {
                     "the program exited without running a step; with --group-size, it must train \
-                     in `for step in muster.Run(...).steps(...)`"
+                     in `for step in muster.Run(...).steps(...)`, or with a trainer and --adapt"
                 }
                 _ => {
                     "the program left its training loop; with --group-size, call run.stop() to end \

@@ -48,6 +48,12 @@ impl Launch<'_> {
     pub(in super::super) async fn run(mut self, rendezvous: Option<&Rendezvous>) -> Outcome {
         let options = self.options;
         let runs_dir = options.local.runs_dir(true)?;
+        if options.program.adapt {
+            let name = self.name(true)?;
+            let saved = saved_shards(&runs_dir, &name).filter(|_| !options.is_fresh);
+            let shards = self.choose_adapted_shards(saved)?;
+            return self.run_with_shards(&name, shards, rendezvous).await;
+        }
         if let Some(spec) = options.groups {
             let name = self.name(true)?;
             let saved = saved_shards(&runs_dir, &name).filter(|_| !options.is_fresh);
@@ -82,6 +88,29 @@ impl Launch<'_> {
         match attempt? {
             Attempt::Ended(outcome) => outcome,
             Attempt::Reported(report) => Box::pin(self.start_again(report, rendezvous)).await,
+        }
+    }
+
+    /// Returns the number of ranks or replica groups whose global batch an adapted job has, and
+    /// leaves out any ranks beyond the `saved` number.
+    fn choose_adapted_shards(&mut self, saved: Option<u32>) -> Result<u32, Failure> {
+        let requested = self.options.program.shards;
+        let group_size = self.options.groups.map_or(1, |groups| groups.size);
+        let num_replicas = self.ranks.max.div_ceil(group_size);
+        let shards = requested.or(saved).unwrap_or(num_replicas);
+        if requested.is_none() && num_replicas > shards {
+            let max_ranks = shards * group_size;
+            eprint_line(&format!(
+                "warning: using only {max_ranks} of the {} ranks, because the job keeps the global \
+                 batch of its first launch; to use them all, start over with --fresh",
+                self.ranks.max
+            ));
+            self.ranks.max = max_ranks;
+            self.ranks.min = self.ranks.min.min(max_ranks);
+        }
+        match self.options.groups {
+            Some(spec) => groups::choose_shards(spec, &mut self.ranks, Some(shards), saved),
+            None => Ok(shards),
         }
     }
 

@@ -1,12 +1,15 @@
-"""The training data of a replica group: the batches that Accelerate gives to as many processes."""
+"""The batches that Accelerate gives to several processes, for a replica group or ``--adapt``.
+
+In each round, each of ``width`` processes takes one batch.
+"""
 
 import math
 from collections.abc import Iterator
-from itertools import chain, cycle, islice
+from itertools import chain, cycle, islice, zip_longest
 from typing import Any
 
 from accelerate.data_loader import BatchSamplerShard, DataLoaderDispatcher
-from torch.utils.data import BatchSampler, DataLoader, IterableDataset
+from torch.utils.data import DataLoader, IterableDataset
 
 from muster._adapter.groups import rounds_of, with_sampling
 from muster._data.loader import Batches, LoaderPlan
@@ -16,46 +19,64 @@ from muster.transformers._batches import plain_loader
 from muster.transformers._options import reject_in_group
 
 
-def group_loader(prepared: Any, width: int) -> DataLoader[Any]:
-    """Return a loader with the batches of all ``width`` members in turn, given this member's loader."""
+def group_loader(prepared: Any, group_size: int) -> DataLoader[Any]:
+    """Return a loader with the batches of all members of a replica group, given this member's loader."""
     loader = plain_loader(prepared)
     if isinstance(loader.dataset, IterableDataset):
         if not isinstance(prepared, DataLoaderDispatcher) or not loader.batch_size:
             reject_in_group("an IterableDataset without dispatch_batches and a batch size")
         return loader
-    if width == 1:
+    if group_size == 1:
         return loader
-    if not isinstance(loader.batch_sampler, BatchSamplerShard):
+    shard = loader.batch_sampler
+    if not isinstance(shard, BatchSamplerShard):
         reject_in_group("dispatch_batches with a map-style dataset, or a loader that accelerator.prepare did not shard")
-    batch_sampler = loader.batch_sampler.batch_sampler
-    if type(batch_sampler) is not BatchSampler:
-        reject_in_group(f"a custom batch sampler ({type(batch_sampler).__name__})")
-    return with_sampling(loader, batch_sampler=_FullRounds(batch_sampler, width))
+    if not (shard.even_batches or shard.drop_last):
+        reject_in_group("even_batches=False")
+    return with_sampling(loader, batch_sampler=shard.batch_sampler)
 
 
-def group_source(loader: DataLoader[Any], seed: int, num_batches: int, width: int) -> Source:
-    """Return the source for a :func:`group_loader`, of which a step takes ``num_batches`` batches."""
+def in_rounds(loader: DataLoader[Any], width: int, even_batches: bool) -> DataLoader[Any]:
+    """Return a loader whose last round is dropped, or filled with the epoch's first samples, as in Accelerate."""
+    if width == 1 or isinstance(loader.dataset, IterableDataset) or loader.batch_sampler is None:
+        return loader
+    return with_sampling(loader, batch_sampler=_Rounds(loader.batch_sampler, width, even_batches))
+
+
+def rounds_source(loader: DataLoader[Any], seed: int, num_batches: int, width: int) -> Source:
+    """Return the source for a loader from :func:`in_rounds`, of which a step takes ``num_batches`` batches."""
     if isinstance(loader.dataset, IterableDataset):
         return _Stream(loader, num_batches, seed, width)
     plan = _Plan(Batches(loader, seed), num_batches, width)
     return LoaderSource(plan, micro_batch_size=None, workers=loader.num_workers)
 
 
-class _FullRounds:
-    """A batch sampler whose last round is dropped, or filled with the epoch's first samples, as in Accelerate."""
+class _Rounds:
+    """A batch sampler with the batches of all processes in turn."""
 
-    def __init__(self, batch_sampler: BatchSampler, width: int) -> None:
+    def __init__(self, batch_sampler: Any, width: int, even_batches: bool) -> None:
         self.batch_sampler = batch_sampler
-        self.batch_size = batch_sampler.batch_size
+        self.batch_size = getattr(batch_sampler, "batch_size", None)
         self._width = width
+        self._even_batches = even_batches
 
     def __len__(self) -> int:
-        rounding = math.floor if self.batch_sampler.drop_last else math.ceil
-        return rounding(len(self.batch_sampler) / self._width) * self._width
+        return sum(map(len, self._shards()))
 
     def __iter__(self) -> Iterator[list[Any]]:
-        indices = cycle(chain.from_iterable(self.batch_sampler))
-        return (list(islice(indices, self.batch_size)) for _ in range(len(self)))
+        # The sampler may shuffle each time that it is iterated.
+        batches = list(islice(self.batch_sampler, len(self.batch_sampler)))
+        shards = self._shards()
+        for shard in shards:
+            # Accelerate fills the last batch in place.
+            shard.batch_sampler = chain(islice(batches, max(len(batches) - 1, 0)), map(list, batches[-1:]))
+        return (batch for batch in chain.from_iterable(zip_longest(*shards)) if batch is not None)
+
+    def _shards(self) -> list[BatchSamplerShard]:
+        return [
+            BatchSamplerShard(self.batch_sampler, self._width, process_index=index, even_batches=self._even_batches)
+            for index in range(self._width)
+        ]
 
 
 class _Plan(LoaderPlan):
@@ -75,7 +96,7 @@ class _Stream(IterableSource):
         self._width = width
 
     def read(self, shard: int) -> ShardData:
-        size = self._loader.batch_size
+        size = self._loader.batch_size or 1
         samples = cycle(self._samples)
         num_rounds = math.ceil(len(self._samples) / (size * self._width))
         batches = [list(islice(samples, size)) for _ in range(num_rounds * self._width)]

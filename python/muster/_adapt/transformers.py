@@ -1,0 +1,52 @@
+"""Makes ``transformers.Trainer`` and its subclasses construct an adapted class.
+
+The libraries' classes keep their names and their code, because tools patch them from their source. The adapter is
+imported on first use, since it imports the modules that this one patches.
+"""
+
+import sys
+from collections.abc import Callable
+from functools import wraps
+from typing import Any
+
+from muster._adapt._internals import wrap_on_import
+from muster._host.launcher import adapted_replicas
+
+
+def install() -> None:
+    """Patch the modules of Transformers as they are imported."""
+    wrap_on_import("transformers.training_args", "TrainingArguments.__post_init__", _loading_adapter)
+    wrap_on_import("transformers.training_args", "TrainingArguments.world_size", _counting_all_replicas)
+    wrap_on_import("transformers.trainer", "Trainer.__new__", _constructing_adapted_class)
+
+
+def _loading_adapter(original: Callable[[Any], None]) -> Callable[[Any], None]:
+    """Load the adapter with the first arguments, which must know whether this process is rank 0."""
+
+    @wraps(original)
+    def post_init(args: Any) -> None:
+        from muster.transformers._options import check_deepspeed
+        from muster.transformers._process import allow_own_output_files
+
+        # The stock method would import DeepSpeed, and start a process group for it.
+        check_deepspeed(args.deepspeed)
+        original(args)
+        allow_own_output_files(args)
+
+    return post_init
+
+
+def _counting_all_replicas(original: property) -> property:
+    """Report the processes whose global batch the job has, from which scripts and model cards derive its size."""
+    return property(lambda args: original.__get__(args) * (adapted_replicas() or 1))
+
+
+def _constructing_adapted_class(original: Callable[[type], object]) -> object:
+    # `wraps` keeps `inspect.signature(Trainer)`.
+    @wraps(sys.modules["transformers.trainer"].Trainer.__init__)
+    def new(cls: type, *_: object, **__: object) -> object:
+        from muster._adapt.trainers import adapted_class
+
+        return original(adapted_class(cls))
+
+    return staticmethod(new)

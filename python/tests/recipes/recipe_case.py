@@ -1,0 +1,141 @@
+"""Runs a recipe with the stock tool and with ``muster run --adapt``, and compares their output folders."""
+
+import json
+import os
+import re
+import subprocess
+import tempfile
+import unittest
+from pathlib import Path
+
+import torch
+import yaml
+from launcher import MUSTER
+from recipe_files import write_data, write_model
+from safetensors.torch import load_file
+
+TIMEOUT_S = 900
+# The runs add gradients in another order, and Adam amplifies the rounding of small ones.
+TOLERANCE = 1e-4
+MEASUREMENTS = re.compile("runtime|_per_sec|memory|_time|flos")
+# Each stock process saves its generators, and Muster adds files of its own.
+PROCESS_FILES = re.compile(r"rng_state|muster_state\.bin|\.muster-job")
+
+_VARIABLES = {
+    "ACCELERATE_USE_CPU": "true",
+    "AXOLOTL_DO_NOT_TRACK": "1",
+    "DO_NOT_TRACK": "1",
+    "GLOO_SOCKET_IFNAME": "lo",
+    "TOKENIZERS_PARALLELISM": "false",
+}
+
+
+def kill(point, step):
+    return {"point": point, "step": step, "only_first": True, "whole_rank": False}
+
+
+def files(folder):
+    paths = (str(path.relative_to(folder / "out")) for path in folder.glob("out/**/*"))
+    return {path for path in paths if not PROCESS_FILES.search(path)}
+
+
+def weights(folder):
+    return load_file(min(folder.glob("out/*model.safetensors")))
+
+
+def logs(folder):
+    """Return the logged values by step and name."""
+    histories = [json.loads(file.read_text())["log_history"] for file in folder.glob("out/**/trainer_state.json")]
+    entries = max(histories, key=len)
+    return {(each["step"], name): each[name] for each in entries for name in each if not MEASUREMENTS.search(name)}
+
+
+class RecipeTest(unittest.TestCase):
+    # The variable with the tool's interpreter, its command, and the arguments with which torchrun starts it.
+    python_variable = None
+    command = ()
+    torchrun_arguments = ()
+
+    def project(self, recipe):
+        """Return a new folder with a recipe, its model and its data."""
+        folder = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        write_model(folder / "model")
+        write_data(folder)
+        (folder / "tune.yaml").write_text(yaml.safe_dump(recipe))
+        return folder
+
+    def execute(self, folder, command, code=0, kills=(), **variables):
+        """Run a command in the tool's environment, and return its output."""
+        markers = self.enterContext(tempfile.TemporaryDirectory())
+        environment = {
+            **os.environ,
+            **_VARIABLES,
+            "PATH": f"{Path(os.environ[self.python_variable]).parent}:{os.environ['PATH']}",
+            "PYTHONPATH": f"{Path(__file__).with_name('hook')}:{os.environ['PYTHONPATH']}",
+            "HF_HOME": str(folder / ".cache"),
+            "MUSTER_STATE": str(folder / ".state"),
+            "KILLS": json.dumps(list(kills)),
+            "KILLS_FOLDER": markers,
+            **variables,
+        }
+        streams = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+        result = subprocess.run(command, cwd=folder, env=environment, text=True, timeout=TIMEOUT_S, **streams)
+        self.assertEqual(result.returncode, code, result.stdout[-6000:])
+        self.assertEqual(len(os.listdir(markers)), len(kills), result.stdout[-6000:])
+        return result.stdout
+
+    def run_stock(self, recipe, processes, **variables):
+        folder = self.project(recipe)
+        launcher = ["torchrun", "--standalone", "--local-addr=127.0.0.1", f"--nproc-per-node={processes}"]
+        self.execute(folder, [*launcher, *self.torchrun_arguments, "tune.yaml"], **variables)
+        return folder
+
+    def adapt(self, folder, *options, **settings):
+        launcher = [MUSTER, "run", "--adapt", "--detect-ms=20000", *options]
+        return self.execute(folder, [*launcher, "--", *self.command, "tune.yaml"], **settings)
+
+    def run_undisturbed(self, recipe, *options, **variables):
+        folder = self.project(recipe)
+        output = self.adapt(folder, *options, **variables)
+        self.assertEqual(re.findall(r"\bwarning: .*", output), [])
+        return folder
+
+    def assert_matches(self, actual, expected, tolerance, ignored=()):
+        torch.testing.assert_close(weights(actual), weights(expected), atol=tolerance, rtol=0)
+        self.assertEqual(files(actual), files(expected))
+        values = logs(actual)
+        self.assertEqual(values.keys(), logs(expected).keys())
+        for key, value in logs(expected).items():
+            if not key[1].startswith(ignored):
+                self.assertAlmostEqual(values[key], value, delta=tolerance * (1 + abs(value)), msg=key)
+
+    def assert_matches_stock(self, recipe, processes=2):
+        """Compare one rank with the stock tool on several processes, and return the adapted run's folder."""
+        adapted = self.run_undisturbed(recipe, f"--shards={processes}")
+        # Muster evaluates as one stock process does. Several would pad their batches, and pool their labels.
+        ignored = "eval_" if processes > 1 else ()
+        self.assert_matches(adapted, self.run_stock(recipe, processes), TOLERANCE, ignored)
+        return adapted
+
+    def assert_survives(self, recipe, expected, **variables):
+        """Kill the first of two ranks, fail the job, and resume it on one rank. Returns the folder."""
+        folder = self.project(recipe)
+        output = self.adapt(folder, "--nproc=2", code=1, kills=[kill("step", 2)], FAIL_AFTER_STEP="5", **variables)
+        self.assertIn("planned failure", output)
+        self.assertRegex(self.adapt(folder, "--nproc=1", **variables), r"resum.* step 5\b")
+        self.assert_matches(folder, expected, tolerance=0)
+        return folder
+
+    def assert_fsdp_matches_stock(self, recipe, **variables):
+        """Compare a replica group with the stock tool, and with a run that is killed."""
+        variables["CPU_FSDP"] = "1"
+        group = ("--nproc=2", "--group-size=2")
+        adapted = self.project(recipe)
+        self.adapt(adapted, *group, **variables)
+        self.assert_matches(adapted, self.run_stock(recipe, 2, **variables), TOLERANCE)
+        killed = self.project(recipe)
+        self.adapt(killed, *group, kills=[kill("step", 3)], **variables)
+        self.assert_matches(killed, adapted, tolerance=0)
+
+    def assert_refused(self, recipe, pattern, **variables):
+        self.assertRegex(self.adapt(self.project(recipe), code=1, **variables), f"--adapt does not support .*{pattern}")

@@ -1,0 +1,42 @@
+//! The job file key that makes a framework's own trainer fault tolerant. See ADR 61.
+
+use muster_cluster::job::{Affects, GroupSpec, Key, Kind, Resolved, Table};
+
+use super::{AUTO_SHARDS_PATH, SHARDS_PATH};
+
+/// The path of the key that `--adapt` sets.
+pub const ADAPT_PATH: &str = "program.adapt";
+
+pub(super) const KEY: Key = Key::of("adapt", Kind::Flag, "true").optional().about(
+    "Make the program's Transformers, TRL, Sentence Transformers or Lightning trainer fault \
+     tolerant without changing its code, with the global batch of train.logical_shards processes \
+     or else of the first submission's ranks; default: false.",
+);
+
+/// Whether a job has `program.adapt`.
+#[must_use]
+pub fn is_adapted(table: &Table) -> bool {
+    table.get(ADAPT_PATH) == Some("true")
+}
+
+/// Gives an adapted job one shard per rank or replica group, unless its file has a number.
+pub(super) fn resolve(resolved: &mut Resolved<'_>) {
+    let table = &mut resolved.table;
+    if !is_adapted(table) {
+        // `adapt = false` describes the same job as no key.
+        table.remove(ADAPT_PATH);
+        return;
+    }
+    if table.get(SHARDS_PATH).is_none() {
+        let number = |key| table.optional::<u32>(key).ok().flatten();
+        let num_ranks = number("workers.max").or(number("workers.min")).unwrap_or(1);
+        let group_size = GroupSpec::from_table(table).map_or(1, |groups| groups.size);
+        table.set(SHARDS_PATH, num_ranks.div_ceil(group_size), Affects::State);
+        // A later submission with other ranks then keeps this number.
+        table.set(AUTO_SHARDS_PATH, true, Affects::Nothing);
+    }
+    if table.get("program.env").is_some() {
+        let message = "adapt applies only to PyTorch trainers; remove adapt or env";
+        resolved.refuse(ADAPT_PATH, message);
+    }
+}
