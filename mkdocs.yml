@@ -56,6 +56,7 @@ nav:
       - PyTorch:
           - Training loops: guides/pytorch.md
           - Local runs: guides/local-runs.md
+          - LLaMA-Factory, Axolotl and unchanged scripts: guides/adapt.md
           - Transformers: guides/transformers.md
           - Accelerate: guides/accelerate.md
           - TRL: guides/trl.md

@@ -114,7 +114,7 @@ impl Catalog {
     }
 
     /// Returns the records that remove these jobs, in the order in which to commit them. An input
-    /// goes with the last job that lists it.
+    /// goes with the last job that lists it, on the workers of all these jobs that list it.
     #[must_use]
     pub fn plan(&self, names: &[JobName], online: &BTreeSet<String>) -> Vec<JobFiles> {
         let mut num_users: BTreeMap<&str, usize> = BTreeMap::new();
@@ -125,6 +125,7 @@ impl Catalog {
         // If only some are committed, no job may be left without the checkpoints that it imported.
         entries.sort_by_key(|entry| self.reader_of(entry, &BTreeSet::new()).is_some());
         let last_use_ms = entries.iter().map(|it| it.files.inputs_used_ms).max();
+        let mut holders: BTreeMap<&String, BTreeSet<&String>> = BTreeMap::new();
         let mut plan = Vec::new();
         for entry in entries {
             let mut files = entry.files.clone();
@@ -135,6 +136,13 @@ impl Catalog {
                     *count == 0
                 })
             });
+            for input in &entry.files.inputs {
+                let workers = holders.entry(input).or_default();
+                workers.extend(&entry.files.machines);
+                if files.inputs.contains(input) {
+                    files.machines.extend(workers.iter().copied().cloned());
+                }
+            }
             // The log lists neither former standbys, nor the holders that repair has replaced.
             let workers = match entry.store_bytes {
                 0 => online,

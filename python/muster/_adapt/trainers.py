@@ -45,7 +45,7 @@ def adapted_class(cls: type) -> type:
     packages = [base.__module__.partition(".")[0] for base in cls.__mro__]
     profile_type = next((_PROFILES[package] for package in packages if package in _PROFILES), Profile)
     namespace = {"__module__": __name__, "__doc__": cls.__doc__, "_profile": profile_type()}
-    return type(cls)(cls.__name__, (_AdaptedTrainer, _adapter_for(cls), cls), namespace)
+    return type(cls.__name__, (_AdaptedTrainer, _adapter_for(cls), cls), namespace)
 
 
 def _adapter_for(cls: type) -> type:

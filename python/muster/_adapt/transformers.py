@@ -32,6 +32,10 @@ def _loading_adapter(original: Callable[[Any], None]) -> Callable[[Any], None]:
         check_deepspeed(args.deepspeed)
         original(args)
         allow_own_output_files(args)
+        # Sentence Transformers does this if it finds a process group.
+        is_for_sentences = any(base.__module__.startswith("sentence_transformers.") for base in type(args).__mro__)
+        if is_for_sentences and adapted_replicas() != 1:
+            args.dataloader_drop_last = True
 
     return post_init
 

@@ -49,6 +49,7 @@ LIBRARY_CACHES = {
     "transformers.PreTrainedConfig": _SET_BY_SAVING,
     "transformers.PretrainedConfig": _SET_BY_SAVING,
     "transformers.PreTrainedModel": (
+        "_axolotl_num_parameters_cache",
         "_kernels_mode",
         "_require_grads_hook",
         "_require_grads_hooks",

@@ -85,7 +85,8 @@ class Batching:
 
     def describe(self, num_shards: int, num_processes: int | None) -> str:
         """Return the batch size message that is printed at the start of training."""
-        text = f"global batch size {self.size} for any number of ranks, in {num_shards} shards"
+        shards = "1 shard" if num_shards == 1 else f"{num_shards} shards"
+        text = f"global batch size {self.size} for any number of ranks, in {shards}"
         num_processes = adapted_replicas() or num_processes
         if num_processes is None:
             match = f"N processes, set {BATCH_VARIABLE} or global_batch_size to N x {self.stock_size}"

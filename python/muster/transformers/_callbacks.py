@@ -8,7 +8,6 @@ import copy
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
-from functools import cache
 from typing import Any
 
 from transformers import TrainerState, TrainingArguments
@@ -84,7 +83,7 @@ class Callbacks(CallbackHandler):
         self.callbacks[:] = [
             callback
             for callback in self.callbacks
-            if not (_is_integration(type(callback)) or self._profile.is_tracker(callback))
+            if not (_is_integration(callback) or self._profile.is_tracker(callback))
         ]
 
     @contextmanager
@@ -125,7 +124,7 @@ class Callbacks(CallbackHandler):
         for callback in callbacks:
             handler.callbacks = [callback]
             values = kwargs
-            if self._is_tracker(callback):
+            if kwargs and self._is_tracker(callback):
                 # Its changes on one rank must not reach other callbacks, or the choice of the best checkpoint.
                 values = {name: dict(value) if type(value) is dict else value for name, value in kwargs.items()}
             control = CallbackHandler.call_event(handler, event, args, state, control, **values)
@@ -134,7 +133,7 @@ class Callbacks(CallbackHandler):
     def _is_tracker(self, callback: TrainerCallback) -> bool:
         """Return whether a callback is an integration, a progress bar or a printer, or extends one."""
         is_display = isinstance(callback, ProgressCallback | PrinterCallback)
-        return is_display or _is_integration(type(callback)) or self._profile.is_tracker(callback)
+        return is_display or _is_integration(callback) or self._profile.is_tracker(callback)
 
     def named(self) -> Iterator[tuple[str, TrainerCallback]]:
         """Yield the callbacks that run on every rank, with unique names."""
@@ -146,9 +145,8 @@ class Callbacks(CallbackHandler):
                 yield name if counts[name] == 1 else f"{name} #{counts[name]}", callback
 
 
-@cache
-def _is_integration(cls: type) -> bool:
+def _is_integration(callback: TrainerCallback) -> bool:
     return any(
         base.__module__.startswith(("transformers.integrations.", "transformers.utils.notebook"))
-        for base in cls.__mro__
+        for base in type(callback).__mro__
     )

@@ -95,7 +95,7 @@ class TrainerEvaluator:
     def _plan_chunks(self) -> str | None:
         """Split the validation sets into chunks, or return the reason why they cannot be split."""
         trainer = self._trainer
-        if found := needed(trainer, ("evaluate", "evaluation_loop", *internals.WRAPPING_METHODS), self._known_packages):
+        if found := needed(trainer, internals.EVALUATION_METHODS, self._known_packages):
             return f"{type(trainer).__name__} overrides {found[0].name}"
         if trainer.args.batch_eval_metrics:
             return "batch_eval_metrics keeps totals from batch to batch"

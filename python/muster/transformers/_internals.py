@@ -28,6 +28,7 @@ LOOP_METHODS = (
 
 # The helpers of that loop, and what the adapter does in their place.
 UNUSED_METHODS = {
+    "_get_output_dir": "saves checkpoints in output_dir",
     "_load_rng_state": "seeds each micro-batch",
     "_rotate_checkpoints": "deletes old checkpoints",
     "_sorted_checkpoints": "deletes old checkpoints",
@@ -35,13 +36,14 @@ UNUSED_METHODS = {
     "get_resumed_dataloader": "restores the position in the data",
 }
 
-# The adapter calls these only if one is replaced. Transformers 4 has only `_wrap_model`.
+# The adapter calls these only if one is replaced. Transformers 4 lacks the first two.
 CLIPPING_METHODS = ("_clip_grad_norm", "_get_grad_norm")
 WRAPPING_METHODS = ("_wrap_model",)
+EVALUATION_METHODS = ("evaluate", "evaluation_loop", *WRAPPING_METHODS)
 clip_gradients: Callable[..., object] = TRANSFORMERS.method("_clip_grad_norm")
 gradient_norm: Callable[..., Any] = TRANSFORMERS.method("_get_grad_norm")
 wrap_model: Callable[..., Any] = TRANSFORMERS.method("_wrap_model")
-HAS_CLIPPING_METHODS = all(hasattr(Trainer, name) for name in CLIPPING_METHODS)
+TRAINER_CLIPS = all(hasattr(Trainer, name) for name in CLIPPING_METHODS)
 
 learning_rate: Callable[[Trainer], float] = TRANSFORMERS.method("_get_learning_rate", of=Trainer)
 save_checkpoint: Callable[..., None] = TRANSFORMERS.method("_save_checkpoint", of=Trainer)

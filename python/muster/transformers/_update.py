@@ -141,7 +141,7 @@ def clip_with_trainer(trainer: Trainer, model: nn.Module, scale: float) -> float
     if scale != 1:
         operators.scale_each(gradients, scale)
     limit = trainer.args.max_grad_norm or 0
-    if internals.HAS_CLIPPING_METHODS:
+    if internals.TRAINER_CLIPS:
         clipped = internals.clip_gradients(trainer, model) if limit > 0 else None
         norm = internals.gradient_norm(trainer, model, grad_norm=clipped)
     else:

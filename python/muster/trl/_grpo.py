@@ -4,6 +4,7 @@ import inspect
 import math
 import os
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import Any
 
 import trl
@@ -82,7 +83,7 @@ class GRPOTrainer(TrlMixin, trl.GRPOTrainer):
         args.generation_batch_size = batching.size
         args.steps_per_generation = batching.num_batches
         # Shards take whole groups of completions, and not the batches of one stock process each.
-        return GroupBatching(**vars(batching) | {"num_replicas": 1}, num_generations=args.num_generations)
+        return GroupBatching(**vars(replace(batching, num_replicas=1)), num_generations=args.num_generations)
 
     def _get_train_sampler(self, dataset: Any = None) -> Any:
         sampler = super()._get_train_sampler(dataset)

@@ -31,7 +31,7 @@ class OptionsTest(TransformersTest):
             def _maybe_log_save_evaluate(self):
                 pass
 
-        with self.assertRaisesRegex(ValueError, "overriding _maybe_log_save_evaluate, as Custom does"):
+        with self.assertRaisesRegex(ValueError, "replacing Custom._maybe_log_save_evaluate"):
             Custom()
         with self.assertRaisesRegex(ValueError, "TRL's RewardTrainer"):
             type("Tuner", (TrainerMixin, trl.RewardTrainer), {})()

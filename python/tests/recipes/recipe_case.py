@@ -26,6 +26,7 @@ _VARIABLES = {
     "AXOLOTL_DO_NOT_TRACK": "1",
     "DO_NOT_TRACK": "1",
     "GLOO_SOCKET_IFNAME": "lo",
+    "NUMBA_DISABLE_JIT": "1",
     "TOKENIZERS_PARALLELISM": "false",
 }
 

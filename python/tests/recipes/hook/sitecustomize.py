@@ -1,5 +1,6 @@
-"""Injects failures into a tool whose code the tests do not change, and lets Accelerate use FSDP on CPUs."""
+"""Injects failures into a tool whose code the tests do not change, and lets it run several processes on CPUs."""
 
+import gc
 import os
 import runpy
 from pathlib import Path
@@ -23,10 +24,24 @@ def add_kill_points(module):
     module.DefaultFlowCallback.on_train_end = on_train_end
 
 
+def keep_model_on_cpu(module):
+    normalize = module.normalize_config
+
+    def normalize_config(config):
+        normalize(config)
+        config.device_map = None
+        # Axolotl collects garbage very often, which takes most of a short run.
+        gc.freeze()
+
+    module.normalize_config = normalize_config
+
+
 def enable_fsdp(_):
     runpy.run_path(_ROOT / "python/tests/groups/cpu_fsdp.py")["enable_fsdp_on_cpus"]()
 
 
 when_imported("transformers.trainer_callback", add_kill_points)
+when_imported("axolotl.utils.environment", lambda module: vars(module).update(check_cuda_p2p_support=lambda: True))
+when_imported("axolotl.utils.config", keep_model_on_cpu)
 if "CPU_FSDP" in os.environ:
     when_imported("accelerate", enable_fsdp)

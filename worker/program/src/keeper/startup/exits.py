@@ -38,6 +38,12 @@ def has_training_ancestor() -> bool:
     return _TRAINING_VARIABLE in os.environ
 
 
+def is_launcher() -> bool:
+    """Returns whether another process has started as the training one."""
+    link = os.path.join(_FOLDER, "starting")
+    return os.path.islink(link) and os.readlink(link) != _paths.get(os.getpid())
+
+
 def record_as(role: str) -> None:
     """Makes this process the ``"training"`` one, or a ``"starting"`` one, which counts until a process trains."""
     pid = os.getpid()

@@ -6,6 +6,7 @@
 import os
 import sys
 
+from . import exits
 from .imports import when_imported
 
 TYPE_CHECKING = False
@@ -24,6 +25,20 @@ def install() -> None:
     when_imported("torch.distributed.launcher.api", lambda module: vars(module).update(launch_agent=_launch_once))
     when_imported("accelerate.utils.launch", _keep_placement)
     when_imported("axolotl.cli.cloud", lambda module: vars(module).update(do_cli_train=_refuse_cloud))
+    _hide_launcher_errors()
+
+
+def _hide_launcher_errors() -> None:
+    """Keeps a launcher's traceback from following that of its child, and from being reported as the job's error."""
+    show = sys.excepthook
+
+    def show_own_error(kind: "Any", error: "Any", traceback: "Any") -> None:
+        if kind.__name__ == "CalledProcessError" and exits.is_launcher():
+            print(error, file=sys.stderr)
+        else:
+            show(kind, error, traceback)
+
+    sys.excepthook = show_own_error
 
 
 def _launch_once(config: "Any", entrypoint: "Any", args: "list[Any]", *_: object, **__: object) -> "dict[int, Any]":
