@@ -45,3 +45,16 @@ class ClippingTest(unittest.TestCase):
             self.assertEqual(run.clip_grad_norm_(model.weight, 1), 5)
             torch.testing.assert_close(model.weight.grad, torch.tensor([[0.6, 0.8]]))
             optimizer.step()
+
+    def test_gradient_may_be_clipped_by_assigning_its_data(self):
+        model = torch.nn.Linear(1, 1, bias=False)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        run = muster.Run(model, optimizer, shards=2)
+        gradients = []
+        for step in run.steps(count=3):
+            for shard in step:
+                model(torch.tensor([run.step + 2.0 * shard])).mean().backward()
+            gradients.append(model.weight.grad.item())
+            model.weight.grad.data = model.weight.grad.data.clamp(max=0.5)
+            optimizer.step()
+        self.assertEqual(gradients, [1, 2, 3])

@@ -39,6 +39,11 @@ class AxolotlProfile(Profile):
         # A program may construct the trainer without a recipe.
         if getattr(trainer.args, "balance_labels", False):
             yield "balance_labels"
+        # These normalize their losses over all batches of a step in their own way.
+        if any(
+            base.__module__.startswith("axolotl.") and "diffusion" in base.__module__ for base in type(trainer).__mro__
+        ):
+            yield "diffusion training"
 
     def can_skip(self, replacement: Replacement) -> bool:
         return replacement.name in internals.AXOLOTL_SKIPPED_METHODS.get(replacement.module or "", ())
@@ -97,6 +102,12 @@ def _checking_options(original: Callable[..., Any]) -> Callable[..., Any]:
 def _option_problems(config: Any) -> Iterator[str]:
     yield from (name for name in _UNSUPPORTED_OPTIONS if config.get(name))
     yield from (name for name in _PARALLELISM_OPTIONS if int(config.get(name) or 1) > 1)
+    for name, option in (("dp_shard_size", "--group-size"), ("dp_replicate_size", "--shards")):
+        if int(config.get(name) or 1) > 1:
+            yield f"{name} (`muster run {option}` has that role)"
+    # A restarted rank would lose its moving average of the gradients.
+    if any("grokfast" in plugin for plugin in config.plugins or ()):
+        yield "the Grokfast plugin"
     # Each rank would look for the trigger file by itself.
     if (config.dynamic_checkpoint or {}).get("enabled"):
         yield "dynamic_checkpoint"

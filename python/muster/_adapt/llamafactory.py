@@ -30,6 +30,9 @@ class LlamaFactoryProfile(Profile):
     def is_tracker(self, callback: object) -> bool:
         return type(callback).__module__.startswith("llamafactory.") and type(callback).__name__ in _TRACKERS
 
+    def edits_checkpoints(self, trainer: Any) -> bool:
+        return trainer.finetuning_args.stage == "rm"
+
     def settings(self, trainer: Any) -> dict[str, Any]:
         numbers = numeric_settings(vars(trainer.finetuning_args))
         return {name: value for name, value in numbers.items() if name not in _REPORTING_OPTIONS}

@@ -6,11 +6,15 @@ imported on first use, since it imports the modules that this one patches.
 
 import sys
 from collections.abc import Callable
+from contextvars import ContextVar
 from functools import wraps
 from typing import Any
 
 from muster._adapt._internals import wrap_on_import
 from muster._host.launcher import adapted_replicas
+
+# A loss that is multiplied by `world_size` makes up for a count over the process group, so it needs that group's size.
+IS_IN_BATCH = ContextVar("is_in_batch", default=False)
 
 
 def install() -> None:
@@ -42,7 +46,7 @@ def _loading_adapter(original: Callable[[Any], None]) -> Callable[[Any], None]:
 
 def _counting_all_replicas(original: property) -> property:
     """Report the processes whose global batch the job has, from which scripts and model cards derive its size."""
-    return property(lambda args: original.__get__(args) * (adapted_replicas() or 1))
+    return property(lambda args: original.__get__(args) * (1 if IS_IN_BATCH.get() else adapted_replicas() or 1))
 
 
 def _constructing_adapted_class(original: Callable[[type], object]) -> object:

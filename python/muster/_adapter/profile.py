@@ -25,6 +25,10 @@ class Profile:
         """Return whether a log key describes one process, such as its memory."""
         return False
 
+    def edits_checkpoints(self, trainer: Any) -> bool:
+        """Return whether ``on_save`` converts a checkpoint's files, which works only once."""
+        return False
+
     def settings(self, trainer: Any) -> dict[str, Any]:
         """Return the tool's settings that affect the results."""
         return {}

@@ -13,7 +13,7 @@ from muster._host.launcher import adapted_replicas
 def reject(name: str | None, adapter: str = "muster.transformers") -> None:
     """Raise an error for an unsupported feature, unless ``name`` is None."""
     if name:
-        _raise(name, adapter, remedy="turn it off" if adapted_replicas() else "remove it")
+        _raise(name, adapter, remedy="change that setting" if adapted_replicas() else "remove it")
 
 
 def reject_deepspeed(config: object, name: str = "deepspeed") -> NoReturn:

@@ -15,6 +15,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
+from muster._host.launcher import adapted_replicas
 from muster._internals import pytorch
 from muster._reduction.gradient_area import Area, GradientArea
 from muster._results import Results
@@ -58,9 +59,11 @@ class NotFinite:
 
     def to_error(self, step: int) -> FloatingPointError:
         """Return the error that stops a run at ``step``."""
+        last_resort = 'pass your GradScaler to muster.Run, or skip such updates with muster.Run(..., not_finite="skip")'
+        if adapted_replicas():
+            last_resort = "or skip such updates with --set train.not_finite=skip"
         return FloatingPointError(
-            f"step {step + 1} was not applied: {self.cause()}; lower the learning rate, fix the data, pass your"
-            ' GradScaler to muster.Run, or skip such updates with muster.Run(..., not_finite="skip")'
+            f"step {step + 1} was not applied: {self.cause()}; lower the learning rate, fix the data, {last_resort}"
         )
 
 
@@ -212,7 +215,8 @@ class Gradients:
             if is_skipped or index in unused:
                 parameter.grad = None
             else:
-                set_gradient(parameter, view.to(parameter.device))
+                # Assigning to `grad.data` must not point the view itself away from the area.
+                set_gradient(parameter, view.detach().to(parameter.device))
 
     def skips_update(self) -> bool:
         """Return whether this step's gradient is withheld from the optimizers."""

@@ -114,7 +114,9 @@ class Findings:
 
 def _is_installed(cls: type) -> bool:
     """Return whether a class is from a library, which the user cannot be asked to edit."""
-    return "-packages/" in (getattr(sys.modules.get(cls.__module__), "__file__", None) or "")
+    file = getattr(sys.modules.get(cls.__module__), "__file__", None) or ""
+    # The tools are often installed in editable mode.
+    return "-packages/" in file or cls.__module__.startswith(("axolotl.", "llamafactory."))
 
 
 def _abbreviate(names: list[str]) -> list[str]:

@@ -58,7 +58,7 @@ class Checkpoints:
         if is_first():
             remove_abandoned(self._folder, _STAGING_PREFIX)
         if self._progress.counters.saved_step == trainer.state.global_step:
-            if not self._agree(self._is_written()):
+            if trainer._profile.edits_checkpoints(trainer) or not self._agree(self._is_written()):
                 self._write()
             elif is_first():
                 self._rotate()

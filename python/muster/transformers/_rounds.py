@@ -24,7 +24,7 @@ def group_loader(prepared: Any, group_size: int) -> DataLoader[Any]:
     loader = plain_loader(prepared)
     if isinstance(loader.dataset, IterableDataset):
         if not isinstance(prepared, DataLoaderDispatcher) or not loader.batch_size:
-            reject_in_group("an IterableDataset without dispatch_batches and a batch size")
+            reject_in_group("an IterableDataset without dispatch_batches (in accelerator_config) and a batch size")
         return loader
     if group_size == 1:
         return loader

@@ -78,7 +78,7 @@ class GRPOTrainer(TrlMixin, trl.GRPOTrainer):
         if batching.size % args.num_generations:
             raise ValueError(
                 f"the global batch size ({batching.size}) must be a multiple of num_generations"
-                f" ({args.num_generations}); change global_batch_size or gradient_accumulation_steps"
+                f" ({args.num_generations}); change it, for example through gradient_accumulation_steps"
             )
         args.generation_batch_size = batching.size
         args.steps_per_generation = batching.num_batches

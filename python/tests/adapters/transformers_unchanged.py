@@ -22,8 +22,9 @@ class Subclass(transformers.Trainer):
     def train(self):
         return super().train(resume_from_checkpoint=self.resume)
 
-    def compute_loss(self, *args, **kwargs):
-        return self.factor * super().compute_loss(*args, **kwargs)
+    def compute_loss(self, model, inputs, num_items_in_batch):
+        loss = self.factor * model(**inputs, num_items_in_batch=num_items_in_batch).loss
+        return loss * self.args.world_size if self.args.average_tokens_across_devices else loss
 
 
 class SummedMeans(Subclass):

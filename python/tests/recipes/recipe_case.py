@@ -22,7 +22,6 @@ MEASUREMENTS = re.compile("runtime|_per_sec|memory|_time|flos")
 PROCESS_FILES = re.compile(r"rng_state|muster_state\.bin|\.muster-job")
 
 _VARIABLES = {
-    "ACCELERATE_USE_CPU": "true",
     "AXOLOTL_DO_NOT_TRACK": "1",
     "DO_NOT_TRACK": "1",
     "GLOO_SOCKET_IFNAME": "lo",
@@ -81,8 +80,8 @@ class RecipeTest(unittest.TestCase):
         }
         streams = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
         result = subprocess.run(command, cwd=folder, env=environment, text=True, timeout=TIMEOUT_S, **streams)
-        self.assertEqual(result.returncode, code, result.stdout[-6000:])
-        self.assertEqual(len(os.listdir(markers)), len(kills), result.stdout[-6000:])
+        self.assertEqual(result.returncode, code, result.stdout[-5000:])
+        self.assertEqual(len(os.listdir(markers)), len(kills), result.stdout[-5000:])
         return result.stdout
 
     def run_stock(self, recipe, processes, **variables):

@@ -60,6 +60,18 @@ class LlamaFactoryTest(RecipeTest):
     def test_dpo_with_a_reference_model(self):
         self.assert_matches_stock(DPO | {"finetuning_type": "full"}, processes=1)
 
+    def test_pretraining(self):
+        self.assert_matches_stock(SFT | {"stage": "pt", "cutoff_len": 32})
+
+    def test_reward_model_survives_a_kill_after_a_checkpoint(self):
+        recipe = DPO | {"stage": "rm"}
+        expected = self.assert_matches_stock(recipe)
+        folder = self.project(recipe)
+        self.adapt(folder, "--shards=2", kills=[kill("step", 4)])
+        self.assert_matches(folder, expected, tolerance=0)
+        head = "out/checkpoint-4/value_head.safetensors"
+        self.assertEqual((folder / head).read_bytes(), (expected / head).read_bytes())
+
     def test_own_torchrun_and_log_survive_failures(self):
         recipe = SFT | {"lora_dropout": 0.1, "overwrite_output_dir": True}
         expected = self.run_undisturbed(recipe, "--shards=2")

@@ -36,10 +36,15 @@ def keep_model_on_cpu(module):
     module.normalize_config = normalize_config
 
 
-def enable_fsdp(_):
+def enable_fsdp(accelerate):
     runpy.run_path(_ROOT / "python/tests/groups/cpu_fsdp.py")["enable_fsdp_on_cpus"]()
+    # Axolotl always asks for a mesh of GPUs.
+    build = accelerate.ParallelismConfig.build_device_mesh
+    accelerate.ParallelismConfig.build_device_mesh = lambda config, device_type: build(config, "cpu")
 
 
+# `accelerate launch` resets this variable.
+os.environ["ACCELERATE_USE_CPU"] = "true"
 when_imported("transformers.trainer_callback", add_kill_points)
 when_imported("axolotl.utils.environment", lambda module: vars(module).update(check_cuda_p2p_support=lambda: True))
 when_imported("axolotl.utils.config", keep_model_on_cpu)
