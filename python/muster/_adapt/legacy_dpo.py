@@ -8,10 +8,10 @@ from transformers.trainer_utils import TrainOutput
 from muster._adapter.refusals import reject
 from muster._adapter.run import AdapterRun
 from muster.transformers import TrainerMixin, _trl
-from muster.transformers._loop import Loop
+from muster.transformers._loop import BatchMetricsLoop
 
 
-class _LegacyDpoLoop(Loop):
+class _LegacyDpoLoop(BatchMetricsLoop):
     def _create_run(self, *parts: Any, **options: Any) -> AdapterRun:
         run = super()._create_run(*parts, **options)
         if (reference := self._trainer.ref_model) is not None:

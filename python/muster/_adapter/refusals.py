@@ -57,9 +57,12 @@ def _fsdp_settings(reshards: bool) -> str:
     """Return the settings in the syntax of the program's tool."""
     option = f"reshard_after_forward: {str(reshards).lower()}"
     if "axolotl" in sys.modules:
-        settings = f"`fsdp_version: 2`, `fsdp_config: {{{option}, auto_wrap_policy: TRANSFORMER_BASED_WRAP}}`"
+        others = "auto_wrap_policy: TRANSFORMER_BASED_WRAP, state_dict_type: FULL_STATE_DICT"
+        settings = f"`fsdp_version: 2`, `fsdp_config: {{{option}, {others}}}`"
     elif "llamafactory" in sys.modules:
-        settings = f"`fsdp: full_shard auto_wrap`, `fsdp_config: {{version: 2, {option}}}`"
+        # Without this, its version of Transformers saves no final model.
+        variable = "the variable FSDP_STATE_DICT_TYPE=FULL_STATE_DICT"
+        settings = f"`fsdp: full_shard auto_wrap`, `fsdp_config: {{version: 2, {option}}}`, {variable}"
     else:
         settings = f'fsdp=True, fsdp_config={{"version": 2, "reshard_after_forward": {reshards}}}'
     return f"FSDP2 ({settings}, and `muster run --group-size K` for K GPUs)"

@@ -364,5 +364,22 @@ class Loop:
             )
 
 
+class BatchMetricsLoop(Loop):
+    """The loop of a trainer that logs the means of its own metrics over the batches."""
+
+    def _backward(self, step: Step, batch: Batch) -> None:
+        metrics = self._compute_gradient(step, batch)
+        if not self._is_split(step):
+            step.gather(batch_metrics=[metrics])
+
+    def _count_metrics(self, step: Step) -> None:
+        """Give each batch that has a metric the same weight in the next log entry, as TRL does."""
+        batches = step.gathered.get("batch_metrics", [])
+        names = {name for metrics in batches for name in metrics}
+        self._progress.counters.add({name: mean for name, mean in self._run.means.items() if name not in names})
+        for metrics in batches:
+            self._progress.counters.add(metrics)
+
+
 def _needs_metric(scheduler: object) -> bool:
     return isinstance(scheduler, ReduceLROnPlateau) or type(scheduler).__name__ == "GreedyLR"

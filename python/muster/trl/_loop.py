@@ -10,10 +10,9 @@ from muster._adapter.run import AdapterRun
 from muster._host.console import print_line
 from muster._loop.step import Step
 from muster._scan.exclusions import declare_local
-from muster._types import Batch
 from muster.transformers import _trl
 from muster.transformers._checkpoints import Checkpoints
-from muster.transformers._loop import Loop
+from muster.transformers._loop import BatchMetricsLoop
 from muster.transformers._setup import Setup
 from muster.trl._reference import ReferenceCheckpoints, has_changing_reference
 
@@ -24,7 +23,7 @@ if TYPE_CHECKING:
 _IGNORED_FIELDS = re.compile(r"^(log_|vllm_|trust_)|_(kwargs|path|num_proc|offloading|to_print)$")
 
 
-class TrlLoop(Loop):
+class TrlLoop(BatchMetricsLoop):
     """One call of ``train`` on one of TRL's trainers."""
 
     _checkpoints_type: type[Checkpoints] = ReferenceCheckpoints
@@ -56,19 +55,6 @@ class TrlLoop(Loop):
         names -= {field.name for field in fields(TrainingArguments)}
         own = {name: getattr(self._args, name) for name in sorted(names) if not _IGNORED_FIELDS.search(name)}
         return {**super()._settings(), **own}
-
-    def _backward(self, step: Step, batch: Batch) -> None:
-        metrics = self._compute_gradient(step, batch)
-        if not self._is_split(step):
-            step.gather(batch_metrics=[metrics])
-
-    def _count_metrics(self, step: Step) -> None:
-        """Give each batch that has a metric the same weight in the next log entry, as TRL does."""
-        batches = step.gathered.get("batch_metrics", [])
-        names = {name for metrics in batches for name in metrics}
-        self._progress.counters.add({name: mean for name, mean in self._run.means.items() if name not in names})
-        for metrics in batches:
-            self._progress.counters.add(metrics)
 
     def _print_batch_size(self, step: Step) -> None:
         super()._print_batch_size(step)

@@ -21,6 +21,8 @@ def write_model(folder):
     sizes = {"hidden_size": 32, "intermediate_size": 64, "num_hidden_layers": 2, "num_attention_heads": 2}
     torch.manual_seed(0)
     config = LlamaConfig(vocab_size=len(tokens), pad_token_id=0, initializer_range=0.1, **sizes)
+    # The value head of a reward model has dropout by default.
+    config.summary_dropout_prob = 0.0
     LlamaForCausalLM(config).save_pretrained(folder)
 
 

@@ -83,13 +83,15 @@ class LlamaFactoryTest(RecipeTest):
 
     def test_fsdp2(self):
         settings = {"fsdp": "full_shard auto_wrap", "fsdp_config": {"version": 2, "reshard_after_forward": True}}
-        self.assert_fsdp_matches_stock(SFT | {"finetuning_type": "full"} | settings)
+        self.assert_fsdp_matches_stock(
+            SFT | {"finetuning_type": "full"} | settings, FSDP_STATE_DICT_TYPE="FULL_STATE_DICT"
+        )
 
     def test_check_passes_and_leaves_the_output_folder_unchanged(self):
         folder = self.run_undisturbed(SFT | {"lora_dropout": 0.1})
         before = contents(folder)
         output = self.execute(folder, [MUSTER, "check", "--adapt", "--", *self.command, "tune.yaml"])
-        self.assertEqual(output.count("skipped"), 1, output)
+        self.assertNotIn("skipped", output)
         self.assertEqual(contents(folder), before)
 
     def test_unsupported_options_are_named(self):

@@ -63,6 +63,10 @@ pub(super) async fn run_all(
     };
     scenarios.ranks(num_replicas).await?;
     scenarios.interrupt(&interruptions).await?;
+    if let Shards::Adapted(_) = scenarios.runner.shards {
+        // No batch is split, and one shard would have another global batch.
+        return Ok(());
+    }
     let verdict = scenarios.one_shard().await?;
     report.add(Scenario::OneShard, "with one shard".to_owned(), verdict);
     Ok(())
@@ -220,9 +224,6 @@ impl Scenarios<'_> {
     }
 
     async fn one_shard(&mut self) -> Result<Verdict, Abort> {
-        if let Shards::Adapted(_) = self.runner.shards {
-            return Ok(Verdict::skipped("with --adapt, no batch is split"));
-        }
         if self.program.num_shards == 1 {
             return Ok(Verdict::skipped("the program already has one shard"));
         }
