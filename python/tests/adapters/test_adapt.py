@@ -13,6 +13,7 @@ import transformers
 from launcher import MUSTER
 from script_runner import TIMEOUT_S
 from transformers_case import RUNNER, TransformersTest
+from warm_python import warm_python
 
 SCRIPT = Path(__file__).with_name("transformers_unchanged.py")
 HINT = "note: with `muster run --adapt`"
@@ -106,6 +107,20 @@ class RanksTest(AdaptTest):
         self.assertIn("using only 2 of the 3 ranks", self.output)
         torch.testing.assert_close(actual, expected, atol=0, rtol=0)
 
+    def test_submitted_job_keeps_the_batch_of_its_first_submission(self):
+        expected = self.train("--adapt", "--shards=2", lr_scheduler_type="constant")
+        folder = self.folder()
+        place = {"cwd": folder, "env": os.environ | {"MUSTER_STATE": str(self.folder())}, "stdout": subprocess.PIPE}
+        cluster = self.enterContext(subprocess.Popen([MUSTER, "up", "--workers=2", "--port=0", "--json"], **place))
+        self.addCleanup(cluster.terminate)
+        self.assertIn(b"coordinator", cluster.stdout.readline())
+        for ranks, epochs in ((2, 1), (1, 2)):
+            settings = json.dumps({"num_train_epochs": epochs, "lr_scheduler_type": "constant"})
+            program = [warm_python("transformers_preload"), SCRIPT, settings]
+            for arguments in (["submit", "--adapt", f"--nproc={ranks}", "--name=job", "--", *program], ["wait", "job"]):
+                subprocess.run([MUSTER, *arguments], check=True, timeout=TIMEOUT_S, **place)
+        torch.testing.assert_close(torch.load(folder / "result"), expected, atol=0, rtol=0)
+
     @pytest.mark.full
     def test_launchers_start_one_process_and_later_commands_find_the_model(self):
         expected = self.train("--adapt", "--shards=2")
@@ -138,6 +153,12 @@ class ErrorTest(AdaptTest):
     def test_launcher_with_several_nodes_is_refused(self):
         command = [sys.executable, "-m", "torch.distributed.run", "--nnodes=2", SCRIPT]
         self.assert_command_fails("a launcher with 2 nodes", *command)
+
+    def test_error_of_a_child_is_not_hidden_by_its_launcher(self):
+        child = [warm_python("transformers_preload"), "-c", "import transformers; 1 / 0"]
+        launcher = f"import subprocess; subprocess.check_call({child})"
+        self.assert_command_fails("ZeroDivisionError", sys.executable, "-c", launcher)
+        self.assertNotIn("CalledProcessError", self.output)
 
     def test_missing_package_is_named(self):
         code = "import sys; sys.modules['muster'] = None; import transformers"
