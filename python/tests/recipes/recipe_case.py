@@ -109,11 +109,11 @@ class RecipeTest(unittest.TestCase):
             if not key[1].startswith(ignored):
                 self.assertAlmostEqual(values[key], value, delta=tolerance * (1 + abs(value)), msg=key)
 
-    def assert_matches_stock(self, recipe, processes=2):
+    def assert_matches_stock(self, recipe, processes=2, pooled=()):
         """Compare one rank with the stock tool on several processes, and return the adapted run's folder."""
         adapted = self.run_undisturbed(recipe, f"--shards={processes}")
         # Muster evaluates as one stock process does. Several would pad their batches, and pool their labels.
-        ignored = "eval_" if processes > 1 else ()
+        ignored = ("eval_", *pooled) if processes > 1 else ()
         self.assert_matches(adapted, self.run_stock(recipe, processes), TOLERANCE, ignored)
         return adapted
 

@@ -53,7 +53,10 @@ class AxolotlTest(RecipeTest):
         self.assert_survives(recipe, self.run_undisturbed(recipe, "--shards=2"))
 
     def test_dpo(self):
-        self.assert_survives(DPO, self.assert_matches_stock(DPO))
+        self.assert_matches_stock(DPO, processes=1)
+        # On several processes, TRL pools the tokens of their batches for these metrics.
+        pooled = ("entropy", "logits/", "mean_token_accuracy")
+        self.assert_survives(DPO, self.assert_matches_stock(DPO, pooled=pooled))
 
     def test_fsdp2(self):
         wrapping = {"auto_wrap_policy": "TRANSFORMER_BASED_WRAP", "state_dict_type": "FULL_STATE_DICT"}
