@@ -100,6 +100,8 @@ def _checking_options(original: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _option_problems(config: Any) -> Iterator[str]:
+    if config.rl and config.rl not in ("dpo", "ipo"):
+        yield f"rl: {config.rl} (only dpo and ipo)"
     yield from (name for name in _UNSUPPORTED_OPTIONS if config.get(name))
     yield from (name for name in _PARALLELISM_OPTIONS if int(config.get(name) or 1) > 1)
     for name, option in (("dp_shard_size", "--group-size"), ("dp_replicate_size", "--shards")):

@@ -54,8 +54,8 @@ class AxolotlTest(RecipeTest):
 
     def test_dpo(self):
         self.assert_matches_stock(DPO, processes=1)
-        # On several processes, TRL pools the tokens of their batches for these metrics.
-        pooled = ("entropy", "logits/", "mean_token_accuracy")
+        # On several processes, TRL pools the tokens of their batches for these, and miscounts an epoch's last round.
+        pooled = ("entropy", "logits/", "mean_token_accuracy", "num_tokens")
         self.assert_survives(DPO, self.assert_matches_stock(DPO, pooled=pooled))
 
     def test_fsdp2(self):
