@@ -30,7 +30,8 @@ def _adapting(constructor: Callable[..., None], package: str) -> Callable[..., N
         else:
             kind: type = type(self)
             self.__class__ = _adapted_class(kind, adapter)
-            adapter._construct(self, partial(constructor, self), options)
+            with adapter._constructing(self, options) as adjusted:
+                constructor(self, **adjusted)
 
     return construct
 

@@ -59,7 +59,7 @@ class Training:
         # The checkpoint that the script has loaded before training.
         self.loaded: Path | None = None
         self._loaded_step: int | None = None
-        # The state's versions when `keep_own_state` was called. The script may go on to restore more by itself.
+        # The state's versions when `keep_own_state` was called. The script may then restore more by itself.
         self._kept_versions: object = None
         # The number of unfinished loops over other loaders that began in the epoch loop, before any backward pass.
         self._num_side_loops = 0

@@ -2,7 +2,8 @@
 
 import socket
 from abc import ABCMeta
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import partial, wraps
 from importlib import import_module
 from typing import Any
@@ -58,16 +59,15 @@ class Trainer(StockTrainer, metaclass=_TrainerType):
             reserve_bytes: The space for outputs and metric states that are collected during a training epoch. The
                 default is 16 MiB if the module or a callback has a list, a dict or a large metric.
         """
-        self._construct(super().__init__, kwargs, shards=shards, reserve_bytes=reserve_bytes)
+        with self._constructing(kwargs, shards=shards, reserve_bytes=reserve_bytes) as kwargs:
+            # `LightningCLI` follows this call in the source to find the other options.
+            super().__init__(**kwargs)
 
-    def _construct(
-        self,
-        stock_constructor: Callable[..., None],
-        kwargs: dict[str, Any],
-        shards: int | None = None,
-        reserve_bytes: int | None = None,
-    ) -> None:
-        """Initialize the trainer. ``--adapt`` calls this from within Lightning's constructor."""
+    @contextmanager
+    def _constructing(
+        self, kwargs: dict[str, Any], shards: int | None = None, reserve_bytes: int | None = None
+    ) -> Iterator[dict[str, Any]]:
+        """Enclose Lightning's constructor, and yield its arguments. ``--adapt`` uses this too."""
         # Lightning derives the PL_TRAINER_* variable names from the constructor's signature, which `**kwargs` hides.
         kwargs = {**vars(internals.options_from_environment(StockTrainer)), **kwargs}
         strategy_type = RankStrategy
@@ -78,7 +78,7 @@ class Trainer(StockTrainer, metaclass=_TrainerType):
                 strategy_type = AdaptedDdpStrategy
         self._fit_type, checkpoints_type = _place(kwargs)
         require_at_least(1, shards=shards)
-        stock_constructor(**kwargs)
+        yield kwargs
         self._shards = shards
         self._reserve_bytes = reserve_bytes
         self._deterministic = kwargs.get("deterministic") is not False

@@ -5,6 +5,7 @@ import sys
 
 import pytest
 import transformers
+from muster._adapter.profile import Profile
 from muster._checks.versions import warn_if_untested
 from muster.transformers import Trainer, TrainerMixin, _history
 from script_runner import TIMEOUT_S
@@ -50,7 +51,7 @@ class OptionsTest(TransformersTest):
     def test_long_history_keeps_its_latest_entries(self):
         entries = [{"step": step, "text": "x" * 100_000, "train_runtime": 1.0} for step in range(50)]
         with self.assertLogs("muster") as logs:
-            entries_kept = _history.PackedHistory().unpack(_history.PackedHistory().pack(entries))
+            entries_kept = _history.PackedHistory(Profile()).unpack(_history.PackedHistory(Profile()).pack(entries))
         self.assertIn("log_history exceeds 4 MiB", logs.output[0])
         self.assertEqual(entries_kept, [{"step": step, "text": "x" * 100_000} for step in range(30, 50)])
 

@@ -12,7 +12,15 @@ from muster.transformers import Trainer, _internals
 from transformers_case import TransformersTest
 
 # The stock loop uses these for its speed metrics and banner, for searches, and for tensor parallelism.
-BOOKKEEPING = {"num_examples", "get_total_train_batch_size", "_report_to_hp_search", "_has_mixed_mesh_grads"}
+BOOKKEEPING = {
+    "num_examples",
+    "get_total_train_batch_size",
+    "_report_to_hp_search",
+    "_has_mixed_mesh_grads",
+    "get_tp_size",
+}
+# Transformers 4 calls these even without a checkpoint, and the adapter only with one.
+LOADING = {"_load_optimizer_and_scheduler", "_load_scaler"}
 
 
 def clip_by_value(parameters, *_, **__):
@@ -96,7 +104,7 @@ class ReplacementTest(TransformersTest):
         skipped = called_methods(self.trainer(transformers.Trainer)) - called_methods(self.trainer())
         declared = {name for key, names in vars(_internals).items() if key.endswith("_METHODS") for name in names}
         self.assertIn("_maybe_log_save_evaluate", skipped)
-        self.assertEqual(skipped - declared - BOOKKEEPING, set())
+        self.assertEqual(skipped - declared - BOOKKEEPING - LOADING, set())
 
     def test_printer_cannot_change_the_best_metric(self):
         class Rounding(transformers.PrinterCallback):
