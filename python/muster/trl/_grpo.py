@@ -11,6 +11,7 @@ import trl
 
 from muster._adapter.overrides import overriding
 from muster._adapter.refusals import reject
+from muster._host.launcher import adapted_replicas
 from muster.transformers._batches import Batching
 from muster.trl import _internals as internals
 from muster.trl._grpo_data import EpochSampler, GroupBatching, sampling_by_prompt
@@ -76,9 +77,10 @@ class GRPOTrainer(TrlMixin, trl.GRPOTrainer):
         batching = super()._choose_batching(args)
         reject(next(_option_problems(args, batching), None), "muster.trl")
         if batching.size % args.num_generations:
+            option = "--shards" if adapted_replicas() else "global_batch_size"
             raise ValueError(
                 f"the global batch size ({batching.size}) must be a multiple of num_generations"
-                f" ({args.num_generations}); change it, for example through gradient_accumulation_steps"
+                f" ({args.num_generations}); change {option} or gradient_accumulation_steps"
             )
         args.generation_batch_size = batching.size
         args.steps_per_generation = batching.num_batches
