@@ -30,7 +30,8 @@ class TrackerTest(ReplayCase):
         """Return the folders of the MLflow runs, the ids of the W&B runs, and the folders of TensorBoard."""
         return (
             [path.parent for path in self.directory.glob("mlruns/*/*/metrics")],
-            {path.name.split("-")[-1] for path in self.directory.rglob("offline-run-*")},
+            # The name is offline-run-TIME-ID, followed by a number if the run starts twice in one second.
+            {path.name.split("-")[3] for path in self.directory.rglob("offline-run-*")},
             {path.parent for path in self.directory.rglob("events.out.tfevents.*")},
         )
 
