@@ -25,6 +25,7 @@ _UNSUPPORTED_OPTIONS = (
     # These change the model in a way that a restarted rank would miss.
     "lisa_n_layers",
     "relora",
+    # Each rank would start a Ray job of its own.
     "use_ray",
 )
 _PARALLELISM_OPTIONS = ("context_parallel_size", "expert_parallel_size", "tensor_parallel_size")

@@ -19,7 +19,7 @@ _LOG_FILE = "trainer_log.jsonl"
 _TRACKERS = ("LogCallback", "ModuleProfilerCallback", "ReporterCallback", "SwanLabCallbackExtension")
 _REPORTING_OPTIONS = ("compute_accuracy", "include_effective_tokens_per_second", "plot_loss", "use_swanlab")
 _STAGES = ("pt", "sft", "rm", "dpo")
-# The last one would save trained weights as the initial ones after a restart.
+# `pissa_convert` would save trained weights as the initial ones after a restart.
 _UNSUPPORTED_OPTIONS = ("use_apollo", "use_badam", "use_galore", "use_hyper_parallel", "use_mca", "pissa_convert")
 
 

@@ -13,7 +13,8 @@ from typing import Any
 from muster._adapt._internals import wrap_on_import
 from muster._host.launcher import adapted_replicas
 
-# A loss that is multiplied by `world_size` makes up for a count over the process group, so it needs that group's size.
+# Set during a training or prediction step. A loss may be multiplied by `world_size` to undo DDP's averaging, so there
+# `world_size` must be the real number of processes.
 IS_IN_BATCH = ContextVar("is_in_batch", default=False)
 
 

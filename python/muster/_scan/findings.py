@@ -1,7 +1,6 @@
 """The warning that names the attributes which a restarted process would not restore."""
 
 import re
-import sys
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 from types import FunctionType
@@ -10,6 +9,7 @@ from typing import NamedTuple
 from torch import nn
 
 from muster._host.launcher import adapted_replicas
+from muster._host.libraries import is_installed
 from muster._scan.exclusions import LOCAL_DECLARATION
 from muster._scan.owners import CONTENTS, Attribute
 from muster._scan.scanner import Scanner
@@ -54,7 +54,7 @@ class Findings:
         if self._is_reported(name) or name in self._pending or self._scanner.is_local(attribute):
             return
         finding = (name, problem.description, problem.remedy, self._declaration(attribute))
-        if adapted_replicas() and _is_installed(type(self._scanner.owners[attribute[0]].value)):
+        if adapted_replicas() and _is_from_library(type(self._scanner.owners[attribute[0]].value)):
             finding = (name, problem.description, _LIBRARY_REMEDY, "")
         self._pending[name] = finding
         self.unsent.append(finding)
@@ -112,11 +112,10 @@ class Findings:
         return f'{LOCAL_DECLARATION} = ["{key}"] in {type(owner.value).__name__}'
 
 
-def _is_installed(cls: type) -> bool:
+def _is_from_library(cls: type) -> bool:
     """Return whether a class is from a library, which the user cannot be asked to edit."""
-    file = getattr(sys.modules.get(cls.__module__), "__file__", None) or ""
     # The tools are often installed in editable mode.
-    return "-packages/" in file or cls.__module__.startswith(("axolotl.", "llamafactory."))
+    return is_installed(cls.__module__) or cls.__module__.startswith(("axolotl.", "llamafactory."))
 
 
 def _abbreviate(names: list[str]) -> list[str]:

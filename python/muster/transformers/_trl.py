@@ -40,7 +40,8 @@ def _take_stored_metrics(trainer: Trainer, mode: str) -> dict[str, float]:
     for name, entry in stored.items():
         if isinstance(entry, dict) and entry["reduction"] != "mean":
             reject(f"the metric {name} with the reduction {entry['reduction']!r}")
-        if values := entry["values"] if isinstance(entry, dict) else entry:
+        values = entry["values"] if isinstance(entry, dict) else entry
+        if values:
             means[name.removeprefix("eval_")] = fmean(map(float, values))
     stored.clear()
     return means
