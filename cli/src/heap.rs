@@ -1,5 +1,7 @@
 //! The global allocator, and the hooks through which a rank queries and releases memory.
 
+mod huge_pages;
+
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use muster_rank::{FreeMemory, Heap};
@@ -7,7 +9,7 @@ use muster_worker::devices::Inventory;
 use muster_worker::memory::Memory;
 
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: huge_pages::Allocator = huge_pages::Allocator;
 
 pub(crate) const HEAP: Heap = Heap {
     free_memory,

@@ -38,10 +38,9 @@ use spawn::{Request, Spawned, spawn};
 const MASK_EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A process's log and memory use are polled after a tenth of the time since either grew, within
-/// these limits.
-const MIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// this limit and a tenth of it.
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// A long heartbeat interval raises the maximum up to this. A local run has such an interval if
+/// A long heartbeat interval raises that limit up to this. A local run has such an interval if
 /// many workers share each CPU, where their polling would take time from the ranks.
 const MAX_RELAXED_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -285,7 +284,7 @@ impl Supervisor {
                         changed_at = now;
                     }
                     let interval = (now - changed_at) / 10;
-                    next_poll = now + interval.clamp(MIN_POLL_INTERVAL, max_interval);
+                    next_poll = now + interval.clamp(max_interval / 10, max_interval);
                 }
                 () = log.send_unsent(), if log.has_unsent() => {}
             }

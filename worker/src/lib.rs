@@ -80,6 +80,7 @@ pub use health_check::HealthCheck;
 pub use identity::unique_name;
 pub use masking::mask_output;
 pub use options::{Options, RunAs};
+pub use probe::share_probe;
 pub use run::run;
 pub use shutdown::{SHUTDOWN_SIGNAL, Shutdown};
 pub use state_folder::worker_state_folder;

@@ -56,6 +56,8 @@ pub struct Options {
     pub threads: Option<usize>,
     /// The executable that ranks run.
     pub program: PathBuf,
+    /// The result of [`share_probe`](crate::share_probe) for that executable, if there is one.
+    pub shared_probe: Option<String>,
     /// Whether the whole process tree exits when standard input closes. The ranks inherit standard
     /// input.
     pub exits_on_stdin_close: bool,

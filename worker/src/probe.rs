@@ -8,6 +8,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use muster_proto::v1;
+use serde::{Deserialize, Serialize};
 use tokio::process::Command;
 
 use crate::error::Error;
@@ -20,7 +21,7 @@ pub(crate) struct ProbeResult {
 }
 
 /// The library files that affect numerical results, as they were at the time of the probe.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Libraries {
     files: Vec<(PathBuf, Option<FileVersion>)>,
 }
@@ -58,8 +59,59 @@ pub(crate) fn invoked_name() -> OsString {
     invoked.unwrap_or_else(|| "muster".into())
 }
 
-/// Runs `<program> rank --probe` and parses its one line of JSON.
+/// The output of `rank --probe`.
+#[derive(Serialize, Deserialize)]
+struct Report {
+    build: String,
+    /// The hash of the results of a small fixed computation.
+    canary: String,
+    libc: String,
+    cpu: String,
+    #[serde(default)]
+    libraries: Vec<PathBuf>,
+}
+
+impl Report {
+    fn current_libraries(&self) -> Libraries {
+        Libraries::from_paths(self.libraries.iter().cloned())
+    }
+
+    fn into_result(self, libraries: Libraries) -> ProbeResult {
+        let class = v1::NumericsClass {
+            build: self.build,
+            canary: self.canary,
+            libc: self.libc,
+            cpu: self.cpu,
+            gpu: String::new(),
+        };
+        ProbeResult { class, libraries }
+    }
+}
+
+/// Probes the rank executable.
 pub(crate) async fn probe(program: &Path) -> Result<ProbeResult, Error> {
+    let report = run_probe(program).await?;
+    let libraries = report.current_libraries();
+    Ok(report.into_result(libraries))
+}
+
+/// Probes the rank executable once for all workers that will run it on this machine. Returns the
+/// value of their [`Options::shared_probe`](crate::Options::shared_probe). If the probe fails,
+/// that is `None`, and each worker reports the error of its own probe.
+pub async fn share_probe(program: &Path) -> Option<String> {
+    let report = run_probe(program).await.ok()?;
+    serde_json::to_string(&(&report, report.current_libraries())).ok()
+}
+
+/// Returns the result of [`share_probe`], unless a library has been replaced since.
+pub(crate) fn parse_shared(text: &str) -> Option<ProbeResult> {
+    let (report, libraries): (Report, Libraries) = serde_json::from_str(text).ok()?;
+    let is_current = libraries.replaced().is_none();
+    is_current.then(|| report.into_result(libraries))
+}
+
+/// Runs `<program> rank --probe` and parses its one line of JSON.
+async fn run_probe(program: &Path) -> Result<Report, Error> {
     let failed = |reason: String| Error::Probe {
         // Name the program as the user invoked it. The path that the worker executes
         // (`/proc/self/exe`) would be confusing in an error message.
@@ -75,27 +127,8 @@ pub(crate) async fn probe(program: &Path) -> Result<ProbeResult, Error> {
         let stderr = String::from_utf8_lossy(&output.stderr);
         return Err(failed(format!("{}: {}", output.status, stderr.trim())));
     }
-    let report: serde_json::Value = serde_json::from_slice(&output.stdout)
-        .map_err(|error| failed(format!("its output is not valid JSON: {error}")))?;
-    let field = |name: &str| {
-        let text = report.get(name).and_then(serde_json::Value::as_str);
-        text.map(str::to_owned)
-            .ok_or_else(|| failed(format!("its output is missing {name:?}")))
-    };
-    let class = v1::NumericsClass {
-        build: field("build")?,
-        // The hash of the results of a small fixed computation.
-        canary: field("canary")?,
-        libc: field("libc")?,
-        cpu: field("cpu")?,
-        gpu: String::new(),
-    };
-    let libraries = report["libraries"].as_array().into_iter().flatten();
-    let libraries = libraries.filter_map(|path| path.as_str().map(PathBuf::from));
-    Ok(ProbeResult {
-        class,
-        libraries: Libraries::from_paths(libraries),
-    })
+    serde_json::from_slice(&output.stdout)
+        .map_err(|error| failed(format!("its output is invalid: {error}")))
 }
 
 #[cfg(test)]
@@ -111,6 +144,18 @@ mod tests {
             error.starts_with(&format!("{invoked} rank --probe: ")),
             "{error}"
         );
+    }
+
+    #[test]
+    fn shared_probe_is_used_until_a_library_is_replaced() {
+        let library = tempfile::NamedTempFile::new().unwrap();
+        let report = serde_json::json!({"build": "b", "canary": "c", "libc": "l", "cpu": "x"});
+        let libraries = Libraries::from_paths([library.path().to_owned()].into_iter());
+        let shared = serde_json::to_string(&(report, libraries)).unwrap();
+        assert_eq!(parse_shared(&shared).unwrap().class.canary, "c");
+        let upgrade = tempfile::NamedTempFile::new().unwrap();
+        upgrade.persist(library.path()).unwrap();
+        assert!(parse_shared(&shared).is_none());
     }
 
     #[test]

@@ -21,7 +21,7 @@ use crate::limits::{self, Limiter};
 use crate::members::Members;
 use crate::memory::Memory;
 use crate::options::Options;
-use crate::probe::{ProbeResult, probe};
+use crate::probe::{ProbeResult, parse_shared, probe};
 use crate::process_handle::ProcessHandle;
 use crate::registry::{Entry, ProcessRegistry};
 use crate::shared_work;
@@ -57,7 +57,11 @@ pub(crate) async fn prepare(
     let (folder, identity, isolation) = open_state_folder(options).await?;
     shared_work::prepare(&isolation);
     let members = Members::load(options.join.clone(), folder.path());
-    let ProbeResult { class, libraries } = probe(&options.program).await?;
+    let shared_probe = options.shared_probe.as_deref().and_then(parse_shared);
+    let ProbeResult { class, libraries } = match shared_probe {
+        Some(result) => result,
+        None => probe(&options.program).await?,
+    };
     let offer = claim_gpus(options)?;
     let listening = listen_for_ranks().await;
     let (listener, listener_address) = listening.map_err(Error::io("cannot listen for ranks"))?;

@@ -117,9 +117,12 @@ impl Canary {
             .expect("invariant: every canary parameter has a gradient")
             .into_vec()
             .expect("invariant: a tensor on the host can be read");
+        // One long update is several times faster than one for each value.
+        let mut bytes = Vec::with_capacity(size_of_val(&values[..]));
         for value in values {
-            self.hasher.update(&value.to_bits().to_le_bytes());
+            bytes.extend_from_slice(&value.to_le_bytes());
         }
+        self.hasher.update(&bytes);
     }
 }
 

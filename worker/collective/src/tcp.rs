@@ -172,6 +172,7 @@ pub fn connect(
     let linked_addresses = topology.peers().iter().map(|rank| &peers[rank.0 as usize]);
     let connector = mesh::Connector {
         listener,
+        poll_interval: host.scale_interval(mesh::POLL_INTERVAL),
         num_local_peers: linked_addresses.filter(is_local).count(),
         linked_ranks: topology.peers(),
         membership,

@@ -170,9 +170,14 @@ fn remove_daemon_group(folder: &Path) {
 
 /// Removes the empty groups of daemons that were killed, except those for which `is_adopted` holds.
 pub(crate) fn remove_abandoned(is_adopted: impl Fn(&Path) -> bool) {
-    let own_groups =
-        [Controller::Memory, Controller::Cpu, Controller::None].map(Controller::own_group);
-    for (_, own) in own_groups.into_iter().flatten() {
+    // `Controller::own_group` lists the processes of a group, which takes long if there are many.
+    let has_daemon_groups = |controller: &Controller| {
+        own_group(controller.name())
+            .is_some_and(|(_, own)| children(&own).any(|child| daemon_of(&child).is_some()))
+    };
+    let controllers = [Controller::Memory, Controller::Cpu, Controller::None];
+    let controllers = controllers.into_iter().filter(has_daemon_groups);
+    for (_, own) in controllers.filter_map(Controller::own_group) {
         for parent in children(&own) {
             let has_exited =
                 |daemon: ProcessIdentity| ProcessIdentity::from_pid(daemon.pid) != Some(daemon);

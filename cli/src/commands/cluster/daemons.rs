@@ -114,6 +114,9 @@ pub(crate) struct Worker {
     /// Run as a child of `muster train` or `muster up`, and exit when standard input is closed
     #[arg(long, hide = true)]
     tree: bool,
+    /// File in which the parent has recorded this binary's numerics class
+    #[arg(long, value_name = "FILE", hide = true, requires = "tree")]
+    shared_probe: Option<PathBuf>,
 }
 
 fn parse_output_limit(text: &str) -> Result<u64, String> {
@@ -174,6 +177,9 @@ impl Worker {
             }),
             threads: self.threads.map(std::num::NonZero::get),
             program: CURRENT_EXE.into(),
+            shared_probe: self
+                .shared_probe
+                .and_then(|file| std::fs::read_to_string(file).ok()),
             exits_on_stdin_close: self.tree,
             orphan_timeout: Duration::from_millis(self.orphan_ms),
             machine,

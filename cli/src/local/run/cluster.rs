@@ -13,6 +13,7 @@ use crate::local::access::worker_token;
 use crate::local::output::WORKER_NAME_PREFIX;
 use crate::local::tasks::{ServedCheckpoints, WorkerSettings};
 use crate::local::{ChildSpec, CoordinatorGroup, Supervisor, addresses, worker_spec};
+use crate::startup::CURRENT_EXE;
 
 /// The timeout for requests to this run's coordinator. It is long because the coordinator may be
 /// restarting.
@@ -38,7 +39,9 @@ impl Run<'_> {
             None => Ipv4Addr::LOCALHOST.into(),
         };
         let group = self.coordinators(host);
-        let members = group.start(supervisor).await?;
+        let (members, probe_file) =
+            tokio::join!(group.start(supervisor), Box::pin(self.share_probe()));
+        let members = members?;
         let options = Options {
             timeout: COORDINATOR_TIMEOUT,
             advice: format!(
@@ -52,14 +55,23 @@ impl Run<'_> {
             Some(failure) = supervisor.failure_rx.recv() => return Err(failure),
         };
         let join = addresses(&members);
-        let workers = self.worker_specs(&join, &client).await?;
+        let workers = self.worker_specs(&join, &client, probe_file).await?;
         Ok((join, client, workers))
+    }
+
+    /// Finds this binary's numerics class once for all workers. Returns the file that has it.
+    async fn share_probe(&self) -> Option<String> {
+        let probe = muster_worker::share_probe(CURRENT_EXE.as_ref()).await?;
+        let file = self.folder.join("probe.json");
+        std::fs::write(&file, probe).ok()?;
+        Some(file.display().to_string())
     }
 
     async fn worker_specs(
         &self,
         join: &[String],
         client: &Client,
+        probe_file: Option<String>,
     ) -> Result<Vec<ChildSpec>, Failure> {
         let mut specs = Vec::new();
         let prefix = self
@@ -73,6 +85,9 @@ impl Run<'_> {
             let mut extra_arguments = vec!["--threads", &threads, "--gpus", gpus];
             if self.shares_gpus {
                 extra_arguments.push("--share-gpus");
+            }
+            if let Some(file) = &probe_file {
+                extra_arguments.extend(["--shared-probe", file]);
             }
             let name = format!("{prefix}{WORKER_NAME_PREFIX}{index}");
             let token = worker_token(client, &name).await?;

@@ -29,7 +29,7 @@ impl Host {
 
     /// Lengthens a polling interval in proportion to the ranks beyond 16 per CPU. Their wakeups
     /// would otherwise leave little time for anything else.
-    pub(super) fn scale_interval(self, interval: Duration) -> Duration {
+    pub(crate) fn scale_interval(self, interval: Duration) -> Duration {
         interval * self.num_ranks.div_ceil(16 * self.num_cpus).max(1) as u32
     }
 }

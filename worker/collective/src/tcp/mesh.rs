@@ -4,6 +4,7 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::io::ErrorKind;
 use std::net::SocketAddr;
+use std::os::fd::{AsFd, AsRawFd as _, RawFd};
 use std::time::{Duration, Instant};
 
 use muster_cluster::{RankId, Step};
@@ -25,7 +26,7 @@ use crate::membership::Membership;
 pub(crate) const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The delay before redialing a peer, and the maximum delay before a revocation is noticed.
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The number of pending handshakes allowed in addition to one per rank. Beyond that, the oldest
 /// connection is closed, preferably one that does not come from the address of a rank.
@@ -47,6 +48,8 @@ const MIN_STREAMS: usize = 4;
 #[derive(Debug)]
 pub(super) struct Connector<'a> {
     pub(super) listener: &'a Listener,
+    /// [`POLL_INTERVAL`], or longer if many ranks share each CPU.
+    pub(super) poll_interval: Duration,
     /// The number of peers on this host.
     pub(super) num_local_peers: usize,
     /// The ranks to connect to.
@@ -90,6 +93,28 @@ enum DialState {
     Connecting(Socket),
     AwaitingChallenge(Exchange),
     AwaitingReply(Exchange),
+}
+
+impl DialState {
+    /// Returns the event that the dial waits for, unless it waits for a deadline.
+    fn interest(&self) -> Option<PollFd<'_>> {
+        match self {
+            Self::Waiting { .. } => None,
+            Self::Connecting(stream) => Some(PollFd::new(stream, PollFlags::OUT)),
+            Self::AwaitingChallenge(exchange) | Self::AwaitingReply(exchange) => {
+                Some(PollFd::new(&exchange.socket, PollFlags::IN))
+            }
+        }
+    }
+}
+
+/// The sockets on which an event is pending. The others need no system call.
+struct ReadySockets(BTreeSet<RawFd>);
+
+impl ReadySockets {
+    fn contains(&self, socket: &impl AsFd) -> bool {
+        self.0.contains(&socket.as_fd().as_raw_fd())
+    }
 }
 
 impl Connector<'_> {
@@ -149,10 +174,10 @@ impl Connector<'_> {
                     waiting_for: missing,
                 });
             }
-            self.wait(&incoming, &dials)?;
-            self.accept(&mut incoming, counters);
-            self.read_hellos(&mut incoming, streams, counters);
-            dials.retain_mut(|dial| match self.advance(dial, counters) {
+            let ready = self.wait(&incoming, &dials)?;
+            self.read_hellos(&mut incoming, &ready, streams, counters);
+            self.accept(&mut incoming, &ready, counters);
+            dials.retain_mut(|dial| match self.advance(dial, &ready, counters) {
                 Some(stream) => {
                     let is_complete = store_stream(
                         &mut streams[Membership::index(dial.peer)],
@@ -192,7 +217,7 @@ impl Connector<'_> {
     /// rank does not count as unreachable, because its kernel accepts the connection.
     fn unreachable(&self, dials: &mut [Dial], elapsed: Duration) -> Vec<RankId> {
         // Cap the elapsed time, in case this thread itself was stalled.
-        let waited = elapsed.min(2 * POLL_INTERVAL);
+        let waited = elapsed.min(2 * self.poll_interval);
         for dial in &mut *dials {
             dial.unanswered = match dial.state {
                 DialState::Waiting { .. } | DialState::Connecting(_) => dial.unanswered + waited,
@@ -207,15 +232,17 @@ impl Connector<'_> {
             .collect()
     }
 
-    /// Waits until a socket is ready, for at most [`POLL_INTERVAL`].
-    fn wait(&self, incoming: &VecDeque<Incoming>, dials: &[Dial]) -> Result<(), Error> {
+    /// Waits until a socket is ready or a dial is due, for at most the poll interval.
+    fn wait(&self, incoming: &VecDeque<Incoming>, dials: &[Dial]) -> Result<ReadySockets, Error> {
         let is_due = |dial: &Dial| match dial.state {
             DialState::Waiting { deadline } => deadline <= Instant::now(),
             _ => false,
         };
-        if dials.iter().any(is_due) {
-            return Ok(());
-        }
+        let timeout = if dials.iter().any(is_due) {
+            Duration::ZERO
+        } else {
+            self.poll_interval
+        };
         let mut fds = vec![PollFd::new(&self.listener.socket, PollFlags::IN)];
         fds.extend(
             self.listener
@@ -228,24 +255,24 @@ impl Connector<'_> {
                 .iter()
                 .map(|s| PollFd::new(&s.exchange.socket, PollFlags::IN)),
         );
-        fds.extend(dials.iter().filter_map(|dial| match &dial.state {
-            DialState::Waiting { .. } => None,
-            DialState::Connecting(stream) => Some(PollFd::new(stream, PollFlags::OUT)),
-            DialState::AwaitingChallenge(exchange) | DialState::AwaitingReply(exchange) => {
-                Some(PollFd::new(&exchange.socket, PollFlags::IN))
+        fds.extend(dials.iter().filter_map(|dial| dial.state.interest()));
+        match poll(&mut fds, Timespec::try_from(timeout).ok().as_ref()) {
+            Ok(_) | Err(rustix::io::Errno::INTR) => {
+                let ready = fds.iter().filter(|fd| !fd.revents().is_empty());
+                Ok(ReadySockets(
+                    ready.map(|fd| fd.as_fd().as_raw_fd()).collect(),
+                ))
             }
-        }));
-        let tick = Timespec {
-            tv_sec: 0,
-            tv_nsec: i64::from(POLL_INTERVAL.subsec_nanos()),
-        };
-        match poll(&mut fds, Some(&tick)) {
-            Ok(_) | Err(rustix::io::Errno::INTR) => Ok(()),
             Err(error) => Err(Error::system("wait for connections")(error.into())),
         }
     }
 
-    fn accept(&self, incoming: &mut VecDeque<Incoming>, counters: &mut Counters) {
+    fn accept(
+        &self,
+        incoming: &mut VecDeque<Incoming>,
+        ready: &ReadySockets,
+        counters: &mut Counters,
+    ) {
         // An error means that the backlog is empty, that a connection closed before it was
         // accepted, or that file descriptors ran out. The next poll retries in any case.
         let Listener { socket, local, .. } = self.listener;
@@ -253,6 +280,7 @@ impl Connector<'_> {
             local
                 .iter()
                 .chain([socket])
+                .filter(|listener| ready.contains(listener))
                 .find_map(|listener| listener.accept().ok())
         };
         for (stream, from) in std::iter::from_fn(accept_one).take(MAX_ACCEPTED_AT_ONCE) {
@@ -284,10 +312,15 @@ impl Connector<'_> {
     fn read_hellos(
         &self,
         incoming: &mut VecDeque<Incoming>,
+        ready: &ReadySockets,
         streams: &mut [Option<Connection>],
         counters: &mut Counters,
     ) {
         for mut pending in std::mem::take(incoming) {
+            if !ready.contains(&pending.exchange.socket) && pending.deadline > Instant::now() {
+                incoming.push_back(pending);
+                continue;
+            }
             let reject_reason = match pending.exchange.read_handshake() {
                 Ok(None) if pending.deadline > Instant::now() => {
                     incoming.push_back(pending);
@@ -336,9 +369,21 @@ impl Connector<'_> {
     }
 
     /// Advances a dial by one step. Returns its stream once the peer has accepted this rank.
-    fn advance(&self, dial: &mut Dial, counters: &mut Counters) -> Option<Established> {
+    fn advance(
+        &self,
+        dial: &mut Dial,
+        ready: &ReadySockets,
+        counters: &mut Counters,
+    ) -> Option<Established> {
+        if dial
+            .state
+            .interest()
+            .is_some_and(|socket| !ready.contains(&socket))
+        {
+            return None;
+        }
         let retry = DialState::Waiting {
-            deadline: Instant::now() + POLL_INTERVAL,
+            deadline: Instant::now() + self.poll_interval,
         };
         let await_challenge = |stream, is_local| {
             Exchange::new(stream, is_local, self.credentials).map(DialState::AwaitingChallenge)
