@@ -39,6 +39,11 @@ impl Chunks {
         }
     }
 
+    /// Returns whether two ranks reduce a vector that is too short to be divided between them.
+    pub(crate) fn is_one_piece_for_two(&self) -> bool {
+        self.num_owners == 2 && self.num_elements <= BLOCK_ELEMENTS
+    }
+
     /// Returns the length of every stripe except the last.
     pub(crate) fn stripe_elements(&self) -> usize {
         PIECE_ELEMENTS * self.num_owners

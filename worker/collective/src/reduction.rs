@@ -14,6 +14,9 @@
 //!    results to its parent.
 //! 2. *All-gather:* the owner's total moves back down the same spanning tree.
 //!
+//! If two ranks reduce a single piece, both own it. They swap their sums and each adds them, which
+//! takes one transfer instead of two in sequence.
+//!
 //! Every element is summed along the canonical tree, so the result does not depend on the number of
 //! ranks, the topology or the shard assignment. The ranks also exchange opaque metadata. A rank
 //! finishes when it has every total and every rank's metadata, which implies that all other ranks

@@ -157,12 +157,18 @@ impl Values {
             add_to(sum, &left);
             right
         } else {
-            let pool = left.pool.as_ref().or(right.pool.as_ref());
-            let pool = pool.cloned().unwrap_or_default();
-            let mut sum = pool.take(left.len());
-            add_into(&mut sum, &left, &right);
-            Values::from_pool(sum, pool)
+            Self::add_in_order(&left, &right)
         }
+    }
+
+    /// Returns `left + right` in another vector. Unlike [`Self::add`], this gives the same bits on
+    /// every rank even for two NaNs, whose sum depends on the order of the operands.
+    pub(crate) fn add_in_order(left: &Values, right: &Values) -> Values {
+        let pool = left.pool.as_ref().or(right.pool.as_ref());
+        let pool = pool.cloned().unwrap_or_default();
+        let mut sum = pool.take(left.len());
+        add_into(&mut sum, left, right);
+        Values::from_pool(sum, pool)
     }
 
     /// Returns the values as a mutable slice if they are not shared.

@@ -21,6 +21,8 @@ use crate::values::Values;
 pub(super) struct Sums {
     topology: Arc<Topology>,
     chunks: Chunks,
+    /// The other rank, if the two swap their sums and both compute the total.
+    swap_peer: Option<RankId>,
     /// The plan for each slot (a piece's index within its stripe), if any piece has that slot.
     plans: Vec<Option<SlotPlan>>,
     /// The pieces by their index on the wire: `stripe * world size + slot`.
@@ -77,6 +79,20 @@ impl SlotPlan {
             outputs: cover(&route.branch),
         }
     }
+
+    /// Returns the plan of a rank that receives all sums as their ranks hold them.
+    fn for_swap(membership: Membership, operation: &Operation) -> Self {
+        let mut inputs = Vec::new();
+        for (rank, ranges) in membership.ranks().zip(operation.holdings.iter()) {
+            inputs.extend(ranges.iter().map(|range| (*range, rank)));
+        }
+        inputs.sort_unstable();
+        Self {
+            owner: membership.rank,
+            inputs,
+            outputs: vec![IndexRange::new(0, operation.num_shards)],
+        }
+    }
 }
 
 impl Sums {
@@ -85,8 +101,10 @@ impl Sums {
     pub(super) fn new(topology: &Arc<Topology>, operation: &Operation, vector: Vec<f32>) -> Self {
         let membership = topology.membership();
         let chunks = Chunks::new(vector.len(), topology);
+        let first_peer = membership.peers().next();
         let mut sums = Self {
             topology: Arc::clone(topology),
+            swap_peer: first_peer.filter(|_| chunks.is_one_piece_for_two()),
             plans: Vec::new(),
             pieces: Vec::new(),
             is_supplied: vec![false; chunks.num_stripes()],
@@ -110,8 +128,10 @@ impl Sums {
         }
         let mut num_inputs = 0;
         if !range.is_empty() {
-            let plan = self.plans[slot]
-                .get_or_insert_with(|| SlotPlan::new(topology, operation, topology.owner(slot)));
+            let plan = self.plans[slot].get_or_insert_with(|| match self.swap_peer {
+                Some(_) => SlotPlan::for_swap(topology.membership(), operation),
+                None => SlotPlan::new(topology, operation, topology.owner(slot)),
+            });
             let sources = plan.inputs.iter().map(|(_, source)| *source);
             let senders = sources.filter(|source| *source != topology.membership().rank);
             for sender in senders.chain(topology.route(plan.owner).parent) {
@@ -174,6 +194,14 @@ impl Sums {
             let range = self.pieces[index].range.clone();
             for (subtree, values) in sums.iter().filter(|_| !range.is_empty()) {
                 let values = values.subrange(range.start - start..range.end - start);
+                if let Some(peer) = self.swap_peer {
+                    let body = Body::PartialSum {
+                        piece: wire_index(index),
+                        subtree: *subtree,
+                        values: values.clone(),
+                    };
+                    outgoing.push((peer, body));
+                }
                 self.store(index, (*subtree, membership.rank), values, outgoing)
                     .expect("the sums were checked to match this rank's holdings");
             }
@@ -265,8 +293,12 @@ impl Sums {
             let position = plan.inputs.binary_search_by_key(&node, |input| input.0);
             inputs[position.ok()?].take()
         };
+        let mut add = |left, right| match self.swap_peer {
+            Some(_) => Values::add_in_order(&left, &right),
+            None => Values::add(left, right),
+        };
         let mut sum = |subtree| {
-            tree::fold(subtree, &mut leaf, &mut Values::add).expect("the inputs cover the outputs")
+            tree::fold(subtree, &mut leaf, &mut add).expect("the inputs cover the outputs")
         };
         let Some(parent) = self.topology.route(plan.owner).parent else {
             let total = sum(plan.outputs[0]);
@@ -288,6 +320,9 @@ impl Sums {
         piece.has_total = true;
         self.vector[piece.range.clone()].copy_from_slice(total);
         self.num_missing_totals -= 1;
+        if self.swap_peer.is_some() {
+            return;
+        }
         for child in &self.topology.route(self.plan(index).owner).children {
             let body = Body::TotalSum {
                 piece: wire_index(index),

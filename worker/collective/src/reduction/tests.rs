@@ -182,6 +182,26 @@ proptest! {
 }
 
 #[test]
+fn two_ranks_reduce_one_piece_with_a_single_swap() {
+    for seed in 1..100 {
+        let holdings = scattered(7, 2, chooser(seed));
+        assert_reduced(&run(machines(&holdings, 7, 1024), chooser(seed)), 7, 1024);
+    }
+    for (from, to) in [(0, 1), (1, 0)] {
+        let mut machines = machines(&contiguous(2, 2), 2, 1024);
+        let mut outputs = Vec::new();
+        machines[from].handle(Input::Start, &mut outputs);
+        for output in outputs {
+            if let Output::Send { frame, .. } = output {
+                let from = frame.from;
+                assert_eq!(outcome(&mut machines[to], Input::Frame { from, frame }), []);
+            }
+        }
+        assert_eq!(outcome(&mut machines[to], Input::Start), [Output::Done]);
+    }
+}
+
+#[test]
 fn many_pieces_give_identical_results_in_any_order() {
     let num_shards = 5;
     let num_elements = 500_000;
