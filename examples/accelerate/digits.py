@@ -1,4 +1,4 @@
-"""Train a convolutional network on 1,797 handwritten digits with Accelerate. Three marked lines are Muster's.
+"""Train a convolutional network on 1,797 handwritten digits with Accelerate. Four marked lines are Muster's.
 
 python digits.py                  in a single process
 muster run --nproc 2 digits.py    on two ranks, with bitwise-identical results
@@ -31,6 +31,12 @@ optimizer = torch.optim.AdamW(model.parameters(), 5e-3)
 scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, NUM_EPOCHS * len(loader))
 model, optimizer, loader, validation, scheduler = accelerator.prepare(model, optimizer, loader, validation, scheduler)
 
+
+def find_hits(batch: list[torch.Tensor]) -> torch.Tensor:
+    images, labels = batch
+    return model(images).argmax(1) == labels
+
+
 for epoch in accelerator.epochs(range(NUM_EPOCHS)):  # Muster: skip finished epochs after a restart
     model.train()
     for images, labels in loader:
@@ -42,9 +48,7 @@ for epoch in accelerator.epochs(range(NUM_EPOCHS)):  # Muster: skip finished epo
             scheduler.step()
             optimizer.zero_grad()
 
-    model.eval()
-    with torch.no_grad():
-        hits = [accelerator.gather_for_metrics(model(images).argmax(1) == labels) for images, labels in validation]
+    hits = accelerator.map_batches(find_hits, validation)  # Muster: divide the evaluation among the ranks
     accelerator.print(f"epoch {epoch}: validation accuracy {torch.cat(hits).float().mean():.3f}")
 
 accelerator.save_model(model, "digits-model")

@@ -2,22 +2,36 @@
 
 import hashlib
 import random
-import sys
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 
+import numpy
 import torch
 
 
 def seed(key: int) -> None:
-    """Seed the global generators of PyTorch, ``random`` and, if it is imported, NumPy."""
+    """Seed the global generators of PyTorch, ``random`` and NumPy."""
     torch.default_generator.manual_seed(key)
     if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
         torch.cuda.manual_seed_all(key)
     random.seed(key)
-    if "numpy" in sys.modules:
-        sys.modules["numpy"].random.seed(key % (1 << 32))
+    numpy.random.seed(key % (1 << 32))
 
 
 def seed_for(*keys: int) -> None:
     """Seed the global generators from a hash of the given integers."""
     digest = hashlib.sha256(repr(keys).encode()).digest()
     seed(int.from_bytes(digest[:8], "little") >> 2)
+
+
+@contextmanager
+def restoring_generators(parameters: Iterable[torch.Tensor]) -> Iterator[None]:
+    """Restore the global generators afterwards, including those of the parameters' GPUs."""
+    python_state = random.getstate()
+    numpy_state = numpy.random.get_state()
+    try:
+        with torch.random.fork_rng({parameter.device for parameter in parameters if parameter.is_cuda}):
+            yield
+    finally:
+        random.setstate(python_state)
+        numpy.random.set_state(numpy_state)

@@ -11,6 +11,11 @@ use crate::trainer::Error;
 /// The nodes of the reduction tree whose sums each rank contributes to a step, indexed by rank.
 pub type Holdings = Vec<Vec<IndexRange>>;
 
+/// Sends a program's message to the programs of all ranks, in the middle of an update. Returns the
+/// messages of those that take part, in rank order and including this one. After a failure, no
+/// other program takes part.
+pub type AllGather<'a> = &'a mut dyn FnMut(Vec<u8>) -> Vec<Vec<u8>>;
+
 /// An operation of the programs' process group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum GroupOperation {
@@ -89,7 +94,7 @@ pub trait ResidentState {
     /// number of that pause within the update, starting from 1.
     fn pause(&self) -> Option<u32>;
     /// Runs the update until its next pause or its end.
-    fn continue_update(&mut self) -> Result<(), Error>;
+    fn continue_update(&mut self, all_gather: AllGather<'_>) -> Result<(), Error>;
     /// Returns the number of state values that belong to no segment.
     fn num_replicated_values(&self) -> usize;
     /// Returns those values. With a sharded optimizer, they are the input of

@@ -1,7 +1,8 @@
 """``AdapterRun``: the operations that an adapter needs besides the public API of ``muster.Run``."""
 
 from collections.abc import Callable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
+from functools import partial
 from typing import Any
 
 from torch import nn
@@ -14,6 +15,10 @@ from muster._loop.step import Step
 from muster._run import DEFAULT_SHARDS, Run
 from muster._serialize import loads
 from muster._state.weights import Baseline
+from muster._tensors.memory import release_freed_memory, reserve_heap
+
+# Returns a context for one forward and backward pass of a measurement.
+TrialPass = Callable[[], AbstractContextManager[None]]
 
 
 class AdapterRun(Run):
@@ -42,7 +47,7 @@ class AdapterRun(Run):
         self._hooks.is_stop_pending = is_stop_pending
         self._hooks.settings = settings
         # The rank may replace the state in the middle of the inner loop.
-        self._hooks.after_report = self._apply_split_mode
+        self._hooks.after_report = lambda: self._apply_split_mode(trial_pass=nullcontext)
         self._splitting: Splitting | None = None
         self.warnings = self._warnings
         self.warnings.advice = dict(advice)
@@ -116,9 +121,9 @@ class AdapterRun(Run):
         if self._splitting is None:
             self.warnings.advice.update(dict.fromkeys(LOSS_TOPICS, splitting.whole_batch_advice))
         self._splitting = splitting
-        self._apply_split_mode()
+        self._apply_split_mode(self._current_step._trial_pass)
 
-    def _apply_split_mode(self) -> None:
+    def _apply_split_mode(self, trial_pass: TrialPass) -> None:
         """Choose the mode unless the state has one, and give samples only to the shards that it uses."""
         splitting = self._splitting
         step = self._current_step
@@ -126,7 +131,8 @@ class AdapterRun(Run):
         if splitting is None:
             return
         if splitting.num_parts > 1 and not splitting.keeps_whole and "split" not in self._state.position:
-            mode, warning = choose_mode(splitting, lambda: self._measure_split(splitting), is_new=self.step == 0)
+            measure = partial(self._measure_split, splitting, trial_pass)
+            mode, warning = choose_mode(splitting, measure, is_new=self.step == 0)
             self._state.position["split"] = mode.value
             if warning:
                 self.warnings.warn("split", warning)
@@ -135,13 +141,22 @@ class AdapterRun(Run):
         analyzes_loss = splitting.num_parts > 1 and not is_whole and "split" not in self.warnings.topics
         step._monitor.defer_to_adapter(is_batch_split=source.num_shards > 1, analyzes_loss=analyzes_loss)
 
-    def _measure_split(self, splitting: Splitting) -> SplitEffect:
+    def _measure_split(self, splitting: Splitting, trial_pass: TrialPass) -> SplitEffect:
         self._current_step._monitor.unwatch()
         with splitting.reading():
             batches = self._schedule.phases[0].source.preview(len(NOISE_LEVELS))
         parameters = [parameter for _, parameter in self._state.parameters]
+
+        def backward(batch: Any, num_samples: int) -> tuple[float, float]:
+            with trial_pass():
+                return splitting.backward(batch, num_samples)
+
         with self.protecting_parameters():
-            return SplitMeter(parameters, splitting.owners, splitting.backward).measure(batches, splitting.num_parts)
+            effect = SplitMeter(parameters, splitting.owners, backward).measure(batches, splitting.num_parts)
+        # The heap has grown to the needs of a whole batch.
+        release_freed_memory()
+        reserve_heap(parameters)
+        return effect
 
     @property
     def _current_step(self) -> Step:

@@ -21,9 +21,11 @@ from muster._tensors.memory import create_file, map_file
 from muster._types import JsonObject
 
 # The actions that a host can request. The values are part of the wire protocol.
-COMPUTE, UPDATE, LOAD_STATE, FINISH, EVALUATE, EVALUATED, COMBINE, COMMAND, CONTINUE = range(1, 10)
+COMPUTE, UPDATE, LOAD_STATE, FINISH, EVALUATE, EVALUATED, COMBINE, COMMAND, CONTINUE, GATHERED = range(1, 11)
 
 _VERSION = 2
+# Takes the place of the shard in a request for an all-gather.
+_ALL_GATHER = (1 << 32) - 2
 
 _REQUEST_HEADER = struct.Struct("<QII32sI")
 _REPLY_HEADER = struct.Struct("<IIQII")
@@ -59,12 +61,18 @@ class Reply:
     shard: int = 0
     step: int = 0
     is_first: bool = True
-    # The payloads of all shards (`UPDATE`) or of all validation chunks (`COMBINE`).
+    # The payloads of all shards (`UPDATE`), validation chunks (`COMBINE`) or programs (`GATHERED`).
     payloads: list[bytes] = field(default_factory=list)
     # The metrics of an evaluation (`EVALUATED`).
     metrics: dict[str, float] = field(default_factory=dict)
     # The parsed JSON of an action for a program that keeps its state on its device, or in an audited step.
     details: Any = None
+
+    @property
+    def gradient_norm(self) -> float | None:
+        """In an `UPDATE`, the norm of the mean gradient, if the host has measured it. Its bits are in ``step``."""
+        (norm,) = struct.unpack("<d", self.step.to_bytes(8, "little"))
+        return norm or None
 
 
 class Endpoint(Protocol):
@@ -94,6 +102,12 @@ class Host(Endpoint, Protocol):
     resident: JsonObject | None
 
     def request(self, step: int, result: ShardResult | Status) -> Reply: ...
+
+    def all_gather(self, message: bytes) -> list[bytes]:
+        """Return the messages of the programs that call this in the current update, in rank order.
+
+        They include ``message``. After a failure, and on a standby, that is the only one.
+        """
 
     def report_loop_exit(self, step: int, status: Status) -> None: ...
 
@@ -128,6 +142,7 @@ class Rank:
         self.not_finite: str | None = welcome["not_finite"]
         self.skip_policy: JsonObject | None = welcome.get("skip_policy")
         self.resident: JsonObject | None = welcome.get("resident")
+        self._can_gather: bool = welcome.get("can_gather", False)
         self._pid = os.getpid()
         self.num_shards: int = welcome["num_shards"]
         self.step: int | None = welcome["step"]
@@ -142,7 +157,7 @@ class Rank:
         if action == EVALUATED:
             metrics = {name: float(value) for name, value in json.loads(body or "{}").items()}
             return Reply(action, shard, step, bool(is_first), metrics=metrics)
-        if action not in (UPDATE, COMBINE):
+        if action not in (UPDATE, COMBINE, GATHERED):
             return Reply(action, shard, step, bool(is_first), details=json.loads(body) if body else None)
         payloads = []
         end = 0
@@ -151,6 +166,11 @@ class Rank:
             end = start + _LENGTH.unpack_from(body, end)[0]
             payloads.append(body[start:end])
         return Reply(action, shard, step, bool(is_first), payloads)
+
+    def all_gather(self, message: bytes) -> list[bytes]:
+        if not self._can_gather:
+            return [message]
+        return self.request(step=0, result=ShardResult(_ALL_GATHER, payload=message)).payloads
 
     def check_step(self, query: JsonObject) -> list[Any]:
         """Return the spike detector's next history, and its verdict."""
@@ -222,6 +242,9 @@ class InProcessHost:
         if result.shard + 1 < self.num_shards:
             return Reply(COMPUTE, result.shard + 1)
         return Reply(UPDATE, payloads=self._payloads)
+
+    def all_gather(self, message: bytes) -> list[bytes]:
+        return [message]
 
     def check_step(self, query: JsonObject) -> list[Any]:
         raise AssertionError("only a rank detects spikes")

@@ -22,6 +22,8 @@ class Update:
     payloads: Sequence[bytes] = ()
     # Whether the rank expects to take a checkpoint after this update.
     precedes_checkpoint: bool = False
+    # The norm of the mean gradient, if the host has measured it.
+    gradient_norm: float | None = None
 
 
 class Seek:

@@ -8,7 +8,8 @@ import logging
 import os
 import struct
 import time
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -18,7 +19,7 @@ from muster._host.rank import COMBINE, COMPUTE, EVALUATE, EVALUATED, FINISH, LOA
 # The host's actions, in the order in which they occur between two updates.
 _STAGES = (LOAD_STATE, EVALUATE, COMBINE, EVALUATED, COMPUTE, UPDATE, FINISH)
 _BEFORE_LOOP = -1
-_RECORD = struct.Struct("<qqq?")
+_RECORD = struct.Struct("<qqq??")
 
 # How long to wait while rank 0 is not running the program's code. It may be waiting for this rank, or have failed.
 _PATIENCE_S = 10
@@ -36,6 +37,8 @@ class _Position(NamedTuple):
     num_calls: int = 0
     # Whether the program has finished this stage, and waits for its host.
     is_idle: bool = False
+    # Whether the program waits for the other ranks in an all-gather.
+    is_gathering: bool = False
 
     def has_passed(self, other: "_Position") -> bool:
         return self[:2] >= other[:2] if self.is_idle else self[:3] >= other[:3]
@@ -52,6 +55,8 @@ class Barrier:
         self._step = 0
         # The records of rank 0 at which a wait has timed out.
         self._abandoned: set[_Position | None] = set()
+        # Takes part in an all-gather of rank 0, which would otherwise wait for this rank while it waits here.
+        self.join_gather: Callable[[], object] = lambda: None
 
     def open(self) -> bool:
         """Join the other processes of this launch. Returns False if Muster has not started this one."""
@@ -88,6 +93,17 @@ class Barrier:
         if self._path:
             self._is_first = is_first
             self._position = _Position(self._step, _STAGES.index(action))
+            self._publish()
+
+    @contextmanager
+    def gathering(self) -> Iterator[None]:
+        """Record that the program is in an all-gather."""
+        self._position = self._position._replace(is_gathering=True)
+        self._publish()
+        try:
+            yield
+        finally:
+            self._position = self._position._replace(is_gathering=False)
             self._publish()
 
     def wait(self, name: str) -> None:
@@ -134,6 +150,8 @@ class Barrier:
             first, is_alive = self._read()
             if first and first.has_passed(own):
                 return True
+            if first and is_alive and first.is_gathering and first[:2] == own[:2]:
+                self.join_gather()
             if first and is_alive and not first.is_idle and (is_before or first.step != _BEFORE_LOOP):
                 last_active = time.monotonic()
             elif first in self._abandoned and not is_after:

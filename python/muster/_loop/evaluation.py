@@ -4,7 +4,8 @@ The validation set is divided into chunks, usually one per batch. Each chunk is 
 then combines the results of all chunks.
 """
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any, Protocol
 
 import torch
@@ -28,7 +29,7 @@ ON_REQUEST = 0
 AT_END = 1 << 62
 
 # The maximum size of the serialized outputs for the whole validation set.
-_MAX_GATHERED_BYTES = 256 << 20
+MAX_GATHERED_BYTES = 256 << 20
 
 
 class Evaluator(Protocol):
@@ -100,28 +101,10 @@ class Evaluation:
 
     def chunk(self, number: int, modules: Iterable[nn.Module]) -> ShardResult:
         """Evaluate one chunk and return its results. The modes and buffers of the models are left unchanged."""
-        parts = [part for module in modules for part in module.modules()]
-        were_training = [part.training for part in parts]
-        buffers = [
-            (part, key, buffer, buffer.clone())
-            for part in parts
-            for key, buffer in pytorch.own_buffers(part).items()
-            if buffer is not None
-        ]
-        try:
-            for part in parts:
-                part.training = False
-            with torch.no_grad():
-                payload = dumps(self.evaluator.compute(number))
-        finally:
-            for part, was_training in zip(parts, were_training, strict=True):
-                part.training = was_training
-            for part, key, buffer, value in buffers:
-                buffer.copy_(value)
-                if key not in pytorch.non_persistent_buffers(part):
-                    pytorch.own_buffers(part)[key] = buffer
+        with evaluation_mode(modules):
+            payload = dumps(self.evaluator.compute(number))
         # The last chunk may be short, so the size limit is divided among the other chunks.
-        limit = _MAX_GATHERED_BYTES // max(1, self.evaluator.num_chunks - 1)
+        limit = MAX_GATHERED_BYTES // max(1, self.evaluator.num_chunks - 1)
         if len(payload) > limit:
             raise ValueError(
                 f"the outputs of validation batch {number} take {len(payload)} bytes, but at most {limit} can be"
@@ -133,3 +116,28 @@ class Evaluation:
         """Return the metrics of the whole validation set, given the results of all chunks."""
         metrics = self.evaluator.combine([loads(payload) for payload in payloads])
         return {name: float(value) for name, value in metrics.items()}
+
+
+@contextmanager
+def evaluation_mode(modules: Iterable[nn.Module]) -> Iterator[None]:
+    """Run models without gradients and in ``eval`` mode, and then restore their modes and buffers."""
+    parts = [part for module in modules for part in module.modules()]
+    were_training = [part.training for part in parts]
+    buffers = [
+        (part, key, buffer, buffer.clone())
+        for part in parts
+        for key, buffer in pytorch.own_buffers(part).items()
+        if buffer is not None
+    ]
+    try:
+        for part in parts:
+            part.training = False
+        with torch.no_grad():
+            yield
+    finally:
+        for part, was_training in zip(parts, were_training, strict=True):
+            part.training = was_training
+        for part, key, buffer, value in buffers:
+            buffer.copy_(value)
+            if key not in pytorch.non_persistent_buffers(part):
+                pytorch.own_buffers(part)[key] = buffer

@@ -86,7 +86,7 @@ class HostBackend(Backend):
             if reply.action == COMPUTE:
                 return Compute([reply.shard], reply.details)
             if reply.action == UPDATE:
-                return Update(reply.payloads, precedes_checkpoint=reply.shard == 1)
+                return Update(reply.payloads, precedes_checkpoint=reply.shard == 1, gradient_norm=reply.gradient_norm)
             if reply.action == LOAD_STATE:
                 self._load(reply)
                 return Seek()

@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Callable, Generator, Iterator, Mapping
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -18,7 +18,7 @@ from muster._loop.actions import Action, Compute, Seek, Update
 from muster._loop.context import RunContext
 from muster._loop.spikes import SpikeCheck, is_unmeasured, shard_values
 from muster._probe.profiler import COMPUTING, DATA, MUSTER, PROFILER, REDUCTION, UPDATING
-from muster._reduction.exchange import Exchange
+from muster._reduction.exchange import Exchange, HostExchange
 from muster._reduction.gradients import Gradients
 from muster._reduction.tied_weights import find_tied_layers, summing_in_place
 from muster._replay.session import REPLAY
@@ -273,6 +273,16 @@ class Step:
         payload = self._exchange.end_shard(lambda: b"".join(results.encode(limit) for results in all_results))
         return ShardResult(shard, sum(results.num_samples for results in all_results), data.digest, payload, checksum)
 
+    @contextmanager
+    def _trial_pass(self) -> Iterator[None]:
+        """Keep the gradients of a pass that precedes the inner loop in the first shard's memory, if that is free."""
+        if not (isinstance(self._exchange, HostExchange) and isinstance(self._action, Compute)):
+            yield
+            return
+        area = self._exchange.begin_shard(self._action.shards[0], plan=None, current_factor=None)
+        with area.moving_gradients(is_first=True), summing_in_place(self._tied_layers, area):
+            yield
+
     def _observing(self, batch: object, results: Results) -> AbstractContextManager[None]:
         """Return a context for a micro-batch, in which the check for duplicates observes it if that is due."""
         if not self._checks_duplicates():
@@ -345,7 +355,10 @@ class Step:
     def _receive_gradients(self, shards: list[list[Results]], results: list[Results]) -> None:
         context = self._context
         state = self._context.state
+        assert isinstance(self._action, Update)
         area, norm = self._exchange.mean()
+        if norm is None:
+            norm = self._action.gradient_norm
         self._gradients.digest = self._exchange.digest
         self._gradients.receive(area, norm, shards, self._unit_weight(), context.step, self._phase.source.rows)
         self._check_spike(shards, width=1, frozen=next((result.frozen for result in results if result.num_samples), []))

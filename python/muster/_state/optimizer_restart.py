@@ -4,15 +4,13 @@ Such an optimizer is refused. An attribute that changes without a measured effec
 named in a warning during training.
 """
 
-import random
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 
-import numpy as np
-import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from muster._random import restoring_generators
 from muster._scan.digests import tensor_digests
 from muster._scan.exclusions import Scope
 from muster._scan.owners import root_owner
@@ -65,7 +63,7 @@ def _weights_after_two_steps(optimizer: Optimizer, stand_ins: Mapping[int, Tenso
     for group in trial.param_groups:
         group.update(find_modes(optimizer).get("train", {}))
     parameters = _trained(trial)
-    with _restoring_generators(parameters):
+    with restoring_generators(parameters):
         for parameter in parameters:
             parameter.data.normal_(std=0.02)
         _step(trial)
@@ -87,16 +85,3 @@ def _step(trial: Optimizer) -> None:
 
 def _trained(trial: Optimizer) -> list[Tensor]:
     return [parameter for group in trial.param_groups for parameter in group["params"] if parameter.grad is not None]
-
-
-@contextmanager
-def _restoring_generators(parameters: Sequence[Tensor]) -> Iterator[None]:
-    """Give every trial the same random numbers, and leave those of the program as they are."""
-    python_state = random.getstate()
-    numpy_state = np.random.get_state()
-    try:
-        with torch.random.fork_rng({parameter.device for parameter in parameters if parameter.is_cuda}):
-            yield
-    finally:
-        random.setstate(python_state)
-        np.random.set_state(numpy_state)

@@ -3,7 +3,7 @@
 import inspect
 import itertools
 import math
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -93,6 +93,20 @@ class Accelerator(accelerate.Accelerator):
         """The mean loss over all batches of the last step, or NaN before the first. Identical on every rank."""
         run = self._training.run
         return run.means.get("loss", math.nan) if run else math.nan
+
+    def map_batches(self, function: Callable[[Any], Any], loader: DataLoader[Any]) -> list[Any]:
+        """Return ``[function(batch) for batch in loader]`` on every rank, with the batches divided among the ranks.
+
+        The result does not depend on the number of ranks or on failures. Batches are divided between an update and the
+        next training batch or epoch. Elsewhere, each rank computes all of them.
+
+        Args:
+            function: Runs without gradients, and with the prepared models in ``eval`` mode. It must have no side
+                effects. It returns tensors, numbers or strings, which may be in lists, tuples and dicts. Tensors are
+                moved to the CPU.
+            loader: A loader of a map-style dataset.
+        """
+        return self._training.map_batches(function, loader)
 
     @property
     def sync_gradients(self) -> bool:

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 from muster._adapter.run import AdapterRun
 from muster._data.phases import UNKNOWN_STEPS
 from muster._data.sources import Source
+from muster._loop.barrier import BARRIER
 from muster._loop.host import HostBackend
 from muster._loop.step import Step
 from muster.accelerate._process import SHARDS_VARIABLE
@@ -105,6 +106,14 @@ class ScriptRun(AdapterRun):
         self.request_evaluation()
         self.end_step()
 
+    def all_gather(self, message: bytes) -> list[bytes]:
+        """Return the messages of the ranks that call this in the same update. Outside one, return only ``message``."""
+        if not self.is_in_update:
+            return [message]
+        assert isinstance(self._loop.backend, HostBackend)
+        with BARRIER.gathering():
+            return self._loop.backend.host.all_gather(message)
+
     def isolate(self) -> None:
         """Keep the script's changes out of the saved state, until :meth:`revert`."""
         if self.current is not None and not self._is_isolated:
@@ -157,6 +166,7 @@ class ScriptRun(AdapterRun):
                 f" same version of the muster command and its Python package, or set"
                 f" {SHARDS_VARIABLE}={step.num_shards}"
             )
+        BARRIER.join_gather = lambda: self.all_gather(b"")
         # Each shard sees the same batches as a stock process.
         step._monitor._analyzes_loss = False
         self.warnings.topics.add("batch norm")

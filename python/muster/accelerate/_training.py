@@ -1,7 +1,7 @@
 """Connects the objects that a script has prepared to a run."""
 
 import math
-from collections.abc import Iterable, Iterator, Sized
+from collections.abc import Callable, Iterable, Iterator, Sized
 from pathlib import Path
 from types import FrameType
 from typing import TYPE_CHECKING, Any
@@ -10,6 +10,7 @@ import accelerate
 import torch
 from accelerate.utils import send_to_device
 from torch import Tensor, nn
+from torch.utils.data import DataLoader
 
 from muster._adapter.main_process import set_run, warn
 from muster._host.console import print_line
@@ -25,6 +26,7 @@ from muster.accelerate._collectives import Collectives
 from muster.accelerate._counters import Counters
 from muster.accelerate._data import PreparedLoader, TrainingData
 from muster.accelerate._epochs import Epochs
+from muster.accelerate._evaluation import BatchMap
 from muster.accelerate._monitor import Calls, Monitor
 from muster.accelerate._objects import Objects
 from muster.accelerate._run import Position, ScriptRun
@@ -189,6 +191,14 @@ class Training:
                 yield batch
         finally:
             self._num_side_loops -= count
+
+    def map_batches(self, function: Callable[[Batch], Any], loader: DataLoader[Any]) -> list[Any]:
+        """Return the output of ``function`` for each batch, with the help of any ranks that make the same call."""
+        parts = [*self._prepared(), *internals.registered_objects(self._accelerator)]
+        models = [part for part in parts if isinstance(part, nn.Module)]
+        self.collectives.is_whole = True
+        batch_map = BatchMap(function, loader, models, seed=self.data.seed if self.data else 0)
+        return batch_map.run(self.run.all_gather if self.run else lambda message: [message])
 
     def backward(self, loss: Tensor, **options: Any) -> None:
         """Finish the current training batch."""

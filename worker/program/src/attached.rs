@@ -35,6 +35,7 @@ mod spikes;
 mod start;
 mod state;
 mod training;
+mod update;
 mod wire;
 
 use std::io;
@@ -254,6 +255,7 @@ impl ProgramTrainer {
     fn send_welcome(&mut self, step: Option<Step>) -> Result<(), Error> {
         let welcome = Welcome {
             version: wire::VERSION,
+            can_gather: true,
             not_finite: self.not_finite.clone(),
             skip_policy: self.skip_policy.clone(),
             memory: self.memory.path(),
@@ -305,6 +307,7 @@ impl ProgramTrainer {
     fn prepare_for(&mut self, reply: Reply<'_>) -> Result<(), Error> {
         match (self.position, reply) {
             (Position::BetweenSteps, _)
+            | (_, Reply::Gathered(_))
             | (Position::InStep, Reply::Compute(_) | Reply::Update { .. }) => Ok(()),
             (Position::Paused(_), Reply::Continue) => Ok(()),
             (Position::Paused(_), _) => Err(unavailable(
@@ -342,7 +345,7 @@ impl ProgramTrainer {
     fn exchange(&mut self, reply: Reply<'_>) -> Result<Request, CallError> {
         self.prepare_for(reply)?;
         let is_loading = matches!(reply, Reply::LoadState(_));
-        if !is_loading {
+        if !is_loading && !matches!(reply, Reply::Gathered(_)) {
             self.announce_segments()?;
         }
         self.reclaim_state();
@@ -364,6 +367,9 @@ impl ProgramTrainer {
             }
             request => request?,
         };
+        if request.message.is_some() {
+            return Ok(request);
+        }
         self.process.reset_kill_count();
         if let Some(number) = request.status.pause {
             self.position = Position::Paused(number);

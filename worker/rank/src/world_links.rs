@@ -81,6 +81,11 @@ impl process::Links for WorldLinks {
         group.all_gather(local, timeout)
     }
 
+    fn all_gather_blocking(&mut self, local: Vec<u8>) -> Option<Vec<Vec<u8>>> {
+        let (group, timeout) = self.group();
+        group.all_gather(local, timeout).ok()
+    }
+
     async fn reduce(&mut self, sum: StepSum<'_>) -> Result<ReducedStep, Error> {
         if self.links.group().membership().size == 1
             && let Some(total) = sum.partial_sums.total_on_device(sum.num_shards)

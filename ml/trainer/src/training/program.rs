@@ -5,10 +5,11 @@ use muster_cluster::ShardId;
 
 use crate::early_end::{EarlyEnd, StopVote};
 use crate::metadata::ShardMetadata;
-use crate::resident::ResidentState;
+use crate::resident::{AllGather, ResidentState};
 use crate::shared_values::SharedValues;
 use crate::snapshot::Snapshot;
-use crate::trainer::Error;
+use crate::trainer::{Error, StepReport};
+use crate::vector::View;
 
 /// A trainer that is a user's program in a separate process.
 pub trait Program {
@@ -30,6 +31,14 @@ pub trait Program {
         shard: ShardId,
         addend: Option<&[f32]>,
     ) -> Result<(SharedValues, ShardMetadata), Error>;
+    /// Like [`Training::apply`](crate::Training::apply), but lets the program exchange messages with
+    /// the programs that apply the same step.
+    fn apply_with_peers(
+        &mut self,
+        reduced: View<'_>,
+        metadata: &[ShardMetadata],
+        all_gather: AllGather<'_>,
+    ) -> Result<StepReport, Error>;
     /// If the next step is audited, returns each shard that the program has computed for it, with
     /// the checksum of its gradient.
     fn audit_checksums(&self) -> Option<&[(u32, u64)]>;

@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use muster_cluster::job::JobSpec;
-use muster_trainer::resident::{GroupOperation, GroupOutcome, Holdings, ResidentState};
+use muster_trainer::resident::{AllGather, GroupOperation, GroupOutcome, Holdings, ResidentState};
 use muster_trainer::{Error, SharedValues};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
@@ -310,8 +310,8 @@ impl ResidentState for ProgramTrainer {
         }
     }
 
-    fn continue_update(&mut self) -> Result<(), Error> {
-        match self.update(Reply::Continue)? {
+    fn continue_update(&mut self, all_gather: AllGather<'_>) -> Result<(), Error> {
+        match self.update(Reply::Continue, all_gather)? {
             Some(request) => self.check_step(&request, self.progress.step),
             None => Err(lost_state()),
         }

@@ -1,46 +1,16 @@
-//! Reads, updates, replaces and restores the state of an attached program in its shared memory.
+//! Reads, replaces and restores the state of an attached program in its shared memory.
 
 use std::ops::Range;
 
 use muster_trainer::checkpoint::{
     self, CheckpointError, FileKind, Files, restore_flat_params_in_parts,
 };
-use muster_trainer::{EarlyEnd, Error, Progress, SharedValues, Step};
+use muster_trainer::{Error, Progress, SharedValues};
 
-use super::wire::{LoopExit, Reply, Request};
-use super::{CallError, Position, ProgramTrainer, extra, unavailable};
+use super::wire::Reply;
+use super::{CallError, ProgramTrainer, extra, unavailable};
 
 impl ProgramTrainer {
-    /// Has the program run an update, or the rest of one. Returns `None` if it was killed.
-    pub(super) fn update(&mut self, reply: Reply<'_>) -> Result<Option<Request>, Error> {
-        match self.exchange(reply) {
-            Ok(request) => Ok(Some(request)),
-            Err(CallError::Left(request)) if request.status.left == Some(LoopExit::AfterUpdate) => {
-                self.requested_end = Some(EarlyEnd::LoopExited);
-                self.is_undo_current = false;
-                Ok(Some(*request))
-            }
-            Err(CallError::Left(_)) => Err(unavailable(
-                "the program left its training loop without applying a step that all ranks had \
-                 computed",
-            )),
-            Err(CallError::Killed) => Ok(None),
-            Err(CallError::Other(error)) => Err(error),
-        }
-    }
-
-    /// Checks the program's step count after the update to step `expected`.
-    pub(super) fn check_step(&self, request: &Request, expected: Step) -> Result<(), Error> {
-        if request.step == expected.0 || matches!(self.position, Position::Paused(_)) {
-            return Ok(());
-        }
-        Err(Error::Incompatible(format!(
-            "the program is at step {} after the update to step {expected}: only muster.Run may \
-             advance the step count",
-            request.step
-        )))
-    }
-
     /// Returns the ranges of a segment, or with `None`, those that all ranks hold.
     pub(super) fn part_ranges(&self, segment: Option<u32>) -> Vec<Range<usize>> {
         match self.segments() {

@@ -10,12 +10,12 @@ use std::time::{Duration, Instant};
 use muster_cluster::segments::NUM_SEGMENTS;
 use muster_trainer::best::BestStatus;
 use muster_trainer::checkpoint::{CheckpointError, Files};
-use muster_trainer::resident::ResidentState;
+use muster_trainer::resident::{AllGather, ResidentState};
 use muster_trainer::sequential::PartHook;
 use muster_trainer::{
     DeviceError, EarlyEnd, Error, Evaluation, Metrics, Program, ProgramFingerprint, Progress,
     ShardId, ShardMetadata, ShardedState, SharedValues, Snapshot, Step, StepReport, StopVote,
-    Training, Vector, View, clip, digest,
+    Training, Vector, View,
 };
 
 use super::audit::Purpose;
@@ -28,30 +28,6 @@ use crate::order::{SampleOrder, TRAILER_BYTES};
 const MAX_LISTED_SAMPLES: usize = 16;
 
 impl ProgramTrainer {
-    /// Writes the mean of the contributions to shared memory. Returns its norm and its digest.
-    fn write_mean(&mut self, sums: &[f32]) -> (f64, String) {
-        // The block is small enough to still be in the CPU cache when it is read again.
-        let mut block = [0.0; 1 << 12];
-        let mut sum_of_squares = 0.0;
-        let mut offset = 0;
-        let num_gradients = self.hello.num_gradients();
-        let mut checksum = 0_u64;
-        for sums in sums.chunks(block.len()) {
-            let mean = &mut block[..sums.len()];
-            clip::mean(sums, self.num_shards as f32, mean);
-            self.memory.write(offset, mean);
-            let num_gradients = num_gradients.saturating_sub(offset).min(mean.len());
-            sum_of_squares += clip::squares(&mean[..num_gradients]);
-            checksum = checksum.wrapping_add(digest::checksum(offset, &mean[..num_gradients]));
-            offset += mean.len();
-        }
-        let norm = f64::sqrt(sum_of_squares);
-        (
-            norm,
-            digest::of_gradient(norm.is_finite().then_some(checksum)),
-        )
-    }
-
     /// Has the program compute a shard. Returns `None` if it has left its loop or is interrupted.
     fn compute_shard(
         &mut self,
@@ -142,48 +118,7 @@ impl Training for ProgramTrainer {
         reduced: View<'_>,
         metadata: &[ShardMetadata],
     ) -> Result<StepReport, Error> {
-        let sums = reduced.host()?;
-        self.last_compute_time = std::mem::take(&mut self.compute_time);
-        self.is_interrupted = false;
-        let reply = Reply::Update {
-            metadata,
-            precedes_checkpoint: std::mem::take(&mut self.precedes_checkpoint),
-        };
-        let (summary, request) = loop {
-            // Write the mean again on each attempt, because the program may have clipped it in
-            // place.
-            let summary = self.write_mean(&sums);
-            match self.update(reply)? {
-                Some(request) => break (summary, request),
-                None => self.undo_update()?,
-            }
-        };
-        self.check_step(&request, self.progress.step.next())?;
-        self.progress = self
-            .progress
-            .next(metadata.iter().map(|entry| entry.digest));
-        self.last_batch_size = metadata.iter().map(|entry| entry.metrics.num_samples).sum();
-        let status = request.status;
-        let (norm, grad_digest) = match self.resident {
-            Some(_) => (
-                status.gradient_norm.unwrap_or(f64::NAN),
-                status.gradient_digest,
-            ),
-            None => summary,
-        };
-        Ok(StepReport {
-            step: self.progress.step,
-            skipped: status.skipped.map(Into::into),
-            verdict: status.verdict,
-            means: match self.hello.version {
-                0 => ShardMetadata::means(metadata),
-                _ => request.metrics,
-            },
-            grad_norm: norm * status.gradient_scale.unwrap_or(1.0),
-            grad_digest,
-            sample_digest: digest::of_samples(metadata),
-            learning_rate: status.learning_rate.unwrap_or(f64::NAN),
-        })
+        self.apply_step(reduced, metadata, &mut |own| vec![own])
     }
 
     fn take_data_loading_time(&mut self) -> Duration {
@@ -390,6 +325,15 @@ impl Program for ProgramTrainer {
             self.memory.add(0, addend);
         }
         Ok((self.memory.borrow_range(0..self.num_elements()), metadata))
+    }
+
+    fn apply_with_peers(
+        &mut self,
+        reduced: View<'_>,
+        metadata: &[ShardMetadata],
+        all_gather: AllGather<'_>,
+    ) -> Result<StepReport, Error> {
+        self.apply_step(reduced, metadata, all_gather)
     }
 
     fn audit_checksums(&self) -> Option<&[(u32, u64)]> {

@@ -8,19 +8,24 @@
 //!                  digest of the sample indices: 32 bytes, length: u32, metrics as JSON,
 //!                  length: u32, the payload of the shard, or else a status as JSON
 //! reply          = kind: u32 (1 compute, 2 update, 3 load state, 4 finish, 5 evaluate,
-//!                  6 evaluated, 7 combine, 8 command, 9 continue), shard or validation chunk: u32,
-//!                  step: u64, is rank 0: u32, length: u32, body
+//!                  6 evaluated, 7 combine, 8 command, 9 continue, 10 gathered),
+//!                  shard or validation chunk: u32, step: u64, is rank 0: u32, length: u32, body
 //! body           = update, combine: the payload of every shard, each with its length as a u32
+//!                  gathered: likewise, the message of each program that takes part
 //!                  evaluated: the metrics as JSON
 //!                  compute, load state, command: empty, or JSON as defined in `commands`
 //! ```
 //!
 //! In an update, the shard is 1 if a checkpoint is expected right after it, and otherwise 0. This is
-//! only a hint: a failure or an early end causes a checkpoint without it.
+//! only a hint: a failure or an early end causes a checkpoint without it. The step holds the norm
+//! of the mean gradient as an f64, or 0, and saves the program a search for non-finite values.
 //!
 //! A payload is opaque to ranks. The program combines the payloads, and reports the resulting
 //! metrics in its next request. A [`Status`] that has `left` set gets no reply.
 //! One with a `query` is answered at once, by a continue with JSON as its body.
+//!
+//! Within an update, a request whose `done` is [`ALL_GATHER`] has a message for the other programs
+//! as its payload. Its reply is a gathered.
 //!
 //! The Python package of release 2 uses version 0, in which a request ends after the metrics. It
 //! reports metric sums for each shard, and receives their means as the body of an update. Version 1
@@ -45,6 +50,9 @@ const MAX_PAYLOAD_BYTES: u32 = 512 << 20;
 
 /// The newest version of the protocol.
 pub(super) const VERSION: u32 = 2;
+
+/// The value of `done` in a request for an all-gather.
+const ALL_GATHER: u32 = u32::MAX;
 
 /// The limits on the metrics that one shard can report.
 const MAX_METRICS: usize = 1000;
@@ -115,6 +123,8 @@ pub(super) struct Evaluation {
 #[derive(Debug, Serialize)]
 pub(super) struct Welcome {
     pub(super) version: u32,
+    /// Whether the rank serves [`ALL_GATHER`]. Absent before 0.5.0.
+    pub(super) can_gather: bool,
     /// The job's `train.not_finite`, if it is set.
     pub(super) not_finite: Option<String>,
     pub(super) skip_policy: SkipPolicy,
@@ -140,6 +150,8 @@ pub(super) struct Request {
     /// the sums over a shard's samples. After a reduction on a GPU, its time per shard.
     pub(super) metrics: BTreeMap<String, f64>,
     pub(super) payload: Vec<u8>,
+    /// The message for the other programs, if this is a request for an all-gather.
+    pub(super) message: Option<Vec<u8>>,
     pub(super) status: Status,
 }
 
@@ -233,6 +245,7 @@ pub(super) enum Reply<'a> {
     Update {
         metadata: &'a [ShardMetadata],
         precedes_checkpoint: bool,
+        gradient_norm: f64,
     },
     /// Load the state of this step from shared memory.
     LoadState(u64),
@@ -247,6 +260,8 @@ pub(super) enum Reply<'a> {
     Command(&'a Command),
     /// Continue a paused update.
     Continue,
+    /// Continue an update with the result of its all-gather.
+    Gathered(&'a [Vec<u8>]),
 }
 
 fn read_array<const N: usize>(stream: &mut impl Read) -> io::Result<[u8; N]> {
@@ -358,10 +373,14 @@ impl Request {
                 json => parse_sums(&json)?,
             },
             payload: Vec::new(),
+            message: None,
             status: Status::default(),
         };
         if version > 0 {
             match read_sized(stream, MAX_PAYLOAD_BYTES)? {
+                message if request.computed_shard == Some(ALL_GATHER - 1) => {
+                    request.message = Some(message);
+                }
                 payload if request.computed_shard.is_some() => request.payload = payload,
                 json => request.status = parse_json(&json)?,
             }
@@ -412,7 +431,7 @@ impl Reply<'_> {
     pub(super) fn changes_state(self) -> bool {
         matches!(
             self,
-            Reply::Update { .. } | Reply::Evaluated(_) | Reply::Continue
+            Reply::Update { .. } | Reply::Evaluated(_) | Reply::Continue | Reply::Gathered(_)
         )
     }
 
@@ -428,8 +447,9 @@ impl Reply<'_> {
             Reply::Compute(shard) => (1u32, shard, 0u64),
             Reply::Update {
                 precedes_checkpoint,
+                gradient_norm,
                 ..
-            } => (2, u32::from(precedes_checkpoint), 0),
+            } => (2, u32::from(precedes_checkpoint), gradient_norm.to_bits()),
             Reply::LoadState(step) => (3, 0, step),
             Reply::Finish => (4, 0, 0),
             Reply::Evaluate(chunk) => (5, chunk, 0),
@@ -437,6 +457,7 @@ impl Reply<'_> {
             Reply::Combine(_) => (7, 0, 0),
             Reply::Command(_) => (8, 0, 0),
             Reply::Continue => (9, 0, 0),
+            Reply::Gathered(_) => (10, 0, 0),
         };
         let mut bytes = kind.to_le_bytes().to_vec();
         bytes.extend(shard.to_le_bytes());
@@ -449,6 +470,11 @@ impl Reply<'_> {
             Reply::Update { metadata, .. } | Reply::Combine(metadata) => {
                 for entry in metadata {
                     append_sized(&entry.payload, &mut body)?;
+                }
+            }
+            Reply::Gathered(messages) => {
+                for message in messages {
+                    append_sized(message, &mut body)?;
                 }
             }
             Reply::Evaluated(means) => body = format_means(means)?,

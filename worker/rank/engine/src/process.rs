@@ -209,6 +209,12 @@ pub trait Links: fmt::Debug {
     /// Sends bytes to all ranks and returns every rank's bytes, indexed by rank.
     fn all_gather(&mut self, local: Vec<u8>) -> impl Future<Output = Result<Vec<Vec<u8>>, Error>>;
 
+    /// Like [`Self::all_gather`], for a program that waits for the result in its update. Returns
+    /// `None` after a failure, which the next operation reports, or if the links cannot block.
+    fn all_gather_blocking(&mut self, _local: Vec<u8>) -> Option<Vec<Vec<u8>>> {
+        None
+    }
+
     /// All-reduces the gradients of a step. Returns the sum, and the step metadata indexed by rank.
     fn reduce(&mut self, sum: StepSum<'_>) -> impl Future<Output = Result<ReducedStep, Error>>;
 

@@ -12,6 +12,7 @@ mod mode;
 mod parallel_plan;
 mod partitioned;
 mod profiling;
+mod program_messages;
 mod replicated;
 mod resident;
 mod segments;

@@ -50,9 +50,11 @@ fn update_carries_payloads_or_the_means_that_version_0_expects() {
         let reply = Reply::Update {
             metadata: &metadata,
             precedes_checkpoint: true,
+            gradient_norm: 1.5,
         };
         reply.write(version, true, Vec::new(), &mut bytes).unwrap();
         assert_eq!(bytes[..8], [2, 0, 0, 0, 1, 0, 0, 0]);
+        assert_eq!(bytes[8..16], 1.5_f64.to_le_bytes());
         bytes.split_off(24)
     };
     assert_eq!(body(0), br#"{"loss":"2.0"}"#);

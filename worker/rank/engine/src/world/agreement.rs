@@ -78,7 +78,7 @@ impl<P: Process> TrainingLoop<P> {
             encode_vote(program.stop_vote()),
             needs_group.into(),
         ];
-        let requests = self.all_gather_words(links, &words).await?;
+        let requests = self.all_gather_after_update(links, &words).await?;
         world.needs_group = requests.iter().any(|words| words.get(3) == Some(&1));
         self.release_last_step();
         let is_evaluation_requested = requests.iter().any(|words| words.get(1) == Some(&1));

@@ -8,6 +8,7 @@ use muster_cluster::ids::RankId;
 use muster_trainer::resident::GroupOperation;
 
 use super::assignment::WorldPlan;
+use super::program_messages;
 use crate::control::{ActivityKind, Received};
 use crate::error::{RankError, fatal, rank_error};
 use crate::process::{LifecyclePoint, Links as _, Process};
@@ -58,7 +59,9 @@ impl<P: Process> TrainingLoop<P> {
             let segments = self.local_segments()?.into_iter();
             let mask = segments.map(|segment| 1 << segment).sum();
             self.begin(ActivityKind::Transferring);
-            let words = self.all_gather_words(links, &[position, mask]).await?;
+            let words = self
+                .all_gather_after_update(links, &[position, mask])
+                .await?;
             let column = |index| {
                 let word = move |words: &Vec<u64>| words.get(index).copied().unwrap_or_default();
                 words.iter().map(word)
@@ -89,7 +92,8 @@ impl<P: Process> TrainingLoop<P> {
             };
             if continues {
                 self.begin(ActivityKind::Updating);
-                let continued = self.resident().continue_update();
+                let mut all_gather = |own| program_messages::all_gather(Some(&mut *links), own);
+                let continued = self.resident().continue_update(&mut all_gather);
                 continued.map_err(|error| rank_error(&error))?;
             }
         }

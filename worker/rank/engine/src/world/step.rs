@@ -69,7 +69,7 @@ impl<P: Process> TrainingLoop<P> {
                 .await?;
         }
 
-        self.apply_reduced(world, &computed, reduced).await?;
+        self.apply_reduced(links, world, &computed, reduced).await?;
         match world.mode {
             StepMode::Replicated => self.finish_replicated(links, world).await,
             StepMode::Partitioned => self.finish_partitioned(links, world).await,
@@ -125,6 +125,7 @@ impl<P: Process> TrainingLoop<P> {
     /// Applies the step, and carries out the requests in the ranks' metadata.
     async fn apply_reduced(
         &mut self,
+        links: &mut P::Links,
         world: &WorldPlan,
         computed: &Computed,
         reduced: Reduced,
@@ -160,8 +161,15 @@ impl<P: Process> TrainingLoop<P> {
             }
             machine.set_leave_outcome(leave_outcome);
         });
-        self.apply(world.mode, last_step, metadata.stop, metadata.pause, &times)
-            .await?;
+        self.apply(
+            Some(links),
+            world.mode,
+            last_step,
+            metadata.stop,
+            metadata.pause,
+            &times,
+        )
+        .await?;
         // The state is valid for this step even if the world is closing.
         self.copy_parts(&metadata.tickets).await?;
         if leave_outcome == LeaveOutcome::Continues && self.is_ready_to_leave(step) {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use super::assignment::WorldPlan;
 use super::mode::StepMode;
+use super::program_messages;
 use super::timings::StepTimes;
 use crate::applied_step::AppliedStep;
 use crate::control::{ActivityKind, Received};
@@ -63,7 +64,7 @@ impl<P: Process> TrainingLoop<P> {
                     last_step.context.apply_evaluation(&mut *self.trainer)?;
                 }
                 let times = StepTimes::empty(self.process.now());
-                self.apply(world.mode, last_step, false, None, &times)
+                self.apply(None, world.mode, last_step, false, None, &times)
                     .await?;
             }
             Some(Received::Records(records)) => {
@@ -74,9 +75,11 @@ impl<P: Process> TrainingLoop<P> {
         Ok(())
     }
 
-    /// Applies the update, and keeps its inputs for ranks that are lagging.
+    /// Applies the update, and keeps its inputs for ranks that are lagging. `links` is given if the
+    /// other ranks apply the step at the same time.
     pub(super) async fn apply(
         &mut self,
+        mut links: Option<&mut P::Links>,
         mode: StepMode,
         last_step: AppliedStep,
         stop: bool,
@@ -124,6 +127,13 @@ impl<P: Process> TrainingLoop<P> {
                 RankError::Failed(format!("the sums of step {step} are missing on this rank"))
             })?;
             self.model_mut()?.apply_sums(&sums, &last_step.metadata)
+        } else if let Some(program) = self.trainer.as_program_mut() {
+            let mut all_gather = |own| program_messages::all_gather(links.as_deref_mut(), own);
+            program.apply_with_peers(
+                last_step.vector.view(),
+                &last_step.metadata,
+                &mut all_gather,
+            )
         } else {
             self.trainer
                 .apply(last_step.vector.view(), &last_step.metadata)
