@@ -1,10 +1,11 @@
 """Compare Muster with DDP under torchrun when fine-tuning distilgpt2 on two ranks.
 
-PYTHONPATH=python python benches/finetuning.py MUSTER {memory,speed,pause,both} [--api ...] [--method ...] [--rounds N]
+PYTHONPATH=python python benches/finetuning.py MUSTER {memory,pause,both} [--api ...] [--method ...] [--rounds N]
 
 The loop is a muster.Run with one shard per rank. The trainer is muster.transformers.Trainer with its default shards,
 or with one per rank if the state is on the device, beside transformers.Trainer at the same global batch. The two
 systems alternate, and ratios are taken within a round. Both systems get Muster's allocator settings.
+`finetuning_speed.py` compares only the speed, and more precisely.
 
 Sampling memory slows a run down. `both` therefore samples it only before and after the steps that it times. Its two
 jobs take turns after every step, and its CPU time is that of one training process. One snapshot of the state of full
@@ -28,6 +29,7 @@ from pathlib import Path
 
 from report.allocator import allocator_variables
 from report.tables import Spread, format_header, format_row
+from turns import descendants
 
 SCRIPT = Path(__file__).resolve().with_name("finetuning_script.py")
 BATCH_SIZES = {"loop": 2, "trainer": 8}
@@ -62,18 +64,6 @@ class Result:
     peak_bytes: dict[int, int]
     # The total size of the stored step and spike events.
     event_bytes: int
-
-
-def descendants(root: int) -> list[int]:
-    """Return a process and all processes below it."""
-    found = [root]
-    for pid in found:
-        # The process, or one of its threads, may have exited.
-        with suppress(OSError):
-            for thread in os.listdir(f"/proc/{pid}/task"):
-                with suppress(OSError):
-                    found += map(int, Path(f"/proc/{pid}/task/{thread}/children").read_text().split())
-    return found
 
 
 def read_size(path: str, field: str) -> int:
@@ -168,13 +158,6 @@ def measure_memory(case: Case) -> dict[str, float]:
     return {"Muster, GB": muster, "DDP, GB": ddp, "Muster / DDP": muster / ddp}
 
 
-def measure_speed(case: Case) -> dict[str, float]:
-    ddp, muster = (
-        case.batch_size / statistics.median(run(case, system).step_s.values()) for system in ("ddp", "muster")
-    )
-    return {"Muster, samples/s": muster, "DDP, samples/s": ddp, "speedup": muster / ddp}
-
-
 def measure_both(case: Case) -> dict[str, float]:
     """Sample memory during the warm-up and the last two steps. Muster saves a checkpoint after each of those two."""
     last = case.num_steps
@@ -219,7 +202,7 @@ def measure_pause(case: Case) -> dict[str, float]:
 
 
 def main() -> None:
-    measures = {"memory": measure_memory, "speed": measure_speed, "pause": measure_pause, "both": measure_both}
+    measures = {"memory": measure_memory, "pause": measure_pause, "both": measure_both}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("muster", type=os.path.abspath)
     parser.add_argument("measure", choices=list(measures))

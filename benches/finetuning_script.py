@@ -9,6 +9,8 @@ from typing import Any
 
 import torch
 import transformers
+from step_profile import StepProfile
+from step_reports import report_steps
 from torch import Tensor, nn
 
 NUM_RANKS = 2
@@ -52,7 +54,7 @@ class Clock:
         self._waited_s += time.monotonic() - start
 
 
-def build_model(method: str) -> nn.Module:
+def build_model(method: str) -> Any:
     model = transformers.AutoModelForCausalLM.from_pretrained("distilbert/distilgpt2").train()
     if method == "lora":
         import peft
@@ -155,10 +157,15 @@ def main() -> None:
     parser.add_argument("--turns", type=Path)
     parser.add_argument("--baseline", action="store_true")
     parser.add_argument("--one-shard-per-rank", action="store_true")
+    parser.add_argument("--report", choices=["speed", "profile"], help="for finetuning_speed.py")
     options = parser.parse_args()
     torch.manual_seed(0)
     torch.set_num_threads(1)
     model = build_model(options.method)
+    if options.report == "speed":
+        report_steps(model.get_input_embeddings())
+    elif options.report == "profile":
+        report_steps(model.get_input_embeddings(), StepProfile(options.system).end_step)
     tokens = torch.randint(model.config.vocab_size, (options.steps * options.batch_size, NUM_TOKENS))
     (with_loop if options.api == "loop" else with_trainer)(model, tokens, options)
 

@@ -8,11 +8,10 @@ from types import ModuleType
 from typing import Any
 
 import datasets
+import step_reports
 import torch
 import transformers
 from finetuning_script import NUM_RANKS, reserve_heap_as_muster_does
-from torch import Tensor, nn
-from torch.optim.optimizer import register_optimizer_step_post_hook
 
 ENCODER = "sentence-transformers/all-MiniLM-L6-v2"
 LANGUAGE_MODEL = "distilbert/distilgpt2"
@@ -21,28 +20,11 @@ WORDS = ("the", "of", "and", "to", "in", "is", "you", "that", "it", "for", "on",
 
 
 def report_steps(model: Any, system: str) -> None:
-    """After each optimizer step, write its number and this rank's number of tokens to the pipe ``steps``."""
-    pipe = os.open("steps", os.O_WRONLY)
-    step = 0
-    num_tokens = 0
-
-    def count(module: nn.Module, inputs: tuple[Tensor]) -> None:
-        nonlocal num_tokens
-        num_tokens += inputs[0].numel()
-
-    def report(*_: Any) -> None:
-        nonlocal step, num_tokens
-        # Before training, Muster steps a copy of the optimizer to find its state.
-        if num_tokens == 0:
-            return
-        step += 1
+    def on_step(step: int) -> None:
         if system == "stock" and step == 1:
             reserve_heap_as_muster_does(model)
-        os.write(pipe, f"{step} {num_tokens}\n".encode())
-        num_tokens = 0
 
-    model.get_input_embeddings().register_forward_pre_hook(count)
-    register_optimizer_step_post_hook(report)
+    step_reports.report_steps(model.get_input_embeddings(), on_step)
 
 
 def import_framework(name: str, system: str) -> ModuleType:

@@ -1,28 +1,26 @@
 """Compare a muster.Run loop with DistributedDataParallel on three models: two ranks, one shard and thread per rank.
 
-PYTHONPATH=python python benches/programs.py MUSTER [ROUNDS]
+PYTHONPATH=python python benches/programs.py MUSTER [TURNS]
 
-Each round runs both systems in turn for every model. Prints median step times in milliseconds, and Muster's throughput
-relative to DDP as the median and the range of the per-round ratios. Both systems get Muster's allocator settings.
+The jobs alternate as described in `turns.py`, but after every ten updates: suspending a job would distort a single one.
 """
 
 import os
-import statistics
-import subprocess
 import sys
-import time
 from collections.abc import Callable
 
 import torch
 import torch.nn.functional as F
-from report.allocator import allocator_variables
-from report.tables import Spread, format_header, format_row
+import turns
+from report.tables import format_header, format_row
+from step_reports import report_steps
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
 BATCH = {"mlp": 128, "cnn": 64, "gpt": 8}
-STEPS = 60
-WARM_UP_STEPS = 15
+UPDATES_PER_TURN = 10
+# The jobs are killed long before.
+MAX_STEPS = 1_000_000
 
 
 def build_model(name: str) -> nn.Module:
@@ -52,11 +50,6 @@ def compute_loss(model: Callable[[Tensor], Tensor], samples: Tensor, labels: Ten
     return F.cross_entropy(scores.reshape(-1, scores.shape[-1]), labels.reshape(-1))
 
 
-def report_step_time(times: list[float]) -> None:
-    steps = [after - before for before, after in zip(times[WARM_UP_STEPS:], times[WARM_UP_STEPS + 1 :], strict=False)]
-    print("median_ms", statistics.median(steps) * 1e3, flush=True)
-
-
 def with_muster(name: str) -> None:
     import muster
 
@@ -65,13 +58,11 @@ def with_muster(name: str) -> None:
     data = build_dataset(name)
     optimizer = torch.optim.AdamW(model.parameters(), 1e-3)
     run = muster.Run(model, optimizer)
-    times = []
-    for step in run.steps(data, BATCH[name], STEPS / 8):
+    report_steps(model, updates_per_step=UPDATES_PER_TURN)
+    for step in run.steps(data, BATCH[name], count=MAX_STEPS):
         for samples, labels in step:
             compute_loss(model, samples, labels).backward()
         optimizer.step()
-        times.append(time.perf_counter())
-    report_step_time(times)
 
 
 def with_ddp(name: str) -> None:
@@ -85,35 +76,25 @@ def with_ddp(name: str) -> None:
     data = build_dataset(name)
     model = DistributedDataParallel(build_model(name))
     optimizer = torch.optim.AdamW(model.parameters(), 1e-3)
-    times = []
+    report_steps(model, updates_per_step=UPDATES_PER_TURN)
     part = BATCH[name] // size
-    for _ in range(STEPS):
+    for _ in range(MAX_STEPS):
         order = torch.randperm(len(data))[: BATCH[name]][rank * part : (rank + 1) * part]
         samples, labels = (tensor[order] for tensor in data.tensors)
         optimizer.zero_grad()
         compute_loss(model, samples, labels).backward()
         optimizer.step()
-        times.append(time.perf_counter())
-    report_step_time(times)
     dist.destroy_process_group()
 
 
-def measure(muster: str, name: str, variant: str) -> float:
-    shards = ["--shards", "2", "--fresh"] if variant == "muster" else []
-    command = [muster, "run", "--nproc", "2", *shards, "--", sys.executable, __file__, variant, name]
-    output = subprocess.check_output(command, env=os.environ | allocator_variables(), text=True)
-    return max(float(line.split()[-1]) for line in output.splitlines() if "median_ms " in line)
-
-
 def main() -> None:
-    muster = sys.argv[1]
-    rounds = int(sys.argv[2]) if len(sys.argv) > 2 else 3
-    print(format_header("model", "Muster, ms", "DDP, ms", "speedup"))
+    launcher = turns.muster_run(os.path.abspath(sys.argv[1]))
+    num_turns = int(sys.argv[2]) if len(sys.argv) > 2 else 30
+    print(format_header("model", *turns.COLUMNS))
     for name in BATCH:
-        both = [(measure(muster, name, "ddp"), measure(muster, name, "muster")) for _ in range(rounds)]
-        ddp, ours = (statistics.median(times) for times in zip(*both, strict=True))
-        speedup = Spread.of(ddp / ours for ddp, ours in both)
-        print(format_row(name, f"{ours:.1f}", f"{ddp:.1f}", speedup), flush=True)
+        commands = [[*launcher, __file__, "muster", name], [*turns.TORCHRUN, __file__, "ddp", name]]
+        with turns.run_in_turns(commands, num_turns) as (muster, stock):
+            print(format_row(name, *turns.comparison(muster, stock, UPDATES_PER_TURN)), flush=True)
 
 
 if __name__ == "__main__":

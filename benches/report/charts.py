@@ -54,7 +54,9 @@ CHARTS = (
         "speed-training.svg",
         "Training speed relative to PyTorch DDP, on CPUs",
         (
-            Group("finetuning-speed", "Fine-tuning distilgpt2, 2 ranks", "{API}, {method}"),
+            Group(
+                "finetuning-speed", "Fine-tuning distilgpt2, 2 ranks with 2 or 4 shards", "{API}, {method}, {shards}"
+            ),
             Group("small-models", "Small PyTorch models with muster.Run, 2 ranks", "{model}"),
             Group("built-in-models", "Built-in models", "{model}, {ranks}-rank"),
         ),
@@ -92,7 +94,7 @@ def _draw(title: str, bars: dict[str, dict[str, Spread]]) -> str:
     for power, x in ticks.items():
         shapes.append(_text(x, y, f"1/{2**-power}" if power < 0 else str(2**power), anchor="middle"))
     y += ROW_HEIGHT + MARGIN // 2
-    shapes.append(_text(MARGIN, y, "Bar: median. Line: range. Grey: the range includes 1."))
+    shapes.append(_text(MARGIN, y, "Line: the interval in the table. Grey: it includes 1."))
     height = y + ROW_HEIGHT
     head = [
         f'<svg xmlns="http://www.w3.org/2000/svg" width="{WIDTH}" height="{height}" viewBox="0 0 {WIDTH} {height}"'

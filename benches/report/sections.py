@@ -27,9 +27,12 @@ MPI = ("Open MPI",)
 FINETUNING = "python benches/finetuning.py muster"
 
 SECTIONS = (
-    Section("finetuning-speed", f"{FINETUNING} speed --steps 5", TRAINER),
+    Section("finetuning-speed", "python benches/finetuning_speed.py muster speed", TRAINER),
+    Section("finetuning-profile", "python benches/finetuning_speed.py muster profile --steps 10", TRAINER),
+    Section("evaluation", "python benches/evaluation.py muster", (*TORCH, "Accelerate")),
+    Section("startup", "python benches/startup.py muster", TORCH),
     Section("frameworks", "python benches/frameworks.py muster", (*TRAINER, "TRL", "Sentence Transformers")),
-    Section("small-models", "python benches/programs.py muster 3", TORCH),
+    Section("small-models", "python benches/programs.py muster", TORCH),
     Section("survivors", "python benches/survivors.py muster 3", TORCH),
     Section("restarts", "python benches/restarts.py muster 30 3", TORCH),
     Section("all-reduce", "muster-bench peers 5 reductions", MPI, tunes_allocator=True),

@@ -1,16 +1,19 @@
 """Markdown tables, the format in which benchmarks print their results."""
 
+import random
 import re
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from statistics import median
+from statistics import fmean, median, quantiles
 
 from . import ReportError
+
+NUM_RESAMPLES = 2000
 
 
 @dataclass(frozen=True)
 class Spread:
-    """The median and the range of a figure over several rounds."""
+    """The median and the range of a figure over several rounds, or an estimate and its confidence interval."""
 
     median: float
     low: float
@@ -20,6 +23,29 @@ class Spread:
     def of(cls, values: Iterable[float]) -> "Spread":
         ordered = sorted(values)
         return cls(median(ordered), ordered[0], ordered[-1])
+
+    @classmethod
+    def of_ratio(cls, first: Sequence[float], second: Sequence[float]) -> "Spread":
+        """Return the ratio of the means of paired measurements, with its 95 % confidence interval."""
+        return cls._bootstrap(first, second, lambda left, right: left / right)
+
+    @classmethod
+    def of_difference(cls, first: Sequence[float], second: Sequence[float]) -> "Spread":
+        """Return the difference of the means of paired measurements, with its 95 % confidence interval."""
+        return cls._bootstrap(first, second, lambda left, right: left - right)
+
+    @classmethod
+    def _bootstrap(
+        cls, first: Sequence[float], second: Sequence[float], compare: Callable[[float, float], float]
+    ) -> "Spread":
+        def estimate(sample: list[tuple[float, float]]) -> float:
+            return compare(fmean(left for left, _ in sample), fmean(right for _, right in sample))
+
+        pairs = list(zip(first, second, strict=True))
+        generator = random.Random(0)
+        estimates = [estimate(generator.choices(pairs, k=len(pairs))) for _ in range(NUM_RESAMPLES)]
+        low, *_, high = quantiles(estimates, n=40)
+        return cls(estimate(pairs), low, high)
 
     @classmethod
     def parse(cls, cell: str) -> "Spread":
