@@ -14,7 +14,7 @@ from pathlib import Path
 
 import turns
 from finetuning import BATCH_SIZES, SCRIPT
-from report.tables import format_header, format_row
+from report.tables import MIN_PAIRS, format_header, format_row
 from step_profile import PARTS
 
 SHARDS = {"loop": (2,), "trainer": (2, 4)}
@@ -68,8 +68,8 @@ def main() -> None:
     parser.add_argument("--method", nargs="+", choices=["full", "lora"], default=["full", "lora"])
     parser.add_argument("--steps", type=int, default=15, help="the number of timed steps")
     options = parser.parse_args()
-    if options.steps < 1:
-        parser.error("--steps must be at least 1")
+    if options.steps < MIN_PAIRS:
+        parser.error(f"--steps must be at least {MIN_PAIRS}")
     measures[options.measure](options)
 
 

@@ -10,7 +10,7 @@ import os
 from pathlib import Path
 
 import turns
-from report.tables import format_header, format_row
+from report.tables import MIN_PAIRS, format_header, format_row
 
 SCRIPT = str(Path(__file__).resolve().with_name("frameworks_script.py"))
 # The batch size of each rank.
@@ -35,8 +35,8 @@ def main() -> None:
     parser.add_argument("--batch-size", type=int, help=f"per rank; default: {BATCH_SIZES}")
     parser.add_argument("--model", help="the name or absolute path of another pretrained model")
     options = parser.parse_args()
-    if options.steps < 1:
-        parser.error("--steps must be at least 1")
+    if options.steps < MIN_PAIRS:
+        parser.error(f"--steps must be at least {MIN_PAIRS}")
     print(format_header("workload", *turns.COLUMNS))
     for workload in options.workload:
         print(format_row(workload, *measure(workload, options)), flush=True)

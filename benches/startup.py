@@ -15,7 +15,7 @@ import time
 from pathlib import Path
 
 from report.allocator import allocator_variables
-from report.tables import Spread, format_header, format_row
+from report.tables import MIN_PAIRS, Spread, format_header, format_row
 
 SETUP = """
 import pathlib, time, torch
@@ -55,8 +55,8 @@ def main() -> None:
     parser.add_argument("muster", type=os.path.abspath)
     parser.add_argument("--rounds", type=int, default=8)
     options = parser.parse_args()
-    if options.rounds < 1:
-        parser.error("--rounds must be at least 1")
+    if options.rounds < MIN_PAIRS:
+        parser.error(f"--rounds must be at least {MIN_PAIRS}")
     launcher = [options.muster, "run", "--nproc=1", "--"]
     rounds = [(measure(launcher, WITH_MUSTER), measure([], PLAIN)) for _ in range(1 + options.rounds)]
     muster, plain = zip(*rounds[1:], strict=True)

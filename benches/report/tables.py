@@ -1,14 +1,15 @@
 """Markdown tables, the format in which benchmarks print their results."""
 
-import random
+import math
 import re
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from statistics import fmean, median, quantiles
+from statistics import NormalDist, fmean, median, stdev
 
 from . import ReportError
 
-NUM_RESAMPLES = 2000
+# The number of pairs that a confidence interval needs.
+MIN_PAIRS = 5
 
 
 @dataclass(frozen=True)
@@ -27,25 +28,18 @@ class Spread:
     @classmethod
     def of_ratio(cls, first: Sequence[float], second: Sequence[float]) -> "Spread":
         """Return the ratio of the means of paired measurements, with its 95 % confidence interval."""
-        return cls._bootstrap(first, second, lambda left, right: left / right)
+        ratio = fmean(first) / fmean(second)
+        residuals = [left - ratio * right for left, right in zip(first, second, strict=True)]
+        margin = _margin_of_mean(residuals) / fmean(second)
+        return cls(ratio, ratio - margin, ratio + margin)
 
     @classmethod
     def of_difference(cls, first: Sequence[float], second: Sequence[float]) -> "Spread":
         """Return the difference of the means of paired measurements, with its 95 % confidence interval."""
-        return cls._bootstrap(first, second, lambda left, right: left - right)
-
-    @classmethod
-    def _bootstrap(
-        cls, first: Sequence[float], second: Sequence[float], compare: Callable[[float, float], float]
-    ) -> "Spread":
-        def estimate(sample: list[tuple[float, float]]) -> float:
-            return compare(fmean(left for left, _ in sample), fmean(right for _, right in sample))
-
-        pairs = list(zip(first, second, strict=True))
-        generator = random.Random(0)
-        estimates = [estimate(generator.choices(pairs, k=len(pairs))) for _ in range(NUM_RESAMPLES)]
-        low, *_, high = quantiles(estimates, n=40)
-        return cls(estimate(pairs), low, high)
+        differences = [left - right for left, right in zip(first, second, strict=True)]
+        mean = fmean(differences)
+        margin = _margin_of_mean(differences)
+        return cls(mean, mean - margin, mean + margin)
 
     @classmethod
     def parse(cls, cell: str) -> "Spread":
@@ -78,3 +72,15 @@ def parse_rows(table: str) -> list[dict[str, str]]:
     """Return the cells of each row by the names of their columns."""
     names, _, *rows = ([cell.strip() for cell in line.split("|")[1:-1]] for line in table.splitlines())
     return [dict(zip(names, row, strict=True)) for row in rows]
+
+
+def _margin_of_mean(values: Sequence[float]) -> float:
+    """Return half the width of the 95 % confidence interval of a mean, by Student's t-distribution."""
+    if len(values) < MIN_PAIRS:
+        raise ReportError(f"a confidence interval needs {MIN_PAIRS} steps or rounds, got {len(values)}")
+    normal = NormalDist().inv_cdf(0.975)
+    degrees = len(values) - 1
+    # Abramowitz and Stegun, 26.7.5. The error is below 2 %.
+    quantile = normal + (normal**3 + normal) / (4 * degrees)
+    quantile += (5 * normal**5 + 16 * normal**3 + 3 * normal) / (96 * degrees**2)
+    return quantile * stdev(values) / math.sqrt(len(values))

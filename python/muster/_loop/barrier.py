@@ -19,7 +19,7 @@ from muster._host.rank import COMBINE, COMPUTE, EVALUATE, EVALUATED, FINISH, LOA
 # The host's actions, in the order in which they occur between two updates.
 _STAGES = (LOAD_STATE, EVALUATE, COMBINE, EVALUATED, COMPUTE, UPDATE, FINISH)
 _BEFORE_LOOP = -1
-_RECORD = struct.Struct("<qqq??")
+_RECORD = struct.Struct("<qqq?q")
 
 # How long to wait while rank 0 is not running the program's code. It may be waiting for this rank, or have failed.
 _PATIENCE_S = 10
@@ -37,8 +37,8 @@ class _Position(NamedTuple):
     num_calls: int = 0
     # Whether the program has finished this stage, and waits for its host.
     is_idle: bool = False
-    # Whether the program waits for the other ranks in an all-gather.
-    is_gathering: bool = False
+    # The number of the all-gather in which the program waits for the other ranks, or 0.
+    gather: int = 0
 
     def has_passed(self, other: "_Position") -> bool:
         return self[:2] >= other[:2] if self.is_idle else self[:3] >= other[:3]
@@ -55,6 +55,7 @@ class Barrier:
         self._step = 0
         # The records of rank 0 at which a wait has timed out.
         self._abandoned: set[_Position | None] = set()
+        self._num_gathers = 0
         # Takes part in an all-gather of rank 0, which would otherwise wait for this rank while it waits here.
         self.join_gather: Callable[[], object] = lambda: None
 
@@ -98,12 +99,13 @@ class Barrier:
     @contextmanager
     def gathering(self) -> Iterator[None]:
         """Record that the program is in an all-gather."""
-        self._position = self._position._replace(is_gathering=True)
+        self._num_gathers += 1
+        self._position = self._position._replace(gather=self._num_gathers)
         self._publish()
         try:
             yield
         finally:
-            self._position = self._position._replace(is_gathering=False)
+            self._position = self._position._replace(gather=0)
             self._publish()
 
     def wait(self, name: str) -> None:
@@ -146,11 +148,13 @@ class Barrier:
         last_active = time.monotonic()
         is_before = own.step == _BEFORE_LOOP
         is_after = _STAGES[own.stage] == FINISH
+        joined_gather = 0
         while True:
             first, is_alive = self._read()
             if first and first.has_passed(own):
                 return True
-            if first and is_alive and first.is_gathering and first[:2] == own[:2]:
+            if first and is_alive and first.gather > joined_gather and first[:2] == own[:2]:
+                joined_gather = first.gather
                 self.join_gather()
             if first and is_alive and not first.is_idle and (is_before or first.step != _BEFORE_LOOP):
                 last_active = time.monotonic()

@@ -98,7 +98,8 @@ class Accelerator(accelerate.Accelerator):
         """Return ``[function(batch) for batch in loader]`` on every rank, with the batches divided among the ranks.
 
         The result does not depend on the number of ranks or on failures. Batches are divided between an update and the
-        next training batch or epoch. Elsewhere, each rank computes all of them.
+        next training batch or epoch. Elsewhere, or while a spare or a joining rank follows the job,
+        each rank computes all of them.
 
         Args:
             function: Runs without gradients, and with the prepared models in ``eval`` mode. It must have no side

@@ -7,6 +7,7 @@ import hashlib
 import os
 import traceback
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 import torch
@@ -14,10 +15,12 @@ from accelerate.utils import send_to_device
 from torch import nn
 from torch.utils.data import DataLoader, Dataset
 
-from muster._data.loader import Batches
+from muster._data.loader import Batches, initialize_worker
+from muster._data.samples import unwrap_all
 from muster._internals import pytorch
 from muster._loop.evaluation import MAX_GATHERED_BYTES, evaluation_mode
 from muster._random import restoring_generators, seed_for
+from muster._scan.digests import tensor_digests
 from muster._serialize import dumps, loads, require_serializable
 from muster._types import Batch
 from muster.accelerate._data import PreparedLoader
@@ -47,7 +50,7 @@ class BatchMap:
             self._device = loader.whole.device
             loader = loader.whole.base_dataloader
         with restoring_generators(self._parameters):
-            self._batches = Batches(loader, seed, reads_all=True)
+            self._batches = _list_batches(loader, seed)
         # The serialized outputs by the numbers of their batches, and their total size.
         self._outputs: dict[int, bytes] = {}
         self._num_bytes = 0
@@ -56,7 +59,7 @@ class BatchMap:
         """Return the outputs of all batches, in order."""
         numbers = range(len(self._batches))
         with restoring_generators(self._parameters):
-            self._evaluate(0, self._batches.read(0))
+            self._compute([0])
             self._divide(numbers[1:], all_gather)
             self._compute([number for number in numbers if number not in self._outputs])
         return [loads(self._outputs[number]) for number in numbers]
@@ -79,12 +82,13 @@ class BatchMap:
                 self._store(number, output)
 
     def _identity(self) -> bytes:
-        """Return a digest of the calling lines, the data's size and the first output.
+        """Return a digest of the calling lines, the weights, the sample order and the first output.
 
         It keeps ranks apart that evaluate something else, as when only the main process uses a moving average.
         """
         lines = [(frame.f_code.co_name, line) for frame, line in traceback.walk_stack(None)]
-        description = dumps([lines, len(self._batches), self._batches.num_samples, self._outputs[0]])
+        weights = tensor_digests(self._parameters)
+        description = dumps([lines, weights, self._batches.epoch(0).digest, self._outputs[0]])
         return hashlib.sha256(description).digest()
 
     def _compute(self, numbers: Sequence[int]) -> None:
@@ -96,7 +100,7 @@ class BatchMap:
             sampler=numbers,
             collate_fn=lambda batch: batch,
             num_workers=num_workers,
-            worker_init_fn=loader.worker_init_fn,
+            worker_init_fn=partial(initialize_worker, loader, num_workers=num_workers),
             multiprocessing_context="fork" if num_workers else None,
         )
         for number, batch in zip(numbers, batches, strict=True):
@@ -137,3 +141,14 @@ class _WholeBatches(Dataset[Batch]):
 
     def __getitem__(self, index: int) -> Batch:
         return self._batches.read(index)
+
+
+def _list_batches(loader: DataLoader[Any], seed: int) -> Batches:
+    """Return a loader's batches, and restore its samplers' generators, so that every call gets the same ones."""
+    samplers = unwrap_all(loader.sampler if loader.batch_sampler is None else loader.batch_sampler)
+    generators = (getattr(sampler, "generator", None) for sampler in samplers)
+    states = [(each, each.get_state()) for each in generators if isinstance(each, torch.Generator)]
+    batches = Batches(loader, seed, reads_all=True)
+    for generator, state in states:
+        generator.set_state(state)
+    return batches

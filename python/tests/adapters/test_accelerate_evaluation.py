@@ -27,6 +27,12 @@ STEERED = {
     "# In the function.": "inputs = inputs + torch.randn(4)",
     "# After the epoch.": 'optimizer.param_groups[0]["lr"] = 0.1 * metrics["loss"] * float(torch.rand(()))',
 }
+# The samples have no labels until a worker is initialized.
+IN_WORKERS = {
+    "validation = DataLoader(rows[39:], batch_size=1)": """
+def initialize(_): torch.utils.data.get_worker_info().dataset[:] = rows[39:]
+validation = DataLoader([row[:2] for row in rows[39:]], num_workers=1, worker_init_fn=initialize)"""
+}
 
 
 def batches_per_process(result, step):
@@ -42,7 +48,7 @@ class EvaluationTest(AccelerateTest):
 
     def test_ranks_divide_the_batches_and_get_the_result_of_a_plain_loop(self):
         expected = self.train(RANDOM_LAYERS, {"batch_size=3)": "batch_size=1)"})
-        actual = self.train(RANDOM_LAYERS, DIVIDED, {"batch_size=1)": "batch_size=1, num_workers=1)"}, ranks=3)
+        actual = self.train(RANDOM_LAYERS, DIVIDED, IN_WORKERS, ranks=3)
         self.assert_identical(actual, expected)
         self.assertEqual(actual.warnings, [])
         # Every rank computes the first of the 11 batches.
@@ -70,9 +76,18 @@ class EvaluationTest(AccelerateTest):
         alone = "if accelerator.is_main_process: average.swap(); record('averaged', evaluate()); average.swap()"
         # The other rank is meanwhile at a barrier, in another evaluation, and past its update.
         lines = [alone, "accelerator.wait_for_everyone()", alone, "metrics = evaluate()", alone]
-        actual = self.compare(STEERED, {"metrics = evaluate()": "\n".join(lines)}, ranks=2)
+        shuffled = {"batch_size=1)": "shuffle=True, generator=torch.Generator().manual_seed(3))"}
+        actual = self.compare(STEERED, shuffled, {"metrics = evaluate()": "\n".join(lines)}, ranks=2)
         self.assertEqual(actual.averaged[:3], [actual.averaged[0]] * 3)
         self.assertEqual(actual.warnings, [])
+
+    def test_ranks_with_other_weights_share_nothing_even_if_their_first_outputs_agree(self):
+        swap = "if accelerator.is_main_process: average.swap()"
+        edits = {
+            "metrics = evaluate()": f"{swap}\nmetrics = evaluate()\n{swap}",
+            "# In the function.": f"if ids == {FIRST_ID}: return ids, torch.zeros(1)",
+        }
+        self.assertEqual(batches_per_process(self.compare(edits, ranks=2), 4), [11, 11])
 
     def test_misuse_is_reported(self):
         for message, edit in {

@@ -27,7 +27,7 @@ impl Group {
     }
 
     /// Like [`Self::all_reduce`], with the sum of the shards of `node` read in place from `values`
-    /// instead of from `operation.local_sums`. After a failure, the transport may briefly keep
+    /// instead of from `operation.local_sums`. Afterwards, the transport may briefly keep
     /// reading `values`, and drops their owner when it is done.
     ///
     /// # Errors

@@ -247,6 +247,10 @@ impl<S, T: Clone> Feed<S, T> {
         }
     }
 
+    pub(crate) fn has_followers(&self) -> bool {
+        !self.followers.is_empty()
+    }
+
     /// Drops the stored last step if there are no followers. Returns `true` if there are none.
     pub(crate) fn forget_last_if_unfollowed(&mut self) -> bool {
         self.last_step.take_if(|_| self.followers.is_empty());

@@ -11,12 +11,24 @@ use crate::training_loop::TrainingLoop;
 /// The first byte of a rank's entry in an all-gather.
 const FROM_RANK: u8 = 0;
 const FROM_PROGRAM: u8 = 1;
+/// A standby follows this rank's steps. It gets no messages, so it would fall behind if the programs
+/// divided their work.
+const FROM_FOLLOWED_PROGRAM: u8 = 2;
 
 /// Serves a program's [`AllGather`](muster_trainer::resident::AllGather). A rank that catches up
 /// with its world has no `links` for this.
-pub(super) fn all_gather(links: Option<&mut impl Links>, message: Vec<u8>) -> Vec<Vec<u8>> {
-    let entry = [&[FROM_PROGRAM], &message[..]].concat();
-    let Some(entries) = links.and_then(|links| links.all_gather_blocking(entry)) else {
+pub(super) fn all_gather(
+    links: Option<&mut impl Links>,
+    has_followers: bool,
+    message: Vec<u8>,
+) -> Vec<Vec<u8>> {
+    let entry = if has_followers {
+        vec![FROM_FOLLOWED_PROGRAM]
+    } else {
+        [&[FROM_PROGRAM], &message[..]].concat()
+    };
+    let entries = links.and_then(|links| links.all_gather_blocking(entry));
+    let Some(entries) = entries.filter(|all| !all.contains(&vec![FROM_FOLLOWED_PROGRAM])) else {
         return vec![message];
     };
     let messages = entries

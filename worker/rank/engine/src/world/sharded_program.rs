@@ -92,7 +92,9 @@ impl<P: Process> TrainingLoop<P> {
             };
             if continues {
                 self.begin(ActivityKind::Updating);
-                let mut all_gather = |own| program_messages::all_gather(Some(&mut *links), own);
+                let has_followers = self.process.feed(|feed| feed.has_followers());
+                let mut all_gather =
+                    |own| program_messages::all_gather(Some(&mut *links), has_followers, own);
                 let continued = self.resident().continue_update(&mut all_gather);
                 continued.map_err(|error| rank_error(&error))?;
             }

@@ -128,7 +128,9 @@ impl<P: Process> TrainingLoop<P> {
             })?;
             self.model_mut()?.apply_sums(&sums, &last_step.metadata)
         } else if let Some(program) = self.trainer.as_program_mut() {
-            let mut all_gather = |own| program_messages::all_gather(links.as_deref_mut(), own);
+            let has_followers = self.process.feed(|feed| feed.has_followers());
+            let mut all_gather =
+                |own| program_messages::all_gather(links.as_deref_mut(), has_followers, own);
             program.apply_with_peers(
                 last_step.vector.view(),
                 &last_step.metadata,
