@@ -1,5 +1,6 @@
 """The suites that need a build with a GPU backend. Neither needs a GPU."""
 
+import ctypes
 import os
 import shutil
 import sys
@@ -79,6 +80,10 @@ class KernelSuite(Suite):
         selection += [f"--filterset=test(/^{module}::/)" for module in DEVICE_MODULES]
         # The runtime's threads spin at barriers, so concurrent tests slow each other down many times over.
         os.environ.setdefault("NEXTEST_TEST_THREADS", "1")
+        # Without AVX-512 BF16, compiled kernels convert to bfloat16 with a function that libgcc has since version 13.
+        if not hasattr(ctypes.CDLL("libgcc_s.so.1"), "__truncsfbf2"):
+            prefix = tools.conda_packages("libgcc", "libgcc>=13").parent
+            os.environ["LD_PRELOAD"] = str(prefix / "lib/libgcc_s.so.1")
         rust.nextest(selection, options)
 
     def tests(self) -> list[Test]:
