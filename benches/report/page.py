@@ -6,7 +6,7 @@ from pathlib import Path
 from . import ROOT, ReportError
 from .charts import CHARTS
 from .results import Result
-from .tables import format_header, format_row
+from .tables import extract_figures, format_header, format_row
 
 # Each page, with its charts.
 PAGES = {
@@ -16,7 +16,7 @@ PAGES = {
     ROOT / "docs/reference/frameworks.md": (),
 }
 IMAGES = ROOT / "docs/images"
-BLOCK = re.compile(r"(<!-- report: ([\w-]+) -->).*?(<!-- end -->)", re.DOTALL)
+BLOCK = re.compile(r"(<!-- report: ([\w-]+) -->)(.*?)(<!-- end -->)", re.DOTALL)
 # The block that describes the machine. Every other block is named after a section.
 SETUP = "setup"
 
@@ -27,17 +27,28 @@ def section_names(page: Path) -> list[str]:
 
 
 def write(page: Path, results: dict[str, Result]) -> None:
-    """Replace a page's tables and charts. Nothing is written unless all results are from one build and machine."""
+    """Replace a page's tables that have results, and its charts.
+
+    The setup is replaced if all tables have results from one build and machine. Otherwise, new tables name their own.
+    """
     names = section_names(page)
-    if missing := [name for name in names if name not in results]:
-        raise ReportError(f"{page.name} needs results of: {' '.join(missing)}")
-    if different := [name for name in names if results[name].setup != results[names[0]].setup]:
-        raise ReportError(f"measured with another build or machine than {names[0]}: {' '.join(different)}")
-    blocks = {name: f"{results[name].figures}\n\nSection `{name}`: `{results[name].command}`" for name in names}
-    blocks[SETUP] = _format_setup([results[name] for name in names])
-    tables = {name: results[name].figures for name in names}
+    measured = {name: results[name] for name in names if name in results}
+    is_uniform = len(measured) == len(names) and all(
+        each.setup == results[names[0]].setup for each in measured.values()
+    )
+    blocks = {block[2]: block[3].strip() for block in BLOCK.finditer(page.read_text())}
+    for name, result in measured.items():
+        blocks[name] = f"{result.figures}\n\nSection `{name}`: `{result.command}`"
+        if not is_uniform:
+            software = [result.setup["build"], *(f"{peer} {version}" for peer, version in result.peers.items())]
+            blocks[name] += f", with {', '.join(software)} on {result.setup['CPU']}"
+    if is_uniform:
+        blocks[SETUP] = _format_setup(list(measured.values()))
+    if empty := [name for name, text in blocks.items() if not text]:
+        raise ReportError(f"{page.name} needs results of: {' '.join(empty)}")
+    tables = {name: extract_figures(text) for name, text in blocks.items()}
     files = {IMAGES / chart.file_name: chart.draw(tables) for chart in PAGES[page]}
-    files[page] = BLOCK.sub(lambda block: f"{block[1]}\n\n{blocks[block[2]]}\n\n{block[3]}", page.read_text())
+    files[page] = BLOCK.sub(lambda block: f"{block[1]}\n\n{blocks[block[2]]}\n\n{block[4]}", page.read_text())
     for path, text in files.items():
         path.write_text(text)
 
