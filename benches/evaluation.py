@@ -25,24 +25,29 @@ NUM_EPOCHS = 9
 def program() -> None:
     import torch
     from muster.accelerate import Accelerator
-    from programs import build_model, compute_loss
+    from torch import nn
     from torch.utils.data import DataLoader
 
     accelerator = Accelerator(cpu=True)
-    model = build_model("gpt")
+    layer = nn.TransformerEncoderLayer(128, 4, 512, dropout=0.0, batch_first=True, norm_first=True)
+    encoder = nn.TransformerEncoder(layer, 2, enable_nested_tensor=False)
+    model = nn.Sequential(nn.Embedding(256, 128), encoder, nn.Linear(128, 256))
     rows = torch.utils.data.TensorDataset(torch.randint(256, (NUM_BATCHES * BATCH_SIZE, 64)))
     loader = DataLoader(rows, sampler=range(turns.NUM_RANKS))
     optimizer = torch.optim.AdamW(model.parameters())
     model, optimizer, loader, validation = accelerator.prepare(model, optimizer, loader, DataLoader(rows, BATCH_SIZE))
 
+    def compute_loss(tokens: torch.Tensor) -> torch.Tensor:
+        return nn.functional.cross_entropy(model(tokens).flatten(0, 1), tokens.flatten())
+
     @torch.no_grad()
     def evaluate(batch: list[torch.Tensor]) -> float:
-        return float(compute_loss(model, batch[0], batch[0]))
+        return float(compute_loss(batch[0]))
 
     for _ in accelerator.epochs(range(NUM_EPOCHS)):
         model.train()
         for (tokens,) in loader:
-            accelerator.backward(compute_loss(model, tokens, tokens))
+            accelerator.backward(compute_loss(tokens))
             optimizer.step()
             optimizer.zero_grad()
         model.eval()

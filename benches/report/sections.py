@@ -46,7 +46,7 @@ SECTIONS = (
     Section("failover", "muster-bench control failover 9", ("etcd",)),
     Section("commits", "muster-bench control commits 3", ("etcd",)),
     Section("built-in-models", "muster-bench peers 3 steps", TORCH, tunes_allocator=True),
-    Section("finetuning-memory", f"{FINETUNING} memory --api trainer --steps 3 --rounds 1", TRAINER),
+    Section("finetuning-memory", f"{FINETUNING} memory --api trainer --method full --steps 3 --rounds 1", TRAINER),
     Section("device-memory", "python benches/device_memory.py", TORCH),
     Section("finetuning-pause", f"{FINETUNING} pause --api loop --method full --steps 6", TRAINER),
     Section(
