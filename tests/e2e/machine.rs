@@ -334,7 +334,7 @@ fn job_over_memory_limit_fails_quickly_with_the_cause() {
         "--workers",
         "2",
         "--set",
-        "model.hidden=[4000,4000]",
+        "model.hidden=[6000,6000]",
     ]);
     let join_cgroup = format!("echo $$ > {}", group.procs_file().display());
     let start = Instant::now();
