@@ -161,7 +161,7 @@ impl Values {
         }
     }
 
-    /// Returns `left + right` in another vector. Unlike [`Self::add`], this gives the same bits on
+    /// Returns `left + right` in another vector. Unlike [`Self::add`], this is bitwise identical on
     /// every rank even for two NaNs, whose sum depends on the order of the operands.
     pub(crate) fn add_in_order(left: &Values, right: &Values) -> Values {
         let pool = left.pool.as_ref().or(right.pool.as_ref());
