@@ -1,20 +1,21 @@
 //! Connects one rank to its peers in a world. A single non-blocking loop accepts connections, reads
 //! pending handshakes and dials higher ranks, so none of these can block the others.
 
+mod dial;
+
 use std::collections::{BTreeSet, VecDeque};
-use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, AsRawFd as _, RawFd};
 use std::time::{Duration, Instant};
 
 use muster_cluster::{RankId, Step};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use socket2::Socket;
 
-use super::exchange::{Established, Exchange, start_dial};
+use self::dial::Dial;
+use super::Listener;
+use super::exchange::{Established, Exchange};
 use super::handshake::{Handshake, Kind};
 use super::seal::{Credentials, Side};
-use super::{Listener, local};
 use crate::error::Error;
 use crate::frame::{Body, Frame, RejectReason};
 use crate::group::{Counters, Revoker};
@@ -35,14 +36,6 @@ const MAX_EXTRA_INCOMING: usize = 64;
 /// The maximum number of connections accepted between two reads of the pending handshakes. A flood
 /// of connections therefore cannot stall the loop.
 const MAX_ACCEPTED_AT_ONCE: usize = 16;
-
-/// The number of failed handshakes on a peer's Unix socket after which a rank uses TCP. One failure
-/// is normal if the peer was leaving an earlier world.
-const MAX_LOCAL_ATTEMPTS: u8 = 2;
-
-/// The minimum total number of streams from a rank to other hosts, with at least one per remote
-/// peer. Networks often rate-limit a single stream or pin it to one path.
-const MIN_STREAMS: usize = 4;
 
 /// Connects one rank to its peers.
 #[derive(Debug)]
@@ -67,45 +60,6 @@ struct Incoming {
     deadline: Instant,
     /// Whether the connection comes from this host or from the address of a rank.
     is_expected: bool,
-}
-
-/// An outgoing connection attempt to a higher rank.
-#[derive(Debug)]
-struct Dial {
-    peer: RankId,
-    state: DialState,
-    /// The time for which the peer's address has not responded.
-    unanswered: Duration,
-    local_attempts_left: u8,
-    /// The hello for the stream being dialed. Streams are dialed one at a time.
-    hello: Handshake,
-}
-
-/// The state of a dial. A dial on the same host skips `Connecting`.
-///
-/// ```text
-/// Waiting --time--> Connecting --writable--> AwaitingChallenge --> AwaitingReply --> (done)
-///    ^------------------------------ any failure ----------------------/
-/// ```
-#[derive(Debug)]
-enum DialState {
-    Waiting { deadline: Instant },
-    Connecting(Socket),
-    AwaitingChallenge(Exchange),
-    AwaitingReply(Exchange),
-}
-
-impl DialState {
-    /// Returns the event that the dial waits for, unless it waits for a deadline.
-    fn interest(&self) -> Option<PollFd<'_>> {
-        match self {
-            Self::Waiting { .. } => None,
-            Self::Connecting(stream) => Some(PollFd::new(stream, PollFlags::OUT)),
-            Self::AwaitingChallenge(exchange) | Self::AwaitingReply(exchange) => {
-                Some(PollFd::new(&exchange.socket, PollFlags::IN))
-            }
-        }
-    }
 }
 
 /// The sockets on which an event is pending. The others need no system call.
@@ -138,19 +92,7 @@ impl Connector<'_> {
             .iter()
             .copied()
             .filter(|peer| *peer > self.membership.rank)
-            .map(|peer| Dial {
-                peer,
-                state: DialState::Waiting { deadline: now },
-                unanswered: Duration::ZERO,
-                local_attempts_left: match self.listener.local {
-                    Some(_) => MAX_LOCAL_ATTEMPTS,
-                    None => 0,
-                },
-                hello: Handshake {
-                    last_stream: self.num_streams(peer) - 1,
-                    ..self.handshake(Kind::Hello, peer)
-                },
-            })
+            .map(|peer| self.dial(peer))
             .collect();
         loop {
             let missing: Vec<RankId> = self
@@ -177,20 +119,7 @@ impl Connector<'_> {
             let ready = self.wait(&incoming, &dials)?;
             self.read_hellos(&mut incoming, &ready, streams, counters);
             self.accept(&mut incoming, &ready, counters);
-            dials.retain_mut(|dial| match self.advance(dial, &ready, counters) {
-                Some(stream) => {
-                    let is_complete = store_stream(
-                        &mut streams[Membership::index(dial.peer)],
-                        &dial.hello,
-                        stream,
-                    );
-                    dial.hello.stream += 1;
-                    dial.local_attempts_left = 0;
-                    dial.state = DialState::Waiting { deadline: now };
-                    !is_complete
-                }
-                None => true,
-            });
+            self.advance_dials(&mut dials, &ready, streams, counters);
             let unreachable = self.unreachable(&mut dials, last_check.elapsed());
             last_check = Instant::now();
             if !unreachable.is_empty() {
@@ -212,33 +141,9 @@ impl Connector<'_> {
         Ok(())
     }
 
-    /// Returns the peers whose addresses have not responded for twice `detect_timeout`. The doubled
-    /// timeout allows for a lost first packet. `elapsed` is the time since the last check. A busy
-    /// rank does not count as unreachable, because its kernel accepts the connection.
-    fn unreachable(&self, dials: &mut [Dial], elapsed: Duration) -> Vec<RankId> {
-        // Cap the elapsed time, in case this thread itself was stalled.
-        let waited = elapsed.min(2 * self.poll_interval);
-        for dial in &mut *dials {
-            dial.unanswered = match dial.state {
-                DialState::Waiting { .. } | DialState::Connecting(_) => dial.unanswered + waited,
-                DialState::AwaitingChallenge(_) | DialState::AwaitingReply(_) => Duration::ZERO,
-            };
-        }
-        let has_expired = |dial: &&Dial| dial.unanswered > self.detect_timeout.saturating_mul(2);
-        dials
-            .iter()
-            .filter(has_expired)
-            .map(|dial| dial.peer)
-            .collect()
-    }
-
     /// Waits until a socket is ready or a dial is due, for at most the poll interval.
     fn wait(&self, incoming: &VecDeque<Incoming>, dials: &[Dial]) -> Result<ReadySockets, Error> {
-        let is_due = |dial: &Dial| match dial.state {
-            DialState::Waiting { deadline } => deadline <= Instant::now(),
-            _ => false,
-        };
-        let timeout = if dials.iter().any(is_due) {
+        let timeout = if dials.iter().any(Dial::is_due) {
             Duration::ZERO
         } else {
             self.poll_interval
@@ -255,7 +160,7 @@ impl Connector<'_> {
                 .iter()
                 .map(|s| PollFd::new(&s.exchange.socket, PollFlags::IN)),
         );
-        fds.extend(dials.iter().filter_map(|dial| dial.state.interest()));
+        fds.extend(dials.iter().filter_map(Dial::interest));
         match poll(&mut fds, Timespec::try_from(timeout).ok().as_ref()) {
             Ok(_) | Err(rustix::io::Errno::INTR) => {
                 let ready = fds.iter().filter(|fd| !fd.revents().is_empty());
@@ -368,94 +273,8 @@ impl Connector<'_> {
         is_sent.then(|| exchange.finish(Side::Acceptor))
     }
 
-    /// Advances a dial by one step. Returns its stream once the peer has accepted this rank.
-    fn advance(
-        &self,
-        dial: &mut Dial,
-        ready: &ReadySockets,
-        counters: &mut Counters,
-    ) -> Option<Established> {
-        if dial
-            .state
-            .interest()
-            .is_some_and(|socket| !ready.contains(&socket))
-        {
-            return None;
-        }
-        let retry = DialState::Waiting {
-            deadline: Instant::now() + self.poll_interval,
-        };
-        let await_challenge = |stream, is_local| {
-            Exchange::new(stream, is_local, self.credentials).map(DialState::AwaitingChallenge)
-        };
-        let next = match std::mem::replace(&mut dial.state, retry) {
-            DialState::Waiting { deadline } if deadline > Instant::now() => {
-                Ok(Some(DialState::Waiting { deadline }))
-            }
-            DialState::Waiting { .. } => {
-                let addr = self.peers[Membership::index(dial.peer)];
-                Ok(
-                    match (dial.local_attempts_left > 0).then(|| local::dial(addr)) {
-                        Some(Ok(stream)) => await_challenge(stream, true),
-                        _ => start_dial(addr).map(DialState::Connecting),
-                    },
-                )
-            }
-            DialState::Connecting(stream) => Ok(match (stream.take_error(), stream.peer_addr()) {
-                (Ok(None), Ok(_)) => await_challenge(stream, false),
-                (Ok(None), Err(error)) if error.kind() == ErrorKind::NotConnected => {
-                    Some(DialState::Connecting(stream))
-                }
-                _ => None,
-            }),
-            DialState::AwaitingChallenge(mut exchange) => match exchange.read() {
-                Ok(None) => Ok(Some(DialState::AwaitingChallenge(exchange))),
-                Ok(Some(_)) => {
-                    if exchange.send_hello(&dial.hello, self.num_local_peers) {
-                        Ok(Some(DialState::AwaitingReply(exchange)))
-                    } else {
-                        Err(RejectReason::Silent)
-                    }
-                }
-                Err(reject_reason) => Err(reject_reason),
-            },
-            DialState::AwaitingReply(mut exchange) => match exchange.read_handshake() {
-                Ok(None) => Ok(Some(DialState::AwaitingReply(exchange))),
-                Ok(Some(reply)) => match self.check(&reply, Kind::Welcome) {
-                    Ok(()) if reply.from == dial.peer => {
-                        return Some(exchange.finish(Side::Dialer));
-                    }
-                    Ok(()) => Err(RejectReason::Sender),
-                    // The peer has already counted this refusal and its reason.
-                    Err(_) if reply.kind == Kind::Refused => Ok(None),
-                    Err(reject_reason) => Err(reject_reason),
-                },
-                Err(reject_reason) => Err(reject_reason),
-            },
-        };
-        match next {
-            Ok(Some(state)) => dial.state = state,
-            Ok(None) => {}
-            // The peer closed the connection, because it refused or left.
-            Err(RejectReason::Silent) => {
-                dial.local_attempts_left = dial.local_attempts_left.saturating_sub(1);
-            }
-            Err(reject_reason) => counters.record_rejection(reject_reason),
-        }
-        None
-    }
-
     fn handshake(&self, kind: Kind, to: RankId) -> Handshake {
         Handshake::new(kind, &self.membership, to)
-    }
-
-    fn num_streams(&self, peer: RankId) -> u8 {
-        let num_remote = self.linked_ranks.len() - self.num_local_peers;
-        match self.listener.num_streams {
-            Some(count) => count.get(),
-            None if self.peers[Membership::index(peer)].ip() == self.listener.addr.ip() => 1,
-            None => MIN_STREAMS.div_ceil(num_remote.max(1)) as u8,
-        }
     }
 
     fn check(&self, handshake: &Handshake, expected: Kind) -> Result<(), RejectReason> {
