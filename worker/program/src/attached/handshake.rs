@@ -1,0 +1,157 @@
+//! The handshake with an attached program, which gives it the shared memory and the job's settings
+//! when it starts or restarts.
+
+use std::io;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use muster_cluster::job::JobSpec;
+use muster_trainer::{Error, Progress, Step};
+
+use super::audit::Audit;
+use super::commands::ShardPlan;
+use super::copy_policy::CopyPolicy;
+use super::memory::Memory;
+use super::resident::{Resident, lost_state};
+use super::wire::{self, Request, Welcome};
+use super::{Position, ProgramTrainer, StartedProgram, extra, invalid_message, unavailable};
+
+impl ProgramTrainer {
+    /// Gives a program the job's settings and the memory for its state. `host` is this machine's
+    /// address.
+    ///
+    /// # Errors
+    /// Returns an error if the program fails, or cannot train with these settings.
+    pub fn new(started: StartedProgram, spec: &JobSpec, host: IpAddr) -> Result<Self, Error> {
+        let StartedProgram {
+            process,
+            hello,
+            is_rank_zero,
+        } = started.with_settings_of(spec)?;
+        let extra_len = hello
+            .tensors
+            .last()
+            .map_or(0, |(_, shape)| shape.iter().product());
+        if hello.version > 0 && extra_len < extra::END_OFFSET + extra::END_LEN {
+            return Err(invalid_message(&io::Error::other(
+                "its state has no header",
+            )));
+        }
+        let layout = hello.layout();
+        let memory = Memory::new(hello.num_elements() + layout.len()).map_err(unavailable)?;
+        let setting = spec.work.table.get("program.copy_state");
+        let mut attached = Self {
+            copy_policy: CopyPolicy::new(setting, layout.len() * size_of::<f32>()),
+            audit: Audit::new(spec),
+            next_shard: ShardPlan::default(),
+            process,
+            memory,
+            resident: Resident::new(spec, &hello, host)?,
+            skip_policy: Self::read_skip_policy(spec, &hello)?,
+            layout,
+            hello,
+            identity: spec.work.identity.clone(),
+            num_shards: spec.num_shards,
+            progress: Progress::start(),
+            not_finite: spec.work.table.get("train.not_finite").map(str::to_owned),
+            undo: Vec::new(),
+            is_undo_current: false,
+            revertible: None,
+            is_state_intact: false,
+            world_size: 0,
+            min_ranks: spec.workers.min.max(1),
+            is_rank_zero,
+            position: Position::BetweenSteps,
+            was_rank_zero: is_rank_zero,
+            requested_end: None,
+            agreed_end: None,
+            has_requested_stop: false,
+            vote: None,
+            is_exhausted: false,
+            is_evaluation_requested: false,
+            precedes_checkpoint: false,
+            last_batch_size: 0,
+            is_interrupted: false,
+            compute_time: Duration::ZERO,
+            last_compute_time: Duration::ZERO,
+        };
+        if attached.resident.is_none() {
+            attached.allocate_memory()?;
+        }
+        attached.send_welcome(None)?;
+        attached.locate_segments()?;
+        Ok(attached)
+    }
+
+    pub(super) fn allocate_memory(&self) -> Result<(), Error> {
+        self.memory.allocate().map_err(|error| {
+            let mebibytes = ((self.state_start() + self.layout.len()) * size_of::<f32>()) >> 20;
+            unavailable(format!(
+                "cannot allocate {mebibytes} MiB on this machine for the program's state: {error}"
+            ))
+        })
+    }
+
+    /// Restarts the program with the state in shared memory.
+    pub(super) fn restart(&mut self) -> Result<(), Error> {
+        if self.resident.as_ref().is_some_and(|own| !own.is_on_host) {
+            return Err(lost_state());
+        }
+        let next_step = self.progress.step.0 + 1;
+        let place = if next_step > self.hello.total_steps {
+            "after its last step".to_owned()
+        } else {
+            format!("at step {next_step}")
+        };
+        match self.process.last_signal {
+            Some(signal) => tracing::warn!(
+                target: crate::failure::RESTART_LOG_TARGET,
+                "the program {}; restarting it {place}",
+                crate::failure::describe_kill(signal)
+            ),
+            None => tracing::warn!("restarting the program {place}"),
+        }
+        let hello = self.process.relaunch(self.is_rank_zero)?;
+        if hello.tensors != self.hello.tensors {
+            return Err(Error::Incompatible(
+                "the program's model or optimizer has different tensors after a restart: \
+                 both must be the same on every start"
+                    .to_owned(),
+            ));
+        }
+        self.hello = hello;
+        self.reclaim_state();
+        self.send_welcome(Some(self.progress.step))
+    }
+
+    /// Replies to the program's first message. Then waits until the program has written its initial
+    /// state to shared memory or, if `step` is given, loaded the state from there.
+    fn send_welcome(&mut self, step: Option<Step>) -> Result<(), Error> {
+        let welcome = Welcome {
+            version: wire::VERSION,
+            can_gather: true,
+            not_finite: self.not_finite.clone(),
+            skip_policy: self.skip_policy.clone(),
+            memory: self.memory.path(),
+            num_shards: self.num_shards,
+            step: step.map(|step| step.0),
+            resident: self.resident.as_mut().map(Resident::on_start),
+        };
+        let stream = self.process.stream();
+        let version = self.hello.version;
+        match welcome
+            .write(stream)
+            .and_then(|()| Request::read(stream, version))
+        {
+            Ok(request) => {
+                self.position = Position::BetweenSteps;
+                self.record_requests(&request);
+                Ok(())
+            }
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+                Err(invalid_message(&error))
+            }
+            Err(_) => Err(self.process.exit_error()),
+        }
+    }
+}
