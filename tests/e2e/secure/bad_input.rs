@@ -151,6 +151,34 @@ fn second_member_without_a_token_does_not_create_a_second_ca() {
 }
 
 #[test]
+fn token_from_a_data_directory_waits_for_the_first_start() {
+    let mut cluster = Cluster::without_processes(BINARY);
+    let mut create = cluster.sandbox.muster();
+    create.args(["token", "create", "--data=data", "--role=worker"]);
+    create.stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut creating = create.spawn().unwrap();
+    let mut notices = BufReader::new(creating.stderr.take().unwrap()).lines();
+    let notice = notices.next().unwrap().unwrap();
+    assert!(
+        notice.contains("waiting for a secure coordinator"),
+        "{notice}"
+    );
+
+    let mut coordinator = cluster.sandbox.muster();
+    coordinator.args([
+        "coordinator",
+        "--secure",
+        "--listen=127.0.0.1:0",
+        "--data=data",
+    ]);
+    cluster.spawn("coordinator", &mut coordinator);
+    let errors: Vec<_> = notices.collect();
+    let output = creating.wait_with_output().unwrap();
+    assert!(output.status.success(), "{errors:?}");
+    assert_eq!(output.stdout.lines().count(), 1);
+}
+
+#[test]
 fn flood_of_half_open_handshakes_disturbs_neither_a_job_nor_a_login() {
     const NUM_FILES: usize = 256;
     const STEPS: &str = "train.steps=60";

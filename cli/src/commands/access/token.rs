@@ -1,9 +1,10 @@
 //! `muster token`: creates, lists and revokes the tokens and logins of a secure cluster.
 
-use std::path::PathBuf;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
-use std::time::UNIX_EPOCH;
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 use clap::{ArgGroup, Args, Subcommand};
@@ -19,6 +20,10 @@ use crate::connect::{ClusterArguments, ReadArguments};
 use crate::failure::{Failure, Outcome};
 use crate::render::output::{eprint_line, print_lines};
 use crate::render::show;
+
+/// The time that a new coordinator gets to create its keys. `systemctl start` returns before that.
+const FIRST_START_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Create, list and revoke the tokens and logins of a secure cluster
 #[derive(Debug, Args)]
@@ -118,13 +123,13 @@ impl Create {
         let client = match &self.data {
             None => self.cluster.client()?,
             Some(data) => {
+                let address = wait_for_first_start(data).await;
                 let keyring = Keyring::open(data)?.ok_or_else(|| {
                     let data = data.display();
                     Failure::bad_input(format!(
                         "--data {data}: this is not the directory of a secure coordinator"
                     ))
                 })?;
-                let address = muster_coordinator::last_listen_address(data);
                 self.cluster
                     .client_with(Connector::with_keyring(Arc::new(keyring)), address)?
             }
@@ -142,6 +147,28 @@ impl Create {
         }]);
         Ok(ExitCode::SUCCESS)
     }
+}
+
+/// Returns the address of the secure coordinator in `data`, which it records once it has its keys.
+async fn wait_for_first_start(data: &Path) -> Option<String> {
+    let keys = Keyring::folder_in(data).read_dir();
+    if keys.is_err_and(|error| error.kind() != ErrorKind::NotFound) {
+        // The caller reports why the keys cannot be read.
+        return None;
+    }
+    let deadline = Instant::now() + FIRST_START_TIMEOUT;
+    let mut address = muster_coordinator::last_listen_address(data);
+    if address.is_none() {
+        eprint_line(&format!(
+            "waiting for a secure coordinator to start in {}",
+            data.display()
+        ));
+    }
+    while address.is_none() && Instant::now() < deadline {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        address = muster_coordinator::last_listen_address(data);
+    }
+    address
 }
 
 /// List the tokens, and the logins of users and machines
