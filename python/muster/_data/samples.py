@@ -5,7 +5,7 @@ from array import array
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, is_dataclass
-from itertools import chain
+from itertools import chain, repeat
 from typing import Any
 
 import torch
@@ -98,8 +98,12 @@ class Samples(IndexedDataset):
         """Return the ``(epoch, index)`` pair of each sample in a shard."""
         size = self.batch_size // num_shards
         first = step * self.batch_size + shard * size
-        places = (divmod(sample, self.length) for sample in range(first, first + size))
-        return [(epoch, self._order(epoch)[offset]) for epoch, offset in places]
+        positions: list[tuple[int, int]] = []
+        while len(positions) < size:
+            epoch, offset = divmod(first + len(positions), self.length)
+            indices = self._order(epoch)[offset : offset + size - len(positions)]
+            positions += zip(repeat(epoch), indices)
+        return positions
 
     def _order(self, epoch: int) -> list[int]:
         if epoch not in self._orders:

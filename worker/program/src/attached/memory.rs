@@ -92,7 +92,8 @@ impl Memory {
         }
     }
 
-    fn range_mut(&mut self, start: usize, len: usize) -> &mut [f32] {
+    /// Returns a range for writing, after waiting for the borrows that overlap it.
+    pub(super) fn range_mut(&mut self, start: usize, len: usize) -> &mut [f32] {
         let pointer = self.mapping.pointer(start, len);
         self.reclaim(start..start + len);
         // SAFETY: `pointer` has checked the bounds. Only borrows refer to this memory. None

@@ -7,6 +7,10 @@ use muster_trainer::{EarlyEnd, Error, ShardMetadata, Step, StepReport, View, cli
 use super::wire::{LoopExit, Reply, Request};
 use super::{CallError, Position, ProgramTrainer, unavailable};
 
+/// The number of values of the mean that are written at a time. They are still in the CPU cache when
+/// they are read again.
+const BLOCK_LEN: usize = 1 << 12;
+
 impl ProgramTrainer {
     /// Has the program apply the sum of all shards' contributions.
     pub(super) fn apply_step(
@@ -103,16 +107,13 @@ impl ProgramTrainer {
 
     /// Writes the mean of the contributions to shared memory. Returns its norm and its digest.
     fn write_mean(&mut self, sums: &[f32]) -> (f64, String) {
-        // The block is small enough to still be in the CPU cache when it is read again.
-        let mut block = [0.0; 1 << 12];
         let mut sum_of_squares = 0.0;
         let mut offset = 0;
         let num_gradients = self.hello.num_gradients();
         let mut checksum = 0_u64;
-        for sums in sums.chunks(block.len()) {
-            let mean = &mut block[..sums.len()];
+        let means = self.memory.range_mut(0, sums.len());
+        for (sums, mean) in sums.chunks(BLOCK_LEN).zip(means.chunks_mut(BLOCK_LEN)) {
             clip::mean(sums, self.num_shards as f32, mean);
-            self.memory.write(offset, mean);
             let num_gradients = num_gradients.saturating_sub(offset).min(mean.len());
             sum_of_squares += clip::squares(&mean[..num_gradients]);
             checksum = checksum.wrapping_add(digest::checksum(offset, &mean[..num_gradients]));
