@@ -9,7 +9,6 @@ from typing import Any
 
 import torch
 import transformers
-from step_profile import StepProfile
 from step_reports import report_steps
 from torch import Tensor, nn
 
@@ -157,15 +156,13 @@ def main() -> None:
     parser.add_argument("--turns", type=Path)
     parser.add_argument("--baseline", action="store_true")
     parser.add_argument("--one-shard-per-rank", action="store_true")
-    parser.add_argument("--report", choices=["speed", "profile"], help="for finetuning_speed.py")
+    parser.add_argument("--report-steps", action="store_true", help="for finetuning_speed.py")
     options = parser.parse_args()
     torch.manual_seed(0)
     torch.set_num_threads(1)
     model = build_model(options.method)
-    if options.report == "speed":
+    if options.report_steps:
         report_steps(model.get_input_embeddings())
-    elif options.report == "profile":
-        report_steps(model.get_input_embeddings(), StepProfile(options.system).end_step)
     tokens = torch.randint(model.config.vocab_size, (options.steps * options.batch_size, NUM_TOKENS))
     (with_loop if options.api == "loop" else with_trainer)(model, tokens, options)
 

@@ -7,6 +7,7 @@ The jobs alternate as described in `turns.py`.
 
 import argparse
 import os
+from collections.abc import Sequence
 from pathlib import Path
 
 import turns
@@ -17,14 +18,22 @@ SCRIPT = str(Path(__file__).resolve().with_name("frameworks_script.py"))
 BATCH_SIZES = {"accelerate": 16, "dpo": 2, "sentence-transformers": 32}
 
 
+def commands(muster: str, workload: str, num_steps: int, script_options: Sequence[str] = ()) -> list[list[str]]:
+    """Return the command of the stock classes, and then Muster's."""
+    arguments = [workload, f"--batch-size={BATCH_SIZES[workload]}", f"--steps={2 * (turns.WARM_UP_STEPS + num_steps)}"]
+    arguments += script_options
+    return [[*turns.TORCHRUN, SCRIPT, "stock", *arguments], [*turns.muster_run(muster), SCRIPT, "muster", *arguments]]
+
+
 def measure(workload: str, options: argparse.Namespace) -> list[str]:
-    arguments = [workload, f"--batch-size={options.batch_size or BATCH_SIZES[workload]}"]
-    arguments += [f"--steps={2 * (turns.WARM_UP_STEPS + options.steps)}"]
-    arguments += [f"--model={options.model}"] if options.model else []
-    muster = [*turns.muster_run(options.muster), SCRIPT, "muster", *arguments]
-    stock = [*turns.TORCHRUN, SCRIPT, "stock", *arguments]
-    with turns.run_in_turns([muster, stock], options.steps) as (muster_job, stock_job):
-        return turns.comparison(muster_job, stock_job)
+    script_options = []
+    if options.batch_size:
+        script_options.append(f"--batch-size={options.batch_size}")
+    if options.model:
+        script_options.append(f"--model={options.model}")
+    both = commands(options.muster, workload, options.steps, script_options)
+    with turns.run_in_turns(both, options.steps) as (stock, muster):
+        return turns.comparison(muster, stock)
 
 
 def main() -> None:

@@ -3,6 +3,7 @@
 import os
 from collections.abc import Callable
 
+from step_profile import PROFILE_VARIABLE, StepProfile
 from torch import Tensor, nn
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
@@ -12,6 +13,8 @@ def report_steps(
 ) -> None:
     """After each step, write its number and this rank's number of input values to the pipe ``steps``."""
     pipe = os.open("steps", os.O_WRONLY)
+    profiled_system = os.environ.get(PROFILE_VARIABLE)
+    profile = StepProfile(profiled_system) if profiled_system else None
     num_updates = 0
     num_inputs = 0
 
@@ -28,6 +31,8 @@ def report_steps(
         step, remainder = divmod(num_updates, updates_per_step)
         if remainder == 0:
             on_step(step)
+            if profile:
+                profile.end_step()
             os.write(pipe, f"{step} {num_inputs}\n".encode())
             num_inputs = 0
 

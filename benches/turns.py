@@ -20,6 +20,7 @@ from pathlib import Path
 
 from report.allocator import allocator_variables
 from report.tables import Spread
+from step_profile import cpu_clock
 
 NUM_RANKS = 2
 # The first steps allocate memory and get Muster's full checks. They are not timed.
@@ -36,6 +37,8 @@ class Job:
 
     def __init__(self, command: list[str], folder: Path) -> None:
         self.step_s: dict[int, float] = defaultdict(float)
+        # The CPU time of all processes from the launch to the end of each step.
+        self.cpu_s: dict[int, float] = {}
         # For each step, the number of input values on each rank that has finished it.
         self.inputs: dict[int, list[int]] = defaultdict(list)
         os.mkfifo(folder / "steps")
@@ -74,6 +77,7 @@ class Job:
                     self.inputs[finished].append(num_inputs)
         self._signal(signal.SIGSTOP)
         self.step_s[step] += time.monotonic() - start
+        self.cpu_s[step] = sum(map(cpu_seconds, self._pids))
 
     def close(self) -> None:
         if self._process.poll() is None:
@@ -120,6 +124,13 @@ def comparison(muster: Job, stock: Job, updates_per_step: int = 1) -> list[str]:
     """Return the cells of `COLUMNS`."""
     means_ms = (1e3 * statistics.fmean(job.times()) / updates_per_step for job in (muster, stock))
     return [*(f"{mean:.1f}" for mean in means_ms), str(Spread.of_ratio(stock.times(), muster.times()))]
+
+
+def cpu_seconds(pid: int) -> float:
+    """Return the CPU time of a process, or 0 if it has exited."""
+    with suppress(OSError):
+        return time.clock_gettime(cpu_clock(pid))
+    return 0.0
 
 
 def descendants(root: int) -> list[int]:

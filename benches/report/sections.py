@@ -27,15 +27,20 @@ MPI = ("Open MPI",)
 FINETUNING = "python benches/finetuning.py muster"
 
 SECTIONS = (
-    Section("finetuning-speed", "python benches/finetuning_speed.py muster speed", TRAINER),
-    Section("finetuning-profile", "python benches/finetuning_speed.py muster profile --steps 10", TRAINER),
+    Section("finetuning-speed", "python benches/finetuning_speed.py muster", TRAINER),
+    Section("finetuning-profile", "python benches/breakdown.py muster full lora", TRAINER),
+    Section(
+        "loop-profile",
+        "python benches/breakdown.py muster mlp lora-loop sentence-transformers",
+        (*TRAINER, "Sentence Transformers"),
+    ),
     Section("evaluation", "python benches/evaluation.py muster", (*TORCH, "Accelerate")),
     Section("startup", "python benches/startup.py muster", TORCH),
     Section("frameworks", "python benches/frameworks.py muster", (*TRAINER, "TRL", "Sentence Transformers")),
-    Section("small-models", "python benches/programs.py muster", TORCH),
+    Section("small-models", "python benches/small_models.py muster", TORCH),
     Section("survivors", "python benches/survivors.py muster 3", TORCH),
     Section("restarts", "python benches/restarts.py muster 30 3", TORCH),
-    Section("all-reduce", "muster-bench peers 5 reductions", MPI, tunes_allocator=True),
+    Section("all-reduce", "muster-bench peers 9 reductions", MPI, tunes_allocator=True),
     Section("all-reduce-large", "muster-bench peers 3 large", MPI, tunes_allocator=True),
     Section("faults", "muster-bench faults 50 '0.3 s'"),
     Section("pause", "muster-bench pause 30"),

@@ -1,6 +1,6 @@
 """Compare a muster.Run loop with DistributedDataParallel on three models: two ranks, one shard and thread per rank.
 
-PYTHONPATH=python python benches/programs.py MUSTER [TURNS]
+PYTHONPATH=python python benches/small_models.py MUSTER [TURNS]
 
 The jobs alternate as described in `turns.py`, but after every ten updates: suspending a job would distort a single one.
 """
@@ -57,8 +57,8 @@ def with_muster(name: str) -> None:
     model = build_model(name)
     data = build_dataset(name)
     optimizer = torch.optim.AdamW(model.parameters(), 1e-3)
-    run = muster.Run(model, optimizer)
     report_steps(model, updates_per_step=UPDATES_PER_TURN)
+    run = muster.Run(model, optimizer)
     for step in run.steps(data, BATCH[name], count=MAX_STEPS):
         for samples, labels in step:
             compute_loss(model, samples, labels).backward()
@@ -87,13 +87,17 @@ def with_ddp(name: str) -> None:
     dist.destroy_process_group()
 
 
+def commands(muster: str, name: str) -> list[list[str]]:
+    """Return the command of DDP, and then Muster's."""
+    return [[*turns.TORCHRUN, __file__, "ddp", name], [*turns.muster_run(muster), __file__, "muster", name]]
+
+
 def main() -> None:
-    launcher = turns.muster_run(os.path.abspath(sys.argv[1]))
+    binary = os.path.abspath(sys.argv[1])
     num_turns = int(sys.argv[2]) if len(sys.argv) > 2 else 30
     print(format_header("model", *turns.COLUMNS))
     for name in BATCH:
-        commands = [[*launcher, __file__, "muster", name], [*turns.TORCHRUN, __file__, "ddp", name]]
-        with turns.run_in_turns(commands, num_turns) as (muster, stock):
+        with turns.run_in_turns(commands(binary, name), num_turns) as (stock, muster):
             print(format_row(name, *turns.comparison(muster, stock, UPDATES_PER_TURN)), flush=True)
 
 
