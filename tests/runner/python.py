@@ -3,8 +3,9 @@
 import json
 import os
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import pairwise
 from pathlib import Path
 
 from . import environments, reports, rust
@@ -14,6 +15,8 @@ from .system import NUM_CORES, ROOT, Failure, output, run
 
 ALL_FILES = ("test_*.py",)
 MAX_PROCESSES = 8
+# The options of pytest whose value is a path to leave out.
+EXCLUDING_OPTIONS = ("--ignore", "--ignore-glob", "--deselect")
 
 
 @dataclass(frozen=True)
@@ -73,7 +76,7 @@ class PythonSuite(Suite):
         if options.tier < Tier.FULL:
             print(f"Running the CI tier of {self.name}; --full adds any slower tests.", flush=True)
             arguments += ["-m", "not full"]
-        if not any(argument.startswith(f"{self.folder}/") for argument in options.arguments):
+        if not selects_files(options.arguments, self.folder):
             arguments += self._files(patterns)
         variables = self._variables(python) | variables
         run(*self.wrapper, python, "-m", "pytest", *arguments, *options.arguments, variables=variables)
@@ -95,6 +98,12 @@ class PythonSuite(Suite):
             "WANDB_ERROR_REPORTING": "false",
             "WANDB_MODE": "offline",
         }
+
+
+def selects_files(arguments: Sequence[str], folder: str) -> bool:
+    """Return whether pytest's arguments name files to run in ``folder``."""
+    pairs = pairwise(["", *arguments])
+    return any(argument.startswith(f"{folder}/") and before not in EXCLUDING_OPTIONS for before, argument in pairs)
 
 
 class RecipeSuite(PythonSuite):

@@ -7,6 +7,7 @@ import sys
 import pytest
 
 from tests.runner import environments, inventory, reports, sources, suite
+from tests.runner.python import selects_files
 from tests.runner.sources import Definition
 from tests.runner.suite import Options, Tier, Versions
 from tests.runner.system import ROOT, Failure, installation
@@ -95,6 +96,13 @@ def test_versions_that_the_manual_promises_are_pinned():
         oldest, newest = re.search(rf"^\| \[{title}.*\| ([\d.]+).* and ([\d.]+) \|$", manual, re.MULTILINE).groups()
         assert f"\n{package}=={oldest}." in pinned
         assert f"\n{package}=={newest}." in environments.NEWEST.requirements()
+
+
+def test_excluded_file_is_not_a_selection():
+    assert selects_files(["-x", "python/tests/test_a.py"], "python/tests")
+    assert selects_files(["python/tests/test_a.py", "--deselect", "python/tests/test_a.py::A"], "python/tests")
+    assert not selects_files(["--ignore", "python/tests/test_a.py"], "python/tests")
+    assert not selects_files([], "python/tests")
 
 
 @pytest.mark.parametrize(
