@@ -94,6 +94,15 @@ class PrefetchTest(unittest.TestCase):
         self.assert_same(train(3, kill_at=2), expected)
         self.assertEqual(active_children(), [])
 
+    def test_shard_may_span_several_epochs(self) -> None:
+        orders = [torch.randperm(24, generator=torch.Generator().manual_seed(epoch)).tolist() for epoch in range(15)]
+        expected = [(epoch, index) for epoch, order in enumerate(orders) for index in order]
+        for batch_size in (2, 10, 48, 118):
+            samples = Samples(Noise(), batch_size=batch_size, seed=0)
+            shards = [samples.positions(step, shard, num_shards=2) for step in range(3) for shard in range(2)]
+            self.assertEqual({len(shard) for shard in shards}, {batch_size // 2})
+            self.assertEqual([position for shard in shards for position in shard], expected[: 3 * batch_size])
+
     def test_mispredicted_shards_are_read_correctly(self) -> None:
         samples = Samples(Noise(), batch_size=8, seed=0)
         readers = Prefetcher(samples, num_readers=2, num_shards=4, total_steps=20, sockets=[])
