@@ -48,7 +48,8 @@ impl Shutdown {
                 return vec![(Signal::TERM, timeout)];
             }
             Self::Stop(StopReason::Sigint) => Some(Signal::INT),
-            Self::Stop(StopReason::Sigterm) => Some(Signal::TERM),
+            // A cancel reaches the same handler as a preemption.
+            Self::Stop(StopReason::Sigterm | StopReason::Cancelled) => Some(Signal::TERM),
             Self::Stop(StopReason::Sighup) => Some(Signal::HUP),
             Self::Stop(StopReason::Sigusr1) => Some(Signal::USR1),
             Self::Stop(StopReason::Sigusr2) => Some(Signal::USR2),
@@ -141,7 +142,8 @@ mod tests {
             (stop(StopReason::Sigint), int, &[(int, 30), (term, 10)]),
             (stop(StopReason::Sigterm), int, &[(int, 20), (term, 10)]),
             (stop(StopReason::Sigusr1), term, &[(int, 20), (term, 10)]),
-            (stop(StopReason::Cancelled), term, &[(int, 20), (term, 10)]),
+            (stop(StopReason::Cancelled), term, &[(term, 30)]),
+            (stop(StopReason::Cancelled), int, &[(int, 20), (term, 10)]),
             (Shutdown::WorldLost, term, &[(term, 30)]),
             (Shutdown::WorldLost, int, &[(term, 2)]),
             (stop(StopReason::Evicted), int, &[(term, 30)]),
