@@ -1,6 +1,7 @@
 //! The worker's key and certificate on a secure cluster. They are stored in its state directory, so
 //! a token is needed only once.
 
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -18,6 +19,9 @@ const REJOIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The file in the state directory that holds the worker's key and certificate.
 const IDENTITY_FILE: &str = "identity.pem";
 
+/// The file that holds the generated name of a worker on an open cluster.
+const NAME_FILE: &str = "unique-name";
+
 impl Options {
     /// Whether the worker belongs to a secure cluster: it has a token, or has joined with one
     /// before.
@@ -27,18 +31,32 @@ impl Options {
     }
 }
 
-/// Returns the name under which the worker with the state directory `state` has joined, or else
-/// `prefix` with a random suffix. A secure cluster never gives a name to a second key by itself.
+/// Returns the name that the worker with the state directory `state` has used before, or else
+/// `prefix` with a random suffix. A secure cluster never gives a name to a second key by itself, so
+/// a worker that `has_token` keeps its name only together with its identity.
 ///
 /// # Errors
 /// Returns an error if the stored identity cannot be read.
-pub fn unique_name(prefix: &str, state: &Path) -> Result<String, Error> {
+pub fn unique_name(prefix: &str, state: &Path, has_token: bool) -> Result<String, Error> {
     if let Some(login) = Login::load(&state.join(IDENTITY_FILE))? {
         return Ok(login.actor().name.clone());
     }
-    let [a, b, c] = muster_security::random()?;
     // A name has at most 63 characters.
-    Ok(format!("{prefix:.56}-{a:02x}{b:02x}{c:02x}"))
+    let prefix = format!("{prefix:.56}-");
+    let [a, b, c] = muster_security::random()?;
+    let name = format!("{prefix}{a:02x}{b:02x}{c:02x}");
+    if has_token {
+        return Ok(name);
+    }
+    let path = state.join(NAME_FILE);
+    match fs::read_to_string(&path) {
+        Ok(stored) if stored.starts_with(&prefix) && stored.len() == name.len() => Ok(stored),
+        _ => {
+            // The worker reports an unusable state directory when it opens it.
+            let _ = fs::create_dir_all(state).and_then(|()| fs::write(&path, &name));
+            Ok(name)
+        }
+    }
 }
 
 /// The inputs from which a worker gets its identity.
@@ -113,5 +131,20 @@ impl IdentitySource {
             }
             Err(error) => Err(error),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unique_name_is_kept_with_the_state_directory_of_an_open_cluster() {
+        let state = tempfile::tempdir().unwrap();
+        let name = |prefix, has_token| unique_name(prefix, state.path(), has_token).unwrap();
+        let first = name("pod", false);
+        assert_eq!(name("pod", false), first);
+        assert_ne!(name("pod", true), first);
+        assert!(name("node", false).starts_with("node-"));
     }
 }

@@ -142,15 +142,16 @@ impl Worker {
             Some(state) => state,
             None => muster_worker::worker_state_folder(&name, &state_folder(None)?)?,
         };
+        let token = self.token.read(!self.tree)?;
         let name = if self.unique_name {
-            muster_worker::unique_name(&name, &state)?
+            muster_worker::unique_name(&name, &state, token.is_some())?
         } else {
             name
         };
         let machine = tokio::sync::watch::Sender::default();
         let options = muster_worker::Options {
             join: self.join,
-            token: self.token.read(!self.tree)?,
+            token,
             run_as: self.run_as.as_deref().map(muster_worker::RunAs::from),
             allows_exec: self.allow_exec,
             name,
