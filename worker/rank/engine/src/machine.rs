@@ -445,7 +445,9 @@ impl RankMachine {
 
     /// Takes the records to send. Each is returned once.
     pub fn take_records(&mut self) -> Vec<v1::StepRecord> {
-        if self.sends_records() {
+        // Rank 0's worker may be down. The last rank is the most likely to have another one.
+        let is_last_rank = self.plan.rank + 1 == self.plan.size;
+        if self.sends_records() || is_last_rank && self.records.is_overdue() {
             self.records.take_unsent()
         } else {
             Vec::new()

@@ -1,6 +1,6 @@
 //! The records (metrics of steps and evaluations) that the coordinator has not acknowledged yet.
-//! Only rank 0 sends them, but every rank creates or inherits a copy, so they survive the failure
-//! of rank 0.
+//! Rank 0 sends them, but every rank creates or inherits a copy, so they survive the failure of
+//! rank 0.
 
 use std::collections::VecDeque;
 
@@ -9,6 +9,9 @@ use v1::step_record::Record;
 
 /// A record's sort key: the step, and whether the record is for the evaluation after that step.
 pub type RecordPosition = (u64, bool);
+
+/// The time that the unacknowledged records may span before they count as overdue, in seconds.
+const MAX_UNACKED_SPAN_S: f64 = 2.0;
 
 #[derive(Debug, Default)]
 pub(super) struct Records {
@@ -41,6 +44,12 @@ impl Records {
         let unsent = unsent.map(|(_, record)| record.clone()).collect();
         self.num_sent = self.unacked.len();
         unsent
+    }
+
+    /// Whether the job has trained for a while without any acknowledgement.
+    pub(super) fn is_overdue(&self) -> bool {
+        let span = self.unacked.front().zip(self.unacked.back());
+        span.is_some_and(|((_, first), (_, last))| last.time - first.time > MAX_UNACKED_SPAN_S)
     }
 
     pub(super) fn mark_all_unsent(&mut self) {
