@@ -52,6 +52,7 @@ mod redundancy; // sharding and replication of optimizer state
 mod released; // backward compatibility
 mod rented; // machines with private disks
 mod restarts;
+mod restricted_hosts; // workers on old kernels, and with few capabilities
 mod resume;
 mod retention; // removal of finished jobs
 mod secure; // mutual TLS, tokens and roles

@@ -133,6 +133,18 @@ impl Account {
         self.uid == rustix::process::geteuid().as_raw()
     }
 
+    /// Runs `read` with permission to read the `/proc` files of one of the account's processes. Root
+    /// lacks that without `CAP_SYS_PTRACE`, as in a pod. This thread then uses the account's ids for
+    /// file access in the meantime, so `read` must not await.
+    pub(crate) fn inspect<T>(&self, pid: u32, read: impl FnOnce() -> T) -> T {
+        let access = std::fs::read_link(format!("/proc/{pid}/exe"));
+        if !access.is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied) {
+            return read();
+        }
+        let _previous = FileIds::switch(self.uid, self.gid);
+        read()
+    }
+
     /// Gives a file or pipe that the worker has created to the account. A process can then reopen
     /// it, as `/dev/stderr` does.
     ///
@@ -203,6 +215,37 @@ impl Account {
         // SAFETY: this option takes no pointers.
         check(unsafe { libc::prctl(libc::PR_SET_NO_NEW_PRIVS, on, unused, unused, unused) })
     }
+}
+
+/// The ids with which a thread has accessed files before. Dropping this restores them.
+struct FileIds {
+    uid: u32,
+    gid: u32,
+}
+
+impl FileIds {
+    fn switch(uid: u32, gid: u32) -> Self {
+        let (uid, gid) = set_file_ids(uid, gid);
+        Self { uid, gid }
+    }
+}
+
+impl Drop for FileIds {
+    fn drop(&mut self) {
+        set_file_ids(self.uid, self.gid);
+    }
+}
+
+/// Sets the ids with which this thread accesses files, and returns the previous ones.
+fn set_file_ids(uid: u32, gid: u32) -> (u32, u32) {
+    // SAFETY: the call takes no pointers, and affects only the calling thread.
+    let previous_group = unsafe { libc::setfsgid(gid) };
+    // SAFETY: as above.
+    let previous_user = unsafe { libc::setfsuid(uid) };
+    (
+        previous_user.cast_unsigned(),
+        previous_group.cast_unsigned(),
+    )
 }
 
 /// Returns this process's descriptors other than its standard streams, if they can be listed.

@@ -1,5 +1,6 @@
 //! A handle to a process that is not a child of this one. The kernel eventually reuses pids, so the
-//! daemon never waits for or kills a process by its pid alone.
+//! daemon never waits for or kills a process by its pid alone. Without pidfds, it compares the start
+//! time immediately before it acts.
 
 use std::fs;
 use std::io;
@@ -8,7 +9,7 @@ use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
-use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open, pidfd_send_signal};
 
 /// The interval for polling whether a process has exited. The pidfd becomes readable on exit, but
 /// registering another crate's descriptor with tokio requires an unsafe call.
@@ -68,7 +69,9 @@ impl ProcessIdentity {
             return Ok(None);
         };
         let handle = match pidfd_open(pid, PidfdFlags::empty()) {
-            Ok(handle) => handle,
+            Ok(handle) => Some(handle),
+            // Linux has this call since 5.3, and older seccomp profiles refuse it.
+            Err(Errno::NOSYS | Errno::PERM) => None,
             Err(Errno::SRCH) => return Ok(None),
             Err(error) => return Err(error.into()),
         };
@@ -80,13 +83,28 @@ impl ProcessIdentity {
             handle,
         }))
     }
+
+    /// Whether any thread of the process is still running.
+    fn has_threads(self) -> bool {
+        let stat = fs::read(format!("/proc/{}/stat", self.pid)).unwrap_or_default();
+        let fields: Vec<&str> = fields_after_name(&stat).into_iter().flatten().collect();
+        // The state is field 3, the number of threads field 20, and the start time field 22.
+        let (Some(state), Some(num_threads), Some(start_time)) =
+            (fields.first(), fields.get(17), fields.get(19))
+        else {
+            return false;
+        };
+        let is_last_thread_dead = matches!(*state, "Z" | "X" | "x") && *num_threads == "1";
+        start_time.parse() == Ok(self.start_time) && !is_last_thread_dead
+    }
 }
 
-/// A pidfd for a process that is not a child of this one.
+/// A handle to a process that is not a child of this one.
 #[derive(Debug)]
 pub(crate) struct ProcessHandle {
     identity: ProcessIdentity,
-    handle: OwnedFd,
+    /// `None` if the kernel has no pidfds.
+    handle: Option<OwnedFd>,
 }
 
 impl ProcessHandle {
@@ -100,13 +118,22 @@ impl ProcessHandle {
 
     pub(crate) fn signal(&self, signal: Signal) {
         // An error means that the process has just exited.
-        let _ = pidfd_send_signal(&self.handle, signal);
+        if let Some(handle) = &self.handle {
+            let _ = pidfd_send_signal(handle, signal);
+        } else if let Some(pid) = Pid::from_raw(self.pid().cast_signed())
+            && self.identity.has_threads()
+        {
+            let _ = kill_process(pid, signal);
+        }
     }
 
     /// Whether all threads of the process have exited. `/proc` shows a zombie as soon as the main
     /// thread has, while the others still hold the process's memory and files.
     fn has_exited(&self) -> bool {
-        let mut handles = [PollFd::new(&self.handle, PollFlags::IN)];
+        let Some(handle) = &self.handle else {
+            return !self.identity.has_threads();
+        };
+        let mut handles = [PollFd::new(handle, PollFlags::IN)];
         poll(&mut handles, Some(&Timespec::default())) == Ok(1)
     }
 
@@ -124,6 +151,23 @@ impl ProcessHandle {
             .await
             .is_ok()
     }
+}
+
+/// Returns a process and its descendants, but at most `limit` processes.
+pub(crate) fn process_tree(pid: u32, limit: usize) -> Vec<u32> {
+    let mut tree = vec![pid];
+    let mut next = 0;
+    while next < tree.len() && tree.len() < limit {
+        let tasks = fs::read_dir(format!("/proc/{}/task", tree[next]));
+        for task in tasks.into_iter().flatten().flatten() {
+            let children = fs::read_to_string(task.path().join("children")).unwrap_or_default();
+            let children = children.split_whitespace();
+            tree.extend(children.filter_map(|child| child.parse::<u32>().ok()));
+        }
+        next += 1;
+    }
+    tree.truncate(limit);
+    tree
 }
 
 /// Whether a process is a keeper, which supervises a user's program.

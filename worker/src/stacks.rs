@@ -17,6 +17,7 @@ use tokio::process::{Child, Command};
 use tokio::time::{sleep, timeout};
 
 use crate::account::Account;
+use crate::process_handle::process_tree;
 
 /// The time limit for py-spy, which pauses the process while it runs.
 const DUMP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -76,8 +77,9 @@ pub(crate) async fn dump(pid: u32) -> Vec<String> {
     // Reading `/proc` can block if the process is stuck in the kernel.
     let scan = crate::task::spawn_blocking(move || {
         let account = Account::of_process(pid)?;
-        let process_tree = process_tree(pid).into_iter();
-        let process_tree: Vec<_> = process_tree.map(|pid| snapshot(pid, &account)).collect();
+        let pids = process_tree(pid, MAX_PROCESSES).into_iter();
+        let snapshots = pids.map(|pid| account.inspect(pid, || snapshot(pid, &account)));
+        let process_tree: Vec<_> = snapshots.collect();
         Some((account, process_tree))
     });
     let mut lines = Vec::new();
@@ -160,33 +162,6 @@ async fn describe_process(process: ProcessSnapshot, account: &Account) -> Vec<St
         }
     }
     [lines, process.threads].concat()
-}
-
-/// Returns a process and its descendants.
-fn process_tree(pid: u32) -> Vec<u32> {
-    let mut process_tree = vec![pid];
-    let mut next = 0;
-    while let Some(pid) = process_tree
-        .get(next)
-        .copied()
-        .filter(|_| process_tree.len() < MAX_PROCESSES)
-    {
-        next += 1;
-        let tasks = fs::read_dir(format!("/proc/{pid}/task"))
-            .into_iter()
-            .flatten()
-            .flatten();
-        for task in tasks {
-            let children = fs::read_to_string(task.path().join("children")).unwrap_or_default();
-            process_tree.extend(
-                children
-                    .split_whitespace()
-                    .filter_map(|child| child.parse::<u32>().ok()),
-            );
-        }
-    }
-    process_tree.truncate(MAX_PROCESSES);
-    process_tree
 }
 
 /// Returns a Python process's frames, using the py-spy next to its interpreter or else the one on

@@ -1,18 +1,27 @@
 //! The messages on the standard streams of `muster enter`, and the events of its threads. Each
 //! stream has a thread with blocking IO, so a slow reader slows its writer down.
 
+use std::fs::File;
 use std::io::{self, Read, Write as _};
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::FileExt as _;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread;
 
 use muster_proto::{frame, v1};
-use rustix::event::{PollFd, PollFlags, poll};
-use rustix::io::retry_on_intr;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::{Errno, retry_on_intr};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use v1::exec_input::Input;
 use v1::exec_output::Output;
 
 const CHUNK_BYTES: usize = 64 << 10;
+
+/// The interval at which the rank is checked on a kernel without pidfds.
+const POLL_INTERVAL: Timespec = Timespec {
+    tv_sec: 0,
+    tv_nsec: 100_000_000,
+};
 
 /// The end of the rank, or of the connection to the worker.
 #[derive(Debug, thiserror::Error)]
@@ -38,18 +47,17 @@ pub(super) struct Link {
 impl Link {
     /// Starts watching for a hangup, which is noticed even if there is unread input.
     pub(super) fn watch(rank: Pid) -> io::Result<Self> {
-        let rank = pidfd_open(rank, PidfdFlags::empty())?;
         let (sender, events) = channel();
         let link = Self { sender, events };
-        link.spawn("hangup", move || {
-            let stdin = io::stdin();
-            let mut watched = [
-                PollFd::new(&stdin, PollFlags::HUP),
-                PollFd::new(&rank, PollFlags::IN),
-            ];
-            retry_on_intr(|| poll(&mut watched, None))?;
-            Ok(Event::Hangup)
-        })?;
+        match pidfd_open(rank, PidfdFlags::empty()) {
+            Ok(pidfd) => link.spawn("hangup", move || wait_with_pidfd(&pidfd))?,
+            // Linux has this call since 5.3, and older seccomp profiles refuse it.
+            Err(Errno::NOSYS | Errno::PERM) => {
+                let stat = File::open(format!("/proc/{}/stat", rank.as_raw_nonzero()))?;
+                link.spawn("hangup", move || wait_by_polling(&stat))?;
+            }
+            Err(error) => return Err(error.into()),
+        }
         Ok(link)
     }
 
@@ -72,6 +80,29 @@ impl Link {
             event => Ok(event),
         }
     }
+}
+
+fn wait_with_pidfd(rank: &OwnedFd) -> io::Result<Event> {
+    let stdin = io::stdin();
+    let mut watched = [
+        PollFd::new(&stdin, PollFlags::HUP),
+        PollFd::new(rank, PollFlags::IN),
+    ];
+    retry_on_intr(|| poll(&mut watched, None))?;
+    Ok(Event::Hangup)
+}
+
+/// Waits for a hangup, given the rank's open `/proc/PID/stat`. That file never refers to another
+/// process with the same pid, and cannot be read once the worker has reaped the rank.
+fn wait_by_polling(stat: &File) -> io::Result<Event> {
+    let stdin = io::stdin();
+    let mut watched = [PollFd::new(&stdin, PollFlags::HUP)];
+    while stat.read_at(&mut [0], 0).is_ok() {
+        if retry_on_intr(|| poll(&mut watched, Some(&POLL_INTERVAL)))? > 0 {
+            break;
+        }
+    }
+    Ok(Event::Hangup)
 }
 
 /// Returns the client's next message, or `None` after a hangup.
