@@ -10,12 +10,13 @@ mod exec;
 mod files;
 mod queue;
 mod removal;
+mod submit;
+mod wait;
 
 use std::collections::BTreeMap;
 use std::io::Read as _;
 use std::time::Duration;
 
-use muster_proto::event::EventKind;
 use muster_proto::{leader, v1};
 use muster_security::{Connector, logins};
 use tonic::metadata::MetadataValue;
@@ -23,11 +24,11 @@ use tonic::{Code, Request, Streaming};
 
 use crate::coordinators::Coordinators;
 use crate::error::Error;
-use crate::json;
 use crate::streams::{Events, Logs};
 
 pub use exec::{ExecCall, ExecOutputs};
 pub use files::Upload;
+pub use wait::{JobEnd, JobResults};
 
 /// The page size for listing jobs.
 const JOBS_PER_PAGE: u32 = 2_000;
@@ -126,43 +127,6 @@ impl Client {
             request.metadata_mut().insert(leader::ALLOW_STALE_KEY, flag);
         }
         request
-    }
-
-    /// Submits a job.
-    pub async fn submit(&self, submit: v1::Submit) -> Result<v1::SubmitReply, Error> {
-        self.submit_with_secrets(submit, BTreeMap::new()).await
-    }
-
-    /// Submits a job with secrets: environment variables that only its ranks receive. They are sent
-    /// only over TLS, to a secure cluster.
-    pub async fn submit_with_secrets(
-        &self,
-        submit: v1::Submit,
-        secrets: BTreeMap<String, Vec<u8>>,
-    ) -> Result<v1::SubmitReply, Error> {
-        if !secrets.is_empty() {
-            // The first call may select a login.
-            self.who_am_i().await?;
-        }
-        if !secrets.is_empty() && !self.connector().is_secure() {
-            return Err(Error::Refused {
-                code: Code::FailedPrecondition,
-                reason: "secrets are sent only to a secure cluster: start its coordinators with \
-                         --secure, or set the variable in the environment of its workers"
-                    .to_owned(),
-            });
-        }
-        let request = v1::SubmitRequest {
-            request_id: random_id()?,
-            submit: Some(submit),
-            secrets,
-        };
-        self.coordinators
-            .call(|mut rpc| {
-                let request = request.clone();
-                async move { Ok(rpc.submit_job(request).await?.into_inner()) }
-            })
-            .await
     }
 
     /// Stops a job at the next step boundary, after saving a checkpoint.
@@ -393,38 +357,6 @@ impl Client {
         Logs::new(self.coordinators.clone(), request)
     }
 
-    /// Waits until the latest submission of a job finishes.
-    pub async fn wait_for_job(&self, job: &str) -> Result<JobEnd, Error> {
-        let mut last = None;
-        let mut past_events = self.events(job, 0, false);
-        let mut next_seq = 0;
-        while let Some(record) = past_events.next().await? {
-            next_seq = record.seq + 1;
-            last = Some(record);
-        }
-        let mut live = self.events(job, next_seq, true);
-        loop {
-            if let Some(record) = &last
-                && let Some(event) = json::event(record)
-                && let EventKind::Finished { state, reason, .. } = event.what
-            {
-                let json = record.json.clone();
-                return Ok(JobEnd {
-                    state,
-                    reason,
-                    json,
-                });
-            }
-            last = live.next().await?;
-        }
-    }
-
-    /// An alias of [`Client::wait_for_job`].
-    #[deprecated(note = "use `wait_for_job`")]
-    pub async fn wait_for_end(&self, job: &str) -> Result<JobEnd, Error> {
-        self.wait_for_job(job).await
-    }
-
     /// Writes stack traces of a job's processes to its log. Each line starts with `stack: `, and
     /// each rank's last line is `stack: end`.
     pub async fn dump_stacks(&self, job: &str) -> Result<v1::DumpStacksReply, Error> {
@@ -464,17 +396,6 @@ impl Client {
             v1::EventsRequest { job, from, follow },
         )
     }
-}
-
-/// The outcome of a job's latest submission.
-#[derive(Debug)]
-pub struct JobEnd {
-    /// `completed`, `interrupted`, `cancelled` or `failed`.
-    pub state: String,
-    /// The reason, in one sentence. May be empty.
-    pub reason: String,
-    /// The `finished` event, as JSON.
-    pub json: String,
 }
 
 /// Returns 16 random bytes for use as a request id, which coordinators use to detect retries.

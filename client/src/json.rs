@@ -150,6 +150,23 @@ fn machine(machine: &v1::MachineUse) -> Value {
     })
 }
 
+/// Returns a job's state for display. A `running` job whose ranks are not known to be working is
+/// `waiting`, `unreachable` or `storing` instead.
+#[must_use]
+pub fn status(job: &v1::JobView) -> &str {
+    if job.inactive_status.is_empty() {
+        &job.state
+    } else {
+        &job.inactive_status
+    }
+}
+
+/// Returns the number of a job's ranks that have not exited, and whose workers are online.
+#[must_use]
+pub fn num_live_ranks(job: &v1::JobView) -> u32 {
+    job.world_size.saturating_sub(job.num_lost_ranks)
+}
+
 /// Converts a job to the JSON of a row in a list. The queue's fields are null if they are unknown,
 /// or if the coordinator predates them.
 #[must_use]
@@ -162,10 +179,12 @@ pub fn job_summary(job: &v1::JobView) -> Value {
         "owner": job.owner,
         "project": job.source.get(source::FOLDER),
         "state": job.state,
+        "status": status(job),
         "reason": job.reason,
         "step": job.step,
         "total_steps": job.total_steps,
         "world_size": job.world_size,
+        "live_ranks": num_live_ranks(job),
         "workers": { "min": job.workers_min, "max": job.workers_max },
         "submitted_ms": job.submitted_ms,
         "loss": job.loss,

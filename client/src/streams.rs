@@ -1,4 +1,4 @@
-//! Streams of job events and rank output. A broken stream is reopened on the current leader,
+//! Streams of job events, rank output and job results. A broken stream is reopened on the current leader,
 //! starting after the last record received.
 
 use std::future::Future;
@@ -12,7 +12,7 @@ use crate::coordinators::{Coordinators, RETRY_DELAY, is_retryable};
 use crate::error::Error;
 
 /// A request for a stream of records, starting at a sequence number.
-trait StreamRequest: Clone {
+pub(crate) trait StreamRequest: Clone {
     type Record;
 
     fn open(
@@ -65,6 +65,25 @@ impl StreamRequest for v1::LogsRequest {
     }
 }
 
+impl StreamRequest for v1::WaitJobsRequest {
+    type Record = v1::JobResult;
+
+    async fn open(
+        self,
+        mut rpc: ClientsClient<Channel>,
+    ) -> Result<Streaming<v1::JobResult>, Status> {
+        Ok(rpc.wait_jobs(self).await?.into_inner())
+    }
+
+    fn continue_after(&mut self, _: &v1::JobResult) {
+        self.jobs.drain(..self.jobs.len().min(1));
+    }
+
+    fn is_following(&self) -> bool {
+        !self.jobs.is_empty()
+    }
+}
+
 /// A stream of a job's events.
 #[derive(Debug)]
 pub struct Events(Records<v1::EventsRequest>);
@@ -107,15 +126,15 @@ impl Logs {
 
 /// A record stream that reconnects automatically.
 #[derive(Debug)]
-struct Records<R: StreamRequest> {
+pub(crate) struct Records<R: StreamRequest> {
     coordinators: Coordinators,
     /// The request for all records that have not been received yet.
-    request: R,
+    pub(crate) request: R,
     stream: Option<Streaming<R::Record>>,
 }
 
 impl<R: StreamRequest> Records<R> {
-    fn new(coordinators: Coordinators, request: R) -> Self {
+    pub(crate) fn new(coordinators: Coordinators, request: R) -> Self {
         Self {
             coordinators,
             request,
@@ -125,7 +144,7 @@ impl<R: StreamRequest> Records<R> {
 
     /// Returns the next record. After the last record, returns `None`, or waits for more if the
     /// request sets `follow`.
-    async fn next(&mut self) -> Result<Option<R::Record>, Error> {
+    pub(crate) async fn next(&mut self) -> Result<Option<R::Record>, Error> {
         loop {
             let mut stream = match self.stream.take() {
                 Some(stream) => stream,

@@ -7,6 +7,7 @@
 mod audit;
 mod change;
 mod identity;
+mod lifetime;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,6 +15,7 @@ use std::sync::Arc;
 pub use audit::{AuditLog, AuditRecord};
 pub use change::{AccessCommand, RevokeTarget};
 pub use identity::{Actor, Role, check_name};
+pub use lifetime::LoginLifetime;
 
 /// A SHA-256 hash.
 pub type Digest = [u8; 32];

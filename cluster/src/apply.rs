@@ -306,6 +306,7 @@ impl ClusterState {
             job.queue.running_since_ms = Some(stamp_ms);
             job.queue.eviction = None;
         }
+        job.queue.set_idle(false, stamp_ms);
         let reason = match job.previous_settings.take() {
             Some(previous) if digests_variables => {
                 let current = job.spec.table().clone().with_digested_variables();

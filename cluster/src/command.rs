@@ -251,6 +251,13 @@ pub enum QueueCommand {
         /// The reason, and whether the job returns to the queue.
         eviction: Eviction,
     },
+    /// Stops or restarts the clock of a job's time limit.
+    SetIdle {
+        /// A job that is running.
+        job: JobName,
+        /// Whether the job has lost all of its processes, and waits for devices.
+        is_idle: bool,
+    },
     /// Cancels a job whose dependency can no longer be met.
     CancelDependent {
         /// A queued job.
@@ -334,6 +341,7 @@ impl Command {
             | Command::Queue(
                 QueueCommand::Update { job, .. }
                 | QueueCommand::Evict { job, .. }
+                | QueueCommand::SetIdle { job, .. }
                 | QueueCommand::CancelDependent { job, .. },
             ) => Some(job.clone()),
             Command::RegisterWorker { .. }

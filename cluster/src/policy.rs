@@ -44,6 +44,8 @@ pub struct Policy {
     pub default_memory_bytes: Option<u64>,
     /// Whether processes on CPU slots see no GPUs.
     pub hide_gpus: bool,
+    /// The time after which the logins and tokens of users stop working.
+    pub login_lifetime_ms: Option<u64>,
 }
 
 /// A group of users who share a quota. CPU slots and GPUs each count as one device.
@@ -95,6 +97,7 @@ impl Default for Policy {
             default_millicpus: None,
             default_memory_bytes: None,
             hide_gpus: false,
+            login_lifetime_ms: None,
         }
     }
 }

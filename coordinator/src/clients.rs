@@ -9,12 +9,13 @@ mod lists;
 mod logs;
 mod names;
 mod queue;
+mod submit;
+mod wait;
 
 use std::pin::Pin;
 
-use muster_cluster::apply::{Effect, Refusal};
-use muster_cluster::command::{Command, ResolveJob, SUBMISSION_RULES_VERSION, Submission};
-use muster_cluster::ids::JobId;
+use muster_cluster::apply::Effect;
+use muster_cluster::command::{Command, ResolveJob};
 use muster_coordinator_core::JobKey;
 use muster_proto::v1::clients_server::Clients;
 use muster_proto::{convert, v1};
@@ -24,7 +25,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 pub(crate) use self::names::NameLocks;
-use crate::access::{Gate, Principal, secrets};
+use crate::access::{Gate, Principal};
 use crate::driver_handle::{Call, Consistency, Handle};
 use crate::event_files::EventFiles;
 use crate::files::Records;
@@ -84,101 +85,63 @@ impl ClientsService {
         consistency: Consistency,
         job: &str,
     ) -> Result<(v1::JobView, JobKey), Status> {
-        let text = job.to_owned();
-        let reader = caller.clone();
-        let found = self.driver.read(consistency, move |coordinator, _| {
-            reader.resolve_job_in(coordinator, &text).map(|name| {
-                let key = coordinator.job_key(&convert::job_name(&name).ok()?)?;
-                Some((reader.job_view(coordinator, &name)?, key))
-            })
-        });
-        let (view, key) = found.await??.ok_or_else(|| {
-            Status::not_found(format!(
-                "no job named {job:?}; run `muster ps` to list jobs"
-            ))
-        })?;
-        caller.check_job(job, &view.owner)?;
-        Ok((view, key))
+        find_job(&self.driver, caller, consistency, job).await
     }
+}
+
+async fn find_job(
+    driver: &Handle,
+    caller: &Principal,
+    consistency: Consistency,
+    job: &str,
+) -> Result<(v1::JobView, JobKey), Status> {
+    let text = job.to_owned();
+    let reader = caller.clone();
+    let found = driver.read(consistency, move |coordinator, _| {
+        reader.resolve_job_in(coordinator, &text).map(|name| {
+            let key = coordinator.job_key(&convert::job_name(&name).ok()?)?;
+            Some((reader.job_view(coordinator, &name)?, key))
+        })
+    });
+    let (view, key) = found.await??.ok_or_else(|| {
+        Status::not_found(format!(
+            "no job named {job:?}; run `muster ps` to list jobs"
+        ))
+    })?;
+    caller.check_job(job, &view.owner)?;
+    Ok((view, key))
 }
 
 #[tonic::async_trait]
 impl Clients for ClientsService {
     type EventsStream = ReplyStream<v1::EventRecord>;
     type LogsStream = ReplyStream<v1::LogRecord>;
+    type WaitJobsStream = ReplyStream<v1::JobResult>;
 
     async fn submit_job(
         &self,
         request: Request<v1::SubmitRequest>,
     ) -> Result<Response<v1::SubmitReply>, Status> {
         let caller = Principal::of(&request)?;
-        let request = request.into_inner();
-        let Some(submit) = request.submit else {
-            return Err(Status::invalid_argument("the request contains no job"));
-        };
-        if let Err(shortage) = self.driver.disk.check().await {
-            self.driver.leadership().borrow().require_leader()?;
-            return Err(shortage);
-        }
-        let new_id = muster_security::random().map_err(|it| Status::internal(it.to_string()))?;
-        let precondition = submit.precondition;
-        let takes_over = submit.takes_over;
-        let mut submission = Submission {
-            rules_version: SUBMISSION_RULES_VERSION,
-            new_id: Some(JobId(new_id)),
-            branch: convert::branch_of(&submit).map_err(invalid_argument)?,
-            ..Submission::from(submit)
-        };
-        if let Some(actor) = caller.identity() {
-            submission.owner.clone_from(&actor.name);
-        }
-        // Parse the job here, so that parsing does not block the task that runs the state machine.
-        let mut spec = (self.resolve_job)(&submission, None).map_err(|error| {
-            Status::failed_precondition(Refusal::BadJob(error.to_string()).to_string())
-        })?;
-        let _name_locks = self.name_locks.lock(&spec, precondition).await;
-        self.assign_names(&caller, &mut submission, &mut spec)
-            .await?;
-        if let Some(precondition) = precondition {
-            self.check_precondition(&caller, &request.request_id, &spec, precondition)
-                .await?;
-        }
-        if !submission.fresh && submission.branch.is_none() {
-            self.records
-                .add_to(&mut submission, &spec, takes_over)
-                .await?;
-        }
-        if let Some(found) = &mut submission.found {
-            found.settings.restore_variables(spec.table());
-        }
-        submission.secrets =
-            secrets::seal(self.gate.as_ref(), spec.name.as_str(), request.secrets)?;
-        let command = Command::Submit {
-            submission,
-            spec: Some(Box::new(spec)),
-        };
-        let (effect, first_event) = self.apply(&caller, &request.request_id, command).await?;
-        let (job, status, step) = match effect {
-            Effect::Queued { job, from } if from.0 == 0 => (job, v1::SubmitStatus::Queued, from),
-            Effect::Queued { job, from } => (job, v1::SubmitStatus::Resumed, from),
-            Effect::AlreadyFinished { job, step } => (job, v1::SubmitStatus::AlreadyFinished, step),
-            Effect::AlreadyRunning { job } => (
-                job,
-                v1::SubmitStatus::AlreadyRunning,
-                muster_cluster::ids::Step(0),
-            ),
-            other => {
-                return Err(Status::internal(format!(
-                    "unexpected result of a submission: {other:?}"
-                )));
-            }
-        };
-        Ok(Response::new(v1::SubmitReply {
-            job: job.to_string(),
-            status: status.into(),
-            step: step.0,
-            first_event,
-        }))
+        let mut results = self.submit_all(&caller, vec![request.into_inner()]).await?;
+        let result = results.pop().expect("the first job has a result");
+        result.map(Response::new)
+    }
+
+    async fn submit_jobs(
+        &self,
+        request: Request<v1::SubmitJobsRequest>,
+    ) -> Result<Response<v1::SubmitJobsReply>, Status> {
+        let caller = Principal::of(&request)?;
+        let results = self.submit_all(&caller, request.into_inner().jobs).await?;
+        submit::to_reply(results).map(Response::new)
+    }
+
+    async fn wait_jobs(
+        &self,
+        request: Request<v1::WaitJobsRequest>,
+    ) -> Result<Response<Self::WaitJobsStream>, Status> {
+        self.stream_results(request).await
     }
 
     async fn stop_job(

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use muster_cluster::access::{Access, Actor};
+use muster_cluster::access::{Access, Actor, LoginLifetime};
 use muster_cluster::apply::{Effect, Refusal};
 use muster_cluster::command::{Command, RequestId};
 use muster_cluster::ids::WorkerName;
@@ -167,6 +167,7 @@ impl Leadership {
 pub(crate) struct AccessView {
     pub(crate) access: Arc<Access>,
     pub(crate) members: Members,
+    pub(crate) login_lifetime: LoginLifetime,
 }
 
 impl AccessView {
@@ -174,6 +175,30 @@ impl AccessView {
     pub(crate) fn has_member(&self, actor: &Actor) -> bool {
         let mut members = self.members.iter();
         members.any(|(id, _)| *actor == Actor::coordinator(id.0))
+    }
+}
+
+/// A command that has been proposed.
+pub(crate) struct Proposal(oneshot::Receiver<CallResult>);
+
+impl Proposal {
+    /// Waits for the result; see [`Handle::apply`].
+    pub(crate) async fn applied(self) -> Result<(Effect, u64), Status> {
+        match self.0.await.map_err(|_| DriverStopped)?? {
+            Reply::Applied {
+                response,
+                first_event,
+            } => match response {
+                Ok(effect) => Ok((effect, first_event)),
+                Err(refusal @ Refusal::ForeignJob(_)) => {
+                    Err(Status::permission_denied(refusal.to_string()))
+                }
+                Err(refusal) => Err(Status::failed_precondition(refusal.to_string())),
+            },
+            other => Err(Status::internal(format!(
+                "unexpected reply to a command: {other:?}"
+            ))),
+        }
     }
 }
 
@@ -273,27 +298,25 @@ impl Handle {
         actor: Option<Actor>,
         command: Command,
     ) -> Result<(Effect, u64), Status> {
-        let call = |responder| Call::Request {
+        self.propose(request, actor, command).await?.applied().await
+    }
+
+    /// Proposes a command. Commands enter the log in the order of these calls.
+    pub(crate) async fn propose(
+        &self,
+        request: Option<RequestId>,
+        actor: Option<Actor>,
+        command: Command,
+    ) -> Result<Proposal, DriverStopped> {
+        let (responder, result) = oneshot::channel();
+        let call = Call::Request {
             request,
             actor,
             command,
             responder,
         };
-        match self.request(call).await?? {
-            Reply::Applied {
-                response,
-                first_event,
-            } => match response {
-                Ok(effect) => Ok((effect, first_event)),
-                Err(refusal @ Refusal::ForeignJob(_)) => {
-                    Err(Status::permission_denied(refusal.to_string()))
-                }
-                Err(refusal) => Err(Status::failed_precondition(refusal.to_string())),
-            },
-            other => Err(Status::internal(format!(
-                "unexpected reply to a command: {other:?}"
-            ))),
-        }
+        self.call(call).await?;
+        Ok(Proposal(result))
     }
 
     /// Returns the tokens, credentials and members that this coordinator has applied.

@@ -5,10 +5,13 @@
 //! 2. The worker receives a ticket, and calls back with `ReadInput` and `WriteOutput`. `tickets`
 //!    matches those calls with the client's.
 //! 3. `relay` passes data both ways. Afterwards, `cancel` cancels the job if the client asked for it.
+//!
+//! `idle_shells` cancels the shells that no client is attached to.
 
 mod audit;
 mod cancel;
 mod checks;
+mod idle_shells;
 mod relay;
 mod tickets;
 
@@ -56,6 +59,11 @@ impl ExecService {
         }
     }
 
+    /// Returns the work that must run beside the service.
+    pub(crate) fn background_task(&self) -> impl Future<Output = ()> + use<> {
+        idle_shells::run(self.driver.clone(), self.tickets.clone())
+    }
+
     /// Opens a client's command or connection, and returns its outputs.
     async fn serve(&self, kind: Kind, call: Request<Inputs>) -> Reply<ReplyStream<v1::ExecOutput>> {
         let caller = Principal::of(&call)?;
@@ -65,7 +73,7 @@ impl ExecService {
 
         // Read the request, and resolve its job's name.
         let first = first_message(&mut inputs).await?;
-        let Some(Input::Open(mut request)) = first.input else {
+        let Some(Input::Open(mut request) | Input::Resume(mut request)) = first.input else {
             check_role(&caller)?;
             return Err(Status::invalid_argument("the first message must be `open`"));
         };
@@ -111,7 +119,7 @@ impl ExecService {
             *cancel_guard = CancelGuard::for_job(self.driver.clone(), caller, &request.job);
         }
 
-        let mut link = self.tickets.issue(&target.worker, &target.owner)?;
+        let mut link = (self.tickets).issue(&target.worker, &target.owner, &request.job)?;
         // A command is recorded before it can run. A connection is recorded before it carries data,
         // but after the worker has checked the port.
         if kind == Kind::Command {
@@ -170,9 +178,10 @@ async fn handshake(link: &mut WorkerLink, request: &v1::ExecRequest) -> Result<(
     let input = Input::Open(request.clone());
     // If the worker has refused, its reason is the next output.
     let _ = link.inputs.send(Ok(input.into())).await;
-    let Output::Started(_) = link.next_output().await? else {
+    let Output::Started(started) = link.next_output().await? else {
         return Err(link.lost());
     };
+    link.started = started;
     Ok(())
 }
 
@@ -232,6 +241,8 @@ impl Exec for ExecService {
                 message = outputs.message() => message?.and_then(|it| it.output),
             };
         }
+        // After an error, the worker keeps a resumable command for the client's next call.
+        self.driver.leadership().borrow().require_leader()?;
         Ok(Response::new(v1::EndOfData {}))
     }
 }

@@ -3,9 +3,10 @@
 //!
 //! The leader numbers the lines, and a file has them in ascending order. The files are never synced,
 //! so lines can be lost: `replication` fetches them from the other members, and `gaps` reports those
-//! that no member has.
+//! that no member has. `open_logs` knows whether more lines are still to come.
 
 mod gaps;
+mod open_logs;
 mod replication;
 mod stored;
 
@@ -20,6 +21,7 @@ use tokio::fs::{self, File, OpenOptions};
 use tokio::io::{AsyncWriteExt as _, BufWriter};
 use tokio::sync::{Mutex, broadcast};
 
+use self::open_logs::{LogId, OpenLogs};
 use self::replication::Replication;
 pub(crate) use self::replication::member_request_key;
 use self::stored::ROTATED_SUFFIX;
@@ -68,6 +70,7 @@ struct Inner {
     /// Broadcasts new lines received from workers to the other coordinators.
     from_workers: broadcast::Sender<(String, v1::LogRecord)>,
     replication: Replication,
+    open_logs: OpenLogs,
 }
 
 /// The logs of all jobs.
@@ -85,6 +88,7 @@ impl Logs {
             live,
             from_workers: broadcast::Sender::new(MAX_LINE_LAG),
             replication: Replication::default(),
+            open_logs: OpenLogs::default(),
         })))
     }
 
@@ -113,6 +117,7 @@ impl Logs {
     pub(crate) async fn delete(&self, removed: Arc<RemovedJobs>) -> io::Result<()> {
         self.keys().retain(|_, key| !removed.contains(key));
         self.0.replication.forget(&removed);
+        self.0.open_logs.forget(|key| removed.contains(key));
         (self.0.files.lock().await).retain(|key, _| !removed.contains(key));
         let is_obsolete =
             move |stem: &str| removed.contains(stem.strip_suffix(ROTATED_SUFFIX).unwrap_or(stem));
@@ -143,7 +148,7 @@ impl Logs {
         let key = line.key.as_ref()?;
         // Validate the job name, because it becomes a file name.
         convert::job_name(&key.job).ok()?;
-        let job = self.keys().get(&key.job).unwrap_or(&key.job).clone();
+        let (job, _) = self.log_id(key);
         let record = v1::LogRecord {
             rank: key.rank,
             time: line.time,
@@ -152,6 +157,30 @@ impl Logs {
             ..v1::LogRecord::default()
         };
         Some((job, record))
+    }
+
+    fn log_id(&self, key: &v1::RankKey) -> LogId {
+        let job = self.keys().get(&key.job).unwrap_or(&key.job).clone();
+        (job, key.process)
+    }
+
+    pub(crate) fn open_logs(&self) -> &OpenLogs {
+        &self.0.open_logs
+    }
+
+    /// Records all processes of a worker that have yet to send output.
+    pub(crate) fn on_worker_connected(&self, worker: &str, processes: &[v1::RankKey]) {
+        let logs = processes.iter().map(|key| self.log_id(key)).collect();
+        self.0.open_logs.reset(worker, logs);
+    }
+
+    pub(crate) fn on_log_opened(&self, worker: &str, process: &v1::RankKey) {
+        self.0.open_logs.open(worker, self.log_id(process));
+    }
+
+    /// Call this once the process's lines are stored.
+    pub(crate) fn on_log_closed(&self, process: &v1::RankKey) {
+        self.0.open_logs.close(self.log_id(process));
     }
 
     /// Subscribes to new lines from workers.

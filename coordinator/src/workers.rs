@@ -85,6 +85,8 @@ impl WorkersService {
 /// The inbound half of one worker's control stream.
 struct ControlSession {
     driver: Handle,
+    logs: Logs,
+    worker: String,
     session: Session,
     messages: Streaming<v1::FromWorker>,
 }
@@ -96,6 +98,7 @@ impl ControlSession {
         hello: v1::WorkerHello,
         directives: DirectiveSender,
     ) -> Result<(), Status> {
+        (self.logs).on_worker_connected(&self.worker, &hello.open_logs);
         let hello = |responder| Call::Hello {
             session: self.session,
             hello,
@@ -112,6 +115,10 @@ impl ControlSession {
             let Some(message) = message.message else {
                 continue;
             };
+            if let FromWorker::LogOpened(process) = &message {
+                self.logs.on_log_opened(&self.worker, process);
+                continue;
+            }
             let input = Input::FromWorker { session, message };
             if self.driver.call(Call::Input(input)).await.is_err() {
                 return;
@@ -159,6 +166,8 @@ impl Workers for WorkersService {
         let (directives, receiver) = directive_queue();
         let control = ControlSession {
             driver: self.driver.clone(),
+            logs: self.logs.clone(),
+            worker: worker.worker.clone(),
             session: Session(self.num_sessions.fetch_add(1, Ordering::Relaxed) + 1),
             messages,
         };
@@ -307,6 +316,10 @@ async fn read_bulk(
                 }
             }
             Some(v1::bulk_item::Item::Log(line)) => lines.push(line),
+            Some(v1::bulk_item::Item::LogClosed(process)) => {
+                logs.append(&std::mem::take(&mut lines)).await;
+                logs.on_log_closed(&process);
+            }
             None => {}
         }
     }

@@ -15,6 +15,7 @@ pub mod event;
 pub mod frame;
 mod job_state;
 pub mod leader;
+pub mod replay_buffer;
 
 pub use job_state::JobState;
 

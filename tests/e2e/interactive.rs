@@ -9,7 +9,7 @@ use std::net::{Shutdown, TcpStream};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use muster_tests::{Cluster, eventually};
+use muster_tests::{Cluster, Group, eventually};
 use rustix::process::Signal;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_muster");
@@ -142,6 +142,53 @@ fn shell_releases_its_job_however_it_ends() {
         assert_eq!(shell.wait().unwrap().code() == Some(3), signal.is_none());
         wait_for_state(&cluster, &job, "cancelled");
     }
+}
+
+#[test]
+fn shell_survives_leader_changes_without_losing_or_repeating_a_byte() {
+    let mut group = Group::new(BINARY, 3);
+    fs::create_dir(group.cluster.sandbox.path().join("project")).unwrap();
+    start_worker(&mut group.cluster);
+    let mut shell = spawn(&group.cluster, "shell -- cat");
+    let mut stdin = shell.stdin.take().unwrap();
+    let mut lines = BufReader::new(shell.stdout.take().unwrap()).lines();
+    let (stop, stopped) = std::sync::mpsc::channel::<()>();
+    // The writer keeps data in flight in both directions.
+    let writer = std::thread::spawn(move || {
+        let mut count = 0_u64;
+        while stopped.try_recv().is_err() {
+            writeln!(stdin, "{count:0999}").unwrap();
+            count += 1;
+        }
+        count
+    });
+    let mut num_read = 0_u64;
+    let mut read = |limit: usize| {
+        for line in lines.by_ref().take(limit) {
+            assert_eq!(line.unwrap().parse(), Ok(num_read));
+            num_read += 1;
+        }
+    };
+    read(1_000);
+    let _ = group.cluster.run_ok(&["coordinator", "transfer"]);
+    read(10_000);
+    group.kill(group.leader());
+    read(10_000);
+    stop.send(()).unwrap();
+    read(usize::MAX);
+    assert_eq!(writer.join().unwrap(), num_read);
+    finish(shell, 0);
+}
+
+#[test]
+fn shell_whose_client_was_killed_in_the_queue_frees_its_device() {
+    let mut cluster = cluster();
+    let mut queued = spawn(&cluster, "shell");
+    let job = read_word(queued.stderr.as_mut(), "has not started", 1);
+    cluster.sandbox.kill(queued.id(), Signal::KILL);
+    queued.wait().unwrap();
+    start_worker(&mut cluster);
+    wait_for_state(&cluster, &job, "cancelled");
 }
 
 #[test]

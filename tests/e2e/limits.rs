@@ -135,6 +135,27 @@ fn command_that_runs_out_of_memory_does_not_harm_the_job() {
 }
 
 #[test]
+fn command_starts_after_its_empty_group_was_removed() {
+    if !can_create_groups() {
+        return;
+    }
+    let mut cluster = Cluster::with(BINARY, &["--gather-ms", "0"]);
+    cluster.start_worker_as("a", "a", &["--allow-exec"]);
+    write_job(&cluster, "host", "echo $$ >pid; await go", MEMORY);
+    cluster.submit("host.toml", &[]);
+    let groups = worker_groups(&read_line(&cluster, "pid"));
+    // systemd does this when the worker's unit stops.
+    let ranks = groups.iter().flat_map(|group| fs::read_dir(group).unwrap());
+    let removed =
+        ranks.filter(|rank| fs::remove_dir(rank.as_ref().unwrap().path().join("exec")).is_ok());
+    assert!(removed.count() > 0);
+    let cgroups = cluster.run_ok(&["exec", "host", "--", "sh", "-c", "cat /proc/self/cgroup"]);
+    assert!(cgroups.contains(".host/exec"), "{cgroups}");
+    fs::write(cluster.sandbox.path().join("go"), "").unwrap();
+    wait_until_removed(&groups);
+}
+
+#[test]
 fn daemon_of_a_job_without_requests_is_killed_after_all_supervisors_were() {
     if !can_create_groups() {
         return;
@@ -152,7 +173,7 @@ fn daemon_of_a_job_without_requests_is_killed_after_all_supervisors_were() {
 }
 
 #[test]
-fn unprivileged_worker_warns_once_and_runs_the_jobs() {
+fn unprivileged_worker_warns_once_and_enforces_memory_limits_by_polling() {
     let Some(mut cluster) = cluster_with_accounts() else {
         return;
     };
@@ -162,8 +183,21 @@ fn unprivileged_worker_warns_once_and_runs_the_jobs() {
         run_ok_as(&cluster, "ann", &["submit", &format!("{job}.toml")]);
         run_ok_as(&cluster, "ann", &["wait", job]);
     }
+    // The pipe stays open, so that `tail` keeps its memory until it is measured.
+    let hoard = "(head -c 268435456 /dev/zero; await never) | tail >/dev/null";
+    write_job(&cluster, "greedy", hoard, MEMORY);
+    run_ok_as(&cluster, "ann", &["submit", "greedy.toml"]);
+    let output = cluster
+        .muster_as("ann")
+        .args(["wait", "greedy"])
+        .output()
+        .unwrap();
+    assert!(
+        String::from_utf8_lossy(&output.stdout).contains(CAUSE),
+        "{output:?}"
+    );
     let log = fs::read_to_string(cluster.log_path("a")).unwrap();
-    assert_eq!(log.matches("limits are not enforced").count(), 1, "{log}");
+    assert_eq!(log.matches("enforced only by polling").count(), 1, "{log}");
 }
 
 #[test]

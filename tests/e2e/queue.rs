@@ -14,6 +14,7 @@ mod policy;
 mod preemption;
 mod projects;
 mod requests;
+mod scripting;
 
 use std::fs;
 use std::process::Output;

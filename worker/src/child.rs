@@ -326,6 +326,9 @@ impl Supervisor {
     }
 
     fn forwarder(&self, tail: LogTail) -> LogForwarder {
+        let opened = TaskEvent::LogOpened(self.key.borrow().clone());
+        // Sending fails only if the event loop has stopped.
+        let _ = self.events.send(opened);
         LogForwarder::new(tail, self.key.clone(), self.log_sender.clone())
     }
 
@@ -333,7 +336,15 @@ impl Supervisor {
     /// recovery waits for the exit report.
     fn finish_log(&self, mut log: LogForwarder) -> String {
         let last_lines = log.read_final_lines();
-        self.final_output.spawn(log.finish());
+        let key = self.key.borrow().clone();
+        let events = self.events.clone();
+        self.final_output.spawn(async move {
+            let num_dropped_lines = log.finish().await;
+            let _ = events.send(TaskEvent::LogEnded {
+                key,
+                num_dropped_lines,
+            });
+        });
         last_lines
     }
 

@@ -240,9 +240,8 @@ async fn run_streams(
         item: Some(v1::bulk_item::Item::Record(record)),
     });
     let (lines, lines_from_ranks) = mpsc::channel(MAX_QUEUED_LINES);
-    let lines_from_ranks = ReceiverStream::new(lines_from_ranks).map(|line| v1::BulkItem {
-        item: Some(v1::bulk_item::Item::Log(line)),
-    });
+    let lines_from_ranks =
+        ReceiverStream::new(lines_from_ranks).map(|item| v1::BulkItem { item: Some(item) });
     let items = records.merge(lines_from_ranks);
     let acks = wait_for_accept(clients.bulk.bulk(items), timeout).await?;
     // Wait until the stream is accepted: lines sent to a coordinator that rejects it would be lost.

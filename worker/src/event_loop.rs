@@ -13,7 +13,7 @@ use muster_worker_core::agent::{Agent, Input, Output, ProcessKey, process_key};
 use tokio::sync::{mpsc, watch};
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
+use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use v1::from_worker::Message as ToCoordinator;
 use v1::to_worker::Message as FromCoordinator;
 
@@ -21,11 +21,12 @@ use crate::child::{self, LaunchOptions, Supervisor};
 use crate::error::Error;
 use crate::exec::ExecServer;
 use crate::host;
+use crate::log_forwarder::OpenLog;
 use crate::log_retention::LogSweeper;
 use crate::machine::UsageReporter;
 use crate::masking::Masker;
 use crate::process_handle::ProcessHandle;
-use crate::registry::{Entry, is_same_token};
+use crate::registry::Entry;
 use crate::secrets::{JobInputs, Secrets};
 use crate::shutdown::{GracefulShutdown, Shutdown};
 use crate::state_folder::set_ready;
@@ -36,6 +37,8 @@ mod exits;
 mod gpu_faults;
 mod health;
 mod job_output;
+mod open_logs;
+mod rank_connections;
 mod registration;
 mod shutdown;
 mod start;
@@ -66,6 +69,10 @@ struct Process {
     gpus: Vec<u32>,
     /// Masks the secrets of the process's job.
     masker: Masker,
+    /// The task that measures the process's memory, if no control group limits it.
+    memory_poller: Option<AbortOnDropHandle<()>>,
+    /// The reason for killing the process, once that task has found one.
+    memory_failure: Option<String>,
 }
 
 impl Process {
@@ -81,6 +88,8 @@ impl Process {
             pid: None,
             gpus: Vec::new(),
             masker: Masker::default(),
+            memory_poller: None,
+            memory_failure: None,
         }
     }
 }
@@ -97,6 +106,7 @@ pub(crate) struct EventLoop {
     log_sender: watch::Sender<Option<LogSender>>,
     /// The tasks that send the last output of exited processes.
     final_output: TaskTracker,
+    open_logs: BTreeMap<ProcessKey, OpenLog>,
     heartbeat_interval: Duration,
     /// A token that is cancelled once the process list may be sent to the coordinator. If the list
     /// were sent earlier, the coordinator would treat processes that are still reconnecting as
@@ -146,6 +156,7 @@ impl EventLoop {
             records: None,
             log_sender: watch::Sender::new(None),
             final_output: TaskTracker::new(),
+            open_logs: BTreeMap::new(),
             heartbeat_interval: DEFAULT_HEARTBEAT_INTERVAL,
             ready_to_register: CancellationToken::new(),
             num_rejections: 0,
@@ -188,6 +199,7 @@ impl EventLoop {
             entry.exit,
         );
         self.processes.insert(process_key(&key), process);
+        self.poll_memory(&process_key(&key));
         crate::task::spawn(adopted);
     }
 
@@ -291,6 +303,7 @@ impl EventLoop {
             }
             TaskEvent::AcceptsLogs(log_sender) => {
                 self.log_sender.send_replace(Some(log_sender));
+                self.close_ended_logs();
                 set_ready(&self.launch.state_folder, true);
             }
             TaskEvent::Disconnected => {
@@ -349,9 +362,16 @@ impl EventLoop {
                 if let Some(process) = self.processes.get_mut(&process_key(&key)) {
                     process.pid = Some(pid);
                 }
+                self.poll_memory(&process_key(&key));
                 self.handle_input(Input::Started { key, pid });
             }
             TaskEvent::Exited(exited) => self.on_exited(exited),
+            TaskEvent::MemoryExceeded { key, reason } => self.on_memory_exceeded(&key, reason),
+            TaskEvent::LogOpened(key) => self.on_log_opened(key),
+            TaskEvent::LogEnded {
+                key,
+                num_dropped_lines,
+            } => self.on_log_ended(key, num_dropped_lines),
         }
     }
 
@@ -436,6 +456,7 @@ impl EventLoop {
                 {
                     // The agent's copy of the registration was made at startup and may be outdated.
                     self.registration.update(worker);
+                    hello.open_logs = self.open_logs.values().map(|it| it.key.clone()).collect();
                     hello.health = self.health.as_ref().map(health::Health::report);
                 }
                 if let Some(control) = &self.control {
@@ -444,50 +465,6 @@ impl EventLoop {
             }
             Output::Reconnect => self.reregister(),
             Output::Refused(reason) => self.rejection_reason = Some(reason),
-        }
-    }
-
-    fn authenticate(
-        &mut self,
-        key: &v1::RankKey,
-        token: &[u8],
-        is_bulk: bool,
-        sender: mpsc::UnboundedSender<v1::to_rank::Message>,
-    ) -> bool {
-        let process = self.processes.get_mut(&process_key(key));
-        let Some(process) =
-            process.filter(|process| is_same_token(process.token.as_bytes(), token))
-        else {
-            return false;
-        };
-        // Only the process itself knows its token, and it reconnects only after its previous
-        // connection has closed.
-        if is_bulk {
-            process.bulk = Some(sender);
-        } else {
-            process.control = Some(sender);
-            process.is_awaiting_reconnect = false;
-            process.key.send_if_modified(|current| {
-                let is_changed = current != key;
-                current.clone_from(key);
-                is_changed
-            });
-        }
-        true
-    }
-
-    /// Forwards an acknowledgement to every process in the same job and history (rollback id). Rank
-    /// 0 sends the records, and any of these processes may become rank 0.
-    fn on_ack(&mut self, ack: &v1::RecordAck) {
-        self.unacked.acknowledge(ack);
-        let is_in_history = |process: &&Process| {
-            let key = process.key.borrow();
-            key.job == ack.job && key.history == ack.history
-        };
-        for process in self.processes.values().filter(is_in_history) {
-            if let Some(bulk) = &process.bulk {
-                let _ = bulk.send(v1::to_rank::Message::Ack(ack.clone()));
-            }
         }
     }
 }

@@ -2,6 +2,8 @@
 //! connection to the leader, so that its data never queues ahead of a heartbeat. It then starts
 //! `muster enter` under the job's account and limits, and only relays that process's messages.
 
+mod session;
+
 use std::collections::BTreeMap;
 use std::future::pending;
 use std::io;
@@ -17,9 +19,12 @@ use tokio::process::{Child, ChildStdout, Command};
 use tokio::sync::{Mutex, mpsc};
 use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Status, Streaming};
+use tokio_util::task::AbortOnDropHandle;
+use tonic::Status;
+use v1::exec_input::Input;
 use v1::exec_output::Output;
 
+use self::session::{Session, Sessions};
 use crate::account::Account;
 use crate::child::LaunchOptions;
 use crate::isolation::Refusal;
@@ -41,6 +46,7 @@ pub(crate) struct ExecServer {
     connector: Connector,
     /// The requests in progress, by the pid of their `muster enter`.
     entered: Arc<Mutex<BTreeMap<u32, Weak<Target>>>>,
+    sessions: Sessions,
 }
 
 /// The rank that a request refers to.
@@ -67,31 +73,51 @@ impl ExecServer {
         let ticket = target.order.ticket.clone();
         let first = tokio_stream::once(Output::Ticket(ticket.clone()));
         let inputs = client.read_input(v1::ExecTicket { ticket }).await?;
+        let mut inputs = inputs.into_inner();
         let (sender, receiver) = mpsc::channel(MAX_BUFFERED_MESSAGES);
         let outputs = first.chain(ReceiverStream::new(receiver));
         let outputs = outputs.map(v1::ExecOutput::from);
-        let relaying = async {
-            let last = match self.relay(target, inputs.into_inner(), &sender).await {
-                Ok(()) => Output::Finished(v1::EndOfData {}),
-                Err(status) => Output::Failure(v1::ExecFailure {
-                    code: status.code() as i32,
-                    message: status.message().to_owned(),
-                }),
-            };
-            let _ = sender.send(last).await;
-            pending::<()>().await;
+        let call = crate::task::spawn(async move { client.write_output(outputs).await.map(drop) });
+        let call = AbortOnDropHandle::new(call);
+        let Some(Input::Open(request)) = inputs.message().await?.and_then(|it| it.input) else {
+            return Ok(());
         };
-        // Dropping `relaying` closes the input of `muster enter`, which then ends its command.
-        tokio::select! {
-            result = client.write_output(outputs) => result.map(drop),
-            () = relaying => Ok(()),
-        }
+        let num_outputs = request.num_outputs;
+        let session = match num_outputs {
+            None => Some(self.start(target, &request)),
+            Some(_) => self.sessions.find(&target.order, &request),
+        };
+        let Some(session) = session else {
+            let _ = sender.send(failure(&session::ended())).await;
+            return call.await.unwrap_or(Ok(()));
+        };
+        session.attach(num_outputs, inputs, sender, call).await
+    }
+
+    /// Starts serving a new request. Dropping the session closes the input of `muster enter`, which
+    /// then ends its command.
+    fn start(&self, target: Target, request: &v1::ExecRequest) -> Arc<Session> {
+        let (input_sender, inputs) = mpsc::channel(MAX_BUFFERED_MESSAGES);
+        let (outputs, output_receiver) = mpsc::channel(MAX_BUFFERED_MESSAGES);
+        // Cannot fail: the channel is new and empty.
+        let _ = input_sender.try_send(Input::Open(request.clone()).into());
+        let order = target.order.clone();
+        let server = self.clone();
+        let task = crate::task::spawn(async move {
+            let last = match server.relay(target, inputs, &outputs).await {
+                Ok(()) => Output::Finished(v1::EndOfData {}),
+                Err(status) => failure(&status),
+            };
+            let _ = outputs.send(last).await;
+        });
+        let task = AbortOnDropHandle::new(task);
+        (self.sessions).insert(&order, request, input_sender, output_receiver, task)
     }
 
     async fn relay(
         &self,
         target: Target,
-        mut inputs: Streaming<v1::ExecInput>,
+        mut inputs: mpsc::Receiver<v1::ExecInput>,
         outputs: &mpsc::Sender<Output>,
     ) -> Result<(), Status> {
         let target = Arc::new(target);
@@ -103,7 +129,7 @@ impl ExecServer {
         let pipes = child.stdin.take().zip(child.stdout.take());
         let (mut stdin, mut stdout) = pipes.ok_or_else(rank_ended)?;
         let writing = async {
-            while let Ok(Some(input)) = inputs.message().await
+            while let Some(input) = inputs.recv().await
                 && stdin.write_all(&frame::encode(&input)).await.is_ok()
             {}
             pending::<()>().await;
@@ -193,6 +219,13 @@ impl ExecServer {
         entered.extend(child.id().map(|pid| (pid, Arc::downgrade(target))));
         Ok(child)
     }
+}
+
+fn failure(status: &Status) -> Output {
+    Output::Failure(v1::ExecFailure {
+        code: status.code() as i32,
+        message: status.message().to_owned(),
+    })
 }
 
 fn rank_ended() -> Status {

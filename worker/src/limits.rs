@@ -1,10 +1,12 @@
 //! Enforces the CPU and memory requests of jobs with control groups, version 1 or 2. A rank without
 //! requests gets a group without limits, through which its processes are found and killed.
 //!
-//! `hierarchy` creates and removes the directories, and `group` is the group of one rank.
+//! `hierarchy` creates and removes the directories, and `group` is the group of one rank. Where
+//! a worker cannot create groups, `polling` enforces the memory requests.
 
 mod group;
 mod hierarchy;
+pub(crate) mod polling;
 #[cfg(test)]
 mod tests;
 
@@ -84,27 +86,42 @@ impl Limiter {
             });
             created.map_err(|error| failures.push(("CPU", error))).ok()
         });
+        // A job that exhausts the memory of a pod would take the worker and all other jobs with it.
+        let is_polled = memory.is_none() && !self.is_local_run;
+        let polled_memory_bytes = limits.memory_bytes.filter(|_| is_polled);
         if let Some((_, error)) = failures.first() {
-            let names: Vec<&str> = failures.iter().map(|(name, _)| *name).collect();
+            let names = failures.iter().map(|(name, _)| *name);
+            let names: Vec<&str> = names
+                .filter(|name| *name != "memory" || !is_polled)
+                .collect();
+            let mut problems = Vec::new();
+            if !names.is_empty() {
+                let names = names.join(" and ");
+                problems.push(format!("{names} limits are not enforced on this worker"));
+            }
+            if polled_memory_bytes.is_some() {
+                problems.push("memory limits are enforced only by polling".to_owned());
+            }
             self.warning.call_once(|| {
                 warn(format!(
-                    "{} limits are not enforced on this worker: {error}; run it as root with \
-                     writable control groups, or in a systemd unit with Delegate=yes",
-                    names.join(" and ")
+                    "{}: {error}; run the worker as root with writable control groups, or in a \
+                     systemd unit with Delegate=yes",
+                    problems.join(", and ")
                 ));
             });
         }
-        let unlimited = if memory.is_some() || cpu.is_some() {
+        let has_limits = memory.is_some() || cpu.is_some();
+        let unlimited = if has_limits || self.is_local_run {
             None
-        } else if self.is_local_run {
-            return None;
         } else {
-            Some(hierarchy::create(Controller::None, &name, |_, _| Ok(())).ok()?)
+            hierarchy::create(Controller::None, &name, |_, _| Ok(())).ok()
         };
-        Some(RankGroup {
+        let is_needed = has_limits || unlimited.is_some() || polled_memory_bytes.is_some();
+        is_needed.then_some(RankGroup {
             memory,
             cpu,
             unlimited,
+            polled_memory_bytes,
         })
     }
 

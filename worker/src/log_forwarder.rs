@@ -7,6 +7,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use muster_cluster::text::format_count;
 use muster_proto::v1;
 use tokio::sync::watch;
+use v1::bulk_item::Item;
 
 use crate::tail::LogTail;
 use crate::task_event::LogSender;
@@ -17,6 +18,13 @@ const MAX_FINAL_BYTES: usize = 8 << 20;
 
 /// The time limit for delivering an exited process's remaining output to a coordinator.
 const FINAL_OUTPUT_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// A process's log, until the leader has been told that it is complete.
+pub(crate) struct OpenLog {
+    pub(crate) key: v1::RankKey,
+    /// The number of lines that no coordinator accepted; `None` until the log has ended.
+    pub(crate) num_dropped_lines: Option<usize>,
+}
 
 /// Reads a process's log and sends its lines in order.
 pub(crate) struct LogForwarder {
@@ -112,7 +120,7 @@ impl LogForwarder {
                 Ok(()) = self.sender.changed() => {}
                 Some(permit) = reservation => {
                     let text = self.unsent.pop_front().expect("a line is unsent");
-                    permit.send(v1::LogLine { text, ..self.template.clone() });
+                    permit.send(Item::Log(v1::LogLine { text, ..self.template.clone() }));
                 }
                 // The event loop has stopped.
                 else => std::future::pending::<()>().await,
@@ -120,8 +128,8 @@ impl LogForwarder {
         }
     }
 
-    /// Sends the final lines of an exited process.
-    pub(crate) async fn finish(mut self) {
+    /// Sends the final lines of an exited process. Returns the number that no coordinator accepted.
+    pub(crate) async fn finish(mut self) -> usize {
         let sent = tokio::time::timeout(FINAL_OUTPUT_TIMEOUT, self.send_unsent()).await;
         if sent.is_err() {
             let key = self.key.borrow();
@@ -132,6 +140,7 @@ impl LogForwarder {
                 key.job
             );
         }
+        self.unsent.len()
     }
 }
 
@@ -143,7 +152,7 @@ pub(crate) async fn send_lines(sender: &LogSender, key: &v1::RankKey, lines: Vec
             text,
             ..template.clone()
         };
-        if sender.0.send(line).await.is_err() {
+        if sender.0.send(Item::Log(line)).await.is_err() {
             return;
         }
     }
@@ -181,17 +190,21 @@ mod tests {
     }
 
     /// Connects a stream whose queue holds two lines.
-    fn connect(connection: &watch::Sender<Option<LogSender>>) -> mpsc::Receiver<v1::LogLine> {
+    fn connect(connection: &watch::Sender<Option<LogSender>>) -> mpsc::Receiver<Item> {
         let (sender, queue) = mpsc::channel(2);
         connection.send_replace(Some(LogSender(sender)));
         queue
     }
 
     /// Sends lines until the forwarder would block, and returns the queued lines.
-    fn send(forwarder: &mut LogForwarder, queue: &mut mpsc::Receiver<v1::LogLine>) -> Vec<String> {
+    fn send(forwarder: &mut LogForwarder, queue: &mut mpsc::Receiver<Item>) -> Vec<String> {
         let mut context = Context::from_waker(Waker::noop());
         let _ = std::pin::pin!(forwarder.send_unsent()).poll(&mut context);
-        std::iter::from_fn(|| Some(queue.try_recv().ok()?.text)).collect()
+        let text = |item| match item {
+            Item::Log(line) => line.text,
+            other => panic!("expected a line, got {other:?}"),
+        };
+        std::iter::from_fn(|| queue.try_recv().ok().map(text)).collect()
     }
 
     #[test]

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 
 use muster_proto::v1;
 use muster_security::Connector;
+use muster_worker_core::agent::ProcessKey;
 use tokio::sync::{mpsc, oneshot};
 use v1::from_worker::Message as ToCoordinator;
 use v1::to_worker::Message as FromCoordinator;
@@ -13,7 +14,7 @@ use crate::probe::ProbeResult;
 
 /// Sends rank log lines to the coordinator.
 #[derive(Clone, Debug)]
-pub(crate) struct LogSender(pub(crate) mpsc::Sender<v1::LogLine>);
+pub(crate) struct LogSender(pub(crate) mpsc::Sender<v1::bulk_item::Item>);
 
 /// Sends events from the other tasks to the event loop. The channel needs no bound: directives from
 /// the coordinator are rare, and a rank stops producing step records when too many are
@@ -63,6 +64,18 @@ pub(crate) enum TaskEvent {
         pid: u32,
     },
     Exited(v1::RankExited),
+    /// The output of a process is being forwarded.
+    LogOpened(v1::RankKey),
+    /// All output of an exited process is queued, except for these lines that no coordinator took.
+    LogEnded {
+        key: v1::RankKey,
+        num_dropped_lines: usize,
+    },
+    /// A process has exceeded a memory limit that is enforced by polling.
+    MemoryExceeded {
+        key: ProcessKey,
+        reason: String,
+    },
     /// A health check has passed, or has failed for the given reason.
     HealthChecked(Result<(), String>),
     /// The driver reports a hardware error on one of the offered GPUs.

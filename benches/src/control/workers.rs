@@ -287,6 +287,7 @@ impl Worker {
         let (sender, receiver) = mpsc::channel(4);
         let hello = From::Hello(v1::WorkerHello {
             reads_job_spec: true,
+            open_logs: Vec::new(),
             health: None,
             version: None,
             worker: Some(v1::RegisterWorker {

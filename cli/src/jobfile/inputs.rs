@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use muster_client::Client;
+use tokio::sync::OnceCell;
 
 use super::{JobRequest, data_inputs, snapshot};
 use crate::failure::Failure;
@@ -14,11 +15,14 @@ pub(crate) async fn upload(
     client: &Client,
     request: &JobRequest,
 ) -> Result<BTreeMap<String, String>, Failure> {
+    // The jobs of an array ask only once.
+    static ACCEPTS_UPLOADS: OnceCell<bool> = OnceCell::const_new();
     let mut inputs = BTreeMap::new();
     if request.snapshot.is_none() {
         return Ok(inputs);
     }
-    if !client.accepts_uploads().await? {
+    let accepts_uploads = ACCEPTS_UPLOADS.get_or_try_init(|| client.accepts_uploads());
+    if !*accepts_uploads.await? {
         if request.job.is_program() {
             eprint_line("warning: no code is sent, because the coordinator runs an older release");
         }

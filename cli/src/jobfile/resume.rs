@@ -32,11 +32,21 @@ impl JobRequest {
         client: &Client,
         project: Option<&Project>,
     ) -> Result<v1::Submit, Failure> {
+        let bucket = client.nodes().await?.checkpoint_bucket;
+        self.to_proto_with_bucket(client, project, &bucket).await
+    }
+
+    /// Like [`Self::to_proto_for`], for a caller that knows the cluster's bucket.
+    pub(crate) async fn to_proto_with_bucket(
+        &self,
+        client: &Client,
+        project: Option<&Project>,
+        bucket: &str,
+    ) -> Result<v1::Submit, Failure> {
         let mut folder = self.job.spec.checkpoint.folder.clone();
         let project = project.filter(|_| folder.is_none() && !self.takes_over);
-        if folder.is_none() && !self.is_fresh {
-            let bucket = client.nodes().await?.checkpoint_bucket;
-            folder = (!bucket.is_empty()).then(|| PathBuf::from(bucket));
+        if folder.is_none() && !bucket.is_empty() {
+            folder = Some(PathBuf::from(bucket));
         }
         if folder.is_none() || self.is_fresh {
             return Ok(self.with_checkpoints(None));

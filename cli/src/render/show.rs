@@ -59,7 +59,7 @@ pub(crate) fn jobs(jobs: &[v1::JobView], now_s: u64, width: Option<usize>) -> St
     let row = |(index, job): (usize, &v1::JobView)| {
         let mut row = vec![
             job.job.clone(),
-            job.state.clone(),
+            json::status(job).to_owned(),
             progress(job),
             workers(job),
             loss(job),
@@ -116,7 +116,7 @@ fn workers(job: &v1::JobView) -> String {
     } else {
         format!("{}-{}", job.workers_min, job.workers_max)
     };
-    format!("{} of {range}", job.world_size)
+    format!("{} of {range}", json::num_live_ranks(job))
 }
 
 fn loss(job: &v1::JobView) -> String {
@@ -167,7 +167,7 @@ pub(crate) fn job(job: &v1::JobView, now_s: u64) -> String {
     let mut text = format!(
         "job {}: {}{}\nstep {}, history {}, generation {}, ranks {}\nidentity {}",
         job.job,
-        job.state,
+        json::status(job),
         if job.reason.is_empty() {
             String::new()
         } else {

@@ -135,9 +135,9 @@ class Job {
     replace(this.top, [
       job.total_steps ? el("progress", { max: job.total_steps, value: job.step, "aria-label": `step ${job.step} of ${job.total_steps}` }) : undefined,
       facts([
-        ["State", job.state, job.state],
+        ["State", job.status, job.status],
         ["Step", job.total_steps ? `${number(job.step)} of ${number(job.total_steps)}` : job.step ? number(job.step) : ""],
-        ["Ranks", `${job.world_size} of ${job.workers.max}`],
+        ["Ranks", `${job.live_ranks} of ${job.workers.max}`],
         ["Generation", number(job.generation)],
         ["Goodput", total ? percent(job.goodput) : ""],
         ["Checkpoint", lastCheckpointOf(job), job.checkpoint_failure ? "fault" : undefined],

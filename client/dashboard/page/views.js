@@ -82,7 +82,7 @@ class Cluster {
     // While nobody leads, jobs and workers are those of before.
     this.last = { jobs: [], workers: [], ...this.last, ...now };
     const { jobs, workers, group } = this.last;
-    const count = (state) => jobs.filter((job) => job.state === state).length;
+    const count = (state) => jobs.filter((job) => job.status === state).length;
     const sum = (name) => workers.reduce((all, worker) => all + worker[name], 0);
     const heard = workers.filter((worker) => worker.connected).length;
     const failing = jobs.filter((job) => job.checkpoint_failure).length;
@@ -99,14 +99,14 @@ class Cluster {
     const has = (...texts) => words.every((word) => texts.join(" ").toLowerCase().includes(word));
     const order = { running: 0, queued: 1 };
     const found = jobs
-      .filter((job) => has(job.job, job.owner, job.team, job.state))
+      .filter((job) => has(job.job, job.owner, job.team, job.state, job.status))
       .sort((a, b) => (order[a.state] ?? 2) - (order[b.state] ?? 2) || (a.state === "queued" ? byPosition(a, b) : b.submitted_ms - a.submitted_ms));
     const fields = queueFields(found.slice(0, MAX_ROWS));
     const rows = found.slice(0, MAX_ROWS).map((job) => [
       LINK("job", job.job),
-      el("td", { class: job.state }, job.state),
+      el("td", { class: job.status }, job.status),
       job.total_steps ? `${number(job.step)} of ${number(job.total_steps)}` : job.step ? number(job.step) : "",
-      `${job.world_size} of ${job.workers.max}`,
+      `${job.live_ranks} of ${job.workers.max}`,
       number(job.loss),
       job.owner,
       ...fields.map(([, text]) => text(job)),

@@ -1,5 +1,7 @@
 //! Commands in running jobs, and connections to their ports.
 
+mod resume;
+
 use muster_proto::v1::exec_client::ExecClient;
 use muster_proto::v1::exec_input::Input;
 use muster_proto::v1::exec_output::Output;
@@ -30,12 +32,23 @@ pub struct ExecCall {
 
 /// The outputs of an [`ExecCall`].
 #[derive(Debug)]
-pub struct ExecOutputs(Streaming<v1::ExecOutput>);
+pub struct ExecOutputs(Source);
+
+#[derive(Debug)]
+enum Source {
+    Call(Box<Streaming<v1::ExecOutput>>),
+    /// The task that resumes a command after a leader change.
+    Session(mpsc::Receiver<Result<Output, Error>>),
+}
 
 impl ExecOutputs {
-    /// Returns the next output, or `None` at the end of the call. A broken call cannot be resumed.
+    /// Returns the next output, or `None` at the end of the call.
     pub async fn next(&mut self) -> Result<Option<Output>, Error> {
-        while let Some(message) = self.0.message().await.map_err(|status| broken(&status))? {
+        let stream = match &mut self.0 {
+            Source::Call(stream) => stream,
+            Source::Session(outputs) => return outputs.recv().await.transpose(),
+        };
+        while let Some(message) = stream.message().await.map_err(|status| broken(&status))? {
             if message.output.is_some() {
                 return Ok(message.output);
             }
@@ -53,12 +66,12 @@ enum Method {
 impl Client {
     /// Starts a command beside a rank of a running job. The command runs at most once.
     pub async fn exec(&self, request: v1::ExecRequest) -> Result<ExecCall, Error> {
-        Box::pin(self.open_exec(Method::Run, request)).await
+        Ok(Box::pin(self.open_exec(Method::Run, request)).await?.0)
     }
 
     /// Opens a TCP connection to a port of a running job.
     pub async fn forward(&self, request: v1::ExecRequest) -> Result<ExecCall, Error> {
-        Box::pin(self.open_exec(Method::Forward, request)).await
+        Ok(Box::pin(self.open_exec(Method::Forward, request)).await?.0)
     }
 
     /// Queries a job, but leaves a refusal to the call that follows, which is audited.
@@ -79,7 +92,11 @@ impl Client {
         query.await
     }
 
-    async fn open_exec(&self, method: Method, request: v1::ExecRequest) -> Result<ExecCall, Error> {
+    async fn open_exec(
+        &self,
+        method: Method,
+        request: v1::ExecRequest,
+    ) -> Result<(ExecCall, v1::ExecStarted), Error> {
         let mut redirects = 0..MAX_REDIRECTS;
         loop {
             // A query finds the leader, because retrying the call itself could run a command twice.
@@ -87,7 +104,12 @@ impl Client {
             // On a shared connection, one stalled call would block the others.
             let mut rpc = ExecClient::new(self.coordinators.dedicated_channel()?);
             let (input, receiver) = mpsc::channel(INPUT_CAPACITY);
-            let inputs = tokio_stream::once(Input::Open(request.clone()))
+            // An earlier release refuses `resume`. Given `open`, it would run the command again.
+            let first = match request.num_outputs {
+                Some(_) => Input::Resume(request.clone()),
+                None => Input::Open(request.clone()),
+            };
+            let inputs = tokio_stream::once(first)
                 .chain(ReceiverStream::new(receiver))
                 .map(v1::ExecInput::from);
             let response = match method {
@@ -95,7 +117,7 @@ impl Client {
                 Method::Forward => rpc.forward(inputs).await,
             };
             let mut output = match response {
-                Ok(response) => ExecOutputs(response.into_inner()),
+                Ok(response) => ExecOutputs(Source::Call(Box::new(response.into_inner()))),
                 Err(status) if leader::is_not_leader(&status) && redirects.next().is_some() => {
                     self.coordinators.record_stream_error(&status);
                     tokio::time::sleep(RETRY_DELAY).await;
@@ -109,11 +131,11 @@ impl Client {
                     });
                 }
             };
-            let Some(Output::Started(_)) = output.next().await? else {
+            let Some(Output::Started(started)) = output.next().await? else {
                 let reason = "the worker closed the connection without a response";
                 return Err(Error::StreamRefused(reason.to_owned()));
             };
-            return Ok(ExecCall { input, output });
+            return Ok((ExecCall { input, output }, started));
         }
     }
 }

@@ -87,6 +87,7 @@ fn not_implemented<T>() -> Result<Response<T>, Status> {
 impl Clients for FakeCoordinator {
     type EventsStream = Replies<v1::EventRecord>;
     type LogsStream = Replies<v1::LogRecord>;
+    type WaitJobsStream = Replies<v1::JobResult>;
 
     async fn submit_job(
         &self,
@@ -96,6 +97,20 @@ impl Clients for FakeCoordinator {
         self.request_ids.lock().unwrap().push(id);
         self.check_leader(request.metadata())?;
         Ok(Response::new(v1::SubmitReply::default()))
+    }
+
+    async fn submit_jobs(
+        &self,
+        _: Request<v1::SubmitJobsRequest>,
+    ) -> Result<Response<v1::SubmitJobsReply>, Status> {
+        not_implemented()
+    }
+
+    async fn wait_jobs(
+        &self,
+        _: Request<v1::WaitJobsRequest>,
+    ) -> Result<Response<Self::WaitJobsStream>, Status> {
+        not_implemented()
     }
 
     async fn update_job(

@@ -95,6 +95,7 @@ fn queue_fields_are_null_when_they_are_unknown() {
         "limit_reason": "the team is at its cap",
     });
     let queue = v1::QueueView {
+        removed_failure: String::new(),
         resources: None,
         priority: -5,
         team: "vision".to_owned(),

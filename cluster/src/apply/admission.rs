@@ -17,17 +17,23 @@ const MAX_TEAMS_PER_USER: usize = 100;
 
 impl ClusterState {
     /// Refuses a new job of a user who has too many open jobs. The leader checks this before it
-    /// proposes a submission, so that a flood of submissions does not reach the log.
+    /// proposes a submission, so that a flood of submissions does not reach the log. `num_proposed`
+    /// counts the user's new jobs that have not been applied yet.
     ///
     /// # Errors
     /// Returns the refusal.
-    pub fn check_job_limit(&self, actor: Option<&Actor>, spec: &JobSpec) -> Result<(), Refusal> {
+    pub fn check_job_limit(
+        &self,
+        actor: Option<&Actor>,
+        spec: &JobSpec,
+        num_proposed: u64,
+    ) -> Result<(), Refusal> {
         let policy = &self.policy;
         let owner = &spec.owner;
         let limit = policy.max_jobs_per_user;
         if (policy.text.is_none() && !has_role(actor, Role::Submitter))
             || self.open.contains(&spec.name)
-            || self.usage.num_jobs_of(owner) < u64::from(limit)
+            || self.usage.num_jobs_of(owner) + num_proposed < u64::from(limit)
         {
             return Ok(());
         }

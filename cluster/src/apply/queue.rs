@@ -30,6 +30,14 @@ impl ClusterState {
                 generation,
                 eviction,
             } => self.evict(job, generation, eviction),
+            QueueCommand::SetIdle { job, is_idle } => {
+                let stamp_ms = self.stamp_ms;
+                let job = self.job_mut(&job)?;
+                if job.has_world() {
+                    job.queue.set_idle(is_idle, stamp_ms);
+                }
+                Ok(Effect::Registered)
+            }
             QueueCommand::CancelDependent { job: name, reason } => {
                 let job = self.job_mut(&name)?;
                 if job.phase != Phase::Queued || job.queue.failed_dependency.is_none() {
@@ -154,6 +162,7 @@ impl Job {
         self.standbys.clear();
         self.queue.earlier_run_ms = self.queue.run_ms(stamp_ms);
         self.queue.running_since_ms = None;
+        self.queue.idle_since_ms = None;
         self.queue.stopping_since_ms = None;
     }
 }

@@ -18,6 +18,8 @@ pub const CODE: &str = "code";
 pub const EDITED: &str = "edited";
 /// The seed that the program's code has set. A job without it has the seed 0.
 pub const SEED: &str = "seed";
+/// Present if the job only holds resources for `muster shell`.
+pub const SHELL: &str = "shell";
 
 /// The size limit of all keys and values together.
 const MAX_BYTES: usize = 32 << 10;

@@ -44,6 +44,8 @@ pub struct Plan {
     pub imbalanced: BTreeSet<JobName>,
     /// The jobs that end a standby while the queue shrinks them.
     pub preempted_standbys: BTreeSet<JobName>,
+    /// The running jobs that have lost all of their processes, and cannot get new ones yet.
+    pub idle: BTreeSet<JobName>,
     /// The place in the queue of each job that waits or is limited.
     pub queue: BTreeMap<JobName, QueueStatus>,
 }
@@ -350,6 +352,9 @@ impl<'a> Pass<'a> {
             Err(wait) => {
                 if is_new && allotment.is_none() {
                     self.reservations.record_wait(job, &wait);
+                }
+                if !is_new {
+                    self.plan.idle.insert(name.clone());
                 }
                 if !self.schedule.is_allotted {
                     self.reservations.reserve(name, job, kind);

@@ -1,6 +1,7 @@
 //! Finds the workers on which jobs fail at their start although the same command runs elsewhere,
 //! such as a machine that has lost a mount. Such a worker is always free first, and would fail
-//! every job in the queue.
+//! every job in the queue. Different commands are weaker evidence: if those of several users fail on
+//! a worker while jobs succeed on another, the worker is only avoided for a while.
 //!
 //! The leader keeps this record in memory. Times are log timestamps.
 
@@ -29,6 +30,9 @@ const MARGIN_MS: u64 = 10_000;
 /// The longest time for which a suspect gets no jobs while the command is tried elsewhere.
 const TRIAL_MS: u64 = 30_000;
 
+/// The time after its last failure for which a worker is avoided because of different commands.
+const AVOID_MS: u64 = 300_000;
+
 /// The time after its last failure for which a command is remembered.
 const MEMORY_MS: u64 = 600_000;
 
@@ -39,6 +43,8 @@ pub struct StartFailures {
     commands: BTreeMap<CommandKey, CommandRecord>,
     /// The evidence for each drain: a command, and the worker on which it ran.
     evidence: BTreeMap<WorkerName, (CommandKey, WorkerName)>,
+    /// The last time at which a job that got past its start ended on each worker.
+    succeeded_ms: BTreeMap<WorkerName, u64>,
 }
 
 /// The actions against suspect workers.
@@ -46,6 +52,8 @@ pub struct StartFailures {
 pub struct Suspects {
     /// The workers that get no new processes in this decision.
     pub avoided: BTreeSet<WorkerName>,
+    /// Those of them on which the jobs of several users have failed.
+    pub failing_for_several_users: BTreeSet<WorkerName>,
     /// The next drain to start or lift.
     pub command: Option<Command>,
 }
@@ -99,6 +107,7 @@ impl StartFailures {
         let attempt_ms = now_ms.saturating_sub(started_ms) / num_attempts;
         if outcome.kind == OutcomeKind::Completed || has_steps || attempt_ms > START_MS {
             for worker in workers() {
+                self.succeeded_ms.insert(worker.clone(), now_ms);
                 if let Some(streak) = self.streaks.get_mut(worker) {
                     (streak.failures).retain(|failure| failure.ended_ms > started_ms);
                 }
@@ -171,6 +180,13 @@ impl StartFailures {
                 }
                 continue;
             }
+            if let Some(owner) = self.last_of_several_users(worker, streak, now_ms)
+                && pool.take(worker, owner)
+            {
+                result.avoided.insert(worker.clone());
+                result.failing_for_several_users.insert(worker.clone());
+                continue;
+            }
             let mut undecided = streak.failures.iter().filter(|Failure { command, .. }| {
                 let mut others = pool.in_service.iter();
                 open.get(command).is_some_and(|jobs| {
@@ -191,8 +207,38 @@ impl StartFailures {
         result
     }
 
+    /// Returns the owner of a worker's latest failure, if the jobs of several users fail there while
+    /// jobs succeed elsewhere. A command that also fails on another worker does not count.
+    fn last_of_several_users<'a>(
+        &self,
+        worker: &WorkerName,
+        streak: &'a Streak,
+        now_ms: u64,
+    ) -> Option<&'a str> {
+        let fails_only_here = |failure: &&Failure| {
+            let record = self.commands.get(&failure.command);
+            record.is_some_and(|record| record.num_failures.len() == 1)
+        };
+        let failures: Vec<&Failure> = streak.failures.iter().filter(fails_only_here).collect();
+        let first = *failures.first()?;
+        let last = *failures.last()?;
+        let has_several_users = failures
+            .iter()
+            .any(|failure| failure.command.owner != first.command.owner);
+        let succeeds_elsewhere = self
+            .succeeded_ms
+            .iter()
+            .any(|(other, ended_ms)| other != worker && *ended_ms >= first.ended_ms);
+        let is_avoided = failures.len() >= MIN_FAILURES
+            && has_several_users
+            && succeeds_elsewhere
+            && now_ms.saturating_sub(last.ended_ms) < AVOID_MS;
+        is_avoided.then_some(last.command.owner.as_str())
+    }
+
     fn expire(&mut self, now_ms: u64) {
         let is_recent = |ms: u64| now_ms.saturating_sub(ms) <= MEMORY_MS;
+        self.succeeded_ms.retain(|_, ended_ms| is_recent(*ended_ms));
         (self.commands).retain(|_, record| is_recent(record.last_failure_ms));
         self.streaks.retain(|_, streak| {
             (streak.failures).retain(|failure| is_recent(failure.ended_ms));

@@ -75,6 +75,7 @@ impl Reader<'_> {
             "max_jobs_per_user",
             "default_time_limit",
             "max_time_limit",
+            "login_lifetime",
             "teams",
             "users",
             "retention",
@@ -89,6 +90,7 @@ impl Reader<'_> {
             max_jobs,
             default_limit,
             max_limit,
+            login_lifetime,
             teams,
             users,
             retention,
@@ -132,6 +134,7 @@ impl Reader<'_> {
             half_life_ms: (self.quantity(half_life, nonzero)).unwrap_or(policy.half_life_ms),
             min_run_ms: (self.quantity(min_run, parse_duration_ms)).unwrap_or(policy.min_run_ms),
             grace_ms: self.quantity(grace, nonzero).unwrap_or(policy.grace_ms),
+            login_lifetime_ms: self.quantity(login_lifetime, nonzero),
             max_priority: self.integer(priority, PRIORITIES),
             max_jobs_per_user: (self.integer(max_jobs, 1..=1_000_000))
                 .unwrap_or(policy.max_jobs_per_user),

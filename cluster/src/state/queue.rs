@@ -14,9 +14,11 @@ pub struct QueueState {
     pub pending: BTreeMap<JobName, Condition>,
     /// A pending dependency that ended with the wrong outcome, so that the job can never start.
     pub failed_dependency: Option<JobName>,
-    /// The time at which the job last left the queue, while it is running.
+    /// The time at which the job last left the queue or stopped being idle, while it is running.
     pub running_since_ms: Option<u64>,
-    /// The running time before the job was last suspended.
+    /// The time since which a running job has had no process.
+    pub idle_since_ms: Option<u64>,
+    /// The running time before the job was last suspended or idle.
     pub earlier_run_ms: u64,
     /// The reason why the queue is stopping the job or, once it is queued again, has suspended it.
     pub eviction: Option<Eviction>,
@@ -43,7 +45,19 @@ impl QueueState {
     /// Returns the running time that counts towards the time limit.
     #[must_use]
     pub fn run_ms(&self, now_ms: u64) -> u64 {
-        let since_ms = self.running_since_ms.unwrap_or(now_ms);
-        (self.earlier_run_ms).saturating_add(now_ms.saturating_sub(since_ms))
+        let until_ms = self.idle_since_ms.unwrap_or(now_ms);
+        let since_ms = self.running_since_ms.unwrap_or(until_ms);
+        (self.earlier_run_ms).saturating_add(until_ms.saturating_sub(since_ms))
+    }
+
+    /// Stops or restarts the clock of the time limit.
+    pub(crate) fn set_idle(&mut self, is_idle: bool, now_ms: u64) {
+        if is_idle {
+            self.idle_since_ms.get_or_insert(now_ms);
+        } else if self.idle_since_ms.is_some() {
+            self.earlier_run_ms = self.run_ms(now_ms);
+            self.running_since_ms = Some(now_ms);
+            self.idle_since_ms = None;
+        }
     }
 }

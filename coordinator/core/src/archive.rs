@@ -15,6 +15,7 @@ use muster_proto::v1;
 
 use crate::job_key::JobKey;
 use crate::job_progress::JobProgress;
+use crate::removed_failures::RemovedFailures;
 use crate::retention::FinishedJob;
 
 /// Ended jobs. Clones share the encoded bytes.
@@ -25,6 +26,7 @@ pub(crate) struct Archive {
     pub(crate) storing_outputs: BTreeSet<JobName>,
     /// The cluster's removal round; see [`JobKey`]. No removed job had a higher process id.
     pub(crate) removal_round: u64,
+    pub(crate) removed_failures: RemovedFailures,
 }
 
 /// An ended job in encoded form.
@@ -146,6 +148,13 @@ impl Archive {
             array: job.array.clone(),
             is_followed: false,
         })
+    }
+
+    /// Iterates over the jobs in the arrays with this name, of all users.
+    pub(crate) fn members_of(&self, array: &JobName) -> impl Iterator<Item = &JobName> {
+        let jobs = self.jobs.iter();
+        let members = jobs.filter(move |(_, job)| job.array.as_ref() == Some(array));
+        members.map(|(name, _)| name)
     }
 
     pub(crate) fn names(&self) -> impl Iterator<Item = &JobName> {

@@ -28,6 +28,7 @@ use crate::snapshot::Snapshot;
 use crate::steady_clock::SteadyClock;
 use crate::stranded::StrandedWorkers;
 
+mod activity;
 mod admission;
 mod checkpoints;
 mod clock;
@@ -40,8 +41,10 @@ mod job_events;
 mod names;
 mod options;
 mod output_counts;
+mod pacing;
 mod pending;
 mod process_role;
+mod rank_failures;
 mod rank_reports;
 mod reconciler;
 mod records;
@@ -60,18 +63,12 @@ use compaction::Snapshots;
 pub use compaction::Thresholds;
 pub use io::{Input, Now, Output, Reply, ReplyTo};
 pub use options::{GENESIS_INDEX, Options};
+use pacing::Pacing;
 use pending::{PendingObservations, PendingReply, ProposalKind};
 use send_budget::SendBudget;
 
 /// The tick interval in milliseconds.
 pub const TICK_MS: u64 = 25;
-
-/// Every additional `JOBS_PER_TICK` open jobs add one tick to the interval between the leader's
-/// periodic decisions. An open job is one that has not ended.
-const JOBS_PER_TICK: u64 = 1_000;
-
-/// The maximum number of ticks that open jobs can add to that interval.
-const MAX_EXTRA_TICKS: u64 = 8;
 
 /// The state machine of one coordinator.
 #[derive(Debug)]
@@ -91,8 +88,7 @@ pub struct Coordinator {
     is_leader: bool,
     /// Whether an entry applied since the last decision requires the leader to decide again.
     needs_decision: bool,
-    /// The number of ticks since the last periodic decision.
-    num_ticks: u64,
+    pacing: Pacing,
     clock: SteadyClock,
     // Leader state. Observations are discarded when leadership changes.
     timeouts: Timeouts,
@@ -103,6 +99,8 @@ pub struct Coordinator {
     links: Links,
     stranded: StrandedWorkers,
     start_failures: StartFailures,
+    /// The workers that get no jobs because those of several users have failed there.
+    failing_workers: BTreeSet<WorkerName>,
     /// The remaining budget for large messages in the current tick.
     send_budget: SendBudget,
     worlds: BTreeMap<JobName, WorldTracker>,
@@ -119,6 +117,8 @@ pub struct Coordinator {
     /// Clients waiting for a reply, keyed by proposal or read ID.
     pending_replies: BTreeMap<u64, PendingReply>,
     next_proposal: u64,
+    /// The proposal ID and the owner of each new job that may not have been applied yet.
+    proposed_jobs: BTreeMap<JobName, (u64, String)>,
     /// The proposal IDs of the leader's own proposals that have not been applied yet.
     in_flight: BTreeMap<ProposalKind, u64>,
     num_stale_reports: u64,
@@ -164,7 +164,7 @@ impl Coordinator {
             leader: None,
             is_leader: false,
             needs_decision: false,
-            num_ticks: 0,
+            pacing: Pacing::default(),
             clock: SteadyClock::default(),
             timeouts: Timeouts::default(),
             last_tick_ms: None,
@@ -173,6 +173,7 @@ impl Coordinator {
             links: Links::default(),
             stranded: StrandedWorkers::default(),
             start_failures: StartFailures::default(),
+            failing_workers: BTreeSet::new(),
             send_budget: SendBudget::default(),
             worlds: BTreeMap::new(),
             waits: BTreeMap::new(),
@@ -183,6 +184,7 @@ impl Coordinator {
             is_deferred: false,
             pending_replies: BTreeMap::new(),
             next_proposal: 1,
+            proposed_jobs: BTreeMap::new(),
             in_flight: BTreeMap::new(),
             num_stale_reports: 0,
             options,
@@ -318,6 +320,7 @@ impl Coordinator {
         self.keep_time(outputs);
         for input in inputs {
             is_tick |= matches!(input, Input::Tick);
+            self.pacing.observe(&input);
             // Step records and heartbeats do not affect decisions. Deciding after each one would
             // overload the leader of a busy cluster.
             must_decide |= self.handle_one(input, outputs);
@@ -334,6 +337,7 @@ impl Coordinator {
                 let closing = self.closing.clone();
                 let unresponsive = self.unresponsive.clone();
                 self.decide(now, outputs);
+                self.record_decision();
                 // A periodic decision triggers directives only if its result changed.
                 must_send |=
                     must_decide || closing != self.closing || unresponsive != self.unresponsive;
@@ -347,23 +351,12 @@ impl Coordinator {
         self.take_snapshot(outputs);
     }
 
-    /// Whether a periodic decision is due. The interval grows with the number of open jobs.
-    fn is_decision_due(&mut self) -> bool {
-        let num_open = self.state.num_open_jobs() as u64;
-        let is_due = self.num_ticks > (num_open / JOBS_PER_TICK).min(MAX_EXTRA_TICKS);
-        if is_due {
-            self.num_ticks = 0;
-        }
-        is_due
-    }
-
     /// Handles one input. Returns whether it requires a new leader decision.
     fn handle_one(&mut self, input: Input, outputs: &mut Vec<Output>) -> bool {
         let now = self.now;
         match input {
             Input::Tick => {
                 self.reset_timeouts_after_stall(now);
-                self.num_ticks += 1;
                 self.send_budget.refill();
                 self.step_replica(muster_consensus::Input::Tick, outputs);
             }
@@ -448,6 +441,7 @@ impl Coordinator {
         let proposal = self.next_proposal();
         self.pending_replies
             .insert(proposal, PendingReply::Command(reply_to));
+        self.track_submission(proposal, &command);
         self.propose(proposal, request, actor, command, outputs);
     }
 

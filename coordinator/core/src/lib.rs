@@ -46,6 +46,7 @@ pub mod members;
 mod name_conflict;
 mod queue_view;
 pub mod ranks;
+mod removed_failures;
 pub mod retention;
 mod revision_view;
 pub mod snapshot;

@@ -44,6 +44,8 @@ pub struct WorldTracker {
     pub failure_reason: Option<String>,
     /// The rank and exit code, if `failure_reason` describes a failure of the user's program.
     pub program_failure: Option<ProgramFailure>,
+    /// The failures that wait for the health checks of their workers.
+    pub unchecked_failures: Vec<RankFailure>,
     /// The damaged checkpoint that the world tried to load, and a description of the damage.
     pub damaged_checkpoint: Option<(History, Step, String)>,
     /// Newer checkpoints that a rank has found, whose commits the log has lost.
@@ -63,6 +65,21 @@ pub struct WorldTracker {
     /// Hosts with a failure that may be transient, because the world had already run steps. The
     /// value is the generation and step of the failure.
     pub suspect_hosts: BTreeMap<String, (Generation, Step)>,
+}
+
+/// A failure that a rank expects to recur on any machine.
+#[derive(Clone, Debug)]
+pub struct RankFailure {
+    /// The key of the rank's report.
+    pub key: v1::RankKey,
+    /// The rank's position in the job's latest world.
+    pub rank: RankId,
+    /// The rank's worker.
+    pub worker: WorkerName,
+    /// The cause, in one sentence.
+    pub message: String,
+    /// Set if the user's program has failed.
+    pub program_failure: Option<ProgramFailure>,
 }
 
 impl WorldTracker {
@@ -106,6 +123,7 @@ impl WorldTracker {
             checkpoint_parts: self.checkpoint_parts,
             failure_reason: self.failure_reason,
             program_failure: self.program_failure,
+            unchecked_failures: self.unchecked_failures,
             timings: self.timings.for_next_world(world),
             suspect_hosts: self.suspect_hosts,
             ..Self::default()

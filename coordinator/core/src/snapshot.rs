@@ -17,6 +17,7 @@ use crate::archive::{Archive, job_to_proto};
 use crate::job_key::{JobKey, RemovedJobs, derived_job_id};
 use crate::job_progress::JobProgress;
 use crate::members::Members;
+use crate::removed_failures::RemovedFailures;
 
 const AUDIT_RECORDS_PER_PART: usize = 1_000;
 
@@ -127,6 +128,7 @@ impl Snapshot {
             access: self.is_secure().then(|| self.state.access.as_ref().into()),
             audit: Vec::new(),
             removal_round: self.archive.removal_round,
+            removed_failures: self.archive.removed_failures.to_proto(),
             deletions: (self
                 .state
                 .deletions
@@ -165,6 +167,7 @@ impl Snapshot {
         state.wall_clock.steps = convert::clock_steps_from_proto(&message.clock_steps);
         state.wall_clock.has_regular_stamps = message.has_regular_stamps;
         archive.removal_round = message.removal_round;
+        archive.removed_failures = RemovedFailures::from_proto(&message.removed_failures)?;
         state.cluster_id = message.logged_cluster_id.try_into().ok();
         for node in message.nodes {
             let worker = convert::worker_name(&node.worker)?;

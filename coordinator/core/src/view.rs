@@ -243,7 +243,9 @@ impl Coordinator {
                 let reasons = eviction.map(|eviction| eviction.reason.clone());
                 let waiting = self.wait_reason(name);
                 let health = waiting.as_ref().and_then(|_| self.health_note());
-                let reasons = reasons.chain(waiting.or_else(stall)).chain(health);
+                let failing = waiting.as_ref().and_then(|_| self.failing_worker_note());
+                let cause = waiting.or_else(stall).or_else(|| self.offline_note(job));
+                let reasons = reasons.chain(cause).chain(health).chain(failing);
                 reasons.collect::<Vec<_>>().join("; ")
             }
         };
@@ -254,6 +256,8 @@ impl Coordinator {
         v1::JobView {
             job: name.to_string(),
             state: job.phase.as_str().to_owned(),
+            inactive_status: self.inactive_status(name, job).to_owned(),
+            num_lost_ranks: saturating_u32(self.num_lost_ranks(name, job)),
             reason,
             history: job.history.0,
             generation: job.generation.0,

@@ -22,7 +22,7 @@ use crate::driver_handle::{AccessView, Handle};
 use crate::http2_guard::{self, Channel, RefusalCounter, Session};
 use crate::peers::refusal_status;
 
-/// The interval at which the connections of tokens and of other members are checked again.
+/// The interval at which the connections of users and of other members are checked again.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The access control of a secure coordinator.
@@ -137,6 +137,8 @@ impl Gate {
                 let token = token.map_err(|reason| self.unknown(&reason))?;
                 let now_ms = self.driver.token_time_ms();
                 token.check(now_ms).map_err(Status::unauthenticated)?;
+                let age = view.login_lifetime.check_token(token, now_ms);
+                age.map_err(Status::unauthenticated)?;
                 if token.actor.role.is_machine() {
                     let message =
                         format!("a {}'s token can only be used to join", token.actor.role);
@@ -149,7 +151,12 @@ impl Gate {
             return Ok(Actor::coordinator(self.keyring.member()));
         }
         let actor = match view.access.credential(&peer.key) {
-            Some(credential) if credential.revoked_ms.is_none() => &credential.actor,
+            Some(credential) if credential.revoked_ms.is_none() => {
+                let now_ms = self.driver.token_time_ms();
+                let age = view.login_lifetime.check_login(credential, now_ms);
+                age.map_err(|message| status::revoked(&message))?;
+                &credential.actor
+            }
             Some(credential) => {
                 let message = format!(
                     "the login of {} was revoked; {NEW_TOKEN_HINT}",
@@ -197,9 +204,9 @@ impl Gate {
 
     async fn close_when_revoked(self, proof: Proof, session: Arc<Session>) {
         let mut revoked = self.driver.revoked.subscribe();
-        // Tokens expire and members are removed without a revocation.
+        // Tokens and logins expire and members are removed without a revocation.
         let is_polled = match &proof {
-            Proof::Certificate(peer) => peer.actor.role == Role::Coordinator,
+            Proof::Certificate(peer) => peer.actor.role != Role::Worker,
             Proof::Token(_) => true,
         };
         loop {

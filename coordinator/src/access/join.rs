@@ -52,6 +52,8 @@ pub(super) async fn join(
     };
     // Check first, so that a caller without a valid token cannot write to the log.
     let now_ms = gate.driver.token_time_ms();
+    let age = view.login_lifetime.check_token(granted, now_ms);
+    age.map_err(Status::unauthenticated)?;
     let is_new = view.access.check_join(&token, &key, &actor, now_ms);
     let is_new = is_new.map_err(Status::unauthenticated)?;
     if actor.role == Role::Coordinator {

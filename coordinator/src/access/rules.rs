@@ -32,9 +32,11 @@ pub(super) fn rule(path: &str) -> Option<Rule> {
         // Coordinators read metrics from the leader, and jobs for a dashboard that has no login.
         ("Clients", "ListNodes" | "Curves" | "ListJobs" | "ShowJob" | "Logs" | "ShowUsage")
         | ("Operators", "Group") => &[Viewer, Submitter, Admin, Coordinator],
-        ("Clients", "ShowLedger" | "Events" | "ShowPolicy") => &[Viewer, Submitter, Admin],
+        ("Clients", "ShowLedger" | "Events" | "ShowPolicy" | "WaitJobs") => {
+            &[Viewer, Submitter, Admin]
+        }
         ("Clients", "SubmitJob" | "StopJob" | "ScaleJob" | "AbandonState" | "TellStacks")
-        | ("Clients", "UpdateJob") => &[Submitter, Admin],
+        | ("Clients", "SubmitJobs" | "UpdateJob") => &[Submitter, Admin],
         // A coordinator's key creates the first admin, and replaces a lost one.
         ("Access", "CreateToken") => &[Admin, Coordinator],
         ("Clients", "DrainNode" | "SetPolicy")

@@ -23,27 +23,30 @@ use crate::access::Principal;
 pub(crate) struct NameLocks(std::sync::Mutex<BTreeMap<JobName, Arc<Mutex<()>>>>);
 
 impl NameLocks {
-    /// Locks the name of a job, and that of an array that it must not clash with. Keep the result
-    /// until the submission is applied.
+    /// Locks the names of jobs, and those of the arrays that they must not clash with. Keep the
+    /// result until the submissions are applied.
     pub(super) async fn lock(
         &self,
-        spec: &JobSpec,
-        precondition: Option<v1::Precondition>,
+        jobs: Vec<(&JobSpec, Option<v1::Precondition>)>,
     ) -> Vec<OwnedMutexGuard<()>> {
-        let array = precondition.and_then(|it| unused_array(spec, it));
         // A fixed order prevents deadlocks.
-        let names: BTreeSet<&JobName> = array.iter().chain([&spec.name]).collect();
+        let mut names = BTreeSet::new();
+        for (spec, precondition) in jobs {
+            names.insert(spec.name.clone());
+            names.extend(precondition.and_then(|it| unused_array(spec, it)));
+        }
         let mut guards = Vec::new();
-        for name in names {
-            guards.push(self.get(name).lock_owned().await);
+        for lock in self.get(names) {
+            guards.push(lock.lock_owned().await);
         }
         guards
     }
 
-    fn get(&self, name: &JobName) -> Arc<Mutex<()>> {
+    fn get(&self, names: BTreeSet<JobName>) -> Vec<Arc<Mutex<()>>> {
         let mut locks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         locks.retain(|_, lock| Arc::strong_count(lock) > 1);
-        Arc::clone(locks.entry(name.clone()).or_default())
+        let get = |name| Arc::clone(locks.entry(name).or_default());
+        names.into_iter().map(get).collect()
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use muster_cluster::access::LoginLifetime;
 use muster_cluster::command::{Command, QueueCommand};
 use muster_cluster::policy::Policy;
 use muster_cluster::quantity::format_duration_ms;
@@ -43,13 +44,31 @@ impl ClientsService {
         let policy = request.text.map(|text| Policy::parse(&text, "policy"));
         let policy = policy.transpose();
         let policy = policy.map_err(|error| Status::invalid_argument(error.to_string()))?;
-        let command = Command::Queue(QueueCommand::SetPolicy(Arc::new(
-            policy.unwrap_or_default(),
-        )));
+        let policy = policy.unwrap_or_default();
+        self.check_own_login(&caller, &policy)?;
+        let command = Command::Queue(QueueCommand::SetPolicy(Arc::new(policy)));
         self.apply(&caller, &request.request_id, command).await?;
         let notes = (self.driver).read_local(|coordinator, _| coordinator.policy_notes());
         let notes = notes.await?;
         Ok(v1::SetPolicyReply { notes })
+    }
+
+    /// Refuses a policy that would lock out the admin who sets it.
+    fn check_own_login(&self, caller: &Principal, policy: &Policy) -> Result<(), Status> {
+        let Principal::Identified(_, Some(peer)) = caller else {
+            return Ok(());
+        };
+        let lifetime = LoginLifetime(policy.login_lifetime_ms);
+        let now_ms = self.driver.token_time_ms();
+        let view = self.driver.access_view();
+        let login = view.access.credential(&peer.key);
+        if login.is_some_and(|login| lifetime.check_login(login, now_ms).is_err()) {
+            return Err(Status::failed_precondition(
+                "login_lifetime would end your own login at once; log in again with a token from \
+                 `muster token create --role admin`, and then set the policy",
+            ));
+        }
+        Ok(())
     }
 
     pub(super) async fn read_policy(&self, consistency: Consistency) -> Result<v1::Policy, Status> {

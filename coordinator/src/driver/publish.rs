@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use muster_cluster::access::LoginLifetime;
 use muster_security::Digest;
 
 use super::Driver;
@@ -19,16 +20,23 @@ impl Driver {
         (self.wall_ms).store(coordinator.wall_ms(self.now()), Ordering::Relaxed);
         let access = &coordinator.state().access;
         let members = coordinator.members();
+        let login_lifetime = LoginLifetime(coordinator.state().policy.login_lifetime_ms);
         let has_changed = self.access.send_if_modified(|view| {
             // The view shares the state's copy, so any change replaces that copy.
-            let has_changed = !Arc::ptr_eq(&view.access, access) || view.members != *members;
+            let has_changed = !Arc::ptr_eq(&view.access, access)
+                || view.members != *members
+                || view.login_lifetime != login_lifetime;
             if has_changed {
                 if let Some(root) = access.active_root() {
                     keyring.set_active_root(*root);
                 }
                 let access = Arc::clone(access);
                 let members = members.clone();
-                *view = Arc::new(AccessView { access, members });
+                *view = Arc::new(AccessView {
+                    access,
+                    members,
+                    login_lifetime,
+                });
             }
             has_changed
         });

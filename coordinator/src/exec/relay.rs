@@ -67,7 +67,7 @@ async fn relay_outputs(
     client: &mpsc::Sender<Result<v1::ExecOutput, Status>>,
 ) -> Result<(), Status> {
     // Opening the link consumed the worker's own `Started` message.
-    let mut next = Output::Started(v1::ExecStarted {});
+    let mut next = Output::Started(link.started);
     while !matches!(next, Output::Finished(_)) {
         if client.send(Ok(next.into())).await.is_err() {
             break;

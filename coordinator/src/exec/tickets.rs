@@ -25,6 +25,7 @@ pub(super) struct Tickets(Arc<Mutex<BTreeMap<Vec<u8>, Entry>>>);
 pub(super) struct Entry {
     worker: String,
     owner: String,
+    job: String,
     pub(super) inputs: Option<mpsc::Receiver<Result<v1::ExecInput, Status>>>,
     pub(super) outputs: Option<mpsc::Sender<Output>>,
 }
@@ -33,6 +34,8 @@ pub(super) struct Entry {
 pub(super) struct WorkerLink {
     pub(super) ticket: Vec<u8>,
     pub(super) worker: String,
+    /// The worker's reply to the request, once it has arrived.
+    pub(super) started: v1::ExecStarted,
     pub(super) inputs: mpsc::Sender<Result<v1::ExecInput, Status>>,
     outputs: mpsc::Receiver<Output>,
     tickets: Tickets,
@@ -40,7 +43,7 @@ pub(super) struct WorkerLink {
 
 impl Tickets {
     /// Creates a ticket for a job of `owner`, which only `worker` can redeem.
-    pub(super) fn issue(&self, worker: &str, owner: &str) -> Result<WorkerLink, Status> {
+    pub(super) fn issue(&self, worker: &str, owner: &str, job: &str) -> Result<WorkerLink, Status> {
         let ticket = muster_security::random::<16>();
         let ticket = ticket.map_err(|error| Status::internal(error.to_string()))?;
         let mut entries = self.lock();
@@ -55,6 +58,7 @@ impl Tickets {
         let entry = Entry {
             worker: worker.to_owned(),
             owner: owner.to_owned(),
+            job: job.to_owned(),
             inputs: Some(input_receiver),
             outputs: Some(output_sender),
         };
@@ -62,10 +66,16 @@ impl Tickets {
         Ok(WorkerLink {
             ticket: ticket.to_vec(),
             worker: worker.to_owned(),
+            started: v1::ExecStarted::default(),
             inputs,
             outputs,
             tickets: self.clone(),
         })
+    }
+
+    /// Whether a job has an open command or connection.
+    pub(super) fn is_in_use(&self, job: &str) -> bool {
+        self.lock().values().any(|entry| entry.job == job)
     }
 
     /// Gives the calling worker the channel that `take` removes from a ticket's entry.
@@ -128,7 +138,7 @@ mod tests {
     #[test]
     fn ticket_works_once_and_only_for_its_worker() {
         let tickets = Tickets::default();
-        let link = tickets.issue("a", "ada").unwrap();
+        let link = tickets.issue("a", "ada", "job").unwrap();
         let errors = ["b", "a", "a"].map(|name| {
             let caller = Principal::Identified(Actor::new(Role::Worker, name), None);
             let result = tickets.redeem(&caller, &link.ticket, |it| it.inputs.take());
@@ -143,11 +153,11 @@ mod tests {
     #[test]
     fn limit_counts_the_open_tickets_of_each_owner() {
         let tickets = Tickets::default();
-        let issued = (0..=MAX_OPEN_PER_OWNER).flat_map(|_| tickets.issue("a", "ada"));
+        let issued = (0..=MAX_OPEN_PER_OWNER).flat_map(|_| tickets.issue("a", "ada", "job"));
         let mut links: Vec<_> = issued.collect();
         assert_eq!(links.len(), MAX_OPEN_PER_OWNER);
-        assert!(tickets.issue("a", "bob").is_ok());
+        assert!(tickets.issue("a", "bob", "job").is_ok());
         links.pop();
-        assert!(tickets.issue("a", "ada").is_ok());
+        assert!(tickets.issue("a", "ada", "job").is_ok());
     }
 }

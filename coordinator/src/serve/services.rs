@@ -150,7 +150,9 @@ impl Services<'_> {
             storage,
             hooks: options.hooks.clone(),
         };
-        let exec = ExecServer::new(ExecService::new(driver.clone()));
+        let exec = ExecService::new(driver.clone());
+        tasks.spawn(task::boxed(exec.background_task()));
+        let exec = ExecServer::new(exec);
         let (health_reporter, health_service) = tonic_health::server::health_reporter();
         tasks.spawn(task::boxed(report_leader_health(health_reporter, driver)));
         let routes = Routes::default()

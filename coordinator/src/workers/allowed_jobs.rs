@@ -30,6 +30,7 @@ impl AllowedJobs {
         let key = match &item.item {
             Some(Item::Record(record)) => record.key.as_ref(),
             Some(Item::Log(line)) => line.key.as_ref(),
+            Some(Item::LogClosed(process)) => Some(process),
             None => None,
         };
         let Some(v1::RankKey { job, .. }) = key else {

@@ -57,6 +57,7 @@ pub(super) fn state_to_proto(state: &QueueState) -> v1::QueueState {
         pending: dependencies_to_proto(&state.pending),
         failed_dependency: state.failed_dependency.as_ref().map(ToString::to_string),
         running_since_ms: state.running_since_ms,
+        idle_since_ms: state.idle_since_ms,
         earlier_run_ms: state.earlier_run_ms,
         eviction: state.eviction.as_ref().map(eviction_to_proto),
         ended_ms: state.ended_ms,
@@ -73,6 +74,7 @@ pub(super) fn state_from_proto(message: v1::QueueState) -> Result<QueueState, Ba
         pending: dependencies_from_proto(message.pending)?,
         failed_dependency: failed_dependency.transpose()?,
         running_since_ms: message.running_since_ms,
+        idle_since_ms: message.idle_since_ms,
         earlier_run_ms: message.earlier_run_ms,
         eviction: message.eviction.map(eviction_from_proto),
         ended_ms: message.ended_ms,
@@ -93,12 +95,20 @@ pub(super) fn labels_from_proto(labels: Labels) -> Result<Labels, BadMessage> {
 }
 
 pub(super) fn command_to_proto(command: &QueueCommand) -> v1::QueueCommand {
+    let is_idle = match command {
+        QueueCommand::SetIdle { is_idle, .. } => Some(*is_idle),
+        _ => None,
+    };
     let command = match command {
         QueueCommand::Update { job, update } => Wire::Update(v1::JobUpdate {
             job: job.to_string(),
             priority: update.priority,
             time_limit_ms: update.time_limit_ms,
             held: update.is_held,
+        }),
+        QueueCommand::SetIdle { job, .. } => Wire::Update(v1::JobUpdate {
+            job: job.to_string(),
+            ..v1::JobUpdate::default()
         }),
         QueueCommand::SetPolicy(policy) => Wire::SetPolicy(policy.as_ref().into()),
         QueueCommand::Evict {
@@ -123,13 +133,20 @@ pub(super) fn command_to_proto(command: &QueueCommand) -> v1::QueueCommand {
     };
     v1::QueueCommand {
         command: Some(command),
+        is_idle,
     }
 }
 
 pub(super) fn command_from_proto(message: v1::QueueCommand) -> Result<QueueCommand, BadMessage> {
     let command = message.command.ok_or(BadMessage::Missing("command"))?;
     Ok(match command {
-        Wire::Update(update) => job_update(&update)?,
+        Wire::Update(update) => match message.is_idle {
+            Some(is_idle) => QueueCommand::SetIdle {
+                job: job_name(&update.job)?,
+                is_idle,
+            },
+            None => job_update(&update)?,
+        },
         Wire::SetPolicy(policy) => QueueCommand::SetPolicy(Arc::new(policy.into())),
         Wire::Evict(evict) => QueueCommand::Evict {
             job: job_name(&evict.job)?,
@@ -187,6 +204,7 @@ impl From<&Policy> for v1::Policy {
             default_millicpus: policy.default_millicpus,
             default_memory_bytes: policy.default_memory_bytes,
             hide_gpus: policy.hide_gpus,
+            login_lifetime_ms: policy.login_lifetime_ms,
             half_life_ms: policy.half_life_ms,
             min_run_ms: policy.min_run_ms,
             grace_ms: policy.grace_ms,
@@ -221,6 +239,7 @@ impl From<v1::Policy> for Policy {
             default_millicpus: message.default_millicpus,
             default_memory_bytes: message.default_memory_bytes,
             hide_gpus: message.hide_gpus,
+            login_lifetime_ms: message.login_lifetime_ms,
             half_life_ms: message.half_life_ms,
             min_run_ms: message.min_run_ms,
             grace_ms: message.grace_ms,

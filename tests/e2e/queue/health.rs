@@ -70,12 +70,35 @@ fn failure_holds_new_jobs_back_and_leaves_running_ones_alone() {
     queue_script(&cluster, "next", "true", "");
     fs::remove_file(cluster.sandbox.path().join("check.exit")).unwrap();
     end_script(&cluster, "crash", 1);
-    wait_for_end(&cluster, "crash", "failed");
     wait_for_reason(&cluster, "next", "the health check is running on a");
     end_script(&cluster, "check", 1);
+    let reason = wait_for_end(&cluster, "crash", "failed")["reason"].to_string();
+    assert!(reason.contains("health check then failed"), "{reason}");
     wait_for_reason(&cluster, "next", "the health check has failed on a");
     end_script(&cluster, "steady", 0);
     wait_for_end(&cluster, "steady", "completed");
     assert_eq!(cluster.events_of_kind("steady", "generation").len(), 1);
     assert_eq!(show(&cluster, "next")["state"], "queued");
+}
+
+#[test]
+fn failed_command_runs_elsewhere_only_if_the_health_check_fails_too() {
+    for (check_code, state, num_worlds) in [(0, "failed", 1), (1, "completed", 2)] {
+        let mut cluster = Cluster::new(BINARY);
+        end_script(&cluster, "check", 0);
+        start_worker(&mut cluster, "1h");
+        let fails_once = format!("[ -e ran ] && exit 0; touch ran; {UNTIL_ENDED}");
+        queue_script(&cluster, "job", &fails_once, "--set program.restarts=1");
+        wait_for_ranks(&cluster, "job", 1);
+        cluster.start_worker("b", 1);
+        cluster.wait_for_workers(2);
+        fs::remove_file(cluster.sandbox.path().join("check.exit")).unwrap();
+        end_script(&cluster, "job", 1);
+        wait_for_health(&cluster, "checking");
+        end_script(&cluster, "check", check_code);
+        wait_for_end(&cluster, "job", state);
+        let ranks = cluster.events_of_kind("job", "rank");
+        let workers: Vec<&Value> = ranks.iter().map(|event| &event["worker"]).collect();
+        assert_eq!(workers, ["a", "b"][..num_worlds]);
+    }
 }

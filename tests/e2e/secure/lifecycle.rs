@@ -283,3 +283,35 @@ fn member_joins_with_a_token_and_a_restored_backup_stays_secure() {
     );
     assert!(restored.cluster.run_ok(&["audit"]).contains("backup"));
 }
+
+#[test]
+fn logins_and_tokens_of_users_expire_if_the_policy_says_so() {
+    let mut cluster = Cluster::secure(BINARY, &[]);
+    cluster.start_secure_worker("a", &AS_TEST_USER);
+    cluster.wait_for_workers(1);
+    let unused = cluster.token("submitter", &["--user", "ann", "--ttl", "never"]);
+    cluster.log_in("ann", "submitter");
+    let set_lifetime = |user: &str, lifetime: &str| {
+        let path = cluster.sandbox.path().join("policy.toml");
+        std::fs::write(&path, format!("login_lifetime = '{lifetime}'")).unwrap();
+        run_as(&cluster, user, &["policy", "set", path.to_str().unwrap()])
+    };
+    cluster.log_in("boss", "admin");
+    assert!(set_lifetime("boss", "1h").status.success());
+    assert!(run_as(&cluster, "ann", &["ps"]).status.success());
+    assert_refused(&set_lifetime("boss", "1ms"), "your own login");
+
+    cluster.log_in("deputy", "admin");
+    assert!(set_lifetime("deputy", "8s").status.success());
+    let refusal = eventually(TIMEOUT, "the login to expire", || {
+        Some(run_as(&cluster, "ann", &["ps"])).filter(|output| !output.status.success())
+    });
+    assert_refused(&refusal, "has expired, because it is older than 8s");
+    let mut login = cluster.muster_as("ann");
+    login
+        .args(["login", cluster.address()])
+        .env("MUSTER_TOKEN", unused);
+    assert_refused(&login.output().unwrap(), "has expired");
+    let worker_log = std::fs::read_to_string(cluster.log_path("a")).unwrap();
+    assert!(!worker_log.contains("expired"), "{worker_log}");
+}

@@ -155,8 +155,10 @@ async fn every_rpc_admits_only_the_roles_of_its_rule() {
         /muster.v1.Clients/ShowUsage: viewer submitter admin coordinator
         /muster.v1.Clients/StopJob: submitter admin
         /muster.v1.Clients/SubmitJob: submitter admin
+        /muster.v1.Clients/SubmitJobs: submitter admin
         /muster.v1.Clients/TellStacks: submitter admin
         /muster.v1.Clients/UpdateJob: submitter admin
+        /muster.v1.Clients/WaitJobs: viewer submitter admin
         /muster.v1.Coordinators/Exchange: coordinator
         /muster.v1.Coordinators/Offer: coordinator
         /muster.v1.Coordinators/Send: coordinator

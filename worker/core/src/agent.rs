@@ -251,6 +251,7 @@ impl Agent {
             replication_address: process.ready.replication_address.clone(),
         });
         let hello = v1::WorkerHello {
+            open_logs: Vec::new(),
             reads_job_spec: true,
             health: None,
             version: self.version.clone(),

@@ -2,11 +2,13 @@
 
 use muster_proto::v1;
 use muster_worker_core::agent::{Input, ProcessKey, process_key};
+use tokio_util::task::AbortOnDropHandle;
 use v1::rank_report::Report;
 
 use super::EventLoop;
-use crate::limits::Subgroup;
+use crate::limits::{Subgroup, polling};
 use crate::registry::Exit;
+use crate::task_event::TaskEvent;
 
 /// A shell's exit code for a program that SIGKILL has ended.
 const KILLED_EXIT_CODE: u32 = 137;
@@ -47,6 +49,31 @@ impl EventLoop {
         self.handle_input(Input::Exited(exited));
     }
 
+    /// Starts measuring a process's memory, if it has a limit that no control group enforces.
+    pub(super) fn poll_memory(&mut self, key: &ProcessKey) {
+        if let Some(group) = self.launch.registry.group(key)
+            && let Some(max_bytes) = group.polled_memory_bytes
+            && let Some(process) = self.processes.get_mut(key)
+            && let Some(pid) = process.pid
+        {
+            let key = key.clone();
+            let events = self.events.clone();
+            let task = crate::task::spawn(async move {
+                let reason = polling::until_exceeded(pid, max_bytes).await;
+                // Sending fails only if the event loop has stopped.
+                let _ = events.send(TaskEvent::MemoryExceeded { key, reason });
+            });
+            process.memory_poller = Some(AbortOnDropHandle::new(task));
+        }
+    }
+
+    pub(super) fn on_memory_exceeded(&mut self, key: &ProcessKey, reason: String) {
+        if let Some(process) = self.processes.get_mut(key) {
+            process.memory_failure = Some(reason);
+            self.check_memory_limit(key);
+        }
+    }
+
     /// Checks every running process. The kernel kills only one process of a group, which the rank
     /// may not notice.
     pub(super) fn check_memory_limits(&mut self) {
@@ -59,8 +86,9 @@ impl EventLoop {
     /// fails, because it would have the same limit after a restart and on any other machine.
     pub(super) fn check_memory_limit(&mut self, key: &ProcessKey) -> Option<String> {
         let group = self.launch.registry.group(key)?;
-        let reason = group.out_of_memory_reason(Subgroup::Job)?;
         let process = self.processes.get(key)?;
+        let polled = process.memory_failure.clone();
+        let reason = polled.or_else(|| group.out_of_memory_reason(Subgroup::Job))?;
         if !process.kill.is_cancelled() {
             process.kill.cancel();
             let report = v1::RankReport {

@@ -46,8 +46,11 @@ impl EventLoop {
 
     /// Handles the events that still matter after the main loop, and drops the others.
     pub(super) fn handle_while_exiting(&mut self, event: TaskEvent) {
-        use TaskEvent::{AcceptsLogs, Disconnected, Exited};
-        if matches!(event, Exited(_) | AcceptsLogs(_) | Disconnected) {
+        use TaskEvent::{AcceptsLogs, Disconnected, Exited, LogEnded, LogOpened};
+        if matches!(
+            event,
+            Exited(_) | LogOpened(_) | LogEnded { .. } | AcceptsLogs(_) | Disconnected
+        ) {
             self.handle(event);
         }
     }
@@ -97,7 +100,7 @@ impl EventLoop {
         while self.control.is_some() {
             tokio::select! {
                 biased;
-                () = final_output.wait() => return,
+                () = final_output.wait(), if self.open_logs.is_empty() => return,
                 Some(event) = events.recv() => self.handle_while_exiting(event),
                 _ = heartbeat_timer.tick() => self.send_heartbeat(),
             }

@@ -239,6 +239,13 @@ fn worker_that_cannot_start_ranks_offers_nothing_until_its_ranks_exit() {
     assert_eq!(registration(&mut event_loop).num_devices, 2);
 }
 
+async fn next_line(items: &mut mpsc::Receiver<v1::bulk_item::Item>) -> v1::LogLine {
+    match recv_in_time(items.recv()).await {
+        v1::bulk_item::Item::Log(line) => line,
+        other => panic!("expected a line, got {other:?}"),
+    }
+}
+
 #[tokio::test]
 async fn output_of_a_rank_that_exits_before_logs_are_accepted_is_sent_before_the_worker_exits() {
     let folder = tempfile::tempdir().unwrap();
@@ -269,8 +276,13 @@ async fn output_of_a_rank_that_exits_before_logs_are_accepted_is_sent_before_the
     let (lines, mut received_lines) = mpsc::channel(1);
     report(TaskEvent::AcceptsLogs(LogSender(lines)));
     for expected in ["1", "2", "3"] {
-        assert_eq!(recv_in_time(received_lines.recv()).await.text, expected);
+        assert_eq!(next_line(&mut received_lines).await.text, expected);
     }
+    let last = recv_in_time(received_lines.recv()).await;
+    assert!(
+        matches!(last, v1::bulk_item::Item::LogClosed(_)),
+        "{last:?}"
+    );
     assert_eq!(received_lines.recv().await, None);
     assert!(!event_loop.is_finished(), "it waits for the coordinator");
     report(TaskEvent::Disconnected);
@@ -308,7 +320,9 @@ async fn process_keeps_its_connections_and_log_across_worlds() {
     let mut next_message = async || {
         loop {
             match recv_in_time(outgoing.recv()).await {
-                ToCoordinator::Hello(_) | ToCoordinator::Heartbeat(_) => {}
+                ToCoordinator::Hello(_)
+                | ToCoordinator::Heartbeat(_)
+                | ToCoordinator::LogOpened(_) => {}
                 message => return message,
             }
         }
@@ -333,7 +347,7 @@ async fn process_keeps_its_connections_and_log_across_worlds() {
     let mut control = connect_rank(address, token.as_bytes(), false);
     let mut bulk = connect_rank(address, token.as_bytes(), true);
     assert_eq!(receive(&mut control), Some(ToRank::Assignment(standby)));
-    let line = recv_in_time(received_lines.recv()).await;
+    let line = next_line(&mut received_lines).await;
     assert_eq!((line.text.as_str(), line.key), ("waiting", Some(key(0, 0))));
 
     let rank_assignment = assignment(&key(1, 2));
@@ -345,7 +359,7 @@ async fn process_keeps_its_connections_and_log_across_worlds() {
         Some(ToRank::Assignment(rank_assignment))
     );
     std::fs::write(folder.join("proceed"), "").unwrap();
-    let line = recv_in_time(received_lines.recv()).await;
+    let line = next_line(&mut received_lines).await;
     assert_eq!((line.text.as_str(), line.key), ("running", Some(key(1, 2))));
 
     // A process may report for any of its own worlds, but not for another process.

@@ -8,7 +8,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use muster_cluster::quantity::format_memory;
-use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+use rustix::io::Errno;
+use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open, pidfd_send_signal};
 use serde::{Deserialize, Serialize};
 use tokio::process::Command;
 
@@ -36,6 +37,9 @@ pub(crate) struct RankGroup {
     pub(super) cpu: Option<PathBuf>,
     /// The only directory of a rank without limits.
     pub(super) unlimited: Option<PathBuf>,
+    /// A memory limit that has no control group, and that the worker enforces by polling.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) polled_memory_bytes: Option<u64>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -63,6 +67,8 @@ impl RankGroup {
         let is_optional = self.unlimited.is_some();
         for folder in self.folders() {
             let folder = subgroup.within(folder);
+            // systemd removes the empty groups of a unit whose worker has crashed.
+            let _ = hierarchy::create_folder(&folder);
             let open = |name: &str| File::options().write(true).open(folder.join(name));
             // Version 1 can move the only thread instead, which avoids a slow system-wide lock.
             let mut file = match open("tasks").or_else(|_| open(PROCS_FILE)) {
@@ -112,13 +118,7 @@ impl RankGroup {
                 peak.is_ok_and(|peak| peak >= bytes.saturating_sub(LIMIT_MARGIN_BYTES))
             }),
         };
-        has_reached_limit.then(|| {
-            format!(
-                "out of memory: killed for exceeding the job's limit of {} per rank; raise \
-                 workers.memory (--memory), or use less",
-                format_memory(*bytes)
-            )
-        })
+        has_reached_limit.then(|| describe_exceeded_limit(*bytes))
     }
 
     /// Kills all processes in the group, and blocks until it is removed.
@@ -143,20 +143,36 @@ impl RankGroup {
     }
 }
 
+pub(super) fn describe_exceeded_limit(bytes: u64) -> String {
+    format!(
+        "out of memory: killed for exceeding the job's limit of {} per rank; raise workers.memory \
+         (--memory), or use less",
+        format_memory(bytes)
+    )
+}
+
 fn kill_each(folder: &Path, spares_keepers: bool) {
     let groups = hierarchy::with_descendants(folder);
     let members = || groups.iter().flat_map(|group| hierarchy::pids(group));
-    let open = |pid: u32| pidfd_open(Pid::from_raw(pid.cast_signed())?, PidfdFlags::empty()).ok();
     let targets = members().filter(|pid| !(spares_keepers && is_keeper(*pid)));
     for batch in targets.collect::<Vec<_>>().chunks(MAX_OPEN_HANDLES) {
-        let handles: Vec<_> = batch.iter().map(|pid| open(*pid)).collect();
+        let pids = batch
+            .iter()
+            .filter_map(|pid| Pid::from_raw(pid.cast_signed()));
+        let handles = pids.map(|pid| (pid, pidfd_open(pid, PidfdFlags::empty())));
+        let handles: Vec<_> = handles.collect();
         // A pid may have been reused before its handle was opened.
         let remaining: BTreeSet<u32> = members().collect();
-        for (pid, handle) in batch.iter().zip(handles) {
-            if let Some(handle) = handle.filter(|_| remaining.contains(pid)) {
-                // An error means that the process has just exited.
-                let _ = pidfd_send_signal(&handle, Signal::KILL);
+        for (pid, handle) in handles {
+            if !remaining.contains(&pid.as_raw_nonzero().get().cast_unsigned()) {
+                continue;
             }
+            // An error means that the process has just exited.
+            let _ = match handle {
+                Ok(handle) => pidfd_send_signal(&handle, Signal::KILL),
+                Err(Errno::NOSYS | Errno::PERM) => kill_process(pid, Signal::KILL),
+                Err(error) => Err(error),
+            };
         }
     }
 }

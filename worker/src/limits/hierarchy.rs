@@ -239,7 +239,7 @@ fn move_processes(from: &Path, to: &Path) {
     }
 }
 
-fn create_folder(folder: &Path) -> io::Result<()> {
+pub(super) fn create_folder(folder: &Path) -> io::Result<()> {
     match fs::create_dir(folder) {
         // Jobs read their limits, under other accounts and whatever the worker's umask is.
         Ok(()) => fs::set_permissions(folder, Permissions::from_mode(0o755)),

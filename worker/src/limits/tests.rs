@@ -80,6 +80,7 @@ fn only_a_kill_at_the_groups_own_limit_counts_against_the_job() {
             memory,
             cpu: None,
             unlimited: None,
+            polled_memory_bytes: None,
         };
         let exceeded = group.out_of_memory_reason(Subgroup::Job);
         assert_eq!(exceeded.is_some(), expected, "{files:?}");

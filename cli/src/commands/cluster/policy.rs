@@ -45,6 +45,7 @@ Every key is optional:
   max_jobs_per_user = 5000   # queued and running jobs
   default_time_limit = \"8h\"  # for jobs without a time limit; default: the maximum
   max_time_limit = \"3d\"      # longest time limit that a user may request
+  login_lifetime = \"30d\"     # age at which the logins and tokens of users expire
 
   [teams.vision]
   quota = 8                  # guaranteed devices, which others borrow while they are idle

@@ -50,8 +50,16 @@ pub(super) async fn run(
         request.term = std::env::var("TERM").unwrap_or_default();
     }
     let job = request.job.clone();
+    let opening = async {
+        // A shell is lost with its job, whereas the command of `muster exec` can be repeated.
+        if request.cancels_job {
+            client.exec_resumable(request).await
+        } else {
+            client.exec(request).await
+        }
+    };
     let call = tokio::select! {
-        call = client.exec(request) => call,
+        call = opening => call,
         signal = interrupts.next() => return Ok(exit_code(signal)),
     };
     let end = match call {

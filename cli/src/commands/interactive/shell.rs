@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use muster_client::{Client, Error};
+use muster_cluster::job::source;
 use muster_cluster::quantity::format_duration_ms;
 use muster_program::jobs::{draft, quoted};
 use muster_proto::{JobState, v1};
@@ -79,6 +80,9 @@ impl Shell {
         expand_dependencies(&mut request.job, &mut Names::new(&client)).await?;
         let mut submit = request.to_proto()?;
         submit.inputs = inputs::upload(&client, &request).await?;
+        submit
+            .source
+            .insert(source::SHELL.to_owned(), true.to_string());
         // From here on, a signal takes effect only once the job can be cancelled.
         let mut interrupts = Interrupts::new()?;
         let job = client.submit_with_secrets(submit, secrets).await?.job;
@@ -167,7 +171,7 @@ async fn wait_until_running(client: &Client, job: &str) -> Result<v1::JobView, F
     }
 }
 
-/// Cancels the job. The leader does so too, but only if the shell was opened through it.
+/// Cancels the job. The leader does so too, but only after a delay if the shell was not open.
 async fn release(client: &Client, job: &str) {
     match client.stop(job, v1::StopReason::Cancelled).await {
         Ok(_) => eprint_line(&format!("job {job} is cancelled")),

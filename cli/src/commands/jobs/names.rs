@@ -174,6 +174,21 @@ pub(super) async fn change_each(
     }
 }
 
+/// Explains why the array of this job cannot succeed, if one of its failed jobs was removed.
+pub(super) fn removed_failure(member: &v1::JobView) -> Option<String> {
+    let v1::QueueView {
+        array,
+        removed_failure: job,
+        ..
+    } = member.queue.as_ref()?;
+    (!job.is_empty()).then(|| {
+        format!(
+            "job {job} of array {array} did not complete, and was removed; submit the array again \
+             to run it"
+        )
+    })
+}
+
 /// Turns a refusal into `None`. The request that follows the lookup reports it in its own terms.
 pub(super) fn unless_refused<T>(result: Result<T, Error>) -> Result<Option<T>, Error> {
     match result {

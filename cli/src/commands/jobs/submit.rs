@@ -4,6 +4,7 @@ mod array;
 mod naming;
 pub(crate) mod queue_flags;
 pub(crate) mod resource_flags;
+mod send;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -13,22 +14,23 @@ use std::time::Duration;
 
 use clap::Args;
 use clap::builder::ArgPredicate;
-use muster_client::{Client, Code, Error, json};
+use muster_client::Client;
 use muster_proto::{JobState, v1};
 
 use self::array::Array;
 use self::naming::{Existing, Naming, Submission};
 use self::queue_flags::{QueueFlags, check_support, expand_dependencies};
 use self::resource_flags::ResourceFlags;
+use self::send::Sender;
 use super::names::Names;
 use crate::commands::train::run::submitted::CommandOptions;
 use crate::commands::train::sweep;
 use crate::connect::ClusterArguments;
 use crate::failure::{Failure, Outcome};
 use crate::job_record::JobRecord;
-use crate::jobfile::snapshot::{SnapshotOptions, warn_if_outdated};
-use crate::jobfile::{JobArguments, JobRequest, inputs, prepare, read_secrets};
-use crate::render::output::{eprint_line, escape_control_chars, print_lines};
+use crate::jobfile::snapshot::SnapshotOptions;
+use crate::jobfile::{JobArguments, JobRequest, prepare, read_secrets};
+use crate::render::output::{eprint_line, escape_control_chars};
 use crate::review::{Changes, Reviewer};
 use crate::sources::Sources;
 
@@ -225,7 +227,7 @@ impl Submit {
         client: &Client,
         requests: &[JobRequest],
         existing: &Existing,
-        mut precondition: Option<v1::Precondition>,
+        precondition: Option<v1::Precondition>,
         secrets: &BTreeMap<String, Vec<u8>>,
     ) -> Result<Attempt, Failure> {
         let mut reviewer = Reviewer::default();
@@ -256,34 +258,8 @@ impl Submit {
                 changes,
             });
         }
-        let mut first_queued = None;
-        for (index, item) in reviewed.iter().enumerate() {
-            let reply = Box::pin(self.submit(client, item, precondition.take(), secrets)).await;
-            let reply = reply.map_err(|failure| self.report_partial(failure, requests, index))?;
-            let Some(reply) = reply else {
-                return Ok(Attempt::NameWasTaken);
-            };
-            self.print(&reply);
-            let was_unknown = item.job.is_none_or(|job| job.last_checkpoint.is_none());
-            match reply.status() {
-                v1::SubmitStatus::AlreadyFinished => item.changes.warn_unused(&reply.job),
-                v1::SubmitStatus::Resumed if was_unknown => {
-                    if let Ok(job) = Box::pin(JobRecord::fetch(&reply.job, client, None)).await {
-                        Box::pin(reviewer.review_imported(&job, item.sources.as_deref())).await;
-                    }
-                }
-                v1::SubmitStatus::Resumed => {
-                    let spec = &item.request.job.spec;
-                    item.changes
-                        .warn_if_no_step_is_left(&reply.job, spec, reply.step);
-                }
-                _ => {}
-            }
-            if let v1::SubmitStatus::Queued | v1::SubmitStatus::Resumed = reply.status() {
-                first_queued.get_or_insert(reply.job);
-            }
-        }
-        Ok(Attempt::Submitted { first_queued })
+        let sender = Sender::new(self, client, secrets, reviewer).await?;
+        Box::pin(sender.send_all(&reviewed, precondition)).await
     }
 
     /// Whether a request resumes from the checkpoints of a job, or leaves it as it has completed.
@@ -300,97 +276,6 @@ impl Submit {
             && spec.restarts.is_some()
             && job.state == JobState::Completed
             && job.identity == spec.work.identity
-    }
-
-    /// Submits one job. Returns `None` if the precondition is not met.
-    async fn submit(
-        &self,
-        client: &Client,
-        reviewed: &Reviewed<'_>,
-        precondition: Option<v1::Precondition>,
-        secrets: &BTreeMap<String, Vec<u8>>,
-    ) -> Result<Option<v1::SubmitReply>, Failure> {
-        let request = reviewed.request;
-        if let Some(job) = reviewed
-            .job
-            .filter(|job| self.is_completed_script(request, job))
-        {
-            return Ok(Some(v1::SubmitReply {
-                job: job.job.clone(),
-                status: v1::SubmitStatus::AlreadyFinished.into(),
-                ..v1::SubmitReply::default()
-            }));
-        }
-        let submit = request
-            .to_proto_for(client, Some(&request.claim.project))
-            .await?;
-        let inputs = inputs::upload(client, request).await?;
-        let mut source = request.claim.to_source();
-        source.extend(reviewed.changes.code.clone());
-        let submit = v1::Submit {
-            inputs: inputs.clone(),
-            source,
-            precondition,
-            ..submit
-        };
-        let reply = match client.submit_with_secrets(submit, secrets.clone()).await {
-            Err(Error::Refused {
-                code: Code::AlreadyExists,
-                ..
-            }) if precondition.is_some() => return Ok(None),
-            reply => reply?,
-        };
-        request.report_kept_skips(client, &reply).await;
-        if reply.status() == v1::SubmitStatus::AlreadyRunning {
-            warn_if_outdated(client, &reply.job, &inputs).await;
-        }
-        Ok(Some(reply))
-    }
-
-    fn print(&self, reply: &v1::SubmitReply) {
-        let job = &reply.job;
-        let step = reply.step;
-        print_lines([match reply.status() {
-            status if self.json => {
-                let status = json::submitted(status);
-                serde_json::json!({ "job": job, "status": status, "step": step }).to_string()
-            }
-            v1::SubmitStatus::Resumed => format!("job {job} resumes from step {step}"),
-            v1::SubmitStatus::AlreadyFinished if step == 0 => {
-                format!("job {job} already finished; use --fresh to start over")
-            }
-            v1::SubmitStatus::AlreadyFinished => {
-                format!("job {job} already finished at step {step}; use --fresh to start over")
-            }
-            v1::SubmitStatus::AlreadyRunning => format!(
-                "job {job} is already running; any new rank counts, priority or time limit apply"
-            ),
-            v1::SubmitStatus::Queued | v1::SubmitStatus::Unspecified => {
-                format!("job {job} is queued")
-            }
-        }]);
-    }
-
-    /// Adds the jobs that were submitted to the failure of `requests[index]`. The exit code is then
-    /// 1, because 2 would wrongly imply that nothing was changed.
-    fn report_partial(&self, failure: Failure, requests: &[JobRequest], index: usize) -> Failure {
-        let name = |index: usize| &requests[index].job.spec.name;
-        let submitted = match index {
-            0 => return failure,
-            1 => name(0).to_string(),
-            _ => format!("{} to {}", name(0), name(index - 1)),
-        };
-        let advice = if self.job.fresh {
-            "with --fresh, leave them out when you submit the rest"
-        } else {
-            "run the same command to submit the rest"
-        };
-        Failure::failed(format!(
-            "{}\nstopped at job {} after submitting {index} of {} jobs ({submitted}); {advice}",
-            failure.text,
-            name(index),
-            requests.len()
-        ))
     }
 }
 

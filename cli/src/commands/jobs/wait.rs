@@ -3,22 +3,22 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use muster_client::Client;
+use muster_client::{Client, Error, JobEnd};
 use muster_proto::{JobState, v1};
 
-use super::names::{Names, Target};
+use super::names::{Names, Target, removed_failure};
 use crate::connect::ClusterArguments;
 use crate::failure::{Failure, Outcome, exit_code_for_state};
 use crate::project::lookup;
 use crate::render::output::{eprint_line, print_lines};
 use crate::render::stored_outputs;
-use crate::review::warn_if_untrained_on;
+use crate::review::warn_if_untrained;
 
 /// Wait for a job to finish
 #[derive(Debug, Args)]
 #[command(
-    after_help = "The wait continues while a job is suspended or held, and until a program's \
-         outputs are stored.\n\nExit code: 0 \
+    after_help = "The wait continues while a job is suspended or held, and until its \
+         log is complete and a program's outputs are stored.\n\nExit code: 0 \
          completed, 1 failed or cancelled, 130 interrupted or out of time. For an array, it is \
          that of the first job that did not complete."
 )]
@@ -36,32 +36,75 @@ impl Wait {
     pub(crate) async fn run(mut self) -> Outcome {
         let client = self.cluster.client_for_job(&self.job)?;
         self.job = lookup::resolve(&self.job, &client).await?;
-        let jobs = match Names::new(&client).resolve(&self.job).await? {
-            Target::Job => vec![self.job],
-            Target::Array(jobs) => jobs.into_iter().map(|view| view.job).collect(),
-        };
-        let mut code = ExitCode::SUCCESS;
-        for job in jobs {
-            let outcome = client.wait_for_job(&job).await?;
-            match client.wait_for_outputs(&job).await {
-                Ok(view) => stored_outputs::warnings(&view).for_each(|it| eprint_line(&it)),
-                Err(error) => eprint_line(&format!(
-                    "warning: cannot tell whether the outputs of {job} are stored: {error}"
-                )),
-            }
-            warn_if_untrained_on(&client, &job).await;
-            print_lines([if self.json {
-                outcome.json
-            } else if outcome.reason.is_empty() {
-                format!("job {job}: {}", outcome.state)
-            } else {
-                format!("job {job}: {}: {}", outcome.state, outcome.reason)
-            }]);
-            if code == ExitCode::SUCCESS {
-                code = exit_code_for_state(&outcome.state);
-            }
+        match Names::new(&client).resolve(&self.job).await? {
+            Target::Job => Ok(self.report(&self.job, until_end(&client, &self.job).await?)),
+            Target::Array(jobs) => self.wait_for_array(&client, jobs).await,
         }
-        Ok(code)
+    }
+
+    async fn wait_for_array(&self, client: &Client, jobs: Vec<v1::JobView>) -> Outcome {
+        let mut code = ExitCode::SUCCESS;
+        let mut removed = None;
+        let mut results = client.wait_for_jobs(jobs.into_iter().map(|view| view.job).collect());
+        while let Some(result) = results.next().await? {
+            print_warnings(&result);
+            let view = result.job.unwrap_or_default();
+            let end = match result.finished.as_ref().and_then(JobEnd::from_event) {
+                Some(end) => end,
+                None => client.wait_for_job(&view.job).await?,
+            };
+            let job_code = self.report(&view.job, end);
+            if code == ExitCode::SUCCESS {
+                code = job_code;
+            }
+            removed = removed_failure(&view);
+        }
+        match removed {
+            Some(problem) if code == ExitCode::SUCCESS => Err(Failure::failed(problem)),
+            _ => Ok(code),
+        }
+    }
+
+    /// Prints a job's outcome, and returns the exit code for it.
+    fn report(&self, job: &str, end: JobEnd) -> ExitCode {
+        print_lines([if self.json {
+            end.json
+        } else if end.reason.is_empty() {
+            format!("job {job}: {}", end.state)
+        } else {
+            format!("job {job}: {}: {}", end.state, end.reason)
+        }]);
+        exit_code_for_state(&end.state)
+    }
+}
+
+/// Waits until a job has ended, its outputs are stored and its log is complete.
+pub(crate) async fn until_end(client: &Client, job: &str) -> Result<JobEnd, Error> {
+    // The coordinator of a local run exits soon after the job, so get the outcome first.
+    let end = client.wait_for_job(job).await?;
+    match client.wait_for_jobs(vec![job.to_owned()]).next().await {
+        Ok(result) => print_warnings(&result.unwrap_or_default()),
+        Err(error) => eprint_line(&format!(
+            "warning: cannot tell whether the outputs and the log of {job} are complete: {error}"
+        )),
+    }
+    Ok(end)
+}
+
+fn print_warnings(result: &v1::JobResult) {
+    let Some(view) = &result.job else { return };
+    stored_outputs::warnings(view).for_each(|warning| eprint_line(&warning));
+    warn_if_untrained(view);
+    warn_of_missing_output(&view.job, &result.workers_with_missing_output);
+}
+
+/// Warns that a job's log lacks the last output from these workers.
+pub(crate) fn warn_of_missing_output(job: &str, workers: &[String]) {
+    for worker in workers {
+        eprint_line(&format!(
+            "warning: the log of job {job} may lack its last lines, because worker {worker} has not \
+             sent them; see logs/ in that worker's state directory"
+        ));
     }
 }
 

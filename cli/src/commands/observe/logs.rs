@@ -4,31 +4,42 @@
 mod merged_log;
 
 use std::process::ExitCode;
+use std::time::Duration;
 
 use clap::Args;
+use muster_client::Client;
 
-use self::merged_log::{Contents, Line, MergedLog};
+use self::merged_log::{Contents, Line, MergedLog, Position};
 use crate::commands::jobs::place::JobPlace;
-use crate::failure::Outcome;
-use crate::local::is_in_use;
+use crate::commands::jobs::wait::{until_end, warn_of_missing_output};
+use crate::failure::{Outcome, exit_code_for_state};
+use crate::local::stored_run::StoredRun;
+use crate::local::{is_in_use, past_runs};
 use crate::project::lookup;
 use crate::render::output::{eprint_line, print_colored, print_lines};
+
+/// The interval at which `--until-end` checks whether a local run has exited.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Print a job's events and the output of its ranks
 #[derive(Debug, Args)]
 #[command(
     after_help = "Events are formatted as in `muster train`. Each line of rank output starts with its \
-         generation and rank, such as [g1 rank 0].\n\nExamples: muster logs digits --follow; \
+         generation and rank, such as [g1 rank 0].\n\nExamples: muster logs digits --until-end; \
          muster logs digits --rank 0 --tail 20; muster logs digits --events"
 )]
+#[expect(clippy::struct_excessive_bools, reason = "command-line flags")]
 pub(crate) struct Logs {
     /// The job's name
     job: String,
     #[command(flatten)]
     place: JobPlace,
-    /// Keep printing new lines as they arrive
+    /// Keep printing new lines as they arrive, until Ctrl-C
     #[arg(long, short)]
     follow: bool,
+    /// Keep printing new lines until the job has ended, and exit as `muster wait` does
+    #[arg(long, conflicts_with = "follow")]
+    until_end: bool,
     /// Start with only the last N lines
     #[arg(long, short = 'n', value_name = "N")]
     tail: Option<usize>,
@@ -61,23 +72,70 @@ impl Logs {
             .as_ref()
             .filter(|run| !is_in_use(&run.folder) || self.place.is_explicit())
         {
-            merged_log::read_stored(run, contents, self.tail, &mut print)?;
+            let mut position = Position::default();
+            merged_log::read_stored(run, contents, &mut position, self.tail, &mut print)?;
+            if self.until_end {
+                return finish_local_run(run, contents, position).await;
+            }
             return Ok(ExitCode::SUCCESS);
         }
-        if let Some(run) = local {
-            self.job = run.name;
+        if let Some(run) = &local {
+            self.job.clone_from(&run.name);
         }
         let client = self.place.cluster.client_for_job(&self.job)?;
         self.job = lookup::resolve_quietly(&self.job, &client).await?;
+        let mut missing = Vec::new();
+        if !self.events && !self.until_end {
+            missing = Box::pin(client.wait_for_log(&self.job)).await?;
+        }
         let mut log = MergedLog::new(&client, &self.job, contents);
         let is_open = match self.tail {
             Some(count) => Box::pin(log.tail(count)).await?.into_iter().all(print),
             None => Box::pin(log.read_existing(&mut print)).await?,
         };
+        warn_of_missing_output(&self.job, &missing);
+        if is_open && self.until_end {
+            let Some(run) = &local else {
+                return Box::pin(follow_until_end(log, &client, &self.job)).await;
+            };
+            let mut print = print;
+            // The run's coordinator exits with it, and the rest is then in its files.
+            tokio::select! {
+                () = until_exit(run) => {}
+                Ok(()) = Box::pin(log.follow(&mut print)) => return Ok(ExitCode::SUCCESS),
+            }
+            return finish_local_run(run, contents, log.position).await;
+        }
         if is_open && self.follow {
             Box::pin(log.follow(&mut print)).await?;
         }
         Ok(ExitCode::SUCCESS)
+    }
+}
+
+/// Prints the rest of a job's log, and returns the exit code for its outcome.
+async fn follow_until_end(mut log: MergedLog<'_>, client: &Client, job: &str) -> Outcome {
+    let mut print = print;
+    let end = tokio::select! {
+        end = until_end(client, job) => end?,
+        // This ends only if the output is closed.
+        result = log.follow(&mut print) => return Ok(result.map(|()| ExitCode::SUCCESS)?),
+    };
+    log.read_existing(&mut print).await?;
+    Ok(exit_code_for_state(&end.state))
+}
+
+/// Like [`follow_until_end`], from the files of a local run.
+async fn finish_local_run(run: &StoredRun, contents: Contents, mut position: Position) -> Outcome {
+    until_exit(run).await;
+    merged_log::read_stored(run, contents, &mut position, None, &mut print)?;
+    let view = past_runs::summarize(&run.folder).unwrap_or_default();
+    Ok(exit_code_for_state(&view.state))
+}
+
+async fn until_exit(run: &StoredRun) {
+    while is_in_use(&run.folder) {
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

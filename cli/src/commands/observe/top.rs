@@ -204,7 +204,7 @@ impl Screen {
         let members = json_array(&self.cluster["group"], "members");
         let count = |state: JobState| {
             let jobs = self.jobs.iter();
-            jobs.filter(|job| job["state"] == state.as_str()).count()
+            jobs.filter(|job| job["status"] == state.as_str()).count()
         };
         let sum = |name: &str| {
             workers
@@ -328,8 +328,8 @@ impl Screen {
         };
         let status = format!(
             "{name}   {}   step {step}{total}   {} ranks   {speed:.0} samples/s",
-            json_string(&job["state"]),
-            json_u64(&job["world_size"])
+            json_string(&job["status"]),
+            json_u64(&job["live_ranks"])
         );
         let mut lines = vec![Line::from(status).bold()];
         lines.extend(details.iter().map(|line| escape_control_chars(line).into()));
@@ -401,7 +401,7 @@ mod tests {
     fn cluster_view_fits_80_by_24_terminal() {
         let job = |name: &str, state: &str, submitted_ms: u64| {
             json!({
-                "job": name, "state": state, "step": 40, "total_steps": 100, "world_size": 2, "workers": { "max": 2 },
+                "job": name, "state": state, "status": state, "step": 40, "total_steps": 100, "live_ranks": 2, "workers": { "max": 2 },
                 "loss": 0.25, "submitted_ms": submitted_ms, "reason": "\u{1b}[31m needs 8 devices",
             })
         };

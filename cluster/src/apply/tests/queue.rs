@@ -82,7 +82,7 @@ fn job_limit_counts_the_open_jobs_of_one_user() {
     .unwrap();
     apply(state, submit("b", &["user=ann"])).unwrap();
     let is_accepted = |state: &ClusterState, name, user| {
-        state.check_job_limit(None, &spec(name, &[user])).is_ok()
+        state.check_job_limit(None, &spec(name, &[user]), 0).is_ok()
     };
     assert!(!is_accepted(state, "c", "user=ann"));
     assert!(is_accepted(state, "b", "user=ann"));

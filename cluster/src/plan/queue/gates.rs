@@ -45,13 +45,17 @@ pub(super) fn decide<'a>(
     let mut decisions = Vec::with_capacity(jobs.len());
     let mut order = Vec::new();
     let mut has_array_limits = false;
-    for (index, entry @ (_, job)) in (0u32..).zip(jobs) {
+    for (index, entry @ (name, job)) in (0u32..).zip(jobs) {
         decisions.push(decide(entry));
-        order.push((Reverse(job.spec.queue.priority), job.submitted_ms, index));
+        // An array's jobs are submitted together. By name alone, index 10 would precede index 2.
+        let array = job.spec.queue.array.as_ref();
+        let name_length = array.map_or(0, |_| name.as_str().len());
+        let priority = Reverse(job.spec.queue.priority);
+        order.push((priority, job.submitted_ms, name_length, index));
         has_array_limits |= job.spec.queue.array_limit.is_some();
     }
     order.sort_unstable();
-    for (precedence, (_, _, index)) in (0..).zip(order) {
+    for (precedence, (.., index)) in (0..).zip(order) {
         decisions[index as usize].turn.precedence = precedence;
     }
     if has_array_limits {

@@ -194,3 +194,33 @@ fn running_job_stays_on_a_worker_that_is_drained_automatically() {
     cluster.run(|worker, _, _| if worker == "w0" { WORKS } else { FAILS });
     assert_eq!((cluster.drained(), cluster.num_failed()), (vec!["w0"], 0));
 }
+
+#[test]
+fn worker_that_fails_the_different_commands_of_several_users_is_avoided_but_not_drained() {
+    let run = |users: &[&str], bad: &'static [&'static str]| {
+        let mut cluster = Cluster::new(3);
+        for (index, user) in (0..30).zip(users.iter().cycle()) {
+            // Each job is its own array, so no two count as the same command.
+            let array = format!("array=a{index}");
+            let user = format!("user={user}");
+            cluster.submit(&format!("job-{index:02}"), 1, &[&array, &user]);
+        }
+        let works_quickly = (2_000, OutcomeKind::Completed);
+        cluster.run(|worker, _, _| {
+            if bad.contains(&worker) {
+                FAILS
+            } else {
+                works_quickly
+            }
+        });
+        assert!(cluster.ever_drained.is_empty());
+        cluster.num_failed()
+    };
+    // The failures stop once the first job has succeeded elsewhere.
+    assert!(run(&["ada", "bob"], &["w0"]) <= 5);
+    assert!(
+        run(&["ada"], &["w0"]) > 15,
+        "one user's failures prove nothing"
+    );
+    assert_eq!(run(&["ada", "bob"], &["w0", "w1", "w2"]), 30);
+}

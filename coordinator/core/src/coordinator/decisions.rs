@@ -32,6 +32,7 @@ impl Coordinator {
         self.yield_to_reachable_member(outputs);
         self.avoid_failing_workers(outputs);
         self.register_workers(outputs);
+        let awaiting_health_checks = self.review_rank_failures();
         self.propose_from_reports(outputs);
         if self.in_flight.keys().any(|kind| {
             matches!(
@@ -51,6 +52,7 @@ impl Coordinator {
             }
         }
         let mut deferred = self.jobs_with_pending_events();
+        deferred.extend(awaiting_health_checks);
         for command in &plan.commands {
             if let Command::Finish { job, .. } | Command::StartWorld { job, .. } = command
                 && !matches!(command, Command::StartWorld { world, .. } if world.recovery.is_some())
@@ -72,6 +74,7 @@ impl Coordinator {
                 plan.record_in(&mut world.observed, name, now.monotonic_ms);
             }
         }
+        self.update_idle_jobs(&plan.idle, outputs);
         self.waits = plan.waits;
         self.queue = plan.queue;
         self.unresponsive = plan.unresponsive;
@@ -121,7 +124,9 @@ impl Coordinator {
                         if job.is_some_and(|job| !job.manifests.is_empty()) {
                             (submission.found).take_if(|it| self.has_committed(&resolved.name, it));
                         }
-                        (self.state.check_job_limit(actor, spec.insert(resolved))).err()
+                        let spec = spec.insert(resolved);
+                        let num_proposed = self.num_proposed_jobs(spec);
+                        self.state.check_job_limit(actor, spec, num_proposed).err()
                     }
                     Err(error) => Some(Refusal::BadJob(error.to_string())),
                 };

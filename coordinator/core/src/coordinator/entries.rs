@@ -111,6 +111,7 @@ impl Coordinator {
         request: Option<u64>,
         outputs: &mut Vec<Output>,
     ) {
+        self.pacing.note_change();
         // A job added to a long queue waits for the leader's next decision.
         let is_submission = matches!(stamped.command, Command::Submit { .. });
         self.needs_decision |= !is_submission || self.state.num_open_jobs() < LONG_QUEUE_THRESHOLD;
@@ -134,12 +135,16 @@ impl Coordinator {
             self.shift_progress(step);
         }
         let merges_steps = matches!(&stamped.command, Command::Submit { submission, .. } if submission.rules_version >= 4);
+        let removed_jobs = self.jobs_to_remove(command.as_ref());
         let response = self.state.apply(stamped);
         match (&command, &response) {
-            (_, Ok(Effect::Queued { job, .. })) => self.assign_removal_round(job),
+            (_, Ok(Effect::Queued { job, .. })) => {
+                self.assign_removal_round(job);
+                (self.archive.removed_failures).on_submitted(&self.state.jobs[job].spec);
+            }
             (Some(Command::Queue(QueueCommand::Forget { jobs })), Ok(_)) => self.remove_jobs(jobs),
             (Some(Command::Queue(QueueCommand::Remove(removal))), Ok(_)) => {
-                self.on_removal(removal);
+                self.on_removal(removal, &removed_jobs);
             }
             (Some(Command::Recovery(RecoveryCommand::AdoptCheckpoints { job, .. })), Ok(_)) => {
                 self.publish_adopted_checkpoints(job, outputs);

@@ -31,6 +31,8 @@ pub(super) enum ProposalKind {
     Recover(JobName),
     /// Give the cluster its ID.
     Identify,
+    /// Stop or restart the clock of this job's time limit.
+    SetIdle(JobName),
     /// End this job.
     Finish(JobName),
     /// Register the worker on this stream, or update its registration.

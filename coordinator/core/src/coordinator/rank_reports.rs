@@ -9,6 +9,7 @@ use v1::rank_report::Report;
 use super::process_role::ProcessRole;
 use super::reports::with_worker;
 use super::{Coordinator, Now, Output, Session};
+use crate::ranks::RankFailure;
 
 impl Coordinator {
     pub(super) fn on_process_report(
@@ -41,10 +42,6 @@ impl Coordinator {
         let ProcessRole::Rank(rank) = role else {
             return self.on_standby_report(&job, process, report, now);
         };
-        let workers = match &report {
-            Report::Failed(failed) => self.describe_workers(&job, &failed.ranks),
-            _ => String::new(),
-        };
         let tracker = self.tracker_mut(&job);
         match report {
             Report::Ready(ready) => tracker.record_ready(process, ready, false),
@@ -56,14 +53,16 @@ impl Coordinator {
             }
             // A fatal error fails the job even if an earlier world reported it.
             Report::Failed(failed) => {
-                if tracker.failure_reason.is_none() {
-                    tracker.failure_reason = Some(format!(
-                        "rank {rank} on {worker}: {}{workers}",
-                        failed.message
-                    ));
-                    let failure = ProgramFailure::new(rank, failed.program_exit_code);
-                    tracker.program_failure = failure.map(|it| it.in_step(failed.step.map(Step)));
-                }
+                let workers = self.describe_workers(&job, &failed.ranks);
+                let program_failure = ProgramFailure::new(rank, failed.program_exit_code);
+                let failure = RankFailure {
+                    key,
+                    rank,
+                    worker,
+                    message: failed.message + &workers,
+                    program_failure: program_failure.map(|it| it.in_step(failed.step.map(Step))),
+                };
+                self.on_rank_failed(&job, failure);
             }
             Report::Exiting(exiting) => self.on_rank_lost(&job, &worker, rank, key, exiting.reason),
             _ if !is_current => self.num_stale_reports += 1,

@@ -4,10 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use muster_cluster::command::RemovalCommand;
+use muster_cluster::command::{Command, QueueCommand, RemovalCommand};
 use muster_cluster::ids::{JobName, ProcessId};
 use muster_cluster::policy::Retention;
-use muster_cluster::state::ClusterState;
+use muster_cluster::state::{ClusterState, Job};
 use muster_proto::v1;
 
 use super::{Coordinator, Output};
@@ -46,11 +46,41 @@ impl Coordinator {
     pub(super) fn remove_jobs(&mut self, jobs: &BTreeMap<JobName, u64>) {
         if self.state.policy.retention != Retention::default() {
             self.snapshots.has_removals |= self.archive.forget(jobs, &open_arrays(&self.state));
+            self.forget_removed_arrays();
         }
     }
 
+    /// Returns the jobs that a command will remove, unless it is refused.
+    pub(super) fn jobs_to_remove(&self, command: Option<&Command>) -> Vec<Arc<Job>> {
+        let Some(Command::Queue(QueueCommand::Remove(RemovalCommand::Jobs { jobs, .. }))) = command
+        else {
+            return Vec::new();
+        };
+        let jobs = jobs.iter().filter_map(|it| self.state.jobs.get(&it.job));
+        jobs.cloned().collect()
+    }
+
+    /// Returns a job of the same array that was removed although it had not completed.
+    pub(crate) fn removed_failure(&self, job: &Job) -> Option<String> {
+        let name = self.archive.removed_failures.first_beside(&job.spec)?;
+        Some(name.to_string())
+    }
+
+    /// Drops the removed failures of the arrays that have no job left.
+    fn forget_removed_arrays(&mut self) {
+        let mut failures = std::mem::take(&mut self.archive.removed_failures);
+        failures.retain_arrays(|owner, array| {
+            let is_member = |job: &Arc<Job>| {
+                job.spec.owner == owner && job.spec.queue.array.as_ref() == Some(array)
+            };
+            let mut ended = self.archive.members_of(array).filter_map(|it| self.job(it));
+            self.state.jobs.values().any(is_member) || ended.any(|job| is_member(&job))
+        });
+        self.archive.removed_failures = failures;
+    }
+
     /// Drops what the coordinator knows of the jobs or the worker that the state has just removed.
-    pub(super) fn on_removal(&mut self, removal: &RemovalCommand) {
+    pub(super) fn on_removal(&mut self, removal: &RemovalCommand, removed: &[Arc<Job>]) {
         match removal {
             RemovalCommand::Jobs { jobs, .. } => {
                 let mut round = self.archive.removal_round + 1;
@@ -60,6 +90,10 @@ impl Coordinator {
                 }
                 self.archive.removal_round = round;
                 self.snapshots.has_removals = true;
+                for job in removed.iter().filter(|job| !job.has_completed()) {
+                    self.archive.removed_failures.insert(&job.spec);
+                }
+                self.forget_removed_arrays();
             }
             RemovalCommand::Worker(worker) => self.start_failures.reset(worker),
             RemovalCommand::Deleted { .. } => {}

@@ -154,8 +154,8 @@ impl Coordinator {
         };
         link.last_seen_ms = now.monotonic_ms;
         match message {
-            // A hello is valid only as the first message on a stream.
-            FromWorker::Hello(_) => return false,
+            // A hello is valid only as the first message on a stream. The IO layer tracks the logs.
+            FromWorker::Hello(_) | FromWorker::LogOpened(_) => return false,
             FromWorker::Heartbeat(heartbeat) => {
                 if let Some(machine) = heartbeat.machine {
                     let heard_ms = now.wall_ms;

@@ -1,13 +1,39 @@
 //! Converts a submitted job file into a `JobSpec`: the job's validated settings, with defaults
 //! filled in. This step is called resolving. It depends on the model, which the coordinator knows
 //! nothing about, so the `Options::resolve_job` callback does the work.
+//!
+//! The leader also counts the submissions in flight, which the limit on a user's jobs includes.
 
-use muster_cluster::command::Submission;
+use muster_cluster::command::{Command, Submission};
 use muster_cluster::job::{Error, JobSpec};
 
 use super::Coordinator;
 
 impl Coordinator {
+    /// Remembers a proposal that adds a job to the queue, until it is applied or dropped.
+    pub(super) fn track_submission(&mut self, proposal: u64, command: &Command) {
+        if let Command::Submit {
+            spec: Some(spec), ..
+        } = command
+            && self
+                .state
+                .jobs
+                .get(&spec.name)
+                .is_none_or(|job| job.has_ended())
+        {
+            let job = (proposal, spec.owner.clone());
+            self.proposed_jobs.insert(spec.name.clone(), job);
+        }
+    }
+
+    /// Returns the number of other jobs that the owner of `spec` is about to have.
+    pub(super) fn num_proposed_jobs(&mut self, spec: &JobSpec) -> u64 {
+        (self.proposed_jobs).retain(|_, (proposal, _)| self.pending_replies.contains_key(proposal));
+        let jobs = self.proposed_jobs.iter();
+        let others = jobs.filter(|(name, (_, owner))| **name != spec.name && *owner == spec.owner);
+        others.count() as u64
+    }
+
     /// Returns the `JobSpec` for a submission. Pass `spec` if the submission is already resolved.
     ///
     /// A job with the same name but different settings may already exist. In that case, the

@@ -57,6 +57,14 @@ impl Coordinator {
         ))
     }
 
+    /// Returns a clause about a worker that a waiting job cannot use because other jobs fail there.
+    pub(crate) fn failing_worker_note(&self) -> Option<String> {
+        let worker = self.failing_workers.first()?;
+        Some(format!(
+            "{worker} gets no jobs for a few minutes, because those of several users failed there"
+        ))
+    }
+
     pub(super) fn on_worker_call(&mut self, worker: WorkerName, member: ReplicaId) {
         if member == self.options.id {
             self.stranded.record_arrival(&worker);
@@ -91,6 +99,7 @@ impl Coordinator {
         let now_ms = self.stamp_ms(self.now);
         let suspects = (self.start_failures).decide(&self.state, &self.observed, now_ms);
         self.observed.leaving.extend(suspects.avoided);
+        self.failing_workers = suspects.failing_for_several_users;
         if let Some(command) = suspects.command {
             self.propose_once(ProposalKind::AutoDrain, command, outputs);
         }

@@ -85,7 +85,7 @@ pub(super) fn run(
     }
     start_session(&mut command, terminal.is_some());
     process::set_child_subreaper(Some(process::getpid()))?;
-    link::send(Output::Started(v1::ExecStarted {}))?;
+    link::send(Output::Started(v1::ExecStarted::default()))?;
     let code = match command.spawn() {
         Ok(child) => {
             // The terminal's output ends only once these copies of it are closed.
@@ -279,7 +279,7 @@ fn apply_inputs(command: Pid, mut pipe: Option<File>, terminal: Option<&File>) -
                     .find(|it| it.as_raw().unsigned_abs() == number);
                 let _ = signal.map(|signal| process::kill_process_group(command, *signal));
             }
-            Input::Open(_) => {}
+            Input::Open(_) | Input::Resume(_) => {}
         }
     }
     // The command must not mistake a lost connection for the end of its input.

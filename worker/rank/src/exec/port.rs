@@ -25,7 +25,7 @@ pub(super) fn forward(link: &Link, port: u16, job_pids: &[i32]) -> anyhow::Resul
     let mut writer = connect(port, job_pids)?;
     writer.set_nodelay(true)?;
     let reader = writer.try_clone()?;
-    link::send(Output::Started(v1::ExecStarted {}))?;
+    link::send(Output::Started(v1::ExecStarted::default()))?;
     link.spawn("output", move || {
         link::copy(reader, Output::Data)?;
         link::send(Output::EndOfData(v1::EndOfData {}))?;

@@ -8,7 +8,7 @@ use muster_cluster::quantity::format_duration_ms;
 use muster_job::PreparedJob;
 use muster_program::jobs::quoted;
 
-use crate::commands::jobs::names::{Names, Target};
+use crate::commands::jobs::names::{Names, Target, removed_failure};
 use crate::failure::Failure;
 
 /// The option and the job file key of each kind of dependency.
@@ -110,6 +110,10 @@ pub(crate) async fn expand_dependencies(
             match names.resolve(&stored).await? {
                 Target::Job => expanded.push(stored),
                 Target::Array(jobs) => {
+                    let problem = jobs.first().and_then(removed_failure);
+                    if let Some(problem) = problem.filter(|_| condition == Condition::Success) {
+                        return Err(Failure::bad_input(format!("{flag}: {problem}")));
+                    }
                     is_changed = true;
                     expanded.extend(jobs.into_iter().map(|view| view.job));
                 }

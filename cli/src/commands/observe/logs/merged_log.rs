@@ -44,16 +44,23 @@ pub(super) enum Line {
     Notice(String),
 }
 
-/// A position in a job's log. The `print` callbacks return false once the output is closed.
-pub(super) struct MergedLog<'a> {
-    client: &'a Client,
-    job: &'a str,
-    contents: Contents,
+/// A position in a job's log.
+#[derive(Default)]
+pub(super) struct Position {
+    /// Has seen the earlier events, on which progress lines and the summary depend.
     formatter: EventFormatter,
     /// The sequence number of the next event to print.
     next_event: u64,
     /// The sequence number of the next line of rank output to print.
     next_line: u64,
+}
+
+/// Reads a job's log from a cluster. The `print` callbacks return false once the output is closed.
+pub(super) struct MergedLog<'a> {
+    client: &'a Client,
+    job: &'a str,
+    contents: Contents,
+    pub(super) position: Position,
     /// The number of lines of rank output that were read.
     num_output_lines: usize,
 }
@@ -64,9 +71,7 @@ impl<'a> MergedLog<'a> {
             client,
             job,
             contents,
-            formatter: EventFormatter::default(),
-            next_event: 0,
-            next_line: 0,
+            position: Position::default(),
             num_output_lines: 0,
         }
     }
@@ -80,10 +85,12 @@ impl<'a> MergedLog<'a> {
             *self = Self::new(self.client, self.job, self.contents);
             // Progress lines and the summary depend on all earlier events.
             match self.contents {
-                Contents::Events => self.next_event = job.num_events.saturating_sub(window),
-                _ => self.next_line = job.num_output_lines.saturating_sub(window),
+                Contents::Events => {
+                    self.position.next_event = job.num_events.saturating_sub(window);
+                }
+                _ => self.position.next_line = job.num_output_lines.saturating_sub(window),
             }
-            let has_all_output = self.next_line == 0;
+            let has_all_output = self.position.next_line == 0;
             let mut lines = VecDeque::new();
             let mut keep = |line: Line| {
                 lines.push_back(line);
@@ -152,7 +159,10 @@ impl<'a> MergedLog<'a> {
 
     fn events(&self, follow: bool) -> Option<Events> {
         let is_shown = !matches!(self.contents, Contents::Output { .. });
-        is_shown.then(|| self.client.events(self.job, self.next_event, follow))
+        is_shown.then(|| {
+            self.client
+                .events(self.job, self.position.next_event, follow)
+        })
     }
 
     fn output(&self, follow: bool) -> Option<Logs> {
@@ -165,7 +175,7 @@ impl<'a> MergedLog<'a> {
             job: self.job.to_owned(),
             rank,
             follow,
-            from: self.next_line,
+            from: self.position.next_line,
         }))
     }
 
@@ -201,14 +211,21 @@ impl<'a> MergedLog<'a> {
 
     /// Advances past a record, and returns its lines.
     fn format(&mut self, record: Record) -> Vec<Line> {
+        if matches!(record, Record::Line(_)) {
+            self.num_output_lines += 1;
+        }
+        self.position.advance(record, self.contents)
+    }
+}
+
+impl Position {
+    /// Advances past a record, and returns its lines.
+    fn advance(&mut self, record: Record, contents: Contents) -> Vec<Line> {
         match record {
-            Record::Line(ref line) => {
-                self.next_line = line.seq + 1;
-                self.num_output_lines += 1;
-            }
+            Record::Line(ref line) => self.next_line = line.seq + 1,
             Record::Event(ref record) => self.next_event = record.seq + 1,
         }
-        self.contents.format(record, &mut self.formatter)
+        contents.format(record, &mut self.formatter)
     }
 }
 
@@ -233,10 +250,11 @@ impl Contents {
     }
 }
 
-/// Prints the log of a local run from its files, or only its last `tail` lines.
+/// Prints the log of a local run from its files, from `position` on, or only its last `tail` lines.
 pub(super) fn read_stored(
     run: &StoredRun,
     contents: Contents,
+    position: &mut Position,
     tail: Option<usize>,
     print: &mut impl FnMut(Line) -> bool,
 ) -> Result<(), Failure> {
@@ -246,9 +264,12 @@ pub(super) fn read_stored(
         Contents::Events => false,
         Contents::Output { rank, .. } => rank.is_none_or(|rank| rank == line.rank),
     });
+    output.retain(|line| line.seq >= position.next_line);
     let has_events = !matches!(contents, Contents::Output { .. });
-    let mut events = run.events()?.take_while(|_| has_events).peekable();
-    let mut formatter = EventFormatter::default();
+    let first_event = position.next_event;
+    let events = run.events()?.take_while(|_| has_events);
+    let events = events.skip_while(|it| it.as_ref().is_ok_and(|it| it.seq < first_event));
+    let mut events = events.peekable();
     let mut lines = VecDeque::new();
     loop {
         let line_time = output.front().map_or(f64::INFINITY, |line| line.time);
@@ -257,7 +278,7 @@ pub(super) fn read_stored(
         let Some(record) = event.or_else(|| output.pop_front().map(Record::Line)) else {
             break;
         };
-        lines.extend(contents.format(record, &mut formatter));
+        lines.extend(position.advance(record, contents));
         if let Some(count) = tail {
             lines.drain(..lines.len().saturating_sub(count));
         } else if !lines.drain(..).all(&mut *print) {

@@ -26,11 +26,11 @@ pub(super) fn table(
     let mut columns = vec![
         column("JOB", |job| job["job"].as_str().unwrap_or_default().into()),
         column("STATE", |job| {
-            job["state"].as_str().unwrap_or_default().into()
+            job["status"].as_str().unwrap_or_default().into()
         }),
         column("STEPS", steps),
         column("RANKS", |job| {
-            format!("{}/{}", job["world_size"], job["workers"]["max"])
+            format!("{}/{}", job["live_ranks"], job["workers"]["max"])
         }),
         column("LOSS", |job| {
             let loss = job["loss"].as_f64().filter(|loss| *loss != 0.0);
@@ -89,8 +89,8 @@ mod tests {
     #[test]
     fn all_queue_columns_fit_80_columns() {
         let job = json!({
-            "job": "resnet-50", "state": "queued", "step": 400, "total_steps": 9000,
-            "world_size": 0, "workers": { "max": 8 }, "loss": 0.25, "reason": "0 free",
+            "job": "resnet-50", "state": "queued", "status": "queued", "step": 400, "total_steps": 9000,
+            "live_ranks": 0, "workers": { "max": 8 }, "loss": 0.25, "reason": "0 free",
             "team": "vision", "priority": 5, "time_limit_s": 7200.0, "run_time_s": 725.0,
             "position": 1, "estimated_start": 300,
         });

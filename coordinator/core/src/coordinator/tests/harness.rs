@@ -242,6 +242,7 @@ impl Harness {
         };
         let hello = v1::WorkerHello {
             reads_job_spec: true,
+            open_logs: Vec::new(),
             health: None,
             version: None,
             worker: Some(worker),

@@ -64,3 +64,21 @@ fn stalled_coordinator_does_not_time_out_workers() {
     let assignment = harness.take_assignment(b).unwrap();
     assert_eq!((assignment.generation, assignment.process), (2, 2));
 }
+
+#[test]
+fn stable_leader_plans_rarely_but_notices_a_silent_worker_within_a_tick() {
+    let (mut harness, ranks) = start_running_job();
+    let sessions = [ranks[0].0, ranks[1].0];
+    harness.advance(1_000, &sessions);
+    let mut decision_times = BTreeSet::new();
+    for _ in 0..2_000 / TICK_MS {
+        harness.advance(TICK_MS, &sessions);
+        decision_times.insert(harness.coordinator.observed.wall_ms);
+    }
+    assert!(decision_times.len() <= 6, "{decision_times:?}");
+
+    harness.advance(Timeouts::default().detect_ms - TICK_MS, &sessions[..1]);
+    assert_eq!(harness.coordinator.online_workers().len(), 2);
+    harness.advance(2 * TICK_MS, &sessions[..1]);
+    assert_eq!(harness.coordinator.online_workers().len(), 1);
+}

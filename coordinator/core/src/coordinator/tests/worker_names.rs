@@ -19,6 +19,7 @@ fn worker_a_on(incarnation: u64, host: &str) -> v1::RegisterWorker {
 fn hello(harness: &mut Harness, session: Session, worker: v1::RegisterWorker) {
     let hello = v1::WorkerHello {
         reads_job_spec: true,
+        open_logs: Vec::new(),
         health: None,
         version: None,
         worker: Some(worker),
@@ -109,6 +110,7 @@ fn older_of_two_workers_with_the_same_name_is_refused() {
     );
     let anonymous = v1::WorkerHello {
         reads_job_spec: true,
+        open_logs: Vec::new(),
         health: None,
         version: None,
         worker: None,

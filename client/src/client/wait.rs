@@ -1,0 +1,122 @@
+//! Waits for jobs to end, and for their logs to be complete.
+
+use muster_proto::event::EventKind;
+use muster_proto::v1;
+
+use super::Client;
+use crate::error::Error;
+use crate::json;
+use crate::streams::Records;
+
+/// The outcome of a job's latest submission.
+#[derive(Debug)]
+pub struct JobEnd {
+    /// `completed`, `interrupted`, `cancelled` or `failed`.
+    pub state: String,
+    /// The reason, in one sentence. May be empty.
+    pub reason: String,
+    /// The `finished` event, as JSON.
+    pub json: String,
+}
+
+impl JobEnd {
+    /// Returns the outcome in a `finished` event, or `None` for any other event.
+    #[must_use]
+    pub fn from_event(record: &v1::EventRecord) -> Option<Self> {
+        let EventKind::Finished { state, reason, .. } = json::event(record)?.what else {
+            return None;
+        };
+        Some(Self {
+            state,
+            reason,
+            json: record.json.clone(),
+        })
+    }
+}
+
+/// The results of the jobs that were passed to [`Client::wait_for_jobs`].
+#[derive(Debug)]
+pub struct JobResults {
+    client: Client,
+    records: Records<v1::WaitJobsRequest>,
+}
+
+impl JobResults {
+    /// Waits for the next job. Returns `None` after the last one. The result has no `finished`
+    /// event if the coordinator runs an earlier release; [`Client::wait_for_job`] then returns it.
+    ///
+    /// # Errors
+    /// Returns an error if no coordinator responds, or the job does not exist.
+    pub async fn next(&mut self) -> Result<Option<v1::JobResult>, Error> {
+        if self.records.request.jobs.is_empty() {
+            return Ok(None);
+        }
+        match self.records.next().await {
+            Err(error) if error.is_unsupported() => {
+                let job = self.records.request.jobs.remove(0);
+                self.client.wait_for_job(&job).await?;
+                Ok(Some(v1::JobResult {
+                    job: Some(self.client.wait_for_outputs(&job).await?),
+                    ..v1::JobResult::default()
+                }))
+            }
+            result => result,
+        }
+    }
+}
+
+impl Client {
+    /// Waits until the latest submission of a job finishes.
+    pub async fn wait_for_job(&self, job: &str) -> Result<JobEnd, Error> {
+        let mut last = None;
+        let mut past_events = self.events(job, 0, false);
+        let mut next_seq = 0;
+        while let Some(record) = past_events.next().await? {
+            next_seq = record.seq + 1;
+            last = Some(record);
+        }
+        let mut live = self.events(job, next_seq, true);
+        loop {
+            if let Some(end) = last.as_ref().and_then(JobEnd::from_event) {
+                return Ok(end);
+            }
+            last = live.next().await?;
+        }
+    }
+
+    /// An alias of [`Client::wait_for_job`].
+    #[deprecated(note = "use `wait_for_job`")]
+    pub async fn wait_for_end(&self, job: &str) -> Result<JobEnd, Error> {
+        self.wait_for_job(job).await
+    }
+
+    /// Waits, in one request, until each job has ended, has stored its outputs and has its whole log.
+    #[must_use]
+    pub fn wait_for_jobs(&self, jobs: Vec<String>) -> JobResults {
+        let request = v1::WaitJobsRequest {
+            jobs,
+            logs_only: false,
+        };
+        JobResults {
+            client: self.clone(),
+            records: Records::new(self.coordinators.clone(), request),
+        }
+    }
+
+    /// If a job has ended, waits until the last output of its ranks is in its log. Returns the
+    /// workers whose output has not arrived, for example because they are offline.
+    pub async fn wait_for_log(&self, job: &str) -> Result<Vec<String>, Error> {
+        let request = v1::WaitJobsRequest {
+            jobs: vec![job.to_owned()],
+            logs_only: true,
+        };
+        match Records::new(self.coordinators.clone(), request)
+            .next()
+            .await
+        {
+            Ok(result) => Ok(result.unwrap_or_default().workers_with_missing_output),
+            Err(error) if error.is_unsupported() => Ok(Vec::new()),
+            Err(error) => Err(error),
+        }
+    }
+}
