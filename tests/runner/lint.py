@@ -14,7 +14,7 @@ TYPE_CHECKED = """
     benches/batches.py benches/buckets.py benches/checkpoints.py benches/checkpoints_script.py benches/device_memory.py
     benches/frameworks.py benches/frameworks_script.py benches/groups.py benches/groups_script.py benches/kill_curve.py
     benches/models/forecasts.py benches/recording.py benches/reduction.py benches/report benches/trainers.py
-    benches/breakdown.py benches/group_estimates.py tests/gpu/group_program.py
+    benches/breakdown.py benches/group_estimates.py benches/schedulers tests/gpu/group_program.py
     benches/evaluation.py benches/finetuning_speed.py benches/step_profile.py benches/step_reports.py benches/turns.py
     benches/startup.py cli/src/sandbox/python examples python/muster scripts/docs tests/kubernetes tests/runner
     worker/program/src/hang worker/program/src/keeper/startup worker/program/src/snapshot/sitecustomize.py

@@ -46,10 +46,8 @@ fn worker_that_fails_an_array_is_drained_until_an_operator_returns_it() {
     assert_eq!(reason, expected);
     end_script(&cluster, "all", 0);
     wait_for_end(&cluster, "sweep-7", "completed");
-    assert_eq!(
-        run_ok(&cluster, "ps --json").matches("\"failed\"").count(),
-        3
-    );
+    let jobs = run_ok(&cluster, "ps --json");
+    assert_eq!(jobs.matches(r#""state":"failed""#).count(), 3);
 
     cluster.kill_coordinator();
     cluster.start_coordinator();
