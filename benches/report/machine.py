@@ -22,6 +22,7 @@ PACKAGES = {
 PROGRAMS = {
     "Open MPI": ["mpicc", "--showme:version"],
     "etcd": ["etcd", "--version"],
+    "Slurm": ["slurmctld", "-V"],
     "rclone": [str(S3_TOOLS / "rclone"), "version"],
     "SeaweedFS": [str(S3_TOOLS / "weed"), "version"],
 }

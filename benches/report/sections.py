@@ -50,6 +50,7 @@ SECTIONS = (
     Section("queue-pass", "muster-bench queue-pass 11"),
     Section("failover", "muster-bench control failover 9", ("etcd",)),
     Section("commits", "muster-bench control commits 3", ("etcd",)),
+    Section("schedulers", "python -m benches.schedulers muster 3", ("Slurm",)),
     Section("built-in-models", "muster-bench peers 3 steps", TORCH, tunes_allocator=True),
     Section("finetuning-memory", f"{FINETUNING} memory --api trainer --method full --steps 3 --rounds 1", TRAINER),
     Section("device-memory", "python benches/device_memory.py", TORCH),
