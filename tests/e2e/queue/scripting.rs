@@ -1,4 +1,4 @@
-//! What a script can rely on: complete logs, truthful states, and the results of arrays.
+//! Tests of the logs, job statuses and array results that scripts depend on.
 
 use rustix::process::Signal;
 
