@@ -65,7 +65,7 @@ impl ClientsService {
         if login.is_some_and(|login| lifetime.check_login(login, now_ms).is_err()) {
             return Err(Status::failed_precondition(
                 "login_lifetime would end your own login at once; log in again with a token from \
-                 `muster token create --role admin`, and then set the policy",
+                 `muster token create --role admin --user NAME`, and then set the policy",
             ));
         }
         Ok(())
