@@ -52,6 +52,9 @@ pub struct Replica {
     /// The term and request id of each outstanding local proposal, keyed by log index.
     proposals: BTreeMap<u64, (u64, u64)>,
     reads: PendingReads,
+    /// The number of ticks since the last response of each peer, if that is within an election
+    /// timeout. The `recent_active` flag of raft-rs is false for all peers after each quorum check.
+    silent_ticks: BTreeMap<ReplicaId, u32>,
     /// The last applied entry and the membership at that point.
     applied: SnapshotMeta,
     last_announcement: LeaderAnnouncement,
@@ -119,6 +122,7 @@ impl Replica {
             queued_proposals: QueuedProposals::default(),
             proposals: BTreeMap::new(),
             reads: PendingReads::default(),
+            silent_ticks: BTreeMap::new(),
             applied: start,
             last_announcement: LeaderAnnouncement::default(),
             num_refused: 0,
@@ -146,6 +150,10 @@ impl Replica {
             Input::Tick if self.is_restoring() => {}
             Input::Tick => {
                 self.node.tick();
+                self.silent_ticks.retain(|_, num_ticks| {
+                    *num_ticks += 1;
+                    *num_ticks < self.options.election_ticks
+                });
             }
             Input::Propose { request, data } => {
                 self.propose(request, data, outputs);
@@ -248,8 +256,16 @@ impl Replica {
         match check::check(&self.node.raft, from, bytes) {
             Ok(message)
                 if message.msg_type == MessageType::MsgTimeoutNow && self.is_restoring() => {}
-            // raft-rs returns an error when it ignores a message, which needs no handling.
-            Ok(message) => drop(self.node.step(message)),
+            Ok(message) => {
+                // A peer that only asks for votes does not receive this replica's messages.
+                if let MessageType::MsgAppendResponse | MessageType::MsgHeartbeatResponse =
+                    message.msg_type
+                {
+                    self.silent_ticks.insert(from, 0);
+                }
+                // raft-rs returns an error when it ignores a message, which needs no handling.
+                let _ = self.node.step(message);
+            }
             Err(Rejection::Invalid(_)) => self.num_refused += 1,
             Err(Rejection::SafetyViolation(reason)) => {
                 self.is_broken = true;

@@ -39,7 +39,7 @@ pub struct Peer {
     pub id: ReplicaId,
     /// The index through which the peer has acknowledged all entries.
     pub matched: u64,
-    /// Whether the leader has recently received a message from the peer.
+    /// Whether the peer has responded to the leader within the last election timeout.
     pub is_active: bool,
     /// Whether the peer lags too far to catch up from the log and needs a snapshot.
     pub needs_snapshot: bool,
@@ -90,7 +90,7 @@ impl Replica {
             .map(|(id, progress)| Peer {
                 id: ReplicaId(*id),
                 matched: progress.matched,
-                is_active: progress.recent_active,
+                is_active: self.silent_ticks.contains_key(&ReplicaId(*id)),
                 needs_snapshot: progress.state == ProgressState::Snapshot,
             })
             .collect();
@@ -109,6 +109,13 @@ impl Replica {
         }
     }
 
+    /// Returns the number of ticks after which a leader sends its next heartbeat.
+    #[must_use]
+    pub fn ticks_until_heartbeat(&self) -> u32 {
+        let elapsed = self.node.raft.heartbeat_elapsed() as u32;
+        self.options.heartbeat_ticks.saturating_sub(elapsed).max(1)
+    }
+
     /// Returns the learners that are missing committed entries or have not responded recently.
     pub(super) fn lagging_learners(&self) -> BTreeSet<ReplicaId> {
         let raft = &self.node.raft;
@@ -116,7 +123,8 @@ impl Replica {
         let learners = self.applied.membership.learners.iter();
         let lagging = learners.filter(|id| {
             let progress = raft.prs().get(id.0);
-            progress.is_none_or(|progress| progress.matched < committed || !progress.recent_active)
+            progress.is_none_or(|progress| progress.matched < committed)
+                || !self.silent_ticks.contains_key(id)
         });
         lagging.copied().collect()
     }

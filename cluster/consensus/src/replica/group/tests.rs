@@ -274,3 +274,25 @@ fn joining_replica_restores_a_snapshot_first() {
         );
     }
 }
+
+#[test]
+fn responding_peer_is_active_at_every_tick() {
+    let mut replica = single_voter_leader();
+    change(&mut replica, Change::AddLearner(PEER));
+    let response = Message {
+        index: 2,
+        ..message(MessageType::MsgAppendResponse, 1)
+    };
+    let election_ticks = options().election_ticks;
+    for tick in 0..3 * election_ticks {
+        handle(&mut replica, from_peer(&response));
+        handle(&mut replica, Input::Tick);
+        assert!(replica.status().peers[0].is_active, "tick {tick}");
+        assert!(replica.lagging_learners().is_empty(), "tick {tick}");
+    }
+    for _ in 0..election_ticks {
+        handle(&mut replica, Input::Tick);
+    }
+    assert!(!replica.status().peers[0].is_active);
+    assert!(replica.lagging_learners().contains(&PEER));
+}
