@@ -110,7 +110,7 @@ impl Section {
     pub(super) fn path(&self, name: &str) -> String {
         match self.name {
             "" => name.to_owned(),
-            section => format!("{section}.{name}"),
+            section => [section, name].join("."),
         }
     }
 }
@@ -133,7 +133,7 @@ impl Schema {
         let (section, name) = path.split_once('.').unwrap_or(("", path));
         let section = self.section(section).into_iter();
         // ".name" is not a valid path, even though the top-level section is named "".
-        let section = section.filter(|section| section.path(name) == path);
+        let section = section.filter(|_| !path.starts_with('.'));
         section
             .flat_map(Section::all_keys)
             .filter(|key| key.name == name)

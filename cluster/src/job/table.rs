@@ -176,6 +176,9 @@ impl Table {
     /// order. Keys marked [`Affects::Nothing`] are omitted.
     #[must_use]
     pub fn changed(&self, new: &Self) -> Vec<Change> {
+        if self == new {
+            return Vec::new();
+        }
         let mut keys: Vec<&String> = self.entries.keys().chain(new.entries.keys()).collect();
         keys.sort_unstable();
         keys.dedup();

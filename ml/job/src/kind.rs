@@ -59,12 +59,20 @@ pub fn resolver() -> ResolveJob {
 }
 
 fn resolve(submission: &Submission, existing: Option<&JobSpec>) -> Result<JobSpec, job::Error> {
-    let spec = if programs::is_program(&submission.draft) {
-        programs::resolve_job(submission)
-    } else {
-        muster_models::resolve_job(submission, existing)
+    let mut kind = Kind::Model;
+    let schema_for = |keys: &[&str]| {
+        kind = Kind::from_keys(keys);
+        kind.schema()
     };
-    let spec = spec?.with_inputs(&submission.inputs)?;
+    let draft = JobDraft::parse_with(schema_for, &submission.draft, "the submitted job", "", &[])?;
+    let spec = match kind {
+        Kind::Model => muster_models::resolve_draft(&draft, submission, existing)?,
+        Kind::Program => JobSpec {
+            owner: submission.owner.clone(),
+            ..programs::check(&draft, &submission.base_dir)?
+        },
+    };
+    let spec = spec.with_inputs(&submission.inputs)?;
     let spec = spec.with_source(&submission.source)?;
     Ok(with_program_settings(spec, submission, existing))
 }

@@ -43,15 +43,26 @@ pub fn schema() -> &'static Schema {
 /// Returns an error if the job file cannot be parsed, or in the same cases as [`check`].
 pub fn resolve_job(submission: &Submission, existing: Option<&JobSpec>) -> Result<JobSpec, Error> {
     let draft = JobDraft::parse(schema(), &submission.draft, "the submitted job", "", &[])?;
+    resolve_draft(&draft, submission, existing)
+}
+
+/// Like [`resolve_job`], for a submission whose text is already parsed.
+///
+/// # Errors
+/// Returns the same errors as [`check`].
+pub fn resolve_draft(
+    draft: &JobDraft,
+    submission: &Submission,
+    existing: Option<&JobSpec>,
+) -> Result<JobSpec, Error> {
     let base_dir = &submission.base_dir;
     let digest = &submission.data_digest;
-    let mut spec = check_with_parse_settings(&draft, base_dir, digest, None)?;
+    let mut spec = check_with_parse_settings(draft, base_dir, digest, None)?;
     if let Some(existing) = existing.map(JobSpec::table)
         && let Some(parse_settings) = existing.get("data.reading")
         && spec.table().get("data.reading") != Some(parse_settings)
     {
-        let reused_spec =
-            check_with_parse_settings(&draft, base_dir, digest, Some(parse_settings))?;
+        let reused_spec = check_with_parse_settings(draft, base_dir, digest, Some(parse_settings))?;
         let new_table = reused_spec.table();
         let changes = existing.changed(new_table);
         let is_same_data = !changes.iter().any(|change| change.key.starts_with("data."));

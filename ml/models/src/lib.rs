@@ -55,7 +55,7 @@ pub use family::{ComputeOptions, Family, InputKind, SampleShape};
     reason = "keeps the former name of `resolve_job` available"
 )]
 pub use jobs::understand;
-pub use jobs::{check, estimate_rank_memory, resolve_job, schema};
+pub use jobs::{check, estimate_rank_memory, resolve_draft, resolve_job, schema};
 pub use output::{Output, OutputKind};
 pub use smoke::{KernelCheck, OperationCheck, check_kernels, smoke};
 pub use statistics::TARGET_DEVIATION;

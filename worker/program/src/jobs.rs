@@ -11,7 +11,6 @@ use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use muster_cluster::command::Submission;
 use muster_cluster::job::program_settings::{
     AUTO_SHARDS_PATH, DEFAULT_SHARDS, SHARDS_PATH, program_identity,
 };
@@ -271,17 +270,6 @@ pub fn string_array(strings: &[String]) -> String {
 #[must_use]
 pub fn quoted(text: &str) -> String {
     toml_edit::Value::from(text).to_string()
-}
-
-/// Parses and validates a submission.
-///
-/// # Errors
-/// Returns the same errors as [`check`].
-pub fn resolve_job(submission: &Submission) -> Result<JobSpec, Error> {
-    let draft = JobDraft::parse(schema(), &submission.draft, "the submitted job", "", &[])?;
-    let mut spec = check(&draft, &submission.base_dir)?;
-    spec.owner.clone_from(&submission.owner);
-    Ok(spec)
 }
 
 /// Validates a job file. Relative paths are resolved against `base_dir`, the absolute path of the

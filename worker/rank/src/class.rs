@@ -7,6 +7,7 @@ use std::io;
 use std::path::Path;
 
 use muster_cluster::device::NumericsClass;
+use muster_proto::{convert, v1};
 use muster_trainer::vector::CpuFeatures;
 use object::elf::{ELF_NOTE_GNU, FileHeader64, NT_GNU_BUILD_ID};
 use object::read::elf::{FileHeader as _, ProgramHeader as _};
@@ -21,7 +22,7 @@ pub(crate) const CURRENT_EXE: &str = "/proc/self/exe";
 /// # Errors
 /// Returns an error if the executable cannot be read, or one of kind
 /// [`io::ErrorKind::InvalidInput`] if `MUSTER_CPU_FEATURES` is invalid.
-pub fn class(canary: fn() -> String) -> io::Result<NumericsClass> {
+pub fn class(canary: impl FnOnce() -> String) -> io::Result<NumericsClass> {
     let allowed = CpuFeatures::from_env()
         .map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
     Ok(NumericsClass {
@@ -31,6 +32,21 @@ pub fn class(canary: fn() -> String) -> io::Result<NumericsClass> {
         cpu: cpu_id(features(), allowed),
         gpu: String::new(),
     })
+}
+
+/// Like [`class`], for a rank. One that only supervises a script computes nothing itself, so it
+/// takes the canary from its assignment, and starts sooner.
+pub(crate) fn class_for(
+    assignment: &v1::Assignment,
+    canary: fn() -> String,
+) -> io::Result<NumericsClass> {
+    let spec = assignment.job_spec.clone().map(convert::job_from_proto);
+    match (spec, &assignment.class) {
+        (Some(Ok(spec)), Some(assigned)) if spec.restarts.is_some() => {
+            class(|| assigned.canary.clone())
+        }
+        _ => class(canary),
+    }
 }
 
 /// Checks `MUSTER_CPU_FEATURES`, so that a command can fail before it starts any process.

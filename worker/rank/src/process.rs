@@ -11,13 +11,13 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use muster_cluster::device::{GPU_FAULT_EXIT_CODE, GpuError, NumericsClass};
+use muster_cluster::device::{GPU_FAULT_EXIT_CODE, GpuError};
 use muster_proto::{frame, v1};
 use muster_rank_engine::ProcessExit;
 use v1::rank_report::Report;
 
 use crate::checkpoints::{self, Commits};
-use crate::class::class;
+use crate::class::class_for;
 use crate::cluster_files::ClusterFiles;
 use crate::daemon_connection::{Channel, DaemonEndpoint};
 use crate::failpoints;
@@ -82,8 +82,7 @@ fn start(build: Build, heap: Heap, canary: fn() -> String) -> anyhow::Result<Pro
             .context("MUSTER_RANK_RANK is too large")?,
         process: number("MUSTER_RANK_PROCESS")?,
     };
-    let class = class(canary).context("cannot read the rank's executable")?;
-    run_rank(&daemon, &key, build, heap, &class, host)
+    run_rank(&daemon, &key, build, heap, canary, host)
 }
 
 /// Reports a faulty GPU to the worker if a panic names one. The tensor library panics on some CUDA
@@ -119,13 +118,14 @@ fn run_rank(
     key: &v1::RankKey,
     build: Build,
     heap: Heap,
-    class: &NumericsClass,
+    canary: fn() -> String,
     host: IpAddr,
 ) -> anyhow::Result<ProcessExit> {
     failpoints::hit_without_state(key, "begin");
     let Some((assignment, control)) = daemon.first_assignment(key)? else {
         return Ok(ProcessExit::Orphaned);
     };
+    let class = class_for(&assignment, canary).context("cannot read the rank's executable")?;
     let Some(bulk) = daemon.connections(Channel::Bulk).next(key) else {
         return Ok(ProcessExit::Orphaned);
     };
@@ -146,7 +146,7 @@ fn run_rank(
         .name("orders".to_owned())
         .spawn(move || receive_directives(&reader_shared, control, &endpoint, commits))?;
     records::start(&shared, records, bulk, daemon.clone())?;
-    let result = run_lifecycle(&shared, &assignment, store, (build, heap), class, host);
+    let result = run_lifecycle(&shared, &assignment, store, (build, heap), &class, host);
     match shared.update(|control| control.resolve_exit(result)) {
         ProcessExit::Reported => {
             shared.wait(|control| control.is_exit_ordered().then_some(()));
