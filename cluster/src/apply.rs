@@ -69,7 +69,11 @@ impl ClusterState {
     pub fn open_jobs(&self) -> impl Iterator<Item = (&JobName, &Arc<Job>)> {
         // Both collections are sorted and few ended jobs are kept, so a merge beats lookups.
         let mut open = self.open.iter().peekable();
+        let are_all_open = self.open.len() == self.jobs.len();
         self.jobs.iter().filter(move |(name, _)| {
+            if are_all_open {
+                return true;
+            }
             while open.next_if(|other| other < name).is_some() {}
             open.next_if_eq(name).is_some()
         })

@@ -70,7 +70,7 @@ pub enum Command {
         /// The reason for the new world, in one sentence. It is stored in the job's ledger (its
         /// list of worlds).
         reason: String,
-        /// Whether the previous world applied a step or was closed deliberately.
+        /// Whether the previous world applied a step, was closed deliberately, or found a disk full.
         predecessor_progressed: bool,
         /// The logical shards suspected of crashing ranks repeatedly, if any.
         suspect_shards: Option<SuspectShards>,

@@ -10,9 +10,11 @@
 mod balance;
 mod candidates;
 mod connectivity;
+mod deadline;
 mod devices;
 mod exclusion;
 mod footprint;
+mod full_disks;
 mod groups;
 mod interrupted_step;
 mod isolation;
@@ -39,6 +41,8 @@ mod verdict;
 mod workers;
 mod world_reason;
 
+pub use deadline::Deadline;
+pub use full_disks::FullDisks;
 pub use observed::Observed;
 pub use observed_world::{
     CloseReport, Failures, GroupHoldings, ObservedWorld, ShadowCopy, Standby, SuspectSamples,

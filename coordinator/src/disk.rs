@@ -10,7 +10,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rustix::fs::{FallocateFlags, fallocate};
 use tokio_util::sync::CancellationToken;
@@ -20,6 +20,9 @@ use crate::system::free_bytes;
 
 /// The interval between checks of the free space.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The time for which a burst of submissions shares one measurement that found enough space.
+const MEASUREMENT_LIFETIME: Duration = Duration::from_millis(10);
 
 /// The first amount released for a write. It is small, because another process may take the rest.
 const MIN_RELEASE_BYTES: u64 = 32 << 10;
@@ -53,6 +56,7 @@ struct Reserve {
     held_bytes: AtomicU64,
     /// The free space at the last check.
     free_bytes: AtomicU64,
+    checked_at: Mutex<Instant>,
     shutdown: CancellationToken,
 }
 
@@ -76,6 +80,7 @@ impl Disk {
             target_bytes,
             held_bytes: AtomicU64::new(0),
             free_bytes: AtomicU64::new(0),
+            checked_at: Mutex::new(Instant::now()),
             shutdown,
         })));
         disk.refresh();
@@ -116,6 +121,9 @@ impl Disk {
         let Some(reserve) = &self.0 else {
             return Ok(());
         };
+        if self.pressure() == Pressure::None && !reserve.start_check() {
+            return Ok(());
+        }
         let disk = self.clone();
         // The task fails only while the runtime shuts down.
         let _ = crate::task::spawn_blocking(move || disk.refresh()).await;
@@ -166,6 +174,19 @@ impl Disk {
 impl Reserve {
     fn held(&self) -> u64 {
         self.held_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Returns false if another check has just started.
+    fn start_check(&self) -> bool {
+        let mut checked_at = self
+            .checked_at
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        let is_due = checked_at.elapsed() >= MEASUREMENT_LIFETIME;
+        if is_due {
+            *checked_at = Instant::now();
+        }
+        is_due
     }
 
     /// Allocates one more step. Returns false if the reserve is complete or cannot grow.

@@ -7,7 +7,7 @@ use std::sync::atomic::AtomicU64;
 use std::time::{Duration, Instant};
 
 use muster_coordinator_core::consensus::ReplicaId;
-use muster_coordinator_core::coordinator::{AdmissionError, TICK_MS};
+use muster_coordinator_core::coordinator::TICK_MS;
 use muster_coordinator_core::{Coordinator, Input, Now, Output, ReplyTo, Session};
 use muster_proto::event::Event;
 use muster_proto::v1;
@@ -21,8 +21,7 @@ use crate::background_report::{BackgroundReport, PeerRefusal};
 use crate::cleanup::Cleanup;
 use crate::disk::Disk;
 use crate::driver_handle::{
-    AccessView, Call, CallResult, Consistency, DirectiveSender, Handle, Leadership, PeerCall,
-    StateRead,
+    AccessView, Call, CallResult, DirectiveSender, Handle, Leadership, PeerCall, StateRead,
 };
 use crate::event_files::{Compression, EventFiles, EventFilesError};
 use crate::leader_change::LeaderChange;
@@ -33,6 +32,7 @@ use crate::store::StoreError;
 use crate::store::thread::{StoreReport, StoreThread};
 use crate::system::{millis, wall_ms};
 
+mod calls;
 mod execute;
 mod held_records;
 mod publish;
@@ -189,6 +189,8 @@ impl Driver {
         // After a stall, the state machine must see the gap rather than a burst of ticks that hides
         // it.
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        // The number of ticks that the timer stands for.
+        let mut num_ticks = 1;
         let mut shutdown_at = None::<Instant>;
         let mut exit_deadline = None::<Instant>;
         let mut reports = Vec::new();
@@ -221,7 +223,14 @@ impl Driver {
                         self.handle_peer_call(call);
                     }
                 }
-                _ = ticks.tick() => self.inputs.push(Input::Tick),
+                _ = ticks.tick() => {
+                    self.inputs.extend((0..num_ticks).map(|_| Input::Tick));
+                    self.step()?;
+                    num_ticks = self.components.coordinator.ticks_until_due();
+                    if num_ticks > 1 {
+                        ticks.reset_after(ticks.period() * num_ticks);
+                    }
+                }
                 1.. = self.calls.recv_many(&mut calls, MAX_BATCH_SIZE) => {
                     for call in calls.drain(..) {
                         self.handle_call(call);
@@ -322,156 +331,6 @@ impl Driver {
         }
         tracing::warn!("member {} refused this member: {reason}", peer.0);
         Ok(())
-    }
-
-    fn handle_peer_call(&mut self, call: PeerCall) {
-        match call {
-            PeerCall::Hello { hello, responder } => {
-                let admitted = self.components.coordinator.admit(hello);
-                match &admitted {
-                    Ok(member) => {
-                        self.incompatible_peers.remove(&ReplicaId(member.id));
-                        self.inputs.push(Input::PeerHello(member.clone()));
-                    }
-                    Err(AdmissionError::RulesMismatch { from }) => {
-                        self.incompatible_peers.insert(ReplicaId(*from));
-                    }
-                    Err(_) => {}
-                }
-                // The connection may have closed.
-                let _ = responder.send(admitted);
-            }
-            PeerCall::Messages { from, messages } => {
-                let inputs = messages.into_iter().map(|bytes| Input::Peer {
-                    from,
-                    bytes,
-                    snapshot: None,
-                });
-                self.inputs.extend(inputs);
-            }
-            PeerCall::Redirected { from, worker } => {
-                let member = from;
-                self.inputs.push(Input::WorkerCalled { worker, member });
-            }
-            PeerCall::Snapshot {
-                from,
-                bytes,
-                snapshot,
-            } => self.inputs.push(Input::Peer {
-                from,
-                bytes,
-                snapshot: Some(snapshot),
-            }),
-        }
-    }
-
-    fn handle_call(&mut self, call: Call) {
-        match call {
-            Call::Input(input) => {
-                if let Input::WorkerGone { session } = input {
-                    self.sessions.remove(&session);
-                }
-                self.inputs.push(input);
-            }
-            Call::WorkerCalled(worker) => {
-                let coordinator = &self.components.coordinator;
-                let member = coordinator.options().id;
-                match coordinator.leader().filter(|leader| *leader != member) {
-                    Some(leader) => self.components.peers.report_redirect(leader, &worker),
-                    None => self.inputs.push(Input::WorkerCalled { worker, member }),
-                }
-            }
-            Call::Printed(count) => self.inputs.push(Input::Printed(count)),
-            Call::Record { epoch, record } => {
-                // Drop a record from an earlier leadership epoch; the worker resends it on a new
-                // stream.
-                if epoch == self.leadership.borrow().epoch {
-                    let pressure = self.components.disk.pressure();
-                    self.inputs
-                        .extend(self.held_records.admit(record, pressure));
-                }
-            }
-            Call::Hello {
-                session,
-                hello,
-                directives,
-                responder,
-            } => {
-                let leadership = self.leadership.borrow().clone();
-                let leader_check = leadership.require_leader();
-                // The stream may have closed.
-                if responder.send(leader_check).is_ok() && leadership.is_leader {
-                    self.sessions.insert(session, directives);
-                    self.inputs.push(Input::Hello { session, hello });
-                }
-            }
-            Call::Request {
-                request,
-                actor,
-                command,
-                responder,
-            } => {
-                let reply_to = self.reply_to(responder);
-                self.inputs.push(Input::Request {
-                    reply_to,
-                    request,
-                    actor,
-                    command,
-                });
-            }
-            Call::Change {
-                change,
-                address,
-                responder,
-            } => {
-                let reply_to = self.reply_to(responder);
-                self.inputs.push(Input::Change {
-                    reply_to,
-                    change,
-                    address,
-                });
-            }
-            Call::Transfer(to) => self.inputs.push(Input::Transfer(to)),
-            Call::Read { read, consistency } => match consistency {
-                Consistency::Local => read(Ok((&self.components.coordinator, self.now()))),
-                Consistency::Linearizable => self.waiting_reads.push(read),
-            },
-            Call::DumpStacks { job, responder } => {
-                let reachable = self.components.coordinator.reachable_ranks(&job);
-                let reply = reachable.map(|(sessions, reply)| {
-                    for session in sessions {
-                        let directive = v1::DumpStacks { job: job.clone() };
-                        self.send_directive(session, v1::to_worker::Message::Stacks(directive));
-                    }
-                    reply
-                });
-                // The caller may have stopped waiting.
-                let _ = responder.send(reply);
-            }
-            Call::OpenExec {
-                order,
-                rank,
-                target,
-                responder,
-            } => {
-                let current = self.components.coordinator.exec_target(&order.job, rank);
-                let is_current = current.as_ref() == Ok(&target);
-                if is_current {
-                    self.send_directive(target.session, v1::to_worker::Message::OpenExec(order));
-                }
-                let _ = responder.send(is_current);
-            }
-            Call::LastLeaderChange(responder) => {
-                let _ = responder.send(self.last_leader_change.clone());
-            }
-        }
-    }
-
-    fn reply_to(&mut self, responder: Responder) -> ReplyTo {
-        let reply_to = ReplyTo(self.next_reply_id);
-        self.next_reply_id += 1;
-        self.responders.insert(reply_to, responder);
-        reply_to
     }
 
     fn now(&self) -> Now {

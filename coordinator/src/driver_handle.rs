@@ -81,12 +81,10 @@ pub(crate) enum Call {
     Record { epoch: u64, record: v1::StepRecord },
     /// The number of lines of a job's output that this coordinator has stored.
     Printed(v1::OutputCount),
-    /// A client's command.
-    Request {
-        request: Option<RequestId>,
+    /// A client's commands, which share a log entry.
+    Requests {
         actor: Option<Actor>,
-        command: Command,
-        responder: oneshot::Sender<CallResult>,
+        requests: Vec<CommandRequest>,
     },
     /// An operator's request to add or remove a member. `address` is the address of a new member.
     Change {
@@ -116,6 +114,13 @@ pub(crate) enum Call {
     },
     /// Returns the time and reason of the last leader change.
     LastLeaderChange(oneshot::Sender<LeaderChange>),
+}
+
+/// One command of a client.
+pub(crate) struct CommandRequest {
+    pub(crate) id: Option<RequestId>,
+    pub(crate) command: Command,
+    pub(crate) responder: oneshot::Sender<CallResult>,
 }
 
 /// A call to the driver on behalf of another member.
@@ -298,25 +303,30 @@ impl Handle {
         actor: Option<Actor>,
         command: Command,
     ) -> Result<(Effect, u64), Status> {
-        self.propose(request, actor, command).await?.applied().await
+        let mut proposals = self.propose(actor, vec![(request, command)]).await?;
+        proposals.remove(0).applied().await
     }
 
-    /// Proposes a command. Commands enter the log in the order of these calls.
+    /// Proposes commands, which enter the log in this order.
     pub(crate) async fn propose(
         &self,
-        request: Option<RequestId>,
         actor: Option<Actor>,
-        command: Command,
-    ) -> Result<Proposal, DriverStopped> {
-        let (responder, result) = oneshot::channel();
-        let call = Call::Request {
-            request,
-            actor,
-            command,
-            responder,
+        commands: Vec<(Option<RequestId>, Command)>,
+    ) -> Result<Vec<Proposal>, DriverStopped> {
+        let to_request = |(id, command)| {
+            let (responder, result) = oneshot::channel();
+            (
+                CommandRequest {
+                    id,
+                    command,
+                    responder,
+                },
+                Proposal(result),
+            )
         };
-        self.call(call).await?;
-        Ok(Proposal(result))
+        let (requests, proposals) = commands.into_iter().map(to_request).unzip();
+        self.call(Call::Requests { actor, requests }).await?;
+        Ok(proposals)
     }
 
     /// Returns the tokens, credentials and members that this coordinator has applied.

@@ -3,12 +3,14 @@
 //!
 //! The leader numbers the lines, and a file has them in ascending order. The files are never synced,
 //! so lines can be lost: `replication` fetches them from the other members, and `gaps` reports those
-//! that no member has. `open_logs` knows whether more lines are still to come.
+//! that no member has. `worker_stream` acknowledges a worker's lines, and `open_logs` knows whether
+//! more are still to come.
 
 mod gaps;
 mod open_logs;
 mod replication;
 mod stored;
+mod worker_stream;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -22,11 +24,12 @@ use tokio::io::{AsyncWriteExt as _, BufWriter};
 use tokio::sync::{Mutex, broadcast};
 
 use self::open_logs::{LogId, OpenLogs};
-use self::replication::Replication;
 pub(crate) use self::replication::member_request_key;
+use self::replication::{LineNumbers, Replication};
 use self::stored::ROTATED_SUFFIX;
 pub use self::stored::read_stored_output;
 pub(crate) use self::stored::rename_rotated_files;
+pub(crate) use self::worker_stream::WorkerOutput;
 use crate::event_files::{delete_jsonl, list_jsonl};
 use crate::task;
 
@@ -128,7 +131,13 @@ impl Logs {
 
     /// Assigns sequence numbers to lines that ranks printed, and stores them.
     pub(crate) async fn append(&self, lines: &[v1::LogLine]) {
-        let mut records: Vec<_> = lines.iter().filter_map(|it| self.to_record(it)).collect();
+        let records = lines.iter().filter_map(|it| self.to_record(it)).collect();
+        self.append_records(records).await;
+    }
+
+    /// Like [`Self::append`]. Returns the number of the last new line of each job.
+    async fn append_records(&self, mut records: Vec<(String, v1::LogRecord)>) -> LineNumbers {
+        let mut last_lines = LineNumbers::new();
         for (job, record) in &mut records {
             record.seq = self.first_free_seq(job).await;
         }
@@ -137,10 +146,12 @@ impl Logs {
         for (job, mut record) in records {
             self.store(&mut files, &job, &mut record).await;
             self.0.replication.count(&job, record.seq);
+            last_lines.insert(job.clone(), record.seq);
             // There may be no subscribers.
             let _ = self.0.from_workers.send((job, record));
         }
         flush(&mut files).await;
+        last_lines
     }
 
     /// Returns the key of a line's job, and the line without a sequence number.
@@ -154,6 +165,7 @@ impl Logs {
             time: line.time,
             text: line.text[..line.text.floor_char_boundary(MAX_LINE_BYTES)].to_owned(),
             generation: key.generation,
+            worker_line: line.number,
             ..v1::LogRecord::default()
         };
         Some((job, record))
@@ -282,6 +294,11 @@ impl Logs {
         self.0.folder.join(format!("{job}{suffix}.jsonl"))
     }
 
+    /// Returns the paths of a job's files, the newest first.
+    fn paths(&self, job: &str) -> [PathBuf; 2] {
+        ["", ROTATED_SUFFIX].map(|suffix| self.path(job, suffix))
+    }
+
     /// Returns this member's lines of a job from number `from`, oldest first, and a subscription to
     /// the new lines of all jobs.
     pub(crate) async fn read_local(&self, job: &str, from: u64) -> io::Result<Lines> {
@@ -300,7 +317,7 @@ impl Logs {
     }
 
     async fn read_tail(&self, job: &str, from: u64) -> io::Result<Vec<v1::LogRecord>> {
-        let paths = ["", ROTATED_SUFFIX].map(|suffix| self.path(job, suffix));
+        let paths = self.paths(job);
         task::spawn_blocking(move || stored::read_tail(&paths, from)).await?
     }
 }

@@ -12,12 +12,14 @@ use std::sync::{Mutex, PoisonError};
 
 use muster_cluster::ids::WorkerName;
 use muster_coordinator_core::{Input, Session};
-use muster_proto::v1;
 use muster_proto::v1::workers_server::Workers;
+use muster_proto::{leader, v1};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt as _};
+use tokio_util::task::AbortOnDropHandle;
+use tonic::metadata::MetadataValue;
 use tonic::transport::server::TcpConnectInfo;
 use tonic::{Request, Response, Status, Streaming};
 use v1::from_worker::Message as FromWorker;
@@ -27,7 +29,7 @@ use self::allowed_jobs::AllowedJobs;
 use crate::access::{Gate, Principal, secrets};
 use crate::driver_handle::{Call, DirectiveSender, Handle, directive_queue};
 use crate::http2_guard::RefusalCounter;
-use crate::logs::Logs;
+use crate::logs::{Logs, WorkerOutput};
 use crate::task;
 
 /// Maximum number of acknowledgements queued for one stream.
@@ -248,7 +250,16 @@ impl Workers for WorkersService {
         let (sender, receiver) = mpsc::channel(MAX_QUEUED_ACKS);
         // The end of the reply stream tells a worker that is exiting that all its output is stored.
         let (reader_guard, mut reader_done) = oneshot::channel::<()>();
+        let (output, mut output_acks) = WorkerOutput::new(&logs);
+        let output_sender = sender.clone();
+        let acknowledge_output = task::spawn(async move {
+            while let Some(ack) = output_acks.next().await {
+                // The task below notices a closed stream.
+                let _ = output_sender.send(Ok(ack)).await;
+            }
+        });
         task::spawn(async move {
+            let _acknowledge_output = AbortOnDropHandle::new(acknowledge_output);
             let leadership_lost = handle.leadership_lost(epoch);
             tokio::pin!(leadership_lost);
             loop {
@@ -278,10 +289,14 @@ impl Workers for WorkersService {
             }
         });
         task::spawn(async move {
-            read_bulk(items, jobs, &driver, &logs, epoch).await;
+            read_bulk(items, jobs, output, &driver, &logs, epoch).await;
             drop(reader_guard);
         });
-        Ok(Response::new(Box::pin(ReceiverStream::new(receiver))))
+        let mut response: Response<Self::BulkStream> =
+            Response::new(Box::pin(ReceiverStream::new(receiver)));
+        let metadata = response.metadata_mut();
+        metadata.insert(leader::ACKNOWLEDGES_OUTPUT_KEY, MetadataValue::from(1));
+        Ok(response)
     }
 }
 
@@ -289,6 +304,7 @@ impl Workers for WorkersService {
 async fn read_bulk(
     mut items: Streaming<v1::BulkItem>,
     mut jobs: AllowedJobs,
+    mut output: WorkerOutput,
     driver: &Handle,
     logs: &Logs,
     epoch: u64,
@@ -300,12 +316,16 @@ async fn read_bulk(
             biased;
             item = items.message(), if lines.len() < MAX_BATCH_LINES => item,
             () = std::future::ready(()), if !lines.is_empty() => {
-                logs.append(&std::mem::take(&mut lines)).await;
+                output.append(&std::mem::take(&mut lines)).await;
                 continue;
             }
         };
         let Ok(Some(item)) = item else { break };
         if !jobs.allow(driver, &item).await {
+            // The job may have been removed. Its worker still waits for the acknowledgement.
+            if let Some(v1::bulk_item::Item::Log(line)) = item.item {
+                lines.push(v1::LogLine { key: None, ..line });
+            }
             continue;
         }
         match item.item {
@@ -317,11 +337,11 @@ async fn read_bulk(
             }
             Some(v1::bulk_item::Item::Log(line)) => lines.push(line),
             Some(v1::bulk_item::Item::LogClosed(process)) => {
-                logs.append(&std::mem::take(&mut lines)).await;
+                output.append(&std::mem::take(&mut lines)).await;
                 logs.on_log_closed(&process);
             }
             None => {}
         }
     }
-    logs.append(&lines).await;
+    output.append(&lines).await;
 }

@@ -10,6 +10,7 @@ mod error;
 mod exec;
 mod layout;
 mod legacy;
+mod log_entry;
 mod outputs;
 mod peers;
 mod program;
@@ -31,7 +32,6 @@ use muster_cluster::access::JobSecrets;
 use muster_cluster::command::{Command, StampedCommand, Submission};
 use muster_cluster::ids::{Generation, History, Incarnation, ProcessId, Step};
 use muster_cluster::state::{DeviceLocation, FileRef, FoundCheckpoints, Manifest, Provenance};
-use prost::Message;
 
 use crate::v1;
 
@@ -40,6 +40,7 @@ pub use branch::branch_of;
 pub use clock::{clock_steps_from_proto, clock_steps_to_proto};
 pub use error::BadMessage;
 pub use layout::{decode_layout, encode_layout};
+pub use log_entry::LogEntry;
 pub use peers::{addresses, peers};
 pub use queue::{job_update, usage_from_proto, usage_to_proto};
 pub use recovery::{commits, job_id};
@@ -52,50 +53,6 @@ pub use state::{
 pub use values::{finish, job_name, outcome, request_id, stop_reason, worker_name};
 pub use worker::{node, register};
 pub use world::{placements, ranges_from_proto, ranges_to_proto};
-
-/// An entry of the replicated log.
-#[derive(Clone, Debug, PartialEq)]
-pub enum LogEntry {
-    /// A change to the replicated state.
-    Command(StampedCommand),
-    /// The leader's observations of jobs, which become job events.
-    Records(v1::Records),
-    /// A member of the coordinators' Raft group that identified itself to the leader.
-    MemberAnnounced(v1::Member),
-}
-
-impl LogEntry {
-    /// Encodes the entry.
-    #[must_use]
-    pub fn encode(self) -> Vec<u8> {
-        use v1::log_entry::Entry as Wire;
-        let entry = match self {
-            LogEntry::Command(stamped) => Wire::Command(command_to_proto(&stamped)),
-            LogEntry::Records(records) => Wire::Records(records),
-            LogEntry::MemberAnnounced(member) => Wire::MemberAnnounced(v1::MemberAnnounced {
-                member: Some(member),
-            }),
-        };
-        v1::LogEntry { entry: Some(entry) }.encode_to_vec()
-    }
-
-    /// Decodes an entry.
-    ///
-    /// # Errors
-    /// Returns an error if the bytes cannot be decoded, or a field is missing or invalid.
-    pub fn decode(bytes: &[u8]) -> Result<Self, BadMessage> {
-        use v1::log_entry::Entry as Wire;
-        let message = v1::LogEntry::decode(bytes)
-            .map_err(|error| BadMessage::Undecodable(error.to_string()))?;
-        Ok(match message.entry.ok_or(BadMessage::Missing("entry"))? {
-            Wire::Command(command) => LogEntry::Command(command_from_proto(command)?),
-            Wire::Records(records) => LogEntry::Records(records),
-            Wire::MemberAnnounced(announced) => {
-                LogEntry::MemberAnnounced(announced.member.ok_or(BadMessage::Missing("member"))?)
-            }
-        })
-    }
-}
 
 fn command_to_proto(stamped: &StampedCommand) -> v1::StampedCommand {
     use v1::stamped_command::Command as Wire;

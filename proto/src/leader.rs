@@ -16,6 +16,10 @@ const LEADER_KEY: &str = "muster-leader";
 /// The request metadata key that allows a stale read.
 pub const ALLOW_STALE_KEY: &str = "muster-stale";
 
+/// The metadata key with which a coordinator that accepts a worker's bulk stream promises to
+/// acknowledge its output. Those of 0.4.0 and earlier do not.
+pub const ACKNOWLEDGES_OUTPUT_KEY: &str = "muster-acknowledges-output";
+
 /// Returns the status with which a follower rejects a call, including the leader's address if
 /// known.
 #[must_use]

@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod downloads;
+mod full_disk;
 mod power_loss;
 mod shared;
 

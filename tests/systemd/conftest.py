@@ -23,6 +23,8 @@ def documented_unit(daemon):
     guide = (REPOSITORY / "docs/guides/systemd.md").read_text()
     match = re.search(rf"`/etc/systemd/system/muster-{daemon}\.service`.*?```ini\n(.*?)```", guide, re.DOTALL)
     assert match, f"the guide has no muster-{daemon}.service"
+    if daemon not in EXTRA_OPTIONS:
+        return match[1]
     unit, count = re.subn(r"[\d.]+:4600", f"{ADDRESS} {EXTRA_OPTIONS[daemon]}", match[1])
     assert count == 1, f"expected one coordinator address in:\n{unit}"
     return unit
@@ -47,7 +49,7 @@ def guest(tmp_path_factory):
     if not packages.exists():
         unpack_packages(packages)
     guest = Guest(tmp_path_factory.mktemp("guest"), packages, binary)
-    for daemon in EXTRA_OPTIONS:
+    for daemon in ("coordinator", "worker", "jobs"):
         (guest.root / f"etc/systemd/system/muster-{daemon}.service").write_text(documented_unit(daemon))
     with guest.boot():
         assert guest.run("stat -f -c %T /sys/fs/cgroup") == "cgroup2fs"

@@ -1,9 +1,11 @@
 """CPU and memory limits of jobs, with the worker as a systemd service."""
 
+import json
+
 import pytest
 from uml import wait_for
 
-SERVICE_GROUP = "/sys/fs/cgroup/system.slice/muster-worker.service"
+SERVICE_GROUP = "/sys/fs/cgroup/system.slice/muster-jobs.service"
 LIMITS = "--cpus 0.5 --memory 128MiB"
 # The buffer fits in the guest, so only the job's limit can cause a kill.
 ALLOCATE = "dd if=/dev/zero of=/dev/null bs=256M count=1"
@@ -76,3 +78,33 @@ def test_finished_job_leaves_no_group_and_no_daemon(guest, submit, name):
     assert "completed" in job.wait()
     wait_until_groups_are_removed(guest)
     guest.wait_until(f"test ! -e /proc/{daemon}")
+
+
+def test_crashed_worker_adopts_ranks_with_their_limits(guest, submit):
+    survivor = submit("survivor", LIMITS)
+    greedy = submit("greedy-later", LIMITS, f"read line <gate; exec {ALLOCATE}")
+    worker = worker_state(guest)
+    guest.run("systemctl kill --kill-who=main --signal=KILL muster-worker")
+    enter = "muster exec survivor -- cat /proc/self/cgroup || true"
+    group = wait_for(lambda: guest.run(enter, user="ada"), "a command in the adopted rank")
+    assert worker_state(guest) != worker
+    assert group.endswith(f"{survivor.group.name}/exec")
+
+    greedy.release()
+    assert CAUSE in greedy.wait(exit_code=1)
+    survivor.release()
+    assert "completed" in survivor.wait()
+    assert [survivor.num_generations(), greedy.num_generations()] == [1, 1]
+    wait_until_groups_are_removed(guest)
+
+
+def test_limit_of_all_jobs_is_named_when_it_kills_a_rank(guest, submit):
+    guest.run("systemctl set-property --runtime muster-jobs MemoryMax=128M")
+    job = submit("unlimited", "--max-restarts 0", f"read line <gate; exec {ALLOCATE}")
+    # The kernel then kills the rank instead of its program.
+    guest.run(f"echo -900 >/proc/{job.pid}/oom_score_adj")
+    rank = json.loads(guest.run("muster show unlimited --json", user="ada"))["ranks"][0]["pid"]
+    guest.run(f"echo 1000 >/proc/{rank}/oom_score_adj")
+    job.release()
+    assert f"limited to 128 MiB in total ({SERVICE_GROUP})" in job.wait(exit_code=1)
+    guest.run("systemctl set-property --runtime muster-jobs MemoryMax=infinity")

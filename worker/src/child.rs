@@ -157,6 +157,11 @@ pub(crate) async fn run(
             reason: format!("failed to start: {reason}"),
             ..Exit::default()
         },
+        Err(Refusal::DiskFull(reason)) => Exit {
+            reason: format!("failed to start: {reason}"),
+            is_disk_full: launch.waits_for_disk_space(),
+            ..Exit::default()
+        },
         Err(Refusal::Permanent(reason)) => Exit {
             reason: format!("failed to start: {reason}"),
             permanent_failure_reason: reason,
@@ -255,8 +260,8 @@ impl Supervisor {
             .heartbeat_interval
             .clamp(MAX_POLL_INTERVAL, MAX_RELAXED_POLL_INTERVAL);
         let group = launch.registry.group(&process_key(&self.key.borrow()));
-        let mut detector =
-            OomDetector::new(group.and_then(|group| group.oom_kill_file(Subgroup::Job)));
+        let kill_file = group.and_then(|group| group.oom_kill_file(Subgroup::Job));
+        let mut detector = OomDetector::new(kill_file, launch.limiter.separate_base());
         let mut is_kill_sent = false;
         let mut is_leaving = false;
         let wait_result = loop {
@@ -322,6 +327,7 @@ impl Supervisor {
                 .map(i32::unsigned_abs),
             log_tail,
             permanent_failure_reason,
+            is_disk_full: false,
         }
     }
 
@@ -357,6 +363,7 @@ impl Supervisor {
             permanent_failure_reason: exit.permanent_failure_reason,
             signal: exit.signal.unwrap_or(0),
             exit_code: exit.exit_code.unwrap_or(0),
+            is_disk_full: exit.is_disk_full,
         }));
     }
 }

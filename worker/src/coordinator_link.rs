@@ -3,6 +3,8 @@
 //! directives. If either connection closes, both are reopened. [`LeaderResolver`] tracks which
 //! coordinator is the leader.
 
+mod output;
+
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -12,12 +14,13 @@ use muster_proto::leader::{self, LeaderResolver, Retry};
 use muster_proto::v1;
 use muster_proto::v1::workers_client::WorkersClient;
 use muster_security::{Channel, Connector, Mismatch, status};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::{ReceiverStream, UnboundedReceiverStream};
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Response, Status, Streaming};
 
+use self::output::{OutputStream, UnackedOutput};
 use crate::host::{self, HostOptions};
 use crate::members::Members;
 use crate::task_event::{EventSender, LogSender, TaskEvent};
@@ -56,6 +59,7 @@ pub(crate) async fn maintain_connection(
     let mut disconnected_since = Instant::now();
     let mut last_warning = None::<Instant>;
     let mut has_renewed = false;
+    let mut output = UnackedOutput::default();
     resolver.set_addresses(members.candidates());
     // The address whose redirects have led to the current one.
     let mut origin = resolver.current().to_owned();
@@ -65,7 +69,7 @@ pub(crate) async fn maintain_connection(
         let on_welcome = |welcome: &v1::Welcome| members.learn(welcome, &origin, &address);
         let outcome = tokio::select! {
             () = cancel.cancelled() => return,
-            outcome = connect(&resolver, &connector, &host, &events, &on_welcome) => outcome,
+            outcome = connect(&resolver, &connector, &host, &events, &on_welcome, &mut output) => outcome,
         };
         resolver.set_addresses(members.candidates());
         let status = match outcome {
@@ -143,6 +147,7 @@ async fn connect(
     host: &HostOptions,
     events: &EventSender,
     on_welcome: &OnWelcome<'_>,
+    output: &mut UnackedOutput,
 ) -> Result<Closed, Status> {
     let clients = Clients {
         control: client(resolver, connector).await?,
@@ -173,6 +178,7 @@ async fn connect(
         on_welcome,
         control_receiver,
         records_receiver,
+        output,
         is_closed_by_worker,
     )
     .await;
@@ -229,27 +235,49 @@ async fn run_streams(
     on_welcome: &OnWelcome<'_>,
     control: mpsc::UnboundedReceiver<v1::from_worker::Message>,
     records: mpsc::UnboundedReceiver<v1::StepRecord>,
+    output: &mut UnackedOutput,
     is_closed_by_worker: impl Fn() -> bool,
 ) -> Result<Closed, Status> {
     let timeout = clients.accept_timeout;
-    let messages = UnboundedReceiverStream::new(control).map(|message| v1::FromWorker {
-        message: Some(message),
+    let mut ended_logs = output.ended_logs();
+    let messages = UnboundedReceiverStream::new(control).map(move |mut message| {
+        if let v1::from_worker::Message::Hello(hello) = &mut message {
+            hello.open_logs.append(&mut ended_logs);
+        }
+        v1::FromWorker {
+            message: Some(message),
+        }
     });
     let directives = wait_for_accept(clients.control.control(messages), timeout).await?;
     let records = UnboundedReceiverStream::new(records).map(|record| v1::BulkItem {
         item: Some(v1::bulk_item::Item::Record(record)),
     });
-    let (lines, lines_from_ranks) = mpsc::channel(MAX_QUEUED_LINES);
-    let lines_from_ranks =
-        ReceiverStream::new(lines_from_ranks).map(|item| v1::BulkItem { item: Some(item) });
-    let items = records.merge(lines_from_ranks);
-    let acks = wait_for_accept(clients.bulk.bulk(items), timeout).await?;
-    // Wait until the stream is accepted: lines sent to a coordinator that rejects it would be lost.
-    let accepts_logs = TaskEvent::AcceptsLogs(LogSender(lines));
+    let (items, lines) = mpsc::channel(MAX_QUEUED_LINES);
+    let lines = ReceiverStream::new(lines).map(|item| v1::BulkItem { item: Some(item) });
+    let acks = wait_for_accept(clients.bulk.bulk(records.merge(lines)), timeout).await?;
+    // With a coordinator of an earlier release, a line counts as acknowledged once it is sent.
+    let has_acks = acks
+        .metadata()
+        .contains_key(leader::ACKNOWLEDGES_OUTPUT_KEY);
+    let (last_acked, acked) = watch::channel(if has_acks { 0 } else { u64::MAX });
+    // Until a stream is accepted, the lines wait in their files.
+    let (sender, mut queue) = mpsc::channel(MAX_QUEUED_LINES);
+    let accepts_logs = TaskEvent::AcceptsLogs(LogSender(sender));
     events.send(accepts_logs).map_err(|_| shutting_down())?;
-    let control = read_directives(directives, events, on_welcome);
-    let bulk = read_acks(acks, events);
-    let status = wait_for_close(control, bulk, is_closed_by_worker).await;
+    let control = read_directives(directives.into_inner(), events, on_welcome);
+    let bulk = read_acks(acks.into_inner(), events, &last_acked);
+    let forward = async {
+        output
+            .forward(&mut queue, OutputStream { items, acked })
+            .await;
+        std::future::pending().await
+    };
+    let status = tokio::select! {
+        status = wait_for_close(control, bulk, is_closed_by_worker) => status,
+        never = forward => never,
+    };
+    output.acknowledge(*last_acked.borrow());
+    output.keep_queued(queue).await;
     Ok(Closed(status))
 }
 
@@ -286,9 +314,9 @@ async fn wait_for_close(
 async fn wait_for_accept<T>(
     response: impl Future<Output = Result<Response<T>, Status>>,
     timeout: Duration,
-) -> Result<T, Status> {
+) -> Result<Response<T>, Status> {
     match tokio::time::timeout(timeout, response).await {
-        Ok(response) => response.map(Response::into_inner),
+        Ok(response) => response,
         Err(_) => Err(Status::unavailable(format!(
             "it accepted the connection but did not respond for {} s",
             timeout.as_secs()
@@ -321,9 +349,16 @@ async fn read_directives(
     }
 }
 
-async fn read_acks(mut acks: Streaming<v1::RecordAck>, events: &EventSender) -> Status {
+async fn read_acks(
+    mut acks: Streaming<v1::RecordAck>,
+    events: &EventSender,
+    last_line: &watch::Sender<u64>,
+) -> Status {
     loop {
         match acks.message().await {
+            Ok(Some(ack)) if ack.output_line > 0 => {
+                last_line.send_replace(ack.output_line);
+            }
             Ok(Some(ack)) => {
                 if events.send(TaskEvent::Ack(ack)).is_err() {
                     return shutting_down();

@@ -32,6 +32,9 @@ pub enum Error {
     /// Jobs cannot run under the requested account.
     #[error("--run-as: {0}")]
     RunAs(String),
+    /// The control group for jobs does not exist.
+    #[error("--cgroup: {0}")]
+    Cgroup(String),
     /// Another daemon holds the lock on the state directory.
     #[error(
         "{}: {reason}; give this worker a different name with --name, and a different \

@@ -182,7 +182,8 @@ impl EventLoop {
     pub(crate) fn adopt(&mut self, entry: Entry, handle: Option<ProcessHandle>) {
         let Entry { key, token, .. } = entry;
         let pid = handle.as_ref().map(ProcessHandle::pid);
-        self.handle_input(Input::Adopted {
+        // The registry must keep the processes that are adopted after this one.
+        self.run_agent(Input::Adopted {
             key: key.clone(),
             pid: pid.unwrap_or_default(),
         });
@@ -402,7 +403,15 @@ impl EventLoop {
         }
     }
 
-    fn handle_input(&mut self, mut input: Input) {
+    /// Passes an input to the agent, and forgets the processes that the agent does not track.
+    fn handle_input(&mut self, input: Input) {
+        self.run_agent(input);
+        self.launch
+            .registry
+            .retain(|key| self.agent.is_tracking(key));
+    }
+
+    fn run_agent(&mut self, mut input: Input) {
         // The agent stores and forwards assignments, so it must never see a secret.
         let job = match &mut input {
             Input::FromCoordinator(FromCoordinator::Assignment(assignment)) => {
@@ -423,9 +432,6 @@ impl EventLoop {
         for output in outputs {
             self.execute(output, &job);
         }
-        self.launch
-            .registry
-            .retain(|key| self.agent.is_tracking(key));
     }
 
     /// Carries out an output. `job` comes from the assignment that caused it, if any.

@@ -27,7 +27,6 @@ use v1::exec_output::Output;
 use self::session::{Session, Sessions};
 use crate::account::Account;
 use crate::child::LaunchOptions;
-use crate::isolation::Refusal;
 use crate::limits::{RankGroup, Subgroup};
 use crate::probe::invoked_name;
 
@@ -174,12 +173,9 @@ impl ExecServer {
                  cluster use them",
             ));
         }
-        let account = match launch.isolation.account_for(&order.owner).await {
-            Ok(account) => account,
-            Err(Refusal::Temporary(reason) | Refusal::Permanent(reason)) => {
-                return Err(Status::failed_precondition(reason));
-            }
-        };
+        let account = launch.isolation.account_for(&order.owner).await;
+        let account =
+            account.map_err(|refusal| Status::failed_precondition(refusal.into_reason()))?;
         let pid = target.pid.ok_or_else(rank_ended)?;
         let actual = Account::of_process(pid).ok_or_else(rank_ended)?;
         if !account

@@ -36,11 +36,23 @@ pub(crate) enum Refusal {
     Temporary(String),
     /// The job cannot run on this machine until someone follows the advice in the text.
     Permanent(String),
+    /// Another attempt may succeed once files have been deleted.
+    DiskFull(String),
+}
+
+impl Refusal {
+    pub(crate) fn into_reason(self) -> String {
+        let (Self::Temporary(reason) | Self::Permanent(reason) | Self::DiskFull(reason)) = self;
+        reason
+    }
 }
 
 impl From<std::io::Error> for Refusal {
     fn from(error: std::io::Error) -> Self {
-        Self::Temporary(error.to_string())
+        match error.kind() {
+            std::io::ErrorKind::StorageFull => Self::DiskFull(error.to_string()),
+            _ => Self::Temporary(error.to_string()),
+        }
     }
 }
 

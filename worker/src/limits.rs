@@ -22,7 +22,7 @@ use group::MemoryLimit;
 use hierarchy::{Controller, SUBTREE_FILE, write};
 
 pub(crate) use group::RankGroup;
-pub(crate) use hierarchy::{Subgroup, remove_abandoned};
+pub(crate) use hierarchy::{BaseGroup, Subgroup};
 
 /// The period over which the kernel measures a group's CPU time, and the least quota that it accepts.
 const CPU_PERIOD_US: u64 = 100_000;
@@ -46,6 +46,7 @@ impl Limits {
 /// Creates and removes the groups of a worker's ranks.
 #[derive(Clone, Debug)]
 pub(crate) struct Limiter {
+    base: BaseGroup,
     /// Completes when the worker has warned that it cannot enforce a limit.
     warning: Arc<Once>,
     removals: TaskTracker,
@@ -55,11 +56,20 @@ pub(crate) struct Limiter {
 }
 
 impl Limiter {
-    pub(crate) fn new(is_local_run: bool) -> Self {
+    pub(crate) fn new(base: BaseGroup, is_local_run: bool) -> Self {
         Self {
+            base,
             warning: Arc::new(Once::new()),
             removals: TaskTracker::new(),
             is_local_run,
+        }
+    }
+
+    /// Returns the path of the group for jobs, unless that is the worker's own.
+    pub(crate) fn separate_base(&self) -> Option<&Path> {
+        match &self.base {
+            BaseGroup::Own => None,
+            BaseGroup::Separate(path) => Some(path),
         }
     }
 
@@ -74,26 +84,31 @@ impl Limiter {
         let name = hierarchy::unique_name(key);
         let mut failures = Vec::new();
         let memory = limits.memory_bytes.and_then(|bytes| {
-            let created = hierarchy::create(Controller::Memory, &name, |version, folder| {
-                limit_memory(version, folder, bytes)
-            });
-            let created = created.map_err(|error| failures.push(("memory", error)));
+            let created =
+                hierarchy::create(&self.base, Controller::Memory, &name, |version, folder| {
+                    limit_memory(version, folder, bytes)
+                });
+            let created = created.map_err(|error| failures.push(error));
             created.ok().map(|folder| MemoryLimit { folder, bytes })
         });
         let cpu = limits.millicpus.and_then(|millicpus| {
-            let created = hierarchy::create(Controller::Cpu, &name, |version, folder| {
-                limit_cpu(version, folder, millicpus)
-            });
-            created.map_err(|error| failures.push(("CPU", error))).ok()
+            let created =
+                hierarchy::create(&self.base, Controller::Cpu, &name, |version, folder| {
+                    limit_cpu(version, folder, millicpus)
+                });
+            created.map_err(|error| failures.push(error)).ok()
         });
         // A job that exhausts the memory of a pod would take the worker and all other jobs with it.
         let is_polled = memory.is_none() && !self.is_local_run;
         let polled_memory_bytes = limits.memory_bytes.filter(|_| is_polled);
-        if let Some((_, error)) = failures.first() {
-            let names = failures.iter().map(|(name, _)| *name);
-            let names: Vec<&str> = names
-                .filter(|name| *name != "memory" || !is_polled)
-                .collect();
+        if let Some(error) = failures.first() {
+            let mut names = Vec::new();
+            if limits.memory_bytes.is_some() && memory.is_none() && !is_polled {
+                names.push("memory");
+            }
+            if limits.millicpus.is_some() && cpu.is_none() {
+                names.push("CPU");
+            }
             let mut problems = Vec::new();
             if !names.is_empty() {
                 let names = names.join(" and ");
@@ -114,7 +129,7 @@ impl Limiter {
         let unlimited = if has_limits || self.is_local_run {
             None
         } else {
-            hierarchy::create(Controller::None, &name, |_, _| Ok(())).ok()
+            hierarchy::create(&self.base, Controller::None, &name, |_, _| Ok(())).ok()
         };
         let is_needed = has_limits || unlimited.is_some() || polled_memory_bytes.is_some();
         is_needed.then_some(RankGroup {
@@ -133,6 +148,11 @@ impl Limiter {
             group.kill_and_remove();
             drop(removal);
         });
+    }
+
+    /// Removes the empty groups of daemons that were killed, unless `is_adopted` holds for them.
+    pub(crate) fn remove_abandoned(&self, is_adopted: impl Fn(&Path) -> bool) {
+        hierarchy::remove_abandoned(&self.base, is_adopted);
     }
 
     /// Waits for the removals that have begun.

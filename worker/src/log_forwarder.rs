@@ -164,7 +164,7 @@ fn empty_line(key: &v1::RankKey) -> v1::LogLine {
     v1::LogLine {
         key: Some(key.clone()),
         time: since_epoch.as_secs_f64(),
-        text: String::new(),
+        ..v1::LogLine::default()
     }
 }
 

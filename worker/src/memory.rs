@@ -53,8 +53,14 @@ impl Memory {
     }
 
     fn from_proc(proc: &Path) -> Self {
+        let groups = Cgroup::current(proc).map(|group| group.with_parents());
+        Self::in_groups(proc, &groups.unwrap_or_default())
+    }
+
+    /// Returns the memory that is available within all of these control groups.
+    fn in_groups(proc: &Path, groups: &[Cgroup]) -> Self {
         let mut memory = Self::without_limits(proc);
-        for group in Cgroup::current(proc).iter().flat_map(Cgroup::with_parents) {
+        for group in groups {
             let Some(bytes) = group.limit_bytes() else {
                 continue;
             };

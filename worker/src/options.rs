@@ -31,6 +31,8 @@ pub struct Options {
     pub millicpus: Option<u64>,
     /// The memory that jobs can request in total. `None` selects all usable memory.
     pub memory_bytes: Option<u64>,
+    /// The control group beneath which ranks get theirs. `None` selects the worker's own.
+    pub cgroup: Option<PathBuf>,
     /// The GPUs that the worker offers in addition to its CPUs.
     pub gpus: devices::GpuChoice,
     /// Whether other workers on this machine offer the same GPUs.

@@ -54,6 +54,8 @@ pub(crate) struct Exit {
     /// An explanation of why a replacement process would fail in the same way, with a suggested
     /// fix; empty if a replacement might succeed.
     pub(crate) permanent_failure_reason: String,
+    /// Whether a full disk kept the process from starting. This is not stored.
+    pub(crate) is_disk_full: bool,
 }
 
 /// An [`Entry`] as it is stored. The field names are the keys of the file, which daemons of other
@@ -133,6 +135,7 @@ impl Entry {
         let record: Record = serde_json::from_slice(bytes).ok()?;
         let process = record.pid.zip(record.started);
         let exit = record.exited.map(|reason| Exit {
+            is_disk_full: false,
             reason,
             signal: record.signal,
             exit_code: record.exit_code,
@@ -344,6 +347,7 @@ mod tests {
             reason: "signal 9".to_owned(),
             log_tail: "a\nb".to_owned(),
             permanent_failure_reason: "raise the limit".to_owned(),
+            is_disk_full: false,
         };
         registry.record_exit(&process_key(&key("job", 8)), exit.clone());
         let file = folder.join("job-p7.json");

@@ -17,7 +17,7 @@ use crate::host::{self, HostOptions};
 use crate::identity::IdentitySource;
 use crate::isolation::Isolation;
 use crate::leftovers::Leftovers;
-use crate::limits::{self, Limiter};
+use crate::limits::{BaseGroup, Limiter};
 use crate::members::Members;
 use crate::memory::Memory;
 use crate::options::Options;
@@ -66,7 +66,8 @@ pub(crate) async fn prepare(
     let listening = listen_for_ranks().await;
     let (listener, listener_address) = listening.map_err(Error::io("cannot listen for ranks"))?;
     let state_error = || Error::state_folder(&options.state);
-    let limiter = Limiter::new(options.exits_on_stdin_close);
+    let base_group = BaseGroup::new(options.cgroup.as_deref()).map_err(Error::Cgroup)?;
+    let limiter = Limiter::new(base_group, options.exits_on_stdin_close);
     let inherited = take_over(&folder, &class, &limiter)
         .await
         .map_err(state_error())?;
@@ -264,7 +265,7 @@ async fn take_over(
         Ok((entry, handle))
     });
     let adopted: Vec<(Entry, Option<ProcessHandle>)> = entries.collect::<io::Result<_>>()?;
-    limits::remove_abandoned(|folder| {
+    limiter.remove_abandoned(|folder| {
         let mut groups = adopted.iter().filter_map(|(entry, _)| entry.group.as_ref());
         groups.any(|group| group.folders().contains(folder))
     });

@@ -4,7 +4,7 @@
 use muster_cluster::policy::DEFAULT_TEAM;
 use muster_cluster::quantity::format_duration_ms;
 use muster_cluster::text::format_count;
-use muster_proto::JobState;
+use muster_proto::{JobState, v1};
 use serde_json::Value;
 
 /// A column of the job list.
@@ -17,16 +17,38 @@ pub(crate) struct Column {
 
 /// Returns a key that sorts running jobs first, then queued jobs by their position, then finished
 /// jobs, newest first. Queued jobs without a position follow the others, oldest first.
-pub(crate) fn sort_key(job: &Value) -> (u8, u64, u64, String) {
+pub(crate) fn sort_key(job: &Value) -> SortKey {
+    let text = |key: &str| job[key].as_str().unwrap_or_default();
     let submitted_ms = job["submitted_ms"].as_u64().unwrap_or_default();
-    let (group, age) = match job["state"].as_str().and_then(JobState::parse) {
+    sort_key_from(
+        text("job"),
+        text("state"),
+        submitted_ms,
+        job["position"].as_u64(),
+    )
+}
+
+/// Like [`sort_key`], without converting the job to JSON.
+pub(crate) fn sort_key_of_view(job: &v1::JobView) -> SortKey {
+    let position = job.queue.as_ref().and_then(|queue| queue.position);
+    sort_key_from(
+        &job.job,
+        &job.state,
+        job.submitted_ms,
+        position.map(u64::from),
+    )
+}
+
+/// A job's group, position in the queue, age and name.
+type SortKey = (u8, u64, u64, String);
+
+fn sort_key_from(name: &str, state: &str, submitted_ms: u64, position: Option<u64>) -> SortKey {
+    let (group, age) = match JobState::parse(state) {
         Some(JobState::Running | JobState::Stopping) => (0, submitted_ms),
         Some(JobState::Queued) => (1, submitted_ms),
         _ => (2, u64::MAX - submitted_ms),
     };
-    let position = job["position"].as_u64().unwrap_or(u64::MAX);
-    let name = job["job"].as_str().unwrap_or_default();
-    (group, position, age, name.to_owned())
+    (group, position.unwrap_or(u64::MAX), age, name.to_owned())
 }
 
 /// Returns the columns in which at least one job differs from the default, so that unused features

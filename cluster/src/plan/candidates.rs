@@ -1,6 +1,6 @@
 //! Sorts the free devices that a job can use into the sets from which one world can be formed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::devices::{Devices, Kind};
 use super::footprint::{Footprint, machine_for};
@@ -67,14 +67,22 @@ impl Candidate<'_> {
 
 /// Returns one candidate for each pool that has free devices, or for each machine in such a
 /// pool if the job must stay on one.
-pub(super) fn candidates<'a>(free: &Devices<'a>, job: &Job, kind: Kind<'_>) -> Vec<Candidate<'a>> {
+pub(super) fn candidates<'a>(
+    free: &Devices<'a>,
+    job: &Job,
+    kind: Kind<'_>,
+    excluded: &BTreeSet<&WorkerName>,
+) -> Vec<Candidate<'a>> {
     type Key<'k> = (Pool<'k>, Option<&'k str>);
     let mut by_pool: BTreeMap<Key<'a>, Vec<FreeWorker<'a>>> = BTreeMap::new();
     for worker in free.workers.all() {
         let resources = free.workers.resources_of(worker);
         let is_free = |resource: &&Resource<'_>| free.count(resource) > 0 && kind.allows(resource);
         let mut usable = resources.iter().filter(is_free).peekable();
-        if usable.peek().is_none() || !job.can_run_on(worker.name, worker.node) {
+        if usable.peek().is_none()
+            || excluded.contains(worker.name)
+            || !job.can_run_on(worker.name, worker.node)
+        {
             continue;
         }
         for resource in usable {

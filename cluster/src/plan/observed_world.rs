@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::full_disks::FullDisks;
 use super::isolation;
 use super::straggler::WorldTimings;
 use super::timeouts::Timeouts;
@@ -45,6 +46,8 @@ pub struct ObservedWorld {
     pub failures: BTreeMap<WorkerName, Failures>,
     /// The hosts that cannot run the job until the user fixes something, each with the problem.
     pub unusable_hosts: BTreeMap<String, String>,
+    /// The workers that had no room for the job's files.
+    pub full_disks: FullDisks,
     /// The workers whose machines had a bad link in an earlier world.
     pub isolations: BTreeSet<WorkerName>,
     /// The measured speed of the ranks.
@@ -176,6 +179,16 @@ impl Failures {
 }
 
 impl ObservedWorld {
+    /// Whether the loss of this world counts toward the job's limit of attempts.
+    pub(super) fn is_failed_attempt(&self) -> bool {
+        !self.progressed && !self.has_found_disk_full()
+    }
+
+    /// Whether a full disk has kept one of this world's ranks from starting.
+    pub(super) fn has_found_disk_full(&self) -> bool {
+        self.full_disks.has_stopped(self.generation)
+    }
+
     /// Returns the time that the job's remaining steps take at its current speed, if known.
     pub(super) fn remaining_ms(&self) -> Option<u64> {
         let num_steps = self.total_steps.checked_sub(self.applied_steps?.0)?;
@@ -212,6 +225,7 @@ impl ObservedWorld {
             generation: new.generation,
             failures: self.failures.clone(),
             unusable_hosts: self.unusable_hosts.clone(),
+            full_disks: self.full_disks.clone(),
             suspect_samples: self.suspect_samples.clone(),
             ..ObservedWorld::default()
         };

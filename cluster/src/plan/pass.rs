@@ -5,6 +5,7 @@ mod standbys;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::deadline::{self, Deadline};
 use super::next_world::last_failure;
 use super::observed::Observed;
 use super::observed_world::ObservedWorld;
@@ -48,6 +49,8 @@ pub struct Plan {
     pub idle: BTreeSet<JobName>,
     /// The place in the queue of each job that waits or is limited.
     pub queue: BTreeMap<JobName, QueueStatus>,
+    /// The time for which this plan stays valid if nothing happens.
+    pub deadline: Deadline,
 }
 
 /// Computes the decisions for every job.
@@ -80,6 +83,7 @@ pub fn plan(state: &ClusterState, observed: &Observed, timeouts: Timeouts, now_m
         class_change,
         ..
     } = pass;
+    plan.deadline = deadline::next(&plan, &schedule, observed, clock);
     let mut queue = Vec::new();
     for Decision {
         name,
@@ -279,6 +283,12 @@ impl<'a> Pass<'a> {
             return Some(command.into());
         }
         let (reason, suspect_shards) = match recovery::decide(running) {
+            // A rank that has not started says nothing about its shards.
+            Verdict::FallBack(reason, _)
+                if observed_world.is_some_and(ObservedWorld::has_found_disk_full) =>
+            {
+                (reason, job.suspect_shards.clone())
+            }
             Verdict::FallBack(reason, suspect_shards) => (reason, suspect_shards),
             // Standbys (processes that wait to join) are planned once the new world exists.
             Verdict::Recover(command) => return Some(command.into()),
@@ -464,13 +474,13 @@ fn final_outcome(
             format!("the job lost its ranks before it could write another checkpoint: {reason}");
         return Some(job.outcome_at_checkpoint(stop.into(), reason));
     }
-    let progressed = observed_world.is_some_and(|observations| observations.progressed);
+    let is_failed_attempt = observed_world.is_none_or(ObservedWorld::is_failed_attempt);
     let num_without_progress = job.num_worlds_without_progress.saturating_add(1);
     let max = job
         .spec
         .restarts
         .map_or(MAX_WORLDS_WITHOUT_PROGRESS, |max| max.saturating_add(1));
-    let is_exhausted = !progressed && num_without_progress >= max;
+    let is_exhausted = is_failed_attempt && num_without_progress >= max;
     is_exhausted.then(|| {
         let reason = match job.spec.restarts {
             Some(_) => last_failure(reason, num_without_progress),

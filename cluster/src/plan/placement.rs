@@ -122,7 +122,15 @@ pub(super) fn place_world(
     clock: (Timeouts, u64),
 ) -> Result<Command, Wait> {
     let WorldRequest { job, kind, max, .. } = request;
-    let mut pools = candidates(free, job, kind);
+    let full_disks = request.full_disks(clock.1);
+    let mut pools = candidates(free, job, kind, &full_disks);
+    let with_full_disk = |mut wait: Wait| {
+        if let Some(worker) = full_disks.first() {
+            wait.reason +=
+                &format!("; a disk of {worker} is full, and will be tried again (see `muster du`)");
+        }
+        wait
+    };
     request.order_workers(&mut pools, state, clock);
     let min = job.spec.workers.min;
     let last_class = job.class_of_checkpoint();
@@ -137,10 +145,10 @@ pub(super) fn place_world(
         let kind_reason = request.kind_reason.as_deref();
         let position = request.position;
         let wait = no_free_devices(state, job, kind, kind_reason, position, false);
-        return Err(wait);
+        return Err(with_full_disk(wait));
     };
     if let Some(wait) = request.reason_to_wait(&pools, best, state, clock) {
-        return Err(wait);
+        return Err(with_full_disk(wait));
     }
     let reason = request.reason_to_start(&pools, best);
     let ranks = request.place_ranks(best, free, state);
@@ -166,7 +174,9 @@ pub(super) fn place_world(
             recovery: None,
         },
         reason,
-        predecessor_progressed: request.observed_world.is_some_and(|world| world.progressed),
+        predecessor_progressed: request
+            .observed_world
+            .is_some_and(|world| !world.is_failed_attempt()),
         suspect_shards: request.suspect_shards,
         // Earlier builds reject such an entry, so set this only if it makes a difference.
         digests_variables: job.previous_settings.as_ref().is_some_and(|previous| {
@@ -175,7 +185,15 @@ pub(super) fn place_world(
     })
 }
 
-impl WorldRequest<'_> {
+impl<'a> WorldRequest<'a> {
+    /// Returns the workers that have recently had no room for the job's files.
+    fn full_disks(&self, now_ms: u64) -> BTreeSet<&'a WorkerName> {
+        let worlds = self.observed_world.into_iter();
+        worlds
+            .flat_map(|world| world.full_disks.avoided(now_ms))
+            .collect()
+    }
+
     /// Sorts the workers of each pool from the most to the least suitable, and removes those in
     /// backoff if the job can start without them.
     fn order_workers(

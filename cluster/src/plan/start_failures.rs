@@ -149,6 +149,12 @@ impl StartFailures {
         }
     }
 
+    /// Whether the passing of time alone can change the result of [`Self::decide`].
+    #[must_use]
+    pub fn has_suspects(&self) -> bool {
+        self.suspects().next().is_some()
+    }
+
     /// Decides which workers to avoid, drain or return to service.
     pub fn decide(&mut self, state: &ClusterState, observed: &Observed, now_ms: u64) -> Suspects {
         self.expire(now_ms);

@@ -99,7 +99,7 @@ impl<'a> Workers<'a> {
         observed: &Observed,
         (timeouts, now_ms): (Timeouts, u64),
     ) -> Self {
-        let grace_ms = timeouts.detect_ms.saturating_mul(GRACE_PERIODS);
+        let grace_ms = reconnect_grace_ms(timeouts);
         let mut table = Self {
             names: Vec::with_capacity(state.nodes.len()),
             last_found: Cell::new(0),
@@ -194,4 +194,9 @@ impl<'a> Workers<'a> {
             resources.find(|resource| resource.device == device)?,
         ))
     }
+}
+
+/// Returns the time for which a silent worker still counts as capacity.
+pub(super) fn reconnect_grace_ms(timeouts: Timeouts) -> u64 {
+    timeouts.detect_ms.saturating_mul(GRACE_PERIODS)
 }

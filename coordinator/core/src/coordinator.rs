@@ -8,13 +8,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use muster_cluster::access::Actor;
-use muster_cluster::command::{Command, RequestId, StampedCommand};
 use muster_cluster::ids::{Generation, JobName, ProcessId, WorkerName};
 use muster_cluster::plan::{CloseDirective, Observed, QueueStatus, StartFailures, Timeouts, Wait};
 use muster_cluster::state::{ClusterState, Job, World};
 use muster_consensus::{Recovered, Replica, ReplicaId};
-use muster_proto::convert::LogEntry;
 use muster_proto::event::RankTime;
 use muster_proto::v1;
 
@@ -44,6 +41,7 @@ mod output_counts;
 mod pacing;
 mod pending;
 mod process_role;
+mod proposals;
 mod rank_failures;
 mod rank_reports;
 mod reconciler;
@@ -65,6 +63,7 @@ pub use io::{Input, Now, Output, Reply, ReplyTo};
 pub use options::{GENESIS_INDEX, Options};
 use pacing::Pacing;
 use pending::{PendingObservations, PendingReply, ProposalKind};
+use proposals::CommandBatches;
 use send_budget::SendBudget;
 
 /// The tick interval in milliseconds.
@@ -117,6 +116,7 @@ pub struct Coordinator {
     /// Clients waiting for a reply, keyed by proposal or read ID.
     pending_replies: BTreeMap<u64, PendingReply>,
     next_proposal: u64,
+    batches: CommandBatches,
     /// The proposal ID and the owner of each new job that may not have been applied yet.
     proposed_jobs: BTreeMap<JobName, (u64, String)>,
     /// The proposal IDs of the leader's own proposals that have not been applied yet.
@@ -184,6 +184,7 @@ impl Coordinator {
             is_deferred: false,
             pending_replies: BTreeMap::new(),
             next_proposal: 1,
+            batches: CommandBatches::default(),
             proposed_jobs: BTreeMap::new(),
             in_flight: BTreeMap::new(),
             num_stale_reports: 0,
@@ -337,7 +338,6 @@ impl Coordinator {
                 let closing = self.closing.clone();
                 let unresponsive = self.unresponsive.clone();
                 self.decide(now, outputs);
-                self.record_decision();
                 // A periodic decision triggers directives only if its result changed.
                 must_send |=
                     must_decide || closing != self.closing || unresponsive != self.unresponsive;
@@ -421,64 +421,6 @@ impl Coordinator {
             Input::Transfer(to) => self.transfer_leadership(to, outputs),
         }
         false
-    }
-
-    fn handle_request(
-        &mut self,
-        reply_to: ReplyTo,
-        request: Option<RequestId>,
-        actor: Option<Actor>,
-        mut command: Command,
-        outputs: &mut Vec<Output>,
-    ) {
-        let cached_response = request.and_then(|request| self.state.response_to(request));
-        let response =
-            cached_response.or_else(|| self.precheck(actor.as_ref(), &mut command).map(Err));
-        if let Some(response) = response {
-            self.send_response(reply_to, response, outputs);
-            return;
-        }
-        let proposal = self.next_proposal();
-        self.pending_replies
-            .insert(proposal, PendingReply::Command(reply_to));
-        self.track_submission(proposal, &command);
-        self.propose(proposal, request, actor, command, outputs);
-    }
-
-    fn next_proposal(&mut self) -> u64 {
-        self.next_proposal += 1;
-        self.next_proposal
-    }
-
-    fn propose(
-        &mut self,
-        proposal: u64,
-        request: Option<RequestId>,
-        actor: Option<Actor>,
-        command: Command,
-        outputs: &mut Vec<Output>,
-    ) {
-        let stamped = StampedCommand {
-            stamp_ms: self.stamp_ms(self.now),
-            request,
-            actor,
-            command,
-        };
-        self.propose_entry(proposal, LogEntry::Command(stamped), outputs);
-    }
-
-    fn propose_entry(&mut self, proposal: u64, entry: LogEntry, outputs: &mut Vec<Output>) {
-        let mut replica_outputs = Vec::new();
-        self.replica
-            .propose(proposal, entry.encode(), &mut replica_outputs);
-        self.handle_replica_outputs(replica_outputs, outputs);
-    }
-
-    /// Sends all buffered proposals as one batch.
-    fn flush_proposals(&mut self, outputs: &mut Vec<Output>) {
-        let mut replica_outputs = Vec::new();
-        self.replica.flush(&mut replica_outputs);
-        self.handle_replica_outputs(replica_outputs, outputs);
     }
 
     /// Starts tracking a job's new world. Observations of the previous world are kept if they are

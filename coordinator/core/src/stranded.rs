@@ -63,6 +63,11 @@ impl StrandedWorkers {
         });
     }
 
+    /// Whether no worker has recently called another member.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.workers.is_empty()
+    }
+
     /// Iterates over the workers that cannot reach the leader.
     pub(crate) fn names(&self) -> impl Iterator<Item = &WorkerName> {
         self.confirmed().map(|(worker, _)| worker)

@@ -11,24 +11,31 @@ use muster_cluster::job::queue::Condition;
 use muster_coordinator_core::Coordinator;
 use muster_filestore::names;
 use muster_proto::{convert, v1};
-use tokio::sync::{Mutex, OwnedMutexGuard};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::Status;
 
 use super::{ClientsService, invalid_argument};
 use crate::access::Principal;
 
-/// Serializes the submissions of each name, so that two of them do not both find it free. Ownership
+/// The permits of one name. A submission takes all of them for exclusive access.
+const NUM_PERMITS: u32 = 1024;
+
+/// Keeps other submissions of a name away from one that looks whether the name is free. Ownership
 /// does not depend on this: it is checked again when a submission is applied.
 #[derive(Debug, Default)]
-pub(crate) struct NameLocks(std::sync::Mutex<BTreeMap<JobName, Arc<Mutex<()>>>>);
+pub(crate) struct NameLocks(std::sync::Mutex<BTreeMap<JobName, Arc<Semaphore>>>);
 
 impl NameLocks {
     /// Locks the names of jobs, and those of the arrays that they must not clash with. Keep the
     /// result until the submissions are applied.
     pub(super) async fn lock(
         &self,
+        caller: &Principal,
         jobs: Vec<(&JobSpec, Option<v1::Precondition>)>,
-    ) -> Vec<OwnedMutexGuard<()>> {
+    ) -> Vec<OwnedSemaphorePermit> {
+        let looks_up_names = caller.identity().is_some()
+            || jobs.iter().any(|(_, precondition)| precondition.is_some());
+        let num_permits = if looks_up_names { NUM_PERMITS } else { 1 };
         // A fixed order prevents deadlocks.
         let mut names = BTreeSet::new();
         for (spec, precondition) in jobs {
@@ -37,15 +44,17 @@ impl NameLocks {
         }
         let mut guards = Vec::new();
         for lock in self.get(names) {
-            guards.push(lock.lock_owned().await);
+            let guard = lock.acquire_many_owned(num_permits).await;
+            guards.push(guard.expect("the semaphore is never closed"));
         }
         guards
     }
 
-    fn get(&self, names: BTreeSet<JobName>) -> Vec<Arc<Mutex<()>>> {
+    fn get(&self, names: BTreeSet<JobName>) -> Vec<Arc<Semaphore>> {
         let mut locks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         locks.retain(|_, lock| Arc::strong_count(lock) > 1);
-        let get = |name| Arc::clone(locks.entry(name).or_default());
+        let new_lock = || Arc::new(Semaphore::new(NUM_PERMITS as usize));
+        let get = |name| Arc::clone(locks.entry(name).or_insert_with(new_lock));
         names.into_iter().map(get).collect()
     }
 }

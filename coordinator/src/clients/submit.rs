@@ -1,5 +1,5 @@
 //! Validates submitted jobs and commits them. The jobs of one request are proposed together, so that
-//! they share the writes to the log.
+//! they share a log entry.
 
 use futures_util::future::join_all;
 use muster_cluster::apply::{Effect, Refusal};
@@ -58,18 +58,12 @@ impl ClientsService {
         }
 
         let names = parsed.iter().map(|job| (&job.spec, job.precondition));
-        let _name_locks = self.name_locks.lock(names.collect()).await;
+        let _name_locks = self.name_locks.lock(caller, names.collect()).await;
         let commands = parsed.into_iter().map(|job| self.to_command(caller, job));
-        let mut replies = Vec::new();
+        let mut accepted = Vec::new();
         for command in join_all(commands).await {
             match command {
-                Ok((request, command)) => {
-                    replies.push(
-                        self.driver
-                            .propose(request, caller.actor(), command)
-                            .await?,
-                    );
-                }
+                Ok(command) => accepted.push(command),
                 Err(status) => {
                     refusal = Some(status);
                     break;
@@ -78,8 +72,8 @@ impl ClientsService {
         }
 
         let mut results = Vec::new();
-        for reply in replies {
-            results.push(reply.applied().await.and_then(to_submit_reply));
+        for proposal in self.driver.propose(caller.actor(), accepted).await? {
+            results.push(proposal.applied().await.and_then(to_submit_reply));
         }
         results.extend(refusal.map(Err));
         Ok(results)

@@ -56,7 +56,7 @@ struct Task {
 /// Runs until the future is dropped.
 pub(super) async fn run(driver: Handle, directory: Directory, logs: Logs) {
     let mut tasks = JoinSet::<JobName>::new();
-    let mut started = BTreeSet::<JobName>::new();
+    let mut started = BTreeMap::<JobName, String>::new();
     loop {
         tokio::select! {
             () = driver.outputs_due.notified() => {}
@@ -73,7 +73,7 @@ pub(super) async fn run(driver: Handle, directory: Directory, logs: Logs) {
             let name = job.spec.name.clone();
             let logs = logs.clone();
             let epoch = leadership.epoch;
-            started.insert(name.clone());
+            started.insert(name.clone(), job.spec.owner.clone());
             let task = Arc::new(Task {
                 driver: driver.clone(),
                 directory: directory.clone(),
@@ -96,19 +96,23 @@ pub(super) async fn run(driver: Handle, directory: Directory, logs: Logs) {
     }
 }
 
-/// Returns the next jobs to start, each with its folder.
-fn due_jobs(coordinator: &Coordinator, busy: &BTreeSet<JobName>) -> Vec<(Arc<Job>, String)> {
+/// Returns the next jobs to start, each with its folder. `busy` has the owner of each started job.
+fn due_jobs(
+    coordinator: &Coordinator,
+    busy: &BTreeMap<JobName, String>,
+) -> Vec<(Arc<Job>, String)> {
     let waiting = coordinator.jobs_storing_outputs();
     let waiting = waiting.chain(jobs_leaving_drained_workers(coordinator));
-    let names = busy
-        .iter()
-        .chain(waiting.filter(|name| !busy.contains(*name)));
     let mut due = Vec::new();
     let mut counts = BTreeMap::<String, usize>::new();
+    for owner in busy.values() {
+        *counts.entry(owner.clone()).or_default() += 1;
+    }
+    let names = waiting.filter(|name| !busy.contains_key(*name));
     for job in names.filter_map(|name| coordinator.job(name)) {
         let count = counts.entry(job.spec.owner.clone()).or_default();
         *count += 1;
-        if *count <= MAX_JOBS_PER_USER && !busy.contains(&job.spec.name) {
+        if *count <= MAX_JOBS_PER_USER {
             let folder = coordinator.outputs_folder(&job);
             due.push((job, folder));
         }
@@ -243,7 +247,13 @@ impl Task {
                 ..v1::RankKey::default()
             });
             let time = wall_ms() as f64 / 1e3;
-            logs.append(&[v1::LogLine { key, time, text }]).await;
+            let line = v1::LogLine {
+                key,
+                time,
+                text,
+                ..v1::LogLine::default()
+            };
+            logs.append(&[line]).await;
         }
         let entries = job.outputs.stored.iter().chain(&stored);
         let folders: Vec<_> = entries

@@ -53,7 +53,13 @@ impl Plans {
             };
             let key = Some(key);
             let time = wall_ms() as f64 / 1e3;
-            self.logs.append(&[v1::LogLine { key, time, text }]).await;
+            let line = v1::LogLine {
+                key,
+                time,
+                text,
+                ..v1::LogLine::default()
+            };
+            self.logs.append(&[line]).await;
         }
         sharing
     }

@@ -48,7 +48,7 @@ pub(super) struct Replication {
 }
 
 /// Line numbers by the key of their job.
-type LineNumbers = BTreeMap<String, u64>;
+pub(super) type LineNumbers = BTreeMap<String, u64>;
 
 #[derive(Debug, Default)]
 struct Jobs {
@@ -176,6 +176,28 @@ impl Logs {
         fetched.is_complete
     }
 
+    /// Waits until the committed counts include these lines, or their jobs are removed.
+    pub(super) async fn wait_until_counted(&self, mut lines: LineNumbers) -> Result<(), Status> {
+        let Some(members) = self.0.replication.members.get() else {
+            return Ok(());
+        };
+        while !lines.is_empty() {
+            // Counts are proposed at this interval too.
+            sleep(COUNT_INTERVAL).await;
+            let uncounted = members.driver.read_local(move |state, _| {
+                lines.retain(|job, seq| {
+                    JobKey::parse(job).is_some_and(|key| {
+                        state.job_key(&key.name).as_ref() == Some(&key)
+                            && state.num_output_lines(&key) < *seq
+                    })
+                });
+                lines
+            });
+            lines = uncounted.await?;
+        }
+        Ok(())
+    }
+
     async fn propose_counts(&self, members: &OtherMembers) {
         let replication = &self.0.replication;
         loop {
@@ -209,7 +231,8 @@ impl Logs {
             let unchecked = std::mem::take(&mut self.0.replication.jobs().unchecked);
             for (job, num_lines) in unchecked {
                 let num_lines = committed_count(members, &job).await.max(num_lines);
-                if self.last_seq(&job).await.is_ok_and(|last| last < num_lines)
+                if num_lines > 0
+                    && self.last_seq(&job).await.is_ok_and(|last| last < num_lines)
                     && !self.catch_up(members, &job, num_lines, FETCH_TIMEOUT).await
                 {
                     raise(&mut failed, &job, num_lines);

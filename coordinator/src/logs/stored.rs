@@ -16,6 +16,9 @@ pub(super) const ROTATED_SUFFIX: &str = "~1";
 /// The number of bytes that are read first from the end of a file.
 const TAIL_BYTES: u64 = 16 << 10;
 
+/// Tells whether a reader needs no lines before this one.
+type IsEarly = dyn Fn(&v1::LogRecord) -> bool;
+
 #[derive(Debug, Serialize, Deserialize)]
 struct StoredLine {
     time: f64,
@@ -25,6 +28,9 @@ struct StoredLine {
     text: String,
     /// The line's sequence number within the job, starting at 1.
     seq: u64,
+    /// The worker's number of the line; 0 if it has none.
+    #[serde(default, rename = "n")]
+    worker_line: u64,
 }
 
 /// Renames the rotated files of earlier builds. They called that of job `a` `a.1.jsonl`, which is
@@ -52,6 +58,7 @@ pub(super) fn encode(record: &v1::LogRecord) -> io::Result<Vec<u8>> {
         rank: record.rank,
         text: record.text.clone(),
         seq: record.seq,
+        worker_line: record.worker_line,
     };
     let mut text = serde_json::to_vec(&line).map_err(io::Error::other)?;
     text.push(b'\n');
@@ -70,25 +77,45 @@ pub fn read_stored_output(data: &Path, job: &str) -> io::Result<Vec<v1::LogRecor
 /// Returns the last lines of a job's files, oldest first. They include the last line and all lines
 /// from number `from`. `paths` has the newest file first.
 pub(super) fn read_tail(paths: &[PathBuf], from: u64) -> io::Result<Vec<v1::LogRecord>> {
+    let num_bytes = if from <= 1 { u64::MAX } else { TAIL_BYTES };
+    read_files(paths, num_bytes, &move |record| record.seq <= from)
+}
+
+/// Like [`read_tail`], but reads back at least to the last line for which `is_early` holds.
+pub(super) fn read_back_to(
+    paths: &[PathBuf],
+    is_early: &IsEarly,
+) -> io::Result<Vec<v1::LogRecord>> {
+    read_files(paths, TAIL_BYTES, is_early)
+}
+
+fn read_files(
+    paths: &[PathBuf],
+    num_bytes: u64,
+    is_early: &IsEarly,
+) -> io::Result<Vec<v1::LogRecord>> {
     let mut records = Vec::new();
     for path in paths {
-        let mut older = read_file_tail(path, from)?;
+        let mut older = read_file_tail(path, num_bytes, is_early)?;
         older.append(&mut records);
         records = older;
-        if reaches(&records, from) {
+        if records.iter().any(is_early) {
             break;
         }
     }
     Ok(records)
 }
 
-fn read_file_tail(path: &Path, from: u64) -> io::Result<Vec<v1::LogRecord>> {
+fn read_file_tail(
+    path: &Path,
+    mut num_bytes: u64,
+    is_early: &IsEarly,
+) -> io::Result<Vec<v1::LogRecord>> {
     let mut file = match File::open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         file => file?,
     };
     let len = file.metadata()?.len();
-    let mut num_bytes = if from <= 1 { len } else { TAIL_BYTES };
     loop {
         let mut bytes = Vec::new();
         file.seek(SeekFrom::Start(len.saturating_sub(num_bytes)))?;
@@ -96,15 +123,11 @@ fn read_file_tail(path: &Path, from: u64) -> io::Result<Vec<v1::LogRecord>> {
         let lines = bytes.split(|byte| *byte == b'\n');
         // Skip a line that the tail cuts, or that was only partly written before a crash.
         let records: Vec<_> = lines.filter_map(decode).collect();
-        if num_bytes >= len || reaches(&records, from) {
+        if num_bytes >= len || records.iter().any(is_early) {
             return Ok(records);
         }
         num_bytes *= 8;
     }
-}
-
-fn reaches(records: &[v1::LogRecord], from: u64) -> bool {
-    records.first().is_some_and(|first| first.seq <= from)
 }
 
 fn decode(bytes: &[u8]) -> Option<v1::LogRecord> {
@@ -116,6 +139,7 @@ fn decode(bytes: &[u8]) -> Option<v1::LogRecord> {
         generation: line.generation,
         seq: line.seq,
         num_missing: 0,
+        worker_line: line.worker_line,
     })
 }
 

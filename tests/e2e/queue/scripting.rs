@@ -1,5 +1,6 @@
 //! Tests of the logs, job statuses and array results that scripts depend on.
 
+use muster_tests::Group;
 use rustix::process::Signal;
 
 use super::*;
@@ -28,6 +29,32 @@ fn log_is_complete_once_the_job_has_ended() {
     queue_script(&cluster, "polled", "seq 40000; echo problem; exit 3", "");
     wait_until(&cluster, "polled", |job| job["state"] == "failed");
     assert!(run_ok(&cluster, "logs polled --rank 0 --tail 3").contains("] problem"));
+}
+
+#[test]
+fn lines_in_transit_to_a_failed_leader_reach_the_next_one() {
+    let mut group = Group::new(BINARY, 3);
+    group.cluster.start_worker("a", 1);
+    let code = "echo started; until [ -e frozen ]; do sleep 0.05; done; seq 10000";
+    queue_script(&group.cluster, "job", code, "");
+    eventually(TIMEOUT, "the first line", || {
+        run_ok(&group.cluster, "logs job")
+            .contains("] started")
+            .then_some(())
+    });
+    // The kernel still accepts the lines for a frozen leader.
+    let leader = group.leader();
+    group.signal(leader, Signal::STOP);
+    fs::write(group.cluster.sandbox.path().join("frozen"), "").unwrap();
+    let _ = group.leader_other_than(leader);
+    wait_for_end(&group.cluster, "job", "completed");
+    group.kill(leader);
+    let log = run_ok(&group.cluster, "logs job --rank 0");
+    assert_eq!(log.matches("] started").count(), 1);
+    let numbers = log
+        .lines()
+        .filter_map(|line| line.split_once("] ")?.1.parse::<u32>().ok());
+    assert!(numbers.eq(1..=10_000), "{} lines", log.lines().count());
 }
 
 #[test]
@@ -71,6 +98,41 @@ fn output_that_a_lost_worker_has_not_sent_is_reported() {
             stderr.contains("worker a has not sent them"),
             "{command}: {stderr}"
         );
+    }
+}
+
+#[test]
+fn all_jobs_of_a_worker_survive_two_crashes_without_repeating_their_logs() {
+    let mut cluster = Cluster::new(BINARY);
+    let start_worker =
+        |cluster: &mut Cluster| cluster.start_worker_as("a", "a", &["--devices=2", "--allow-exec"]);
+    let mut worker = start_worker(&mut cluster);
+    let jobs = ["first", "second"];
+    let num_starts =
+        |cluster: &Cluster, job| cluster.run_ok(&["logs", job]).matches("] started").count();
+    for job in jobs {
+        queue_script(&cluster, job, &format!("echo started; {UNTIL_ENDED}"), "");
+        eventually(TIMEOUT, "the first line", || {
+            (num_starts(&cluster, job) > 0).then_some(())
+        });
+    }
+    for _ in 0..2 {
+        cluster.sandbox.kill(worker, Signal::KILL);
+        worker = start_worker(&mut cluster);
+        for job in jobs {
+            eventually(TIMEOUT, "a command in the adopted rank", || {
+                cluster
+                    .run(&["exec", job, "--", "true"])
+                    .status
+                    .success()
+                    .then_some(())
+            });
+        }
+    }
+    for job in jobs {
+        end_script(&cluster, job, 0);
+        wait_for_end(&cluster, job, "completed");
+        assert_eq!(num_starts(&cluster, job), 1, "{job}");
     }
 }
 

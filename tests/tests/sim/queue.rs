@@ -19,6 +19,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use muster_cluster::command::Command;
+use muster_cluster::command::StampedCommand;
 use muster_cluster::state::{Job, Placement};
 use muster_coordinator_core::consensus::{Entry, EntryKind};
 use muster_proto::convert::LogEntry;
@@ -145,14 +146,20 @@ impl Sim {
         if entry.kind != EntryKind::Normal || entry.data.is_empty() {
             return Ok(());
         }
-        let stamped = match LogEntry::decode(&entry.data).unwrap() {
-            LogEntry::Command(stamped) => stamped,
-            LogEntry::Records(records) => {
-                audit.advance_clock(records.stamp_ms);
-                return Ok(());
+        match LogEntry::decode(&entry.data).unwrap() {
+            LogEntry::Command(stamped) => self.audit_command(audit, stamped, id)?,
+            LogEntry::Commands(commands) => {
+                for stamped in commands {
+                    self.audit_command(audit, stamped, id)?;
+                }
             }
-            LogEntry::MemberAnnounced(_) => return Ok(()),
-        };
+            LogEntry::Records(records) => audit.advance_clock(records.stamp_ms),
+            LogEntry::MemberAnnounced(_) => {}
+        }
+        Ok(())
+    }
+
+    fn audit_command(&mut self, audit: &mut Audit, stamped: StampedCommand, id: u64) -> Check {
         let name = stamped.command.job();
         if stamped.request.is_none() {
             self.env.log(format_args!("== {:?}", stamped.command));

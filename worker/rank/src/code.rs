@@ -94,12 +94,7 @@ pub(crate) fn prepare(
             )?;
             Ok(work.files())
         });
-        let work = work.map_err(|error| {
-            RankError::HostUnusable(format!(
-                "cannot create the job's working directory: {error}; set MUSTER_WORK to a \
-                 writable folder for this worker"
-            ))
-        })?;
+        let work = work.map_err(|error| work_folder_error(&error))?;
         tracing::info!(
             "this machine does not have {shown} ({finding}); running in {}",
             work.display()
@@ -169,12 +164,22 @@ fn fetch(shared: &Shared, digest: &str, is_archive: bool) -> Result<(Entry, Inde
 fn fetch_error(error: &io::Error) -> RankError {
     let message = format!("cannot get the submitted code: {error}");
     match error.kind() {
-        ErrorKind::InvalidData
-        | ErrorKind::StorageFull
-        | ErrorKind::PermissionDenied
-        | ErrorKind::ReadOnlyFilesystem => RankError::HostUnusable(message),
+        ErrorKind::StorageFull => RankError::DiskFull(message),
+        ErrorKind::InvalidData | ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem => {
+            RankError::HostUnusable(message)
+        }
         _ => RankError::Fault(message),
     }
+}
+
+fn work_folder_error(error: &io::Error) -> RankError {
+    let message = format!("cannot create the job's working directory: {error}");
+    if error.kind() == ErrorKind::StorageFull {
+        return RankError::DiskFull(message);
+    }
+    RankError::HostUnusable(format!(
+        "{message}; set MUSTER_WORK to a writable folder for this worker"
+    ))
 }
 
 fn unpack(file: File, root: &Path, is_archive: bool) -> io::Result<Index> {

@@ -62,6 +62,13 @@ pub(crate) struct LaunchOptions {
     pub(crate) cluster_id: watch::Sender<Vec<u8>>,
 }
 
+impl LaunchOptions {
+    /// Whether a job waits if it finds a disk full. A local run fails instead: its user is watching.
+    pub(crate) fn waits_for_disk_space(&self) -> bool {
+        !self.inherits_stdin
+    }
+}
+
 /// The inputs that differ between processes.
 pub(super) struct Request<'a> {
     pub(super) key: &'a v1::RankKey,

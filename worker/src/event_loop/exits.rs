@@ -41,6 +41,7 @@ impl EventLoop {
                 reason: exited.reason.clone(),
                 log_tail: exited.log_tail.clone(),
                 permanent_failure_reason: exited.permanent_failure_reason.clone(),
+                is_disk_full: exited.is_disk_full,
             };
             self.launch
                 .registry

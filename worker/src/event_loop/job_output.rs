@@ -20,6 +20,9 @@ impl EventLoop {
         {
             return;
         }
+        if let Some(Report::HostUnusable(unusable)) = &mut report.report {
+            unusable.is_disk_full &= self.launch.waits_for_disk_space();
+        }
         let process = key.and_then(|key| self.processes.get(&key));
         let text = match &mut report.report {
             Some(Report::Closed(closed)) => Some(&mut closed.reason),

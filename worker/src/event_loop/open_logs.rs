@@ -7,6 +7,7 @@ use muster_worker_core::agent::process_key;
 
 use super::{EventLoop, ToCoordinator};
 use crate::log_forwarder::{OpenLog, send_lines};
+use crate::task_event::TaskEvent;
 
 impl EventLoop {
     pub(super) fn on_log_opened(&mut self, key: v1::RankKey) {
@@ -32,12 +33,14 @@ impl EventLoop {
 
     /// Sends the ends of the logs, if a coordinator accepts output.
     pub(super) fn close_ended_logs(&mut self) {
-        let Some(sender) = self.log_sender.borrow().clone() else {
+        let sender = self.log_sender.borrow().clone();
+        let Some(sender) = sender.filter(|sender| !sender.0.is_closed()) else {
             return;
         };
         let ended = (self.open_logs).extract_if(.., |_, log| log.num_dropped_lines.is_some());
         for (_, log) in ended {
             let sender = sender.clone();
+            let events = self.events.clone();
             self.final_output.spawn(async move {
                 if let Some(count @ 1..) = log.num_dropped_lines {
                     let notice = format!(
@@ -47,8 +50,14 @@ impl EventLoop {
                     );
                     send_lines(&sender, &log.key, vec![notice]).await;
                 }
-                // If the stream has closed, the next hello omits the log.
-                let _ = sender.0.send(v1::bulk_item::Item::LogClosed(log.key)).await;
+                let end = v1::bulk_item::Item::LogClosed(log.key.clone());
+                if sender.0.send(end).await.is_err() {
+                    // The next stream takes it, unless the event loop has stopped.
+                    let _ = events.send(TaskEvent::LogEnded {
+                        key: log.key,
+                        num_dropped_lines: log.num_dropped_lines.unwrap_or_default(),
+                    });
+                }
             });
         }
     }

@@ -65,6 +65,7 @@ fn ack(history: u64) -> v1::RecordAck {
         history,
         step: 4,
         evaluated: false,
+        output_line: 0,
     }
 }
 
@@ -142,7 +143,7 @@ fn launch_options(folder: &Path) -> LaunchOptions {
         logs: folder.join("logs"),
         registry: Arc::new(ProcessRegistry::load(&folder.join("ranks")).unwrap()),
         state_folder: folder.to_owned(),
-        limiter: crate::limits::Limiter::new(true),
+        limiter: crate::limits::Limiter::new(crate::limits::BaseGroup::Own, true),
         libraries: Libraries::default(),
         isolation: crate::isolation::Isolation::None,
         has_private_checkpoints: false,

@@ -194,7 +194,7 @@ async fn run_as(
         Err(Refusal::Permanent(_)) if order.action() != JobFilesAction::DeleteShared => {
             return Ok(order.jobs.iter().map(without_account).collect());
         }
-        Err(Refusal::Temporary(it) | Refusal::Permanent(it)) => return Err(io::Error::other(it)),
+        Err(refusal) => return Err(io::Error::other(refusal.into_reason())),
     };
     let mut command = Command::new(&launch.program);
     command

@@ -10,7 +10,6 @@ use tokio::io::AsyncRead;
 use tokio::process::Command;
 
 use crate::child::LaunchOptions;
-use crate::isolation::Refusal;
 use crate::probe::invoked_name;
 
 /// The time limit for a new daemon to learn the id of its cluster.
@@ -32,9 +31,11 @@ pub(super) async fn packer(
     launch: &LaunchOptions,
     options: &[String],
 ) -> io::Result<Command> {
-    let account = launch.isolation.account_for(&order.owner).await.map_err(
-        |(Refusal::Temporary(reason) | Refusal::Permanent(reason))| io::Error::other(reason),
-    )?;
+    let account = launch
+        .isolation
+        .account_for(&order.owner)
+        .await
+        .map_err(|refusal| io::Error::other(refusal.into_reason()))?;
     let mut cluster_id = launch.cluster_id.subscribe();
     let welcomed = tokio::time::timeout(WELCOME_TIMEOUT, cluster_id.wait_for(|id| id.len() >= 4));
     let cluster = hex::encode(&welcomed.await?.map_err(io::Error::other)?[..4]);

@@ -1,11 +1,11 @@
-//! The directories of the ranks' control groups. All are beneath the worker's own group, so its
-//! limits still apply, and they exist only while a rank needs them:
+//! The directories of the ranks' control groups. All are beneath one base group, whose limits
+//! still apply, and they exist only while a rank needs them:
 //!
 //! ```text
-//! OWN/muster-worker.PID.START/rank.N.JOB    one rank of the daemon with that pid and start time
-//!     job                                   the rank and its program
-//!     exec                                  the commands of `muster exec`
-//! OWN/muster-main                           version 2: the processes that were in OWN
+//! BASE/muster-worker.PID.START/rank.N.JOB    one rank of the daemon with that pid and start time
+//!     job                                    the rank and its program
+//!     exec                                   the commands of `muster exec`
+//! BASE/muster-main                           version 2: the processes that were in BASE
 //! ```
 //!
 //! In version 2, a group cannot both contain processes and limit its children. Several workers may
@@ -17,13 +17,13 @@ use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind, Write as _};
 use std::num::NonZero;
 use std::os::unix::fs::PermissionsExt as _;
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use muster_proto::v1;
 
 use crate::kernel_file;
-use crate::memory::cgroups::{MAIN_GROUP, Version, own_group};
+use crate::memory::cgroups::{MAIN_GROUP, Version, find_group, own_group};
 use crate::process_handle::ProcessIdentity;
 
 const DAEMON_PREFIX: &str = "muster-worker.";
@@ -65,20 +65,62 @@ impl Controller {
             Self::None => "pids",
         }
     }
+}
 
-    /// Returns the worker's group, if it has this controller.
-    fn own_group(self) -> Option<(Version, PathBuf)> {
-        let (version, own) = own_group(self.name())?;
+/// The group beneath which a worker creates those of its ranks.
+#[derive(Clone, Debug)]
+pub(crate) enum BaseGroup {
+    /// The group in which the worker runs.
+    Own,
+    /// The group of `--cgroup`. Before version 254, systemd cannot restart a service while the
+    /// children of its group have limits.
+    Separate(PathBuf),
+}
+
+impl BaseGroup {
+    /// Returns the base for the value of `--cgroup`, or the reason why it cannot be used.
+    pub(crate) fn new(path: Option<&Path>) -> Result<Self, String> {
+        let Some(path) = path else {
+            return Ok(Self::Own);
+        };
+        let base = Self::Separate(path.to_owned());
+        let is_below_root =
+            path.parent().is_some() && path.components().all(|part| part != Component::ParentDir);
+        if is_below_root && base.locate(Controller::Memory).is_some() {
+            return Ok(base);
+        }
+        Err(format!(
+            "{path:?} is not a control group below the root; create it first, and give its path as \
+             in /proc/PID/cgroup, such as /system.slice/muster-jobs.service"
+        ))
+    }
+
+    fn locate(&self, controller: Controller) -> Option<(Version, PathBuf)> {
+        match self {
+            Self::Own => own_group(controller.name()),
+            Self::Separate(path) => find_group(controller.name(), path),
+        }
+    }
+
+    /// Returns the group's directory, if it has this controller.
+    fn with_controller(&self, controller: Controller) -> Option<(Version, PathBuf)> {
+        let (version, base) = self.locate(controller)?;
         let has_controller = version == Version::V1
-            || self == Self::None
-            || kernel_file::read_to_string(own.join("cgroup.controllers"))
-                .is_ok_and(|names| names.split_whitespace().any(|name| name == self.name()));
-        // A container may see its host's hierarchy, where ranks would escape the container's
-        // limits. The first group is read twice, because the worker may be moving between them.
-        let is_member = [&own, &own.join(MAIN_GROUP), &own]
-            .into_iter()
-            .any(|group| pids(group).contains(&std::process::id()));
-        (has_controller && is_member).then_some((version, own))
+            || controller == Controller::None
+            || kernel_file::read_to_string(base.join("cgroup.controllers")).is_ok_and(|names| {
+                names
+                    .split_whitespace()
+                    .any(|name| name == controller.name())
+            });
+        let is_usable = match self {
+            // A container may see its host's hierarchy, where ranks would escape the container's
+            // limits. The first group is read twice, because the worker may be moving between them.
+            Self::Own => [&base, &base.join(MAIN_GROUP), &base]
+                .into_iter()
+                .any(|group| pids(group).contains(&std::process::id())),
+            Self::Separate(_) => true,
+        };
+        (has_controller && is_usable).then_some((version, base))
     }
 }
 
@@ -93,17 +135,18 @@ pub(super) fn unique_name(key: &v1::RankKey) -> String {
 /// Creates a rank's group for one controller, configures it, and returns its directory. In version
 /// 2, all controllers have the same directory.
 pub(super) fn create(
+    base: &BaseGroup,
     controller: Controller,
     name: &str,
     configure: impl Fn(Version, &Path) -> io::Result<()>,
 ) -> io::Result<PathBuf> {
     let daemon = ProcessIdentity::from_pid(std::process::id());
-    let (Some((version, own)), Some(daemon)) = (controller.own_group(), daemon) else {
+    let (Some((version, base)), Some(daemon)) = (base.with_controller(controller), daemon) else {
         let message = format!("its control group has no {} controller", controller.name());
         return Err(io::Error::other(message));
     };
     let ProcessIdentity { pid, start_time } = daemon;
-    let parent = own.join(format!("{DAEMON_PREFIX}{pid}.{start_time}"));
+    let parent = base.join(format!("{DAEMON_PREFIX}{pid}.{start_time}"));
     let folder = parent.join(name);
     let is_new = !folder.exists();
     let created = retry(|| {
@@ -112,7 +155,7 @@ pub(super) fn create(
         if version == Version::V2 && controller != Controller::None {
             // With the CPU controller alone, a group that has processes would become threaded.
             let change = format!("+memory +{}", controller.name());
-            enable_controllers(&own, &change)?;
+            enable_controllers(&base, &change)?;
             write(&parent, SUBTREE_FILE, change)?;
         }
         if controller == Controller::Cpu {
@@ -129,14 +172,14 @@ pub(super) fn create(
     created.map(|()| folder)
 }
 
-/// Enables version 2 controllers for the children of the worker's group.
-fn enable_controllers(own: &Path, change: &str) -> io::Result<()> {
-    match write(own, SUBTREE_FILE, change) {
+/// Enables version 2 controllers for the children of the base group.
+fn enable_controllers(base: &Path, change: &str) -> io::Result<()> {
+    match write(base, SUBTREE_FILE, change) {
         Err(error) if error.kind() == ErrorKind::ResourceBusy => {
-            let main = own.join(MAIN_GROUP);
+            let main = base.join(MAIN_GROUP);
             create_folder(&main)?;
-            move_processes(own, &main);
-            write(own, SUBTREE_FILE, change)
+            move_processes(base, &main);
+            write(base, SUBTREE_FILE, change)
         }
         result => result,
     }
@@ -154,31 +197,31 @@ pub(super) fn remove(folder: &Path) -> bool {
     !folder.exists()
 }
 
-/// Removes a daemon's group if it is empty. After the last one, restores the worker's own group.
+/// Removes a daemon's group if it is empty. After the last one, restores the base group.
 fn remove_daemon_group(folder: &Path) {
-    let (Ok(()), Some(own)) = (fs::remove_dir(folder), folder.parent()) else {
+    let (Ok(()), Some(base)) = (fs::remove_dir(folder), folder.parent()) else {
         return;
     };
-    let main = own.join(MAIN_GROUP);
-    if children(own).eq([main.clone()]) && write(own, SUBTREE_FILE, "-memory -cpu").is_ok() {
+    let main = base.join(MAIN_GROUP);
+    if children(base).eq([main.clone()]) && write(base, SUBTREE_FILE, "-memory -cpu").is_ok() {
         let _ = retry(|| {
-            move_processes(&main, own);
+            move_processes(&main, base);
             fs::remove_dir(&main)
         });
     }
 }
 
 /// Removes the empty groups of daemons that were killed, except those for which `is_adopted` holds.
-pub(crate) fn remove_abandoned(is_adopted: impl Fn(&Path) -> bool) {
-    // `Controller::own_group` lists the processes of a group, which takes long if there are many.
+pub(super) fn remove_abandoned(base: &BaseGroup, is_adopted: impl Fn(&Path) -> bool) {
+    // `with_controller` lists the processes of a group, which takes long if there are many.
     let has_daemon_groups = |controller: &Controller| {
-        own_group(controller.name())
-            .is_some_and(|(_, own)| children(&own).any(|child| daemon_of(&child).is_some()))
+        base.locate(*controller)
+            .is_some_and(|(_, base)| children(&base).any(|child| daemon_of(&child).is_some()))
     };
     let controllers = [Controller::Memory, Controller::Cpu, Controller::None];
     let controllers = controllers.into_iter().filter(has_daemon_groups);
-    for (_, own) in controllers.filter_map(Controller::own_group) {
-        for parent in children(&own) {
+    for (_, base) in controllers.filter_map(|controller| base.with_controller(controller)) {
+        for parent in children(&base) {
             let has_exited =
                 |daemon: ProcessIdentity| ProcessIdentity::from_pid(daemon.pid) != Some(daemon);
             if daemon_of(&parent).is_some_and(has_exited) {

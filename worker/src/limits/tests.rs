@@ -114,10 +114,10 @@ async fn run_in(group: &RankGroup, subgroup: Subgroup, script: &str) {
 async fn kernel_enforces_the_limit_and_no_group_remains() {
     let own_groups = || fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     let before = own_groups();
-    let limiter = Limiter::new(false);
+    let limiter = Limiter::new(BaseGroup::Own, false);
     let key = v1::RankKey::default();
     assert_eq!(
-        Limiter::new(true).create(&key, Limits::default(), drop),
+        Limiter::new(BaseGroup::Own, true).create(&key, Limits::default(), drop),
         None
     );
     let limits = Limits {

@@ -85,6 +85,22 @@ impl Cgroup {
         })
     }
 
+    /// Returns the group that holds the ranks without a memory limit. `base` is the value of
+    /// `--cgroup`. In v1, such ranks stay in the worker's memory group.
+    pub(super) fn of_ranks(proc: &Path, base: Option<&Path>) -> Option<Self> {
+        let own = Self::current(proc)?;
+        match base {
+            Some(path) if own.version == Version::V2 => own.at(path),
+            _ => Some(own),
+        }
+    }
+
+    /// Returns the group with this absolute path in the same hierarchy, if it exists.
+    fn at(self, path: &Path) -> Option<Self> {
+        let folder = self.root.join(path.strip_prefix("/").ok()?);
+        folder.is_dir().then_some(Self { folder, ..self })
+    }
+
     /// Returns this group and its ancestors, innermost first.
     pub(super) fn with_parents(&self) -> Vec<Self> {
         let folders = self.folder.ancestors();
@@ -153,6 +169,12 @@ impl Cgroup {
 /// Returns the version and directory of this process's group for a controller.
 pub(crate) fn own_group(controller: &str) -> Option<(Version, PathBuf)> {
     let group = Cgroup::for_controller(Path::new("/proc"), controller)?;
+    Some((group.version, group.folder))
+}
+
+/// Returns the version and directory of an existing group, whose path is as in `/proc/PID/cgroup`.
+pub(crate) fn find_group(controller: &str, path: &Path) -> Option<(Version, PathBuf)> {
+    let group = Cgroup::for_controller(Path::new("/proc"), controller)?.at(path)?;
     Some((group.version, group.folder))
 }
 

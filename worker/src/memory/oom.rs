@@ -11,7 +11,7 @@ use crate::kernel_file;
 const PROC_DIR: &str = "/proc";
 const HINT: &str = "run fewer ranks per machine, or reduce the model or batch size";
 
-/// Reads the number of OOM kills in this process's control group, or on the whole machine if the
+/// Reads the number of OOM kills in the ranks' control group, or on the whole machine if the
 /// group is unknown.
 #[derive(Clone, Debug)]
 pub(super) struct OomCounter {
@@ -32,9 +32,14 @@ pub(super) struct OomCounts {
 impl OomCounts {
     /// Returns the memory pool that was exhausted since `before`. That is the control group's
     /// memory if the group hit its limit, and otherwise the machine's.
-    pub(super) fn exhausted_memory(self, before: Self, proc: &Path) -> Memory {
+    pub(super) fn exhausted_memory(
+        self,
+        before: Self,
+        counter: &OomCounter,
+        proc: &Path,
+    ) -> Memory {
         if self.at_limit > before.at_limit {
-            Memory::from_proc(proc)
+            Memory::in_groups(proc, &counter.groups)
         } else {
             Memory::without_limits(proc)
         }
@@ -42,8 +47,8 @@ impl OomCounts {
 }
 
 impl OomCounter {
-    pub(super) fn from_proc(proc: &Path) -> Self {
-        let group = Cgroup::current(proc);
+    pub(super) fn from_proc(proc: &Path, base: Option<&Path>) -> Self {
+        let group = Cgroup::of_ranks(proc, base);
         let group_file = group.as_ref().map(Cgroup::events);
         let group_file = group_file.filter(|file| read_kill_count(file).is_some());
         Self {
@@ -101,9 +106,9 @@ impl OomDetector {
     const COUNT_INTERVAL: Duration = Duration::from_secs(1);
 
     /// Creates a detector. `kill_file` counts the kills in the process's own control group, if it
-    /// has one: cgroup v1 does not add them to the worker's.
-    pub(crate) fn new(kill_file: Option<PathBuf>) -> Self {
-        let mut counter = OomCounter::from_proc(Path::new(PROC_DIR));
+    /// has one: cgroup v1 does not add them to the worker's. `base` is the value of `--cgroup`.
+    pub(crate) fn new(kill_file: Option<PathBuf>, base: Option<&Path>) -> Self {
+        let mut counter = OomCounter::from_proc(Path::new(PROC_DIR), base);
         counter.file = kill_file.unwrap_or(counter.file);
         let count = counter.count();
         Self {
@@ -135,7 +140,7 @@ impl OomDetector {
         let before = self.recent_counts[0];
         let now = self.counter.count();
         (now.kills > before.kills).then(|| {
-            let memory = now.exhausted_memory(before, Path::new(PROC_DIR));
+            let memory = now.exhausted_memory(before, &self.counter, Path::new(PROC_DIR));
             describe(&memory, self.resident_bytes)
         })
     }

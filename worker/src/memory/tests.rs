@@ -85,7 +85,10 @@ fn smallest_limit_among_a_group_and_its_ancestors_applies() {
         ],
     );
     assert_eq!(machine.memory(), (1024, 616, "slurm/job_7".to_owned()));
-    assert_eq!(OomCounter::from_proc(&machine.proc()).count().kills, 3);
+    assert_eq!(
+        OomCounter::from_proc(&machine.proc(), None).count().kills,
+        3
+    );
 }
 
 #[test]
@@ -105,7 +108,10 @@ fn cgroup_v1_reports_limits_hidden_from_a_container() {
         ],
     );
     assert_eq!(machine.memory(), (512, 511, String::new()));
-    assert_eq!(OomCounter::from_proc(&machine.proc()).count().kills, 2);
+    assert_eq!(
+        OomCounter::from_proc(&machine.proc(), None).count().kills,
+        2
+    );
 }
 
 #[test]
@@ -114,7 +120,7 @@ fn machine_without_limits_reports_physical_memory() {
     let machine = FakeMachine::new("0::/user\n", V2_MOUNTS, &files);
     assert_eq!(machine.memory(), (8192, 6144, "no limit".to_owned()));
     assert_eq!(
-        OomCounter::from_proc(&machine.proc()).count().kills,
+        OomCounter::from_proc(&machine.proc(), None).count().kills,
         7,
         "falls back to the machine-wide count"
     );
@@ -136,12 +142,12 @@ fn oom_is_attributed_to_a_group_only_if_it_hit_its_limit() {
             ("job/step/memory.events", "oom 0\noom_kill 3\n"),
         ],
     );
-    let counter = OomCounter::from_proc(&machine.proc());
+    let counter = OomCounter::from_proc(&machine.proc(), None);
     let before = counter.count();
     let exhausted_memory = || {
         counter
             .count()
-            .exhausted_memory(before, &machine.proc())
+            .exhausted_memory(before, &counter, &machine.proc())
             .total_bytes
     };
     // The machine ran out of memory, but no group hit its limit.

@@ -91,6 +91,10 @@ pub(crate) struct Worker {
     /// job's bucket; 0 stores none
     #[arg(long, value_name = "SIZE", default_value = "1GB", value_parser = parse_output_limit)]
     max_stored_outputs: u64,
+    /// Run jobs beneath this existing control group, such as /system.slice/muster-jobs.service
+    /// [default: the worker's own]
+    #[arg(long, value_name = "PATH")]
+    cgroup: Option<PathBuf>,
     /// Shell command that must exit with 0 before this worker takes work. It runs at start, while
     /// the worker is idle, and after a failure here
     #[arg(long, value_name = "COMMAND", value_parser = clap::builder::NonEmptyStringValueParser::new())]
@@ -171,6 +175,7 @@ impl Worker {
             } else {
                 self.max_stored_outputs
             },
+            cgroup: self.cgroup,
             health_check: self.health_check.map(|command| muster_worker::HealthCheck {
                 command,
                 interval: self.health_interval,
@@ -197,6 +202,7 @@ impl Worker {
                 | muster_worker::Error::Interface(_)
                 | muster_worker::Error::Gpus(_)
                 | muster_worker::Error::RunAs(_)
+                | muster_worker::Error::Cgroup(_)
                 | muster_worker::Error::InUse { .. } => Failure::bad_input(error_chain(&error)),
                 _ => Failure::failed(error_chain(&error)),
             })

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
 
+use futures_util::future::join_all;
 use muster_client::{Client, Error};
 use muster_cluster::ids::JobName;
 use muster_proto::{JobState, v1};
@@ -11,6 +12,9 @@ use crate::failure::{Failure, Outcome};
 use crate::name_use::login_name;
 use crate::project::lookup;
 use crate::render::output::{eprint_line, print_lines};
+
+/// The number of an array's jobs that are changed at once. Their commands share log entries.
+const MAX_CONCURRENT_CHANGES: usize = 100;
 
 /// The meaning of a name.
 #[derive(Clone, Debug)]
@@ -141,27 +145,36 @@ pub(super) async fn change_each(
         )));
     }
     // Waiting jobs go first, or they would start on the devices of the jobs that are stopped.
-    jobs.sort_by_key(|job| job.state != JobState::Queued);
+    let (queued, started): (Vec<_>, Vec<_>) =
+        jobs.iter().partition(|job| job.state == JobState::Queued);
+    let batches = queued
+        .chunks(MAX_CONCURRENT_CHANGES)
+        .chain(started.chunks(MAX_CONCURRENT_CHANGES));
     let mut num_changed = 0;
     let mut refusals = Vec::new();
-    for v1::JobView { job, .. } in &jobs {
-        match change(job).await {
-            Ok(message) => {
-                num_changed += 1;
-                print(job, message);
-            }
-            Err(Error::Refused { reason, .. }) => {
-                // The job may have ended since it was listed.
-                if client.job(job).await.is_ok_and(|job| has_ended(&job)) {
-                    eprint_line(&format!("job {job} has already ended"));
-                } else if !refusals.contains(&reason) {
-                    refusals.push(reason);
+    for batch in batches {
+        let results = join_all(batch.iter().map(|job| change(&job.job))).await;
+        let mut failure = None;
+        for (v1::JobView { job, .. }, result) in batch.iter().zip(results) {
+            match result {
+                Ok(message) => {
+                    num_changed += 1;
+                    print(job, message);
                 }
+                Err(Error::Refused { reason, .. }) => {
+                    // The job may have ended since it was listed.
+                    if client.job(job).await.is_ok_and(|job| has_ended(&job)) {
+                        eprint_line(&format!("job {job} has already ended"));
+                    } else if !refusals.contains(&reason) {
+                        refusals.push(reason);
+                    }
+                }
+                Err(error) => failure = Some(error),
             }
-            Err(error) => {
-                refusals.push(Failure::from(error).text);
-                break;
-            }
+        }
+        if let Some(error) = failure {
+            refusals.push(Failure::from(error).text);
+            break;
         }
     }
     match (refusals.join("\n"), num_changed) {

@@ -45,7 +45,7 @@ impl Ps {
         } else {
             client.jobs().await?
         };
-        jobs.sort_by_cached_key(|job| queue::sort_key(&json::job_summary(job)));
+        jobs.sort_by_cached_key(queue::sort_key_of_view);
         // The cluster may be that of a local run.
         local_runs.retain(|run| {
             run.state != JobState::Running || jobs.iter().all(|it| it.job != run.job)

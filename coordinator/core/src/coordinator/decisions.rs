@@ -10,10 +10,11 @@ use std::sync::Arc;
 
 use muster_cluster::access::{Actor, Role};
 use muster_cluster::apply::{CommandResult, Refusal};
-use muster_cluster::command::{Command, Outcome, OutcomeKind, StopReason};
+use muster_cluster::command::{Command, Outcome, OutcomeKind, StampedCommand, StopReason};
 use muster_cluster::ids::{Incarnation, RankId, Step, WorkerName};
 use muster_cluster::plan;
 use muster_cluster::state::{Job, Manifest, Phase, World};
+use muster_proto::convert::LogEntry;
 use muster_proto::v1;
 
 use super::recovery::recovery_command;
@@ -34,13 +35,14 @@ impl Coordinator {
         self.register_workers(outputs);
         let awaiting_health_checks = self.review_rank_failures();
         self.propose_from_reports(outputs);
-        if self.in_flight.keys().any(|kind| {
+        let is_plan_in_flight = self.in_flight.keys().any(|kind| {
             matches!(
                 kind,
                 ProposalKind::Plan(_) | ProposalKind::Finish(_) | ProposalKind::Recover(_)
             )
-        }) {
-            return;
+        });
+        if is_plan_in_flight || !self.may_plan() {
+            return self.pacing.note_change();
         }
         let plan = plan::plan(&self.state, &self.observed, self.timeouts, now.monotonic_ms);
         // A job's event stream must list an observation before any decision that followed it. If a
@@ -90,6 +92,7 @@ impl Coordinator {
                 self.propose_once(ProposalKind::Plan(job), command, outputs);
             }
         }
+        self.record_plan(plan.deadline);
     }
 
     /// Checks a client's command before it is proposed, and returns the reason to refuse it, if
@@ -233,8 +236,13 @@ impl Coordinator {
             |link: &&Link| link.is_leaving || !link.supports_job_spec || !is_registered(link);
         let leaving = links.filter(is_unavailable);
         self.observed.leaving = leaving.map(|link| link.worker.clone()).collect();
-        let open = self.state.open_jobs();
-        let tracked = open.filter_map(|(job, _)| self.worlds.get_key_value(job));
+        let is_open = |name| {
+            self.state
+                .jobs
+                .get(name)
+                .is_some_and(|job| !job.has_ended())
+        };
+        let tracked = self.worlds.iter().filter(|(name, _)| is_open(*name));
         let tracked = tracked.map(|(job, world)| (job.clone(), world.observed.clone()));
         self.observed.worlds = tracked.collect();
     }
@@ -354,7 +362,13 @@ impl Coordinator {
         }
         let proposal = self.next_proposal();
         self.in_flight.insert(kind, proposal);
-        self.propose(proposal, None, None, command, outputs);
+        let stamped = StampedCommand {
+            stamp_ms: self.stamp_ms(self.now),
+            request: None,
+            actor: None,
+            command,
+        };
+        self.propose_entry(proposal, LogEntry::Command(stamped), outputs);
     }
 }
 

@@ -13,9 +13,6 @@ use muster_proto::v1;
 
 use super::{Coordinator, Output, PendingReply, Reply, ReplyTo};
 
-/// With at least this many unfinished jobs, a submission does not trigger an immediate decision.
-const LONG_QUEUE_THRESHOLD: usize = 100;
-
 impl Coordinator {
     pub(super) fn apply(
         &mut self,
@@ -27,6 +24,13 @@ impl Coordinator {
         self.snapshots.record_applied(data.len());
         match LogEntry::decode(data) {
             Ok(LogEntry::Command(stamped)) => self.apply_command(stamped, request, outputs),
+            Ok(LogEntry::Commands(commands)) => {
+                let proposals = request.map(|first| self.batches.complete(first));
+                let mut proposals = proposals.into_iter().flatten();
+                for stamped in commands {
+                    self.apply_command(stamped, proposals.next(), outputs);
+                }
+            }
             Ok(LogEntry::Records(records)) if records.observed.is_empty() => {
                 self.apply_stamp(records.stamp_ms, request);
             }
@@ -114,7 +118,7 @@ impl Coordinator {
         self.pacing.note_change();
         // A job added to a long queue waits for the leader's next decision.
         let is_submission = matches!(stamped.command, Command::Submit { .. });
-        self.needs_decision |= !is_submission || self.state.num_open_jobs() < LONG_QUEUE_THRESHOLD;
+        self.needs_decision |= !is_submission || !self.has_long_queue();
         // A submission's events are built from the result alone, so skip cloning the command.
         let command = (!is_submission).then(|| stamped.command.clone());
         let last_world = match &command {

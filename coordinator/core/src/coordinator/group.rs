@@ -12,7 +12,9 @@ use muster_consensus::{Change, Membership, ReplicaId, Status};
 use muster_proto::convert::LogEntry;
 use muster_proto::{convert, v1};
 
-use super::{Coordinator, Options, Output, PendingReply, ProposalKind, Reply, ReplyTo};
+use super::{
+    CommandBatches, Coordinator, Options, Output, PendingReply, ProposalKind, Reply, ReplyTo,
+};
 use crate::members::{Members, is_wildcard_address};
 use crate::ranks::WorldTracker;
 use crate::snapshot::Snapshot;
@@ -265,6 +267,7 @@ impl Coordinator {
         input: muster_consensus::Input,
         outputs: &mut Vec<Output>,
     ) {
+        self.propose_queued_commands(outputs);
         let mut replica_outputs = Vec::new();
         self.replica.handle(input, &mut replica_outputs);
         self.handle_replica_outputs(replica_outputs, outputs);
@@ -315,7 +318,9 @@ impl Coordinator {
                     }
                 }
                 ReplicaOutput::Dropped { request, reason } => {
-                    self.on_proposal_dropped(request, reason, outputs);
+                    for proposal in self.batches.complete(request) {
+                        self.on_proposal_dropped(proposal, reason.clone(), outputs);
+                    }
                 }
                 ReplicaOutput::Leader {
                     leader,
@@ -360,6 +365,7 @@ impl Coordinator {
             self.members.add(id, member.address);
         }
         self.members.retain(&membership);
+        self.pacing.note_change();
         self.output_members(outputs);
         if !membership.has(self.options.id) {
             outputs.push(Output::Removed);
@@ -398,6 +404,7 @@ impl Coordinator {
         self.closing.clear();
         self.unresponsive.clear();
         self.in_flight.clear();
+        self.batches = CommandBatches::default();
         self.observations.clear();
         for pending in std::mem::take(&mut self.pending_replies).into_values() {
             let reply_to = pending.reply_to();

@@ -1,6 +1,7 @@
-//! Decides when the leader plans again although no input has required it. Most ticks of a stable
-//! cluster change nothing, and a planning pass reads every open job.
+//! Decides when the leader runs a planning pass, which reads every open job. A stable cluster needs
+//! none until a deadline, and a long queue gets at most one per tick.
 
+use muster_cluster::plan::Deadline;
 use muster_proto::v1::from_worker::Message as FromWorker;
 
 use super::{Coordinator, Input, TICK_MS};
@@ -12,30 +13,39 @@ const JOBS_PER_TICK: u64 = 1_000;
 /// The maximum number of ticks that open jobs can add to that interval.
 const MAX_EXTRA_TICKS: u64 = 8;
 
-/// The interval on a stable cluster. It is the precision of the coarse deadlines, such as time
-/// limits, and the delay of a response to step timings.
-const STABLE_INTERVAL_TICKS: u64 = 500 / TICK_MS;
+/// The interval of [`Deadline::Periodic`]. It is the precision of backoffs and grace periods, and
+/// the delay of a response to step timings.
+const PERIODIC_INTERVAL_TICKS: u64 = 500 / TICK_MS;
+
+/// The number of open jobs from which routine changes share a planning pass.
+const LONG_QUEUE_THRESHOLD: usize = 100;
 
 /// The state from which the next periodic decision is scheduled.
 #[derive(Debug, Default)]
 pub(super) struct Pacing {
     /// The number of ticks since the last periodic decision.
     num_ticks: u64,
-    /// Whether the last decision left no transition in progress, and nothing has changed since.
-    is_stable: bool,
+    /// The deadline of the last plan. `None` if it left a transition in progress, or if something
+    /// has changed since.
+    stable_until: Option<Deadline>,
+    has_planned_in_tick: bool,
+    num_passes: u64,
 }
 
 impl Pacing {
     /// Counts a tick, or notes an input that may change the next decision.
     pub(super) fn observe(&mut self, input: &Input) {
         match input {
-            Input::Tick => self.num_ticks += 1,
+            Input::Tick => {
+                self.num_ticks += 1;
+                self.has_planned_in_tick = false;
+            }
+            Input::Record(_) => self.stable_until = self.stable_until.and(Some(Deadline::Periodic)),
             // These change a decision only through the entries that they cause to be applied.
             Input::Persisted { .. }
             | Input::Peer { .. }
             | Input::Unreachable(_)
             | Input::Read { .. }
-            | Input::Record(_)
             | Input::Printed(_)
             | Input::FromWorker {
                 message: FromWorker::Heartbeat(_),
@@ -46,7 +56,7 @@ impl Pacing {
     }
 
     pub(super) fn note_change(&mut self) {
-        self.is_stable = false;
+        self.stable_until = None;
     }
 }
 
@@ -58,23 +68,76 @@ impl Coordinator {
         if num_ticks <= (num_open / JOBS_PER_TICK).min(MAX_EXTRA_TICKS) {
             return false;
         }
-        let is_due = !self.pacing.is_stable
-            || num_ticks >= STABLE_INTERVAL_TICKS
-            || self.has_changed_connectivity();
+        let is_outdated = match self.pacing.stable_until {
+            None => true,
+            Some(Deadline::Periodic) => num_ticks >= PERIODIC_INTERVAL_TICKS,
+            Some(Deadline::At(stamp_ms)) => self.stamp_ms(self.now) >= stamp_ms,
+            Some(Deadline::Never) => false,
+        };
+        let is_due = is_outdated || self.has_changed_connectivity();
         if is_due {
             self.pacing.num_ticks = 0;
         }
         is_due
     }
 
-    /// Records whether the decision that was just made involves a short timeout: a world that is
-    /// closing or gathering ranks, or a proposal that has not been applied.
-    pub(super) fn record_decision(&mut self) {
+    /// Returns the number of ticks that the IO layer may deliver together, at the time of the last.
+    /// A stable leader has nothing to do between its heartbeats.
+    #[must_use]
+    pub fn ticks_until_due(&self) -> u32 {
+        let num_ticks = self.replica.ticks_until_heartbeat();
+        // A longer pause would look like a stall of this process.
+        let is_short = u64::from(num_ticks) * TICK_MS <= self.timeouts.heartbeat_ms();
+        let is_stable = self.pacing.stable_until.is_some() && !self.send_budget.has_backlog;
+        if self.is_leader && is_stable && is_short {
+            num_ticks
+        } else {
+            1
+        }
+    }
+
+    pub(super) fn has_long_queue(&self) -> bool {
+        self.state.num_open_jobs() >= LONG_QUEUE_THRESHOLD
+    }
+
+    /// Whether a pass may run before the next tick. The recovery of a world never waits for one.
+    pub(super) fn may_plan(&self) -> bool {
+        let is_recovering = || {
+            let mut worlds = self.observed.worlds.iter();
+            worlds.any(|(name, world)| {
+                let has_closed = !world.exits.is_empty() || !world.close_reports.is_empty();
+                has_closed && self.state.jobs[name].has_world()
+            })
+        };
+        !self.pacing.has_planned_in_tick || !self.has_long_queue() || is_recovering()
+    }
+
+    /// Schedules the next pass. It runs on the next tick if a short timeout is involved: a world
+    /// that is closing or gathering ranks, or a proposal that has not been applied.
+    pub(super) fn record_plan(&mut self, deadline: Deadline) {
         let is_gathering = self.waits.values().any(|wait| wait.waits_for_more_ranks);
-        self.pacing.is_stable = self.in_flight.is_empty()
+        let is_stable = self.in_flight.is_empty()
             && !self.is_deferred
             && self.closing.is_empty()
             && !is_gathering;
+        // The duties that the planner does not know about.
+        let has_timer = self.start_failures.has_suspects()
+            || !self.stranded.is_empty()
+            || !self.replica.snapshot_meta().membership.learners.is_empty();
+        let deadline = if has_timer {
+            Deadline::Periodic
+        } else {
+            deadline
+        };
+        self.pacing.stable_until = is_stable.then_some(deadline);
+        self.pacing.has_planned_in_tick = true;
+        self.pacing.num_passes += 1;
+    }
+
+    /// Returns the number of planning passes that this coordinator has run.
+    #[must_use]
+    pub fn num_planning_passes(&self) -> u64 {
+        self.pacing.num_passes
     }
 
     /// Whether a worker has missed its heartbeats, or sends them again, since the last decision.

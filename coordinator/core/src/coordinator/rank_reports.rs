@@ -37,6 +37,9 @@ impl Coordinator {
         let process = ProcessId(key.process);
         let is_current = Generation(key.generation) == self.state.jobs[&job].generation;
         if let Report::HostUnusable(failure) = report {
+            if failure.is_disk_full {
+                return self.on_disk_full(&job, &worker, role, key, failure.reason);
+            }
             return self.on_host_failure(&job, &worker, role, key, failure.reason, now);
         }
         let ProcessRole::Rank(rank) = role else {

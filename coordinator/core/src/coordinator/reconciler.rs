@@ -151,14 +151,19 @@ impl Coordinator {
 
     /// Drops the observations of an ended job once no worker needs further directives for that job.
     fn prune_world_trackers(&mut self) {
-        if self.worlds.len() > self.state.num_open_jobs() {
-            let sent = self.links.iter().flat_map(|(_, link)| link.sent.keys());
-            let with_directives: BTreeSet<&JobName> = sent.map(|(job, _)| job).collect();
-            let jobs = &self.state.jobs;
-            self.worlds.retain(|name, _| {
-                with_directives.contains(name) || jobs.get(name).is_some_and(|job| !job.has_ended())
-            });
+        let is_open = |name: &JobName| {
+            self.state
+                .jobs
+                .get(name)
+                .is_some_and(|job| !job.has_ended())
+        };
+        if self.worlds.keys().all(is_open) {
+            return;
         }
+        let sent = self.links.iter().flat_map(|(_, link)| link.sent.keys());
+        let with_directives: BTreeSet<&JobName> = sent.map(|(job, _)| job).collect();
+        self.worlds
+            .retain(|name, _| with_directives.contains(name) || is_open(name));
     }
 }
 

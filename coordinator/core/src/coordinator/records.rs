@@ -286,6 +286,7 @@ fn record_ack(record: &v1::StepRecord) -> Option<v1::RecordAck> {
         history: key.history,
         step,
         evaluated,
+        output_line: 0,
     })
 }
 

@@ -245,6 +245,26 @@ impl Coordinator {
         }
     }
 
+    /// Marks a process as gone because its worker had no room for its files.
+    pub(super) fn on_disk_full(
+        &mut self,
+        job: &JobName,
+        worker: &WorkerName,
+        role: ProcessRole,
+        key: v1::RankKey,
+        reason: String,
+    ) {
+        let now = self.now;
+        let ProcessRole::Rank(rank) = role else {
+            return self.on_standby_lost(job, ProcessId(key.process), reason, now);
+        };
+        let observed = &mut self.tracker_mut(job).observed;
+        observed
+            .full_disks
+            .record(worker, observed.generation, now.monotonic_ms);
+        self.on_rank_lost(job, worker, rank, key, reason);
+    }
+
     fn on_process_exited(
         &mut self,
         session: Session,
@@ -266,6 +286,9 @@ impl Coordinator {
             None => exited.reason,
         };
         let reason = reason[..reason.floor_char_boundary(MAX_REASON_BYTES)].to_owned();
+        if exited.is_disk_full {
+            return self.on_disk_full(&job, &worker, role, key, reason);
+        }
         if !exited.permanent_failure_reason.is_empty() {
             return self.on_host_failure(
                 &job,

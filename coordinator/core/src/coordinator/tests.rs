@@ -6,6 +6,7 @@
 //! checkpoint or is submitted again.
 
 mod audits;
+mod batches;
 mod checkpoint_health;
 mod checkpoints;
 mod clock;
@@ -15,6 +16,7 @@ mod harness;
 mod host_failures;
 mod joining;
 mod late_reports;
+mod pacing;
 mod recovery;
 mod replica_groups;
 mod retention;
@@ -26,9 +28,10 @@ mod standbys;
 mod submissions;
 mod worker_names;
 
+use muster_cluster::access::Actor;
 use muster_cluster::apply::Effect;
-use muster_cluster::command::StopReason;
-use muster_proto::convert;
+use muster_cluster::command::{Command, StampedCommand, StopReason};
+use muster_proto::convert::{self, LogEntry};
 use muster_proto::event::EventKind;
 use v1::from_worker::Message as FromWorker;
 use v1::rank_directive::Directive;

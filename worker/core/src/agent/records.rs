@@ -100,6 +100,7 @@ mod tests {
             history,
             step,
             evaluated,
+            output_line: 0,
         }
     }
 

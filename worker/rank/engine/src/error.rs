@@ -24,6 +24,8 @@ pub enum RankError {
     GpuFault(String),
     /// No process on this machine can run the job until the user fixes the problem.
     HostUnusable(String),
+    /// This machine has no room for the job's code until files are deleted, possibly another job's.
+    DiskFull(String),
     /// The job cannot continue on any machine.
     Failed(String),
     /// The user's program failed. If a signal terminated it, only this process is lost; otherwise

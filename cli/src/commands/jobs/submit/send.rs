@@ -28,6 +28,7 @@ pub(super) struct Sender<'a> {
     /// The cluster's bucket for checkpoints; empty if it has none.
     bucket: String,
     first_queued: Option<String>,
+    num_submitted: usize,
 }
 
 impl<'a> Sender<'a> {
@@ -44,6 +45,7 @@ impl<'a> Sender<'a> {
             reviewer,
             bucket: client.nodes().await?.checkpoint_bucket,
             first_queued: None,
+            num_submitted: 0,
         })
     }
 
@@ -151,6 +153,7 @@ impl<'a> Sender<'a> {
             warn_if_outdated(client, &reply.job, &inputs).await;
         }
         self.print(&reply);
+        self.num_submitted += 1;
         let was_unknown = item.job.is_none_or(|job| job.last_checkpoint.is_none());
         match reply.status() {
             v1::SubmitStatus::AlreadyFinished => item.changes.warn_unused(&reply.job),
@@ -201,7 +204,10 @@ impl<'a> Sender<'a> {
     /// 1, because 2 would wrongly imply that nothing was changed.
     fn report_partial(&self, failure: Failure, jobs: &[Reviewed<'_>], index: usize) -> Failure {
         let name = |index: usize| &jobs[index].request.job.spec.name;
+        let num_submitted = self.num_submitted;
         let submitted = match index {
+            // A refusal does not stop the later jobs of its batch.
+            _ if num_submitted > index => "listed above".to_owned(),
             0 => return failure,
             1 => name(0).to_string(),
             _ => format!("{} to {}", name(0), name(index - 1)),
@@ -212,7 +218,7 @@ impl<'a> Sender<'a> {
             "run the same command to submit the rest"
         };
         Failure::failed(format!(
-            "{}\nstopped at job {} after submitting {index} of {} jobs ({submitted}); {advice}",
+            "{}\nstopped at job {} after submitting {num_submitted} of {} jobs ({submitted}); {advice}",
             failure.text,
             name(index),
             jobs.len()

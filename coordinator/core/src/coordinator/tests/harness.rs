@@ -4,13 +4,14 @@
 use std::fmt::Display;
 use std::path::PathBuf;
 
-use muster_cluster::command::{SUBMISSION_RULES_VERSION, Submission};
+use muster_cluster::command::{Command, SUBMISSION_RULES_VERSION, Submission};
 use muster_cluster::job::spec::{
     CheckpointInterval, CheckpointSpec, DeviceSpec, Partition, Redundancy, StopSpec, WorkersSpec,
 };
 use muster_cluster::job::{Affects, Error, JobSpec, Table, TrainingSettings};
 use muster_cluster::segments::NUM_SEGMENTS;
 use muster_consensus::{Entry, HardState};
+use muster_proto::convert::LogEntry;
 use muster_proto::event::Event;
 
 use super::super::*;
@@ -332,6 +333,23 @@ impl Harness {
         };
         self.events.iter().map(kind).collect()
     }
+}
+
+/// Returns the requests that submit the jobs `job-0`, `job-1` and so on.
+pub(super) fn submit_many(num_jobs: u64) -> Vec<Input> {
+    let request = |index| {
+        let mut submission = submission();
+        submission.draft = submission
+            .draft
+            .replace("digits-mlp", &format!("job-{index}"));
+        Input::Request {
+            reply_to: ReplyTo(index),
+            request: None,
+            actor: None,
+            command: Command::submit(submission),
+        }
+    };
+    (0..num_jobs).map(request).collect()
 }
 
 /// Returns the simulated OS process ID of a process.

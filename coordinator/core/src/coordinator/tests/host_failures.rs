@@ -11,6 +11,7 @@ const OOM_REASON: &str = "the ranks on worker a reached its memory limit of 560 
 fn host_unusable_report(reason: &str) -> Report {
     Report::HostUnusable(v1::HostUnusable {
         reason: reason.to_owned(),
+        is_disk_full: false,
     })
 }
 
@@ -124,4 +125,30 @@ fn rank_killed_after_running_steps_is_replaced_once() {
         (state(&harness).0.as_str(), num_worlds(&harness)),
         ("running", 2)
     );
+}
+
+#[test]
+fn job_waits_for_a_full_disk_without_using_up_its_attempts() {
+    let (mut harness, mut ranks) = start_running_job();
+    let sessions = [ranks[0].0, ranks[1].0];
+    for (attempt, backoff_s) in (1..).zip([2, 4, 8, 16, 32, 64]) {
+        let reason = "No space left on device".to_owned();
+        let unusable = v1::HostUnusable {
+            reason,
+            is_disk_full: true,
+        };
+        harness.report(sessions[0], &ranks[0].1, Report::HostUnusable(unusable));
+        let not_started = v1::RankExited {
+            key: Some(ranks[1].1.clone()),
+            is_disk_full: true,
+            ..v1::RankExited::default()
+        };
+        harness.send(sessions[1], FromWorker::Exited(not_started));
+        harness.advance(backoff_s * 1_000 - 100, &sessions);
+        let (state, reason) = state(&harness);
+        assert_eq!((state.as_str(), num_worlds(&harness)), ("running", attempt));
+        assert!(reason.contains("a disk of a is full"), "{reason}");
+        harness.advance(3_000, &sessions);
+        ranks = start_world_on(&mut harness, sessions);
+    }
 }

@@ -63,7 +63,17 @@ impl<L> Control<L> {
             }
             Err(RankError::HostUnusable(reason)) => {
                 tracing::error!(reason, "this machine cannot run a rank of the job");
-                Report::HostUnusable(v1::HostUnusable { reason })
+                Report::HostUnusable(v1::HostUnusable {
+                    reason,
+                    is_disk_full: false,
+                })
+            }
+            Err(RankError::DiskFull(reason)) => {
+                tracing::warn!(reason, "this machine has no room for the job");
+                Report::HostUnusable(v1::HostUnusable {
+                    reason,
+                    is_disk_full: true,
+                })
             }
             Err(RankError::Damaged {
                 history,
