@@ -107,7 +107,7 @@ class Cluster {
       el("td", { class: job.status }, job.status),
       job.total_steps ? `${number(job.step)} of ${number(job.total_steps)}` : job.step ? number(job.step) : "",
       `${job.live_ranks} of ${job.workers.max}`,
-      number(job.loss),
+      job.step ? number(job.loss) : "",
       job.owner,
       ...fields.map(([, text]) => text(job)),
       since(job.submitted_ms),

@@ -141,6 +141,8 @@ pub(super) fn count_jobs(coordinator: &Coordinator) -> v1::JobCounts {
     for (_, job) in coordinator.state().open_jobs() {
         match job.phase {
             Phase::Queued => counts.num_queued += 1,
+            // Such a job has no process, and waits for devices too.
+            Phase::Running if job.queue.idle_since_ms.is_some() => counts.num_queued += 1,
             _ => counts.num_running += 1,
         }
     }
