@@ -35,6 +35,8 @@ impl Coordinator {
         self.register_workers(outputs);
         let awaiting_health_checks = self.review_rank_failures();
         self.propose_from_reports(outputs);
+        // The two steps above add to the observations of a world.
+        self.observe_worlds();
         let is_plan_in_flight = self.in_flight.keys().any(|kind| {
             matches!(
                 kind,
@@ -236,6 +238,10 @@ impl Coordinator {
             |link: &&Link| link.is_leaving || !link.supports_job_spec || !is_registered(link);
         let leaving = links.filter(is_unavailable);
         self.observed.leaving = leaving.map(|link| link.worker.clone()).collect();
+        self.observe_worlds();
+    }
+
+    fn observe_worlds(&mut self) {
         let is_open = |name| {
             self.state
                 .jobs

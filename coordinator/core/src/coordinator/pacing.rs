@@ -124,7 +124,9 @@ impl Coordinator {
         let has_timer = self.start_failures.has_suspects()
             || !self.stranded.is_empty()
             || !self.replica.snapshot_meta().membership.learners.is_empty();
-        let deadline = if has_timer {
+        // A pass may change its own inputs, so the first one after a change is never the last.
+        let follows_change = self.pacing.stable_until.is_none();
+        let deadline = if has_timer || follows_change {
             Deadline::Periodic
         } else {
             deadline

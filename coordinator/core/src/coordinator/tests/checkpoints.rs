@@ -35,6 +35,17 @@ fn damaged_checkpoint_is_rejected_and_the_previous_one_is_used() {
 }
 
 #[test]
+fn one_report_of_a_damaged_checkpoint_closes_the_world() {
+    let (mut harness, ranks) = start_running_job();
+    harness.checkpoint(&ranks, 1);
+    harness.checkpoint(&ranks, 2);
+    let second = kill_all_ranks(&mut harness, &ranks);
+    report_damaged(&mut harness, &second[..1]);
+    harness.advance(3_000, &[ranks[0].0, ranks[1].0]);
+    assert_eq!(harness.take_assignment(ranks[0].0).unwrap().first_step, 1);
+}
+
+#[test]
 fn job_with_its_only_checkpoint_damaged_fails_and_resumes_after_repair() {
     let (mut harness, ranks) = start_running_job();
     harness.checkpoint(&ranks, 1);

@@ -9,7 +9,7 @@ use super::*;
 fn busy_cluster() -> (Harness, [(Session, v1::RankKey); 2]) {
     let (mut harness, ranks) = start_running_job();
     harness.inputs(submit_many(200));
-    harness.advance(100, &[ranks[0].0, ranks[1].0]);
+    harness.advance(600, &[ranks[0].0, ranks[1].0]);
     (harness, ranks)
 }
 
@@ -35,9 +35,9 @@ fn stable_cluster_is_not_planned_until_a_deadline() {
         ..JobUpdate::default()
     };
     harness.request(2, Command::Queue(QueueCommand::Update { job, update }));
-    harness.advance(100, &[a, b]);
+    harness.advance(600, &[a, b]);
     assert_eq!(
-        num_passes(&mut harness, |it| it.advance(29_800, &[a, b])),
+        num_passes(&mut harness, |it| it.advance(29_300, &[a, b])),
         0
     );
     harness.advance(200, &[a, b]);
