@@ -29,6 +29,7 @@ use self::replication::{LineNumbers, Replication};
 use self::stored::ROTATED_SUFFIX;
 pub use self::stored::read_stored_output;
 pub(crate) use self::stored::rename_rotated_files;
+use self::worker_stream::NewestLines;
 pub(crate) use self::worker_stream::WorkerOutput;
 use crate::event_files::{delete_jsonl, list_jsonl};
 use crate::task;
@@ -52,6 +53,7 @@ struct OpenFile {
     file: BufWriter<File>,
     num_bytes: u64,
     next_seq: u64,
+    newest: NewestLines,
 }
 
 type OpenFiles = BTreeMap<String, OpenFile>;
@@ -144,6 +146,12 @@ impl Logs {
         // Hold the lock so that subscribers receive the lines in sequence order.
         let mut files = self.0.files.lock().await;
         for (job, mut record) in records {
+            if let Ok(log_file) = self.current_file(&mut files, &job).await
+                && !log_file.newest.advance(&record)
+            {
+                last_lines.insert(job, log_file.next_seq - 1);
+                continue;
+            }
             self.store(&mut files, &job, &mut record).await;
             self.0.replication.count(&job, record.seq);
             last_lines.insert(job.clone(), record.seq);
@@ -251,7 +259,9 @@ impl Logs {
         if log_file.num_bytes > MAX_FILE_BYTES {
             log_file.file.flush().await?;
             fs::rename(self.path(job, ""), self.path(job, ROTATED_SUFFIX)).await?;
-            *log_file = self.open_file(job, log_file.next_seq).await?;
+            let mut next_file = self.open_file(job, log_file.next_seq).await?;
+            next_file.newest = std::mem::take(&mut log_file.newest);
+            *log_file = next_file;
         }
         let text = stored::encode(record)?;
         log_file.file.write_all(&text).await?;
@@ -287,6 +297,7 @@ impl Logs {
             file: BufWriter::new(file),
             num_bytes,
             next_seq,
+            newest: NewestLines::default(),
         })
     }
 

@@ -37,6 +37,29 @@ struct StoredBatch {
     last_lines: LineNumbers,
 }
 
+/// The number and time of the newest stored line of each of a job's ranks, by generation and rank.
+/// After a stall, the leader reads a worker's old and new streams at the same time.
+#[derive(Debug, Default)]
+pub(super) struct NewestLines(BTreeMap<(u64, u32), (u64, f64)>);
+
+impl NewestLines {
+    /// Records a line. Returns false if another stream has already delivered it.
+    pub(super) fn advance(&mut self, line: &v1::LogRecord) -> bool {
+        // Standbys cannot be told apart, and workers of earlier builds do not number their lines.
+        if line.generation == 0 || line.worker_line == 0 {
+            return true;
+        }
+        let (number, time) = self.0.entry((line.generation, line.rank)).or_default();
+        // A restarted worker numbers its lines from 1 again.
+        let is_new = line.worker_line > *number || line.time > *time;
+        if is_new {
+            *number = line.worker_line;
+            *time = line.time;
+        }
+        is_new
+    }
+}
+
 impl WorkerOutput {
     pub(crate) fn new(logs: &Logs) -> (Self, OutputAcks) {
         let (sender, receiver) = mpsc::unbounded_channel();
@@ -145,6 +168,24 @@ mod tests {
             is_resent,
         };
         numbers.map(line).collect()
+    }
+
+    #[tokio::test]
+    async fn lines_of_overlapping_streams_are_stored_once() {
+        let folder = tempfile::tempdir().unwrap();
+        let logs = Logs::open(folder.path()).unwrap();
+        let (mut old, _) = WorkerOutput::new(&logs);
+        let (mut new, _) = WorkerOutput::new(&logs);
+        new.append(&lines(0, 1..5, true)).await;
+        old.append(&lines(0, 1..10, false)).await;
+        new.append(&lines(0, 5..20, true)).await;
+        let mut after_restart = lines(0, 1..2, false);
+        after_restart[0].time += 1.0;
+        logs.append(&after_restart).await;
+
+        let (stored, _) = logs.read("digits", 0).await.unwrap();
+        let numbers = stored.iter().map(|line| line.worker_line);
+        assert!(numbers.eq((1..20).chain([1])));
     }
 
     #[tokio::test]
