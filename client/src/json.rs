@@ -89,6 +89,12 @@ pub fn node(node: &v1::NodeView) -> Value {
     })
 }
 
+/// Converts files that would be lost with some workers to JSON.
+#[must_use]
+pub fn only_copy(copy: &v1::OnlyCopy) -> Value {
+    json!({ "job": copy.job, "workers": copy.workers, "files": copy.files, "problem": copy.problem })
+}
+
 fn capacity(capacity: v1::Capacity) -> Value {
     json!({ "cpus": cpus(capacity.millicpus), "memory_bytes": capacity.memory_bytes })
 }
@@ -134,7 +140,8 @@ fn stored_outputs(stored: &v1::StoredOutputs) -> Value {
 fn machine(machine: &v1::MachineUse) -> Value {
     let gpu = |gpu: &v1::GpuUse| {
         json!({
-            "index": gpu.index, "busy": gpu.busy, "memory_bytes": gpu.memory_bytes,
+            "index": gpu.index, "busy": gpu.busy, "busy_known": gpu.is_busy_known,
+            "memory_bytes": gpu.memory_bytes,
             "memory_total_bytes": gpu.memory_total_bytes, "watts": gpu.watts, "celsius": gpu.celsius,
         })
     };
@@ -202,6 +209,40 @@ pub fn job_summary(job: &v1::JobView) -> Value {
         "limit_reason": queue.and_then(|queue| text(&queue.limit_reason)),
         "last_checkpoint": job.last_checkpoint.map(last_checkpoint),
         "checkpoint_failure": job.checkpoint_failure.as_ref().map(checkpoint_failure),
+        "demand": job.demand.as_ref().map(demand),
+        "gpu_use": job.gpu_use.map(gpu_use),
+    })
+}
+
+fn demand(demand: &v1::Demand) -> Value {
+    let class = |class: &v1::NumericsClass| {
+        json!({
+            "build": class.build, "canary": class.canary, "libc": class.libc, "cpu": class.cpu,
+            "gpu": class.gpu,
+        })
+    };
+    json!({
+        "device": demand.device,
+        "gpu_model": (!demand.gpu_model.is_empty()).then_some(&demand.gpu_model),
+        "labels": demand.labels,
+        "resources": demand.resources.as_ref().map(resources),
+        "class": demand.class.as_ref().map(class),
+        "min_ranks": demand.min_ranks,
+        "wanted_ranks": demand.wanted_ranks,
+        "placed_ranks": demand.placed_ranks,
+        "group_size": demand.group_size,
+        "workers": demand.workers,
+        "waiting_for": (!demand.waiting_for.is_empty()).then_some(&demand.waiting_for),
+    })
+}
+
+fn gpu_use(usage: v1::JobGpuUse) -> Value {
+    json!({
+        "gpus": usage.num_gpus,
+        "utilization": usage.utilization,
+        "memory_bytes": usage.memory_bytes,
+        "memory_total_bytes": usage.memory_total_bytes,
+        "idle_s": usage.idle_ms.map(seconds),
     })
 }
 
@@ -291,6 +332,7 @@ pub fn job(job: &v1::JobView) -> Value {
         "generation": job.generation,
         "step_us": (job.step_us > 0).then_some(job.step_us),
         "identity": job.identity,
+        "image": (!job.image.is_empty()).then_some(&job.image),
         "rank_time": rank_time,
         "peak_memory_bytes": peaks,
         "distrusted": job.distrusted.iter().map(distrusted).collect::<Vec<_>>(),

@@ -183,6 +183,7 @@ impl ClusterState {
                 is_draining,
                 reason,
             } => self.drain(worker, is_draining, reason),
+            Command::DrainIfIdle { worker, reason } => self.drain_if_idle(worker, reason),
             Command::AutoDrain { worker, drain } => self.auto_drain(worker, drain),
             Command::SetClock(step) => {
                 if let Some(Shift { since_ms, by_ms }) = self.wall_clock.shift(step) {

@@ -113,6 +113,13 @@ pub enum Command {
         /// The operator's reason. If it is empty, a draining node keeps its reason.
         reason: String,
     },
+    /// Drains a node, unless a job has a process on it.
+    DrainIfIdle {
+        /// A worker that has registered at some point.
+        worker: WorkerName,
+        /// The operator's reason. A node that an operator has already drained keeps its own.
+        reason: String,
+    },
     /// Takes a worker on which jobs keep failing out of service, or revises that decision. Neither
     /// changes an operator's drain.
     AutoDrain {
@@ -251,6 +258,15 @@ pub enum QueueCommand {
         /// The reason, and whether the job returns to the queue.
         eviction: Eviction,
     },
+    /// Suspends a running job after a checkpoint, until it is released.
+    SuspendAndHold {
+        /// A job that is running.
+        job: JobName,
+        /// The generation that the decision was made for. The command is refused for another one.
+        generation: Generation,
+        /// The reason, in one sentence.
+        reason: String,
+    },
     /// Stops or restarts the clock of a job's time limit.
     SetIdle {
         /// A job that is running.
@@ -293,6 +309,13 @@ pub enum RemovalCommand {
     },
     /// Removes a worker on which no job has a process, and stops waiting for its deletions.
     Worker(WorkerName),
+    /// Drops a removed worker from the holders of files.
+    Holder {
+        /// The worker. Nothing changes if it has registered again.
+        worker: WorkerName,
+        /// The jobs that list it.
+        jobs: Vec<JobName>,
+    },
 }
 
 /// A change to a job's scheduling settings. `None` keeps the current value.
@@ -341,11 +364,13 @@ impl Command {
             | Command::Queue(
                 QueueCommand::Update { job, .. }
                 | QueueCommand::Evict { job, .. }
+                | QueueCommand::SuspendAndHold { job, .. }
                 | QueueCommand::SetIdle { job, .. }
                 | QueueCommand::CancelDependent { job, .. },
             ) => Some(job.clone()),
             Command::RegisterWorker { .. }
             | Command::Drain { .. }
+            | Command::DrainIfIdle { .. }
             | Command::AutoDrain { .. }
             | Command::SetClock(_)
             | Command::Access(_)
@@ -366,6 +391,11 @@ impl Command {
         })) = self
         {
             jobs.extend(removed.iter().map(|files| files.job.clone()));
+        }
+        if let Command::Queue(QueueCommand::Remove(RemovalCommand::Holder { jobs: held, .. })) =
+            self
+        {
+            jobs.extend_from_slice(held);
         }
         if let Command::Submit {
             spec: Some(spec),

@@ -9,7 +9,8 @@
 //!    optimizer state across ranks.
 //! 3. [`device`]: compute devices, and which of them compute bitwise-identical results.
 //! 4. [`job`]: job configuration, from the user's file (`JobDraft`) to the validated form that the
-//!    control plane stores (`JobSpec`); [`policy`]: the admin's configuration of the queue.
+//!    control plane stores (`JobSpec`); [`toml_reader`]: the reader of other configuration files;
+//!    [`policy`]: the admin's configuration of the queue.
 //! 5. [`response`]: the results of commands; [`response_cache`]: the cache of results for retries;
 //!    [`access`]: the roles, tokens and credentials of a secure cluster.
 //! 6. [`state`]: the state that Raft replicates; [`command`]: the commands that change it;
@@ -44,6 +45,7 @@ pub mod segments;
 pub mod splitmix;
 pub mod state;
 pub mod text;
+pub mod toml_reader;
 pub mod tree;
 
 pub use device::Device;

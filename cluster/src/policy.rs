@@ -46,6 +46,26 @@ pub struct Policy {
     pub hide_gpus: bool,
     /// The time after which the logins and tokens of users stop working.
     pub login_lifetime_ms: Option<u64>,
+    /// The limit on jobs that leave their GPUs idle.
+    pub idle_gpus: Option<IdleGpus>,
+}
+
+/// The limit on the time for which all GPUs of a job may be idle.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct IdleGpus {
+    pub timeout_ms: u64,
+    /// The highest utilization that counts as idle, from 0 to 1.
+    pub max_utilization: f64,
+    pub action: IdleAction,
+}
+
+/// The response to a job whose GPUs stay idle. Either way, the job may save a checkpoint first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum IdleAction {
+    /// The job returns to the queue, and is held there.
+    Suspend,
+    /// The job ends as interrupted.
+    Stop,
 }
 
 /// A group of users who share a quota. CPU slots and GPUs each count as one device.
@@ -98,6 +118,7 @@ impl Default for Policy {
             default_memory_bytes: None,
             hide_gpus: false,
             login_lifetime_ms: None,
+            idle_gpus: None,
         }
     }
 }

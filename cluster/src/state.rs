@@ -86,6 +86,20 @@ pub struct ClusterState {
 }
 
 impl ClusterState {
+    /// Whether a worker's ranks and files must leave it.
+    #[must_use]
+    pub fn is_drained_by_operator(&self, worker: &WorkerName) -> bool {
+        self.draining.contains(worker) && !self.auto_drains.contains_key(worker)
+    }
+
+    /// Returns a job that has a process on a worker, if there is one.
+    #[must_use]
+    pub fn first_job_on(&self, worker: &WorkerName) -> Option<&JobName> {
+        let uses_worker = |job: &Job| job.locations().any(|it| it.worker == *worker);
+        let found = self.open_jobs().find(|(_, job)| uses_worker(job));
+        found.map(|(name, _)| name)
+    }
+
     /// Returns the sum of the requests of each worker's processes.
     #[must_use]
     pub fn allocated(&self) -> BTreeMap<&WorkerName, Capacity> {
@@ -402,14 +416,19 @@ impl Job {
         self.standbys.contains_key(&process) || self.world.as_ref().is_some_and(is_rank)
     }
 
-    /// Replaces the holders of the checkpoint files that `holders` names.
-    pub(crate) fn record_holders(&mut self, holders: &BTreeMap<String, Vec<String>>) {
+    /// Iterates over the files whose holders are kept up to date.
+    pub(crate) fn repaired_files_mut(&mut self) -> impl Iterator<Item = &mut FileRef> {
         let previous = self.previous_checkpoints.iter_mut();
         let manifests = previous.flat_map(|previous| &mut previous.manifests);
         let manifests = manifests.chain(&mut self.manifests);
         let files = manifests.flat_map(|manifest| &mut manifest.files);
         let outputs = self.outputs.stored.iter_mut();
-        for file in files.chain(outputs.filter_map(|it| it.file.as_mut())) {
+        files.chain(outputs.filter_map(|it| it.file.as_mut()))
+    }
+
+    /// Replaces the holders of the checkpoint files that `holders` names.
+    pub(crate) fn record_holders(&mut self, holders: &BTreeMap<String, Vec<String>>) {
+        for file in self.repaired_files_mut() {
             if let Some(holders) = holders.get(&file.name) {
                 file.holders.clone_from(holders);
             }

@@ -32,13 +32,11 @@ use crate::files::Records;
 use crate::hooks::DeliveredUntil;
 use crate::lazy_metrics_store::LazyMetricsStore;
 use crate::logs::Logs;
+use crate::release::check_drain_reason;
 use crate::replies;
 
 /// Maximum number of events or log lines queued for one client.
 const MAX_QUEUED_RECORDS: usize = 256;
-
-/// The maximum length of a drain's reason.
-const MAX_REASON_CHARS: usize = 200;
 
 type ReplyStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
@@ -223,13 +221,7 @@ impl Clients for ClientsService {
             .ok_or_else(|| Status::invalid_argument("the request does not specify a node"))?;
         let worker = convert::worker_name(&drain.worker).map_err(invalid_argument)?;
         let is_draining = drain.drains;
-        if drain.reason.chars().count() > MAX_REASON_CHARS
-            || drain.reason.contains(char::is_control)
-        {
-            return Err(Status::invalid_argument(format!(
-                "--reason: expected one line of at most {MAX_REASON_CHARS} characters"
-            )));
-        }
+        check_drain_reason(&drain.reason)?;
         let command = Command::Drain {
             worker: worker.clone(),
             is_draining,
@@ -321,7 +313,7 @@ impl Clients for ClientsService {
     ) -> Result<Response<v1::ListNodesReply>, Status> {
         let caller = Principal::of(&request)?;
         let sees_all_jobs = caller.can_access_job_of("");
-        let (mut nodes, bucket, all_jobs) = self
+        let (mut nodes, bucket, all_jobs, cluster_id) = self
             .driver
             .read(Consistency::of(&request), move |coordinator, now| {
                 let mut nodes = coordinator.node_views(now);
@@ -341,6 +333,7 @@ impl Clients for ClientsService {
                     nodes,
                     coordinator.checkpoint_bucket().map(str::to_owned),
                     all_jobs,
+                    (!coordinator.is_id_pending()).then(|| coordinator.cluster_id().to_vec()),
                 )
             })
             .await?;
@@ -350,6 +343,7 @@ impl Clients for ClientsService {
         Ok(Response::new(v1::ListNodesReply {
             nodes,
             all_jobs,
+            cluster_id: cluster_id.unwrap_or_default(),
             coordinator_pid: std::process::id(),
             now_ms: crate::system::wall_ms(),
             hooks_told_ms: self.delivered.get(),

@@ -17,6 +17,7 @@
 //! - `event_files` stores job events, `snapshots` stores the state, and `logs` stores rank output.
 //! - `retention` removes finished jobs that exceed the limits, and `cleanup` deletes their files.
 //!   `removal` commits the removals that also delete checkpoints and outputs.
+//!   `release` drains idle workers, and removes offline ones.
 //! - `disk` and `disk_monitor` keep the coordinator running when its disk is full.
 //! - `machines` samples the workers' resource usage into the metrics store.
 //! - `traces` exports job traces to an OpenTelemetry collector, and `hooks` sends notifications.
@@ -55,6 +56,7 @@ mod options;
 mod other_members;
 mod peers;
 mod permissions;
+mod release;
 mod removal;
 mod replies;
 mod retention;

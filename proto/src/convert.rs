@@ -138,6 +138,11 @@ fn command_to_proto(stamped: &StampedCommand) -> v1::StampedCommand {
             drains: *is_draining,
             reason: reason.clone(),
         }),
+        Command::DrainIfIdle { worker, reason } => Wire::DrainIfIdle(v1::Drain {
+            worker: worker.to_string(),
+            drains: true,
+            reason: reason.clone(),
+        }),
         Command::AutoDrain { worker, drain } => {
             auto_drain = Some(drain.as_ref().map(Into::into).unwrap_or_default());
             Wire::Drain(v1::Drain {
@@ -296,6 +301,10 @@ fn command_from_proto(message: v1::StampedCommand) -> Result<StampedCommand, Bad
                 is_draining: drain.drains,
                 reason: drain.reason,
             },
+        },
+        Wire::DrainIfIdle(drain) => Command::DrainIfIdle {
+            worker: worker_name(&drain.worker)?,
+            reason: drain.reason,
         },
         Wire::SetClock(step) => Command::SetClock(step.into()),
         Wire::Distrust(distrust) => Command::ExcludeWorker {

@@ -7,6 +7,7 @@ mod drains;
 mod failing_stores;
 mod fleet;
 mod outputs;
+mod release;
 mod replacement;
 
 use std::fs;

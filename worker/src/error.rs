@@ -47,6 +47,12 @@ pub enum Error {
         /// A description of the process that holds the lock, if known.
         reason: String,
     },
+    /// No leader confirmed in time that other machines have the worker's stored files.
+    #[error(
+        "some checkpoints or outputs on this worker may have no other copy; keep its disk, or start \
+         it again and run `muster drain NAME --wait`"
+    )]
+    HandOver,
     /// An operating system call failed.
     #[error("{context}: {source}")]
     Io {

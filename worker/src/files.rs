@@ -29,6 +29,7 @@ use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 
 use crate::child::LaunchOptions;
+use crate::error::Error;
 use crate::host::HostOptions;
 use crate::members::Members;
 use crate::options::Options;
@@ -105,19 +106,20 @@ impl Files {
     }
 
     /// Waits until this worker's checkpoint files and outputs have enough copies elsewhere.
-    pub(crate) async fn hand_over(&self) {
+    pub(crate) async fn hand_over(&self) -> Result<(), Error> {
         let folders = self.store.listings();
+        let released = tokio::time::timeout(HAND_OVER_TIMEOUT, self.status.leave());
         if folders.iter().all(|it| names::is_inputs_folder(&it.folder)) {
             // A job that was sent its code may just have ended, which only the leader knows.
             if !folders.is_empty() && self.max_output_bytes > 0 && self.status.is_connected() {
-                let _ = tokio::time::timeout(HAND_OVER_TIMEOUT, self.status.leave()).await;
+                released.await.map_err(|_| Error::HandOver)?;
             }
-            return;
+            return Ok(());
         }
         tracing::info!("waiting for other machines to copy this worker's checkpoint files");
-        let released = tokio::time::timeout(HAND_OVER_TIMEOUT, self.status.leave());
         if released.await != Ok(true) {
-            tracing::warn!("some checkpoint files of this worker may have no other copy");
+            return Err(Error::HandOver);
         }
+        Ok(())
     }
 }

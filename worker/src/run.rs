@@ -24,7 +24,7 @@ use crate::{coordinator_link, devices, rank_listener};
 /// same state directory adopts them.
 ///
 /// # Errors
-/// Returns an error if the worker cannot start or is rejected.
+/// Returns an error if the worker cannot start, is rejected, or cannot hand over its stored files.
 pub fn run(
     options: Options,
     shutdown: Shutdown,
@@ -111,6 +111,6 @@ async fn run_tasks(options: Options, shutdown: Shutdown) -> Result<(), Error> {
     }));
     let immediate = shutdown.immediate.clone();
     event_loop.run(receiver, shutdown).await?;
-    immediate.run_until_cancelled(files.hand_over()).await;
-    Ok(())
+    let handed_over = immediate.run_until_cancelled(files.hand_over()).await;
+    handed_over.unwrap_or(Ok(()))
 }

@@ -59,7 +59,7 @@ impl TokenArguments {
 }
 
 /// Formats milliseconds since the epoch as an RFC 3339 time in UTC.
-fn format_time(ms: u64) -> String {
+pub(crate) fn format_time(ms: u64) -> String {
     let Ok(time) = time::OffsetDateTime::from_unix_timestamp((ms / 1000).cast_signed()) else {
         return "never".to_owned();
     };

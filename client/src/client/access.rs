@@ -1,5 +1,8 @@
 //! The RPCs of a secure cluster: tokens, revocation, CA rotation and the audit log.
 
+use std::time::Duration;
+
+use muster_cluster::access::{Actor, Role};
 use muster_proto::v1;
 
 use super::Client;
@@ -24,6 +27,20 @@ impl Client {
             async move { Ok(rpc.create_token(request).await?.into_inner()) }
         });
         call.await
+    }
+
+    /// Creates a single-use token for the worker with this name, as an autoscaler may.
+    pub async fn create_worker_token(
+        &self,
+        name: &str,
+        ttl: Duration,
+    ) -> Result<v1::CreateTokenReply, Error> {
+        let request = v1::CreateTokenRequest {
+            actor: Some((&Actor::new(Role::Worker, name)).into()),
+            ttl_ms: u64::try_from(ttl.as_millis()).ok(),
+            uses: Some(1),
+        };
+        self.create_token(request).await
     }
 
     /// Returns the cluster's tokens, without their secrets, and its registered keys.

@@ -1,4 +1,4 @@
-//! The RPCs that measure the disk use of jobs, and remove jobs and workers.
+//! The RPCs that measure the disk use of jobs, remove jobs, and release workers.
 
 use muster_proto::v1;
 use muster_proto::v1::files_client::FilesClient;
@@ -71,17 +71,44 @@ impl Client {
         Box::pin(call).await
     }
 
+    /// Drains a worker. Fails with [`tonic::Code::FailedPrecondition`] if a job has a process on it.
+    pub async fn drain_if_idle(&self, worker: &str, reason: &str) -> Result<v1::DrainReply, Error> {
+        let request = v1::DrainRequest {
+            request_id: random_id()?,
+            drain: Some(v1::Drain {
+                worker: worker.to_owned(),
+                drains: true,
+                reason: reason.to_owned(),
+            }),
+        };
+        let call = self.coordinators.call_files(|mut rpc| {
+            let request = request.clone();
+            async move { Ok(rpc.drain_idle_worker(request).await?.into_inner()) }
+        });
+        call.await
+    }
+
+    /// Returns the drained workers that can be destroyed, and the files that would be lost with
+    /// `workers` and all drained workers. The leader reads every job to answer.
+    pub async fn release_status(&self, workers: Vec<String>) -> Result<v1::OnlyCopiesReply, Error> {
+        let request = v1::OnlyCopiesRequest {
+            workers,
+            is_drain: true,
+        };
+        self.survey_copies(request).await
+    }
+
     /// Removes a worker that is offline from the cluster's state.
     pub async fn remove_worker(&self, worker: &str) -> Result<(), Error> {
         let request = v1::RemoveWorkerRequest {
             request_id: random_id()?,
             worker: worker.to_owned(),
         };
-        let call = self.coordinators.call_files(|mut rpc| {
+        let call = self.call_slowly(|mut rpc| {
             let request = request.clone();
             async move { rpc.remove_worker(request).await.map(drop) }
         });
-        call.await
+        Box::pin(call).await
     }
 
     /// Lists the checkpoints and outputs that would be lost with the requested workers.
@@ -89,10 +116,17 @@ impl Client {
         &self,
         request: v1::OnlyCopiesRequest,
     ) -> Result<Vec<v1::OnlyCopy>, Error> {
+        Ok(self.survey_copies(request).await?.copies)
+    }
+
+    async fn survey_copies(
+        &self,
+        request: v1::OnlyCopiesRequest,
+    ) -> Result<v1::OnlyCopiesReply, Error> {
         let call = self.call_slowly(|rpc| {
             let request = request.clone();
             let mut rpc = rpc.max_decoding_message_size(MAX_REPLY_BYTES);
-            async move { Ok(rpc.only_copies(request).await?.into_inner().copies) }
+            async move { Ok(rpc.only_copies(request).await?.into_inner()) }
         });
         Box::pin(call).await
     }
@@ -105,7 +139,10 @@ impl Client {
         let mut retries = 1..MAX_ATTEMPTS;
         loop {
             // This finds the leader, and renews the certificate if necessary.
-            self.pending_deletions().await?;
+            let probe = self.coordinators.call(|mut rpc| async move {
+                rpc.list_nodes(v1::ListNodesRequest {}).await.map(drop)
+            });
+            probe.await?;
             match call(self.coordinators.transfer_client()?).await {
                 Ok(reply) => return Ok(reply),
                 Err(status) if is_retryable(&status) && retries.next().is_some() => {}

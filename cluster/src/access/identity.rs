@@ -12,6 +12,8 @@ pub enum Role {
     Submitter,
     /// Controls every job, the workers, the coordinators and the tokens.
     Admin,
+    /// Reads jobs and workers, and adds, drains and removes workers.
+    Autoscaler,
     /// Runs ranks under its own name.
     Worker,
     /// Takes part in the Raft group.
@@ -20,10 +22,11 @@ pub enum Role {
 
 impl Role {
     /// Every role.
-    pub const ALL: [Role; 5] = [
+    pub const ALL: [Role; 6] = [
         Role::Viewer,
         Role::Submitter,
         Role::Admin,
+        Role::Autoscaler,
         Role::Worker,
         Role::Coordinator,
     ];
@@ -35,6 +38,7 @@ impl Role {
             Role::Viewer => "viewer",
             Role::Submitter => "submitter",
             Role::Admin => "admin",
+            Role::Autoscaler => "autoscaler",
             Role::Worker => "worker",
             Role::Coordinator => "coordinator",
         }
@@ -58,7 +62,9 @@ impl FromStr for Role {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let role = Role::ALL.into_iter().find(|role| role.as_str() == text);
-        role.ok_or_else(|| "expected viewer, submitter, admin, worker or coordinator".to_owned())
+        role.ok_or_else(|| {
+            "expected viewer, submitter, admin, autoscaler, worker or coordinator".to_owned()
+        })
     }
 }
 

@@ -92,6 +92,7 @@ fn describe(command: &Command) -> (String, String) {
             let action = if *is_draining { "drain" } else { "undo-drain" };
             (action, worker.to_string())
         }
+        Command::DrainIfIdle { worker, .. } => ("drain", worker.to_string()),
         Command::Access(command) => command.describe(),
         Command::Queue(QueueCommand::Update { update, .. }) => {
             let action = match update.is_held {

@@ -31,12 +31,29 @@ impl ClusterState {
         })
     }
 
+    pub(super) fn drain_if_idle(
+        &mut self,
+        worker: WorkerName,
+        mut reason: String,
+    ) -> CommandResult {
+        if let Some(job) = self.first_job_on(&worker) {
+            return Err(Refusal::Queue(format!(
+                "worker {worker} is not idle: job {job} has a process on it; try again later, or \
+                 drain it without --if-idle"
+            )));
+        }
+        if self.is_drained_by_operator(&worker) {
+            reason.clear();
+        }
+        self.drain(worker, true, reason)
+    }
+
     pub(super) fn auto_drain(
         &mut self,
         worker: WorkerName,
         drain: Option<AutoDrain>,
     ) -> CommandResult {
-        if self.draining.contains(&worker) && !self.auto_drains.contains_key(&worker) {
+        if self.is_drained_by_operator(&worker) {
             return Ok(Effect::Registered);
         }
         let effect = self.drain(worker.clone(), drain.is_some(), String::new())?;

@@ -30,6 +30,19 @@ impl ClusterState {
                 generation,
                 eviction,
             } => self.evict(job, generation, eviction),
+            QueueCommand::SuspendAndHold {
+                job,
+                generation,
+                reason,
+            } => {
+                let eviction = Eviction {
+                    requeues: true,
+                    reason,
+                };
+                let effect = self.evict(job.clone(), generation, eviction)?;
+                self.job_mut(&job)?.queue.is_held = true;
+                Ok(effect)
+            }
             QueueCommand::SetIdle { job, is_idle } => {
                 let stamp_ms = self.stamp_ms;
                 let job = self.job_mut(&job)?;

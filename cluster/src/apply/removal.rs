@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::{CommandResult, Effect, Refusal};
 use crate::access::Actor;
 use crate::command::RemovalCommand;
-use crate::ids::{FolderId, WorkerName};
+use crate::ids::{FolderId, JobName, WorkerName};
 use crate::state::{
     ClusterState, FoundCheckpoints, Job, JobFiles, Manifest, OutcomeKind, folder_name, is_folder_of,
 };
@@ -30,6 +30,7 @@ impl ClusterState {
             }
             RemovalCommand::Deleted { machine, keys } => self.end_deletions(&machine, &keys),
             RemovalCommand::Worker(worker) => self.remove_worker(worker)?,
+            RemovalCommand::Holder { worker, jobs } => self.remove_holder(&worker, &jobs),
         }
         Ok(Effect::Registered)
     }
@@ -72,8 +73,7 @@ impl ClusterState {
     }
 
     fn remove_worker(&mut self, worker: WorkerName) -> Result<(), Refusal> {
-        let uses_worker = |job: &Job| job.occupied_devices().any(|(it, _)| *it == worker);
-        if let Some((name, _)) = self.open_jobs().find(|(_, job)| uses_worker(job)) {
+        if let Some(name) = self.first_job_on(&worker) {
             return Err(Refusal::Queue(format!(
                 "job {name} still has a rank on worker {worker}; wait until the job has moved, or \
                  cancel it"
@@ -88,6 +88,21 @@ impl ClusterState {
         let keys: Vec<String> = self.deletions.keys().cloned().collect();
         self.end_deletions(worker.as_str(), &keys);
         Ok(())
+    }
+
+    fn remove_holder(&mut self, worker: &WorkerName, jobs: &[JobName]) {
+        if self.nodes.contains_key(worker) {
+            return;
+        }
+        for name in jobs {
+            let Ok(job) = self.job_mut(name) else {
+                continue;
+            };
+            // The last holder stays, because a file without any is in a shared folder.
+            for file in job.repaired_files_mut().filter(|it| it.holders.len() > 1) {
+                file.holders.retain(|holder| holder != worker.as_str());
+            }
+        }
     }
 
     /// Whether any of these checkpoints belongs to a removed job, and is about to be deleted.

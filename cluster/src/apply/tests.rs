@@ -9,6 +9,7 @@ mod outputs;
 mod properties;
 mod queue;
 mod recovery;
+mod release;
 mod submit;
 
 use std::sync::Arc;

@@ -34,6 +34,8 @@
 //! A long queue does not fit in the CPU's caches. The loops that read the jobs therefore visit them
 //! by name, the order of the state's maps, and only compact summaries are sorted.
 //!
+//! `demand` is not part of a pass. It tells an autoscaler which jobs more machines would help.
+//!
 //! The planner keeps no state. While ranks are leaving, each pass reaches the same decision again.
 
 mod allocation;
@@ -41,6 +43,7 @@ mod backfill;
 mod claim;
 mod claimants;
 mod decision;
+mod demand;
 mod estimate;
 mod gates;
 mod inventory;
@@ -53,6 +56,7 @@ mod service;
 mod verdicts;
 
 pub use decision::{Action, Allotment, Decision, QueueStatus};
+pub use demand::{JobDemand, WaitingFor, demands, shares_a_limit};
 
 use super::devices::Devices;
 use super::footprint::needs_counts_per_worker;

@@ -321,7 +321,7 @@ impl<'a> RunningJob<'a> {
     /// Returns whether the job must leave a worker, because an operator is draining it, the job
     /// has excluded it, or its machine has a bad link.
     pub(super) fn must_leave(&self, worker: &WorkerName) -> bool {
-        (self.state.draining.contains(worker) && !self.state.auto_drains.contains_key(worker))
+        self.state.is_drained_by_operator(worker)
             || self.job.excluded_workers.contains_key(worker)
             || self.is_isolated(worker)
     }

@@ -37,6 +37,8 @@ scenarios! {
     gpus_for_programs_only
     gpus_shared_by_jobs
     waiting_reasons
+    demand
+    demand_under_caps
     numerics_class
     devices_are_not_overcommitted
     worker_leaves

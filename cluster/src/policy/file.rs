@@ -2,16 +2,14 @@
 
 use std::ops::RangeInclusive;
 
-use toml_edit::{Document, Item};
+use toml_edit::Item;
 
-use super::{Policy, Team};
+use super::{IdleAction, IdleGpus, Policy, Team};
 use crate::job::Error;
-use crate::job::closest_match::closest_match;
-use crate::job::error::{escaped, quoted};
 use crate::job::queue::{MAX_PRIORITY, parse_name, parse_time_limit_ms};
 use crate::quantity::{parse_bytes, parse_duration_ms, parse_memory_bytes, parse_millicpus};
+use crate::toml_reader::{Entry, Reader};
 
-const MAX_BYTES: usize = 1 << 20;
 const MAX_TEAMS: usize = 1_000;
 const PRIORITIES: RangeInclusive<i32> = -MAX_PRIORITY..=MAX_PRIORITY;
 
@@ -21,49 +19,29 @@ impl Policy {
     /// # Errors
     /// Returns one line for each invalid or unknown key.
     pub fn parse(text: &str, file_name: &str) -> Result<Self, Error> {
-        let mut reader = Reader {
-            text,
-            file_name: escaped(file_name),
-            error: Error::default(),
-        };
-        if text.len() > MAX_BYTES {
-            let message = format!("the file is too large; expected at most {MAX_BYTES} bytes");
-            return Err(Error::new(&reader.file_name, message));
-        }
-        let document = Document::parse(text).map_err(|error| {
-            let location = reader.location(error.span().map(|span| span.start));
-            Error::new(&location, format!("invalid TOML: {}", error.message()))
-        })?;
-        let policy = reader.policy(&Entry {
-            key: "",
-            item: document.as_item(),
-            offset: None,
-        });
-        reader.error.or(policy)
+        Reader::read(text, file_name, |reader, root| reader.policy(text, root))
     }
-}
-
-/// A key of a table, with its value and its position in the text.
-struct Entry<'a> {
-    key: &'a str,
-    item: &'a Item,
-    offset: Option<usize>,
-}
-
-struct Reader<'a> {
-    text: &'a str,
-    file_name: String,
-    error: Error,
 }
 
 fn flag(item: &Item) -> Result<bool, String> {
     item.as_bool().ok_or("expected true or false".to_owned())
 }
 
+fn nonzero(text: &str) -> Result<u64, &'static str> {
+    match parse_duration_ms(text)? {
+        0 => Err("expected a duration above zero"),
+        ms => Ok(ms),
+    }
+}
+
+fn number(item: &Item) -> Option<f64> {
+    item.as_float().or(item.as_integer().map(|int| int as f64))
+}
+
 impl Reader<'_> {
-    fn policy(&mut self, root: &Entry<'_>) -> Policy {
+    fn policy(&mut self, text: &str, root: &Entry<'_>) -> Policy {
         let mut policy = Policy {
-            text: Some(self.text.to_owned()),
+            text: Some(text.to_owned()),
             ..Policy::default()
         };
         let keys = [
@@ -80,6 +58,7 @@ impl Reader<'_> {
             "users",
             "retention",
             "resources",
+            "idle_gpus",
         ];
         let [
             fair_share,
@@ -95,6 +74,7 @@ impl Reader<'_> {
             users,
             retention,
             resources,
+            idle_gpus,
         ] = self.fields(root, keys);
         let teams = teams.map(|teams| self.entries(&teams)).unwrap_or_default();
         for (index, entry) in teams.iter().enumerate() {
@@ -125,10 +105,7 @@ impl Reader<'_> {
         let max = self.quantity(max_limit, parse_time_limit_ms);
         policy.max_time_limit_ms = max;
         policy.default_time_limit_ms = self.default_time_limit_ms(default_limit, max);
-        let nonzero = |text: &str| match parse_duration_ms(text)? {
-            0 => Err("expected a duration above zero"),
-            ms => Ok(ms),
-        };
+        policy.idle_gpus = idle_gpus.and_then(|entry| self.idle_gpus(&entry));
         Policy {
             fair_share: self.value(fair_share, flag).unwrap_or(!teams.is_empty()),
             half_life_ms: (self.quantity(half_life, nonzero)).unwrap_or(policy.half_life_ms),
@@ -146,11 +123,32 @@ impl Reader<'_> {
         let [cpus, memory, hide_gpus] =
             self.fields(entry, ["default_cpus", "default_memory", "hide_gpus"]);
         policy.default_millicpus = self.value(cpus, |item| {
-            let cpus = item.as_float().or(item.as_integer().map(|int| int as f64));
+            let cpus = number(item);
             parse_millicpus(&cpus.unwrap_or_default().to_string()).map_err(str::to_owned)
         });
         policy.default_memory_bytes = self.quantity(memory, parse_memory_bytes);
         policy.hide_gpus = self.value(hide_gpus, flag).unwrap_or(false);
+    }
+
+    fn idle_gpus(&mut self, entry: &Entry<'_>) -> Option<IdleGpus> {
+        let [timeout, action, max] = self.fields(entry, ["timeout", "action", "max_utilization"]);
+        if timeout.is_none() {
+            self.refuse(entry, "missing key; add timeout = \"30m\", for example");
+        }
+        let action = self.value(action, |item| match item.as_str() {
+            Some("suspend") => Ok(IdleAction::Suspend),
+            Some("stop") => Ok(IdleAction::Stop),
+            _ => Err("expected \"suspend\" or \"stop\"".to_owned()),
+        });
+        let max = self.value(max, |item| {
+            let max = number(item).filter(|max| (0.0..1.0).contains(max));
+            max.ok_or("expected a fraction below 1, such as 0.05".to_owned())
+        });
+        Some(IdleGpus {
+            timeout_ms: self.quantity(timeout, nonzero)?,
+            max_utilization: max.unwrap_or(0.0),
+            action: action.unwrap_or(IdleAction::Suspend),
+        })
     }
 
     /// Falls back to the maximum, which a job could otherwise escape by setting no limit.
@@ -170,8 +168,7 @@ impl Reader<'_> {
         let [quota, cap, weight, members] =
             self.fields(entry, ["quota", "cap", "weight", "members"]);
         let weight = self.value(weight, |item| {
-            let weight = item.as_float().or(item.as_integer().map(|int| int as f64));
-            let weight = weight.filter(|weight| (0.001..=1e6).contains(weight));
+            let weight = number(item).filter(|weight| (0.001..=1e6).contains(weight));
             weight.ok_or("expected a number from 0.001 to 1000000".to_owned())
         });
         let members = self.value(members, |item| {
@@ -200,87 +197,6 @@ impl Reader<'_> {
         }
         team
     }
-
-    fn entries<'e>(&mut self, parent: &Entry<'e>) -> Vec<Entry<'e>> {
-        let Some(table) = parent.item.as_table_like() else {
-            self.refuse(parent, "expected a table, such as [teams.vision]");
-            return Vec::new();
-        };
-        let entry = |(key, item)| Entry {
-            key,
-            item,
-            offset: (table.key(key).and_then(toml_edit::Key::span)).map(|span| span.start),
-        };
-        table.iter().map(entry).collect()
-    }
-
-    /// Returns the entries with these keys, and refuses all others.
-    fn fields<'e, const N: usize>(
-        &mut self,
-        parent: &Entry<'e>,
-        keys: [&str; N],
-    ) -> [Option<Entry<'e>>; N] {
-        let mut fields = [const { None }; N];
-        for entry in self.entries(parent) {
-            if let Some(index) = keys.iter().position(|key| *key == entry.key) {
-                fields[index] = Some(entry);
-                continue;
-            }
-            let advice = match closest_match(entry.key, keys) {
-                Some(key) => format!("did you mean {key:?}?"),
-                None => format!("expected one of {}", keys.join(", ")),
-            };
-            self.refuse(&entry, &format!("unknown key; {advice}"));
-        }
-        fields
-    }
-
-    fn value<T>(
-        &mut self,
-        entry: Option<Entry<'_>>,
-        parse: impl FnOnce(&Item) -> Result<T, String>,
-    ) -> Option<T> {
-        let entry = entry?;
-        let value = parse(entry.item);
-        value.map_err(|error| self.refuse(&entry, &error)).ok()
-    }
-
-    fn integer<T>(&mut self, entry: Option<Entry<'_>>, range: RangeInclusive<T>) -> Option<T>
-    where
-        T: TryFrom<i64> + PartialOrd + std::fmt::Display,
-    {
-        self.value(entry, |item| {
-            let value = item.as_integer().and_then(|value| value.try_into().ok());
-            let min = range.start();
-            let max = range.end();
-            (value.filter(|value| range.contains(value)))
-                .ok_or_else(|| format!("expected an integer from {min} to {max}"))
-        })
-    }
-
-    fn quantity(
-        &mut self,
-        entry: Option<Entry<'_>>,
-        parse: fn(&str) -> Result<u64, &'static str>,
-    ) -> Option<u64> {
-        self.value(entry, |item| {
-            parse(item.as_str().unwrap_or_default()).map_err(str::to_owned)
-        })
-    }
-
-    fn refuse(&mut self, entry: &Entry<'_>, message: &str) {
-        if !self.error.is_full() {
-            let location = self.location(entry.offset);
-            (self.error).push(&location, format!("{}: {message}", quoted(entry.key)));
-        }
-    }
-
-    fn location(&self, offset: Option<usize>) -> String {
-        match offset.and_then(|offset| self.text.get(..offset)) {
-            Some(before) => format!("{}:{}", self.file_name, before.matches('\n').count() + 1),
-            None => self.file_name.clone(),
-        }
-    }
 }
 
 #[cfg(test)]
@@ -307,6 +223,16 @@ mod tests {
             size_grace_ms: None,
         };
         assert_eq!((policy.fair_share, policy.retention), (false, retention));
+    }
+
+    #[test]
+    fn idle_limit_needs_a_timeout_a_known_action_and_a_fraction() {
+        let text = "[idle_gpus]\naction = 'kill'\nmax_utilization = 5";
+        expect_test::expect![[r#"
+            p:1: "idle_gpus": missing key; add timeout = "30m", for example
+            p:2: "action": expected "suspend" or "stop"
+            p:3: "max_utilization": expected a fraction below 1, such as 0.05"#]]
+        .assert_eq(&Policy::parse(text, "p").unwrap_err().to_string());
     }
 
     #[test]

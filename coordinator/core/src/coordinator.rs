@@ -6,9 +6,10 @@
 //! directives. A new leader or a reconnected worker therefore needs no special handling.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use muster_cluster::ids::{Generation, JobName, ProcessId, WorkerName};
+use muster_cluster::plan::queue::JobDemand;
 use muster_cluster::plan::{CloseDirective, Observed, QueueStatus, StartFailures, Timeouts, Wait};
 use muster_cluster::state::{ClusterState, Job, World};
 use muster_consensus::{Recovered, Replica, ReplicaId};
@@ -31,8 +32,10 @@ mod checkpoints;
 mod clock;
 mod compaction;
 mod decisions;
+mod demand;
 mod entries;
 mod group;
+mod idle_gpus;
 mod io;
 mod job_events;
 mod names;
@@ -105,6 +108,9 @@ pub struct Coordinator {
     worlds: BTreeMap<JobName, WorldTracker>,
     waits: BTreeMap<JobName, Wait>,
     queue: BTreeMap<JobName, QueueStatus>,
+    /// The demands of all open jobs, if a view has needed them since the last change.
+    demands: OnceLock<BTreeMap<JobName, JobDemand>>,
+    next_gpu_check_ms: u64,
     /// For each job, the generation of the world whose ranks must stop training, and whether they
     /// stop immediately or after the current step.
     closing: BTreeMap<JobName, (Generation, CloseDirective)>,
@@ -117,6 +123,8 @@ pub struct Coordinator {
     pending_replies: BTreeMap<u64, PendingReply>,
     next_proposal: u64,
     batches: CommandBatches,
+    /// The proposal ID of the latest drain that a client has requested.
+    last_drain: Option<u64>,
     /// The proposal ID and the owner of each new job that may not have been applied yet.
     proposed_jobs: BTreeMap<JobName, (u64, String)>,
     /// The proposal IDs of the leader's own proposals that have not been applied yet.
@@ -178,6 +186,8 @@ impl Coordinator {
             worlds: BTreeMap::new(),
             waits: BTreeMap::new(),
             queue: BTreeMap::new(),
+            demands: OnceLock::new(),
+            next_gpu_check_ms: 0,
             closing: BTreeMap::new(),
             unresponsive: BTreeMap::new(),
             observations: PendingObservations::default(),
@@ -185,6 +195,7 @@ impl Coordinator {
             pending_replies: BTreeMap::new(),
             next_proposal: 1,
             batches: CommandBatches::default(),
+            last_drain: None,
             proposed_jobs: BTreeMap::new(),
             in_flight: BTreeMap::new(),
             num_stale_reports: 0,

@@ -7,7 +7,7 @@
 //!    when a world can start and when it has finished.
 //! 4. `timings`: rank speeds and straggler detection; `stall`: explanations for stalled jobs.
 //! 5. `job_progress`: job progress derived from events; `goodput`: the breakdown of rank time;
-//!    `checkpoint_health`: failing checkpoints.
+//!    `checkpoint_health`: failing checkpoints; `gpu_use`: GPU utilization and idle time.
 //! 6. [`view`]: user-facing views of jobs and workers.
 //! 7. [`members`]: Raft group membership; `archive`: ended jobs; [`snapshot`]: the serialized
 //!    replicated state.
@@ -38,6 +38,7 @@ mod checkpoint_health;
 pub mod coordinator;
 mod exec_target;
 mod goodput;
+mod gpu_use;
 mod group_view;
 mod job_key;
 mod job_progress;

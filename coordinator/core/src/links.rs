@@ -7,6 +7,8 @@ use muster_cluster::command::Node;
 use muster_cluster::ids::{Generation, Incarnation, JobName, ProcessId, Step, WorkerName};
 use muster_proto::v1;
 
+use crate::gpu_use::GpuSamples;
+
 /// The ID of a worker's control stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Session(pub u64);
@@ -49,6 +51,7 @@ pub(crate) struct Link {
     pub version: Option<v1::Version>,
     /// The machine utilization that the worker last reported.
     pub machine: Option<v1::MachineUse>,
+    pub gpus: GpuSamples,
     /// The state of the worker's health check, which it repeats to each new leader.
     pub health: Option<v1::WorkerHealth>,
     pub sent: BTreeMap<ProcessKey, SentDirectives>,
@@ -70,6 +73,7 @@ impl Link {
             supports_job_spec,
             version,
             machine: None,
+            gpus: GpuSamples::default(),
             health: None,
             sent: BTreeMap::new(),
         }

@@ -52,6 +52,8 @@ pub struct WorldTracker {
     pub lost_checkpoints: Option<Box<FoundCheckpoints>>,
     /// Whether the job got further than this world in log entries that are lost.
     pub is_outdated: bool,
+    /// The time since which all ranks are known to be able to compute, on the monotonic clock.
+    pub ready_since_ms: Option<u64>,
     /// The recent step timings of the ranks.
     pub timings: TimingTracker,
     /// The long-running activities that the ranks reported.

@@ -1,6 +1,8 @@
 //! The callers that may use each RPC. An RPC without a rule is refused.
 
-use muster_cluster::access::Role::{self, Admin, Coordinator, Submitter, Viewer, Worker};
+use muster_cluster::access::Role::{
+    self, Admin, Autoscaler, Coordinator, Submitter, Viewer, Worker,
+};
 
 /// The callers that may use an RPC.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,23 +32,29 @@ pub(super) fn rule(path: &str) -> Option<Rule> {
             "ServerReflectionInfo",
         ) => &Role::ALL,
         // Coordinators read metrics from the leader, and jobs for a dashboard that has no login.
-        ("Clients", "ListNodes" | "Curves" | "ListJobs" | "ShowJob" | "Logs" | "ShowUsage")
-        | ("Operators", "Group") => &[Viewer, Submitter, Admin, Coordinator],
+        ("Clients", "Curves" | "Logs" | "ShowUsage") => &[Viewer, Submitter, Admin, Coordinator],
+        ("Clients", "ListNodes" | "ListJobs" | "ShowJob") | ("Operators", "Group") => {
+            &[Viewer, Submitter, Admin, Autoscaler, Coordinator]
+        }
         ("Clients", "ShowLedger" | "Events" | "ShowPolicy" | "WaitJobs") => {
             &[Viewer, Submitter, Admin]
         }
         ("Clients", "SubmitJob" | "StopJob" | "ScaleJob" | "AbandonState" | "TellStacks")
         | ("Clients", "SubmitJobs" | "UpdateJob") => &[Submitter, Admin],
-        // A coordinator's key creates the first admin, and replaces a lost one.
-        ("Access", "CreateToken") => &[Admin, Coordinator],
-        ("Clients", "DrainNode" | "SetPolicy")
+        // A coordinator's key creates the first admin, and replaces a lost one. The service limits
+        // an autoscaler to tokens for new workers.
+        ("Access", "CreateToken") => &[Admin, Autoscaler, Coordinator],
+        ("Clients", "DrainNode") | ("Files", "DrainIdleWorker" | "RemoveWorker" | "OnlyCopies") => {
+            &[Admin, Autoscaler]
+        }
+        ("Clients", "SetPolicy")
         | ("Operators", "ChangeGroup" | "Transfer" | "TestHooks" | "Backup")
         | ("Access", "ListTokens" | "Revoke" | "RotateCa" | "Audit") => &[Admin],
         // The service refuses a viewer, after it has added the attempt to the audit log.
         ("Exec", "Run" | "Forward") => &[Viewer, Submitter, Admin],
         ("Exec", "ReadInput" | "WriteOutput") => &[Worker],
         ("Files", "DiskUse") => &[Viewer, Submitter, Admin],
-        ("Files", "PlanRetention" | "RemoveWorker" | "OnlyCopies") => &[Admin],
+        ("Files", "PlanRetention") => &[Admin],
         ("Files", "Has" | "RemoveJobs") => &[Submitter, Admin],
         ("Files", "Put" | "Get") => &[Submitter, Admin, Worker],
         ("Workers", "Control" | "Bulk") | ("Files", "Locate" | "Hold" | "Relay") => &[Worker],

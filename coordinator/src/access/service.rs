@@ -1,6 +1,6 @@
 //! The `Access` gRPC service: tokens, certificates, revocation, CA rotation and the audit log.
 
-use muster_cluster::access::{AccessCommand, Role, Token, check_name};
+use muster_cluster::access::{AccessCommand, Actor, Role, Token, check_name};
 use muster_cluster::command::Command;
 use muster_proto::v1::access_server::Access;
 use muster_proto::{convert, v1};
@@ -18,6 +18,9 @@ use crate::http2_guard::RefusalCounter;
 
 /// The maximum number of audit records in one reply.
 const AUDIT_PAGE_LEN: usize = 2_000;
+
+/// The longest lifetime of a token that an autoscaler creates. A batch queue may delay a machine.
+const MAX_AUTOSCALER_TTL_MS: u64 = 7 * 86_400_000;
 
 /// The implementation of the `Access` service.
 #[derive(Debug)]
@@ -98,12 +101,18 @@ impl Access for AccessService {
         let gate = self.gate()?;
         let creator = Principal::of(&request)?.actor();
         let request = request.into_inner();
-        let actor = convert::actor(request.actor).map_err(invalid_argument)?;
+        let actor = convert::actor(request.actor.clone()).map_err(invalid_argument)?;
         if !(actor.role.is_machine() && actor.name.is_empty()) {
             check_name(&actor.name).map_err(Status::invalid_argument)?;
         }
         if request.uses == Some(0) {
             return Err(Status::invalid_argument("a token needs at least one use"));
+        }
+        if creator
+            .as_ref()
+            .is_some_and(|it| it.role == Role::Autoscaler)
+        {
+            check_autoscaler_token(gate, &actor, &request).await?;
         }
         let secret = JoinToken::generate(gate.keyring.signing_root().map_err(internal)?);
         let secret = secret.map_err(internal)?;
@@ -215,4 +224,29 @@ impl Access for AccessService {
             .sync(self.gate()?, &principal, request.into_inner());
         Ok(Response::new(reply.await?))
     }
+}
+
+/// Checks that a token admits one named worker, and would not replace the key of an online one.
+async fn check_autoscaler_token(
+    gate: &Gate,
+    actor: &Actor,
+    request: &v1::CreateTokenRequest,
+) -> Result<(), Status> {
+    let is_allowed = actor.role == Role::Worker
+        && !actor.name.is_empty()
+        && request.uses == Some(1)
+        && request.ttl_ms.is_some_and(|ms| ms <= MAX_AUTOSCALER_TTL_MS);
+    if !is_allowed {
+        return Err(Status::permission_denied(
+            "an autoscaler may create only single-use tokens for a named worker that expire within \
+             7 days; ask an admin for any other",
+        ));
+    }
+    let online = gate.driver.read_linearizable(|it, _| it.online_workers());
+    if online.await?.contains(&actor.name) {
+        return Err(Status::failed_precondition(format!(
+            "{actor} is online; stop it before you replace it, or choose another name"
+        )));
+    }
+    Ok(())
 }

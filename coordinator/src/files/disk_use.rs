@@ -1,15 +1,15 @@
-//! The RPCs behind `muster du`, `muster rm` and `muster nodes --remove`.
+//! The RPCs behind `muster du` and `muster rm`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use muster_cluster::command::RemovalCommand;
-use muster_cluster::ids::{JobName, WorkerName};
+use muster_cluster::ids::JobName;
 use muster_cluster::state::JobFiles;
 use muster_coordinator_core::catalog::{Catalog, CatalogEntry};
 use muster_filestore::{chunks, names, on_thread};
-use muster_proto::{convert, v1};
+use muster_proto::v1;
 use tokio::task::JoinSet;
 use tonic::Status;
 
@@ -177,6 +177,7 @@ impl DiskUse {
                 let row = &mut rows[index];
                 row.checkpoint_bytes = row.checkpoint_bytes.saturating_add(result.store_bytes);
                 row.work_bytes = row.work_bytes.saturating_add(result.work_bytes);
+                row.image_bytes = row.image_bytes.saturating_add(result.image_bytes);
                 row.history_bytes = row.history_bytes.saturating_add(result.log_bytes);
             }
         }
@@ -241,27 +242,6 @@ impl DiskUse {
         let committed = removal::commit(driver, caller.actor(), plan, false).await;
         self.deletions.changed.notify_one();
         committed
-    }
-
-    pub(super) async fn remove_worker(
-        &self,
-        caller: &Principal,
-        request: v1::RemoveWorkerRequest,
-    ) -> Result<(), Status> {
-        let invalid = |error: convert::BadMessage| Status::invalid_argument(error.to_string());
-        let id = convert::request_id(&request.request_id).map_err(invalid)?;
-        let worker = WorkerName::new(&request.worker)
-            .map_err(|error| Status::invalid_argument(error.to_string()))?;
-        let driver = &self.deletions.driver;
-        let online = driver
-            .read_linearizable(|it, _| it.online_workers())
-            .await?;
-        if online.contains(worker.as_str()) {
-            let message = format!("worker {worker} is online; stop it before you remove it");
-            return Err(Status::failed_precondition(message));
-        }
-        let command = removal::command(RemovalCommand::Worker(worker));
-        driver.apply(id, caller.actor(), command).await.map(drop)
     }
 }
 

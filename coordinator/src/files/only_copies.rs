@@ -50,6 +50,8 @@ struct Survey {
     workers: BTreeMap<WorkerName, Presence>,
     /// The online workers that are not.
     survivors: BTreeSet<String>,
+    /// The drained workers that have no process, and whose files are all known.
+    vacated: BTreeSet<String>,
     found: Vec<v1::OnlyCopy>,
     /// The working directories that may have outputs, on online workers.
     unclear: Vec<WorkFolder>,
@@ -70,13 +72,14 @@ pub(super) async fn list(
     directory: &Directory,
     mirror: &Mirror,
     request: v1::OnlyCopiesRequest,
-) -> Result<Vec<v1::OnlyCopy>, Status> {
+) -> Result<v1::OnlyCopiesReply, Status> {
     let workers = request.workers.iter().map(|it| convert::worker_name(it));
     let workers: Result<BTreeSet<_>, _> = workers.collect();
     let mut workers = workers.map_err(|error| Status::invalid_argument(error.to_string()))?;
     let read = driver.read_linearizable(move |coordinator, _| {
+        let mut drained = BTreeSet::new();
         if request.is_drain {
-            let drained = outputs::drained_workers(coordinator);
+            drained = outputs::drained_workers(coordinator);
             workers.extend(drained.iter().filter_map(|it| WorkerName::new(it).ok()));
         }
         let mut survivors = coordinator.online_workers();
@@ -93,20 +96,30 @@ pub(super) async fn list(
         });
         let workers: BTreeMap<_, _> = presences.collect();
         let resolve_job = Arc::clone(&coordinator.options().resolve_job);
-        (workers, survivors, coordinator.snapshot(), resolve_job)
+        (
+            workers,
+            survivors,
+            drained,
+            coordinator.snapshot(),
+            resolve_job,
+        )
     });
-    let (workers, survivors, snapshot, resolve_job) = read.await?;
+    let (workers, survivors, drained, snapshot, resolve_job) = read.await?;
     let mut survey = Survey {
         directory: directory.clone(),
         mirror: mirror.clone(),
         workers,
         survivors,
+        vacated: drained,
         found: Vec::new(),
         unclear: Vec::new(),
     };
     let examined = crate::task::spawn_blocking(move || {
         survey.await_file_streams();
         for (job, folder) in snapshot.jobs(&resolve_job) {
+            for location in job.locations() {
+                survey.vacated.remove(location.worker.as_str());
+            }
             survey.add_stored_files(&job);
             survey.add_work_folders(&job, folder);
         }
@@ -116,11 +129,18 @@ pub(super) async fn list(
         .await
         .map_err(|it| Status::internal(it.to_string()))?;
     let mut found = survey.found;
+    let mut safe = survey.vacated;
     if found.iter().all(|it| !it.problem.is_empty()) {
         found.extend(examine_all(directory, survey.unclear).await);
+    } else {
+        safe.retain(|worker| survey.unclear.iter().all(|it| it.worker != *worker));
     }
+    safe.retain(|worker| found.iter().all(|it| !it.workers.contains(worker)));
     found.sort_by(|a, b| (&a.job, &a.workers).cmp(&(&b.job, &b.workers)));
-    Ok(found)
+    Ok(v1::OnlyCopiesReply {
+        copies: found,
+        safe_workers: safe.into_iter().collect(),
+    })
 }
 
 impl Survey {
@@ -130,6 +150,7 @@ impl Survey {
         for (worker, presence) in &mut self.workers {
             if !state.workers.contains_key(worker.as_str()) {
                 *presence = Presence::Expected.min(*presence);
+                self.vacated.remove(worker.as_str());
             }
         }
     }
@@ -226,7 +247,10 @@ impl Survey {
                     (describe(&entry.skipped), storing_problem(entry))
                 }
                 (WorkFolderState::Unrecorded, _) => (ANY_OUTPUTS.to_owned(), NOT_STORED.to_owned()),
-                (WorkFolderState::Unknown, _) => continue,
+                (WorkFolderState::Unknown, _) => {
+                    self.vacated.remove(worker.as_str());
+                    continue;
+                }
             };
             self.found.push(v1::OnlyCopy {
                 job: job.spec.name.to_string(),

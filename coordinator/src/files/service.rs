@@ -27,6 +27,7 @@ use super::records::Records;
 use super::retention_plan::RetentionPlanner;
 use crate::access::{Gate, Principal};
 use crate::driver_handle::Handle;
+use crate::release;
 
 /// The number of orders that may wait in a stream's buffer.
 const MAX_BUFFERED_ORDERS: usize = 64;
@@ -417,13 +418,19 @@ impl Files for FilesService {
             .map(Response::new)
     }
 
+    async fn drain_idle_worker(&self, request: Request<v1::DrainRequest>) -> Reply<v1::DrainReply> {
+        let caller = Principal::of(&request)?;
+        let reply = release::drain_if_idle(&self.driver, &caller, request.into_inner());
+        reply.await.map(Response::new)
+    }
+
     async fn remove_worker(
         &self,
         request: Request<v1::RemoveWorkerRequest>,
     ) -> Reply<v1::FileDone> {
         let caller = Principal::of(&request)?;
         let request = request.into_inner();
-        self.disk_use.remove_worker(&caller, request).await?;
+        release::remove_worker(&self.driver, &caller, request).await?;
         Ok(Response::new(v1::FileDone {}))
     }
 
@@ -432,9 +439,8 @@ impl Files for FilesService {
         request: Request<v1::OnlyCopiesRequest>,
     ) -> Reply<v1::OnlyCopiesReply> {
         let request = request.into_inner();
-        let copies =
-            only_copies::list(&self.driver, &self.directory, &self.mirror, request).await?;
-        Ok(Response::new(v1::OnlyCopiesReply { copies }))
+        let reply = only_copies::list(&self.driver, &self.directory, &self.mirror, request).await?;
+        Ok(Response::new(reply))
     }
 
     async fn delete(&self, request: Request<v1::DeleteFilesRequest>) -> Reply<v1::FileDone> {

@@ -8,7 +8,7 @@ use muster_cluster::ids::{Generation, JobName};
 use muster_cluster::job::queue::{
     Condition, Labels, MAX_LABELS, MAX_PRIORITY, QueueSpec, parse_label,
 };
-use muster_cluster::policy::{Policy, Retention, Team};
+use muster_cluster::policy::{IdleAction, IdleGpus, Policy, Retention, Team};
 use muster_cluster::quantity::MAX_DURATION_MS;
 use muster_cluster::state::{Account, Eviction, QueueState, Usage};
 use v1::queue_command::Command as Wire;
@@ -120,6 +120,15 @@ pub(super) fn command_to_proto(command: &QueueCommand) -> v1::QueueCommand {
             generation: generation.0,
             eviction: Some(eviction_to_proto(eviction)),
         }),
+        QueueCommand::SuspendAndHold {
+            job,
+            generation,
+            reason,
+        } => Wire::SuspendAndHold(v1::SuspendAndHold {
+            job: job.to_string(),
+            generation: generation.0,
+            reason: reason.clone(),
+        }),
         QueueCommand::CancelDependent { job, reason } => {
             Wire::CancelDependent(v1::CancelDependent {
                 job: job.to_string(),
@@ -152,6 +161,11 @@ pub(super) fn command_from_proto(message: v1::QueueCommand) -> Result<QueueComma
             job: job_name(&evict.job)?,
             generation: Generation(evict.generation),
             eviction: eviction_from_proto(evict.eviction.ok_or(BadMessage::Missing("eviction"))?),
+        },
+        Wire::SuspendAndHold(suspend) => QueueCommand::SuspendAndHold {
+            job: job_name(&suspend.job)?,
+            generation: Generation(suspend.generation),
+            reason: suspend.reason,
         },
         Wire::CancelDependent(cancel) => QueueCommand::CancelDependent {
             job: job_name(&cancel.job)?,
@@ -205,6 +219,11 @@ impl From<&Policy> for v1::Policy {
             default_memory_bytes: policy.default_memory_bytes,
             hide_gpus: policy.hide_gpus,
             login_lifetime_ms: policy.login_lifetime_ms,
+            idle_gpus: policy.idle_gpus.map(|limit| v1::IdleGpus {
+                timeout_ms: limit.timeout_ms,
+                max_utilization: limit.max_utilization,
+                stops: limit.action == IdleAction::Stop,
+            }),
             half_life_ms: policy.half_life_ms,
             min_run_ms: policy.min_run_ms,
             grace_ms: policy.grace_ms,
@@ -240,6 +259,15 @@ impl From<v1::Policy> for Policy {
             default_memory_bytes: message.default_memory_bytes,
             hide_gpus: message.hide_gpus,
             login_lifetime_ms: message.login_lifetime_ms,
+            idle_gpus: message.idle_gpus.map(|limit| IdleGpus {
+                timeout_ms: limit.timeout_ms,
+                max_utilization: limit.max_utilization,
+                action: if limit.stops {
+                    IdleAction::Stop
+                } else {
+                    IdleAction::Suspend
+                },
+            }),
             half_life_ms: message.half_life_ms,
             min_run_ms: message.min_run_ms,
             grace_ms: message.grace_ms,

@@ -106,6 +106,10 @@ impl From<&RemovalCommand> for v1::RemovalCommand {
                 keys: keys.clone(),
             }),
             RemovalCommand::Worker(worker) => Wire::Worker(worker.to_string()),
+            RemovalCommand::Holder { worker, jobs } => Wire::Holder(v1::RemoveHolder {
+                worker: worker.to_string(),
+                jobs: jobs.iter().map(ToString::to_string).collect(),
+            }),
         });
         Self { command }
     }
@@ -123,6 +127,10 @@ impl TryFrom<v1::RemovalCommand> for RemovalCommand {
             },
             Wire::Deleted(v1::FilesDeleted { machine, keys }) => Self::Deleted { machine, keys },
             Wire::Worker(worker) => Self::Worker(worker_name(&worker)?),
+            Wire::Holder(v1::RemoveHolder { worker, jobs }) => Self::Holder {
+                worker: worker_name(&worker)?,
+                jobs: (jobs.iter().map(|job| job_name(job))).collect::<Result<_, _>>()?,
+            },
         })
     }
 }

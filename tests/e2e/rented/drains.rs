@@ -19,6 +19,9 @@ fn only_copy(fleet: &Fleet, worker: &str) -> Value {
     assert_eq!(output.status.code(), Some(1), "{output:?}");
     let reply: Value = serde_json::from_slice(&output.stdout).unwrap();
     assert_eq!(reply["only_copies"].as_array().unwrap().len(), 1, "{reply}");
+    let node = fleet.node(worker);
+    assert_eq!(node["only_copies"], reply["only_copies"]);
+    assert_eq!(node["safe_to_destroy"], false);
     reply["only_copies"][0].clone()
 }
 

@@ -8,6 +8,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use muster_tests::{Cluster, Machines, Network, eventually};
+use serde_json::Value;
 
 use super::BINARY;
 
@@ -94,7 +95,7 @@ impl Fleet {
             .arg(self.on_disk("worker"))
             .args(arguments);
         if self.is_secure {
-            let token = self.cluster.token("worker", &[]);
+            let token = self.cluster.token("worker", &["--name", name]);
             command.args(["--token", &token, "--run-as", "worker"]);
         }
         let pid = self.cluster.spawn(name, command.stdout(Stdio::null())).id();
@@ -131,6 +132,13 @@ impl Fleet {
         let settings = settings.iter().flat_map(|setting| ["--set", setting]);
         let arguments: Vec<&str> = ["submit", job].into_iter().chain(settings).collect();
         self.run_on(SUBMITTER, &arguments);
+    }
+
+    /// Returns a worker's line of `muster nodes --json`.
+    pub(super) fn node(&self, worker: &str) -> Value {
+        let lines = self.cluster.run_ok(&["nodes", "--json"]);
+        let mut nodes = lines.lines().map(|line| line.parse::<Value>().unwrap());
+        nodes.find(|node| node["worker"] == worker).unwrap()
     }
 
     /// Returns the distinct lists of holders of a job's checkpoint files.

@@ -99,7 +99,13 @@ async fn every_rpc_admits_only_the_roles_of_its_rule() {
             Connector::anonymous(keyring.signing_root().unwrap()),
         ),
     ];
-    for role in [Role::Viewer, Role::Submitter, Role::Admin, Role::Worker] {
+    for role in [
+        Role::Viewer,
+        Role::Submitter,
+        Role::Admin,
+        Role::Autoscaler,
+        Role::Worker,
+    ] {
         callers.push((role.as_str(), join(&cluster, role).await));
     }
     callers.push(("coordinator", Connector::with_keyring(Arc::new(keyring))));
@@ -128,28 +134,28 @@ async fn every_rpc_admits_only_the_roles_of_its_rule() {
         table += "\n";
     }
     expect_test::expect![[r#"
-        /grpc.health.v1.Health/Check: plaintext anonymous viewer submitter admin worker coordinator
-        /grpc.health.v1.Health/Watch: plaintext anonymous viewer submitter admin worker coordinator
-        /grpc.reflection.v1.ServerReflection/ServerReflectionInfo: viewer submitter admin worker coordinator
-        /grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo: viewer submitter admin worker coordinator
+        /grpc.health.v1.Health/Check: plaintext anonymous viewer submitter admin autoscaler worker coordinator
+        /grpc.health.v1.Health/Watch: plaintext anonymous viewer submitter admin autoscaler worker coordinator
+        /grpc.reflection.v1.ServerReflection/ServerReflectionInfo: viewer submitter admin autoscaler worker coordinator
+        /grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo: viewer submitter admin autoscaler worker coordinator
         /muster.v1.Access/Audit: admin
-        /muster.v1.Access/CreateToken: admin coordinator
-        /muster.v1.Access/Join: anonymous viewer submitter admin worker coordinator
+        /muster.v1.Access/CreateToken: admin autoscaler coordinator
+        /muster.v1.Access/Join: anonymous viewer submitter admin autoscaler worker coordinator
         /muster.v1.Access/ListTokens: admin
-        /muster.v1.Access/Renew: viewer submitter admin worker coordinator
+        /muster.v1.Access/Renew: viewer submitter admin autoscaler worker coordinator
         /muster.v1.Access/Revoke: admin
         /muster.v1.Access/SyncAuthority: coordinator
-        /muster.v1.Access/WhoAmI: viewer submitter admin worker coordinator
+        /muster.v1.Access/WhoAmI: viewer submitter admin autoscaler worker coordinator
         /muster.v1.Clients/AbandonState: submitter admin
         /muster.v1.Clients/Curves: viewer submitter admin coordinator
-        /muster.v1.Clients/DrainNode: admin
+        /muster.v1.Clients/DrainNode: admin autoscaler
         /muster.v1.Clients/Events: viewer submitter admin
-        /muster.v1.Clients/ListJobs: viewer submitter admin coordinator
-        /muster.v1.Clients/ListNodes: viewer submitter admin coordinator
+        /muster.v1.Clients/ListJobs: viewer submitter admin autoscaler coordinator
+        /muster.v1.Clients/ListNodes: viewer submitter admin autoscaler coordinator
         /muster.v1.Clients/Logs: viewer submitter admin coordinator
         /muster.v1.Clients/ScaleJob: submitter admin
         /muster.v1.Clients/SetPolicy: admin
-        /muster.v1.Clients/ShowJob: viewer submitter admin coordinator
+        /muster.v1.Clients/ShowJob: viewer submitter admin autoscaler coordinator
         /muster.v1.Clients/ShowLedger: viewer submitter admin
         /muster.v1.Clients/ShowPolicy: viewer submitter admin
         /muster.v1.Clients/ShowUsage: viewer submitter admin coordinator
@@ -168,22 +174,23 @@ async fn every_rpc_admits_only_the_roles_of_its_rule() {
         /muster.v1.Exec/WriteOutput: worker
         /muster.v1.Files/Delete: coordinator
         /muster.v1.Files/DiskUse: viewer submitter admin
+        /muster.v1.Files/DrainIdleWorker: admin autoscaler
         /muster.v1.Files/Get: submitter admin worker
         /muster.v1.Files/Has: submitter admin
         /muster.v1.Files/Hold: worker
         /muster.v1.Files/List: coordinator
         /muster.v1.Files/Locate: worker
-        /muster.v1.Files/OnlyCopies: admin
+        /muster.v1.Files/OnlyCopies: admin autoscaler
         /muster.v1.Files/PlanRetention: admin
         /muster.v1.Files/Pull: coordinator
         /muster.v1.Files/Put: submitter admin worker
         /muster.v1.Files/Read: coordinator
         /muster.v1.Files/Relay: worker
         /muster.v1.Files/RemoveJobs: submitter admin
-        /muster.v1.Files/RemoveWorker: admin
+        /muster.v1.Files/RemoveWorker: admin autoscaler
         /muster.v1.Operators/Backup: admin
         /muster.v1.Operators/ChangeGroup: admin
-        /muster.v1.Operators/Group: viewer submitter admin coordinator
+        /muster.v1.Operators/Group: viewer submitter admin autoscaler coordinator
         /muster.v1.Operators/TestHooks: admin
         /muster.v1.Operators/Transfer: admin
         /muster.v1.Workers/Bulk: worker
@@ -345,4 +352,29 @@ fn submitter_reaches_only_their_own_jobs_and_the_audit_log_shows_the_attempts() 
         "ada cancel digits accepted",
     ];
     assert_eq!(lines, expected);
+}
+
+#[test]
+fn autoscaler_creates_only_single_use_tokens_for_new_workers() {
+    let mut cluster = Cluster::secure(BINARY, &[]);
+    cluster.log_in("scaler", "autoscaler");
+    cluster.start_secure_worker("online", &[]);
+    cluster.wait_for_workers(1);
+    let create = |options: &str| {
+        let line = format!("token create --role {options}");
+        run_as(&cluster, "scaler", &Vec::from_iter(line.split(' ')))
+    };
+    for options in [
+        "admin --user scaler",
+        "autoscaler",
+        "coordinator --name 2",
+        "worker",
+        "worker --name new --uses 2",
+        "worker --name new --ttl 8d",
+        "worker --name new --ttl never",
+    ] {
+        assert_refused(&create(options), "an autoscaler may create only");
+    }
+    assert_refused(&create("worker --name online"), "is online");
+    assert!(create("worker --name new").status.success());
 }

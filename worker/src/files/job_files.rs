@@ -64,6 +64,7 @@ pub(super) async fn run(
             let result = &mut results[index];
             result.error = found.error;
             result.work_bytes = found.work_bytes;
+            result.image_bytes = found.image_bytes;
             result.newer_checkpoints = found.newer_checkpoints;
             // Only the logs show that a job has run on a worker that now refuses its owner.
             let has_run_here = result.log_bytes > 0;

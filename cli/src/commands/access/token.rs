@@ -78,7 +78,8 @@ fn parse_name(text: &str) -> Result<String, String> {
 #[derive(Debug, Args)]
 #[command(
     after_help = "A viewer reads everything. A submitter submits jobs, and reads and controls only \
-     their own. An admin controls everything. Until it is used to log in, a user's token also gives \
+     their own. An autoscaler lists jobs, and adds, drains and removes workers. \
+     An admin controls everything. Until it is used to log in, a user's token also gives \
      access to a coordinator's dashboard and metrics.\n\nExamples: muster token create --role worker \
      --ttl 1h\n          muster token create --role worker --uses 64\n          muster token create \
      --role submitter --user alice\n          muster token create --role viewer --user prometheus \
@@ -113,7 +114,7 @@ impl Create {
         let name = match (self.user, self.role) {
             (Some(name), _) => name,
             (None, Role::Worker | Role::Coordinator) => String::new(),
-            (None, Role::Viewer) => "viewer".to_owned(),
+            (None, role @ (Role::Viewer | Role::Autoscaler)) => role.to_string(),
             (None, role) => {
                 return Err(Failure::bad_input(format!(
                     "--role {role} needs --user NAME, because jobs run under that name"

@@ -2,10 +2,10 @@
 //! then the checkpoints and outputs that no other machine has.
 
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use clap::Args;
-use muster_client::Client;
+use muster_client::{Client, json};
 use muster_program::snapshot::name_some;
 use muster_proto::v1;
 
@@ -37,6 +37,9 @@ pub(crate) struct Drain {
     /// Wait until the worker has no process of a job, and no only copy of a checkpoint or an output
     #[arg(long, conflicts_with = "undo")]
     wait: bool,
+    /// Refuse, and change nothing, if a job has a process on the worker
+    #[arg(long, conflicts_with = "undo")]
+    if_idle: bool,
     #[command(flatten)]
     cluster: ClusterArguments,
     /// Print the response as JSON
@@ -50,19 +53,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The polling interval while files are being moved. Each poll reads every job.
 const MOVE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The time limit for moving any one checkpoint or archive.
-const MOVE_TIMEOUT: Duration = Duration::from_secs(30 * 60);
-
 impl Drain {
     pub(crate) async fn run(self) -> Outcome {
         let client = self.cluster.client_for_persistent_cluster()?;
-        let reason = self.reason.as_deref().unwrap_or_default();
-        let reply = client
-            .drain_with_reason(&self.worker, !self.undo, reason)
-            .await?;
-        if reply.reason != reason {
-            eprint_line("warning: the coordinator is too old to record --reason; upgrade it");
-        }
+        let reply = self.request(&client).await?;
         let mut jobs = reply.jobs;
         if !self.json {
             print_lines([reply.message.clone()]);
@@ -93,7 +87,7 @@ impl Drain {
                 "draining": !self.undo,
                 "jobs": jobs,
                 "message": reply.message,
-                "only_copies": Vec::from_iter(left.iter().map(to_json)),
+                "only_copies": Vec::from_iter(left.iter().map(json::only_copy)),
             })
             .to_string()]);
         } else if has_waited && left.is_empty() {
@@ -114,15 +108,28 @@ impl Drain {
         )))
     }
 
+    async fn request(&self, client: &Client) -> Result<v1::DrainReply, Failure> {
+        let reason = self.reason.as_deref().unwrap_or_default();
+        if self.if_idle {
+            return Ok(client.drain_if_idle(&self.worker, reason).await?);
+        }
+        let reply = client
+            .drain_with_reason(&self.worker, !self.undo, reason)
+            .await?;
+        if reply.reason != reason {
+            eprint_line("warning: the coordinator is too old to record --reason; upgrade it");
+        }
+        Ok(reply)
+    }
+
     /// Waits until the leader has moved all that it can, and returns the rest.
     async fn wait_for_moves(
         &self,
         client: &Client,
         mut left: Vec<v1::OnlyCopy>,
     ) -> Result<Vec<v1::OnlyCopy>, Failure> {
-        let mut deadline = Instant::now() + MOVE_TIMEOUT;
         let mut last_progress = String::new();
-        while left.iter().any(is_moving) && Instant::now() < deadline {
+        while left.iter().any(is_moving) {
             let mut jobs = Vec::from_iter(left.iter().filter(|it| is_moving(it)).map(|it| &it.job));
             jobs.dedup();
             let progress = name_some(&jobs);
@@ -132,16 +139,7 @@ impl Drain {
             }
             tokio::time::sleep(MOVE_POLL_INTERVAL).await;
             self.node(client).await?;
-            let previous = std::mem::replace(&mut left, self.only_copies(client).await?);
-            if previous.iter().any(|it| !left.contains(it)) {
-                deadline = Instant::now() + MOVE_TIMEOUT;
-            }
-        }
-        for copy in left.iter_mut().filter(|it| is_moving(it)) {
-            copy.problem = format!(
-                "it was not copied within {} minutes; see the leader's log",
-                MOVE_TIMEOUT.as_secs() / 60
-            );
+            left = self.only_copies(client).await?;
         }
         Ok(left)
     }
@@ -178,13 +176,4 @@ impl Drain {
 
 fn is_moving(copy: &v1::OnlyCopy) -> bool {
     copy.problem.is_empty()
-}
-
-fn to_json(copy: &v1::OnlyCopy) -> serde_json::Value {
-    serde_json::json!({
-        "job": copy.job,
-        "workers": copy.workers,
-        "files": copy.files,
-        "problem": copy.problem,
-    })
 }

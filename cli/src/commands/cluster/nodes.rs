@@ -1,17 +1,22 @@
 //! `muster nodes`: lists the workers of a cluster.
 
 use std::process::ExitCode;
+use std::time::Duration;
 
 use clap::Args;
-use muster_client::json;
+use muster_client::{Client, json};
 use muster_program::snapshot::name_some;
 use muster_proto::v1;
+use serde_json::Value;
 
 use crate::connect::ReadArguments;
 use crate::failure::{Failure, Outcome};
 use crate::render::output::{eprint_line, escape_control_chars, print_lines};
 use crate::render::show;
 use crate::render::stored_outputs::only_copy;
+
+/// The time after which the workers are listed without their only copies.
+const RELEASE_STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// List the workers of a cluster
 #[derive(Debug, Args)]
@@ -45,9 +50,15 @@ impl Nodes {
                 ));
             }
         }
-        let nodes = self.cluster.client()?.nodes().await?.nodes;
+        let client = self.cluster.client()?;
+        let nodes = client.nodes().await?.nodes;
         if self.json {
-            print_lines(nodes.iter().map(|node| json::node(node).to_string()));
+            let status = release_status(&client, &nodes).await;
+            print_lines(
+                nodes
+                    .iter()
+                    .map(|node| to_json(node, status.as_ref()).to_string()),
+            );
         } else {
             print_lines([show::nodes(&nodes)]);
             print_lines(nodes.iter().filter_map(drain_note));
@@ -80,6 +91,36 @@ impl Nodes {
             result => Ok(result?),
         }
     }
+}
+
+/// Examines the drained workers. Returns `None` if there are none, or if the leader does not answer,
+/// for example because of the caller's role.
+async fn release_status(client: &Client, nodes: &[v1::NodeView]) -> Option<v1::OnlyCopiesReply> {
+    let drained = nodes.iter().filter(|node| is_drained_by_operator(node));
+    let workers = Vec::from_iter(drained.map(|node| node.worker.clone()));
+    if workers.is_empty() {
+        return None;
+    }
+    let status = tokio::time::timeout(RELEASE_STATUS_TIMEOUT, client.release_status(workers));
+    status.await.ok()?.ok()
+}
+
+fn is_drained_by_operator(node: &v1::NodeView) -> bool {
+    node.draining && node.drain_reason.is_empty()
+}
+
+fn to_json(node: &v1::NodeView, status: Option<&v1::OnlyCopiesReply>) -> Value {
+    let status = status.filter(|_| is_drained_by_operator(node));
+    let mut value = json::node(node);
+    value["safe_to_destroy"] = status
+        .map(|it| it.safe_workers.contains(&node.worker))
+        .into();
+    value["only_copies"] = status.map_or(Value::Null, |status| {
+        let copies = status.copies.iter();
+        let own = copies.filter(|copy| copy.workers.contains(&node.worker));
+        own.map(json::only_copy).collect()
+    });
+    value
 }
 
 /// Explains why a worker is unhealthy.

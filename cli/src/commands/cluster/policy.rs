@@ -61,6 +61,11 @@ Every key is optional:
   default_memory = \"4GiB\"
   hide_gpus = true           # ranks on CPU slots see no GPUs
 
+  [idle_gpus]                # for jobs whose GPUs all stay idle
+  timeout = \"30m\"            # required in this table
+  action = \"suspend\"         # until `muster release`; \"stop\" ends the job
+  max_utilization = 0.0      # highest utilization that counts as idle, from 0 to 1
+
   [retention]                # removes finished jobs, with their events and logs
   max_age = \"30d\"
   max_size = \"20GB\"
@@ -255,6 +260,11 @@ fn to_json(policy: &v1::Policy) -> Value {
             "default_memory_bytes": policy.default_memory_bytes,
             "hide_gpus": policy.hide_gpus,
         },
+        "idle_gpus": policy.idle_gpus.map(|limit| json!({
+            "timeout_s": seconds(limit.timeout_ms),
+            "action": if limit.stops { "stop" } else { "suspend" },
+            "max_utilization": limit.max_utilization,
+        })),
         "teams": teams.collect::<Map<_, _>>(),
         "users": users.collect::<Map<_, _>>(),
         "retention": {

@@ -43,7 +43,7 @@ impl Coordinator {
                 ProposalKind::Plan(_) | ProposalKind::Finish(_) | ProposalKind::Recover(_)
             )
         });
-        if is_plan_in_flight || !self.may_plan() {
+        if is_plan_in_flight || self.is_drain_in_flight() || !self.may_plan() {
             return self.pacing.note_change();
         }
         let plan = plan::plan(&self.state, &self.observed, self.timeouts, now.monotonic_ms);
@@ -242,6 +242,7 @@ impl Coordinator {
     }
 
     fn observe_worlds(&mut self) {
+        self.demands.take();
         let is_open = |name| {
             self.state
                 .jobs

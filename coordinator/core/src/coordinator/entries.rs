@@ -140,6 +140,7 @@ impl Coordinator {
         }
         let merges_steps = matches!(&stamped.command, Command::Submit { submission, .. } if submission.rules_version >= 4);
         let removed_jobs = self.jobs_to_remove(command.as_ref());
+        self.demands.take();
         let response = self.state.apply(stamped);
         match (&command, &response) {
             (_, Ok(Effect::Queued { job, .. })) => {
@@ -148,7 +149,7 @@ impl Coordinator {
             }
             (Some(Command::Queue(QueueCommand::Forget { jobs })), Ok(_)) => self.remove_jobs(jobs),
             (Some(Command::Queue(QueueCommand::Remove(removal))), Ok(_)) => {
-                self.on_removal(removal, &removed_jobs);
+                self.on_removal(removal, &removed_jobs, outputs);
             }
             (Some(Command::Recovery(RecoveryCommand::AdoptCheckpoints { job, .. })), Ok(_)) => {
                 self.publish_adopted_checkpoints(job, outputs);
@@ -193,6 +194,7 @@ impl Coordinator {
                     }
                 }
                 Some(Command::Queue(QueueCommand::SetPolicy(_))) => {
+                    self.restart_idle_times();
                     let sessions = self.links.iter().map(|(session, _)| session);
                     outputs.extend(sessions.map(|session| self.log_retention_message(session)));
                 }

@@ -50,6 +50,9 @@ impl Coordinator {
         self.pending_replies
             .insert(proposal, PendingReply::Command(reply_to));
         self.track_submission(proposal, &command);
+        if matches!(command, Command::Drain { .. } | Command::DrainIfIdle { .. }) {
+            self.last_drain = Some(proposal);
+        }
         let stamped = StampedCommand {
             stamp_ms: self.stamp_ms(self.now),
             request,
@@ -57,6 +60,13 @@ impl Coordinator {
             command,
         };
         self.batches.queued.push((proposal, stamped));
+    }
+
+    /// Whether a drain has yet to be applied. A plan would follow it in the log without knowing of
+    /// it, and could place a rank on a machine that is about to be destroyed.
+    pub(super) fn is_drain_in_flight(&self) -> bool {
+        self.last_drain
+            .is_some_and(|id| self.pending_replies.contains_key(&id))
     }
 
     /// Passes the clients' queued commands to the replica. Call this before it gets anything else.

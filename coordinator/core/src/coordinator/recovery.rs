@@ -47,7 +47,8 @@ impl Coordinator {
     }
 
     /// Whether [`Self::cluster_id`] is about to change.
-    pub(super) fn is_id_pending(&self) -> bool {
+    #[must_use]
+    pub fn is_id_pending(&self) -> bool {
         self.needs_random_id() || self.in_flight.contains_key(&ProposalKind::Identify)
     }
 

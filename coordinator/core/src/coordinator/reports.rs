@@ -158,11 +158,15 @@ impl Coordinator {
             FromWorker::Hello(_) | FromWorker::LogOpened(_) => return false,
             FromWorker::Heartbeat(heartbeat) => {
                 if let Some(machine) = heartbeat.machine {
+                    let limit = self.state.policy.idle_gpus;
+                    let max_idle = limit.map_or(0.0, |limit| limit.max_utilization);
+                    link.gpus.record(&machine.gpus, max_idle, now.monotonic_ms);
                     let heard_ms = now.wall_ms;
                     link.machine = Some(v1::MachineUse {
                         heard_ms,
                         ..machine
                     });
+                    self.check_idle_gpus(outputs);
                 }
                 return false;
             }

@@ -138,6 +138,7 @@ impl Coordinator {
             num_bytes,
         } = *snapshot;
         self.state = state;
+        self.demands.take();
         self.archive = archive;
         self.progress = progress;
         self.members = members;

@@ -8,6 +8,7 @@
 //! pause j1 step=10                    all ranks close their world after this step
 //! stopped j1 step=10                  the ranks of a stopping job save a checkpoint and exit
 //! status                              prints positions, estimated starts, limits and usage
+//! demand                              prints the ranks that each job has and wants
 //! ```
 
 use std::fmt::Write as _;
@@ -18,6 +19,7 @@ use super::line::Line;
 use crate::command::{Command, JobUpdate, QueueCommand};
 use crate::ids::RankId;
 use crate::job::queue::parse_time_limit_ms;
+use crate::plan::queue::{WaitingFor, demands};
 use crate::plan::{CloseDirective, Timeouts, plan};
 use crate::policy::Policy;
 use crate::state::OutcomeKind;
@@ -53,6 +55,7 @@ impl Scenario {
                 };
                 self.command(finish, out);
             }
+            "demand" => self.print_demand(out),
             "status" => self.print_status(out),
             _ => panic!(
                 "{:?}: unknown event; see the header of scenario.rs",
@@ -81,6 +84,21 @@ impl Scenario {
             .map(|(rank, _)| (RankId(rank), report.clone()));
         let reports = reports.collect();
         self.observed_world(name).close_reports = reports;
+    }
+
+    fn print_demand(&self, out: &mut String) {
+        let jobs: Vec<_> = self.state.open_jobs().collect();
+        let clock = (Timeouts::default(), self.now_ms);
+        for (name, demand) in demands(&self.state, &self.observed, &jobs, clock) {
+            let placed = demand.placed_ranks;
+            let wanted = demand.wanted_ranks;
+            let code = demand.waiting_for.map_or("nothing", WaitingFor::as_str);
+            writeln!(
+                out,
+                "  {name}: has {placed}, wants {wanted}, waits for {code}"
+            )
+            .unwrap();
+        }
     }
 
     fn print_status(&self, out: &mut String) {

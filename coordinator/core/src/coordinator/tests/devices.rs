@@ -4,7 +4,7 @@
 use super::*;
 
 /// Returns two GPUs of the same model.
-fn gpus() -> Vec<v1::Gpu> {
+pub(super) fn gpus() -> Vec<v1::Gpu> {
     let gpu = |index: u32| v1::Gpu {
         index,
         name: "NVIDIA H200".to_owned(),
@@ -19,7 +19,7 @@ fn gpus() -> Vec<v1::Gpu> {
     (0..2).map(gpu).collect()
 }
 
-fn submit_gpu_job() -> Command {
+pub(super) fn submit_gpu_job() -> Command {
     let mut submission = submission();
     submission.draft = submission
         .draft
