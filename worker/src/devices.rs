@@ -11,7 +11,7 @@
 //! 3. `offer`: the GPUs that a worker offers; `claim`: keeps two workers from offering the same
 //!    GPU.
 //! 4. `libraries`: finds the installed GPU libraries.
-//! 5. `health`: watches the offered GPUs for hardware errors.
+//! 5. `health`: watches the offered GPUs for hardware errors; `sampler`: measures their use.
 
 mod claim;
 #[cfg(feature = "cuda")]
@@ -21,6 +21,7 @@ mod inventory;
 mod libraries;
 mod nvml;
 mod offer;
+mod sampler;
 mod source;
 mod visible;
 
@@ -33,8 +34,8 @@ pub use visible::Environment;
 
 pub(crate) use claim::Claims;
 pub(crate) use health::watch_health;
-pub(crate) use nvml::GpuSampler;
 pub(crate) use offer::{accessible_set, uuids_by_index};
+pub(crate) use sampler::GpuSampler;
 
 #[cfg(test)]
 mod tests;

@@ -29,10 +29,10 @@ impl UsageReporter {
     ) -> io::Result<Self> {
         let receiver = sender.subscribe();
         let read = move || {
-            let gpus = GpuSampler::new(gpus);
+            let sampler = GpuSampler::new(gpus);
             let mut previous = Counters::now();
             while !sender.is_closed() {
-                thread::sleep(SAMPLE_INTERVAL);
+                let gpus = sampler.measure(SAMPLE_INTERVAL);
                 let now = Counters::now();
                 let mut machine = now.usage_since(&previous);
                 let memory = Memory::of_this_process();
@@ -44,7 +44,7 @@ impl UsageReporter {
                     machine.disk_free_bytes = disk.f_bavail.saturating_mul(disk.f_frsize);
                     machine.disk_total_bytes = disk.f_blocks.saturating_mul(disk.f_frsize);
                 }
-                machine.gpus = gpus.read();
+                machine.gpus = gpus;
                 sender.send_replace(machine);
                 previous = now;
             }

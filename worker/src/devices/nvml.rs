@@ -1,9 +1,8 @@
 //! Queries NVML for the machine's GPUs. The library ships with the driver and is loaded on demand;
 //! if the library is missing, the machine has no driver.
 
-use muster_proto::v1::GpuUse;
 use nvml_wrapper::Device;
-use nvml_wrapper::enum_wrappers::device::{P2pCapabilitiesIndex, P2pStatus, TemperatureSensor};
+use nvml_wrapper::enum_wrappers::device::{P2pCapabilitiesIndex, P2pStatus};
 use nvml_wrapper::error::NvmlError;
 
 use super::source::{Driver, Gpu, GpuList, GpuSource, SourceError};
@@ -99,43 +98,4 @@ fn mig_instances(device: &Device<'_>) -> Vec<String> {
     mig_instances
         .filter_map(|instance| instance.uuid().ok())
         .collect()
-}
-
-/// Measures the utilization of a set of GPUs.
-pub(crate) struct GpuSampler {
-    /// `None` if there are no GPUs or the library is unavailable.
-    nvml: Option<nvml_wrapper::Nvml>,
-    /// The index and UUID of each GPU.
-    gpus: Vec<(u32, String)>,
-}
-
-impl GpuSampler {
-    pub(crate) fn new(gpus: Vec<(u32, String)>) -> Self {
-        let nvml = (!gpus.is_empty()).then(|| open().ok()).flatten();
-        Self { nvml, gpus }
-    }
-
-    /// Returns the current utilization of each GPU, omitting any that do not respond.
-    pub(crate) fn read(&self) -> Vec<GpuUse> {
-        let Some(nvml) = &self.nvml else {
-            return Vec::new();
-        };
-        let read = |(index, uuid): &(u32, String)| {
-            let device = nvml.device_by_uuid(uuid.as_str()).ok()?;
-            let memory = device.memory_info().ok()?;
-            let busy = device.utilization_rates().map_or(0, |rates| rates.gpu);
-            let milliwatts = device.power_usage().unwrap_or_default();
-            Some(GpuUse {
-                index: *index,
-                busy: f64::from(busy) / 100.0,
-                memory_bytes: memory.used,
-                memory_total_bytes: memory.total,
-                watts: f64::from(milliwatts) / 1000.0,
-                celsius: device
-                    .temperature(TemperatureSensor::Gpu)
-                    .map_or(0.0, f64::from),
-            })
-        };
-        self.gpus.iter().filter_map(read).collect()
-    }
 }

@@ -11,7 +11,7 @@
 //! | `STANDIN_ACCESSIBLE` | The GPUs that a control group exposes, such as `2,3`; all by default |
 //! | `STANDIN_MIG` | If `true`, each GPU has one MIG instance, whose UUID starts with `MIG-` |
 //! | `STANDIN_MACHINE` | A number for the first group of every UUID, 0 by default |
-//! | `STANDIN_FAULTS` | A directory of injected faults, which is read on every call |
+//! | `STANDIN_FAULTS` | A directory of injected faults and loads, which is read on every call |
 //!
 //! GPU `i` has the UUID `GPU-00000000-0000-0000-0000-0000000000XX` and the PCI address
 //! `00000000:XX:00.0`, where `XX` is `i + 1` in hexadecimal. Workers claim GPUs by UUID, so tests
@@ -24,6 +24,13 @@
 //! | `<i>.recovery` | The driver requests the recovery action with this number |
 //! | `<i>.lost` | The GPU has fallen off the bus: its queries fail, and Xid 79 follows |
 //! | `<function>.error` | The function, such as `nvmlInit_v2`, returns the code in the file |
+//!
+//! | file | load |
+//! |---|---|
+//! | `<i>.utilization` | A percentage, 0 by default, or several that take turns every 1/6 s |
+//! | `<i>.used_mib` | The memory in use, in place of `STANDIN_USED_MIB` |
+//!
+//! The utilization is unsupported in MIG mode, or if its file has a word such as `unsupported`.
 //!
 //! 1. `machine`: the simulated machine.
 //! 2. `abi`: NVML's return codes, and the checks that every call makes.

@@ -2,6 +2,10 @@
 
 use std::path::PathBuf;
 use std::str::FromStr;
+use std::time::UNIX_EPOCH;
+
+/// The shortest period over which a real GPU reports its utilization.
+const SAMPLE_PERIOD_MS: u128 = 167;
 
 /// A GPU, identified by its position on the PCI bus.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,6 +23,27 @@ impl Gpu {
 
     pub(crate) fn instance_uuid(self) -> String {
         self.uuid().replace("GPU-", "MIG-")
+    }
+
+    /// Returns the total and the used memory, in bytes.
+    pub(crate) fn memory_bytes(self) -> (u64, u64) {
+        let total: u64 = setting("STANDIN_MEMORY_MIB", 6144);
+        let used = self.fault("used_mib").and_then(|text| text.parse().ok());
+        let used: u64 = used.unwrap_or_else(|| setting("STANDIN_USED_MIB", 0));
+        (total << 20, used.min(total) << 20)
+    }
+
+    /// Returns the utilization in percent, or `None` if the GPU does not report it.
+    pub(crate) fn utilization(self) -> Option<u32> {
+        if has_mig() {
+            return None;
+        }
+        let text = self.fault("utilization").unwrap_or_else(|| "0".to_owned());
+        let percentages: Vec<&str> = text.split(' ').collect();
+        let period = UNIX_EPOCH.elapsed().ok()?.as_millis() / SAMPLE_PERIOD_MS;
+        percentages[period as usize % percentages.len()]
+            .parse()
+            .ok()
     }
 
     /// Returns the contents of this GPU's fault file with the extension `kind`, if it exists.
@@ -48,12 +73,6 @@ pub(crate) fn capability() -> (i32, i32) {
     let parts = text.split_once('.');
     let parts = parts.and_then(|(major, minor)| major.parse().ok().zip(minor.parse().ok()));
     parts.expect("STANDIN_CAPABILITY has the form 8.0")
-}
-
-/// Returns the total and the used memory of each GPU, in bytes.
-pub(crate) fn memory_bytes() -> (u64, u64) {
-    let total: u64 = setting("STANDIN_MEMORY_MIB", 6144);
-    (total << 20, setting("STANDIN_USED_MIB", 0).min(total) << 20)
 }
 
 /// Returns the contents of a fault file, if it exists.

@@ -117,12 +117,12 @@ export! {
         write(minor, machine::capability().1)
     }
     nvmlDeviceGetMemoryInfo_v2(device: Handle, memory: Option<&mut Memory>) {
-        gpu(device)?;
+        let gpu = gpu(device & !INSTANCE)?;
         let memory = memory.ok_or(INVALID_ARGUMENT)?;
         if memory.version as usize != MEMORY_VERSION {
             return Err(ARGUMENT_VERSION_MISMATCH);
         }
-        (memory.total, memory.used) = machine::memory_bytes();
+        (memory.total, memory.used) = gpu.memory_bytes();
         (memory.reserved, memory.free) = (0, memory.total - memory.used);
         Ok(())
     }
@@ -151,7 +151,7 @@ export! {
         gpu(device).and_then(|_| write(is_enabled, 1))
     }
     nvmlDeviceGetUtilizationRates(device: Handle, percentages: Out<'_, [c_uint; 2]>) {
-        gpu(device).and_then(|_| write(percentages, [0, 0]))
+        write(percentages, [gpu(device)?.utilization().ok_or(NOT_SUPPORTED)?, 0])
     }
     nvmlDeviceGetPowerUsage(device: Handle, milliwatts: Out<'_, c_uint>) {
         gpu(device).and_then(|_| write(milliwatts, 12_000))
