@@ -1,5 +1,6 @@
 //! Terminal output: tables, plots and progress reports.
 
+mod gpu_use;
 pub(crate) mod output;
 pub(crate) mod plot;
 pub(crate) mod queue;

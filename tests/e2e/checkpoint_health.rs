@@ -65,7 +65,7 @@ fn point(link: &Path, target: &Path) {
 }
 
 /// Starts `muster dashboard`, and returns its URL.
-fn start_dashboard(cluster: &mut Cluster) -> String {
+pub(crate) fn start_dashboard(cluster: &mut Cluster) -> String {
     let mut command = cluster.sandbox.muster();
     command.args(["dashboard", "--coordinator", &cluster.address]);
     let child = cluster.spawn("dashboard", command.stdout(Stdio::piped()));

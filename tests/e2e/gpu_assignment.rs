@@ -5,6 +5,7 @@
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod faults;
+mod utilization;
 
 use std::fs;
 use std::process::{Child, Command, Stdio};
@@ -20,8 +21,12 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const FIND_GPU: &str = r#"list=$(echo "$CUDA_VISIBLE_DEVICES" | tr , '\n')
     gpu=$(echo "$list" | sed -n "$((LOCAL_RANK + 1))s/.*-0*//p"); visible=$(echo "$list" | grep -c GPU)"#;
 
+/// A job that holds its GPUs until it is stopped.
+pub(crate) const GPU_JOB: &str =
+    "program.command = ['sleep', '600']\nworkers = { min = 1, max = 1, device = 'cuda' }";
+
 /// A simulated machine. Its faults are files in the sandbox.
-struct Machine<'a> {
+pub(crate) struct Machine<'a> {
     sandbox: &'a Sandbox,
     num_gpus: u32,
     /// Makes the UUIDs unique, because GPU claims are shared by all tests.
@@ -29,7 +34,7 @@ struct Machine<'a> {
 }
 
 impl<'a> Machine<'a> {
-    fn new(sandbox: &'a Sandbox, num_gpus: u32) -> Self {
+    pub(crate) fn new(sandbox: &'a Sandbox, num_gpus: u32) -> Self {
         static NUM_MACHINES: AtomicU32 = AtomicU32::new(0);
         let test = std::env::current_exe().unwrap();
         let library = test.with_file_name("libmuster_standin_nvml.so");
@@ -46,7 +51,7 @@ impl<'a> Machine<'a> {
         }
     }
 
-    fn muster(&self, arguments: &str) -> Command {
+    pub(crate) fn muster(&self, arguments: &str) -> Command {
         let mut command = self.sandbox.muster();
         command.args(arguments.split(' '));
         command.env_remove("CUDA_VISIBLE_DEVICES");
@@ -70,7 +75,7 @@ impl<'a> Machine<'a> {
         self.run(options, "echo $gpu/$visible")
     }
 
-    fn write(&self, file: &str, text: &str) {
+    pub(crate) fn write(&self, file: &str, text: &str) {
         fs::write(self.sandbox.path().join(file), text).unwrap();
     }
 

@@ -1,6 +1,6 @@
 // A cluster of three coordinators and three workers, and a browser that shows its page.
 import { execFileSync, spawn } from "node:child_process";
-import { mkdtempSync, rmSync } from "node:fs";
+import { mkdtempSync, rmSync, symlinkSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { createInterface } from "node:readline";
@@ -9,6 +9,7 @@ import { chromium } from "playwright-core";
 const MUSTER = process.env.MUSTER;
 const CHROMIUM = process.env.CHROMIUM ?? "/usr/bin/chromium";
 const ROOT = join(import.meta.dirname, "../..");
+export const NVML_STANDIN = join(MUSTER, "../deps/libmuster_standin_nvml.so");
 
 const environment = (state) => ({ ...process.env, MUSTER_STATE: state, XDG_CONFIG_HOME: state });
 
@@ -33,7 +34,20 @@ export async function coordinator(...options) {
     await new Promise((resolve) => child.on("exit", resolve).kill("SIGINT"));
     rmSync(state, { recursive: true });
   };
-  return { dashboard, muster, end };
+  return { addr, dashboard, state, muster, end };
+}
+
+/** Starts the worker `gpu` with two stand-in GPUs, whose loads are files in `state`. Returns a function that stops it. */
+export function gpuWorker(addr, state) {
+  symlinkSync(NVML_STANDIN, join(state, "libnvidia-ml.so.1"));
+  const standin = { LD_LIBRARY_PATH: state, STANDIN_FAULTS: state, STANDIN_GPUS: "2", STANDIN_MACHINE: String(process.pid) };
+  const env = { ...environment(state), ...standin, CUDA_VISIBLE_DEVICES: "0,1" };
+  const child = spawn(MUSTER, ["worker", "--name", "gpu", "--join", addr], { env, stdio: ["ignore", "ignore", "inherit"] });
+  const exited = new Promise((resolve) => child.on("exit", resolve));
+  return () => {
+    child.kill("SIGINT");
+    return exited;
+  };
 }
 
 export async function cluster() {

@@ -1,9 +1,9 @@
 // A person's way through the page: submit a job, see its curves move, lose a rank and the leader, and cancel the job.
 import assert from "node:assert/strict";
-import { mkdtempSync, renameSync, symlinkSync } from "node:fs";
+import { existsSync, mkdtempSync, renameSync, symlinkSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { after, before, test } from "node:test";
-import { cluster, coordinator } from "./cluster.js";
+import { NVML_STANDIN, cluster, coordinator, gpuWorker } from "./cluster.js";
 
 const JOB = `
 name = "<b>digits</b>"
@@ -115,6 +115,38 @@ test("a job whose checkpoints fail is marked, with the cause as text", { timeout
   symlinkSync(folder, `${link}.next`);
   renameSync(`${link}.next`, link);
   it.muster("cancel", "risky");
+});
+
+test("jobs show the use of their GPUs, and an unknown utilization stays empty", { timeout: 2 * MS }, async (t) => {
+  if (!existsSync(NVML_STANDIN)) return t.skip("the NVML stand-in is not built");
+  const { addr, dashboard, state, muster, end } = await coordinator();
+  writeFileSync(join(state, "0.utilization"), "87");
+  writeFileSync(join(state, "0.used_mib"), "1536");
+  writeFileSync(join(state, "1.utilization"), "unsupported");
+  const stopWorker = gpuWorker(addr, state);
+  t.after(() => stopWorker().then(end));
+  const file = join(mkdtempSync(join(state, "code-")), "job.toml");
+  writeFileSync(file, "program.command = ['sleep', '600']");
+  const devices = { busy: "cuda:0", unknown: "cuda:1" };
+  for (const [name, device] of Object.entries(devices)) muster("submit", file, `--set=name=${name}`, `--set=workers.device=${device}`);
+
+  const other = await it.browser.newPage();
+  other.on("pageerror", (error) => assert.fail(error));
+  const cells = async (table, job) => {
+    const row = other.locator(`[aria-label=${table}] tr`, { hasText: new RegExp(`${job}.*of 6 GiB`) });
+    await row.waitFor();
+    return row.locator("td").allTextContents();
+  };
+  await other.goto(dashboard);
+  assert.deepEqual((await cells("Jobs", "busy")).slice(6, 8), ["87 %", "1.5 of 6 GiB"]);
+  assert.deepEqual((await cells("Jobs", "unknown")).slice(6, 8), ["", "0 of 6 GiB"]);
+  await other.goto(`${dashboard}/#job/busy`);
+  await other.locator(".facts div", { hasText: "GPU utilization" }).getByText("87 %").waitFor();
+  await other.goto(`${dashboard}/#worker/gpu`);
+  assert.equal((await cells("GPUs", "busy"))[3], "87 %");
+  assert.equal((await cells("GPUs", "unknown"))[3], "");
+  await other.close();
+  for (const name of Object.keys(devices)) muster("cancel", name);
 });
 
 test("a secure dashboard asks for a token, and asks again after logout and revocation", { timeout: 2 * MS }, async (t) => {

@@ -1,11 +1,13 @@
-//! The queue's part of `ps`, `top` and `show`: the order of jobs, and their scheduling details.
-//! Jobs are given as JSON summaries, the form in which `top` receives them.
+//! The queue's part of `ps`, `top` and `show`: the order of jobs, their scheduling details, and
+//! their use of GPUs. Jobs are given as JSON summaries, the form in which `top` receives them.
 
 use muster_cluster::policy::DEFAULT_TEAM;
 use muster_cluster::quantity::format_duration_ms;
 use muster_cluster::text::format_count;
 use muster_proto::{JobState, v1};
 use serde_json::Value;
+
+use super::gpu_use;
 
 /// A column of the job list.
 #[derive(Debug)]
@@ -61,6 +63,8 @@ pub(crate) fn columns(jobs: &[Value], now_s: u64) -> Vec<Column> {
         is_used.then_some(Column { title, cells })
     };
     let columns = [
+        column("GPU", "-", &gpu_use::utilization),
+        column("GPU-MEM", "-", &gpu_use::memory),
         column("TEAM", DEFAULT_TEAM, &team),
         column("PRIO", "0", &priority),
         column("TIME", "-", &|job| {
@@ -91,7 +95,7 @@ pub(crate) fn reason(job: &Value) -> String {
     parts.into_iter().flatten().collect::<Vec<_>>().join("; ")
 }
 
-/// Returns the lines that `show` prints about a job's scheduling. Defaults are omitted.
+/// Returns the lines that `show` prints about a job's scheduling and GPUs. Defaults are omitted.
 pub(crate) fn details(job: &Value, now_s: u64) -> Vec<String> {
     let settings = [
         team(job).map(|team| format!("team {team}")),
@@ -105,7 +109,18 @@ pub(crate) fn details(job: &Value, now_s: u64) -> Vec<String> {
         start(job, now_s).map(|start| format!("estimated to start {start}")),
         rank_limit(job),
     ];
-    let lines = [settings, place].into_iter();
+    let idle_s = job["gpu_use"]["idle_s"]
+        .as_f64()
+        .filter(|idle_s| *idle_s >= 1.0);
+    let gpus = [
+        job["gpu_use"]["gpus"]
+            .as_u64()
+            .map(|num| format_count(num, "GPU")),
+        gpu_use::utilization(job).map(|utilization| format!("utilization {utilization}")),
+        gpu_use::memory(job).map(|memory| format!("memory {memory}")),
+        idle_s.map(|idle_s| format!("idle for {}", short_duration(idle_s as u64))),
+    ];
+    let lines = [settings, place, gpus].into_iter();
     lines
         .map(|parts| parts.into_iter().flatten().collect::<Vec<_>>().join(", "))
         .filter(|line| !line.is_empty())

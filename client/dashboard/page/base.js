@@ -61,8 +61,15 @@ const QUEUE_FIELDS = [
   ["#Time used", (job) => (job.time_limit_s === null ? "" : `${duration(job.run_time_s)} of ${duration(job.time_limit_s)}`), ""],
 ];
 
+// The use of a job's GPUs, in the same form. An unknown value is empty.
+const GPU_FIELDS = [
+  ["#GPU utilization", ({ gpu_use: use }) => (Number.isFinite(use?.utilization) ? percent(use.utilization) : ""), ""],
+  ["#GPU memory", ({ gpu_use: use }) => (use?.memory_total_bytes ? `${number(use.memory_bytes / 2 ** 30)} of ${gib(use.memory_total_bytes)}` : ""), ""],
+  ["#GPUs idle", ({ gpu_use: use }) => (use?.idle_s >= 1 ? duration(use.idle_s) : ""), ""],
+];
+
 // Returns the fields in which at least one of the jobs differs from the default.
-const queueFields = (jobs) => QUEUE_FIELDS.filter(([, text, unused]) => jobs.some((job) => text(job) !== unused));
+const queueFields = (jobs) => [...GPU_FIELDS, ...QUEUE_FIELDS].filter(([, text, unused]) => jobs.some((job) => text(job) !== unused));
 
 // Returns the reason for a job's state, followed by the reason for its rank limit.
 function reasonOf({ reason, rank_limit: limit, limit_reason: why }) {

@@ -178,8 +178,9 @@ class Worker {
     const gpus = worker.gpus.map((gpu) => {
       const use = machine?.gpus.find((one) => one.index === gpu.index);
       return [String(gpu.index), gpu.name, gpu.fault ? `faulty: ${gpu.fault}` : gpu.job ? LINK("job", gpu.job) : "free",
-        use ? percent(use.busy) : "",
-        use ? `${gib(use.memory_bytes)} of ${gib(use.memory_total_bytes)}` : gib(gpu.memory_bytes), use ? `${number(use.watts)} W` : "",
+        // An older worker measures without setting `busy_known`.
+        use?.busy_known || use?.busy ? percent(use.busy) : "",
+        use?.memory_total_bytes ? `${gib(use.memory_bytes)} of ${gib(use.memory_total_bytes)}` : gib(gpu.memory_bytes), use ? `${number(use.watts)} W` : "",
         use ? `${number(use.celsius)} °C` : ""];
     });
     replace(this.top, [

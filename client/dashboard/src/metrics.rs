@@ -2,6 +2,7 @@
 //! per-job series.
 
 mod gauges;
+mod gpus;
 mod usage;
 
 use muster_client::event::RankTime;
@@ -144,6 +145,11 @@ fn add_jobs(gauges: &mut Gauges, jobs: &[v1::JobView]) {
     for metrics in [&job_metrics[..], &CHECKPOINT_METRICS] {
         gauges.add_all(&["job", "muster_job"], metrics, &active_jobs);
     }
+    let gpu_jobs: Vec<(String, &v1::JobGpuUse)> = active_jobs
+        .into_iter()
+        .filter_map(|(name, job)| Some((name, job.gpu_use.as_ref()?)))
+        .collect();
+    gauges.add_all(&["job", "muster_job"], &gpus::JOB_METRICS, &gpu_jobs);
 }
 
 fn add_workers(gauges: &mut Gauges, nodes: &[v1::NodeView]) {
@@ -241,38 +247,13 @@ fn add_machines(gauges: &mut Gauges, machines: &[(String, &v1::MachineUse)]) {
         ),
     ];
     gauges.add_all(&["worker"], &machine_metrics, machines);
-    let gpu_metrics: [Metric<v1::GpuUse>; 5] = [
-        (
-            "muster_worker_gpu_busy_ratio",
-            "GPU utilization, from 0 to 1.",
-            |gpu| gpu.busy,
-        ),
-        (
-            "muster_worker_gpu_memory_used_bytes",
-            "GPU memory in use.",
-            |gpu| gpu.memory_bytes as f64,
-        ),
-        (
-            "muster_worker_gpu_memory_bytes",
-            "Total GPU memory.",
-            |gpu| gpu.memory_total_bytes as f64,
-        ),
-        ("muster_worker_gpu_power_watts", "GPU power draw.", |gpu| {
-            gpu.watts
-        }),
-        (
-            "muster_worker_gpu_temperature_celsius",
-            "GPU temperature.",
-            |gpu| gpu.celsius,
-        ),
-    ];
     let gpus = || {
         machines.iter().flat_map(|(worker, machine)| {
             let gpus = machine.gpus.iter();
             gpus.map(move |gpu| (vec![worker.clone(), gpu.index.to_string()], gpu))
         })
     };
-    for (name, help, value) in gpu_metrics {
+    for (name, help, value) in gpus::WORKER_METRICS {
         let values = gpus().map(|(labels, gpu)| (labels, value(gpu)));
         gauges.add(name, help, &["worker", "gpu"], values);
     }

@@ -4,10 +4,11 @@ use std::fs::{self, File};
 use std::path::Path;
 use std::process::{Child, Command};
 
-use muster_tests::{Failpoints, Sandbox, eventually};
+use muster_tests::{Failpoints, Sandbox, Signal, eventually};
 use serde_json::Value;
 
 use super::{BINARY, TIMEOUT, http_get};
+use crate::gpu_assignment::{GPU_JOB, Machine};
 use crate::up::LocalCluster;
 
 fn read_deploy_file(name: &str) -> String {
@@ -97,6 +98,9 @@ fn alerts_and_grafana_panels_use_the_job_label_of_a_real_scrape() {
     let settings = ["--set=train.steps=60", "--set=checkpoint.every_steps=1"];
     let _ = up.run_ok(&["submit", "small.toml", settings[0], settings[1]]);
     let paused_rank = pause.wait("some steps", TIMEOUT);
+    let machine = Machine::new(&sandbox, 1);
+    let arguments = format!("worker --name gpu --join {}", up.addresses);
+    let mut gpu_worker = machine.muster(&arguments).spawn().unwrap();
 
     let with_deploy_config = &prometheus.labels(r#"muster_job_steps{scrape=""}"#, 1)[0];
     assert_eq!(with_deploy_config["job"], "digits");
@@ -111,6 +115,8 @@ fn alerts_and_grafana_panels_use_the_job_label_of_a_real_scrape() {
         .collect();
     assert_eq!(values, ["digits"; 4]);
 
+    machine.write("gpu.toml", GPU_JOB);
+    let _ = up.run_ok(&["submit", "gpu.toml", "--set=name=on-gpu"]);
     let grafana: Value = serde_json::from_str(&read_deploy_file("grafana.json")).unwrap();
     let variable = grafana["templating"]["list"][1]["query"].as_str().unwrap();
     let label = variable
@@ -130,12 +136,20 @@ fn alerts_and_grafana_panels_use_the_job_label_of_a_real_scrape() {
             .as_str()
             .unwrap()
             .trim_matches(['{', '}']);
-        for labels in prometheus.labels(&query.replace("$job", "digits"), 2) {
-            assert_eq!(labels[legend], "digits", "{query}");
+        let job = if query.contains("_gpu_") {
+            "on-gpu"
+        } else {
+            "digits"
+        };
+        for labels in prometheus.labels(&query.replace("$job", job), 2) {
+            assert_eq!(labels[legend], job, "{query}");
         }
         num_job_panels += 1;
     }
-    assert_eq!(num_job_panels, 6);
+    assert_eq!(num_job_panels, 8);
+    let _ = up.run_ok(&["cancel", "on-gpu"]);
+    sandbox.kill(gpu_worker.id(), Signal::TERM);
+    gpu_worker.wait().unwrap();
     drop(paused_rank);
     up.interrupt();
 }
