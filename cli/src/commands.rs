@@ -16,7 +16,7 @@ use std::process::ExitCode;
 use clap::{CommandFactory as _, Parser, Subcommand};
 
 use self::access::{audit, login, token};
-use self::cluster::{chaos, coordinator, daemons, doctor, drain, nodes, policy, up};
+use self::cluster::{autoscale, chaos, coordinator, daemons, doctor, drain, nodes, policy, up};
 use self::jobs::{cancel, download, job, ledger, ps, scale, show, submit, update, wait};
 use self::observe::{compare, dashboard, logs, metrics, plot, runs, stacks, top, usage};
 use self::train::{bench, check, data, init, plan, run};
@@ -133,6 +133,7 @@ pub(crate) enum Command {
     Download(download::Download),
     Scale(scale::Scale),
     Drain(drain::Drain),
+    Autoscale(autoscale::Autoscale),
     Policy(policy::PolicyCommand),
     Job(job::Job),
     // Prints a job's ledger, the record of which ranks ran which steps.
@@ -238,6 +239,7 @@ pub(crate) fn run(command: Command) -> Outcome {
         Command::Download(download) => return block_on(download.run()),
         Command::Scale(scale) => return block_on(scale.run()),
         Command::Drain(drain) => return block_on(drain.run()),
+        Command::Autoscale(autoscale) => return block_on(autoscale.run()),
         Command::Policy(policy) => return block_on(policy.run()),
         Command::Job(job) => return block_on(job.run()),
         Command::Ledger(ledger) => return block_on(ledger.run()),

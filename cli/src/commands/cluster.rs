@@ -1,5 +1,6 @@
 //! Commands that start, operate and test a cluster.
 
+pub(crate) mod autoscale;
 pub(crate) mod chaos;
 pub(crate) mod coordinator;
 pub(crate) mod daemons;

@@ -63,6 +63,7 @@ const GROUPS: [(&str, &[&str]); 9] = [
             "worker",
             "nodes",
             "drain",
+            "autoscale",
             "policy",
             "doctor",
             "chaos",

@@ -1,0 +1,95 @@
+//! `muster autoscale`: observes the providers and the cluster, and carries out the decisions of
+//! `muster_autoscale`.
+
+mod observe;
+mod provider;
+mod session;
+mod spending_file;
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use clap::Args;
+use muster_autoscale::Pool;
+
+use self::observe::Cluster;
+use self::provider::Provider;
+use self::session::Session;
+use crate::arguments::{parse_address, parse_duration, state_folder};
+use crate::connect::ClusterArguments;
+use crate::failure::{Failure, Outcome};
+use crate::local::signals;
+use crate::render::output::eprint_line;
+
+/// Create machines for waiting jobs, and destroy idle ones
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Each pool in the file names a provider, a script that lists, creates and destroys \
+         machines:\n\n  [pool.h100]\n  provider = \"slurm.sh\"\n  gpus = 8\n  max = 16\n\nThe command \
+         runs until Ctrl-C, which leaves the machines running. On a secure cluster, it needs the \
+         autoscaler or admin role.\n\nExample: muster autoscale pools.toml --dry-run"
+)]
+pub(crate) struct Autoscale {
+    /// The pools file
+    #[arg(value_name = "POOLS.toml")]
+    file: PathBuf,
+    /// Print the decisions of one pass, and change nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// Time between passes
+    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = parse_duration)]
+    interval: Duration,
+    /// Coordinator addresses for new workers [default: those that the coordinators advertise]
+    #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',', value_parser = parse_address)]
+    join: Vec<String>,
+    #[command(flatten)]
+    cluster: ClusterArguments,
+}
+
+impl Autoscale {
+    pub(crate) async fn run(self) -> Outcome {
+        let file_name = self.file.display().to_string();
+        let text = std::fs::read_to_string(&self.file)
+            .map_err(|error| Failure::bad_input(format!("cannot read {file_name}: {error}")))?;
+        let pools = Pool::parse_all(&text, &file_name)?;
+        let client = self.cluster.client_for_persistent_cluster()?;
+        let cluster = Cluster::connect(client).await?;
+        if !self.dry_run {
+            cluster.check_role()?;
+        }
+        let join = if self.join.is_empty() {
+            cluster.addresses().await?
+        } else {
+            self.join
+        };
+        let state = std::path::absolute(state_folder(None)?.join("autoscale"))?;
+        let mut providers = Vec::new();
+        for pool in pools {
+            providers.push(Provider::new(
+                pool,
+                &self.file,
+                &cluster.tag,
+                &join,
+                &state,
+            )?);
+        }
+        let mut session = Session::new(cluster, providers)?;
+        let shutdown = signals::shutdown(false)?;
+        let work = async {
+            if self.dry_run {
+                session.dry_run().await
+            } else {
+                session.run(self.interval).await
+            }
+        };
+        // Every call may be cut short: the next run finds its effect in the provider's list.
+        match shutdown.graceful.run_until_cancelled(Box::pin(work)).await {
+            Some(result) => result?,
+            None => eprint_line(
+                "stopped; any machines keep running until `muster autoscale` runs again",
+            ),
+        }
+        Ok(ExitCode::SUCCESS)
+    }
+}

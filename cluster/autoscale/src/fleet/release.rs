@@ -1,0 +1,192 @@
+//! Releases machines that are idle, lost, overdue or above `max`.
+//!
+//! A machine with a worker is drained first, and destroyed once a later observation shows that its
+//! files are safe. Its drain is never undone, because another autoscaler may be destroying it.
+
+use std::collections::BTreeSet;
+
+use muster_cluster::quantity::format_duration_ms;
+
+use super::{Fleet, LIST_DELAY_MS, is_drained, predates};
+use crate::observation::{Files, Machine, Observation, Service, Worker};
+use crate::plan::{Action, Plan};
+
+/// The shortest time to wait for an unknown worker. One that a restored backup lacks, or that
+/// booted while there was no leader, is about to register.
+const REGISTER_MS: u64 = 60_000;
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Timers {
+    idle_since_ms: Option<u64>,
+    unregistered_since_ms: Option<u64>,
+    pub(super) destroyed_ms: Option<u64>,
+}
+
+impl Fleet {
+    /// Adds the pool's releases to the plan. Jobs count on the machines in `claimed`.
+    pub(crate) fn release(
+        &mut self,
+        seen: &Observation,
+        claimed: &BTreeSet<&str>,
+        now_ms: u64,
+        plan: &mut Plan,
+    ) {
+        let Some(listed) = self.listed.clone() else {
+            return;
+        };
+        for machine in &listed {
+            let worker = seen.workers.get(&machine.name);
+            let is_idle =
+                worker.is_some_and(|it| !it.is_busy) && !claimed.contains(machine.name.as_str());
+            let timers = self.timers.entry(machine.id.clone()).or_default();
+            let idle_ms = time(&mut timers.idle_since_ms, is_idle, now_ms);
+            let unregistered_ms = time(&mut timers.unregistered_since_ms, worker.is_none(), now_ms);
+            if timers
+                .destroyed_ms
+                .is_some_and(|ms| now_ms < ms + LIST_DELAY_MS)
+            {
+                continue;
+            }
+            let timeout_ms = self.pool.boot_timeout_ms;
+            let is_absent = match worker {
+                Some(worker) => worker.offline_ms >= Some(timeout_ms),
+                None => unregistered_ms >= Some(REGISTER_MS.min(timeout_ms)),
+            };
+            if is_absent && machine.age_ms >= timeout_ms {
+                self.release_absent(machine, worker, now_ms, plan);
+            } else if let Some(worker) = worker.filter(|it| it.offline_ms.is_none()) {
+                self.release_online(machine, worker, idle_ms, plan);
+            }
+        }
+        for (name, worker) in &seen.workers {
+            let has_machine = self.machine(name).is_some() || self.launches.contains_key(name);
+            if self.index_of(name).is_some() && !has_machine {
+                self.release_name(name, worker, plan);
+            }
+        }
+    }
+
+    /// Restarts the waits for unknown workers, which cannot register without a leader.
+    pub(crate) fn record_outage(&mut self) {
+        for timers in self.timers.values_mut() {
+            timers.unregistered_since_ms = None;
+        }
+    }
+
+    fn release_online(
+        &self,
+        machine: &Machine,
+        worker: &Worker,
+        idle_ms: Option<u64>,
+        plan: &mut Plan,
+    ) {
+        let name = &machine.name;
+        if worker.service == Service::Released {
+            if worker.is_busy {
+                plan.notes
+                    .push(format!("keep {name} until its ranks have left"));
+            } else if *examine(name, worker, plan) == Files::Safe {
+                self.destroy(machine, "it is drained, and its files are safe", plan);
+            }
+        } else if self.is_surplus(name) {
+            let reason = format!("it is beyond max = {}", self.pool.max);
+            plan.decisions
+                .push(self.decision(name, Action::Drain, &reason));
+        } else if idle_ms >= Some(self.pool.idle_ms) {
+            // A machine that has to stay should stay in service.
+            if let Files::Safe | Files::Movable = examine(name, worker, plan) {
+                let reason = format!(
+                    "it has been idle for {}",
+                    format_duration_ms(self.pool.idle_ms)
+                );
+                // Only a plain drain replaces that of an operator.
+                let action = if is_drained(worker) {
+                    Action::Drain
+                } else {
+                    Action::DrainIfIdle
+                };
+                plan.decisions.push(self.decision(name, action, &reason));
+            }
+        } else if idle_ms.is_some() {
+            let idle = format_duration_ms(self.pool.idle_ms);
+            plan.notes
+                .push(format!("keep {name} until it has been idle for {idle}"));
+        }
+    }
+
+    fn release_absent(
+        &mut self,
+        machine: &Machine,
+        worker: Option<&Worker>,
+        now_ms: u64,
+        plan: &mut Plan,
+    ) {
+        let name = &machine.name;
+        let timeout = format_duration_ms(self.pool.boot_timeout_ms);
+        // The files of an earlier worker with this name are not on this machine.
+        let Some(worker) = worker.filter(|it| !predates(it, machine.age_ms)) else {
+            self.back_off(&format!("{name} did not join"), now_ms);
+            self.destroy(machine, &format!("it did not join within {timeout}"), plan);
+            return;
+        };
+        if *examine(name, worker, plan) != Files::Safe {
+            return;
+        }
+        let reason = format!("it has been offline for {timeout}");
+        if worker.service == Service::Released {
+            self.destroy(machine, &reason, plan);
+        } else {
+            // If it returns now, it must get no work.
+            plan.decisions
+                .push(self.decision(name, Action::Drain, &reason));
+        }
+    }
+
+    /// Cleans up after a worker whose machine is not listed.
+    fn release_name(&self, name: &str, worker: &Worker, plan: &mut Plan) {
+        let Some(offline_ms) = worker.offline_ms else {
+            if worker.service != Service::Released {
+                plan.notes
+                    .push(format!("keep worker {name}: the provider does not list it"));
+            }
+            return;
+        };
+        if offline_ms < LIST_DELAY_MS && worker.service != Service::Released {
+            return;
+        }
+        let reason = "its machine is gone";
+        if !worker.is_busy {
+            plan.decisions
+                .push(self.decision(name, Action::Remove, reason));
+        } else if is_drained(worker) {
+            plan.decisions
+                .push(self.decision(name, Action::Undrain, reason));
+        }
+    }
+
+    fn destroy(&self, machine: &Machine, reason: &str, plan: &mut Plan) {
+        let id = machine.id.clone();
+        plan.decisions
+            .push(self.decision(&machine.name, Action::Destroy { id }, reason));
+    }
+}
+
+/// Returns the state of a worker's files, asks for it again, and notes any that keep the machine.
+fn examine<'w>(name: &str, worker: &'w Worker, plan: &mut Plan) -> &'w Files {
+    plan.workers_to_examine.insert(name.to_owned());
+    match &worker.files {
+        Files::Stuck(files) => plan.notes.push(format!("keep {name}: {files}")),
+        Files::Movable if worker.service == Service::Released => {
+            plan.notes
+                .push(format!("keep {name} until its files are copied"));
+        }
+        _ => {}
+    }
+    &worker.files
+}
+
+/// Returns the time for which a condition has held.
+fn time(since_ms: &mut Option<u64>, holds: bool, now_ms: u64) -> Option<u64> {
+    *since_ms = holds.then(|| since_ms.unwrap_or(now_ms));
+    since_ms.map(|since_ms| now_ms.saturating_sub(since_ms))
+}
