@@ -3,6 +3,7 @@
 
 mod learning_check;
 mod progress;
+mod spikes;
 mod summary;
 
 use std::collections::BTreeMap;
@@ -14,6 +15,7 @@ use muster_proto::event::{Event, EventKind};
 use self::learning_check::LearningCheck;
 pub(crate) use self::learning_check::forecast_problem;
 use self::progress::Progress;
+use self::spikes::ReportedSpikes;
 use crate::render::output::{eprint_line, escape_control_chars, has_cursor_control, print_lines};
 use crate::render::status_bar::StatusBar;
 
@@ -55,6 +57,7 @@ impl OutputFormat {
 pub(crate) struct EventFormatter {
     progress: Progress,
     learning_check: LearningCheck,
+    spikes: ReportedSpikes,
     /// The number of ranks lost since the job was submitted.
     num_lost: u64,
     /// The step of the newest evaluation.
@@ -192,6 +195,15 @@ impl EventFormatter {
         }
         if self.track_world(event) && self.is_attached_program {
             return Vec::new();
+        }
+        if let EventKind::Spike {
+            shards,
+            skipped: false,
+            ..
+        } = &event.what
+            && !self.spikes.insert(shards)
+        {
+            return Vec::from_iter(self.spikes.take_notice());
         }
         match &event.what {
             EventKind::Step {

@@ -249,3 +249,21 @@ fn program_reports_restarts_but_not_its_first_start() {
     assert!(lines(1).is_empty());
     assert_eq!(lines(2), ["why (generation 2, 2 ranks)"]);
 }
+
+#[test]
+fn spike_is_printed_again_only_for_other_samples_or_a_far_higher_loss() {
+    let mut formatter = EventFormatter::default();
+    let mut print = |loss: u32, samples: [u64; 2]| {
+        let fields = format!(
+            r#""event":"spike","step":9,"reason":"high","skipped":false,"num_shards":1,
+            "shards":[{{"shard":0,"loss":{loss},"num_samples":2,"samples":{samples:?}}}]"#
+        );
+        formatter.lines(&event(&fields)).concat()
+    };
+    let warning = "warning: spike at step 9: high";
+    assert_eq!(print(50, [1, 7]), warning);
+    assert!(print(60, [7, 2]).starts_with("further spikes"));
+    assert_eq!(print(40, [3, 7]), "");
+    assert_eq!(print(50, [2, 3]), warning);
+    assert_eq!(print(5000, [4, 7]), warning);
+}
