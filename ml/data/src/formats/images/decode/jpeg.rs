@@ -17,13 +17,17 @@ const START_OF_IMAGE: &[u8] = &[0xff, 0xd8];
 const END_OF_IMAGE: &[u8] = &[0xff, 0xd9];
 const BASELINE_FRAME: u8 = 0xc0;
 const PROGRESSIVE_FRAME: u8 = 0xc2;
+const HUFFMAN_TABLES: u8 = 0xc4;
 const START_OF_SCAN: u8 = 0xda;
+
+/// The segment that marks a Motion JPEG frame. Both decoders then use the standard Huffman tables.
+const MOTION_JPEG: &[u8] = b"\xff\xe0\x00\x07AVI1\0";
 
 /// The largest difference between two correct decoders, which round differently.
 const MAX_ROUNDING_ERROR: u8 = 8;
 
 pub(super) fn header(bytes: &[u8]) -> Result<Header, String> {
-    let bytes = without_padding(bytes);
+    let bytes = normalize(bytes);
     primary_header(&bytes).or_else(|problem| {
         if has_unusual_layout(&bytes) {
             open_fallback(&bytes).map(|(_, header)| header)
@@ -35,7 +39,7 @@ pub(super) fn header(bytes: &[u8]) -> Result<Header, String> {
 
 pub(super) fn decode(bytes: &[u8]) -> Result<Image, String> {
     let header = header(bytes)?;
-    let bytes = without_padding(bytes);
+    let bytes = normalize(bytes);
     // The decoders do not notice if only the last blocks are missing.
     if memchr::memmem::rfind(split_segments(&bytes).1, END_OF_IMAGE).is_none() {
         return Err(damaged("the file is truncated"));
@@ -72,11 +76,14 @@ fn split_segments(mut bytes: &[u8]) -> (Vec<&[u8]>, &[u8]) {
 }
 
 /// Removes the bytes between segments, if the primary decoder rejects the header as it is.
-fn without_padding(bytes: &[u8]) -> Cow<'_, [u8]> {
-    if primary_header(bytes).is_ok() {
+/// Also marks a camera's frame that relies on the standard Huffman tables (ITU-T T.81, K.3).
+fn normalize(bytes: &[u8]) -> Cow<'_, [u8]> {
+    let (mut segments, scans) = split_segments(bytes);
+    if !segments.iter().any(|segment| segment[1] == HUFFMAN_TABLES) {
+        segments.insert(0, MOTION_JPEG);
+    } else if primary_header(bytes).is_ok() {
         return Cow::Borrowed(bytes);
     }
-    let (segments, scans) = split_segments(bytes);
     Cow::Owned([START_OF_IMAGE, &segments.concat()[..], scans].concat())
 }
 

@@ -125,3 +125,18 @@ fn every_exif_orientation_is_turned_upright() {
         }
     }
 }
+
+#[test]
+fn jpeg_frame_without_huffman_tables_uses_the_standard_ones() {
+    let original = test_file("standard-tables.jpg");
+    let mut bytes = fs::read(&original).expect("readable");
+    let [tables, scan] = [b"\xff\xc4", b"\xff\xda"]
+        .map(|marker| memchr::memmem::find(&bytes, marker).expect("present"));
+    bytes.drain(tables..scan);
+    let frame = tempfile::NamedTempFile::new().expect("a file");
+    fs::write(&frame, bytes).expect("writable");
+    let (expected, difference) = compare_with_pillow("standard-tables.jpg", [3, 6, 6]);
+    assert!(difference <= 4, "{difference}");
+    let pixels = ImagePreprocessing::new([3, 6, 6]).load(frame.path());
+    assert_eq!(pixels.expect("valid"), expected);
+}

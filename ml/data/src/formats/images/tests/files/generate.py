@@ -57,6 +57,7 @@ save("16-bit.png", Image.fromarray((x * 2000 + y * 700).astype(np.uint16)), (1, 
 save("rotated.png", rgb, (3, 6, 6), exif=exif(6))
 save("rotated.jpg", rgb, (3, 6, 6), exif=exif(8), optimize=True)
 save("baseline.jpg", rgb, (3, 18, 26), optimize=True)
+save("standard-tables.jpg", rgb, (3, 6, 6))
 save("progressive.jpg", rgb, (3, 9, 9), progressive=True)
 save("gray.jpg", rgb.convert("L"), (1, 9, 9), optimize=True)
 save("cmyk.jpg", rgb.convert("CMYK"), (3, 9, 9), optimize=True)
