@@ -1,10 +1,11 @@
-"""Compare the forecasts of an unedited `muster init`, `train` and `evaluate` with repeating the last value.
+"""Compare an unedited `muster init`, `train` and `evaluate` with the last value and ridge regression.
 
 python benches/models/forecasts.py MUSTER
 
 The ten series come from the packages statsmodels and vega-datasets. The last fifth of each series is the test set,
 which `init` and `train` never see. The script fails unless the RMSE is at most 10 % above that of the last value on all
-series, and below it on at least seven.
+series, below it on at least seven, and at most 5 % above that of ridge regression on at least eight. The regression is
+scikit-learn's, on the same window and all rows before the test set, with a cross-validated penalty.
 """
 
 import importlib.metadata
@@ -19,6 +20,7 @@ from pathlib import Path
 import numpy as np
 import pandas as pd
 import tomllib
+from sklearn.linear_model import RidgeCV
 
 
 def load_tables() -> dict[str, pd.DataFrame]:
@@ -48,8 +50,8 @@ def load_tables() -> dict[str, pd.DataFrame]:
     }
 
 
-def score(program: str, table: pd.DataFrame) -> tuple[float, float]:
-    """Return the test RMSE of the model and of the last value."""
+def score(program: str, table: pd.DataFrame) -> tuple[float, float, float]:
+    """Return the test RMSE of the model, of the last value and of ridge regression."""
     target = table.columns[-1]
     series = table.get("symbol", pd.Series(0, table.index))
     values = table[target].groupby(series)
@@ -78,17 +80,26 @@ def score(program: str, table: pd.DataFrame) -> tuple[float, float]:
     scores = rmse(printed[target].groupby(series).shift()), rmse(values.shift())
     # The tolerance covers the rounding of the printed forecasts.
     np.testing.assert_allclose([report["rmse"], report["last_value_rmse"]], scores, rtol=1e-4)
-    return scores
+    lags = pd.DataFrame({lag: values.shift(lag) for lag in range(1, window + 1)}).dropna()
+    known = lags.index[position[lags.index] < 0]
+    lags /= table[target][known].std()
+    ridge = RidgeCV(alphas=np.logspace(-6, 4, num=21)).fit(lags.loc[known], table[target][known])
+    return *scores, rmse(pd.Series(ridge.predict(lags), lags.index))
 
 
 def main() -> None:
-    print("| series | rows | RMSE | RMSE of the last value | ratio |\n|---|---|---|---|---|")
+    print("| series | rows | RMSE | RMSE of the last value | ratio | RMSE of ridge | ratio |")
+    print("|---|---|---|---|---|---|---|")
     ratios = []
+    ridge_ratios = []
     for name, table in load_tables().items():
-        model, last_value = score(os.path.abspath(sys.argv[1]), table)
+        model, last_value, ridge = score(os.path.abspath(sys.argv[1]), table)
         ratios.append(model / last_value)
-        print(f"| {name} | {len(table):,} | {model:.4g} | {last_value:.4g} | {ratios[-1]:.2f} |", flush=True)
-    if max(ratios) > 1.1 or np.count_nonzero(np.array(ratios) < 1) < 7:
+        ridge_ratios.append(model / ridge)
+        baselines = f"{last_value:.4g} | {ratios[-1]:.2f} | {ridge:.4g} | {ridge_ratios[-1]:.2f}"
+        print(f"| {name} | {len(table):,} | {model:.4g} | {baselines} |", flush=True)
+    num_near_ridge = np.count_nonzero(np.array(ridge_ratios) <= 1.05)
+    if max(ratios) > 1.1 or np.count_nonzero(np.array(ratios) < 1) < 7 or num_near_ridge < 8:
         sys.exit("the forecasts miss the target")
 
 

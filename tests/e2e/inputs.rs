@@ -140,6 +140,30 @@ fn worker_fetches_an_image_folder() {
 }
 
 #[test]
+fn worker_fetches_a_parquet_folder() {
+    let mut cluster = Cluster::new(BINARY);
+    let reference = Sandbox::new(BINARY);
+    let job = "name = 'houses'\nmodel.family = 'mlp'\ntrain.steps = 2\n\
+               data = { source = 'parts', label = 'price', parser_version = 4 }\n";
+    for root in [cluster.sandbox.path(), reference.path()] {
+        for partition in ["parts/year=2023", "parts/year=2024"] {
+            let part = include_bytes!("../../ml/tables/testdata/houses.parquet");
+            fs::create_dir_all(root.join(partition)).unwrap();
+            fs::write(root.join(partition).join("0.parquet"), part).unwrap();
+        }
+        fs::write(root.join("houses.toml"), job).unwrap();
+    }
+    let output = submit(&cluster, &["houses.toml"]);
+    assert!(output.contains("parts: 80 rows"), "{output}");
+    fs::remove_dir_all(cluster.sandbox.path().join("parts")).unwrap();
+    start_worker(&mut cluster, "a", 1);
+    assert_eq!(
+        cluster.hashes("houses"),
+        train(&reference, "houses.toml", &[])
+    );
+}
+
+#[test]
 fn worker_fetches_a_pretrained_model() {
     let mut cluster = Cluster::new(BINARY);
     let reference = Sandbox::new(BINARY);

@@ -15,6 +15,7 @@ use zip::CompressionMethod;
 
 use crate::binary_table::BinaryTable;
 use crate::error::DataError;
+use crate::source::Source;
 
 /// The read buffer size in bytes.
 const BUFFER_BYTES: usize = 1 << 18;
@@ -100,16 +101,18 @@ pub(crate) struct Stream {
     pub(crate) compression: Option<&'static str>,
 }
 
-/// Opens a file, decompressing it if it is gzip, zstd, bzip2 or zip. A Parquet file or an Excel
+/// Opens a file, decompressing it if it is gzip, zstd, bzip2 or zip. A Parquet file or a
 /// workbook is read as CSV.
 ///
 /// # Errors
 /// Returns an error if the file cannot be read, or is a zip file with several members or a
 /// password.
-pub(crate) fn open(path: &Path) -> Result<Stream, DataError> {
+pub(crate) fn open<'a>(source: impl Into<Source<'a>>) -> Result<Stream, DataError> {
+    let source: Source<'_> = source.into();
+    let path = source.path;
     if let Some(table) = BinaryTable::detect(path) {
         return Ok(Stream {
-            bytes: Box::new(table.open(path)?.text),
+            bytes: Box::new(table.open(source)?.text),
             compression: Some(table.name()),
         });
     }

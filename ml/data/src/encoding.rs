@@ -12,6 +12,7 @@ use encoding_rs::{
 
 use crate::decompress::{self, read_up_to};
 use crate::error::{DataError, quoted};
+use crate::source::Source;
 
 /// The number of bytes decoded at a time.
 const CHUNK_BYTES: usize = 1 << 16;
@@ -24,8 +25,12 @@ const CHUNK_BYTES: usize = 1 << 16;
 /// Returns an error if the file is unreadable, is not text, or is UTF-8 except for a few bytes. In
 /// the last case no code page fits the whole file, and the error gives the line of the first
 /// invalid byte.
-pub(crate) fn detect_encoding(path: &Path) -> Result<&'static Encoding, DataError> {
-    match detect_encoding_lossy(path)? {
+pub(crate) fn detect_encoding<'a>(
+    source: impl Into<Source<'a>>,
+) -> Result<&'static Encoding, DataError> {
+    let source: Source<'_> = source.into();
+    let path = source.path;
+    match detect_encoding_lossy(source)? {
         (encoding, None) => Ok(encoding),
         (_, Some(line)) => {
             let problem = "this line has an invalid byte in an otherwise UTF-8 file; retype the character \
@@ -40,10 +45,12 @@ pub(crate) fn detect_encoding(path: &Path) -> Result<&'static Encoding, DataErro
 ///
 /// # Errors
 /// Returns an error if the file is unreadable, is not text, or has several plausible encodings.
-pub(crate) fn detect_encoding_lossy(
-    path: &Path,
+pub(crate) fn detect_encoding_lossy<'a>(
+    source: impl Into<Source<'a>>,
 ) -> Result<(&'static Encoding, Option<u64>), DataError> {
-    let mut bytes = decompress::open(path)?.bytes;
+    let source: Source<'_> = source.into();
+    let path = source.path;
+    let mut bytes = decompress::open(source)?.bytes;
     let io_error = |error| DataError::io(path, error);
     let mut chunk = vec![0; CHUNK_BYTES];
     let length = read_up_to(&mut *bytes, &mut chunk).map_err(io_error)?;

@@ -26,8 +26,8 @@ const BINARY_FORMATS: [(&[u8], &str, &str); 20] = [
     ),
     (
         b"\xd0\xcf\x11\xe0\xa1\xb1\x1a\xe1",
-        "an old Excel workbook, or one with a password",
-        "save it as .xlsx without a password",
+        "an Excel workbook",
+        "extract it from the compressed file",
     ),
     (b"%PDF", "a PDF", "export its text or its table"),
     (b"\x89PNG", "a PNG image", IMAGE_HINT),

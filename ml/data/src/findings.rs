@@ -32,6 +32,8 @@ pub struct Inspection {
     pub series_columns: Vec<usize>,
     /// The number of rows in a season of a time series.
     pub season: Option<u32>,
+    /// The sheet that was read, if a workbook has several.
+    pub sheet: Option<String>,
     /// A one-line summary of the file, without its name.
     pub summary: String,
     /// One-line warnings about settings that the user may want to change.
@@ -39,7 +41,7 @@ pub struct Inspection {
     /// A sentence that names the guessed label column and the alternatives. `None` if the job or a
     /// conventional column name identifies the label.
     pub label_guess: Option<String>,
-    /// The number of rows that `data.missing = "drop"` removes.
+    /// The number of rows that are dropped for a missing value or label.
     pub num_dropped: u64,
     /// The number of rows or tokens, excluding dropped rows.
     #[serde(rename = "number")]

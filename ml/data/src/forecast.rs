@@ -5,6 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::linear_path::LinearPath;
 use crate::preprocessing::Field;
 use crate::series::{MAX_WINDOW, Series};
 
@@ -29,6 +30,12 @@ pub struct Forecast {
     /// feature's level. Empty if it sees only levels.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub change_scales: Vec<f32>,
+    /// Whether a missing target takes the previous value of its series.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub fills_gaps: bool,
+    /// The autoregression of each target, if labels are relative to it instead of the last value.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub linear_paths: Vec<LinearPath>,
 }
 
 /// The reference values of one regression target of one sample, in the units of the data.
@@ -86,14 +93,20 @@ impl Reference {
     }
 
     /// Returns the reference of a target in a window. Without `forecast`, labels are levels.
+    /// `past` returns the target's value a number of rows before the window's last one.
     pub(crate) fn for_window(
         forecast: Option<&Forecast>,
-        last: Option<f64>,
-        seasonal: Option<f64>,
+        series: Series,
+        target: usize,
+        past: impl Fn(usize) -> Option<f64>,
     ) -> Self {
+        let last = past(0);
+        let lag = forecast.and_then(|forecast| forecast.seasonal_lag(series));
+        let linear =
+            forecast.and_then(|forecast| forecast.linear_paths.get(target)?.predict(&past));
         Self {
-            origin: forecast.and(last).unwrap_or(0.0),
-            baselines: [last, seasonal],
+            origin: linear.or(forecast.and(last)).unwrap_or(0.0),
+            baselines: [last, lag.and_then(past)],
         }
     }
 

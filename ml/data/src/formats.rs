@@ -20,7 +20,7 @@ use encoding_rs::Encoding;
 use muster_cluster::job::{Affects, JobDraft, Key};
 use serde::Serialize;
 
-use self::csv::{Label, MissingValues, ParserVersion};
+use self::csv::{Label, MissingValues, ParserVersion, TableHints};
 use self::tokens::TokenType;
 use crate::conversion::{Conversion, Metadata};
 use crate::error::{DataError, MapWriteError};
@@ -157,6 +157,9 @@ pub struct DataHints {
     /// The version of the heuristics for inspecting a table.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub parser_version: Option<ParserVersion>,
+    /// The hints that need parser version 4.
+    #[serde(skip_serializing_if = "TableHints::is_default")]
+    pub table: TableHints,
     /// The shape that images are converted to.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub image_shape: Option<[usize; 3]>,
@@ -187,6 +190,7 @@ impl DataHints {
             missing: None,
             standardize: false,
             parser_version: None,
+            table: TableHints::default(),
             image_shape: None,
             token_type: None,
             num_features: None,

@@ -5,10 +5,12 @@ use std::path::Path;
 
 use crate::decompress::{self, read_up_to};
 use crate::error::DataError;
+use crate::source::{Layout, Source};
 
 /// The start of a data file, as passed to a format for inspection.
 pub(crate) struct FileHead<'a> {
     pub(crate) path: &'a Path,
+    pub(crate) layout: Option<&'a Layout>,
     /// The name of the compression type.
     pub(crate) compression: Option<&'static str>,
     /// The first decompressed bytes. Empty only for a folder of images.
@@ -16,8 +18,9 @@ pub(crate) struct FileHead<'a> {
 }
 
 /// Returns the first decompressed bytes of a file, and the name of its compression type.
-pub(crate) fn read_head(path: &Path) -> Result<(Vec<u8>, Option<&'static str>), DataError> {
-    let mut stream = decompress::open(path)?;
+pub(crate) fn read_head(source: Source<'_>) -> Result<(Vec<u8>, Option<&'static str>), DataError> {
+    let path = source.path;
+    let mut stream = decompress::open(source)?;
     let mut bytes = vec![0; crate::file_type::HEAD_BYTES];
     let length = read_up_to(&mut *stream.bytes, &mut bytes);
     let length = length.map_err(|error| read_error(path, stream.compression, error))?;

@@ -8,13 +8,14 @@
 use std::io::Write as _;
 use std::path::Path;
 
-use crate::binary_table::{BinaryTable, conversion_warnings};
+use crate::binary_table::{BinaryTable, declarations};
 use crate::cache::Cache;
 use crate::digest::digest_file;
 use crate::encoding::detect_encoding;
 use crate::error::DataError;
 use crate::formats::{DataHints, FORMATS, Format, csv, images};
 use crate::head::{FileHead, read_head};
+use crate::source::Source;
 
 pub use crate::findings::{Column, Inspection, Role};
 
@@ -24,18 +25,18 @@ pub type Found = Inspection;
 
 /// A version string that is hashed into cache entry names. Change it whenever the inspection
 /// results change, so that results from an older build are not reused.
-const CACHE_VERSION: &str = "muster 12: data file inspection";
+const CACHE_VERSION: &str = "muster 13: data file inspection";
 
 /// Detects the format of a file for which the user specified none.
 ///
 /// # Errors
 /// Returns an error if the file cannot be read.
 pub fn format_of(path: &Path) -> Result<&'static Format, DataError> {
-    if path.is_dir() {
-        return Ok(&images::FORMAT);
-    }
     if BinaryTable::detect(path).is_some() {
         return Ok(&csv::FORMAT);
+    }
+    if path.is_dir() {
+        return Ok(&images::FORMAT);
     }
     let encoding = match detect_encoding(path) {
         Ok(encoding) => Some(encoding),
@@ -112,15 +113,27 @@ pub fn find(path: &Path, hints: &DataHints) -> Result<Inspection, DataError> {
         );
         return Err(DataError::unsuitable(path, problem));
     }
+    let layout = csv::choose_layout(path, hints)?;
+    let source = Source::new(path, layout.as_ref());
     let (bytes, compression) = if hints.format.is_images() {
         (Vec::new(), None)
     } else {
-        read_head(path)?
+        read_head(source)?
     };
-    let warnings = conversion_warnings(path)?;
+    let declared = declarations(source)?;
+    let mut warnings = declared.warnings;
+    if let Some(sheet) = declared.sheet
+        && layout.is_some()
+        && hints.table.layout.sheet.is_none()
+    {
+        warnings.push(format!(
+            "only the sheet {sheet:?} is read; to use another, set data.sheet (--sheet)"
+        ));
+    }
     let mut result = (hints.format.inspect)(
         &FileHead {
             path,
+            layout: source.layout,
             compression,
             bytes: &bytes,
         },

@@ -8,12 +8,13 @@
 //!    bytes, and `findings` defines the results. `digest` detects later changes to the file.
 //! 4. [`samples`]: the samples that ranks read from the [`cache`], with their `holdout` (validation
 //!    set). [`Series`]: windows over a time series. [`Forecast`]: their labels and baselines.
+//!    `linear_path`: the autoregression that a model corrects.
 //! 5. [`permutation`]: the sample order, generated with [`philox`].
 //! 6. Code shared by formats, which imports none of them: `conversion` (input and result of writing
 //!    samples), [`table`] (statistics over converted rows), `preprocessing` (from fields to
 //!    features), `settings` (serialized parse settings), `encoding` (text decoding and lines),
-//!    `decompress`, `binary_table` (Parquet and xlsx as text), `file_type` (detection of unsupported
-//!    files), `panics` (of decoders) and `humanize`.
+//!    `source` (a file and its [`Layout`]), `decompress`, `binary_table` (Parquet and workbooks as
+//!    text), `file_type` (detection of unsupported files), `panics` (of decoders) and `humanize`.
 //! 7. [`SampleReader`]: streams new data as inputs to a trained model.
 //! 8. `csv_output`: quoting for the CSV files that other crates write.
 //!
@@ -44,6 +45,7 @@ mod hints;
 mod holdout;
 mod humanize;
 pub mod inspection;
+mod linear_path;
 mod objective;
 mod panics;
 pub mod permutation;
@@ -53,14 +55,16 @@ mod reader;
 pub mod samples;
 mod series;
 mod settings;
+mod source;
 pub mod spec;
 pub mod table;
 #[cfg(test)]
 mod testing;
 
+pub use binary_table::is_parquet_folder;
 pub use csv_output::CsvQuoter;
 pub use decompress::{ProgressListener, set_progress_listener};
-pub use digest::{digest_data, digest_file};
+pub use digest::{digest_data, digest_file, list_folder};
 pub use encoding::decode_text;
 pub use error::{DataError, quoted_list};
 pub use forecast::{BASELINES, BaselineErrors, Forecast, Reference};
@@ -69,6 +73,7 @@ pub use objective::{MAX_TARGETS, Objective};
 pub use reader::{Input, Row, SampleReader};
 pub use samples::{Samples, check_file};
 pub use series::{MAX_WINDOW, Series};
+pub use source::{Keep, Layout};
 pub use spec::DataSpec;
 
 /// The former path of [`inspection`].

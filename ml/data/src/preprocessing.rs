@@ -9,6 +9,7 @@ use crate::error::quoted;
 use crate::forecast::Forecast;
 use crate::objective::Objective;
 use crate::series::Series;
+use crate::source::Layout;
 
 /// The maximum feature count for which preprocessing is stored, because a model file's header has
 /// limited size.
@@ -36,6 +37,12 @@ pub struct Preprocessing {
     /// The time column of a series.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub time: Option<Field>,
+    /// The layout of the training file.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub layout: Option<Layout>,
+    /// The sheet of new data that the user asked for.
+    #[serde(skip)]
+    pub requested_sheet: Option<String>,
     /// The number of columns in the table, including unused ones.
     pub width: usize,
     /// The divisor applied to numbers.
@@ -71,6 +78,9 @@ pub struct Field {
     /// The thousands separator of the numbers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub thousands: Option<char>,
+    /// Whether the training file declared durations, which are in seconds.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_duration: bool,
 }
 
 /// The handling of missing values.

@@ -41,6 +41,16 @@ pub trait SampleReader {
         None
     }
 
+    /// Returns the names of the columns that identify a forecast: its series and its time.
+    fn key_names(&self) -> Vec<String> {
+        Vec::new()
+    }
+
+    /// Returns the values of [`Self::key_names`] for the last sample read. Unknown ones are empty.
+    fn keys(&self) -> Vec<String> {
+        Vec::new()
+    }
+
     /// Looks up a column by name or 1-based number, for [`Self::field`]. The column need not be an
     /// input of the model.
     ///

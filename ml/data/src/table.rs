@@ -4,6 +4,7 @@
 //! Means and standard deviations are computed over the training set, row by row in f64. The results
 //! are bitwise identical on every machine, and memory use does not grow with the file.
 
+use std::collections::VecDeque;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt as _;
@@ -11,7 +12,9 @@ use std::os::unix::fs::FileExt as _;
 use serde::{Deserialize, Serialize};
 
 use crate::holdout::Holdout;
-use crate::series::row_tail;
+use crate::linear_path::{Example, LinearPath, MAX_LAGS};
+use crate::permutation::Permutation;
+use crate::series::{Series, row_tail};
 
 /// A table's class names, and the means and standard deviations of its features.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -195,6 +198,42 @@ impl<'a> RowFile<'a> {
         })?;
         let root_mean = |square: f64| (square / count.max(1) as f64).sqrt() as f32;
         Ok(squares.into_iter().map(root_mean).collect())
+    }
+
+    /// Fits the linear path of a target. The rows must end with a [`row_tail`].
+    pub(crate) fn linear_path(
+        &self,
+        holdout: &Holdout,
+        series: Series,
+        target: usize,
+    ) -> io::Result<LinearPath> {
+        const MAX_EXAMPLES: u64 = 8192;
+        // A fixed stride could always hit the same series or season.
+        let order = Permutation::new(0, self.num_rows.max(1));
+        let horizon = series.horizon as usize;
+        let len = horizon + MAX_LAGS.min(series.window as usize);
+        let mut histories = Vec::<VecDeque<f64>>::new();
+        let mut training = Vec::new();
+        let mut validation = Vec::new();
+        self.for_each_row(false, |row, _, tail| {
+            let id = row_tail::series(tail);
+            histories.resize_with(histories.len().max(id + 1), VecDeque::new);
+            let history = &mut histories[id];
+            history.push_front(row_tail::target(tail, target));
+            history.truncate(len);
+            if history.len() == len && order.get(row) < MAX_EXAMPLES {
+                let examples = if holdout.is_held_out(row) {
+                    &mut validation
+                } else {
+                    &mut training
+                };
+                examples.push(Example {
+                    past: history.range(horizon..).copied().collect(),
+                    future: history[0],
+                });
+            }
+        })?;
+        Ok(LinearPath::fit(&training, &validation))
     }
 
     /// Calls `visit` with the index, features and label of each row. Writes the features back if

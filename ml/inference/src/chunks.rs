@@ -26,6 +26,8 @@ pub(crate) struct Chunk {
     pub(crate) row_range: Range<u64>,
     /// A text for each row in `row_range`, such as its file name. Empty if the rows have none.
     pub(crate) texts: Vec<String>,
+    /// The [`SampleReader::keys`] of each row in `row_range`.
+    pub(crate) keys: Vec<Vec<String>>,
 }
 
 impl Chunk {
@@ -54,6 +56,7 @@ pub(crate) fn validation_chunks(
                     .collect(),
                 row_range: 0..0,
                 texts: Vec::new(),
+                keys: Vec::new(),
             })
         })
 }
@@ -76,6 +79,7 @@ pub(crate) fn reader_chunks(
         let mut labels = Vec::new();
         let mut rows = Vec::new();
         let mut texts = Vec::new();
+        let mut keys = Vec::new();
         let mut references = Vec::new();
         while end.is_none() && next < first + SAMPLES_PER_EVAL_CHUNK {
             let starts = (features.len(), labels.len());
@@ -94,6 +98,7 @@ pub(crate) fn reader_chunks(
                 Ok(Some(_)) => {
                     let field = column.map(|column| reader.field(column));
                     texts.extend(field.or(reader.sample_name()).map(str::to_owned));
+                    keys.push(reader.keys());
                     next += 1;
                 }
                 last => end = Some(last.err()),
@@ -113,6 +118,7 @@ pub(crate) fn reader_chunks(
             references,
             row_range: first..next,
             texts,
+            keys,
         }))
     })
 }

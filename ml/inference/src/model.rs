@@ -189,6 +189,23 @@ impl Model {
         )?)
     }
 
+    /// Selects the sheet that is read from a workbook of new data.
+    ///
+    /// # Errors
+    /// Returns an error if the model's parser version cannot select sheets.
+    pub fn select_sheet(&mut self, name: &str) -> Result<(), Error> {
+        let inputs = self
+            .card
+            .inputs
+            .as_mut()
+            .filter(|inputs| inputs.layout.is_some());
+        let problem = "--sheet needs a model that was trained on a table with data.parser_version \
+                       = 4; move the sheet to the front instead";
+        let inputs = inputs.ok_or_else(|| Error::Unsuitable(problem.to_owned()))?;
+        inputs.requested_sheet = Some(name.to_owned());
+        Ok(())
+    }
+
     /// Opens data whose samples are read as inputs to this model.
     pub(crate) fn open_samples<'a>(
         &'a self,

@@ -32,9 +32,13 @@ impl OutputFormat {
         }
     }
 
-    /// Quotes the names of a chunk's samples, such as the file names of images.
+    /// Quotes the keys and names of a chunk's samples, such as the file names of images.
     fn quote_names(self, quoter: &mut CsvQuoter, mut chunk: Chunk) -> Chunk {
-        for name in &mut chunk.texts {
+        for name in chunk
+            .texts
+            .iter_mut()
+            .chain(chunk.keys.iter_mut().flatten())
+        {
             *name = self.quote(quoter, name);
         }
         chunk
@@ -119,11 +123,11 @@ fn predict_chunk(model: &Model, columns: &Columns, chunk: &Chunk) -> Result<Vec<
     let predictions = model.infer(&chunk.batch, &chunk.rows, &chunk.references)?;
     let mut remaining = chunk.rows.iter().zip(predictions.iter()).peekable();
     let mut lines = Vec::new();
-    for row in chunk.row_range.clone() {
+    for (row, keys) in chunk.row_range.clone().zip(&chunk.keys) {
         // A row that the reader dropped has no prediction, but still gets a line.
         let matching = remaining.next_if(|(predicted_row, _)| **predicted_row == row);
         let prediction = matching.map(|(_, prediction)| prediction);
-        columns.write_line(&mut lines, row, chunk.text(row), prediction)?;
+        columns.write_line(&mut lines, row, chunk.text(row), keys, prediction)?;
     }
     Ok(lines)
 }

@@ -77,7 +77,7 @@ pub(crate) fn local_source(draft: &JobDraft, base_dir: &Path) -> Result<PathBuf,
 
 /// Detects the data format for a language model or a folder, if the job specifies none.
 pub(crate) fn format(draft: &JobDraft, source: &Path) -> Option<Override> {
-    if draft.value("data.format").is_none() && source.is_dir() {
+    if draft.value("data.format").is_none() && images::is_image_folder(source) {
         let is_tokens = input_kind(draft) == InputKind::Tokens;
         let name = if is_tokens { "text" } else { "images" };
         return Some(Override::inferred("data.format", name));

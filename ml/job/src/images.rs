@@ -11,9 +11,14 @@ use muster_inference::ModelCard;
 
 use crate::error::Error;
 
+/// Whether a path is a folder, other than one that holds a Parquet table.
+pub(crate) fn is_image_folder(source: &Path) -> bool {
+    source.is_dir() && !muster_data::is_parquet_folder(source)
+}
+
 /// Rejects a folder for a format that reads one file, before the folder is hashed.
 pub(crate) fn check_source(source: &Path, hints: &DataHints) -> Result<(), DataError> {
-    if hints.format.is_images() || !source.is_dir() {
+    if hints.format.is_images() || !is_image_folder(source) {
         return Ok(());
     }
     let mut problem = "this is a folder; specify a file in it".to_owned();
@@ -48,7 +53,7 @@ pub(crate) fn shape(draft: &JobDraft, inspection: &Inspection) -> Result<Option<
 /// Adjusts the keys that a fine-tuning job inherits, if the job or the saved model reads images.
 /// New images are converted to the model's shape. Preprocessing of another format does not apply.
 pub(crate) fn adjust_inherited_keys(source: &Path, card: &ModelCard, keys: &mut Vec<String>) {
-    let is_folder = source.is_dir();
+    let is_folder = is_image_folder(source);
     if is_folder != card.images.is_some() {
         keys.retain(|key| !key.starts_with("data.") || key == "data.holdout");
     }

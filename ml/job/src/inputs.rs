@@ -9,7 +9,6 @@ use std::path::{Path, PathBuf};
 use muster_cluster::ids::JobName;
 use muster_cluster::job::Table;
 use muster_cluster::state::{Manifest, Provenance};
-use muster_data::formats::images;
 use muster_storage::archive;
 use muster_trainer::checkpoint::Description;
 use muster_trainer::inputs;
@@ -58,14 +57,14 @@ pub struct InputFiles {
 }
 
 impl InputFiles {
-    /// Lists the files of an image folder that a job reads.
+    /// Lists the images or Parquet files that a job reads in a folder.
     ///
     /// # Errors
     /// Returns an error if the folder cannot be read.
     pub fn of_images(folder: &Path) -> Result<Self, Error> {
         Ok(Self {
             root: folder.to_owned(),
-            names: images::list(folder)?,
+            names: muster_data::list_folder(folder)?,
             _links: None,
         })
     }

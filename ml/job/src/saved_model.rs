@@ -48,11 +48,16 @@ pub fn model_at_path(_name: &str, path: &Path) -> Result<ModelLocation, String> 
 
 /// The inherited `data` keys, which define preprocessing and the validation split. The shape and
 /// classes come from the new data.
-const INHERITED_DATA_KEYS: [&str; 8] = [
+const INHERITED_DATA_KEYS: [&str; 13] = [
     "format",
     "vocabulary",
     "columns",
     "missing",
+    "types",
+    "keep",
+    "unlabelled",
+    "gaps",
+    "linear_path",
     "standardize",
     "parser_version",
     "scale",

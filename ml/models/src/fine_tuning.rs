@@ -149,13 +149,14 @@ fn load_pretrained(
     .map_err(pretrained_error)?;
     if let Some(card) = &saved.card {
         let dataset = Dataset::load(&recipe.data).map_err(pretrained_error)?;
-        // The outputs of a regression are levels, changes, or differences from an offset.
+        // The outputs of a regression are levels, changes, or differences from an offset or from a
+        // linear path.
         let [saved_origins, origins] = [card.inputs.as_ref(), dataset.samples().preprocessing()]
             .map(|inputs| {
                 let targets = inputs.into_iter().flat_map(|inputs| &inputs.targets);
                 let offsets = Vec::from_iter(targets.filter_map(|target| target.offset));
                 (
-                    inputs.is_some_and(|inputs| inputs.forecast.is_some()),
+                    inputs.and_then(|inputs| Some(&inputs.forecast.as_ref()?.linear_paths)),
                     offsets,
                 )
             });

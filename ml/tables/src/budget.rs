@@ -18,7 +18,10 @@ pub(crate) struct Budget {
 
 impl Budget {
     pub(crate) fn for_file(file: &File) -> Self {
-        let file_bytes = file.metadata().map_or(0, |metadata| metadata.len());
+        Self::for_bytes(file.metadata().map_or(0, |metadata| metadata.len()))
+    }
+
+    pub(crate) fn for_bytes(file_bytes: u64) -> Self {
         Self {
             limit_bytes: file_bytes.saturating_mul(MAX_RATIO).max(MIN_LIMIT_BYTES),
             spent_bytes: AtomicU64::new(0),

@@ -22,6 +22,11 @@ pub(crate) fn boolean(value: bool) -> String {
     if value { "True" } else { "False" }.to_owned()
 }
 
+/// Formats a duration as a number of seconds.
+pub(crate) fn duration(nanos: i128) -> String {
+    (nanos as f64 / 1e9).to_string()
+}
+
 /// Formats a time of day, given in nanoseconds since midnight.
 pub(crate) fn time_of_day(nanos: i128) -> String {
     let seconds = nanos / 1_000_000_000;

@@ -1,6 +1,6 @@
-"""Writes the test tables with pandas, PyArrow, openpyxl and XlsxWriter."""
+"""Writes the test tables with pandas, PyArrow, openpyxl, XlsxWriter, xlwt and odfpy."""
 
-from datetime import date, datetime, time
+from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from pathlib import Path
 from typing import Any
@@ -11,6 +11,7 @@ import pandas as pd
 import pyarrow as pa
 import pyarrow.parquet as pq
 import xlsxwriter
+import xlwt
 
 FOLDER = Path(__file__).parent
 
@@ -69,3 +70,44 @@ with xlsxwriter.Workbook(FOLDER / "huge.xlsx") as book:
     corners = book.add_worksheet()
     corners.write("A1", 1)
     corners.write("XFD1048576", 1)
+
+trees.to_parquet(FOLDER / "trees-lz4.parquet", compression="lz4")
+trees.to_excel(FOLDER / "trees.ods")
+old_book = xlwt.Workbook()
+old_sheet = old_book.add_sheet("trees")
+for number, values in enumerate([[None, *trees], *trees.itertuples()]):
+    for column, value in enumerate(values):
+        old_sheet.write(number, column, None if pd.isna(value) else value)
+old_book.save(FOLDER / "trees.xls")
+
+times = pd.DataFrame({unit: pd.to_timedelta(["90s"]).as_unit(unit) for unit in ["s", "ms", "us", "ns"]})
+for frequency in ["Y", "Q", "M", "W-WED", "D", "h"]:
+    times[frequency] = pd.period_range("1969-11-15 08:00", periods=1, freq=frequency)
+times.to_parquet(FOLDER / "times.parquet")
+
+houses = pd.DataFrame(
+    {
+        "region": np.where(row < 20, "north", "south"),
+        "postcode": np.where(row % 3, "02134", "10001"),
+        "wait": [timedelta(hours=int(hours)) for hours in row % 7],
+        "price": row * 7 % 23 + 0.5,
+    },
+    index=row * 13 % 41,
+)
+pq.write_table(pa.table(houses).replace_schema_metadata(None), FOLDER / "houses.parquet")
+houses.set_index(["region", "postcode"]).to_excel(FOLDER / "merged.ods")
+with xlsxwriter.Workbook(FOLDER / "houses.xlsx", {"default_date_format": "[h]:mm"}) as book:
+    book.add_worksheet("Notes").write_row("A1", ["Author", "Ann"])
+    table_sheet = book.add_worksheet("Table")
+    table_sheet.write("A1", "House\nprices")
+    headers = [{"header": name} for name in houses]
+    table_sheet.add_table("A2:D43", {"data": houses.values.tolist(), "columns": headers, "total_row": True})
+    table_sheet.write_row("A43", ["Highest", None, None, 22.5])
+    table_sheet.write_row("A44", ["Target", None, None, 30])
+    table_sheet.write_column("E2", ["price", 1, 2, "=SUM(E3:E4)"])
+    report = book.add_worksheet("Report")
+    for number, values in enumerate([list(houses), *houses.values.tolist()]):
+        report.write_row(number, 0, values)
+    report.merge_range("A2:A21", "north", book.add_format())
+    report.write_formula("C9", "=AVERAGE(C2:C2)", book.add_format({"num_format": "[h]:mm"}), 0)
+    report.write("D42", "=AVERAGE(D2:D41)")

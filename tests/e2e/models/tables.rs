@@ -160,8 +160,11 @@ fn series_with_two_targets_resumes_forecasts_and_is_fine_tuned() {
     let resumed = train(&sandbox, "rows.toml", 1, "train.steps=3");
     assert_eq!(resumed.steps(), [3]);
     let forecasts = run_ok(&sandbox, "predict rows rows.csv");
-    assert!(forecasts.starts_with("row,flow,level\n"), "{forecasts}");
-    let has_forecast = column(&forecasts, 1)
+    assert!(
+        forecasts.starts_with("row,last_year,year,flow,level\n"),
+        "{forecasts}"
+    );
+    let has_forecast = column(&forecasts, 3)
         .into_iter()
         .map(|value| !value.is_empty());
     assert!(has_forecast.eq((1..=60).map(|row| row >= 4)), "{forecasts}");
@@ -222,7 +225,10 @@ fn forecasts_of_several_series_agree_in_every_command() {
     write(&sandbox, "new.csv", rows.replace("fog", "hail"));
     let [forecasts, warnings] = run(&sandbox, "predict model.safetensors new.csv", 0);
     assert_contains(&warnings, "treated as unknown: 20 rows");
-    let forecasts = column(&forecasts, 1).into_iter().zip(2..60);
+    assert_contains(&forecasts, "row,shop,last_date,date,sales\n");
+    assert_contains(&forecasts, "\n57,north,2024-01-29,2024-01-30,17");
+    assert_contains(&forecasts, "\n60,south,2024-01-30,2024-01-31,17");
+    let forecasts = column(&forecasts, 4).into_iter().zip(2..60);
     let errors =
         forecasts.filter_map(|(text, row)| Some(text.parse::<f64>().ok()? - sales(row) as f64));
     let squares: Vec<f64> = errors.map(|error| error * error).collect();
@@ -232,5 +238,40 @@ fn forecasts_of_several_series_agree_in_every_command() {
     assert!(
         (report["rmse"].as_f64().unwrap() - rmse).abs() < 1e-6,
         "{report}"
+    );
+}
+
+#[test]
+fn init_records_how_a_workbook_is_read_and_other_commands_follow() {
+    let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
+    write(
+        &sandbox,
+        "houses.xlsx",
+        include_bytes!("../../../ml/tables/testdata/houses.xlsx"),
+    );
+    let [_, init] = run(
+        &sandbox,
+        "init houses.xlsx --label price --type wait=category",
+        0,
+    );
+    assert_contains(&init, "40 rows, 11 features");
+    assert_contains(&init, "to undo this, set data.keep = [\"totals\"]");
+    train(&sandbox, "houses.toml", 1, "train.steps=2");
+    assert_contains(&run_ok(&sandbox, "evaluate houses --by postcode"), "02134");
+    let predictions = run_ok(&sandbox, "predict houses houses.xlsx");
+    assert!(predictions.ends_with("\n41,\n"), "{predictions}");
+    assert_eq!(
+        run_ok(&sandbox, "predict houses houses.xlsx --sheet Report"),
+        predictions
+    );
+    assert_rejected(
+        &sandbox,
+        "predict houses houses.xlsx --sheet New",
+        "no sheet \"New\"",
+    );
+    assert_rejected(
+        &sandbox,
+        "init houses.xlsx --type wait",
+        "expected COLUMN=category",
     );
 }

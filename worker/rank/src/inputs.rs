@@ -57,7 +57,8 @@ fn locate_data(
     let source = recipe.data.source.to_string_lossy().into_owned();
     let copy = match spec.input("data.source") {
         _ if is_url(&source) => download(shared, assignment, || local_copy::of_url(&source)),
-        Some(digest) if recipe.data.format.is_images() => fetch_archive(shared, &source, digest),
+        // The upload of a file has the digest of the data. A folder travels as an archive.
+        Some(digest) if digest != recipe.data.digest => fetch_archive(shared, &source, digest),
         Some(digest) => local_copy::get_or_create(&source, digest, |path| {
             shared.files.fetch_input(digest, &mut File::create(path)?)
         }),

@@ -41,6 +41,10 @@ pub(crate) struct Evaluate {
     /// A labelled table, a folder of images or a text file; may be a URL [default: the job's
     /// validation set]
     data: Option<PathBuf>,
+    /// The sheet of a workbook [default: the one with the training sheet's name, or else the first
+    /// with the model's columns]
+    #[arg(long, value_name = "NAME", requires = "data", conflicts_with_all = ["held_out", "workers"])]
+    sheet: Option<String>,
     /// Treat DATA as the training file and evaluate only its validation split
     #[arg(long)]
     held_out: bool,
@@ -66,7 +70,10 @@ pub(crate) struct Evaluate {
 
 impl Evaluate {
     pub(crate) fn run(self) -> Outcome {
-        let model = self.model.open()?;
+        let mut model = self.model.open()?;
+        if let Some(sheet) = &self.sheet {
+            model.select_sheet(sheet)?;
+        }
         let location = match (&self.data, model.card().settings.get("data.source")) {
             (Some(location), _) => location.as_path(),
             (None, Some(source)) => Path::new(source),

@@ -22,6 +22,10 @@ pub(crate) struct Predict {
     model: ModelArguments,
     /// A table of any size in any format that jobs can read, or a folder of images; may be a URL
     data: PathBuf,
+    /// The sheet of a workbook [default: the one with the training sheet's name, or else the first
+    /// with the model's columns]
+    #[arg(long, value_name = "NAME")]
+    sheet: Option<String>,
     /// Also print the probability of every class
     #[arg(long)]
     probabilities: bool,
@@ -39,7 +43,10 @@ pub(crate) struct Predict {
 
 impl Predict {
     pub(crate) fn run(self) -> Outcome {
-        let model = self.model.open()?;
+        let mut model = self.model.open()?;
+        if let Some(sheet) = &self.sheet {
+            model.select_sheet(sheet)?;
+        }
         let mut out = ModelOutput::new();
         let data = muster_job::local_data(&self.data)?;
         let output_format = OutputFormat {

@@ -155,8 +155,22 @@ fn section(file: &Path, format: &Format, set: &[String], report: &Inspection) ->
     if let (Some(series), false) = (report.series, is_overridden("window")) {
         lines.push(format!("window = {}", series.window));
     }
+    if report.series.is_some()
+        && report.series_columns.is_empty()
+        && !is_overridden("linear_path")
+        && !is_overridden("parser_version")
+    {
+        lines.push("linear_path = true".to_owned());
+    }
     for (key, value) in overrides {
-        lines.push(format!("{key} = {}", toml_value(value)));
+        // The name of a sheet is often a year.
+        let is_name = key == "sheet" && !value.starts_with('"');
+        let value = if is_name {
+            text(value)
+        } else {
+            toml_value(value)
+        };
+        lines.push(format!("{key} = {value}"));
     }
     lines.join("\n")
 }

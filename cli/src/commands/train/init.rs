@@ -2,6 +2,7 @@
 
 mod draft;
 mod images;
+mod reading;
 mod training;
 
 use std::fs::File;
@@ -26,7 +27,7 @@ use crate::render::output::{eprint_line, escape_control_chars, print_lines};
     after_help = "Example: muster init iris.csv; muster train iris.toml; muster predict iris new.csv"
 )]
 pub(crate) struct Init {
-    /// A table, text or token file, or a folder of images; may be a URL
+    /// A table, text or token file, or a folder of images or Parquet files; may be a URL
     data: PathBuf,
     /// The job file to write, which also names the job [default: the data file's name with .toml,
     /// in the current directory]
@@ -54,6 +55,8 @@ pub(crate) struct Init {
     /// autoencoder if unsupervised]
     #[arg(long, value_parser = PossibleValuesParser::new(FAMILIES.iter().map(|family| family.name())))]
     family: Option<String>,
+    #[command(flatten)]
+    reading: reading::ReadingFlags,
 }
 
 impl Init {
@@ -85,8 +88,11 @@ impl Init {
             horizon: self.horizon,
             series_columns: &self.series,
             family: self.family.as_deref(),
+            reading: &self.reading,
         };
-        let (text, warnings, usage) = match detect_format(&data, self.family.as_deref())? {
+        let format = detect_format(&data, self.family.as_deref())?;
+        self.reading.check_format(format)?;
+        let (text, warnings, usage) = match format {
             format if format.is_tokens() => (
                 options.for_tokens(format)?,
                 Vec::new(),
@@ -97,8 +103,8 @@ impl Init {
                 Vec::new(),
                 format!("predict {name} IMAGE_OR_FOLDER"),
             ),
-            format => {
-                let (text, warnings) = options.for_table(format)?;
+            _ => {
+                let (text, warnings) = options.for_table()?;
                 (text, warnings, format!("predict {name} NEW.csv"))
             }
         };

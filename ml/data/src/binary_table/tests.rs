@@ -1,6 +1,6 @@
 //! Reads tables that pandas and other libraries wrote, with `ml/tables/testdata/generate.py`.
 
-use std::path::PathBuf;
+mod declared;
 
 use super::*;
 use crate::formats::csv::{self, MissingValues, ParserVersion};
@@ -19,21 +19,27 @@ fn convert(path: &Path) -> Result<(String, Vec<String>), DataError> {
     let table = BinaryTable::detect(path).expect("a binary table");
     let to_error = |error| DataError::io(path, error);
     let entry = Cache::new(folder.path()).get("table", to_error, |file| {
-        table.write_entry(path, file, &to_error)
+        table.write_entry(path.into(), file, &to_error)
     })?;
-    let Converted { text, warnings } = read_entry(entry).expect("intact");
-    Ok((io::read_to_string(text).expect("UTF-8"), warnings))
+    let Converted { text, declarations } = read_entry(entry).expect("intact");
+    Ok((
+        io::read_to_string(text).expect("UTF-8"),
+        declarations.warnings,
+    ))
 }
 
-fn training_samples(name: &str) -> (Vec<f32>, Vec<u32>) {
-    let source = test_file(name);
-    assert_eq!(format_of(&source).expect(name), &csv::FORMAT);
-    let hints = DataHints {
+fn latest_hints() -> DataHints {
+    DataHints {
         missing: Some(MissingValues::Mean),
         parser_version: Some(ParserVersion::LATEST),
         ..DataHints::for_format(&csv::FORMAT)
-    };
-    let inspection = find(&source, &hints).expect(name);
+    }
+}
+
+fn open_samples(name: &str, hints: &DataHints) -> Samples {
+    let source = test_file(name);
+    assert_eq!(format_of(&source).expect(name), &csv::FORMAT);
+    let inspection = find(&source, hints).expect(name);
     let spec = DataSpec {
         digest: digest_file(&source).expect(name),
         source,
@@ -46,7 +52,11 @@ fn training_samples(name: &str) -> (Vec<f32>, Vec<u32>) {
         parse_settings: inspection.parse_settings,
     };
     let folder = tempfile::tempdir().expect("a folder");
-    let samples = Samples::open_in(&Cache::new(folder.path()), &spec).expect(name);
+    Samples::open_in(&Cache::new(folder.path()), &spec).expect(name)
+}
+
+fn training_samples(name: &str, hints: &DataHints) -> (Vec<f32>, Vec<u32>) {
+    let samples = open_samples(name, hints);
     let mut features = Vec::new();
     let mut labels = Vec::new();
     for row in samples.training() {
@@ -57,10 +67,23 @@ fn training_samples(name: &str) -> (Vec<f32>, Vec<u32>) {
 
 #[test]
 fn one_table_gives_the_same_samples_in_every_format() {
-    let expected = training_samples("trees.csv");
+    let expected = training_samples("trees.csv", &latest_hints());
     assert_eq!(expected.1.len(), 32);
-    for name in ["trees-snappy.parquet", "trees-zstd.parquet", "trees.xlsx"] {
-        assert_eq!(training_samples(name), expected, "{name}");
+    for name in [
+        "trees-snappy.parquet",
+        "trees-zstd.parquet",
+        "trees-lz4.parquet",
+        "trees.xlsx",
+        "trees.xls",
+        "trees.ods",
+    ] {
+        for version in [ParserVersion::V3, ParserVersion::V4] {
+            let hints = DataHints {
+                parser_version: Some(version),
+                ..latest_hints()
+            };
+            assert_eq!(training_samples(name, &hints), expected, "{name}");
+        }
     }
 }
 
@@ -117,7 +140,12 @@ fn unusable_tables_are_explained() {
 #[test]
 fn corrupt_bytes_give_an_error_or_a_table() {
     let file = tempfile::NamedTempFile::new().expect("a file");
-    for name in ["trees-snappy.parquet", "trees-zstd.parquet", "trees.xlsx"] {
+    for name in [
+        "trees-snappy.parquet",
+        "trees-zstd.parquet",
+        "trees-lz4.parquet",
+        "trees.xlsx",
+    ] {
         let original = std::fs::read(test_file(name)).expect("readable");
         let intact = convert(&test_file(name)).expect("valid");
         let mut num_rejected = 0;

@@ -5,12 +5,15 @@
 //! `records`, and parse fields with `cell`, `decimals` and `names`. A trained model stores its
 //! [`Preprocessing`], which `inference_rows` applies to new tables at inference time, and
 //! `fine_tuning` to a job that starts from the model. `time` checks the order of a time series.
+//! `survey` finds the totals, notes and errors that a reader's `cleanup` removes.
 //!
 //! A *hint* is an optional job key that guides the inspection, such as `data.label`.
 
 mod cell;
+mod cleanup;
 mod decimals;
 mod fine_tuning;
+mod gaps;
 mod inference_rows;
 mod inspect;
 mod names;
@@ -19,30 +22,37 @@ mod records;
 mod rows;
 mod series_ids;
 mod settings;
+mod survey;
+mod table_hints;
 mod thousands;
 mod time;
 mod write;
+
+use std::path::Path;
 
 use muster_cluster::job::draft::Value;
 use muster_cluster::job::{JobDraft, Key, Kind};
 
 use self::options::{Options, RegressionRule};
 use super::{DataHints, Format, KeyError, hint};
+use crate::error::DataError;
 use crate::objective::{MAX_TARGETS, Objective};
 use crate::series::MAX_WINDOW;
+use crate::source::Layout;
 
 pub use self::cell::{is_missing, parse_unambiguous_number};
 pub use self::inference_rows::InferenceRows;
 pub use self::inference_rows::windows::open_samples;
 pub use self::inspect::{is_grouped_table, is_single_column};
 pub use self::options::{Label, ParserVersion};
+pub use self::table_hints::{ColumnType, TableHints};
 pub use self::write::count_dropped_rows;
 pub use crate::preprocessing::{Field, MAX_PREPROCESSED_FEATURES, MissingValues, Preprocessing};
 
 /// The registry entry for this format.
 pub static FORMAT: Format = Format {
     name: "csv",
-    about: "a table, as text with one row per line, Parquet or xlsx",
+    about: "a table, as text with one row per line, Parquet, xlsx, xls or ods",
     keys: &KEYS,
     has_tokens: false,
     could_match: inspect::could_be_table,
@@ -51,7 +61,7 @@ pub static FORMAT: Format = Format {
     write: write::write,
 };
 
-const KEYS: [Key; 13] = [
+const KEYS: [Key; 20] = [
     Key::integers("shape", 3, 1 << 24, "[1, 8, 8]").about(
         "The shape of one sample, [channels, height, width] or [features]; default: the \
          file's feature count, arranged as a square for images.",
@@ -93,6 +103,42 @@ const KEYS: [Key; 13] = [
         "The replacement for missing values: \"mean\", a number, or \"drop\" to skip the \
          row; default: a missing value is an error.",
     ),
+    hint(Key::choice(
+        "unlabelled",
+        "rule for unlabelled rows",
+        &["reject", "drop"],
+        "\"drop\"",
+    ))
+    .about(
+        "Whether to \"drop\" or \"reject\" a row without a label; default: \"reject\", unless \
+         missing is \"drop\".",
+    ),
+    hint(Key::choice(
+        "gaps",
+        "rule for gaps",
+        &["reject", "previous"],
+        "\"previous\"",
+    ))
+    .about(
+        "Whether a missing target in a time series takes the \"previous\" value; default: \
+         \"reject\".",
+    ),
+    hint(Key::of("linear_path", Kind::Flag, "true")).about(
+        "If true, a forecast starts from a ridge regression on the target's past values, which \
+         the model learns to correct; default: it starts from the last value.",
+    ),
+    hint(Key::of("types", Kind::TextList, "[\"postcode=category\"]")).about(
+        "Columns to read as a \"category\" or a \"number\"; default: as the file declares, or \
+         else as the values suggest.",
+    ),
+    hint(Key::of("sheet", Kind::Text, "\"Sales\""))
+        .about("The sheet of a workbook; default: the first one with the label."),
+    hint(Key::integer("header_line", 0, 1000, "3"))
+        .about("The line with the column names, or 0 if there is none; default: detected."),
+    hint(Key::of("keep", Kind::TextList, "[\"totals\"]")).about(
+        "The parts of a table to read as they are stored: \"totals\", \"notes\", \"errors\" or \
+         \"merged\" cells; default: none.",
+    ),
     hint(Key::of("standardize", Kind::Flag, "false")).about(
         "If true, scales every feature to mean 0 and standard deviation 1 over the training \
              samples.",
@@ -101,16 +147,24 @@ const KEYS: [Key; 13] = [
         "parser_version",
         1,
         ParserVersion::LATEST as u64,
-        "3",
+        "4",
     ))
     .about(
-        "The version of the rules for reading the table. Use 3 in new jobs; default: 1, so that \
+        "The version of the rules for reading the table. Use 4 in new jobs; default: 1, so that \
          existing jobs keep their results.",
     ),
     Key::positive("scale", "1.0")
         .default_to_example()
         .about("Features are divided by this value."),
 ];
+
+/// Returns the layout by which a job reads its file, if it has one.
+pub(crate) fn choose_layout(path: &Path, hints: &DataHints) -> Result<Option<Layout>, DataError> {
+    if *hints.format != FORMAT {
+        return Ok(None);
+    }
+    inspect::choose_layout(path, &table_options(hints))
+}
 
 fn table_options(hints: &DataHints) -> Options<'_> {
     Options {
@@ -131,6 +185,7 @@ fn table_options(hints: &DataHints) -> Options<'_> {
         missing: hints.missing,
         standardize: hints.standardize,
         version: hints.parser_version.unwrap_or_default(),
+        table: hints.table.clone(),
         num_features: hints.num_features,
         num_classes: hints.num_classes,
     }
@@ -177,8 +232,13 @@ fn parse_hints(draft: &JobDraft, hints: &mut DataHints) -> Vec<KeyError> {
         Some(Value::Integer(1)) => Some(ParserVersion::V1),
         Some(Value::Integer(2)) => Some(ParserVersion::V2),
         Some(Value::Integer(3)) => Some(ParserVersion::V3),
+        Some(Value::Integer(4)) => Some(ParserVersion::V4),
         _ => None,
     };
+    match TableHints::parse(draft) {
+        Ok(table) => hints.table = table,
+        Err(error) => key_errors.push(error),
+    }
     key_errors.extend(parse_regression_hints(draft, hints));
     key_errors
 }

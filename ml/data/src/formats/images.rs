@@ -82,10 +82,10 @@ const KEYS: [Key; 5] = [
         "parser_version",
         1,
         ParserVersion::LATEST as u64,
-        "3",
+        "4",
     ))
     .about(
-        "The version of the rules for reading the images. Use 3 in new jobs; default: 1, so that \
+        "The version of the rules for reading the images. Use 4 in new jobs; default: 1, so that \
          existing jobs keep their results.",
     ),
 ];
@@ -114,7 +114,7 @@ fn parse_hints(draft: &JobDraft, hints: &mut DataHints) -> Vec<KeyError> {
     hints.parser_version = draft
         .value("data.parser_version")
         .map(|version| match version {
-            Value::Integer(3) => ParserVersion::V3,
+            Value::Integer(3..) => ParserVersion::V3,
             _ => ParserVersion::V1,
         });
     let Some(Value::Integers(sizes)) = draft.value("data.shape") else {

@@ -49,8 +49,7 @@ impl Samples {
                 return Reference::for_row(fields.and_then(|fields| fields[target].offset));
             };
             let past = |lag| Some(self.target(window.row(window.last.checked_sub(lag)?), target));
-            let lag = forecast.and_then(|forecast| forecast.seasonal_lag(series));
-            Reference::for_window(forecast, past(0), lag.and_then(past))
+            Reference::for_window(forecast, series, target, past)
         })
     }
 

@@ -13,6 +13,8 @@ use crate::{Error, Model};
 /// The columns that follow the row number and the file name.
 pub(super) struct Columns {
     is_json: bool,
+    /// The quoted names of the columns that identify a forecast.
+    key_names: Vec<String>,
     fields: Vec<Field>,
     /// The quoted CSV column names.
     header: Vec<String>,
@@ -94,7 +96,10 @@ impl Columns {
         for (name, _, parts) in &fields {
             taken.extend(parts.column_names(name).into_iter().chain([name.clone()]));
         }
-        let targets = make_unique(card.targets.clone(), taken);
+        let targets = make_unique(card.targets.clone(), taken.clone());
+        taken.extend(targets.iter().cloned());
+        let key_names = make_unique(reader.key_names(), taken);
+        let key_names = Vec::from_iter(key_names.iter().map(|name| format.quote(quoter, name)));
         let renamed = card.targets.iter().zip(&targets).filter(|(a, b)| a != b);
         let warnings = renamed.map(|(old, new)| {
             format!("the target {old:?} is printed as {new:?}, because another column has its name")
@@ -102,7 +107,8 @@ impl Columns {
         let mut columns = Self {
             is_json: format.is_json,
             fields: Vec::new(),
-            header: Vec::new(),
+            header: key_names.clone(),
+            key_names,
             classes: (card.classes.iter())
                 .map(|name| format.quote(quoter, name))
                 .collect(),
@@ -149,12 +155,13 @@ impl Columns {
         writeln!(out, "row{file},{}", self.header.join(","))
     }
 
-    /// Writes the line of one row. `name` is already quoted. A dropped row has no prediction.
+    /// Writes the line of one row. `name` and `keys` are quoted. A dropped row has no prediction.
     pub(super) fn write_line(
         &self,
         out: &mut Vec<u8>,
         row: u64,
         name: Option<&str>,
+        keys: &[String],
         prediction: Option<Prediction<'_>>,
     ) -> io::Result<()> {
         let (start, file, end) = if self.is_json {
@@ -164,6 +171,13 @@ impl Columns {
         };
         write!(out, "{start}{row}")?;
         name.map_or(Ok(()), |name| write!(out, "{file}{name}"))?;
+        for (name, value) in self.key_names.iter().zip(keys) {
+            if self.is_json {
+                write!(out, ", {name}: {value}")?;
+            } else {
+                write!(out, ",{value}")?;
+            }
+        }
         for field in &self.fields {
             match (prediction, self.is_json) {
                 (None, false) => out.extend(std::iter::repeat_n(b',', field.len)),

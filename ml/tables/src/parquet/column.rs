@@ -9,6 +9,7 @@ use parquet::data_type::DataType;
 use parquet::errors::ParquetError;
 use parquet::schema::types::{ColumnDescPtr, ColumnDescriptor};
 
+use super::period::Period;
 use crate::budget::Budget;
 use crate::error::Error;
 use crate::text;
@@ -26,6 +27,9 @@ pub(super) enum Meaning {
     Time(i128),
     /// A time since 1970, in units of this many nanoseconds.
     Timestamp(i128),
+    /// A duration, in units of this many nanoseconds.
+    Duration(i128),
+    Period(Period),
 }
 
 impl Meaning {
@@ -66,6 +70,8 @@ impl Meaning {
             Self::Unsigned => value.rem_euclid(1 << num_bits).to_string(),
             Self::Time(nanos) => text::time_of_day(value * nanos),
             Self::Timestamp(nanos) => text::timestamp(value * nanos),
+            Self::Duration(nanos) => text::duration(value * nanos),
+            Self::Period(period) => period.format(value),
             Self::Decimal(scale @ 1..) => {
                 let scale = usize::from(scale);
                 let digits = format!("{:01$}", value.unsigned_abs(), scale + 1);

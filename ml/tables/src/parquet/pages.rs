@@ -12,6 +12,7 @@ use parquet::file::metadata::ColumnChunkMetaData;
 use parquet::file::serialized_reader::SerializedPageReader;
 use ruzstd::decoding::StreamingDecoder;
 
+use super::lz4;
 use crate::budget::Budget;
 use crate::error::Error;
 
@@ -97,6 +98,8 @@ impl Pages {
                     .decompress_vec(stored)
                     .map_err(Error::damaged);
             }
+            CompressionCodec::LZ4_RAW => return lz4::raw(stored, &self.budget),
+            CompressionCodec::LZ4 => return lz4::hadoop(stored, &self.budget),
             other => {
                 return Err(Error::Unsuitable(format!(
                     "{other:?} compression is not supported; save the table with Snappy, Zstandard \

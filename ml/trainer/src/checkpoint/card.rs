@@ -53,10 +53,10 @@ pub struct ModelCard {
 impl ModelCard {
     /// The card's key in the safetensors metadata.
     pub(super) const KEY: &str = "model";
-    /// Version 2 adds regression, unsupervised models, time series and images, and version 3 the
-    /// preprocessing of parser version 3. A model is written with the lowest version that describes
-    /// it, so that earlier builds can read it.
-    const VERSION: u32 = 3;
+    /// Version 2 adds regression, unsupervised models, time series and images. Versions 3 and 4 add
+    /// the preprocessing of those parser versions. A model is written with the lowest version that
+    /// describes it, so that earlier builds can read it.
+    const VERSION: u32 = 4;
 
     /// Creates the card of a job before its first step. Returns `None` if the job has no
     /// `model.family`.
@@ -80,6 +80,12 @@ impl ModelCard {
             || images.is_some_and(|images| images.range.is_some());
         Some(Self {
             version: match (is_version_3, is_version_1) {
+                _ if inputs
+                    .as_ref()
+                    .is_some_and(|inputs| inputs.layout.is_some()) =>
+                {
+                    4
+                }
                 (true, _) => 3,
                 (false, true) => 1,
                 (false, false) => 2,

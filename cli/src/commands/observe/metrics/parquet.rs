@@ -44,7 +44,12 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         write(file.reopen().unwrap(), &[steps]).unwrap();
         let mut csv = Vec::new();
-        parquet::to_csv(file.reopen().unwrap(), &mut csv).unwrap();
+        parquet::to_csv(
+            file.reopen().unwrap(),
+            muster_tables::Rules::Stored,
+            &mut csv,
+        )
+        .unwrap();
         assert_eq!(
             String::from_utf8(csv).unwrap(),
             "\"job\",\"step\",\"time\",\"m\"\na,1,0.0,\na,2,0.0,\na,3,0.0,0.5\n"

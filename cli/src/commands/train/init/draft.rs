@@ -2,12 +2,13 @@
 
 use std::path::Path;
 
-use muster_data::formats::csv::{Label, MissingValues, ParserVersion};
-use muster_data::inspection::{self, Inspection, Role};
+use muster_data::formats::csv::{Label, ParserVersion};
+use muster_data::inspection::{self, Column, Inspection, Role};
 use muster_data::{DataHints, Format, Objective, quoted_list};
 use muster_job::pixel_layout;
 use muster_models::FAMILIES;
 
+use super::reading::ReadingFlags;
 use super::training::Training;
 use crate::commands::train::data::{configure_detection, label_value};
 use crate::failure::Failure;
@@ -25,6 +26,7 @@ pub(super) struct DraftOptions<'a> {
     pub(super) horizon: Option<u32>,
     pub(super) series_columns: &'a [String],
     pub(super) family: Option<&'a str>,
+    pub(super) reading: &'a ReadingFlags,
 }
 
 /// Quotes a TOML string.
@@ -69,10 +71,7 @@ impl DraftOptions<'_> {
     }
 
     /// Returns the job file's text, and warnings about the settings that were guessed.
-    pub(super) fn for_table(
-        &self,
-        format: &'static Format,
-    ) -> Result<(String, Vec<String>), Failure> {
+    pub(super) fn for_table(&self) -> Result<(String, Vec<String>), Failure> {
         let (label, targets) = match self.labels {
             [name] => (Some(name.as_str()), Vec::new()),
             names => (None, names.to_vec()),
@@ -88,9 +87,7 @@ impl DraftOptions<'_> {
             window: self.window,
             horizon: self.horizon,
             series_columns: Some(self.series_columns.to_vec()).filter(|names| !names.is_empty()),
-            standardize: true,
-            missing: Some(MissingValues::Mean),
-            ..DataHints::for_format(format)
+            ..self.reading.hints()?
         };
         configure_detection(&mut hints, self.family);
         let inspect = |hints: &DataHints| {
@@ -118,13 +115,15 @@ impl DraftOptions<'_> {
         if let [index] = report.labels[..] {
             hints.label = Some(Label::Number(index + 1));
         }
-        if report
-            .columns
-            .iter()
-            .any(|column| column.role == Role::Label && column.missing > 0)
-        {
-            hints.missing = Some(MissingValues::Drop);
-            report = inspect(&hints)?;
+        for (key, value) in self.reading.settings() {
+            data += &format!("{key} = {value}\n");
+        }
+        if let (Some(sheet), None) = (&report.sheet, &hints.table.layout.sheet) {
+            data += &with_comment(
+                "The sheet of the workbook.",
+                &format!("sheet = {}", quoted(sheet)),
+            );
+            hints.table.layout.sheet = Some(sheet.clone());
         }
         if !report.unsuitable_columns.is_empty() {
             let (excluded, used): (Vec<_>, Vec<_>) = (0..report.columns.len())
@@ -160,7 +159,16 @@ impl DraftOptions<'_> {
         let report = report.into_usable(self.data)?;
         let image = pixel_layout(&report);
         data += &scale_settings(image);
-        data += &missing_value_setting(&report, image.is_some());
+        if self.reading.missing.is_none() {
+            data += &missing_value_setting(&report, image.is_some());
+        }
+        let lacks_labels = |column: &Column| column.role == Role::Label && column.missing > 0;
+        if self.reading.unlabelled.is_none()
+            && report.series.is_none()
+            && report.columns.iter().any(lacks_labels)
+        {
+            data += &with_comment("Rows without a label are dropped.", "unlabelled = \"drop\"");
+        }
         let model = model_settings(self.family, &report, image.is_some());
         Ok((self.render(&report, &model, &data), warnings))
     }
@@ -274,7 +282,7 @@ fn objective_settings(report: &Inspection, window: Option<u32>) -> String {
     }
 }
 
-/// Returns the lines for the series columns and the season.
+/// Returns the lines for the series columns, the season and the linear path.
 fn forecast_settings(report: &Inspection) -> String {
     let columns = report.series_columns.iter();
     let names: Vec<String> = columns
@@ -292,26 +300,20 @@ fn forecast_settings(report: &Inspection) -> String {
             &format!("season = {season}"),
         )
     });
-    series.into_iter().chain(season).collect()
+    // Several series would share one regression, which the largest of them dominates.
+    let linear_path = with_comment(
+        "The model corrects a ridge regression on the target's past values.",
+        "linear_path = true",
+    );
+    series.unwrap_or(linear_path) + &season.unwrap_or_default()
 }
 
 fn missing_value_setting(report: &Inspection, is_image: bool) -> String {
-    let incomplete = || {
-        report
-            .columns
-            .iter()
-            .filter(|column| column.missing > 0 && column.role != Role::Unused)
-    };
-    let names: Vec<String> = incomplete().map(|column| column.name.clone()).collect();
-    if incomplete().any(|column| column.role == Role::Label) {
-        return with_comment(
-            &format!(
-                "Some rows have no label, so rows with any missing value are dropped: {}.",
-                report.num_dropped
-            ),
-            "missing = \"drop\"",
-        );
-    }
+    let incomplete = report
+        .columns
+        .iter()
+        .filter(|column| column.missing > 0 && matches!(column.role, Role::Number | Role::Text));
+    let names: Vec<String> = incomplete.map(|column| column.name.clone()).collect();
     let reason = match &names[..] {
         [] if is_image => return String::new(),
         [] => "No values are missing. If new rows have missing values".to_owned(),

@@ -120,6 +120,20 @@ impl Preprocessing {
         {
             forecast.change_scales.clone_from(&saved.change_scales);
         }
+        // The model's outputs correct its own linear paths.
+        let targets = settings
+            .targets
+            .iter()
+            .map(|index| &inspection.columns[*index].name);
+        if let Some((forecast, saved)) = settings.forecast.as_mut().zip(self.forecast.as_ref())
+            && settings.fits_linear_paths
+            && !saved.linear_paths.is_empty()
+            && settings.series == self.series
+            && targets.eq(self.targets.iter().map(|target| &target.name))
+        {
+            forecast.linear_paths.clone_from(&saved.linear_paths);
+            settings.fits_linear_paths = false;
+        }
         for (index, saved) in settings.targets.iter().zip(&self.targets) {
             if settings.series.is_none() && inspection.columns[*index].name == saved.name {
                 settings.target_offsets.remove(index);

@@ -1,22 +1,25 @@
 //! Streams table rows as inputs to a trained model. The features are bitwise identical to those
 //! that training would produce from the same rows.
 
+mod keys;
 mod notation;
 mod positions;
 mod reader;
+mod table;
 pub(super) mod windows;
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::Path;
 
-use self::positions::{OpenTable, Positions};
+use self::notation::Notation;
+use self::positions::Positions;
 use super::cell::{Cell, may_be_thousands, parse_cell, parse_number};
 use super::decimals::DecimalSeparators;
+use super::gaps::GapFiller;
 use super::names::NameIndex;
 use super::records::{Record, Records};
 use super::settings::Separator;
-use super::thousands::ungroup;
 use super::time::BLANK_LINE_PROBLEM;
 use crate::error::{DataError, quoted, quoted_list};
 use crate::forecast::Reference;
@@ -38,8 +41,8 @@ pub struct InferenceRows<'a> {
     record: Record,
     separator: Separator,
     decimal_separators: DecimalSeparators,
-    /// See [`notation::decimal_marks`].
-    decimal_marks: Vec<char>,
+    notation: Notation,
+    gaps: Option<GapFiller>,
     /// See [`Preprocessing::centered_means`].
     means: Vec<f64>,
     /// The warnings about the lines before the first row.
@@ -82,12 +85,16 @@ impl<'a> InferenceRows<'a> {
         preprocessing: &'a Preprocessing,
         classes: &'a [String],
     ) -> Result<Self, DataError> {
-        let OpenTable {
-            records,
-            separator,
-            positions,
-            notices,
-        } = positions::open_table(path, preprocessing, classes)?;
+        let table = table::find(path, preprocessing, classes)?;
+        let records = table.open(path)?;
+        let notation = Notation::detect(path, &table, preprocessing)?;
+        let positions = table.positions;
+        let fills_gaps = preprocessing
+            .forecast
+            .as_ref()
+            .is_some_and(|forecast| forecast.fills_gaps);
+        let targets = positions.labels.clone().filter(|_| fills_gaps);
+        let gaps = targets.map(|targets| GapFiller::new(targets, positions.series.clone()));
         Ok(Self {
             path,
             preprocessing,
@@ -100,11 +107,12 @@ impl<'a> InferenceRows<'a> {
             positions,
             records,
             record: Record::default(),
-            separator,
+            separator: table.settings.separator,
             decimal_separators: DecimalSeparators::default(),
-            decimal_marks: notation::decimal_marks(path, preprocessing, classes)?,
+            notation,
+            gaps,
             means: preprocessing.centered_means(),
-            initial_notices: notices,
+            initial_notices: table.notices,
             references: (preprocessing.targets.iter())
                 .map(|target| Reference::for_row(target.offset))
                 .collect(),
@@ -159,6 +167,9 @@ impl<'a> InferenceRows<'a> {
             if !self.records.read_next(&mut self.record)? {
                 return Ok(None);
             }
+            if self.record.is_total {
+                return Ok(Some(Row::Dropped));
+            }
             if !self.record.is_blank_line()
                 || is_single_column && !is_series && self.record.len() == 1
             {
@@ -172,6 +183,12 @@ impl<'a> InferenceRows<'a> {
         self.num_blank += num_blank;
         if self.record.is_empty() && self.record.len() > 1 {
             self.num_empty += 1;
+            return Ok(Some(Row::Dropped));
+        }
+        if let Some(gaps) = &mut self.gaps
+            && self.record.len() == self.positions.width
+            && !gaps.fill(&mut self.record)
+        {
             return Ok(Some(Row::Dropped));
         }
         let start = features.len();
@@ -202,6 +219,10 @@ impl<'a> InferenceRows<'a> {
                 "rows with a missing value get no prediction, because data.missing was \"drop\"",
                 self.num_dropped,
             ),
+            (
+                "gaps filled with the previous value",
+                self.gaps.as_ref().map_or(0, |gaps| gaps.num_filled),
+            ),
             ("rows without any value get no prediction", self.num_empty),
             ("blank lines are not counted as rows", self.num_blank),
         ];
@@ -216,6 +237,7 @@ impl<'a> InferenceRows<'a> {
         });
         (self.initial_notices.iter().cloned())
             .chain(unseen)
+            .chain(self.notation.warning())
             .chain(counts.map(|(description, count)| format!("{description}: {count}")))
             .chain(self.decimal_separators.thousands_warning(self.separator))
     }
@@ -245,7 +267,7 @@ impl<'a> InferenceRows<'a> {
         let mut values = Vec::new();
         for (target, position) in self.preprocessing.targets.iter().zip(positions) {
             let text = (*position < self.record.len()).then(|| self.record.field(*position));
-            let text = &*ungroup(text.unwrap_or_default(), self.thousands(target));
+            let text = &*self.notation.ungroup(text.unwrap_or_default(), target);
             let value = match parse_cell(text, false) {
                 Cell::Missing => return Ok(None),
                 Cell::Number(value) => Some(value),
@@ -263,13 +285,6 @@ impl<'a> InferenceRows<'a> {
             values.push(value);
         }
         Ok(Some(values))
-    }
-
-    /// Returns the thousands separator of a column in this table.
-    fn thousands(&self, field: &Field) -> Option<char> {
-        field
-            .thousands
-            .filter(|mark| !self.decimal_marks.contains(mark))
     }
 
     /// Whether a comma in a number is a decimal comma rather than a thousands separator.
@@ -291,10 +306,9 @@ impl<'a> InferenceRows<'a> {
         }
         let columns = preprocessing.columns.iter().zip(&self.categories);
         for (index, (column, categories)) in columns.enumerate() {
-            let text = &*ungroup(
-                record.field(self.positions.columns[index]),
-                self.thousands(column),
-            );
+            let text = &*self
+                .notation
+                .ungroup(record.field(self.positions.columns[index]), column);
             let is_number = column.categories.is_empty();
             let not_a_number = || {
                 format!(

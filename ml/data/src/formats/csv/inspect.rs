@@ -8,14 +8,17 @@ mod evidence;
 mod features;
 mod guess;
 mod header;
+mod heading;
 mod interpretation;
 pub(super) mod label;
+mod leaks;
 mod problems;
 mod scan;
 mod series;
 mod summary;
 mod targets;
 mod task;
+mod types;
 pub(super) mod unsupported;
 mod warnings;
 
@@ -29,29 +32,33 @@ use self::evidence::Evidence;
 use self::interpretation::Interpretation;
 use self::label::Candidates;
 use self::problems::width_problem;
-use super::options::{Options, ParserVersion};
+use self::types::Types;
+use super::options::{Label, Options, ParserVersion};
 use super::records::MAX_FIELDS;
 use super::settings::ParseSettings;
+use super::survey::{Finding, survey};
+use crate::binary_table::{BinaryTable, declarations, sheet_layouts};
 use crate::encoding::detect_encoding;
 use crate::error::DataError;
 use crate::findings::Inspection;
 use crate::head::FileHead;
 use crate::objective::Objective;
-use crate::preprocessing::MissingValues;
+use crate::source::{Layout, Source};
 
 /// Whether a file is a single column of numbers. Format detection reports such a file as text, but
 /// it can also be read as a time series.
 #[must_use]
 pub fn is_single_column(path: &Path) -> bool {
-    detect_encoding(path).is_ok_and(|encoding| dialect::single_column(path, encoding).is_some())
+    detect_encoding(path)
+        .is_ok_and(|encoding| dialect::single_column(path.into(), encoding).is_some())
 }
 
 /// Whether a file is a table whose numbers have thousands separators, and which format detection
 /// therefore reports as text.
 #[must_use]
 pub fn is_grouped_table(path: &Path) -> bool {
-    let dialect =
-        detect_encoding(path).and_then(|encoding| dialect::detect(path, encoding, MAX_COLUMNS));
+    let dialect = detect_encoding(path)
+        .and_then(|encoding| dialect::detect(path.into(), encoding, MAX_COLUMNS));
     dialect.is_ok_and(|dialect| dialect.resembles_prose)
 }
 
@@ -62,7 +69,7 @@ pub(super) fn could_be_table(path: &Path, encoding: Option<&'static Encoding>) -
     };
     // A file with an invalid row still counts as a table.
     !matches!(
-        dialect::detect(path, encoding, MAX_COLUMNS),
+        dialect::detect(path.into(), encoding, MAX_COLUMNS),
         Err(DataError::Unsuitable { .. })
             | Ok(Dialect {
                 resembles_prose: true,
@@ -71,14 +78,56 @@ pub(super) fn could_be_table(path: &Path, encoding: Option<&'static Encoding>) -
     )
 }
 
+/// Returns the layout of a job from parser version 4 on. Its sheet is the first one with the label.
+pub(super) fn choose_layout(
+    path: &Path,
+    options: &Options<'_>,
+) -> Result<Option<Layout>, DataError> {
+    if options.version < ParserVersion::V4 {
+        let problem = "data.sheet, header_line, keep, types, unlabelled, gaps and linear_path need \
+                       data.parser_version = 4; set it, or remove those keys";
+        return if options.table.is_default() {
+            Ok(None)
+        } else {
+            Err(DataError::unsuitable(path, problem))
+        };
+    }
+    let layout = &options.table.layout;
+    let is_workbook = matches!(BinaryTable::detect(path), Some(BinaryTable::Workbook(_)));
+    if layout.sheet.is_some() && !is_workbook && path.exists() {
+        let problem = "this is not a workbook; remove data.sheet (--sheet)";
+        return Err(DataError::unsuitable(path, problem));
+    }
+    let label = match options.label {
+        Some(Label::Name(name)) => Some(name),
+        _ => options.targets.first(),
+    };
+    let Some(label) = label.filter(|_| is_workbook && layout.sheet.is_none()) else {
+        return Ok(Some(layout.clone()));
+    };
+    let has_label = |layout: &Layout| {
+        let dialect = detect_dialect(Source::new(path, Some(layout)), encoding_rs::UTF_8, options);
+        dialect.is_ok_and(|dialect| {
+            label::find_column(dialect.names.as_deref(), dialect.width, "data.label", label).is_ok()
+        })
+    };
+    if has_label(layout) {
+        return Ok(Some(layout.clone()));
+    }
+    let found = sheet_layouts(path, layout).into_iter().find(has_label);
+    Ok(found.or_else(|| Some(layout.clone())))
+}
+
 /// Inspects a table.
 pub(super) fn inspect(head: &FileHead<'_>, options: &Options<'_>) -> Result<Inspection, DataError> {
     let path = head.path;
     if let Some(problem) = unsupported::describe_file_type(head.bytes) {
         return Err(DataError::unsuitable(path, problem));
     }
-    let encoding = detect_encoding(path)?;
-    let dialect = &detect_dialect(path, encoding, options)?;
+    let source = Source::new(path, head.layout);
+    let declared = &declarations(source)?;
+    let encoding = detect_encoding(source)?;
+    let dialect = &detect_dialect(source, encoding, options)?;
     let mut settings = ParseSettings {
         encoding: (encoding != encoding_rs::UTF_8).then(|| encoding.name().to_lowercase()),
         separator: dialect.separator,
@@ -88,28 +137,49 @@ pub(super) fn inspect(head: &FileHead<'_>, options: &Options<'_>) -> Result<Insp
             0
         },
         standardize: options.standardize,
+        layout: head.layout.cloned(),
         ..ParseSettings::default()
     };
+    let findings = survey(
+        path,
+        &mut settings,
+        declared,
+        dialect.width,
+        &dialect.heading.note_columns,
+    )?;
+    let mut types = Types::listed(path, dialect, options)?;
     let candidates = &Candidates::new(path, dialect, options)?;
-    let mut table = profile_columns(path, dialect, &settings, candidates, options)?;
+    let mut table = profile_columns(path, dialect, &settings, candidates, &types, options)?;
     if options.version >= ParserVersion::V3 {
         settings.thousands = table.thousands_separators(dialect.separator);
     }
-    if !settings.thousands.is_empty() {
-        table = profile_columns(path, dialect, &settings, candidates, options)?;
+    let type_warnings = if options.version >= ParserVersion::V4 {
+        types.add_declared(declared, dialect, &table, candidates, options)
+    } else {
+        Vec::new()
+    };
+    settings
+        .thousands
+        .retain(|index, _| !types.is_category(*index));
+    if !settings.thousands.is_empty() || !types.declared_categories.is_empty() {
+        table = profile_columns(path, dialect, &settings, candidates, &types, options)?;
     }
     let table = &table;
+    types.check_numbers(path, dialect, table)?;
+    let sample = &leaks::Sample::read(path, &settings, table)?;
     let evidence = Evidence {
         path,
         dialect,
         table,
+        declared,
+        sample,
         candidates,
         options,
     };
     let mut interpretation = Interpretation::choose(&evidence, settings)?;
     let mut problem = interpretation.problem();
     let mut num_rows = table.num_rows;
-    if interpretation.settings.missing == Some(MissingValues::Drop) && problem.is_none() {
+    if interpretation.settings.drops_rows() && problem.is_none() {
         num_rows = interpretation.recount_rows()?;
         if num_rows == 0 {
             let message = "every row has a missing value; set data.missing = \"mean\", or exclude \
@@ -120,12 +190,19 @@ pub(super) fn inspect(head: &FileHead<'_>, options: &Options<'_>) -> Result<Insp
     let duplicates = interpretation.duplicates_warning()?;
     let mut inspection = interpretation.into_inspection(head.compression, num_rows, problem);
     inspection.warnings.extend(duplicates);
+    inspection
+        .warnings
+        .extend_from_slice(&dialect.heading.warnings);
+    inspection
+        .warnings
+        .extend(findings.into_iter().map(Finding::into_warning));
+    inspection.warnings.extend(type_warnings);
     Ok(inspection)
 }
 
 /// Detects the dialect, by the rules of the job's parser version.
 fn detect_dialect(
-    path: &Path,
+    source: Source<'_>,
     encoding: &'static Encoding,
     options: &Options<'_>,
 ) -> Result<Dialect, DataError> {
@@ -133,14 +210,14 @@ fn detect_dialect(
     let max_columns = if is_v2 { MAX_COLUMNS } else { MAX_FIELDS };
     let mut dialect =
         if options.allows(Objective::Regression) || options.allows(Objective::Unsupervised) {
-            dialect::detect_any_width(path, encoding, max_columns)?
+            dialect::detect_any_width(source, encoding, max_columns)?
         } else {
-            dialect::detect(path, encoding, max_columns)?
+            dialect::detect(source, encoding, max_columns)?
         };
     match options.version {
         ParserVersion::V1 => {}
         ParserVersion::V2 => dialect.accept_likely_header(),
-        ParserVersion::V3 => dialect.accept_any_header(),
+        ParserVersion::V3 | ParserVersion::V4 => dialect.accept_any_header(),
     }
     Ok(dialect)
 }
@@ -151,6 +228,7 @@ fn profile_columns(
     dialect: &Dialect,
     settings: &ParseSettings,
     candidates: &Candidates,
+    types: &Types,
     options: &Options<'_>,
 ) -> Result<Table, DataError> {
     let profile = |tracks_numbers: &dyn Fn(usize) -> bool| {
@@ -160,6 +238,7 @@ fn profile_columns(
             settings,
             options.version,
             tracks_numbers,
+            |index| types.of(index),
             |num_fields| width_problem(dialect, options, num_fields),
         )
     };

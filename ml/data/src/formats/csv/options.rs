@@ -2,6 +2,7 @@
 
 use serde::Serialize;
 
+use super::table_hints::TableHints;
 use crate::objective::Objective;
 use crate::preprocessing::MissingValues;
 
@@ -21,11 +22,17 @@ pub(super) struct Options<'a> {
     pub(super) missing: Option<MissingValues>,
     pub(super) standardize: bool,
     pub(super) version: ParserVersion,
+    pub(super) table: TableHints,
     pub(super) num_features: Option<usize>,
     pub(super) num_classes: Option<u32>,
 }
 
 impl Options<'_> {
+    /// Whether rows without a label are dropped.
+    pub(super) fn drops_unlabelled(&self) -> bool {
+        self.table.drops_unlabelled || self.missing == Some(MissingValues::Drop)
+    }
+
     /// Whether the job asks for a time series.
     pub(super) fn requires_series(&self) -> bool {
         let is_implied = self.horizon.is_some() || self.has_forecast_keys();
@@ -86,11 +93,14 @@ pub enum ParserVersion {
     /// Forecasts changes and reads several series, leaves out dates, leaves one-hot features
     /// unscaled, keeps the precision of large targets, and reads thousands separators.
     V3 = 3,
+    /// Follows the types and ranges that a file declares, and leaves out totals, notes and
+    /// identifiers.
+    V4 = 4,
 }
 
 impl ParserVersion {
     /// The version for new jobs.
-    pub const LATEST: Self = Self::V3;
+    pub const LATEST: Self = Self::V4;
 
     /// The version for jobs that need more than version 1 but do not set one. It never changes, so
     /// that those jobs keep their results.

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use csv_core::ReadRecordResult;
 use serde_json::{Map, Value};
 
+use super::cleanup::{Cleanup, is_spreadsheet_error};
 use super::settings::Separator;
 use crate::encoding::{Lines, TextError};
 use crate::error::DataError;
@@ -27,6 +28,8 @@ pub(super) struct Record {
     fields: Vec<(usize, usize)>,
     /// The 1-based line on which the row starts.
     pub(super) line: u64,
+    /// Whether the row is empty because it held totals.
+    pub(super) is_total: bool,
 }
 
 impl Record {
@@ -45,6 +48,14 @@ impl Record {
 
     pub(super) fn fields(&self) -> impl ExactSizeIterator<Item = &str> {
         (0..self.len()).map(|index| self.field(index))
+    }
+
+    /// Replaces a field, if the row has it.
+    pub(super) fn set_field(&mut self, index: usize, text: &str) {
+        if let Some(field) = self.fields.get_mut(index) {
+            *field = (self.text.len(), self.text.len() + text.len());
+            self.text.extend_from_slice(text.as_bytes());
+        }
     }
 
     /// Whether a quoted field spans several lines.
@@ -75,6 +86,7 @@ pub(super) struct Records {
     field_ends: Vec<usize>,
     /// The sorted keys of a JSON Lines file. If empty, they are taken from the first line.
     pub(super) keys: Vec<String>,
+    pub(super) cleanup: Cleanup,
 }
 
 impl Records {
@@ -89,6 +101,7 @@ impl Records {
             parser,
             field_ends: vec![0; 64],
             keys: Vec::new(),
+            cleanup: Cleanup::default(),
         }
     }
 
@@ -135,6 +148,31 @@ impl Records {
 
     /// Reads the next row, even if it is empty.
     pub(super) fn read_next(&mut self, record: &mut Record) -> Result<bool, DataError> {
+        let is_at_end = self
+            .cleanup
+            .end_line
+            .is_some_and(|end| self.next_line() >= end);
+        if is_at_end || !self.split_next(record)? {
+            return Ok(false);
+        }
+        record.is_total = self.cleanup.total_lines.binary_search(&record.line).is_ok();
+        if record.is_total {
+            record.fields.fill((0, 0));
+        }
+        for index in &self.cleanup.note_columns {
+            record.set_field(*index, "");
+        }
+        if self.cleanup.has_errors {
+            for index in 0..record.len() {
+                if is_spreadsheet_error(record.field(index)) {
+                    record.set_field(index, "#N/A");
+                }
+            }
+        }
+        Ok(true)
+    }
+
+    fn split_next(&mut self, record: &mut Record) -> Result<bool, DataError> {
         record.text.clear();
         record.fields.clear();
         let line_number = self.lines.line_number + 1;

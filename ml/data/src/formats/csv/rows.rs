@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use super::cell::{Cell, parse_cell};
+use super::gaps::GapFiller;
 use super::names::NameIndex;
 use super::records::{Record, Records};
 use super::series_ids::SeriesIds;
@@ -16,12 +17,15 @@ use crate::error::{DataError, quoted};
 use crate::objective::Objective;
 use crate::preprocessing::{Field, MissingValues, Preprocessing};
 use crate::series::row_tail;
+use crate::source::Source;
 
 /// Opens a table and skips to its first row.
 pub(super) fn open_records(path: &Path, settings: &ParseSettings) -> Result<Records, DataError> {
     let encoding = encoding::lookup(path, settings.encoding.as_deref().unwrap_or("utf-8"))?;
-    let text = TextDecoder::new(decompress::open(path)?.bytes, encoding);
+    let source = Source::new(path, settings.layout.as_ref());
+    let text = TextDecoder::new(decompress::open(source)?.bytes, encoding);
     let mut records = Records::new(path, Lines::new(text), settings.separator);
+    records.cleanup.clone_from(&settings.cleanup);
     records.skip_to(settings.first_line)?;
     Ok(records)
 }
@@ -93,7 +97,17 @@ impl<'a> RowReader<'a> {
         let path = self.conversion.source;
         let mut records = open_records(path, self.settings)?;
         let mut record = Record::default();
+        let forecast = self.settings.forecast.as_ref();
+        let mut gaps = forecast
+            .filter(|forecast| forecast.fills_gaps)
+            .map(|forecast| {
+                let series = forecast.series_columns.iter().map(|column| column.index);
+                GapFiller::new(self.labels.clone(), series.collect())
+            });
         while records.read(&mut record)? {
+            if gaps.as_mut().is_some_and(|gaps| !gaps.fill(&mut record)) {
+                continue;
+            }
             let is_retained = self
                 .convert(&record)
                 .map_err(|problem| DataError::row(path, record.line, problem))?;
@@ -142,6 +156,7 @@ impl<'a> RowReader<'a> {
                 .unwrap_or_default(),
             offset: self.settings.offsets.get(&index).copied(),
             thousands: self.settings.thousands.get(&index).copied(),
+            is_duration: false,
         };
         let columns: Vec<Field> = fields
             .filter(|field| self.settings.series.is_some() || !self.labels.contains(field))
@@ -180,6 +195,7 @@ impl<'a> RowReader<'a> {
             series: self.settings.series,
             forecast: self.settings.forecast.clone(),
             time: self.settings.time.as_ref().map(field),
+            layout: self.settings.layout.clone(),
             width: self.width,
             scale: self.conversion.scale,
             missing: self.settings.missing,
@@ -283,7 +299,7 @@ impl<'a> RowReader<'a> {
     fn target(&self, field: usize, text: &str) -> Result<Option<f64>, String> {
         match parse_cell(text, self.settings.decimal_comma) {
             Cell::Number(value) if (value as f32).is_finite() => Ok(Some(value)),
-            Cell::Missing if self.settings.missing == Some(MissingValues::Drop) => Ok(None),
+            Cell::Missing if self.settings.drops_rows() => Ok(None),
             Cell::Missing => Err(missing_label_problem(text)),
             _ => Err(not_a_number(field, text)),
         }
@@ -297,9 +313,10 @@ impl<'a> RowReader<'a> {
         }
         let parsed = parse_cell(text, self.settings.decimal_comma);
         if parsed == Cell::Missing {
-            return match self.settings.missing {
-                Some(MissingValues::Drop) => Ok(None),
-                _ => Err(missing_label_problem(text)),
+            return if self.settings.drops_rows() {
+                Ok(None)
+            } else {
+                Err(missing_label_problem(text))
             };
         }
         if !is_named {

@@ -4,9 +4,11 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use super::cleanup::Cleanup;
 use crate::forecast::Forecast;
 use crate::preprocessing::MissingValues;
 use crate::series::Series;
+use crate::source::Layout;
 
 /// The maximum length of `data.reading` in bytes. This is half of the 1 MiB limit on a job file,
 /// because escaping can double the length.
@@ -82,6 +84,25 @@ pub(super) struct ParseSettings {
     /// Whether `standardize` leaves one-hot features at 0 and 1.
     #[serde(skip_serializing_if = "is_false")]
     pub(super) unscaled_categories: bool,
+    /// The position of the table in its file.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) layout: Option<Layout>,
+    /// The cells that are not data.
+    #[serde(skip_serializing_if = "Cleanup::is_empty")]
+    pub(super) cleanup: Cleanup,
+    /// Whether the table has rows without a label, which `data.unlabelled` drops.
+    #[serde(skip_serializing_if = "is_false")]
+    pub(super) drops_unlabelled: bool,
+    /// Whether the linear paths of the forecast are fitted to this table.
+    #[serde(skip_serializing_if = "is_false")]
+    pub(super) fits_linear_paths: bool,
+}
+
+impl ParseSettings {
+    /// Whether any rows are dropped, which always include those without a label.
+    pub(super) fn drops_rows(&self) -> bool {
+        self.drops_unlabelled || self.missing == Some(MissingValues::Drop)
+    }
 }
 
 #[expect(

@@ -9,6 +9,7 @@ mod forecasts;
 mod labels;
 mod objectives;
 mod preprocessing;
+mod reports;
 mod series;
 mod versions;
 

@@ -1,6 +1,7 @@
 //! Recognizes dates, and checks that the values of a time column increase.
 
 pub(super) mod calendar;
+pub(super) mod future;
 
 use std::cmp::Ordering;
 

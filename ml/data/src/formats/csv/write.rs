@@ -6,10 +6,13 @@ use std::fs::File;
 use std::io::{self, BufWriter, Write as _};
 use std::path::Path;
 
+use muster_tables::DeclaredType;
+
 use super::inspect::dialect;
 use super::records::{MAX_FIELDS, Record};
 use super::rows::{RowReader, open_records};
 use super::settings::ParseSettings;
+use crate::binary_table::declarations;
 use crate::conversion::{Conversion, Metadata};
 use crate::encoding;
 use crate::error::{DataError, MapWriteError};
@@ -17,6 +20,7 @@ use crate::holdout::Holdout;
 use crate::objective::Objective;
 use crate::preprocessing::{Field, MAX_PREPROCESSED_FEATURES, MissingValues, Preprocessing};
 use crate::series::{SeriesIndex, row_tail};
+use crate::source::Source;
 use crate::table::{RowFile, TableStats};
 
 /// A forecast sees the changes of a standardized target if their root mean square is below this
@@ -120,6 +124,13 @@ pub(super) fn write(
             stats.deviations.clone_from(&preprocessing.deviations);
         }
     }
+    if let Some((forecast, series)) = preprocessing.forecast.as_mut().zip(settings.series)
+        && settings.fits_linear_paths
+    {
+        let paths =
+            (0..stats.targets.len()).map(|target| row_file.linear_path(&holdout, series, target));
+        forecast.linear_paths = paths.collect::<Result<_, _>>().map_err(write_error)?;
+    }
     Ok(Metadata {
         forecast: preprocessing.forecast.clone(),
         split: None,
@@ -185,12 +196,14 @@ fn fill_and_scale(
     Ok(())
 }
 
-/// Adds the column names from the table's header. They do not affect the samples, so
+/// Adds the names and units of the columns. They do not affect the samples, so
 /// [`ParseSettings`] does not store them.
 fn add_column_names(preprocessing: &mut Preprocessing, path: &Path, settings: &ParseSettings) {
     let encoding = encoding::lookup(path, settings.encoding.as_deref().unwrap_or("utf-8"));
+    let source = Source::new(path, settings.layout.as_ref());
+    let declared = declarations(source).unwrap_or_default();
     let dialect =
-        encoding.and_then(|encoding| dialect::detect_any_width(path, encoding, MAX_FIELDS));
+        encoding.and_then(|encoding| dialect::detect_any_width(source, encoding, MAX_FIELDS));
     let names = dialect.ok().and_then(|mut dialect| {
         if settings.first_line > dialect.first_line {
             dialect.accept_any_header();
@@ -210,6 +223,7 @@ fn add_column_names(preprocessing: &mut Preprocessing, path: &Path, settings: &P
         .chain(series_columns)
         .chain(&mut preprocessing.time)
     {
+        field.is_duration = declared.column(field.index).kind == Some(DeclaredType::Duration);
         field.name = names.get(field.index).cloned().unwrap_or_default();
     }
 }
@@ -226,8 +240,8 @@ pub fn count_dropped_rows(
 ) -> Result<u64, DataError> {
     let settings: ParseSettings = crate::settings::deserialize(parse_settings)
         .map_err(|problem| DataError::unsuitable(path, problem))?;
-    // A series with gaps is rejected, so it has no dropped rows.
-    if settings.missing != Some(MissingValues::Drop) || settings.series.is_some() {
+    // The samples of a series are windows, not rows.
+    if !settings.drops_rows() || settings.series.is_some() {
         return Ok(0);
     }
     let mut records = open_records(path, &settings)?;

@@ -176,7 +176,11 @@ impl Listing {
         if let Some(problem) = self.skipped_image_warnings().next() {
             return Err(DataError::unsuitable(&self.root, problem));
         }
-        let problem = if self.skipped.is_empty() {
+        let is_parquet = |name: &PathBuf| name.extension().is_some_and(|end| end == "parquet");
+        let problem = if self.skipped.iter().any(is_parquet) {
+            "a folder of Parquet files is read as one table, with data.format = \"csv\", if it holds \
+             no other data; move other files out of it".to_owned()
+        } else if self.skipped.is_empty() {
             "the folder has no images; add PNG or JPEG files to it".to_owned()
         } else {
             format!(

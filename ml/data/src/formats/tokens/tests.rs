@@ -104,7 +104,7 @@ fn unsupported_files_are_reported_by_type() {
     let array = error_text(b"\x93NUMPY\x01\0v\0{'descr': '<f4'");
     assert!(array.contains("its type is not u16"), "{array}");
     let workbook = error_text(b"\xd0\xcf\x11\xe0\xa1\xb1\x1a\xe1");
-    assert!(workbook.contains("an old Excel workbook"), "{workbook}");
+    assert!(workbook.contains("this is a table (xls)"), "{workbook}");
     // Valid ids can start like a pickle, or like a safetensors length followed by a brace.
     let pickle = [0x80, 2, 7, 0];
     let safetensors_prefix = [9, 0, 0, 0, 0, 0, 0, 0, b'{', b'"', 0, 0, 0, 0, 0, 0];

@@ -4,7 +4,6 @@
 use std::collections::HashMap;
 use std::path::Path;
 
-use crate::binary_table::conversion_warnings;
 use crate::encoding::detect_encoding;
 use crate::error::{DataError, quoted_list};
 use crate::formats::csv::cell::{Cell, fold_case, normalize_nfc, parse_cell, parse_number};
@@ -17,6 +16,7 @@ use crate::formats::csv::settings::{ParseSettings, Separator};
 use crate::humanize::format_count;
 use crate::objective::Objective;
 use crate::preprocessing::{Field, Preprocessing};
+use crate::source::Source;
 
 /// The number of leading rows searched for a header.
 const MAX_HEADER_SEARCH_ROWS: usize = 20;
@@ -25,10 +25,12 @@ const MAX_HEADER_SEARCH_ROWS: usize = 20;
 /// column names.
 const MAX_KEY_SEARCH_LINES: u64 = 1000;
 
-/// A table that is positioned at its first row.
-pub(super) struct OpenTable {
-    pub(super) records: Records,
-    pub(super) separator: Separator,
+/// A table that has a model's columns.
+pub(super) struct NewTable {
+    pub(super) settings: ParseSettings,
+    json_keys: Vec<String>,
+    /// The columns beside the table.
+    pub(super) note_columns: Vec<usize>,
     pub(super) positions: Positions,
     /// One-sentence warnings about skipped lines and ignored names.
     pub(super) notices: Vec<String>,
@@ -49,26 +51,53 @@ pub(super) struct Positions {
     pub(super) width: usize,
 }
 
-/// Opens a table, and finds its first row and the model's columns.
-pub(super) fn open_table(
-    path: &Path,
+impl NewTable {
+    /// Opens the table at its first row.
+    pub(super) fn open(&self, path: &Path) -> Result<Records, DataError> {
+        let mut records = open_records(path, &self.settings)?;
+        records.keys.clone_from(&self.json_keys);
+        Ok(records)
+    }
+}
+
+impl Positions {
+    /// Returns the model's numeric features and targets, each with its field index.
+    pub(super) fn numeric_fields<'a>(
+        &'a self,
+        model: &'a Preprocessing,
+    ) -> impl Iterator<Item = (&'a Field, usize)> {
+        let features = model.columns.iter().zip(self.columns.iter().copied());
+        let targets = model
+            .targets
+            .iter()
+            .zip(self.labels.iter().flatten().copied());
+        features
+            .chain(targets)
+            .filter(|(field, _)| field.categories.is_empty())
+    }
+}
+
+/// Finds a table's first row and the model's columns.
+pub(super) fn locate(
+    source: Source<'_>,
     model: &Preprocessing,
     classes: &[String],
-) -> Result<OpenTable, DataError> {
+) -> Result<NewTable, DataError> {
+    let path = source.path;
     let to_error = |problem| DataError::unsuitable(path, problem);
-    if let Some(problem) = unsupported::describe_file_type(&crate::head::read_head(path)?.0) {
+    if let Some(problem) = unsupported::describe_file_type(&crate::head::read_head(source)?.0) {
         return Err(to_error(problem));
     }
-    let encoding = detect_encoding(path)?;
-    let open = |separator| {
-        let settings = ParseSettings {
-            encoding: Some(encoding.name().to_lowercase()),
-            separator,
-            ..ParseSettings::default()
-        };
-        open_records(path, &settings)
+    let encoding = detect_encoding(source)?;
+    let settings = |separator, first_line| ParseSettings {
+        encoding: Some(encoding.name().to_lowercase()),
+        separator,
+        first_line,
+        layout: source.layout.cloned(),
+        ..ParseSettings::default()
     };
-    let mut dialect = dialect::detect(path, encoding, MAX_COLUMNS.max(model.width));
+    let open = |separator| open_records(path, &settings(separator, 0));
+    let mut dialect = dialect::detect(source, encoding, MAX_COLUMNS.max(model.width));
     let mut json_keys = Vec::new();
     if let Ok(detected) = &mut dialect {
         if detected.separator == Separator::JsonLines {
@@ -84,19 +113,16 @@ pub(super) fn open_table(
             detected.accept_likely_header();
         }
     }
+    let note_columns = dialect
+        .as_ref()
+        .map_or(Vec::new(), |found| found.heading.note_columns.clone());
     let finish = |separator, start: DataStart, positions, notice: Option<String>| {
-        let mut records = open(separator)?;
-        records.keys.clone_from(&json_keys);
-        records.skip_to(start.line)?;
-        Ok(OpenTable {
-            records,
-            separator,
+        Ok(NewTable {
+            settings: settings(separator, start.line),
+            json_keys,
+            note_columns,
             positions,
-            notices: conversion_warnings(path)?
-                .into_iter()
-                .chain(start.notice())
-                .chain(notice)
-                .collect(),
+            notices: start.notice().into_iter().chain(notice).collect(),
         })
     };
     let mut name_problem = None;

@@ -117,7 +117,7 @@ fn invalid_input_is_reported() {
         ),
         ("1,2,3,4\n", "rows have 4 fields; expected 3"),
         ("height,soil\n1,clay\n2\n", ":3: 1 field, expected 2"),
-        ("height,soil\n\"1,234\",clay\n", "expected a finite number"),
+        ("height,soil\n\"1,23,4\",clay\n", "expected a finite number"),
         ("height,soil\n1e300,clay\n", "expected a finite number"),
         (
             "height,soil,species\n1,clay,elm\n",
@@ -287,10 +287,12 @@ fn first_row_of_known_categories_is_not_a_header() {
 fn possible_thousands_separators_are_rejected_or_reported() {
     let text = "age,income,label\n20,900,no\n30,8000,yes\n40,700,no\n50,9000,yes\n";
     let trained = build_samples(text, MissingValues::Mean, None).unwrap();
-    for rows in ["30,5;8.000\n", "30;8.000\n40,5;900\n", "30.5;8,000\n"] {
+    for rows in ["30,5;8.000\n", "30;8.000\n40,5;900\n"] {
         let error = read_for_inference(&trained, &format!("age;income\n{rows}")).unwrap_err();
         assert!(error.to_string().contains("use one notation"), "{error}");
     }
+    let (_, notices) = row_outcomes(&trained, "age;income\n30.5;8,000\n");
+    assert_eq!(notices, ["',' is read as a thousands separator"]);
     for rows in ["30;8.000\n", "30;8,000\n"] {
         let (_, notices) = row_outcomes(&trained, &format!("age;income\n{rows}"));
         assert!(

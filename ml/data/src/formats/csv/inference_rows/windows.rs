@@ -4,10 +4,12 @@ use std::collections::VecDeque;
 use std::path::Path;
 
 use super::InferenceRows;
+use super::keys::KeyColumns;
 use crate::error::DataError;
 use crate::forecast::Reference;
 use crate::formats::csv::series_ids::SeriesIds;
 use crate::formats::csv::time::calendar::simplify;
+use crate::formats::csv::time::future::NUM_RECENT_TIMES;
 use crate::formats::csv::time::{
     TIME_NAMES, TimeOrder, WEAK_TIME_NAMES, invalid_time_problem, is_date, subdivision_names,
 };
@@ -44,6 +46,10 @@ struct Windows<'a> {
     ahead: VecDeque<Option<usize>>,
     /// The fields of the current row.
     fields: Vec<String>,
+    /// The fields of the row that is forecast.
+    future_fields: Vec<String>,
+    /// Empty before parser version 4, so that the output of older models keeps its columns.
+    key_columns: KeyColumns,
     references: Vec<Reference>,
     label: Option<Vec<u32>>,
     num_missing_targets: u64,
@@ -64,8 +70,10 @@ struct Track {
     ahead: VecDeque<Step>,
     /// The features of up to `window` consecutive rows, ending with the current one.
     history: VecDeque<Vec<f32>>,
-    /// The targets back to the previous season, newest first.
+    /// The targets of the window and back to the previous season, newest first.
     past_targets: VecDeque<Option<Vec<f64>>>,
+    /// The latest times, ending with that of the current row.
+    recent_times: Vec<String>,
     order: TimeOrder,
 }
 
@@ -82,7 +90,7 @@ impl<'a> Windows<'a> {
         let positions = &rows.positions;
         let names = positions.names.as_deref().unwrap_or_default();
         let targets = positions.labels.as_deref().unwrap_or_default();
-        let subdivisions = subdivision_names(rows.preprocessing.forecast.is_some())
+        let subdivisions: Vec<usize> = subdivision_names(rows.preprocessing.forecast.is_some())
             .filter_map(|part| {
                 names
                     .iter()
@@ -94,6 +102,10 @@ impl<'a> Windows<'a> {
             let mut names = TIME_NAMES.iter().chain(&WEAK_TIME_NAMES);
             names.any(|name| time.name.eq_ignore_ascii_case(name))
         });
+        let key_columns = match rows.preprocessing.layout {
+            Some(_) => KeyColumns::new(positions, &subdivisions),
+            None => KeyColumns::default(),
+        };
         let mut ids = SeriesIds::new(positions.series.clone());
         let mut tracks = Vec::new();
         if !positions.series.is_empty() {
@@ -112,6 +124,8 @@ impl<'a> Windows<'a> {
             tracks,
             ahead: VecDeque::new(),
             fields: Vec::new(),
+            future_fields: Vec::new(),
+            key_columns,
             references: Vec::new(),
             label: None,
             num_missing_targets: 0,
@@ -168,9 +182,18 @@ impl<'a> Windows<'a> {
             .pop_front()
             .expect("invariant: the row is queued");
         let lag = forecast.and_then(|forecast| forecast.seasonal_lag(self.series));
-        track.past_targets.truncate(lag.unwrap_or(0));
+        track.past_targets.truncate(lag.unwrap_or(0).max(window));
         track.past_targets.push_front(step.targets);
         self.fields = step.fields;
+        if track.recent_times.len() == NUM_RECENT_TIMES {
+            track.recent_times.remove(0);
+        }
+        let time = self
+            .rows
+            .positions
+            .time
+            .and_then(|index| self.fields.get(index));
+        track.recent_times.extend(time.cloned());
         if track.history.len() == window {
             track.history.pop_front();
         }
@@ -188,10 +211,16 @@ impl<'a> Windows<'a> {
         }
         let reference = |target: usize| {
             let past = |lag: usize| Some(track.past_targets.get(lag)?.as_ref()?[target]);
-            Reference::for_window(forecast, past(0), lag.and_then(past))
+            Reference::for_window(forecast, self.series, target, past)
         };
         self.references = (0..preprocessing.targets.len()).map(reference).collect();
         let future = track.ahead.get(self.series.horizon as usize - 1);
+        self.future_fields = match future {
+            Some(step) => step.fields.clone(),
+            None => self
+                .key_columns
+                .future_row(&track.recent_times, self.series.horizon),
+        };
         let future = future.and_then(|step| step.targets.as_ref());
         self.label = future.map(|values| Reference::labels(&self.references, values));
         Row::Read
@@ -254,6 +283,7 @@ impl SampleReader for Windows<'_> {
     fn read(&mut self, features: &mut Vec<f32>) -> Result<Option<Row>, DataError> {
         self.read_ahead()?;
         self.fields.clear();
+        self.future_fields.clear();
         self.label = None;
         match self.ahead.pop_front() {
             Some(Some(id)) => Ok(Some(self.advance(id, features))),
@@ -311,6 +341,15 @@ impl SampleReader for Windows<'_> {
             )
         }));
         warnings
+    }
+
+    fn key_names(&self) -> Vec<String> {
+        self.key_columns
+            .names(self.rows.positions.names.as_deref().unwrap_or_default())
+    }
+
+    fn keys(&self) -> Vec<String> {
+        self.key_columns.values(&self.fields, &self.future_fields)
     }
 
     fn find_column(&self, name: &str) -> Result<usize, DataError> {

@@ -55,6 +55,26 @@ pub(super) struct ColumnProfile {
     pub(super) is_row_counter: bool,
     /// Whether the values are dates. Parser versions before 3 do not check this.
     pub(super) holds_dates: bool,
+    pub(super) typing: Typing,
+}
+
+/// The type of a column, as far as it is known before its values are read.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Typing {
+    #[default]
+    Detected,
+    /// Text according to the file, which may still be an identifier.
+    Codes,
+    /// A category according to the job.
+    Category,
+    /// A quantity according to the job.
+    Number,
+}
+
+impl Typing {
+    pub(super) fn is_text(self) -> bool {
+        matches!(self, Self::Codes | Self::Category)
+    }
 }
 
 /// One distinct value of a column.
@@ -84,6 +104,7 @@ pub(super) fn profile(
     settings: &ParseSettings,
     version: ParserVersion,
     may_be_label: impl Fn(usize) -> bool,
+    typing: impl Fn(usize) -> Typing,
     width_problem: impl Fn(usize) -> String,
 ) -> Result<Table, DataError> {
     let mut records = open_records(path, settings)?;
@@ -97,11 +118,14 @@ pub(super) fn profile(
         ..ColumnProfile::default()
     };
     let mut columns = vec![empty_profile; dialect.width];
+    for (index, column) in columns.iter_mut().enumerate() {
+        column.typing = typing(index);
+    }
     let mut num_rows = 0;
     let mut num_empty_rows = 0;
     while records.read_next(&mut record)? {
         if record.is_empty() {
-            num_empty_rows += u64::from(!record.is_blank_line());
+            num_empty_rows += u64::from(!record.is_blank_line() && !record.is_total);
             continue;
         }
         if record.len() != dialect.width {
@@ -125,6 +149,9 @@ pub(super) fn profile(
             {
                 parsed = Cell::Number(value);
             }
+            if column.typing.is_text() && parsed != Cell::Missing {
+                parsed = Cell::Text(text);
+            }
             if matches!(parsed, Cell::Number(_)) {
                 column.decimals.record(record.line, text);
             }
@@ -135,6 +162,7 @@ pub(super) fn profile(
     for column in &mut columns {
         column.resolve_ambiguous();
         column.holds_dates = version >= ParserVersion::V3
+            && column.typing != Typing::Category
             && column.num_strings > column.num_numbers
             && column.most_strings_are(is_calendar_date);
     }
@@ -272,9 +300,7 @@ impl ColumnProfile {
         }
         let name = match version {
             ParserVersion::V1 => class_name(parsed),
-            ParserVersion::V2 | ParserVersion::V3 => {
-                (parsed != Cell::Missing).then(|| name_key(raw_text))
-            }
+            _ => (parsed != Cell::Missing).then(|| name_key(raw_text)),
         };
         let Some(name) = name else {
             return;
@@ -303,7 +329,7 @@ impl ColumnProfile {
             };
             self.value_names.push(match version {
                 ParserVersion::V1 => name.to_string(),
-                ParserVersion::V2 | ParserVersion::V3 => normalize_nfc(raw_text).into_owned(),
+                _ => normalize_nfc(raw_text).into_owned(),
             });
             self.values.insert(name.into_owned(), value);
         }
@@ -419,7 +445,9 @@ impl ColumnProfile {
 
     /// Whether the column has many distinct strings, most of which occur once.
     pub(super) fn is_free_text(&self) -> bool {
-        self.num_strings > 20 && self.values.len() as u64 * 2 > self.num_strings
+        self.typing != Typing::Category
+            && self.num_strings > 20
+            && self.values.len() as u64 * 2 > self.num_strings
     }
 
     /// Whether the column is categorical with some numeric category names, such as `4`, `front` and

@@ -7,6 +7,7 @@ use std::path::Path;
 use encoding_rs::{Encoding, UTF_8};
 
 use super::header::{is_grouped_header, is_header, is_likely_header, is_number, is_text};
+use super::heading::{self, Heading};
 use crate::binary_table::BinaryTable;
 use crate::decompress;
 use crate::encoding::{Lines, TextDecoder};
@@ -17,6 +18,7 @@ use crate::formats::csv::settings::Separator;
 use crate::formats::csv::thousands::find_separator;
 use crate::humanize::format_integer;
 use crate::preprocessing::MAX_PREPROCESSED_FEATURES;
+use crate::source::Source;
 
 /// Limits on the file prefix used to detect the dialect.
 const MAX_LINES: usize = 1000;
@@ -28,7 +30,7 @@ const MAX_BYTES: usize = 1 << 20;
 pub(in crate::formats::csv) const MAX_COLUMNS: usize = MAX_PREPROCESSED_FEATURES + 1;
 
 /// The dialect of a table.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub(in crate::formats::csv) struct Dialect {
     pub(in crate::formats::csv) separator: Separator,
     /// The number of fields in a row.
@@ -48,6 +50,7 @@ pub(in crate::formats::csv) struct Dialect {
     grouped_header: Option<(Vec<String>, u64)>,
     /// Whether only numbers with thousands separators distinguish the table from prose.
     pub(super) resembles_prose: bool,
+    pub(in crate::formats::csv) heading: Heading,
 }
 
 impl Dialect {
@@ -71,6 +74,24 @@ impl Dialect {
         let mut matches = names.filter(|(_, other)| other.eq_ignore_ascii_case(name));
         let (index, _) = matches.next()?;
         matches.next().is_none().then_some(index)
+    }
+
+    /// Lists the first few of these columns for use in messages.
+    pub(super) fn column_names(&self, mut columns: impl Iterator<Item = usize>) -> String {
+        const MAX_LISTED: usize = 8;
+        let listed = columns.by_ref().take(MAX_LISTED);
+        let mut names: Vec<String> = listed.map(|index| self.column_name(index)).collect();
+        names.extend(columns.next().map(|_| "...".to_owned()));
+        names.join(", ")
+    }
+
+    /// Returns the setting that gives a column a type, for use in messages.
+    pub(super) fn type_setting(&self, index: usize, kind: &str) -> String {
+        let name = self.names.as_ref().map(|names| names[index].clone());
+        let name = name
+            .filter(|name| !name.is_empty())
+            .unwrap_or_else(|| (index + 1).to_string());
+        format!("data.types = [{:?}]", format!("{name}={kind}"))
     }
 
     /// Returns a column's name for use in messages.
@@ -123,10 +144,11 @@ impl SplitRows {
 
 /// Detects the dialect of a file.
 pub(in crate::formats::csv) fn detect(
-    path: &Path,
+    source: Source<'_>,
     encoding: &'static Encoding,
     max_columns: usize,
 ) -> Result<Dialect, DataError> {
+    let path = source.path;
     let too_wide = |line| {
         let problem = format!(
             "the row exceeds the limit of {} columns; remove columns, or transpose the table if \
@@ -135,9 +157,9 @@ pub(in crate::formats::csv) fn detect(
         );
         DataError::row(path, line, problem)
     };
-    let (text, is_entire_file) = read_prefix(path, encoding)?;
+    let (text, is_entire_file) = read_prefix(source, encoding)?;
     if text.trim_ascii_start().starts_with(b"{") {
-        let dialect = json_lines_dialect(path, encoding)?;
+        let dialect = json_lines_dialect(source, encoding)?;
         return if dialect.width > max_columns {
             Err(too_wide(1))
         } else {
@@ -201,6 +223,16 @@ pub(in crate::formats::csv) fn detect(
                 ..dialect
             }
         }
+        _ if source.layout.is_some() => {
+            let start = heading::skip_titles(&split.rows).max(text_start);
+            let mut found = Dialect {
+                resembles_prose: dialect.resembles_prose,
+                ..find_title_and_header(&split, start)
+            };
+            found.accept_any_header();
+            let first = split.rows.partition_point(|(line, _)| *line < text_start);
+            heading::apply(source, &split.rows[first..], found)?
+        }
         _ => dialect,
     })
 }
@@ -258,9 +290,7 @@ fn find_title_and_header(split: &SplitRows, text_start: u64) -> Dialect {
         first_line: rows.get(first_row).map_or(u64::MAX, |(line, _)| *line),
         names,
         has_title: num_title_rows > 0,
-        likely_header: None,
-        grouped_header: None,
-        resembles_prose: false,
+        ..Dialect::default()
     };
     let normalize = |names: &[String]| -> Vec<String> {
         names
@@ -288,16 +318,18 @@ fn find_title_and_header(split: &SplitRows, text_start: u64) -> Dialect {
 
 /// Like [`detect`], but also accepts a single column of numbers.
 pub(in crate::formats::csv) fn detect_any_width(
-    path: &Path,
+    source: Source<'_>,
     encoding: &'static Encoding,
     max_columns: usize,
 ) -> Result<Dialect, DataError> {
-    detect(path, encoding, max_columns).or_else(|error| single_column(path, encoding).ok_or(error))
+    detect(source, encoding, max_columns)
+        .or_else(|error| single_column(source, encoding).ok_or(error))
 }
 
 /// Returns the dialect of a file that has one number per line, below an optional name.
-pub(super) fn single_column(path: &Path, encoding: &'static Encoding) -> Option<Dialect> {
-    let (text, is_entire_file) = read_prefix(path, encoding).ok()?;
+pub(super) fn single_column(source: Source<'_>, encoding: &'static Encoding) -> Option<Dialect> {
+    let (text, is_entire_file) = read_prefix(source, encoding).ok()?;
+    let path = source.path;
     // This separator does not split a name at its spaces, or a number at its decimal comma.
     let split = split_by(path, &text, Separator::Semicolon, is_entire_file, 1).ok()?;
     if split.width != 1 {
@@ -318,16 +350,17 @@ pub(super) fn single_column(path: &Path, encoding: &'static Encoding) -> Option<
         last_filled: 0,
         first_line: rows[0].0,
         names: has_name.then(|| vec![normalize_nfc(name).into_owned()]),
-        has_title: false,
-        likely_header: None,
-        grouped_header: None,
-        resembles_prose: false,
+        ..Dialect::default()
     })
 }
 
 /// Returns the dialect of a JSON Lines file.
-fn json_lines_dialect(path: &Path, encoding: &'static Encoding) -> Result<Dialect, DataError> {
-    let lines = Lines::new(TextDecoder::new(decompress::open(path)?.bytes, encoding));
+fn json_lines_dialect(
+    source: Source<'_>,
+    encoding: &'static Encoding,
+) -> Result<Dialect, DataError> {
+    let path = source.path;
+    let lines = Lines::new(TextDecoder::new(decompress::open(source)?.bytes, encoding));
     let mut records = Records::new(path, lines, Separator::JsonLines);
     records.read(&mut Record::default())?;
     if records.keys.is_empty() {
@@ -341,23 +374,23 @@ fn json_lines_dialect(path: &Path, encoding: &'static Encoding) -> Result<Dialec
         last_filled: records.keys.len().saturating_sub(1),
         first_line: 1,
         names: Some(records.keys),
-        has_title: false,
-        likely_header: None,
-        grouped_header: None,
-        resembles_prose: false,
+        ..Dialect::default()
     })
 }
 
 /// Returns the first lines of a file as UTF-8, and whether they are the entire file.
-fn read_prefix(path: &Path, encoding: &'static Encoding) -> Result<(Vec<u8>, bool), DataError> {
-    let mut lines = Lines::new(TextDecoder::new(decompress::open(path)?.bytes, encoding));
+fn read_prefix(
+    source: Source<'_>,
+    encoding: &'static Encoding,
+) -> Result<(Vec<u8>, bool), DataError> {
+    let mut lines = Lines::new(TextDecoder::new(decompress::open(source)?.bytes, encoding));
     let mut text = Vec::new();
     for _ in 0..MAX_LINES {
         let number = lines.line_number + 1;
         match lines.next() {
             Ok(Some(line)) => text.extend_from_slice(line),
             Ok(None) => return Ok((text, true)),
-            Err(problem) => return Err(text_error(path, &problem, number)),
+            Err(problem) => return Err(text_error(source.path, &problem, number)),
         }
         text.push(b'\n');
         if text.len() > MAX_BYTES {

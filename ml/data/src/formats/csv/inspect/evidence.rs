@@ -2,9 +2,12 @@
 
 use std::path::Path;
 
+use muster_tables::Declarations;
+
 use super::columns::Table;
 use super::dialect::Dialect;
 use super::label::Candidates;
+use super::leaks::Sample;
 use crate::formats::csv::options::Options;
 
 /// The evidence from which a table's objective and time axis are chosen.
@@ -12,6 +15,8 @@ pub(super) struct Evidence<'a> {
     pub(super) path: &'a Path,
     pub(super) dialect: &'a Dialect,
     pub(super) table: &'a Table,
+    pub(super) declared: &'a Declarations,
+    pub(super) sample: &'a Sample,
     pub(super) candidates: &'a Candidates,
     pub(super) options: &'a Options<'a>,
 }

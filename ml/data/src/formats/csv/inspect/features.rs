@@ -3,15 +3,15 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use super::columns::{ColumnProfile, Table};
+use super::columns::{ColumnProfile, Table, Typing};
 use super::dialect::Dialect;
 use super::evidence::Evidence;
 use super::label::find_column;
 use super::problems::{feature_problem, is_index};
-use super::series::Timeline;
+use super::series::{Timeline, find_time_column};
 use super::task::Task;
 use crate::error::DataError;
-use crate::formats::csv::options::Options;
+use crate::formats::csv::options::{Options, ParserVersion};
 use crate::objective::Objective;
 use crate::preprocessing::MissingValues;
 
@@ -107,6 +107,9 @@ pub(super) fn select(
                 dialect.column_name(index)
             )
         }));
+        if options.version >= ParserVersion::V4 && options.num_features != Some(columns.len()) {
+            warnings.extend(remove_identifiers(evidence, &mut columns));
+        }
         // Classification jobs must list their columns, as in earlier releases.
         if task.objective != Objective::Classification
             && options.num_features != Some(columns.len())
@@ -139,6 +142,48 @@ pub(super) fn select(
     })
 }
 
+/// Removes the integers that number the rows, and returns a warning that names them.
+fn remove_identifiers(evidence: &Evidence<'_>, fields: &mut Vec<usize>) -> Option<String> {
+    let &Evidence {
+        dialect,
+        table,
+        declared,
+        sample,
+        ..
+    } = evidence;
+    let time = find_time_column(dialect, table, &[]);
+    let numbers_rows = |&index: &usize| {
+        let column = &table.columns[index];
+        if column.typing != Typing::Detected
+            || column.num_strings > 0
+            || !column.is_integer
+            || time == Some(index)
+        {
+            return false;
+        }
+        let is_index = declared.column(index).is_index;
+        let has_index_name =
+            dialect
+                .names
+                .as_ref()
+                .is_some_and(|names| match names[index].as_str() {
+                    "" => is_index || index == 0,
+                    name => name.starts_with("Unnamed: 0") || name.starts_with("__index_level_"),
+                });
+        has_index_name
+            || is_identifier(dialect, table, index)
+            || (is_index || sample.expects_repeats(column)) && sample.is_distinct(index)
+    };
+    let (removed, kept): (Vec<usize>, Vec<usize>) = fields.iter().copied().partition(numbers_rows);
+    let first = *removed.first().filter(|_| !kept.is_empty())?;
+    *fields = kept;
+    Some(format!(
+        "left out the identifiers in {}; to undo this, set {}",
+        dialect.column_names(removed.into_iter()),
+        dialect.type_setting(first, "number")
+    ))
+}
+
 /// Removes free text, identifiers and copies of the labels, and returns a warning that names them.
 fn remove_unusable(
     dialect: &Dialect,
@@ -146,20 +191,16 @@ fn remove_unusable(
     labels: &[usize],
     fields: &mut Vec<usize>,
 ) -> Option<String> {
-    const MAX_LISTED: usize = 8;
     let unsuitable = unsuitable(dialect, table, fields, labels);
     let is_unusable = |index: &mut usize| {
         unsuitable.binary_search(index).is_ok() || is_identifier(dialect, table, *index)
     };
     let removed: Vec<usize> = fields.extract_if(.., is_unusable).collect();
-    let names = removed.iter().take(MAX_LISTED);
-    let mut names: Vec<String> = names.map(|index| dialect.column_name(*index)).collect();
-    names.extend(removed.get(MAX_LISTED).map(|_| "...".to_owned()));
+    let names = dialect.column_names(removed.into_iter());
     (!names.is_empty()).then(|| {
         format!(
-            "left out {} as free text, identifiers or copies of the label; set data.columns to \
-             choose the features",
-            names.join(", ")
+            "left out {names} as free text, identifiers or copies of the label; set data.columns to \
+             choose the features"
         )
     })
 }
@@ -173,6 +214,7 @@ fn is_identifier(dialect: &Dialect, table: &Table, index: usize) -> bool {
     let is_named = last_word.eq_ignore_ascii_case("id")
         || stem.is_some_and(|stem| stem.ends_with(char::is_lowercase));
     is_named
+        && column.typing != Typing::Number
         && column.num_strings == 0
         && column.is_integer
         && column.max - column.min + 1.0 >= table.num_rows as f64

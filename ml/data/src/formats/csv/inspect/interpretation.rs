@@ -18,6 +18,7 @@ use crate::formats::csv::settings::{MAX_SETTINGS_BYTES, ParseSettings};
 use crate::formats::csv::write::count_rows;
 use crate::humanize::format_count;
 use crate::objective::Objective;
+use crate::preprocessing::MissingValues;
 
 /// The reason why a table is unusable: the offending line, or 0 if there is none, and a message.
 type Problem = (u64, String);
@@ -86,6 +87,11 @@ impl<'a> Interpretation<'a> {
             .iter()
             .any(|index| table.columns[*index].num_missing > 0);
         settings.missing = options.missing.filter(|_| has_missing);
+        settings.drops_unlabelled = options.table.drops_unlabelled
+            && labels
+                .iter()
+                .any(|index| table.columns[*index].num_missing > 0);
+        settings.fits_linear_paths = options.table.has_linear_path && is_series;
         record_columns(&mut settings, table, &task, &features.columns, options);
         Ok(Self {
             evidence,
@@ -128,7 +134,10 @@ impl<'a> Interpretation<'a> {
             ..
         } = self.evidence;
         let series = self.settings.series;
-        let features = &self.features.columns;
+        let mut features = self.features.columns.clone();
+        if options.table.fills_gaps {
+            features.retain(|index| !self.task.labels.contains(index));
+        }
         let in_predicted = |&index: &usize| match self.task.objective {
             Objective::Regression => {
                 targets::problem(dialect, table, index, series.is_some(), options)
@@ -137,7 +146,7 @@ impl<'a> Interpretation<'a> {
         };
         let in_time = || {
             let timeline = self.timeline.as_ref()?;
-            timeline.problem(dialect, table, series?, features, options)
+            timeline.problem(dialect, table, series?, &features, options)
         };
         let in_feature =
             |&index: &usize| feature_problem(dialect, table, index, &self.labels, options);
@@ -242,8 +251,22 @@ impl<'a> Interpretation<'a> {
         };
         let time_warnings = (self.timeline.iter())
             .flat_map(|timeline| timeline.warnings(dialect, settings.series, options));
-        warnings::dropped_rows(dialect, table, &self.used_columns, num_dropped)
+        let required = match settings.missing {
+            Some(MissingValues::Drop) => &self.used_columns,
+            _ => &self.labels,
+        };
+        let mut usable = features.clone();
+        let unsuitable = features::unsuitable(dialect, table, features, &self.labels);
+        usable.retain(|index| unsuitable.binary_search(index).is_err());
+        let leaks = self.labels.iter().filter_map(|label| {
+            self.evidence
+                .sample
+                .leak_warning(dialect, &usable, *label, task.objective)
+        });
+        warnings::dropped_rows(dialect, table, required, num_dropped)
             .into_iter()
+            .chain(warnings::filled_gaps(table, settings))
+            .chain(leaks)
             .chain(label_warning)
             .chain(self.features.warnings.clone())
             .chain(time_warnings)
@@ -295,6 +318,7 @@ impl<'a> Interpretation<'a> {
                 .forecast
                 .as_ref()
                 .and_then(|forecast| forecast.season),
+            sheet: evidence.declared.sheet.clone(),
             summary: summary::format(evidence, task, size, settings.series, &notes),
             warnings: self.warnings(num_dropped),
             label_guess: summary::describe_guess(evidence, task, features),

@@ -1,13 +1,12 @@
 //! Detects tables that are unusable for training, and builds error messages that suggest a fix.
 
-use super::columns::{ColumnProfile, MAX_CLASSES, MAX_DISTINCT_STRINGS, Table};
+use super::columns::{ColumnProfile, MAX_CLASSES, MAX_DISTINCT_STRINGS, Table, Typing};
 use super::dialect::Dialect;
 use crate::error::quoted;
 use crate::formats::csv::cell::parse_number;
 use crate::formats::csv::options::Options;
 use crate::formats::csv::rows::{missing_label_problem, missing_value_problem};
 use crate::humanize::{format_count, format_integer};
-use crate::preprocessing::MissingValues;
 
 pub(super) fn width_problem(dialect: &Dialect, options: &Options<'_>, actual: usize) -> String {
     match options.num_features {
@@ -37,8 +36,7 @@ pub(super) fn label_problem(
         Some(_) => "",
         None => "; or select the label column with data.label",
     };
-    (options.missing != Some(MissingValues::Drop))
-        .then(|| (*line, format!("{}{hint}", missing_label_problem(text))))
+    (!options.drops_unlabelled()).then(|| (*line, format!("{}{hint}", missing_label_problem(text))))
 }
 
 /// Reports a feature that mixes numbers and strings, has too many distinct strings, has missing
@@ -85,6 +83,7 @@ pub(super) fn feature_problem(
         parse_number(text, false).is_some() || has_unit(text) || has_thousands(text)
     };
     if let Some((line, text)) = &column.first_text
+        && !column.typing.is_text()
         && column.values.keys().all(is_amount)
     {
         let problem = format!(
@@ -247,6 +246,7 @@ pub(super) fn is_index(dialect: &Dialect, table: &Table, index: usize) -> bool {
         .get(index)
         .is_some_and(|name| name.eq_ignore_ascii_case("id"));
     index == 0
+        && column.typing != Typing::Number
         && (table.num_rows > 2 && column.is_row_counter
             || is_unnamed
                 && (column.num_strings == table.num_rows && are_distinct

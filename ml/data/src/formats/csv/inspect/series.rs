@@ -1,6 +1,6 @@
 //! Detects a time series and its time column, and checks that the table can be cut into windows.
 
-use super::columns::{MAX_DISTINCT_STRINGS, Table};
+use super::columns::{MAX_DISTINCT_STRINGS, Table, Typing};
 use super::dialect::Dialect;
 use super::evidence::Evidence;
 use super::label::find_column;
@@ -59,7 +59,9 @@ pub(super) fn find_time_column(
     });
     let find_named = |name: &&str| {
         let index = dialect.find_name(name)?;
-        (table.columns[index].num_strings == 0 || holds_dates(index)).then_some(index)
+        let column = &table.columns[index];
+        (column.num_strings == 0 || column.typing == Typing::Codes || holds_dates(index))
+            .then_some(index)
     };
     let first = &table.columns[0];
     let holds_years = first.is_integer
@@ -168,7 +170,8 @@ impl Timeline {
                 .season
                 .or(self.scan.spacing.season)
                 .filter(|season| *season > 0),
-            change_scales: Vec::new(),
+            fills_gaps: options.table.fills_gaps,
+            ..Forecast::default()
         })
     }
 

@@ -7,10 +7,9 @@ use super::header::LABEL_NAMES;
 use super::label::find_column;
 use super::series::find_time_column;
 use crate::error::quoted;
-use crate::formats::csv::options::Options;
+use crate::formats::csv::options::{Options, ParserVersion};
 use crate::formats::csv::settings::Separator;
 use crate::humanize::format_rounded;
-use crate::preprocessing::MissingValues;
 
 /// Common names for a quantity that is predicted, most reliable first.
 const TARGET_NAMES: [&str; 12] = [
@@ -182,12 +181,22 @@ pub(super) fn problem(
         return Some((0, problem));
     }
     let (line, _) = column.first_missing.as_ref()?;
-    let advice = match options.missing {
-        _ if is_series => {
+    let is_handled = if is_series {
+        options.table.fills_gaps
+    } else {
+        options.drops_unlabelled()
+    };
+    let advice = match (is_series, options.version >= ParserVersion::V4) {
+        _ if is_handled => return None,
+        (true, true) => {
+            "a time series cannot have gaps, so fill it in, or set data.gaps = \"previous\" (--gaps \
+             previous) to repeat the previous value"
+        }
+        (true, false) => {
             "a time series cannot have gaps, so fill it in, for example by interpolation"
         }
-        Some(MissingValues::Drop) => return None,
-        _ => "fill it in, or set data.missing = \"drop\" to skip such rows",
+        (false, true) => "fill it in, or set data.unlabelled = \"drop\" to skip such rows",
+        (false, false) => "fill it in, or set data.missing = \"drop\" to skip such rows",
     };
     Some((*line, format!("the target {name} is missing; {advice}")))
 }

@@ -45,6 +45,18 @@ pub(super) fn dropped_rows(
     })
 }
 
+/// Reports the missing targets of a series whose gaps are filled.
+pub(super) fn filled_gaps(table: &Table, settings: &ParseSettings) -> Option<String> {
+    let targets = settings.targets.iter();
+    let count: u64 = targets.map(|index| table.columns[*index].num_missing).sum();
+    (settings.forecast.as_ref()?.fills_gaps && count > 0).then(|| {
+        format!(
+            "repeated the previous value for {}, as data.gaps says; the metrics include these rows",
+            format_count(count, "missing target")
+        )
+    })
+}
+
 /// Warns if a class seems to come from a header, or if the label does not look like classes.
 pub(super) fn label(
     dialect: &Dialect,

@@ -28,6 +28,13 @@ fn default_is_empty_and_other_settings_round_trip() {
         target_offsets: BTreeMap::from([(0, 1.7e9)]),
         thousands: BTreeMap::from([(2, ',')]),
         unscaled_categories: true,
+        layout: Some(Layout::default()),
+        cleanup: Cleanup {
+            total_lines: vec![9],
+            ..Cleanup::default()
+        },
+        drops_unlabelled: true,
+        fits_linear_paths: true,
     };
     assert_eq!(deserialize(&serialize(&settings)), Ok(settings));
 }

@@ -231,3 +231,43 @@ fn series_of_very_different_sizes_get_a_warning() {
     });
     assert_warns(&inspect_with(&text, &detecting()), "less in 1 of 2 series");
 }
+
+#[test]
+fn linear_path_continues_a_wave_on_a_trend_in_training_and_inference() {
+    let value = |row: usize| 1e6 + 2.0 * row as f64 + 10.0 * (0.7 * row as f64).sin();
+    let text = table("date,level", |row| format!("{},{}", day(row), value(row)));
+    let mut hints = windowed(5, 2);
+    hints.table.has_linear_path = true;
+    let samples = convert(&text, &hints).unwrap();
+    let new = read_new(&samples, &text).unwrap();
+    for &index in samples.validation() {
+        let origin = samples.references(index).next().unwrap().origin;
+        // The series follows a linear recurrence, so only the smallest penalty causes an error.
+        assert!(
+            (origin - value(index as usize + 6)).abs() < 1e-4,
+            "{origin}"
+        );
+        assert_eq!(new[index as usize + 4], Some(sample(&samples, index)));
+    }
+}
+
+#[test]
+fn gap_takes_the_previous_value_of_its_own_series() {
+    let complete = shops(|row| (row % 3, row / 3));
+    let with_gaps = complete.replace(",1010.5", ",").replace(",2000.5", ",");
+    let filled = complete
+        .replace(",1010.5", ",1008.5")
+        .replace("east,2024-01-01,2000.5\n", "");
+    let mut hints = windowed(3, 1);
+    assert!(
+        convert(&with_gaps, &hints)
+            .unwrap_err()
+            .contains("data.gaps")
+    );
+    hints.table.fills_gaps = true;
+    let [actual, expected] = [&with_gaps, &filled].map(|text| convert(text, &hints).unwrap());
+    let all = |samples| Vec::from_iter((0..50).map(|index| sample(samples, index)));
+    assert_eq!(all(&actual), all(&expected));
+    let new = read_new(&actual, &with_gaps).unwrap().into_iter().flatten();
+    assert_eq!(Vec::from_iter(new.take(50)), all(&expected));
+}

@@ -330,7 +330,7 @@ fn unusable_targets_are_rejected_with_advice() {
         ),
         (
             with_cell(""),
-            "rows.csv:5: the target \"y\" is missing; fill it in, or set data.missing",
+            "rows.csv:5: the target \"y\" is missing; fill it in, or set data.unlabelled",
         ),
         (
             with_target(&|_| "7".to_owned()),
@@ -398,7 +398,8 @@ fn unsupervised_table_leaves_out_its_label_and_identifiers() {
     let hints = allowing(&[Objective::Unsupervised]);
     let inspection = inspect_with(&text, &hints);
     assert!(inspection.summary.contains("ignoring \"species\" (label)"));
-    assert_warns(&inspection, "left out \"CustomerID\", \"name\" as");
+    assert_warns(&inspection, "left out the identifiers in \"CustomerID\"");
+    assert_warns(&inspection, "left out \"name\" as");
     let samples = convert(&text, &hints).unwrap();
     let expected = (vec![2.5, 2.0], Some(Vec::new()));
     assert_eq!(sample(&samples, 2), expected);

@@ -127,7 +127,10 @@ fn ambiguous_values_cause_a_warning() {
     }
     assert_eq!(
         inspect_with(&clean_table(), &latest_hints()),
-        inspect(&clean_table())
+        Inspection {
+            parse_settings: r#"{"layout":{}}"#.to_owned(),
+            ..inspect(&clean_table())
+        }
     );
 }
 

@@ -1,0 +1,127 @@
+//! The column types that the job lists or the file declares, which replace the guess from values.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use muster_tables::{Declarations, DeclaredType};
+
+use super::columns::{Table, Typing};
+use super::dialect::Dialect;
+use super::label::{Candidates, find_column};
+use super::targets;
+use crate::error::{DataError, quoted};
+use crate::formats::csv::options::Options;
+use crate::formats::csv::table_hints::ColumnType;
+
+/// The known types, by column index.
+#[derive(Default)]
+pub(super) struct Types {
+    listed: BTreeMap<usize, ColumnType>,
+    /// The columns whose numbers are codes, according to the file.
+    pub(super) declared_categories: BTreeSet<usize>,
+}
+
+impl Types {
+    /// Looks up the columns in `data.types`.
+    pub(super) fn listed(
+        path: &Path,
+        dialect: &Dialect,
+        options: &Options<'_>,
+    ) -> Result<Self, DataError> {
+        let mut types = Self::default();
+        for (name, kind) in &options.table.types {
+            let index = find_column(dialect.names.as_deref(), dialect.width, "data.types", name)
+                .map_err(|problem| DataError::unsuitable(path, problem))?;
+            types.listed.insert(index, *kind);
+        }
+        Ok(types)
+    }
+
+    pub(super) fn of(&self, index: usize) -> Typing {
+        match self.listed.get(&index) {
+            Some(ColumnType::Number) => Typing::Number,
+            Some(ColumnType::Category) => Typing::Category,
+            None if self.declared_categories.contains(&index) => Typing::Codes,
+            None => Typing::Detected,
+        }
+    }
+
+    pub(super) fn is_category(&self, index: usize) -> bool {
+        self.of(index).is_text()
+    }
+
+    /// Adds the file's types for the columns with numbers, and returns a warning for each choice.
+    pub(super) fn add_declared(
+        &mut self,
+        declared: &Declarations,
+        dialect: &Dialect,
+        table: &Table,
+        candidates: &Candidates,
+        options: &Options<'_>,
+    ) -> Vec<String> {
+        let labels = match options.label {
+            Some(_) => candidates.preferred.clone(),
+            None => targets::find(dialect, options.targets).unwrap_or_default(),
+        };
+        let mut amounts = BTreeSet::new();
+        for (index, column) in table.columns.iter().enumerate() {
+            if column.num_numbers == 0 || self.listed.contains_key(&index) {
+                continue;
+            }
+            let decimals = table.decimal_separators([index].into_iter());
+            // Exports often store amounts as text. A code has no sign and no decimals.
+            let is_amount = column.min < 0.0 || decimals.point.or(decimals.comma).is_some();
+            match declared.column(index).kind {
+                // The objective decides whether a label holds classes.
+                Some(DeclaredType::Text) if labels.contains(&index) => {}
+                Some(DeclaredType::Text) if is_amount => {
+                    amounts.extend((column.num_strings == 0).then_some(index));
+                }
+                Some(DeclaredType::Text | DeclaredType::Category) => {
+                    self.declared_categories.insert(index);
+                }
+                _ => {}
+            }
+        }
+        let warning = |columns: &BTreeSet<usize>, reading: &str, other: &str| {
+            Some(format!(
+                "read {} {reading}; to undo this, set {}",
+                dialect.column_names(columns.iter().copied()),
+                dialect.type_setting(*columns.first()?, other)
+            ))
+        };
+        let codes = warning(
+            &self.declared_categories,
+            "as categories, as the file declares",
+            "number",
+        );
+        let amounts = warning(
+            &amounts,
+            "as numbers, although the file stores text",
+            "category",
+        );
+        codes.into_iter().chain(amounts).collect()
+    }
+
+    /// Rejects text in a column that the job lists as a number.
+    pub(super) fn check_numbers(
+        &self,
+        path: &Path,
+        dialect: &Dialect,
+        table: &Table,
+    ) -> Result<(), DataError> {
+        for (index, kind) in &self.listed {
+            if let (ColumnType::Number, Some((line, text))) =
+                (kind, &table.columns[*index].first_text)
+            {
+                let problem = format!(
+                    "{} is {}, but data.types says that it is a number; fix the value",
+                    dialect.column_name(*index),
+                    quoted(text)
+                );
+                return Err(DataError::row(path, *line, problem));
+            }
+        }
+        Ok(())
+    }
+}
