@@ -30,12 +30,12 @@ while True:
 """
 
 
-def measure(launcher: list[str], num_kills: int) -> list[float]:
+def measure(launcher: list[str], num_kills: int, program: str = PROGRAM) -> list[float]:
     """Return the seconds from each kill to the next step."""
     rng = random.Random(1)
     delays: list[float] = []
     with tempfile.TemporaryDirectory() as folder:
-        (Path(folder) / "steps.py").write_text(PROGRAM)
+        (Path(folder) / "steps.py").write_text(program)
         command = [*launcher, "--nproc-per-node=2", f"--max-restarts={num_kills}", "--", sys.executable, "steps.py"]
         # With a shared store, torchrun's restarted ranks can read the addresses of the previous ones, and fail.
         variables = {"MUSTER_STATE": f"{folder}/state", "TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}

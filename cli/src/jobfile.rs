@@ -2,6 +2,7 @@
 //! output. The checks themselves are in `muster-job`.
 
 mod data_inputs;
+pub(crate) mod image;
 pub(crate) mod inputs;
 mod resume;
 pub(crate) mod snapshot;
@@ -217,6 +218,9 @@ pub(crate) fn prepare_text(
     }
     muster_data::set_progress_listener(print_progress);
     let mut job = checked.prepare()?;
+    if arguments.is_standalone {
+        image::check_local_runtime(&job.spec)?;
+    }
     if let Some(other) = name_owner {
         let other = other.display();
         let notice = format!("using job name {name}, because the default name is taken by {other}");
@@ -247,6 +251,7 @@ pub(crate) fn prepare_program(
 ) -> Result<JobRequest, Failure> {
     let file = JobFile::parse(text, COMMAND_LINE, folder, name, &overrides(set)?)?;
     let job = file.check(model_at_path)?.prepare()?;
+    image::check_local_runtime(&job.spec)?;
     job.notices.iter().for_each(|notice| eprint_line(notice));
     let command = job.spec.table().strings("program.command");
     Ok(JobRequest {

@@ -27,6 +27,7 @@ use clap::Args;
 use crate::failure::Failure;
 use crate::render::output::eprint_line;
 use crate::startup::CURRENT_EXE;
+pub(crate) use enter::WriteGuard;
 use enter::{CHANGES_DIR, Plan};
 
 /// The messages of the errors with which a sandbox refuses a write.
@@ -76,6 +77,7 @@ impl Sandbox {
         program_folder: &Path,
         words: &[String],
         writable: &[PathBuf],
+        guard: WriteGuard,
     ) -> io::Result<Self> {
         let temporary = TemporaryFolder::new("muster-sandbox-")?;
         let mut sandbox = Self {
@@ -89,6 +91,7 @@ impl Sandbox {
         let mut plan = Plan {
             overlays: folders::choose_overlays(program_folder, words, &writable)?,
             writable,
+            guard,
         };
         plan.write(&sandbox.folder)?;
         plan.overlays = enter::probe(&sandbox.folder);
@@ -152,7 +155,7 @@ fn warn_about_gaps(plan: &Plan, program_folder: &Path) {
     static WARNING: Once = Once::new();
     let text = match (
         plan.allows_native_writes(program_folder) || !program_folder.exists(),
-        enter::has_landlock(),
+        plan.guard == WriteGuard::Container || enter::has_landlock(),
     ) {
         (true, true) => return,
         (true, false) => {

@@ -25,3 +25,16 @@ class PreloadTest(LauncherTest):
         self.assertEqual(launcher.wait(), 0, launcher.read())
         self.assertIn("bad fork False", launcher.read())
         self.assertIn("importing engine initializes CUDA", launcher.read())
+
+    def test_failed_import_shows_its_first_error(self):
+        # PyTorch refuses a second import in the same way.
+        torch = "import sys\nassert not hasattr(sys, 'tried')\nsys.tried = True\nraise OSError('no library')"
+        launcher = self.launch(self.folder(main="import torch", torch=torch), "--max-restarts=0")
+        self.assertEqual(launcher.wait(), 1, launcher.read())
+        self.assertIn("OSError: no library", launcher.read())
+
+    def test_output_is_not_buffered(self):
+        folder = self.folder(main="import os, torch\nprint('last words')\nos._exit(0)", torch="")
+        launcher = self.launch(folder, PYTHONUNBUFFERED="")
+        self.assertEqual(launcher.wait(), 0, launcher.read())
+        self.assertIn("last words", launcher.read())

@@ -18,7 +18,8 @@ use crate::error::{Error, invalid};
 use crate::location::BucketUrl;
 use crate::store::{Children, Object, Store, check_name};
 use crate::variables::Variables;
-use client::{Client, block_on, within};
+pub(crate) use client::block_on;
+use client::{Client, within};
 
 /// The start of the name of the object that [`Store::check_writable`] writes and deletes. It
 /// remains if the process exits in between.

@@ -1,4 +1,4 @@
-//! A bounded, per-user cache of directories: downloaded data, models, code and environments.
+//! A bounded, per-user cache of directories: downloaded data, models, code, environments and images.
 //!
 //! An entry is filled once per machine, and is immutable afterwards. When the cache exceeds its
 //! share of the file system, the least recently used entries are evicted. An entry that any process
@@ -49,6 +49,17 @@ impl Entry {
     pub fn path(&self) -> &Path {
         &self.path
     }
+}
+
+/// A complete entry, which may be evicted at any time.
+#[derive(Debug)]
+pub struct ListedEntry {
+    /// The entry's name.
+    pub key: String,
+    /// The absolute path of its directory.
+    pub path: PathBuf,
+    /// The disk space that it uses.
+    pub bytes: u64,
 }
 
 impl Cache {
@@ -156,6 +167,19 @@ impl Cache {
             }
             result => result,
         }
+    }
+
+    /// Returns the complete entries of `kind`.
+    #[must_use]
+    pub fn list(&self, kind: &str) -> Vec<ListedEntry> {
+        let describe = |file: fs::DirEntry| {
+            let key = file.file_name().into_string().ok()?;
+            let bytes = Slot::new(&self.folder, kind, &key).ok()?.bytes()?;
+            let path = file.path();
+            Some(ListedEntry { key, path, bytes })
+        };
+        let files = fs::read_dir(self.folder.join(kind)).into_iter().flatten();
+        files.flatten().filter_map(describe).collect()
     }
 
     /// Evicts an entry, unless a process is using it.

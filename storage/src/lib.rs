@@ -3,7 +3,8 @@
 //! [`open()`] returns the [`Store`] at a path or URL. A write that has returned is durable and
 //! atomic, every request to a bucket has a time limit, and no error contains a secret. A process
 //! that opens no URL starts no threads and loads no certificates. Other local files are made
-//! durable with [`durable`]. Every folder is deleted by [`deletion`].
+//! durable with [`durable`]. Every folder is deleted by [`deletion`]. [`registry`] looks up container
+//! images.
 
 pub mod archive;
 mod bucket;
@@ -17,6 +18,7 @@ mod folder;
 pub mod local_copy;
 mod location;
 mod open;
+pub mod registry;
 mod store;
 mod temporary;
 mod variables;

@@ -23,7 +23,7 @@ Without a suite, runs the default tier, which needs only Rust and a C compiler.
 def install() -> None:
     environments.NEWEST.python()
     environments.LINTERS.python()
-    tools.add_prometheus_to_path()
+    tools.add_debian_server_to_path("prometheus")
 
 
 def pin() -> None:

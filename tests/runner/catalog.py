@@ -4,7 +4,7 @@ from . import commands
 from .commands import CommandSuite
 from .environments import OLDEST_FRAMEWORKS, OLDEST_TORCH, OLDEST_TRANSFORMERS_5
 from .gpu import CudaSuite, KernelSuite
-from .python import ALL_FILES, PythonSuite, RecipeSuite
+from .python import ALL_FILES, ImageSuite, PythonSuite, RecipeSuite
 from .rust import RustSuite
 from .suite import Suite, Tier
 
@@ -62,6 +62,13 @@ OTHER_SUITES: list[Suite] = [
         Tier.FULL,
         "terminals, Jupyter and full disks on a shared cluster",
         folder="tests/team",
+        wrapper=("unshare", "--mount"),
+    ),
+    ImageSuite(
+        "images",
+        Tier.FULL,
+        "jobs in container images, with Apptainer and a registry",
+        folder="tests/images",
         wrapper=("unshare", "--mount"),
     ),
     CommandSuite("s3", Tier.FULL, "the bucket tests, against SeaweedFS", commands.s3),

@@ -46,7 +46,7 @@ def dashboard(options: Options) -> None:
 
 
 def alerts(options: Options) -> None:
-    tools.add_prometheus_to_path()
+    tools.add_debian_server_to_path("prometheus")
     run("promtool", "test", "rules", *options.arguments, "deploy/alerts.test.yml")
 
 

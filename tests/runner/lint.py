@@ -16,6 +16,7 @@ TYPE_CHECKED = """
     benches/models/forecasts.py benches/recording.py benches/reduction.py benches/report benches/trainers.py
     benches/breakdown.py benches/group_estimates.py benches/schedulers tests/gpu/group_program.py
     benches/evaluation.py benches/finetuning_speed.py benches/step_profile.py benches/step_reports.py benches/turns.py
+    benches/images.py
     benches/startup.py cli/src/sandbox/python examples python/muster scripts/docs tests/kubernetes tests/runner
     worker/program/src/hang worker/program/src/keeper/startup worker/program/src/snapshot/sitecustomize.py
 """

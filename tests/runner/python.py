@@ -4,11 +4,11 @@ import json
 import os
 import tempfile
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from pathlib import Path
 
-from . import environments, reports, rust
+from . import environments, reports, rust, tools
 from .environments import Environment
 from .suite import Options, Suite, Test, Tier, Versions
 from .system import NUM_CORES, ROOT, Failure, output, run
@@ -112,3 +112,12 @@ class RecipeSuite(PythonSuite):
     def prepare(self) -> dict[str, str]:
         tools = {"LLAMAFACTORY_PYTHON": environments.LLAMAFACTORY, "AXOLOTL_PYTHON": environments.AXOLOTL}
         return super().prepare() | {name: str(environment.python()) for name, environment in tools.items()}
+
+
+class ImageSuite(PythonSuite):
+    """Jobs in container images. The tests share one cluster, so they run in one process."""
+
+    def run(self, options: Options) -> None:
+        tools.add_to_path(tools.conda_packages("apptainer", "apptainer=1.4.5"))
+        tools.add_debian_server_to_path("docker-registry")
+        super().run(replace(options, arguments=["--numprocesses=0", *options.arguments]))

@@ -21,7 +21,7 @@ FULL_TIER_SEEDS = {
 
 class RustSuite(Suite):
     def run(self, options: Options) -> None:
-        tools.add_prometheus_to_path()
+        tools.add_debian_server_to_path("prometheus")
         os.environ.setdefault("PYTHON", str(environments.NEWEST.python()))
         if options.tier == Tier.FULL:
             for name, seeds in FULL_TIER_SEEDS.items():

@@ -35,14 +35,14 @@ def add_to_path(folder: Path) -> None:
     os.environ["PATH"] = os.pathsep.join([str(folder), os.environ["PATH"]])
 
 
-def add_prometheus_to_path() -> None:
-    """Unpack Debian's Prometheus if the machine has none. Installing the package would start a service."""
-    if shutil.which("prometheus") or not shutil.which("apt-get"):
+def add_debian_server_to_path(name: str) -> None:
+    """Unpack a server from Debian if the machine lacks it. Installing the package would start a service."""
+    if shutil.which(name) or not shutil.which("apt-get"):
         return
-    folder = TARGET / "tools/prometheus"
-    with installation(folder, "prometheus") as is_needed:
+    folder = TARGET / "tools" / name
+    with installation(folder, name) as is_needed:
         if is_needed:
             folder.mkdir()
-            run("apt-get", "download", "-qq", "prometheus", folder=folder)
+            run("apt-get", "download", "-qq", name, folder=folder)
             run("dpkg", "--extract", *folder.glob("*.deb"), folder)
     add_to_path(folder / "usr/bin")

@@ -31,6 +31,10 @@ const MAX_PROCESSES: usize = 16;
 /// The command line of the keeper, the process that supervises a rank's program. Dumps omit it.
 const KEEPER_COMMAND: &str = "muster keep";
 
+/// The start and the end of the command lines of the two processes that hold a container open.
+const RUNTIME_COMMAND_PREFIX: &str = "Apptainer runtime parent";
+const CONTAINER_COMMAND_SUFFIX: &str = " muster-container";
+
 /// The end of the `-c` argument of a preloaded interpreter, and of the programs forked from it. A
 /// preloaded interpreter imports slow modules once, and then forks the program at each start.
 const PRELOAD_CODE_SUFFIX: &str = "{'__name__': 'muster'})";
@@ -94,7 +98,7 @@ pub(crate) async fn dump(pid: u32) -> Vec<String> {
             }
             for process in process_tree
                 .into_iter()
-                .filter(|process| process.command != KEEPER_COMMAND)
+                .filter(|process| !is_supervisor(&process.command))
             {
                 lines.extend(describe_process(process, &account).await);
             }
@@ -105,6 +109,12 @@ pub(crate) async fn dump(pid: u32) -> Vec<String> {
     }
     let lines = lines.into_iter().map(|line| format!("{LINE_PREFIX}{line}"));
     lines.chain([END_MARKER.to_owned()]).collect()
+}
+
+fn is_supervisor(command: &str) -> bool {
+    command == KEEPER_COMMAND
+        || command.starts_with(RUNTIME_COMMAND_PREFIX)
+        || command.ends_with(CONTAINER_COMMAND_SUFFIX)
 }
 
 fn snapshot(pid: u32, account: &Account) -> ProcessSnapshot {

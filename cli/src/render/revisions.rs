@@ -9,10 +9,14 @@ use crate::project::Project;
 /// The number of digits that are shown of a digest.
 const NUM_DIGITS: usize = 12;
 
-/// Returns the lines that name the job's project, and warn of changes that have trained nothing.
+/// Returns the lines that name the job's project and image, and warn of changes that have trained
+/// nothing.
 pub(super) fn lines(job: &v1::JobView) -> Vec<String> {
     let project = Project::from_source(&job.source);
     let mut lines = Vec::from_iter(project.map(|it| format!("project {}", it.describe())));
+    if !job.image.is_empty() {
+        lines.push(format!("image {}", escape_control_chars(&job.image)));
+    }
     if !job.untrained_changes.is_empty() {
         let changes = escape_control_chars(&job.untrained_changes.join(", "));
         lines.push(format!("warning: no step was trained after {changes}"));

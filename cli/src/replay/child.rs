@@ -8,6 +8,7 @@ use std::path::Path;
 use std::process::{Command, ExitCode, Stdio};
 
 use muster_cluster::job::JobSpec;
+use muster_program::jobs::ImageSpec;
 use muster_rank::replay::Plan;
 use serde_json::json;
 use tokio::process::Child;
@@ -16,7 +17,7 @@ use super::Request;
 use crate::failure::Outcome;
 use crate::job_record::JobRecord;
 use crate::render::output::print_verbatim;
-use crate::sandbox::Sandbox;
+use crate::sandbox::{Sandbox, WriteGuard};
 use crate::startup::{CURRENT_EXE, prepare_process};
 
 /// The file that receives the output of the process and its programs.
@@ -35,10 +36,23 @@ pub(super) fn create_sandbox(
     };
     let words = ["program.command", "program.variables"];
     let words = words.map(|key| table.strings(key).unwrap_or_default());
+    let mut words = words.concat();
+    let guard = match ImageSpec::from_table(table).map_err(io::Error::other)? {
+        Some(image) => {
+            words.extend(
+                image
+                    .mounts
+                    .iter()
+                    .map(|it| it.source.display().to_string()),
+            );
+            WriteGuard::Container
+        }
+        None => WriteGuard::Landlock,
+    };
     let requested = request.output_folder.iter().chain(&request.writable);
     let mut writable: Vec<_> = requested.chain(&plan.code).cloned().collect();
     writable.push(folder.to_owned());
-    Sandbox::new(Path::new(program_folder), &words.concat(), &writable).map(Some)
+    Sandbox::new(Path::new(program_folder), &words, &writable, guard).map(Some)
 }
 
 /// Starts the process, with `folder` for its temporary files.

@@ -22,6 +22,14 @@ use crate::startup::CURRENT_EXE;
 pub(super) const CHANGES_DIR: &str = "changes";
 const PLAN_FILE: &str = "plan.json";
 
+/// The mechanism that denies writes outside the folders of a plan.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub(crate) enum WriteGuard {
+    Landlock,
+    /// The job's container has read-only mounts. Landlock would forbid creating it.
+    Container,
+}
+
 /// The folders in which any process may write. All paths are absolute, and have no links.
 #[derive(Debug, Deserialize, Serialize)]
 pub(super) struct Plan {
@@ -29,6 +37,7 @@ pub(super) struct Plan {
     pub(super) overlays: Vec<PathBuf>,
     /// The folders in which writes take effect.
     pub(super) writable: Vec<PathBuf>,
+    pub(super) guard: WriteGuard,
 }
 
 impl Plan {
@@ -76,7 +85,7 @@ impl Enter {
             return Ok(());
         }
         results.into_iter().collect::<io::Result<()>>()?;
-        if has_landlock() {
+        if plan.guard == WriteGuard::Landlock && has_landlock() {
             restrict_writes(&plan).map_err(io::Error::other)?;
         }
         let mut command = Command::new(CURRENT_EXE);

@@ -27,6 +27,7 @@
 //! Nothing here prints or contacts a coordinator.
 
 mod checked;
+mod container_image;
 mod data;
 mod defaults;
 mod discover;

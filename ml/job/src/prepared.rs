@@ -7,6 +7,7 @@ use muster_cluster::job::{JobSpec, Override};
 use muster_proto::v1;
 use muster_trainer::checkpoint::{Description, is_bucket};
 
+use crate::container_image;
 use crate::discover::resumable_checkpoints;
 use crate::error::Error;
 use crate::file::JobFile;
@@ -30,6 +31,7 @@ impl PreparedJob {
         digest: String,
         notices: Vec<String>,
     ) -> Result<Self, Error> {
+        container_image::pin(&mut file)?;
         let spec = file.kind.resolve(&file.draft, &file.base_dir, &digest)?;
         if spec.queue == QueueSpec::default() {
             // Older coordinators refuse the section, even if it has only default values.
@@ -72,6 +74,7 @@ impl PreparedJob {
     /// Returns an error if a key or its value is invalid.
     pub fn set(&mut self, overrides: &[Override]) -> Result<(), Error> {
         self.file.merge(overrides)?;
+        container_image::pin(&mut self.file)?;
         self.resolve()
     }
 

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from muster._groups.layout import OWNER, Layout, Part
+from muster._host.files import accessible_path
 from muster._state.export import encode_header, torch_dtype
 
 VERSION = 1
@@ -56,7 +57,7 @@ def encode(layout: Layout, entries: Mapping[str, Entry], objects: bytes) -> list
 def read(path: str) -> File:
     """Map the file at the start of ``path``."""
     try:
-        with open(path, "rb") as file:
+        with accessible_path(path) as accessible, open(accessible, "rb") as file:
             # torch.frombuffer expects writable memory. A private mapping copies nothing until it is written to.
             data = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY)
         start = 8 + int.from_bytes(data[:8], "little")

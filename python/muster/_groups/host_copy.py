@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from muster._groups.file_format import as_bytes
+from muster._host.files import accessible_path, is_same_file
 from muster._tensors.memory import as_integers, is_on_device, pin
 
 # The program's own reads from a GPU, such as `loss.item()`, wait for one piece at most.
@@ -25,7 +26,7 @@ class MappedFile:
 
     def __init__(self, path: str, length: int) -> None:
         self._path = path
-        with open(path, "a+b") as file:
+        with accessible_path(path) as accessible, open(accessible, "a+b") as file:
             self._status = os.fstat(file.fileno())
             # A lack of memory would otherwise be a crash on access.
             os.posix_fallocate(file.fileno(), 0, length)
@@ -42,11 +43,8 @@ class MappedFile:
             self._is_pinned = True
 
     def exists(self) -> bool:
-        """Return whether the path still leads to this file. A rank reuses the paths of files that it has closed."""
-        try:
-            return os.path.samestat(os.stat(self._path), self._status)
-        except FileNotFoundError:
-            return False
+        """Return whether the path still leads to this file."""
+        return is_same_file(self._path, self._status)
 
 
 class MappedFiles:

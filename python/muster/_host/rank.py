@@ -15,6 +15,7 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor
 
+from muster._host.files import accessible_path
 from muster._host.launcher import require_ranks
 from muster._host.tree import parent_and_sibling
 from muster._tensors.memory import create_file, map_file
@@ -146,8 +147,9 @@ class Rank:
         self._pid = os.getpid()
         self.num_shards: int = welcome["num_shards"]
         self.step: int | None = welcome["step"]
-        self.memory = torch.from_file(welcome["memory"], shared=True, size=length, dtype=torch.float32)
-        self.memory_file = os.open(welcome["memory"], os.O_RDONLY)
+        with accessible_path(welcome["memory"]) as path:
+            self.memory = torch.from_file(path, shared=True, size=length, dtype=torch.float32)
+            self.memory_file = os.open(path, os.O_RDONLY)
 
     def request(self, step: int, result: ShardResult | Status) -> Reply:
         self._send(step, result)

@@ -19,6 +19,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from muster._host.files import accessible_path
 from muster._internals import distributed
 from muster._reduction import nccl
 
@@ -233,7 +234,8 @@ class AbortListener:
         self._aborted = aborted
         self._pid = os.getpid()
         self._group: Abortable | None = None
-        descriptor = os.open(pipe, os.O_RDONLY)
+        with accessible_path(pipe) as path:
+            descriptor = os.open(path, os.O_RDONLY)
         threading.Thread(target=self._listen, args=(descriptor,), name="muster-abort", daemon=True).start()
         # These run in reverse order.
         atexit.register(nccl.wait_for_aborts)

@@ -11,6 +11,7 @@ from itertools import chain
 import torch
 from torch import Tensor
 
+from muster._host.files import accessible_path, is_same_file
 from muster._tensors.memory import map_file, pin
 
 Plan = dict[str, list[dict[str, int]]]
@@ -23,7 +24,7 @@ class SnapshotBuffer:
     """A mapping of the rank's memory for snapshots. For a GPU it is pinned, which is slow, so it should be reused."""
 
     def __init__(self, path: str, device: torch.device) -> None:
-        with open(path, "r+b") as file:
+        with accessible_path(path) as accessible, open(accessible, "r+b") as file:
             self._stat = os.fstat(file.fileno())
             self._bytes = map_file(file.fileno(), is_shared=True).view(torch.uint8)
         if device.type == "cuda":
@@ -32,7 +33,7 @@ class SnapshotBuffer:
 
     def maps(self, path: str) -> bool:
         """Return whether ``path`` still names this memory."""
-        return os.path.samestat(self._stat, os.stat(path))
+        return is_same_file(path, self._stat)
 
     def fill(self, plan: Plan, memory: Tensor, on_device: Iterable[tuple[Tensor, Tensor]]) -> None:
         """Take a snapshot of the state's ``memory``. ``on_device`` pairs its outdated views with their values."""

@@ -186,7 +186,7 @@ fn misconfigured(error: &object_store::Error) -> io::Error {
 }
 
 /// Runs a future to its end, on any thread.
-pub(super) fn block_on<T: Send>(work: impl AsyncFnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+pub(crate) fn block_on<T: Send>(work: impl AsyncFnOnce() -> io::Result<T> + Send) -> io::Result<T> {
     let runtime = RUNTIME.as_ref();
     let runtime = runtime.map_err(|error| io::Error::other(format!("no threads: {error}")))?;
     let run = move || runtime.block_on(work());

@@ -118,7 +118,8 @@ impl GroupMember {
         let (listener, name) = listen()?;
         let skip_policy = SkipPolicy::from_table(&spec.work.table).map_err(io::Error::other)?;
         connection::serve(listener, skip_policy.clone(), post.clone())?;
-        let mut program = Program::new(options.binary, move |exit| post(Message::Exited(exit)))?;
+        let on_exit = move |exit| post(Message::Exited(exit));
+        let mut program = Program::new(options.binary, program_spec.container.as_ref(), on_exit)?;
         let heap = if options.has_gpu {
             HeapUse::General
         } else {

@@ -3,15 +3,18 @@
 //! The program opens the same terminal, pipe or file, so nothing is consumed unless it reads. Its
 //! prompts go to its log like other output. `keeper/startup/prompts.py` has the program's side.
 
+use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, IsTerminal as _, PipeReader};
-use std::os::fd::{AsRawFd as _, RawFd};
+use std::os::fd::{AsRawFd as _, IntoRawFd as _};
 use std::thread;
 use std::time::Duration;
 
 use nix::libc;
 use rustix::fs::{FlockOperation, MemfdFlags, Mode, OFlags, flock, memfd_create};
 use rustix::io::Errno;
+
+use crate::shared_files::descriptor_path;
 
 /// The end of a log line that is a prompt. This is the sequence with which shells mark theirs.
 pub const PROMPT_END: &str = "\x1b]133;B\x07";
@@ -42,7 +45,7 @@ impl SharedInput {
             return Ok(None);
         }
         let prompts = memfd_create("muster-prompts", MemfdFlags::CLOEXEC)?.into();
-        if open(&path_of(0)).is_ok() {
+        if open(&descriptor_path(0)).is_ok() {
             return Ok(Some(Self {
                 copy: None,
                 prompts,
@@ -62,10 +65,10 @@ impl SharedInput {
     pub fn variables(&self) -> [(String, String); 2] {
         let input = self.copy.as_ref().map_or(0, PipeReader::as_raw_fd);
         [
-            (INPUT_ENV_VAR.to_owned(), path_of(input)),
+            (INPUT_ENV_VAR.to_owned(), descriptor_path(input)),
             (
                 PROMPTS_ENV_VAR.to_owned(),
-                path_of(self.prompts.as_raw_fd()),
+                descriptor_path(self.prompts.as_raw_fd()),
             ),
         ]
     }
@@ -105,8 +108,16 @@ pub(crate) fn release_controlling_terminal() {
     }
 }
 
-fn path_of(descriptor: RawFd) -> String {
-    format!("/proc/{}/fd/{descriptor}", std::process::id())
+/// Returns variables that name this process's own handles to the launcher's files. A container
+/// cannot open the launcher's. The handles stay open until this process exits.
+pub(crate) fn share_again() -> Vec<(OsString, OsString)> {
+    let share = |name: &str| {
+        let flags = OFlags::PATH | OFlags::CLOEXEC;
+        let handle = rustix::fs::open(std::env::var_os(name)?, flags, Mode::empty()).ok()?;
+        Some((name.into(), descriptor_path(handle.into_raw_fd()).into()))
+    };
+    let names = [INPUT_ENV_VAR, PROMPTS_ENV_VAR];
+    names.into_iter().filter_map(share).collect()
 }
 
 fn open(path: &str) -> io::Result<File> {

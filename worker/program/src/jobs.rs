@@ -6,6 +6,7 @@
 
 mod adapt;
 mod groups;
+mod image;
 
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
@@ -20,10 +21,12 @@ use muster_cluster::job::{
 };
 use muster_trainer::spike;
 
+use crate::container::{Container, RUNTIME, RUNTIME_LABEL};
 use crate::environment::Framework;
 use crate::hang::HangPolicy;
 pub use adapt::{ADAPT_PATH, is_adapted};
 pub use groups::group_conflict;
+pub use image::{IMAGE_PATH, ImageSpec, MOUNTS_PATH, Mount};
 pub use muster_trainer::spike::parse_range;
 
 /// The program that a job's ranks run.
@@ -35,6 +38,10 @@ pub struct ProgramSpec {
     pub folder: PathBuf,
     /// The requirements file or uv project, relative to the folder.
     pub requirements: Option<PathBuf>,
+    /// The container image, if the job has one.
+    pub image: Option<ImageSpec>,
+    /// The container of that image, once the rank has started it.
+    pub container: Option<Container>,
     /// Environment variables, in addition to the worker's.
     pub variables: Vec<(String, String)>,
     /// The framework whose variables must be set, if it is not PyTorch.
@@ -215,7 +222,7 @@ pub fn schema() -> &'static Schema {
     static SCHEMA: LazyLock<Schema> = LazyLock::new(|| {
         let program = Section {
             name: "program",
-            keys: PROGRAM_KEYS.into_iter().chain(groups::KEYS).collect(),
+            keys: [&PROGRAM_KEYS[..], &image::KEYS, &groups::KEYS].concat(),
             choice: None,
         };
         let train = Section {
@@ -308,6 +315,7 @@ pub fn check(draft: &JobDraft, base_dir: &Path) -> Result<JobSpec, Error> {
     if resolved.is_valid() {
         let table = resolved.table.clone();
         resolve_state_location(&mut resolved, num_shards.is_some(), num_ranks);
+        image::validate(&mut resolved);
         spike::validate(&mut resolved);
         for Key { name, .. } in spike::KEYS.into_iter().chain([AUDIT_KEY]) {
             let path = format!("train.{name}");
@@ -360,6 +368,10 @@ pub fn check(draft: &JobDraft, base_dir: &Path) -> Result<JobSpec, Error> {
     let num_shards_or_ranks = num_shards.or(num_ranks).unwrap_or(1);
     let mut spec = JobSpec::new(resolved, num_shards_or_ranks, stop, identity)?;
     spec.restarts = restarts.filter(|_| num_shards.is_none());
+    if spec.table().get(IMAGE_PATH).is_some() {
+        let labels = &mut spec.queue.labels;
+        labels.insert(RUNTIME_LABEL.to_owned(), RUNTIME.to_owned());
+    }
     Ok(spec)
 }
 
@@ -413,6 +425,13 @@ fn optional_strings(table: &Table, key: &str) -> Result<Option<Vec<String>>, Tab
 }
 
 impl ProgramSpec {
+    /// Returns the value that the job gives to an environment variable.
+    #[must_use]
+    pub fn variable(&self, name: &str) -> Option<&str> {
+        let (_, value) = self.variables.iter().rfind(|(other, _)| other == name)?;
+        Some(value)
+    }
+
     /// Returns the job's program, or `None` if the job trains a built-in model.
     ///
     /// # Errors
@@ -436,6 +455,8 @@ impl ProgramSpec {
             command: table.strings("program.command")?,
             folder: table.value("program.folder")?,
             requirements: table.get("program.requirements").map(PathBuf::from),
+            image: ImageSpec::from_table(table)?,
+            container: None,
             variables: pairs.ok_or_else(|| table.unknown("program.variables", "NAME=value"))?,
             framework: framework.transpose()?,
             threads: table.value("program.threads")?,

@@ -39,6 +39,7 @@ use fork_server::Interpreter;
 pub use handle::Program;
 use processes::group_handles;
 pub use processes::{children, is_python, kill_children_except};
+pub use published::PublishedLaunch;
 use startup::StartupHook;
 
 use crate::environment::first_rank_variable;
@@ -201,6 +202,10 @@ pub fn keep() -> ExitCode {
         tracing::warn!(%error, "cannot become a subreaper; processes that a program leaves behind may keep running");
     }
     input::release_controlling_terminal();
+    if let Err(error) = crate::container::join_as_keeper() {
+        tracing::error!(%error, "cannot join the container of the job's image");
+        return ExitCode::FAILURE;
+    }
     let keeper = Arc::new(Keeper::default());
     let reaper = Arc::clone(&keeper);
     let reaper = thread::Builder::new()

@@ -20,6 +20,8 @@
 //! 15. [`hang`]: finds the rank that blocks a torchrun script.
 //! 16. [`input`]: connects the first rank of a local run to its launcher's standard input.
 //! 17. [`prediction`]: tells from a command's code whether it trains with `muster.Run`.
+//! 18. [`container`]: moves a keeper into the container of its job's image.
+//! 19. `shared_files`: passes a rank's anonymous files to a program in a container.
 //!
 //! This crate does not manage worlds or talk to coordinators.
 //!
@@ -30,6 +32,7 @@
 //! - An attached program that is killed resumes at the same step.
 
 pub mod attached;
+pub mod container;
 pub mod environment;
 pub mod failure;
 pub mod group;
@@ -45,6 +48,7 @@ pub mod pmi;
 pub mod port;
 pub mod prediction;
 pub mod requirements;
+mod shared_files;
 pub mod signals;
 pub mod snapshot;
 pub mod store;

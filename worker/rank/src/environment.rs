@@ -6,7 +6,7 @@
 //! 3. `versions` checks that the ranks of a world have installed the same versions.
 
 mod install;
-mod package;
+pub(crate) mod package;
 mod versions;
 
 use std::io;
@@ -22,6 +22,7 @@ use muster_proto::v1;
 use muster_rank_engine::RankError;
 use muster_storage::cache::{Cache, Entry};
 
+use crate::setup_tool::spare_running_job;
 use crate::shared::Shared;
 
 /// The environment of this process, which runs only one job.
@@ -64,12 +65,9 @@ pub(crate) fn activate(
             package::write(&site_packages(folder)?)
         })
     });
-    let is_new_job = assignment.generation == 1 && assignment.source.is_none();
     let entry = entry.map_err(|error| match failure {
         _ if error.kind() == io::ErrorKind::StorageFull => unusable(error.to_string()),
-        // The job has probably installed its requirements before, so the index may be briefly down.
-        Some(RankError::Failed(reason)) if !is_new_job => RankError::Fault(reason),
-        Some(failure) => failure,
+        Some(failure) => spare_running_job(failure, assignment),
         None => unusable(error.to_string()),
     })?;
     let folder = entry.path();
@@ -150,8 +148,7 @@ fn enter(program: &mut ProgramSpec, environment: &Path) {
     {
         *first = format!("{environment}/bin/python");
     }
-    let own_path = program.variables.iter().rfind(|(name, _)| name == "PATH");
-    let path = own_path.map(|(_, path)| path.clone());
+    let path = program.variable("PATH").map(str::to_owned);
     let path = path.or_else(|| std::env::var("PATH").ok());
     let path = path.unwrap_or_else(|| "/usr/bin:/bin".to_owned());
     program.variables.extend([

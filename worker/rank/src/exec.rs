@@ -3,6 +3,7 @@
 //! nothing that the job could not. `link` is its connection to the worker.
 
 mod command;
+mod environment;
 mod link;
 mod port;
 

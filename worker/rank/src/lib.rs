@@ -38,6 +38,7 @@ mod failpoints;
 mod fault_injection;
 mod feed;
 mod feed_client;
+mod image;
 mod inputs;
 mod leave;
 mod lifecycle;
@@ -53,6 +54,7 @@ mod records;
 pub mod replay;
 mod resources;
 mod settings_request;
+mod setup_tool;
 mod shared;
 mod telemetry;
 mod transport;
@@ -73,6 +75,7 @@ pub use code::{
     OutputsRequest, OutputsSummary, ProgramFolder, handle_job_files, verify_outputs, write_outputs,
 };
 pub use exec::enter;
+pub use image::{image_bytes, release_images};
 pub use leave::leave;
 pub use muster_rank_engine::control::FAILURE_LOG_TARGET;
 pub use parent_watch::exit_with_tree_root;

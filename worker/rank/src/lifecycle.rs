@@ -15,6 +15,7 @@ use crate::devices::PreparedDevice;
 use crate::environment;
 use crate::fault_injection::FaultInjector;
 use crate::feed::{FeedIdentity, FeedServer};
+use crate::image;
 use crate::inputs;
 use crate::prepare::{
     Build, Job, attach_program, build_member, build_model, parse_job, start_program,
@@ -43,6 +44,7 @@ pub(crate) fn run_lifecycle(
         Job::Program(program) => {
             let code = code::prepare(shared, assignment, &spec, program)?;
             environment::activate(program, &code.source_dir, assignment)?;
+            image::activate(program, assignment)?;
             Some(code)
         }
         Job::Model(_) => None,

@@ -120,7 +120,8 @@ pub(crate) fn run_lifecycle(
     let exit_slot = Arc::new(ExitSlot::default());
     let thread_shared = Arc::clone(shared);
     let thread_slot = Arc::clone(&exit_slot);
-    let program = Program::new(Path::new(CURRENT_EXE), move |status| {
+    let container = program_spec.container.as_ref();
+    let program = Program::new(Path::new(CURRENT_EXE), container, move |status| {
         thread_slot.set(status);
         thread_shared.wake_all();
     });
@@ -141,7 +142,8 @@ pub(crate) fn run_lifecycle(
         error_folder: None,
         num_failures: None,
     };
-    let launch = runner.launch(Vec::new());
+    // Python reads this variable at its start, which is before the fork.
+    let launch = runner.launch(vec![("PYTHONUNBUFFERED".to_owned(), "1".to_owned())]);
     let log_files = runner
         .node
         .as_ref()

@@ -28,7 +28,7 @@ use serde::{Deserialize, Serialize};
 use crate::checkpoints::folder_of;
 use crate::devices::PreparedDevice;
 use crate::prepare::{Build, Job, attach_program, build_model, start_program};
-use crate::{code, environment};
+use crate::{code, environment, image};
 use error::failed;
 pub use recorder::DIFF_PLAN_ENV_VAR;
 
@@ -169,7 +169,8 @@ fn prepare_program(
     }
     program.variables.extend(plan.variables.iter().cloned());
     let folder = program.folder.clone();
-    environment::activate(program, &folder, assignment)
+    environment::activate(program, &folder, assignment)?;
+    image::activate(program, assignment)
 }
 
 /// Maps the files of a checkpoint into memory, and verifies their hashes.

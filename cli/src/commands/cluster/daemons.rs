@@ -8,6 +8,7 @@ use clap::Args;
 use muster_cluster::error_chain;
 use muster_cluster::job::queue::{Labels, MAX_LABELS, parse_label};
 use muster_cluster::quantity::{parse_memory_bytes, parse_millicpus};
+use muster_program::container::{RUNTIME, RUNTIME_LABEL, has_runtime};
 
 use crate::arguments::{parse_address, parse_duration, parse_nonzero, state_folder};
 use crate::commands::access::TokenArguments;
@@ -141,7 +142,11 @@ impl Worker {
         if let Err(error) = muster_cluster::ids::WorkerName::new(&name) {
             return Err(Failure::bad_input(format!("--name {name}: {error}")));
         }
-        let labels = label_map(self.label)?;
+        let mut labels = label_map(self.label)?;
+        if has_runtime() && labels.len() < MAX_LABELS {
+            // Another value keeps jobs with an image away from this worker.
+            labels.entry(RUNTIME_LABEL.into()).or_insert(RUNTIME.into());
+        }
         let state = match self.state {
             Some(state) => state,
             None => muster_worker::worker_state_folder(&name, &state_folder(None)?)?,

@@ -17,6 +17,7 @@ use crate::commands::jobs::submit::queue_flags::{QueueFlags, expand_dependencies
 use crate::commands::jobs::submit::resource_flags::ResourceFlags;
 use crate::connect::ClusterArguments;
 use crate::failure::{Failure, Outcome};
+use crate::jobfile::image::ImageOptions;
 use crate::jobfile::snapshot::SnapshotOptions;
 use crate::jobfile::{JobArguments, JobRequest, inputs, prepare, read_secrets};
 use crate::render::output::eprint_line;
@@ -48,6 +49,8 @@ pub(crate) struct Shell {
     /// project
     #[arg(long, value_name = "PATH")]
     requirements: Option<String>,
+    #[command(flatten)]
+    image: ImageOptions,
     /// Pass this variable of your environment to the shell, encrypted; may be repeated. Requires a
     /// secure cluster
     #[arg(long, value_name = "NAME")]
@@ -102,6 +105,7 @@ impl Shell {
         if let Some(path) = &self.requirements {
             keys.push(("program.requirements", quoted(path)));
         }
+        keys.extend(self.image.keys());
         let mut arguments = JobArguments {
             flags: [self.resources.overrides(), self.queue.overrides()].concat(),
             ..JobArguments::default()

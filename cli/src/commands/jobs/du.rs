@@ -32,7 +32,8 @@ const SIZE_FIELDS: [&str; 5] = [
 /// Show the disk use of jobs, users and local runs
 #[derive(Debug, Args)]
 #[command(
-    after_help = "CHECKPOINTS includes stored outputs. HISTORY is events and logs.\n\nExample: muster du"
+    after_help = "CHECKPOINTS includes stored outputs. INPUTS is code, data and a share of the \
+         cached container image. HISTORY is events and logs.\n\nExample: muster du"
 )]
 pub(crate) struct Du {
     /// The names of jobs or job arrays [default: all jobs]
@@ -189,6 +190,7 @@ pub(super) fn to_json(reply: &v1::DiskUseReply) -> Value {
             "job": it.job,
             "owner": it.owner,
             "state": it.state,
+            "image_bytes": it.image_bytes,
             "folders": it.folders,
             "imported_folders": it.imported_folders,
         });
@@ -233,7 +235,7 @@ fn sizes(jobs: &[&v1::JobDiskUse]) -> [u64; 5] {
         let parts = [
             job.checkpoint_bytes,
             job.work_bytes,
-            job.input_bytes,
+            job.input_bytes.saturating_add(job.image_bytes),
             job.history_bytes,
         ];
         let total = parts.into_iter().fold(0, u64::saturating_add);

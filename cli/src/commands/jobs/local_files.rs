@@ -68,6 +68,7 @@ impl LocalFiles {
                 None => inner_bytes,
             },
             input_bytes: code_bytes,
+            image_bytes: muster_rank::image_bytes(&record),
             history_bytes: num_bytes(&run.folder).saturating_sub(inner_bytes + code_bytes),
             folders: entry.used_folders.iter().map(relocate).collect(),
             imported_folders: entry.imported_folders.into_iter().collect(),
@@ -122,6 +123,7 @@ impl LocalFiles {
                     .map(|it| (it, KeepReason::NotWritten)),
             );
         }
+        muster_rank::release_images(&self.record);
         let leftovers = kept.into_iter().map(|(folder, reason)| v1::Leftover {
             job: self.run.name.clone(),
             key: self.record.key(),

@@ -10,12 +10,12 @@ use muster_proto::JobState;
 use muster_storage::{TemporaryFolder, deletion};
 use serde::de::DeserializeOwned;
 
-use super::run::program::{ProgramKind, resolve_command};
+use super::run::program::{Environment, ProgramKind, resolve_command};
 use crate::failure::{Failure, INTERRUPTED, Outcome};
 use crate::local::child_run::ChildRun;
 use crate::local::signals::Signals;
 use crate::render::output::eprint_line;
-use crate::sandbox::{self, Sandbox, SandboxOptions};
+use crate::sandbox::{self, Sandbox, SandboxOptions, WriteGuard};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -90,7 +90,12 @@ impl Trials {
         options: &SandboxOptions,
     ) -> Result<Self, Failure> {
         let program_folder = std::env::current_dir()?;
-        resolve_command(&program, ProgramKind::Detect, &program_folder, false)?;
+        resolve_command(
+            &program,
+            ProgramKind::Detect,
+            &program_folder,
+            Environment::Machine,
+        )?;
         let mut writable = options.writable_folders()?;
         let folder = TemporaryFolder::new(&format!("muster-{name}-")).map_err(|error| {
             Failure::bad_input(format!(
@@ -99,7 +104,7 @@ impl Trials {
         })?;
         writable.push(folder.path().to_owned());
         Ok(Self {
-            sandbox: Sandbox::new(&program_folder, &program, &writable)?,
+            sandbox: Sandbox::new(&program_folder, &program, &writable, WriteGuard::Landlock)?,
             name,
             plan_variable,
             program,

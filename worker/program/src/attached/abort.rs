@@ -4,7 +4,6 @@
 //! Each message is a generation, as a little-endian u64. It aborts the groups up to that one.
 
 use std::io::{self, PipeReader, PipeWriter, Write as _};
-use std::os::fd::AsRawFd as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -33,8 +32,7 @@ impl AbortPipe {
 
     /// Returns the path that the program opens.
     pub(crate) fn path(&self) -> String {
-        let descriptor = self.0.reader.as_raw_fd();
-        format!("/proc/{}/fd/{descriptor}", std::process::id())
+        crate::shared_files::share(&self.0.reader)
     }
 
     /// Returns the newest aborted generation, or 0.

@@ -6,7 +6,6 @@
 use std::fs::File;
 use std::io;
 use std::ops::Range;
-use std::os::fd::AsRawFd as _;
 use std::slice;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 
@@ -69,7 +68,7 @@ impl Memory {
 
     /// Returns the path that another process can open.
     pub(super) fn path(&self) -> String {
-        format!("/proc/{}/fd/{}", std::process::id(), self.file.as_raw_fd())
+        crate::shared_files::share(&self.file)
     }
 
     pub(super) fn read_range(&self, range: Range<usize>) -> Vec<f32> {

@@ -75,6 +75,7 @@ pub(crate) fn listen() -> io::Result<(UnixListener, String)> {
     let number = NUM_LISTENERS.fetch_add(1, Ordering::Relaxed);
     let name = format!("muster-program-{}-{number}", std::process::id());
     let address = SocketAddr::from_abstract_name(&name)?;
+    crate::shared_files::serve(&name)?;
     Ok((UnixListener::bind_addr(&address)?, name))
 }
 
@@ -149,7 +150,7 @@ impl Process {
                 }
             })
             .map_err(unavailable)?;
-        let mut program = Program::new(binary, move |exit_reason| {
+        let mut program = Program::new(binary, spec.container.as_ref(), move |exit_reason| {
             let _ = events.send(Event::Exited(exit_reason));
         })
         .map_err(unavailable)?;

@@ -2,7 +2,6 @@
 
 use std::fs::{self, File, Metadata, TryLockError};
 use std::io;
-use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::sync::Arc;
 
@@ -66,7 +65,7 @@ impl MemoryFile {
 
 impl Buffer for MemoryFile {
     fn path(&self) -> String {
-        format!("/proc/{}/fd/{}", std::process::id(), self.0.as_raw_fd())
+        crate::shared_files::share(&self.0)
     }
 
     fn handle(&self) -> String {

@@ -36,6 +36,8 @@ fn command_reaches_the_ranks_unchanged() {
             .to_vec(),
         folder: "/project".into(),
         requirements: None,
+        image: None,
+        container: None,
         variables: vec![pair("A", "b=c"), pair("D", "")],
         framework: Some(Framework::Jax),
         threads: 1,
@@ -185,4 +187,35 @@ fn adapt_changes_the_identity_only_if_it_is_on() {
     };
     assert_eq!(identity("program.adapt = false"), identity(""));
     assert_ne!(identity("program.adapt = true"), identity(""));
+}
+
+#[test]
+fn image_needs_the_runtime_and_is_part_of_the_identity() {
+    let job = |keys: &str| parse_and_check(&format!("[program]\ncommand = ['a']\n{keys}"));
+    let spec = job("image = 'a:1'\nmounts = ['/a', '/b:ro', '/c d:/e:rw']").unwrap();
+    assert_eq!(spec.queue.labels[RUNTIME_LABEL], RUNTIME);
+    let image = ImageSpec::from_table(spec.table()).unwrap().unwrap();
+    let mounts = Vec::from_iter(image.mounts.iter().map(Mount::to_string));
+    assert_eq!(mounts, ["/a:/a", "/b:/b:ro", "/c d:/e"]);
+    let identity = |keys| job(keys).unwrap().work.identity;
+    assert_ne!(identity("image = 'a:1'"), identity("image = 'a:2'"));
+
+    for (keys, expected) in [
+        ("image = 'A'", "lowercase NAME"),
+        ("mounts = ['/a']", "mounts need an image"),
+        (
+            "image = 'a'\nrequirements = 'r.txt'",
+            "conflicts with requirements",
+        ),
+        ("image = 'a'\nmounts = ['data']", "absolute paths"),
+        ("image = 'a'\nmounts = ['/a:/b:z']", "absolute paths"),
+        ("image = 'a'\nmounts = ['/a:/']", "other than /"),
+        (
+            "image = 'a'\nmounts = ['/a:/c', '/b:/c/']",
+            "the same target",
+        ),
+    ] {
+        let error = format!("{:?}", job(keys).unwrap_err());
+        assert!(error.contains(expected), "{keys}: {error}");
+    }
 }

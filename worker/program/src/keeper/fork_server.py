@@ -25,9 +25,13 @@ from typing import Any
 def prepare(modules: list[str]) -> None:
     """Imports modules. Runs no computation, because a fork would not inherit the threads that it starts."""
     for name in modules:
-        # An import error is reported later, when the program imports the module.
-        with contextlib.suppress(Exception):
+        try:
             importlib.import_module(name)
+        except Exception as error:
+            is_missing = isinstance(error, ModuleNotFoundError) and f"{name}.".startswith(f"{error.name}.")
+            if not is_missing:
+                # A second import can fail with another error. The keeper now starts the program directly.
+                os._exit(0)
     if "torch" in modules:
         with contextlib.suppress(Exception):
             import torch

@@ -14,7 +14,8 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, getpid, set_child_subreaper};
 
 use super::processes::{group_handles, kill_children_except};
-use super::{ExitReason, Launch, Report, Request};
+use super::{ExitReason, Launch, PublishedLaunch, Report, Request};
+use crate::container::{self, Container};
 use crate::signals::with_stop_signals_blocked;
 
 /// A rank's program. Dropping it kills the program and all of its descendants.
@@ -30,12 +31,13 @@ pub struct Program {
     started_at: Arc<Mutex<Option<Instant>>>,
     /// The file in which `muster exec` finds the last launch.
     published: Option<File>,
+    container: Option<Container>,
 }
 
 impl Program {
     /// Starts a keeper by running `binary` with the argument `keep`, which calls
     /// [`keep`](super::keep). `on_exit` is called with each program's exit status, or with an error
-    /// if the keeper itself exits.
+    /// if the keeper itself exits. The keeper and its programs run in `container`.
     ///
     /// If the keeper dies, this process inherits its descendants, and kills all of its own children
     /// before it calls `on_exit`. It must therefore have only one keeper at a time.
@@ -44,6 +46,7 @@ impl Program {
     /// Returns an error if the process or its reader thread cannot be spawned.
     pub fn new(
         binary: &Path,
+        container: Option<&Container>,
         on_exit: impl Fn(io::Result<ExitReason>) + Send + 'static,
     ) -> io::Result<Self> {
         // The keeper reports it if the system does not allow this.
@@ -55,6 +58,9 @@ impl Program {
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .process_group(0);
+        if let Some(container) = container {
+            container::pass_to_keeper(container, &mut command)?;
+        }
         let mut keeper = with_stop_signals_blocked(|| command.spawn())?;
         let requests = keeper.stdin.take();
         let events = keeper.stdout.take();
@@ -94,6 +100,7 @@ impl Program {
             group,
             started_at,
             published: None,
+            container: container.cloned(),
         })
     }
 
@@ -121,11 +128,15 @@ impl Program {
     /// # Errors
     /// Returns an error if the keeper has exited.
     pub fn run(&mut self, launch: Launch) -> io::Result<()> {
-        match launch.publish() {
+        let published = PublishedLaunch {
+            launch,
+            container: self.container.clone(),
+        };
+        match published.publish() {
             Ok(file) => drop(self.published.replace(file)),
             Err(error) => tracing::warn!(%error, "cannot publish the environment for muster exec"),
         }
-        self.run_setup(launch)
+        self.run_setup(published.launch)
     }
 
     /// Like [`Self::run`], for a tool such as an installer, whose environment is not the job's.

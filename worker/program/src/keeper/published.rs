@@ -7,12 +7,24 @@ use std::io::{self, Write as _};
 
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::process::Pid;
+use serde::{Deserialize, Serialize};
 
 use super::Launch;
+use crate::container::Container;
 
 const FILE_NAME: &str = "muster-launch";
 
-impl Launch {
+/// A launch, and the place in which it runs.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct PublishedLaunch {
+    /// The program's command, directory and variables.
+    #[serde(flatten)]
+    pub launch: Launch,
+    /// The container of the job's image.
+    pub container: Option<Container>,
+}
+
+impl PublishedLaunch {
     /// Returns the latest launch of a rank's program, or `None` if there has been none.
     #[must_use]
     pub fn of_rank(rank: Pid) -> Option<Self> {

@@ -14,6 +14,7 @@ use muster_storage::deletion;
 use muster_trainer::checkpoint;
 
 use super::work_folder::{CACHE_KIND, WorkFolder, cache_key};
+use crate::image::{image_bytes, release_images};
 
 /// Reads a worker's order, carries it out, and writes the report.
 ///
@@ -52,7 +53,10 @@ impl Job<'_> {
     fn carry_out(&mut self, action: JobFilesAction) {
         let is_local = |folder: &Path| !checkpoint::is_bucket(folder);
         match action {
-            JobFilesAction::Measure => self.for_work_folders(Self::measure),
+            JobFilesAction::Measure => {
+                self.for_work_folders(Self::measure);
+                self.result.image_bytes = image_bytes(&self.files);
+            }
             JobFilesAction::InspectLocal => {
                 self.for_work_folders(|job, work| job.keep_if_newer(work).map(drop));
                 self.for_checkpoint_folders(is_local, checkpoint::inspect_folder);
@@ -66,6 +70,7 @@ impl Job<'_> {
                 self.for_work_folders(Self::delete);
                 self.for_checkpoint_folders(is_local, checkpoint::remove_folder);
                 self.delete_cached_code();
+                release_images(&self.files);
             }
             JobFilesAction::DeleteShared => {
                 self.for_checkpoint_folders(|_| true, checkpoint::remove_folder);

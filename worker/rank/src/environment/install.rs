@@ -1,22 +1,15 @@
-//! Builds a virtual environment with uv. uv runs under a keeper, like the program itself, so its
-//! output goes to the rank's log, and neither uv nor a compiler that it starts outlives the rank.
+//! Builds a virtual environment with uv.
 
 use std::io::{self, Write as _};
 use std::path::Path;
-use std::sync::mpsc::channel;
 use std::time::Instant;
 
-use muster_program::failure::{log_length, log_since};
 use muster_program::jobs::ProgramSpec;
-use muster_program::keeper::{ExitReason, Launch, Program, is_python};
+use muster_program::keeper::{ExitReason, Launch, is_python};
 use muster_program::requirements::{MUSTER_DISTRIBUTION, Requirements};
 use muster_rank_engine::RankError;
 
-use crate::class::CURRENT_EXE;
-
-/// The number of lines at the end of uv's output that a failure quotes, and their maximum length.
-const NUM_QUOTED_LINES: usize = 6;
-const MAX_LINE_CHARS: usize = 300;
+use crate::setup_tool;
 
 /// Returns the interpreter that the command names, unless it leaves the choice to uv.
 pub(super) fn requested_python(program: &ProgramSpec) -> Option<&str> {
@@ -103,21 +96,11 @@ fn reinstall_arguments(requirements: &Requirements) -> impl Iterator<Item = Stri
 }
 
 fn run_uv(launch: Launch) -> Result<(), RankError> {
-    let lost = |error: io::Error| RankError::Fault(format!("cannot supervise uv: {error}"));
-    let (sender, exits) = channel();
-    let keeper = Program::new(Path::new(CURRENT_EXE), move |exit_reason| {
-        let _ = sender.send(exit_reason);
-    });
-    let mut keeper = keeper.map_err(lost)?;
-    let log_start = log_length();
-    keeper.run_setup(launch).map_err(lost)?;
-    let exit_reason = exits.recv().map_err(io::Error::other).flatten();
-    keeper.finish();
-    match exit_reason.map_err(lost)? {
+    let (exit_reason, output) = setup_tool::run(launch)?;
+    match exit_reason {
         ExitReason::Code(0) => Ok(()),
         ExitReason::Code(code) => Err(RankError::Failed(format!(
-            "cannot install program.requirements: uv exited with code {code}: {}",
-            last_lines(&log_since(log_start).unwrap_or_default())
+            "cannot install program.requirements: uv exited with code {code}: {output}"
         ))),
         ExitReason::Signal(signal) => Err(RankError::Fault(format!(
             "uv was killed by signal {signal} while it installed program.requirements"
@@ -127,15 +110,4 @@ fn run_uv(launch: Launch) -> Result<(), RankError> {
              {reason}"
         ))),
     }
-}
-
-/// Joins the last lines of a log into one.
-fn last_lines(log: &str) -> String {
-    let lines = log.lines().map(str::trim).filter(|line| !line.is_empty());
-    let lines = lines.rev().take(NUM_QUOTED_LINES);
-    let mut lines: Vec<String> = lines
-        .map(|line| line.chars().take(MAX_LINE_CHARS).collect())
-        .collect();
-    lines.reverse();
-    lines.join(" | ")
 }

@@ -1,5 +1,5 @@
-//! The `muster` Python package, embedded in the binary. An environment gets this copy, which is
-//! certain to speak the same protocol as the rank.
+//! The `muster` Python package, embedded in the binary. An environment or an image gets this copy,
+//! which is certain to speak the same protocol as the rank.
 
 use std::path::Path;
 use std::{fs, io};
@@ -41,7 +41,7 @@ static FILES: &[(&str, &str)] = embed! {
     "_groups/ordered_sums.py" "_groups/probe.py" "_groups/results.py" "_groups/saving.py"
     "_groups/shadows.py" "_groups/slices.py" "_groups/stage_seeds.py" "_groups/state.py"
     "_groups/step.py" "_groups/stock_clipping.py" "_groups/sums.py" "_groups/support.py"
-    "_host/__init__.py" "_host/console.py" "_host/launcher.py" "_host/libraries.py"
+    "_host/__init__.py" "_host/console.py" "_host/files.py" "_host/launcher.py" "_host/libraries.py"
     "_host/local_rank.py" "_host/numerics.py" "_host/rank.py" "_host/seeds.py" "_host/signals.py"
     "_host/startup.py" "_host/tree.py"
     "_internals/__init__.py" "_internals/distributed.py" "_internals/frames.py"
@@ -109,14 +109,14 @@ static FILES: &[(&str, &str)] = embed! {
 };
 
 /// Adds the package's contents to a hash.
-pub(super) fn hash(hasher: &mut blake3::Hasher) {
+pub(crate) fn hash(hasher: &mut blake3::Hasher) {
     for (name, text) in FILES {
         hasher.update(name.as_bytes()).update(text.as_bytes());
     }
 }
 
 /// Writes the package into an environment, replacing any other of the same name.
-pub(super) fn write(site_packages: &Path) -> io::Result<()> {
+pub(crate) fn write(site_packages: &Path) -> io::Result<()> {
     let package = site_packages.join("muster");
     // Overwriting would also change uv's cache, to which installed files are hard links.
     muster_storage::deletion::delete_all(&package)?;

@@ -1,19 +1,15 @@
 //! Runs a command with the environment and directory of a rank's program, on pipes or a terminal.
 //! Every process that the command starts ends with it.
 
-use std::ffi::{OsStr, OsString};
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, Write as _};
 use std::os::fd::OwnedFd;
-use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::process::CommandExt as _;
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, bail, ensure};
-use muster_program::hang::Observer;
-use muster_program::keeper::{Launch, kill_children_except};
+use anyhow::{Context as _, bail};
+use muster_program::keeper::{PublishedLaunch, kill_children_except};
 use muster_proto::v1;
 use rustix::fs::{Mode, OFlags};
 use rustix::io::retry_on_intr;
@@ -23,6 +19,7 @@ use rustix::termios::{self, InputModes, OptionalActions, Winsize};
 use v1::exec_input::Input;
 use v1::exec_output::Output;
 
+use super::environment::prepare;
 use super::link::{self, Event, Hangup, Link};
 
 /// The time limit for the program to start. Its rank may have to install packages first.
@@ -34,35 +31,6 @@ const HANGUP_GRACE: Duration = Duration::from_secs(2);
 
 /// The signals that a client may send.
 const SIGNALS: [Signal; 4] = [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM];
-
-/// The variables that connect a program to its rank and its peers. With them, a command would join
-/// the job's process group, and would load the submitted code instead of edited files. A trailing
-/// `*` matches any suffix.
-const WITHHELD: &[&str] = &[
-    "MUSTER_PROGRAM*",
-    "MUSTER_GROUP",
-    "MUSTER_IS_FIRST",
-    "MUSTER_NODE",
-    // These would apply to the ranks of a local run that the command starts.
-    "MUSTER_RANK_CHECKPOINT_SERVER",
-    "MUSTER_RANK_CUDA",
-    "MUSTER_RANK_PRIVATE",
-    "MUSTER_SHARDS_FILE",
-    "MUSTER_TREE*",
-    "RANK",
-    "WORLD_SIZE",
-    "LOCAL_RANK",
-    "LOCAL_WORLD_SIZE",
-    "MASTER_ADDR",
-    "MASTER_PORT",
-    "TORCHELASTIC_*",
-    "JAX_COORDINATOR_ADDRESS",
-    "OMPI_MCA_orte_hnp_uri",
-    "OMPI_COMM_WORLD_*",
-    "TF_CONFIG",
-    "PMI_*",
-    "DMLC_*",
-];
 
 pub(super) fn run(
     link: &Link,
@@ -108,10 +76,10 @@ pub(super) fn run(
     Ok(link::send(Output::ExitCode(code))?)
 }
 
-fn wait_for_launch(link: &Link, rank: Pid) -> anyhow::Result<Launch> {
+fn wait_for_launch(link: &Link, rank: Pid) -> anyhow::Result<PublishedLaunch> {
     let start = Instant::now();
     while start.elapsed() < START_TIMEOUT {
-        if let Some(launch) = Launch::of_rank(rank) {
+        if let Some(launch) = PublishedLaunch::of_rank(rank) {
             return Ok(launch);
         }
         if link.events.recv_timeout(START_POLL_INTERVAL).is_ok() {
@@ -119,59 +87,6 @@ fn wait_for_launch(link: &Link, rank: Pid) -> anyhow::Result<Launch> {
         }
     }
     bail!("the job's program has not started yet; see `muster logs`")
-}
-
-/// Returns the command for `words`, or for a shell if there are none. Its streams are pipes.
-fn prepare(words: &[String], rank: Pid, launch: Option<Launch>) -> anyhow::Result<Command> {
-    let proc = PathBuf::from(format!("/proc/{}", rank.as_raw_pid()));
-    let inherited = fs::read(proc.join("environ")).context("cannot read the rank's environment")?;
-    let inherited = inherited.split(|byte| *byte == 0).filter_map(|variable| {
-        let mut parts = variable
-            .splitn(2, |byte| *byte == b'=')
-            .map(OsStr::from_bytes);
-        Some((parts.next()?.to_owned(), parts.next()?.to_owned()))
-    });
-    let mut variables: Vec<(OsString, OsString)> = inherited.collect();
-    let mut folder = proc.join("cwd");
-    if let Some(mut launch) = launch {
-        Observer::uninstall(&mut launch);
-        variables.extend(
-            launch
-                .environment()
-                .map(|(name, value)| (name.into(), value.into())),
-        );
-        folder = launch.folder;
-    }
-    ensure!(
-        folder.is_dir(),
-        "the job's directory {} no longer exists",
-        folder.display()
-    );
-    variables.retain(|(name, _)| !name.to_str().is_some_and(is_withheld));
-    let shell = variables.iter().rfind(|(name, _)| name == "SHELL");
-    // A service account's shell often only refuses logins.
-    let shell = shell.map(|(_, path)| Path::new(path));
-    let shell =
-        shell.filter(|it| it.is_file() && !it.ends_with("nologin") && !it.ends_with("false"));
-    let mut command = match (words.first(), shell) {
-        (Some(program), _) => Command::new(program),
-        (None, Some(shell)) => Command::new(shell),
-        (None, None) if Path::new("/bin/bash").exists() => Command::new("/bin/bash"),
-        (None, None) => Command::new("/bin/sh"),
-    };
-    command.args(words.iter().skip(1)).current_dir(folder);
-    command.env_clear().envs(variables).stdin(Stdio::piped());
-    command.stdout(Stdio::piped()).stderr(Stdio::piped());
-    Ok(command)
-}
-
-fn is_withheld(name: &str) -> bool {
-    WITHHELD
-        .iter()
-        .any(|pattern| match pattern.strip_suffix('*') {
-            Some(prefix) => name.starts_with(prefix),
-            None => name == *pattern,
-        })
 }
 
 /// Connects a command to a new pseudoterminal, and returns the master side.

@@ -70,12 +70,11 @@ impl<'a> Launch<'a> {
         tasks: Option<&Rendezvous>,
     ) -> Result<Self, Failure> {
         let folder = std::env::current_dir()?;
-        let has_environment = options.program.requirements.is_some();
         let command = resolve_command(
             &options.command_line,
             torchrun.kind,
             &folder,
-            has_environment,
+            options.program.environment(),
         )?;
         let request = options.nproc.or(torchrun.nproc_per_node);
         let request = request.unwrap_or(NumRanks::Exact(1));

@@ -11,9 +11,10 @@ use muster_program::jobs::{ADAPT_PATH, group_conflict, quoted, string_array};
 use muster_program::prediction::{Prediction, predict};
 
 use super::groups::GroupFlags;
-use super::program::{ProgramKind, derive_job_name, recipe_name};
+use super::program::{Environment, ProgramKind, derive_job_name, recipe_name};
 use crate::arguments::parse_nonzero;
 use crate::failure::Failure;
+use crate::jobfile::image::ImageOptions;
 
 #[derive(Debug, Default, PartialEq, Args)]
 pub(super) struct ProgramOptions {
@@ -47,7 +48,9 @@ pub(super) struct ProgramOptions {
     /// Run the program in a virtual environment that each machine builds with uv from this
     /// requirements file or uv project
     #[arg(long, value_name = "PATH")]
-    pub(super) requirements: Option<String>,
+    requirements: Option<String>,
+    #[command(flatten)]
+    image: ImageOptions,
     /// Python modules to import once instead of at every restart [default: torch, if the script
     /// mentions it]
     #[arg(long, value_name = "MODULE", value_delimiter = ',')]
@@ -79,6 +82,16 @@ pub(super) struct ProgramOptions {
 }
 
 impl ProgramOptions {
+    pub(super) fn environment(&self) -> Environment {
+        if self.image.is_set() {
+            Environment::Image
+        } else if self.requirements.is_some() {
+            Environment::Requirements
+        } else {
+            Environment::Machine
+        }
+    }
+
     /// Returns the name of a job without `--name`.
     pub(super) fn default_name(&self, command: &[String], kind: ProgramKind) -> String {
         let recipe = recipe_name(command).filter(|_| self.adapt);
@@ -127,6 +140,7 @@ impl ProgramOptions {
             ("program.env", self.env.as_deref()),
             ("program.copy_state", self.copy_state.as_deref()),
         ]);
+        keys.extend(self.image.keys());
         if self.adapt {
             keys.push((ADAPT_PATH, true.to_string()));
         }

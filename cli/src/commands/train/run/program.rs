@@ -4,6 +4,8 @@ use std::io::Read as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
+use muster_program::keeper::is_python;
+
 use crate::failure::Failure;
 
 /// The interpretation of the first word of the command.
@@ -16,13 +18,20 @@ pub(crate) enum ProgramKind {
     Module,
 }
 
-/// Returns the command to execute, after checking that its program exists. If the job
-/// `has_environment`, that provides Python, and may provide the program.
+/// The source of a job's Python and its installed programs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Environment {
+    Machine,
+    Requirements,
+    Image,
+}
+
+/// Returns the command to execute, after checking that its program exists or may be installed.
 pub(crate) fn resolve_command(
     command_line: &[String],
     kind: ProgramKind,
     folder: &Path,
-    has_environment: bool,
+    environment: Environment,
 ) -> Result<Vec<String>, Failure> {
     let program = command_line[0].as_str();
     let file = folder.join(program);
@@ -31,14 +40,18 @@ pub(crate) fn resolve_command(
         .is_some_and(|extension| extension == "py")
         && file.is_file()
         && !(program.contains('/') && has_interpreter_line(&file));
-    let python = || {
-        if has_environment {
-            Ok("python".to_owned())
-        } else {
-            python(folder)
+    let python = || match environment {
+        Environment::Machine => python(folder),
+        Environment::Requirements | Environment::Image => Ok("python".to_owned()),
+    };
+    let is_plain_name = !program.contains(['/', '.']);
+    let may_be_installed = match environment {
+        Environment::Machine => false,
+        Environment::Requirements => is_plain_name,
+        Environment::Image => {
+            is_plain_name || program.starts_with('/') || is_python(Path::new(program))
         }
     };
-    let may_be_installed = has_environment && !program.contains(['/', '.']);
     let is_found = may_be_installed || find(program, folder).is_some();
     let prefix = match kind {
         ProgramKind::Module => vec![python()?, "-m".to_owned()],

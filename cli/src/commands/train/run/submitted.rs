@@ -61,9 +61,9 @@ impl CommandOptions {
         } else {
             ProgramKind::Detect
         };
-        let has_environment = self.program.requirements.is_some();
+        let environment = self.program.environment();
         let command = if self.module || is_local(&command_line[0]) {
-            resolve_command(command_line, kind, Path::new("."), has_environment)?
+            resolve_command(command_line, kind, Path::new("."), environment)?
         } else {
             command_line.to_vec()
         };

@@ -1,0 +1,179 @@
+//! Pulls an image with Apptainer. It is unpacked to a directory, because a SIF file needs FUSE.
+
+use std::fs;
+use std::io::{self, ErrorKind, Write as _};
+use std::path::Path;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
+use std::time::{Duration, Instant};
+
+use muster_cluster::partition::format_bytes;
+use muster_program::container::RUNTIME;
+use muster_program::keeper::{ExitReason, Launch};
+use muster_proto::v1;
+use muster_rank_engine::RankError;
+use muster_storage::cache::{Cache, Entry, used_bytes};
+use muster_storage::deletion;
+use muster_storage::registry::{self, ImageReference};
+
+use super::apptainer::config_variable;
+use crate::setup_tool::{self, spare_running_job};
+
+pub(super) const CACHE_KIND: &str = "images";
+
+/// The directory of a cache entry that has the image's files.
+pub(super) const ROOT_DIR: &str = "root";
+
+/// The directories that exist only during a pull.
+const LAYERS_DIR: &str = "layers";
+const TEMPORARY_DIR: &str = "tmp";
+
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Returns the cache entry of an image. One rank pulls it, while the machine's other ranks wait.
+pub(super) fn cached(
+    cache: &Cache,
+    image: &ImageReference,
+    assignment: &v1::Assignment,
+) -> Result<Entry, RankError> {
+    let digest = image.digest().ok_or_else(|| {
+        RankError::Failed(format!(
+            "program.image: {image} has no digest; write NAME@sha256:DIGEST"
+        ))
+    })?;
+    // Machines of different kinds may share a home directory.
+    let key = format!("{digest}-{}", architecture());
+    let mut failure = None;
+    let entry = cache.entry_with_retry(CACHE_KIND, &key, |folder| {
+        failure = None;
+        fs::create_dir(folder.join(TEMPORARY_DIR))?;
+        match pull(image, folder, cache) {
+            Ok(()) => {}
+            Err(RankError::DiskFull(reason)) => {
+                return Err(io::Error::new(ErrorKind::StorageFull, reason));
+            }
+            Err(error) => {
+                failure = Some(error);
+                return Err(io::Error::other("the pull failed"));
+            }
+        }
+        deletion::delete_all(&folder.join(LAYERS_DIR))?;
+        deletion::delete_all(&folder.join(TEMPORARY_DIR))
+    });
+    entry.map_err(|error| match failure {
+        Some(failure) if error.kind() != ErrorKind::StorageFull => {
+            spare_running_job(failure, assignment)
+        }
+        _ => cache_error(&error),
+    })
+}
+
+/// Rules out this machine. Waiting for disk space would download the image again and again.
+pub(super) fn cache_error(error: &io::Error) -> RankError {
+    RankError::HostUnusable(format!("program.image: {error}"))
+}
+
+fn pull(image: &ImageReference, folder: &Path, cache: &Cache) -> Result<(), RankError> {
+    // Apptainer may succeed where this fails, through a mirror or a credential helper.
+    let info = registry::inspect(image);
+    if let Ok(info) = &info {
+        check_platform(image, &info.platforms)?;
+    }
+    let start = Instant::now();
+    let _ = writeln!(io::stderr(), "pulling {image}");
+    let (exit_reason, output) = std::thread::scope(|scope| {
+        let (_pulling, ended) = channel();
+        scope.spawn(move || print_progress(folder, &ended));
+        setup_tool::run(launch(image, folder, cache))
+    })?;
+    match exit_reason {
+        ExitReason::Code(0) => {
+            let seconds = start.elapsed().as_secs_f64();
+            let _ = writeln!(io::stderr(), "pulled the image in {seconds:.1} s");
+            Ok(())
+        }
+        // Apptainer removes its partial files, so the disk does not stay full.
+        ExitReason::Code(_) if is_out_of_space(&output) => {
+            Err(RankError::DiskFull(format!("{image} does not fit")))
+        }
+        ExitReason::Code(_) => {
+            let cause = info.map_or_else(|error| error.to_string(), |_| output);
+            Err(RankError::Failed(format!("cannot pull {image}: {cause}")))
+        }
+        ExitReason::Signal(signal) => Err(RankError::Fault(format!(
+            "{RUNTIME} was killed by signal {signal} while it pulled {image}"
+        ))),
+        ExitReason::NotStarted(reason) => Err(RankError::HostUnusable(format!(
+            "program.image needs {RUNTIME} on the PATH, where the job's account can run it: {reason}"
+        ))),
+    }
+}
+
+/// Whether a Go program's output has the message of `ENOSPC` or `EDQUOT`.
+fn is_out_of_space(output: &str) -> bool {
+    output.contains("no space left on device") || output.contains("disk quota exceeded")
+}
+
+/// Returns this machine's architecture, as images name it.
+fn architecture() -> &'static str {
+    match std::env::consts::ARCH {
+        "x86_64" => "amd64",
+        "aarch64" => "arm64",
+        "powerpc64" => "ppc64le",
+        other => other,
+    }
+}
+
+fn check_platform(image: &ImageReference, platforms: &[String]) -> Result<(), RankError> {
+    let own = format!("linux/{}", architecture());
+    if platforms.is_empty() || platforms.contains(&own) {
+        return Ok(());
+    }
+    Err(RankError::HostUnusable(format!(
+        "{image} is built for {}, but this machine is {own}; build it with --platform {own}",
+        platforms.join(", ").escape_debug()
+    )))
+}
+
+fn launch(image: &ImageReference, folder: &Path, cache: &Cache) -> Launch {
+    let path = |name: &str| folder.join(name).display().to_string();
+    let words = [
+        RUNTIME,
+        "--silent",
+        "--nocolor",
+        "build",
+        "--sandbox",
+        "--fix-perms",
+    ];
+    let mut command = Vec::from(words.map(str::to_owned));
+    if image.is_on_loopback() {
+        command.push("--no-https".to_owned());
+    }
+    command.extend([path(ROOT_DIR), format!("docker://{image}")]);
+    let mut variables = vec![
+        ("APPTAINER_CACHEDIR".to_owned(), path(LAYERS_DIR)),
+        ("APPTAINER_TMPDIR".to_owned(), path(TEMPORARY_DIR)),
+    ];
+    variables.extend(config_variable(cache));
+    Launch {
+        command,
+        folder: folder.to_owned(),
+        variables,
+    }
+}
+
+/// Prints a line periodically, until the sender of `ended` is dropped.
+fn print_progress(folder: &Path, ended: &Receiver<()>) {
+    while ended.recv_timeout(PROGRESS_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+        // A measurement fails if a file is renamed meanwhile.
+        if let Ok(downloaded) = used_bytes(&folder.join(LAYERS_DIR))
+            && let Ok(total) = used_bytes(folder)
+        {
+            let _ = writeln!(
+                io::stderr(),
+                "pulling: {} downloaded, {} unpacked",
+                format_bytes(downloaded),
+                format_bytes(total.saturating_sub(downloaded))
+            );
+        }
+    }
+}
