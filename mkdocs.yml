@@ -82,6 +82,7 @@ nav:
           - Model parallelism: guides/partitions.md
       - Running jobs:
           - Submit a program: guides/submit.md
+          - Container images: guides/containers.md
           - Shells and notebooks: guides/interactive.md
           - Resume a job: guides/resume.md
           - Monitor jobs: guides/monitoring.md
@@ -99,6 +100,7 @@ nav:
           - Kubernetes: guides/kubernetes.md
           - High availability: guides/high-availability.md
           - Scale and drain: guides/scaling.md
+          - Autoscaling: guides/autoscaling.md
           - Health checks: guides/health.md
           - Teams and quotas: guides/teams.md
           - Prometheus: guides/prometheus.md

@@ -3,6 +3,7 @@
 
 mod abandon; // `muster job abandon-state`
 mod audit; // detection of silent gradient corruption
+mod autoscale; // `muster autoscale`, with local processes as machines
 mod bad_groups; // misconfigured Raft groups of coordinators
 mod bad_input;
 mod buckets; // checkpoints in S3, and the store conformance suite

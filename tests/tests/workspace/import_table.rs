@@ -6,7 +6,8 @@ use std::path::Path;
 use cargo_metadata::{Dependency, DependencyKind, MetadataCommand, Package};
 
 /// The crates without IO. Even their tests must not use the isolated dependencies.
-const IO_FREE_CRATES: [&str; 5] = [
+const IO_FREE_CRATES: [&str; 6] = [
+    "autoscale",
     "cluster",
     "consensus",
     "coordinator-core",
