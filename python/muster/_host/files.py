@@ -33,7 +33,7 @@ def is_same_file(path: str, status: os.stat_result) -> bool:
 
 def _receive(path: str) -> int | None:
     """Ask the rank for a file that this process cannot reach through ``/proc``."""
-    parts = re.fullmatch(r"/proc/\d+/fd/(\d+)", path)
+    parts = re.fullmatch(r"/proc/\d+/fd/(\d+)", os.fspath(path))
     address = os.environ.get("MUSTER_PROGRAM")
     if not parts or not address or os.path.exists(path):
         return None
