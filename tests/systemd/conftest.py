@@ -1,4 +1,4 @@
-"""Tests of the units in docs/guides/systemd.md, on cgroup v2. MUSTER names the binary.
+"""Tests of the units in docs/guides/cluster.md, on cgroup v2. MUSTER names the binary.
 
 Each module gets its own guest, in which the coordinator and the worker are running.
 """
@@ -20,7 +20,7 @@ EXTRA_OPTIONS = {"coordinator": "--detect-ms 30000", "worker": "--devices 4 --cp
 
 def documented_unit(daemon):
     """Return a unit from the guide. Only its command's address and options are adapted to the guest."""
-    guide = (REPOSITORY / "docs/guides/systemd.md").read_text()
+    guide = (REPOSITORY / "docs/guides/cluster.md").read_text()
     match = re.search(rf"`/etc/systemd/system/muster-{daemon}\.service`.*?```ini\n(.*?)```", guide, re.DOTALL)
     assert match, f"the guide has no muster-{daemon}.service"
     if daemon not in EXTRA_OPTIONS:
