@@ -17,6 +17,11 @@ use crate::render::output::eprint_line;
 /// the prefix `own_`.
 const FIXED_COLUMNS: [&str; 3] = ["job", "step", "time"];
 
+/// The prefix of validation metrics in [`Steps::names`]. Programs depend on it in exported tables.
+const EXPORTED_PREFIX: &str = "held_out_";
+/// The prefix of validation metrics that people type and read.
+const DISPLAYED_PREFIX: &str = "validation_";
+
 /// One step's metric values, indexed like [`Steps::names`].
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Row {
@@ -99,9 +104,17 @@ impl Steps {
         self.names.iter().position(|other| other == name)
     }
 
-    /// Returns the `(step, value)` points of a metric.
+    /// Returns the index of the metric with this exact name, or else with this [`display_name`].
+    pub(crate) fn find_metric(&self, name: &str) -> Option<usize> {
+        self.metric_index(name).or_else(|| {
+            let metric = name.strip_prefix(DISPLAYED_PREFIX)?;
+            self.metric_index(&format!("{EXPORTED_PREFIX}{metric}"))
+        })
+    }
+
+    /// Returns the `(step, value)` points of the metric that [`Self::find_metric`] selects.
     pub(crate) fn curve(&self, name: &str) -> Vec<(f64, f64)> {
-        let index = self.metric_index(name);
+        let index = self.find_metric(name);
         let points = self.rows.iter().filter_map(|row| {
             let value = row.value(index?);
             value.is_finite().then_some((row.step as f64, value))
@@ -179,7 +192,8 @@ impl Steps {
             }
             EventKind::Evaluated { step, metrics } => {
                 for (name, value) in metrics {
-                    self.insert(*step, event.time, &format!("held_out_{name}"), *value);
+                    let column = format!("{EXPORTED_PREFIX}{name}");
+                    self.insert(*step, event.time, &column, *value);
                 }
             }
             _ => {}
@@ -187,9 +201,38 @@ impl Steps {
     }
 }
 
+/// Returns a metric's name for people: `validation_loss` for `held_out_loss`, unless one of the
+/// jobs logs a metric of its own under that name.
+pub(crate) fn display_name(jobs: &[Steps], name: &str) -> String {
+    name.strip_prefix(EXPORTED_PREFIX)
+        .map(|metric| format!("{DISPLAYED_PREFIX}{metric}"))
+        .filter(|displayed| jobs.iter().all(|job| job.metric_index(displayed).is_none()))
+        .unwrap_or_else(|| name.to_owned())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn validation_metric_has_two_names() {
+        let mut steps = Steps::new("a");
+        steps.insert(1, 0.0, "held_out_loss", 0.5);
+        assert_eq!(steps.curve("held_out_loss"), [(1.0, 0.5)]);
+        assert_eq!(steps.curve("validation_loss"), [(1.0, 0.5)]);
+        assert_eq!(steps.find_metric("validation_accuracy"), None);
+        assert_eq!(display_name(&[steps], "held_out_loss"), "validation_loss");
+    }
+
+    #[test]
+    fn own_metric_keeps_its_validation_name() {
+        let mut steps = Steps::new("a");
+        steps.insert(1, 0.0, "held_out_loss", 0.5);
+        steps.insert(1, 0.0, "validation_loss", 2.0);
+        assert_eq!(steps.curve("held_out_loss"), [(1.0, 0.5)]);
+        assert_eq!(steps.curve("validation_loss"), [(1.0, 2.0)]);
+        assert_eq!(display_name(&[steps], "held_out_loss"), "held_out_loss");
+    }
 
     #[test]
     fn rolled_back_steps_are_excluded() {

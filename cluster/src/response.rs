@@ -201,7 +201,7 @@ pub enum Refusal {
     },
     /// The requested number of workers is out of range.
     #[error(
-        "cannot scale job {job} to {max} workers: expected {min} (workers.min) to {shards} \
+        "cannot scale job {job} to {max} ranks: expected {min} (workers.min) to {shards} \
          (logical_shards)"
     )]
     BadScale {
@@ -216,7 +216,7 @@ pub enum Refusal {
     },
     /// The requested number of workers does not form a valid number of replica groups.
     #[error(
-        "cannot scale job {job} to {max} workers: expected a multiple of {group_size} (group_size) \
+        "cannot scale job {job} to {max} ranks: expected a multiple of {group_size} (group_size) \
          from {} (workers.min) to {} (one group per shard)",
         .bounds.0,
         .bounds.1

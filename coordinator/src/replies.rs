@@ -23,7 +23,7 @@ pub(crate) fn event_summary(event: &EventKind) -> Option<String> {
             reason,
             ..
         } => format!(
-            "world {generation} starts with {} from step {from_step} ({})",
+            "generation {generation} starts with {} from step {from_step} ({})",
             format_ranks(*world_size),
             mask_reason(reason)
         ),
@@ -103,7 +103,7 @@ pub(crate) fn scale_reply(job: &v1::JobView, max: u32) -> String {
             format!("job {name} is stopping at the next step boundary; nothing changes")
         }
         _ => format!(
-            "job {name} has ended ({}); set the number of workers when you submit it again",
+            "job {name} has ended ({}); set the number of ranks when you submit it again",
             job.state
         ),
     }

@@ -20,7 +20,7 @@ def score_detection(trained: Trained) -> Score:
 def score_style_transfer(trained: Trained) -> Score:
     loss, before, unchanged = (trained.values[name] for name in ("loss", "loss_before", "loss_of_photo"))
     return Score(
-        f"loss {loss:.2f} on a held-out photo ([picture](pytorch/style_transfer.jpg))",
+        f"loss {loss:.2f} on a validation photo ([picture](pytorch/style_transfer.jpg))",
         f"before training: {before:.2f}; the unchanged photo: {unchanged:.2f}; target: below both",
         loss < min(before, unchanged),
     )
@@ -61,14 +61,14 @@ EXAMPLES = [
         "segmentation",
         "3D CNN: segmentation",
         "muster run examples/pytorch/segmentation.py",
-        "MNI152 brain template (McGill University, from nilearn); a slab across both hemispheres is held out",
+        "MNI152 brain template (McGill University, from nilearn); a slab across both hemispheres is for validation",
         score_segmentation,
     ),
     Example(
         "detection",
         "Object detection",
         "muster run examples/pytorch/detection.py",
-        "[Digits](digits/README.md#data) on 48x48 crops of scikit-image's photos; digits and photos are held out",
+        "[Digits](digits/README.md#data) on 48x48 crops of scikit-image's photos; validated on other digits and photos",
         score_detection,
     ),
     Example(

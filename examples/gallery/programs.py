@@ -21,7 +21,7 @@ def score_gan(trained: Trained) -> Score:
 def score_cartpole(trained: Trained) -> Score:
     values = trained.values
     return Score(
-        f"mean return {values['mean_return']:.1f} over {values['episodes']:.0f} held-out episodes",
+        f"mean return {values['mean_return']:.1f} over {values['episodes']:.0f} validation episodes",
         "target: 475, of at most 500",
         values["mean_return"] >= 475,
     )
@@ -36,7 +36,7 @@ def score_capsules(trained: Trained) -> Score:
     test.write_text("".join(rows[::5]))
     # A job needs a validation set. It gets the smallest one, which `--newest` keeps from choosing the parameters.
     settings = ["--set", f"data.source={json.dumps(str(train))}", "--set", "data.holdout=0.001"]
-    trained.muster("train", "examples/digits/job.toml", "--fresh", "--workers", "1", "--threads", "1", *settings)
+    trained.muster("train", "examples/digits/job.toml", "--fresh", "--nproc", "1", "--threads", "1", *settings)
     reference = json.loads(trained.muster("evaluate", "digits", test, "--newest", "--json"))["accuracy"]
     accuracy = trained.values["accuracy"]
     return Score(
@@ -63,7 +63,7 @@ EXAMPLES = [
         "capsules",
         "Capsule network",
         "muster run examples/pytorch/capsules.py",
-        f"{DIGITS}, instead of MNIST; every fifth is held out",
+        f"{DIGITS}, instead of MNIST; every fifth is for validation",
         score_capsules,
     ),
     Example(

@@ -22,7 +22,7 @@ def predict(run: Trained, *options: str, job: str | None = None, data: str = "te
 def train_reference(run: Trained, name: str, *settings: str) -> str:
     """Train another job from the same job file, and return its name."""
     overrides = [word for setting in (f"name={name}", *settings) for word in ("--set", setting)]
-    run.muster("train", "job.toml", "--workers", "1", "--fresh", *overrides)
+    run.muster("train", "job.toml", "--nproc", "1", "--fresh", *overrides)
     return name
 
 

@@ -38,7 +38,7 @@ def write_csv(path: Path, values: np.ndarray, *last_names: str) -> None:
 
 
 def split(rows: Rows) -> tuple[Rows, Rows]:
-    """Hold out a random quarter of the rows."""
+    """Use a random quarter of the rows for validation."""
     order = np.random.default_rng(0).permutation(len(rows.labels))
     return rows[order[len(order) // 4 :]], rows[order[: len(order) // 4]]
 

@@ -16,7 +16,6 @@ from pathlib import Path
 from example import Event, Example, GalleryError, Trained
 
 PR_SET_CHILD_SUBREAPER = 36
-RANK_OPTIONS = {"run": "--nproc", "train": "--workers"}
 
 
 class LateKillError(GalleryError):
@@ -62,10 +61,10 @@ def train_with_kill(example: Example, trained: Trained, kill_step: int) -> int:
 def train(example: Example, trained: Trained, num_ranks: int, on_event: Callable[[Event], None]) -> None:
     """Run the command to completion. Its events are passed to ``on_event`` and saved in ``events.jsonl``."""
     program, verb, *arguments = shlex.split(example.command)
-    if program != "muster" or verb not in RANK_OPTIONS:
+    if program != "muster" or verb not in ("run", "train"):
         raise GalleryError(f'the command must start with "muster run" or "muster train", got {example.command!r}')
     # A long heartbeat timeout keeps a busy machine from causing further failures. A kill is detected at once.
-    options = ["--json", "--threads", "1", "--detect-ms", "20000", RANK_OPTIONS[verb], str(num_ranks)]
+    options = ["--json", "--threads", "1", "--detect-ms", "20000", "--nproc", str(num_ranks)]
     arguments = [sys.executable if argument == "python" else argument for argument in arguments]
     errors_path = trained.folder / "stderr.txt"
     with (

@@ -23,7 +23,7 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset, TensorDataset
 
 PATCH = 16
-SLAB = slice(96, 128)  # the held-out coronal slices
+SLAB = slice(96, 128)  # the coronal slices for validation
 
 parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
 parser.add_argument("--steps", type=int, default=200)
@@ -42,7 +42,7 @@ scan = (scan - training_brain.mean()) / training_brain.std()
 
 
 class Patches(Dataset):
-    """Cubes that are centred in the brain and have no voxel in the held-out slab."""
+    """Cubes that are centred in the brain and have no voxel in the validation slab."""
 
     def __init__(self) -> None:
         half = PATCH // 2
@@ -87,7 +87,7 @@ def dice(counts: Tensor) -> dict[str, float]:
 
 
 def threshold_dice() -> float:
-    """Return the held-out Dice of a classifier that sees one voxel. Its thresholds are fitted outside the slab."""
+    """Return the validation Dice of a classifier that sees one voxel. Its thresholds are fitted outside the slab."""
     values, order = scan[is_training][::7].sort()
     labels = tissue[is_training][::7][order]
     thresholds = torch.stack([values[torch.where(labels <= label, 1, -1).cumsum(0).argmax()] for label in (0, 1)])

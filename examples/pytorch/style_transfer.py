@@ -4,7 +4,7 @@ python style_transfer.py                 in a single process
 muster run --nproc 2 style_transfer.py   on two ranks, with bitwise-identical results
 
 The loss compares features of a frozen, pretrained ResNet-50. The task is shrunk to its first four residual blocks, and
-to 64x64 crops of three photos. A fourth photo is held out: the program reports the loss on it before and after
+to 64x64 crops of three photos. A fourth photo is for validation: the program reports the loss on it before and after
 training, and saves a picture of that photo, the style and the result.
 
 Model: microsoft/resnet-50 (Apache-2.0). Images, from scikit-image: photos by NASA and SpaceX (public domain), Stefan

@@ -1,7 +1,8 @@
 """Fine-tunes DistilBERT to tell the topic of a quotation.
 
-The task is shrunk to four topics with 140 texts each, of which 32 are held out, and to 32 tokens per text. Only the top
-two of the six layers and the head are trained. The head is new, so the accuracy before fine-tuning is that of chance.
+The task is shrunk to four topics with 140 texts each, of which 32 are for validation, and to 32 tokens per text. Only
+the top two of the six layers and the head are trained. The head is new, so the accuracy before fine-tuning is that of
+chance.
 
 Model: distilbert/distilbert-base-uncased (Apache-2.0). Data: Debian's package `fortunes`, from the BSD fortune
 collection of Ken Arnold, Amy A. Lewis and others (BSD license, The Regents of the University of California).

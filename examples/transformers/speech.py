@@ -1,8 +1,9 @@
 """Fine-tunes Whisper-tiny on Spanish telephone prompts.
 
-The task is shrunk to one speaker, and to prompts of at most 5 seconds, of which 48 are held out. Whisper pads all audio
-to 30 seconds, which is slow on a CPU, so the encoder is frozen and its context is cut to 6 seconds. The cut itself
-raises the word error rate (WER), so the fair baseline is the original model: `--context 30 --steps 0` measures it.
+The task is shrunk to one speaker, and to prompts of at most 5 seconds, of which 48 are for validation. Whisper pads all
+audio to 30 seconds, which is slow on a CPU, so the encoder is frozen and its context is cut to 6 seconds. The cut
+itself raises the word error rate (WER), so the fair baseline is the original model: `--context 30 --steps 0` measures
+it.
 
 Model: openai/whisper-tiny (Apache-2.0). Data: Asterisk's core sounds, recorded by Allison Smith (CC BY-SA 3.0), from
 Debian's packages `asterisk-core-sounds-es` and `asterisk-core-sounds-es-wav`.

@@ -1,8 +1,8 @@
 """Fine-tunes T5-small to translate program messages into German.
 
 T5 already translates general English into German; fine-tuning teaches it the terms and the style of this domain. The
-task is shrunk to messages of one line and at most 24 tokens, of which 96 are held out. Only the decoder's layers are
-trained. sacreBLEU computes chrF and BLEU, from 0 to 100.
+task is shrunk to messages of one line and at most 24 tokens, of which 96 are for validation. Only the decoder's layers
+are trained. sacreBLEU computes chrF and BLEU, from 0 to 100.
 
 Model: google-t5/t5-small (Apache-2.0). Data: the German message catalogue of GNU coreutils, by the German team of the
 Translation Project (GPL-3.0-or-later, Free Software Foundation).
@@ -58,7 +58,7 @@ for english, german in sorted(pairs.items()):
 random.shuffle(samples)
 validation, train = samples[:96], samples[96:]
 if not train:
-    sys.exit(f"{options.data} has only {len(samples)} short messages, and 96 are held out; pass a larger catalogue")
+    sys.exit(f"{options.data} has only {len(samples)} short messages, and validation needs 96; pass a larger catalogue")
 
 
 def scores(outputs: EvalPrediction) -> dict[str, float]:

@@ -42,7 +42,7 @@ class Run:
         *parts: The models, their optimizers, and any other objects with a ``state_dict``, such as schedulers.
         seed: The seed for the sample order and for randomness within a step, such as dropout. The default is the one
             that the script has passed to ``torch.manual_seed``, or else 0. A job keeps the seed that it started with.
-        shards: The number of slices that each batch is split into, unless ``muster run --shards`` sets it. The
+        shards: The number of shards that each batch is split into, unless ``muster run --shards`` sets it. The
             default is 8, or the number that a resumed job has. Results are bitwise identical only for the same number.
         not_finite: The action when a gradient contains NaN or infinity, unless the job sets ``train.not_finite``:
             ``"stop"`` with an error, or ``"skip"`` the update. With a ``GradScaler``, the scaler decides.
@@ -257,7 +257,7 @@ class Run:
         dataset: Any = None,
         batch_size: int | None = None,
         epochs: float | None = None,
-        workers: int | None = None,
+        num_workers: int | None = None,
         *,
         count: int | None = None,
         accumulate: int | None = None,
@@ -265,6 +265,7 @@ class Run:
         batches_per_epoch: int | None = None,
         rounds: Iterable[Any] = (None,),
         begin: Callable[[], None] | None = None,
+        workers: int | None = None,
     ) -> Steps[Step]:
         """Iterate over the remaining training steps. Leaving the loop with ``break`` ends training on all ranks.
 
@@ -276,7 +277,7 @@ class Run:
                 shard numbers.
             batch_size: The global batch size: the number of samples per step across all ranks. A loader has its own.
             epochs: The total number of epochs, which may be fractional unless the data is streamed.
-            workers: The number of processes that prefetch samples, by default the loader's ``num_workers``. Does not
+            num_workers: The number of loader processes, which prefetch samples, by default the loader's own. Does not
                 affect the results.
             count: The number of batches. With ``epochs``, the limit that is reached first applies.
             accumulate: The number of consecutive batches of a loader or stream that form the batch of one step.
@@ -284,6 +285,7 @@ class Run:
             batches_per_epoch: The maximum number of batches that an epoch takes from a loader or stream.
             rounds: The names of several steps on each batch, such as ``("D", "G")``. See :attr:`Step.round`.
             begin: Runs on every rank when this phase begins, but not on resuming in it. Not allowed in the first phase.
+            workers: An older name for ``num_workers``.
         """
         if self._loop.has_started:
             raise RuntimeError(
@@ -292,8 +294,12 @@ class Run:
             )
         if epochs is None and count is None:
             raise TypeError("run.steps needs the length of the run: pass epochs, or count for a number of steps")
+        if workers is not None:
+            if num_workers is not None:
+                raise TypeError("run.steps got both num_workers and its older name, workers; pass only num_workers")
+            num_workers = workers
         rounds = list(rounds)
-        require_at_least(0, epochs=epochs, count=count, workers=workers)
+        require_at_least(0, epochs=epochs, count=count, num_workers=num_workers)
         sizes = {"accumulate": accumulate, "micro_batch_size": micro_batch_size, "batches_per_epoch": batches_per_epoch}
         require_at_least(1, batch_size=batch_size, rounds=len(rounds), **sizes)
         number = len(self._schedule.phases)
@@ -301,7 +307,7 @@ class Run:
             raise TypeError("begin applies to later phases; prepare the first phase before its loop")
         # Each phase gets its own seed, so that phases on the same data are shuffled differently.
         seed = self._context.settings.seed + (number << 20)
-        source = create_source(dataset, seed, batch_size=batch_size, workers=workers, keep_whole=False, **sizes)
+        source = create_source(dataset, seed, batch_size=batch_size, num_workers=num_workers, keep_whole=False, **sizes)
         # An adapter passes a source, and its stock trainer leaves out the same batches.
         if isinstance(source, LoaderSource) and source is not dataset:
             source.on_truncated = self._warn_about_truncation

@@ -10,6 +10,7 @@ import signal
 import sys
 import unittest
 from multiprocessing import active_children, get_context
+from typing import Any
 
 import muster
 import numpy as np
@@ -124,6 +125,25 @@ class PrefetchTest(unittest.TestCase):
         readers.read(0, 0)
         for _ in range(2 + 3 * 2):
             self.assertTrue(read.acquire(timeout=30))
+
+    def test_workers_is_an_alias_of_num_workers(self) -> None:
+        def count_readers(*arguments: int, **options: Any) -> int:
+            others = set(active_children())
+            model = nn.Linear(5, 1)
+            optimizer = torch.optim.SGD(model.parameters(), 0.01)
+            readers = set()
+            for step in muster.Run(model, optimizer, shards=2).steps(Noise(), 8, 1, *arguments, **options):
+                for batch in step:
+                    readers.update(active_children())
+                    model(batch).mean().backward()
+                optimizer.step()
+            return len(readers - others)
+
+        self.assertEqual(count_readers(num_workers=2), 2)
+        self.assertEqual(count_readers(workers=2), 2)
+        self.assertEqual(count_readers(2), 2)
+        with self.assertRaisesRegex(TypeError, "pass only num_workers"):
+            count_readers(num_workers=0, workers=0)
 
     def test_error_names_the_sample(self) -> None:
         model = nn.Linear(5, 1)

@@ -44,7 +44,7 @@ pub(crate) struct Options {
     #[arg(long)]
     pub(super) from_start: bool,
     /// Maximum number of ranks [default: the job's, and for a local run one per core or GPU]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long = "nproc", alias = "workers", value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     workers: Option<u32>,
     /// For a local run: the heartbeat timeout, as in `muster train`
     #[arg(long, value_name = "MS", value_parser = clap::value_parser!(u64).range(200..=MAX_DETECT_MS))]
@@ -121,7 +121,7 @@ impl Options {
             ("workers.min", job.spec.workers.min.min(max)),
             ("workers.max", max),
         ];
-        job.set(&keys.map(|(key, n)| Override::for_flag("--workers", key, &n.to_string())))?;
+        job.set(&keys.map(|(key, n)| Override::for_flag("--nproc", key, &n.to_string())))?;
         Ok(gpus)
     }
 

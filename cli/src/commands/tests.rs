@@ -175,6 +175,29 @@ fn every_released_command_and_flag_is_still_accepted() {
 }
 
 #[test]
+fn renamed_flags_are_hidden_aliases_of_their_new_names() {
+    for (command, old, new, value) in [
+        ("train job.toml", "--workers", "--nproc", "2"),
+        ("plan job.toml", "--workers", "--nproc", "2"),
+        ("evaluate a --hosts b", "--workers", "--nproc", "2"),
+        ("rewind a --to 1", "--workers", "--nproc", "2"),
+        ("fork a b --step 1", "--workers", "--nproc", "2"),
+        ("evaluate a a.csv", "--held-out", "--validation", ""),
+    ] {
+        let parse_with = |flag: &str| {
+            let line = format!("{command} {flag} {value}");
+            format!("{:?}", parse(&line).expect(&line))
+        };
+        assert_eq!(parse_with(old), parse_with(new));
+
+        let line = format!("muster {command} --help");
+        let parsed = Arguments::command().try_get_matches_from(line.split_whitespace());
+        let help = parsed.unwrap_err().to_string();
+        assert!(help.contains(new) && !help.contains(old), "{help}");
+    }
+}
+
+#[test]
 fn coordinator_addresses_are_split_at_commas() {
     let Ok(Command::Worker(worker)) = parse("worker --join a:1,b:2 --join c:3") else {
         panic!("expected the worker command");

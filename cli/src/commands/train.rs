@@ -34,7 +34,7 @@ use crate::startup::raise_open_file_limit;
 #[derive(Debug, Args)]
 #[command(
     after_help = "Examples: muster train examples/digits/job.toml\n          muster train \
-     examples/digits/job.toml --workers 2 --set train.seed=7 --fresh\n          muster train \
+     examples/digits/job.toml --nproc 2 --set train.seed=7 --fresh\n          muster train \
      iris.toml --set optimizer.learning_rate=0.001,0.01,0.1\n\nA --set with several values runs \
      a hyperparameter sweep: one run per value, in parallel, followed by a table with the best \
      run first. For fine-tuning, set model.from to a trained job or model file.\n\nCtrl-C saves \
@@ -49,7 +49,7 @@ pub(crate) struct Train {
     /// Number of ranks (training processes), not counting spares. After a failure the job continues
     /// with as few as workers.min [default: one per core, or per GPU for a GPU job, within the
     /// job's range]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long = "nproc", alias = "workers", value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     workers: Option<u32>,
     /// Ranks per GPU in a GPU job. For testing only, because sharing a GPU gives no speedup
     #[arg(long, value_name = "N", default_value = "1", value_parser = parse_nonzero::<std::num::NonZero<u32>>)]
@@ -124,7 +124,7 @@ impl Train {
         });
         let num_processes = request.job.spec.workers.max + request.job.spec.workers.spares;
         let (workers, memory_warning) = match gpus.len() {
-            // An explicit --workers is used as given, regardless of memory.
+            // An explicit --nproc is used as given, regardless of memory.
             0 if self.workers.is_some() => (num_processes, None),
             // The memory needs of a user-supplied program are unknown.
             0 if request.job.is_program() => (num_processes, None),

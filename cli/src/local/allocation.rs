@@ -111,7 +111,7 @@ pub(crate) fn allocate(
                 };
                 return Err(format!(
                     "{ranks} GPU ranks were requested, {sharing}, but this machine has {}; run \
-                     fewer with --workers, or lower workers.min",
+                     fewer with --nproc, or lower workers.min",
                     format_gpu_count(num_gpus)
                 ));
             }

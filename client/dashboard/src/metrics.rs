@@ -98,7 +98,7 @@ fn add_jobs(gauges: &mut Gauges, jobs: &[v1::JobView]) {
         ),
         (
             "muster_job_ranks",
-            "Number of ranks in the job's current world.",
+            "Current number of ranks of the job.",
             |job| f64::from(job.world_size),
         ),
         (
@@ -108,12 +108,12 @@ fn add_jobs(gauges: &mut Gauges, jobs: &[v1::JobView]) {
         ),
         (
             "muster_job_worlds",
-            "Number of worlds (generations) that the job has had.",
+            "Number of sets of ranks (generations) that the job has had.",
             |job| job.generation as f64,
         ),
         (
             "muster_job_useful_ratio",
-            "Fraction of rank time spent on useful steps since the job's first world.",
+            "Fraction of rank time spent on useful steps since the job first started.",
             |job| {
                 let time = job.rank_time.map(RankTime::from);
                 time.map_or(f64::NAN, |time| {

@@ -1,5 +1,5 @@
 //! Exports the checkpoint of a replica group, by merging the parts of each tensor in the files of
-//! its positions. `docs/reference/group-checkpoints.md` defines the format.
+//! its positions. `docs/internals/group-checkpoints.md` defines the format.
 
 mod position_file;
 #[cfg(test)]

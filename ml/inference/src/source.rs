@@ -141,7 +141,7 @@ fn data_spec(model: &Model, samples: Samples<'_>) -> Result<DataSpec, Error> {
         }
         Samples::HeldOut(_) => Err(Error::Unsuitable(format!(
             "{}: this is not the file that the model was trained on; pass that file with \
-             --held-out, or omit --held-out to evaluate any file",
+             --validation, or omit --validation to evaluate any file",
             path.display()
         ))),
         Samples::All(_) => {

@@ -44,7 +44,7 @@ pub(crate) fn check(size: ModelSize, samples_per_shard: u32) -> Result<(), Confi
     let values = max_layer_width.saturating_mul(u64::from(samples_per_shard));
     if values > MAX_SHARD_VALUES {
         let message = format!(
-            "a layer has {values} values for the {samples_per_shard} samples of a logical shard; expected at most \
+            "a layer has {values} values for the {samples_per_shard} samples of a shard; expected at most \
              {MAX_SHARD_VALUES}: use more logical_shards or a smaller batch"
         );
         return Err(ConfigError::new("train.global_batch_size", message));

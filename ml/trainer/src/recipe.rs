@@ -145,7 +145,7 @@ const TRAIN_KEYS: [Key; 14] = [
     Key::integer("logical_shards", 1, MAX_SHARDS as u64, "4")
         .default_to_example()
         .about(
-            "Number of equal slices of the global batch, distributed over the ranks (gradient \
+            "Number of equal shards of the global batch, distributed over the ranks (gradient \
              accumulation if a rank has several). Must divide global_batch_size, affects the \
              results, and limits workers.max.",
         ),

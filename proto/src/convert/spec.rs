@@ -87,7 +87,7 @@ pub(super) fn validate(spec: &JobSpec) -> Result<(), BadMessage> {
     if 0 < min && min <= max && max <= spec.max_ranks() {
         return Ok(());
     }
-    let reason = format!("cannot split {shards} shards among {min} to {max} workers");
+    let reason = format!("cannot split {shards} shards among {min} to {max} ranks");
     Err(invalid("job", reason))
 }
 

@@ -40,8 +40,8 @@ UNKNOWN = Problem(
     "create the same objects in every process",
 )
 STALE_IN_WORKERS = Problem(
-    "{has} changed during an epoch, which loader workers see only in the next epoch or after a restart",
-    "change {them} between epochs, or use no workers",
+    "{has} changed during an epoch, which loader processes see only in the next epoch or after a restart",
+    "change {them} between epochs, or use no loader processes",
 )
 
 # The checksums of a rank's attributes, and the findings that it has not sent yet.

@@ -88,4 +88,7 @@ def choose_mode(splitting: Splitting, measure: Callable[[], SplitEffect], is_new
             f"{finding}. Batches therefore stay whole: one rank computes each, and any others stand by."
             f" {splitting.scaling_advice}; to split batches anyway, set shards.{splitting.loss_advice}"
         )
-    return SplitMode.WEIGHTED, f"{finding}. Results may differ from the stock trainer's; {splitting.whole_batch_advice}"
+    return (
+        SplitMode.WEIGHTED,
+        f"{finding}. Results may differ from the original trainer's; {splitting.whole_batch_advice}",
+    )

@@ -37,7 +37,7 @@ def warn_if_untested(package: str, installed: str, oldest: str, newest: str) -> 
         tested = oldest if oldest == newest else f"{oldest} and {newest}"
         logging.getLogger("muster").warning(
             f"warning: {package} {installed} is installed, but Muster's adapter uses its private APIs and was tested"
-            f" only with {tested}; install a version in that range, or compare a few steps with the stock trainer"
+            f" only with {tested}; install a version in that range, or compare a few steps with the original trainer"
         )
 
 

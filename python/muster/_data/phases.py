@@ -26,7 +26,7 @@ def create_source(
     seed: int,
     *,
     batch_size: int | None = None,
-    workers: int | None = None,
+    num_workers: int | None = None,
     accumulate: int | None = None,
     micro_batch_size: int | None = None,
     batches_per_epoch: int | None = None,
@@ -47,21 +47,21 @@ def create_source(
     if isinstance(data, DataLoader):
         reject("a DataLoader, whose own batch size is the global one", batch_size=batch_size)
         if isinstance(data.dataset, IterableDataset):
-            reject("an IterableDataset, which is read in the training process", workers=workers)
+            reject("an IterableDataset, which is read in the training process", num_workers=num_workers)
             return IterableSource(data, accumulate or 1, seed, micro_batch_size, batches_per_epoch, keep_whole)
         plan = LoaderPlan(Batches(data, seed, batches_per_epoch), accumulate or 1, keep_whole)
-        return LoaderSource(plan, micro_batch_size, data.num_workers if workers is None else workers)
+        return LoaderSource(plan, micro_batch_size, data.num_workers if num_workers is None else num_workers)
     if isinstance(data, Stream):
-        reject("a muster.Stream", batch_size=batch_size, workers=workers, micro_batch_size=micro_batch_size)
+        reject("a muster.Stream", batch_size=batch_size, num_workers=num_workers, micro_batch_size=micro_batch_size)
         return StreamSource(data, accumulate or 1, seed, batches_per_epoch)
     kind = "no data" if data is None else "a dataset; pass a DataLoader"
     reject(kind, accumulate=accumulate, batches_per_epoch=batches_per_epoch)
     if data is None:
-        reject(kind, workers=workers, micro_batch_size=micro_batch_size)
+        reject(kind, num_workers=num_workers, micro_batch_size=micro_batch_size)
         return Source(batch_size)
     if batch_size is None:
         raise TypeError(f"run.steps needs a batch_size for {type(data).__name__}, or a DataLoader")
-    return DatasetSource(data, batch_size, seed, micro_batch_size, workers or 0)
+    return DatasetSource(data, batch_size, seed, micro_batch_size, num_workers or 0)
 
 
 @dataclass(frozen=True)

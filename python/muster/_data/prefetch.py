@@ -247,7 +247,7 @@ class Prefetcher:
         if reader.num_crashes == _MAX_CRASHES:
             raise RuntimeError(
                 f"the process reading samples {indices} crashed {_MAX_CRASHES} times in a row, last with {cause};"
-                " signal 9 usually means out of memory: use fewer workers, or workers=0 to read in the main process"
+                " signal 9 usually means out of memory: lower num_workers, or set it to 0 to read in the main process"
             )
         logging.getLogger("muster").warning(
             "the process reading samples %s crashed with %s; restarting", indices, cause

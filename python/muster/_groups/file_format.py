@@ -1,4 +1,4 @@
-"""The safetensors file of one position of a replica group. docs/reference/group-checkpoints.md defines the format."""
+"""The safetensors file of one position of a replica group. docs/internals/group-checkpoints.md defines the format."""
 
 import json
 import math

@@ -61,7 +61,7 @@ class CopyWriter:
             if not is_intact:
                 logging.getLogger("muster").warning(
                     "warning: parameters or optimizer state changed before the end of the inner loop, so the replica"
-                    " group restarts, and from now on pauses for its shadow copies; change them after the inner loop"
+                    " group restarts, and from now on pauses to copy its state; change them after the inner loop"
                 )
             self._connection.report_saved(length if is_intact else None)
         except Exception as error:
@@ -112,7 +112,7 @@ class PauseMeter:
         if pause_s > _MAX_PAUSE_FRACTION * step_s:
             self._warnings.warn(
                 "slow shadows",
-                f"training waits {pause_s:.2f} s for shadow copies in each step of {step_s:.2f} s; use a larger batch,"
+                f"training waits {pause_s:.2f} s to copy the state in each step of {step_s:.2f} s; use a larger batch,"
                 " add a second replica group, which makes them unnecessary, or pass --no-shadows, after which a failure"
                 " falls back to the last checkpoint",
             )

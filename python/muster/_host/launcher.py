@@ -162,7 +162,7 @@ def _on_update_without_run(*_: object) -> None:
                 f"--adapt does not support a training loop with {framework}, only trainers; run it without --adapt, or"
                 " see docs/guides/adapt.md for the adapters of loops"
             )
-        reason = f"the program imports Muster, but trains with the stock classes of {framework}"
+        reason = f"the program imports Muster, but trains with the original classes of {framework}"
         if "MUSTER_SHARDS_FILE" not in os.environ:
             raise SystemExit(f"{reason}; submit it with --torchrun")
         _request_relaunch({"reason": reason}, advice="pass --torchrun")

@@ -38,7 +38,7 @@ NextAction = Callable[[ShardResult | None], Action]
 class Step:
     """One training step. Iterating over it yields the micro-batches of the shards that this process computes.
 
-    A shard is a fixed slice of the step's batch. It is computed by one rank, as one or more micro-batches.
+    A shard is a fixed part of the step's batch. It is computed by one rank, as one or more micro-batches.
 
     After the iteration, gradients are the weighted mean over all shards, including those computed by other ranks.
     """

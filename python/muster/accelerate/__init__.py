@@ -1,14 +1,16 @@
 """A fault-tolerant replacement for the ``Accelerator`` of Hugging Face Accelerate.
 
+Change the import, and let the accelerator count the steps and epochs:
+
     from muster.accelerate import Accelerator
 
     global_step = accelerator.completed_steps
     for epoch in accelerator.epochs(range(num_epochs)):
         for batch in loader:
             ...
-
-In this package, "stock" refers to the unmodified ``accelerate.Accelerator``.
 """
+
+# In this package, "stock" refers to the unmodified `accelerate.Accelerator`.
 
 # `_accelerator` has the public class. It forwards the script's loop to `_epochs` and `_batches`, which drive `_run`.
 # `_counters`, `_objects` and `_source` check the script's variables.

@@ -54,7 +54,7 @@ class Trainer(StockTrainer, metaclass=_TrainerType):
         """Create a trainer. Lightning's own arguments keep their meaning on a single device.
 
         Args:
-            shards: The number of units of work per step, unless ``muster run --shards`` sets it. It limits the number
+            shards: The number of shards per step, unless ``muster run --shards`` sets it. It limits the number
                 of ranks. The default is ``accumulate_grad_batches`` if that exceeds 1, and otherwise 8.
             reserve_bytes: The space for outputs and metric states that are collected during a training epoch. The
                 default is 16 MiB if the module or a callback has a list, a dict or a large metric.

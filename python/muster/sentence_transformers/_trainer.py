@@ -26,7 +26,7 @@ class TrainerMixin(transformers.TrainerMixin):
     _evaluates_alone = False
 
     def evaluation_loop(self, *args: Any, **kwargs: Any) -> EvalLoopOutput:
-        """Evaluate, as the stock trainer does. Only one rank writes the evaluator's files."""
+        """Evaluate, as the original trainer does. Only one rank writes the evaluator's files."""
         folder = self.args.output_dir if self._evaluates_alone or self.is_world_process_zero() else None
         evaluator = None if self.evaluator is None else partial(run_evaluator, self.evaluator, folder)
         with overriding(self, evaluator=evaluator):

@@ -6,9 +6,9 @@ TRL's trainers are in ``muster.trl``. For another subclass of ``transformers.Tra
 
     class Trainer(TrainerMixin, QuestionAnsweringTrainer):
         pass
-
-In this package, "stock" refers to the unmodified ``transformers.Trainer``.
 """
+
+# In this package, "stock" refers to the unmodified `transformers.Trainer`.
 
 import transformers
 

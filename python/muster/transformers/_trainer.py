@@ -34,12 +34,12 @@ class TrainerMixin(transformers.Trainer):
         global_batch_size: The number of samples per step across all ranks: a multiple of
             ``per_device_train_batch_size``. The default is ``MUSTER_GLOBAL_BATCH_SIZE``, or else
             ``per_device_train_batch_size * gradient_accumulation_steps``, times any ``--group-size``.
-        shards: The number of parts that each global batch is split into, unless ``muster run --shards`` sets it.
+        shards: The number of shards that each global batch is split into, unless ``muster run --shards`` sets it.
         not_finite: The action for a NaN or infinite gradient, as in :class:`muster.Run`.
         unfreeze: The modules or parameters that are frozen when ``train`` is called, and that a callback unfreezes.
         reserve_bytes: The space for the attributes that callbacks change, such as a moving average of the weights.
         deterministic: Whether to turn on deterministic algorithms for a model on a GPU, as in :class:`muster.Run`.
-        *args, **kwargs: The arguments of the stock trainer.
+        *args, **kwargs: The arguments of the original trainer.
     """
 
     # The adapters for libraries that extend the stock trainer override these, and `_choose_batching`.
@@ -87,7 +87,7 @@ class TrainerMixin(transformers.Trainer):
         self.callback_handler: Callbacks = Callbacks(self.callback_handler, self._profile)
 
     def train(self, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> TrainOutput:
-        """Train, as the stock trainer does. ``resume_from_checkpoint`` applies only if the job has no state yet."""
+        """Train like the original trainer. ``resume_from_checkpoint`` applies only if the job has no state yet."""
         check_loop_methods(self)
         warn_about_unused_methods(self)
         # The stock method would load the checkpoint immediately, even on a restarted rank that already has the job's
@@ -110,7 +110,7 @@ class TrainerMixin(transformers.Trainer):
         return super().is_local_process_zero() and not is_in_other_group()
 
     def floating_point_ops(self, inputs: dict[str, Any]) -> int:
-        """Return the stock trainer's estimate. During training, the parameters are counted only once."""
+        """Return the original trainer's estimate. During training, the parameters are counted only once."""
         if self._cached_num_parameters is None:
             return super().floating_point_ops(inputs)
         with overriding(self.model, num_parameters=self._cached_num_parameters):

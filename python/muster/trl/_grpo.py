@@ -53,7 +53,7 @@ class GRPOTrainer(TrlMixin, trl.GRPOTrainer):
             raise ValueError("muster.trl does not support images in log_completions; set log_multimodal=False")
 
     def get_train_dataloader(self) -> Any:
-        """Return a loader with one row per completion. The stock one repeats all rows of a step for each batch."""
+        """Return a loader with one row per completion. The original repeats all rows of a step for each batch."""
         with overriding(self.args, steps_per_generation=1):
             return super().get_train_dataloader()
 

@@ -48,7 +48,7 @@ class ReferenceCheckpoints(Checkpoints):
             if (file := Path(path, _REFERENCE_FILE)).is_file():
                 self._trainer.ref_model.load_state_dict(load_file(file))
             else:
-                warn(f"{path} has no {_REFERENCE_FILE}, so the reference model starts over, as in the stock trainer")
+                warn(f"{path} has no {_REFERENCE_FILE}, so the reference model starts over, as in TRL's own trainer")
         return super().load(path, steps_per_epoch)
 
     def _save_stock_files(self) -> None:

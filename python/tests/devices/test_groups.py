@@ -95,7 +95,7 @@ class ShadowTest(DeviceCase):
 
     def test_state_that_changes_during_its_copy_is_never_restored(self):
         outcome = train(in_groups(), holds_copies=True, changes_moments_early=True, **SMALL)
-        self.assertIn("from now on pauses for its shadow copies", outcome.output)
+        self.assertIn("from now on pauses to copy its state", outcome.output)
         self.assert_undisturbed(outcome, changes_moments_early=True)
         self.assertNotIn("overlapped bytes", lines(outcome, "step")[-1]["counters"])
 

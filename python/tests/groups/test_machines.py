@@ -123,5 +123,5 @@ class MemoryTest(ShardedCase):
         cluster = Cluster(self, folder)
         cluster.start_worker("w", devices=2, prefix=prefix)
         cluster.submit([group_python(), *script(folder, "fsdp", 1, 512, 4)], groups=1, size=2)
-        self.assertRegex(cluster.muster("wait", "job", code=1), r"shadow copies need \d+ MiB.*--no-shadows")
+        self.assertRegex(cluster.muster("wait", "job", code=1), r"copies of the state need \d+ MiB.*--no-shadows")
         self.assertEqual(faults.trace(), [])

@@ -161,7 +161,7 @@ const HANG_TIMEOUT_PATH: &str = "program.hang_timeout";
 const SHARDS_KEY: Key = Key::integer("logical_shards", 1, MAX_SHARDS as u64, "8")
     .optional()
     .about(
-        "Number of slices of a step's batch to distribute among ranks, for a program that \
+        "Number of shards of a step's batch to distribute among ranks, for a program that \
          trains with muster.Run; default: the program manages its own state.",
     );
 

@@ -224,6 +224,6 @@ impl ProgramRunner<'_> {
 
 fn keeper_lost(error: &io::Error) -> RankError {
     RankError::Fault(format!(
-        "lost the keeper process that supervises its program: {error}"
+        "lost the process that supervises its program: {error}"
     ))
 }

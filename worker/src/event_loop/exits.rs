@@ -110,6 +110,6 @@ impl EventLoop {
 fn describe_role(key: &v1::RankKey) -> String {
     match key.generation {
         0 => "a standby".to_owned(),
-        generation => format!("rank {} of world {generation}", key.rank),
+        generation => format!("rank {} of generation {generation}", key.rank),
     }
 }

@@ -26,7 +26,7 @@ use crate::render::stored_outputs::only_copy;
 )]
 pub(crate) struct Drain {
     /// The worker's name, as listed by `muster nodes`
-    #[arg(value_name = "NODE")]
+    #[arg(value_name = "WORKER")]
     worker: String,
     /// Return the worker to service, including its faulty GPUs
     #[arg(long)]

@@ -30,7 +30,7 @@ pub(crate) struct Replay {
     /// Enter pdb in the program's own code, at the start of the shard
     #[arg(long, conflicts_with = "json")]
     pdb: bool,
-    /// The logical shard to stop in [default: 0], or whose samples to list [default: all]
+    /// The shard to stop in [default: 0], or whose samples to list [default: all]
     #[arg(long, value_name = "K")]
     shard: Option<u32>,
     /// List the indices of the step's samples, by shard

@@ -22,13 +22,13 @@ use crate::run_locator::RunLocator;
 /// Audit which ranks ran which steps, and verify the data and checkpoints
 #[derive(Debug, Args)]
 #[command(
-    after_help = "A world (the ranks of a job at one time) runs steps FROM..TO: FROM steps were complete \
-         when it started, and TO when it ended. Steps are void if a later history resumed from \
+    after_help = "Each set of ranks (a generation) runs steps FROM..TO: FROM steps were complete \
+         when it started, and TO when it ended. Steps are void if the job later resumed from \
          an earlier step.\n\n--verify reads the data and the checkpoints, which must be \
          accessible from this machine. It recomputes the sample trace and compares it with every \
          committed checkpoint, checks that each epoch used each sample exactly once, and checks \
          the BLAKE3 hashes of the data and of every checkpoint file. It also checks that the \
-         worlds are contiguous and match their start events. Steps after the newest checkpoint \
+         generations are contiguous and match their start events. Steps after the newest checkpoint \
          are not verified, and neither is the sample order of a program that uses a DataLoader, \
          a stream, phases, rounds or replica groups.\n\nExit code: 0 if everything matches, 1 if not (the differences are \
          printed).\n\nExamples: muster ledger digits; muster ledger digits --verify"

@@ -10,7 +10,7 @@ use crate::job_record::Place;
 use crate::render::output::{eprint_line, print_colored, print_lines};
 use crate::render::{plot, queue, show};
 use crate::run_locator::RunLocator;
-use crate::steps::Steps;
+use crate::steps::{Steps, display_name};
 
 /// Show a job's status, ranks, checkpoints and membership changes
 #[derive(Debug, Args)]
@@ -34,7 +34,9 @@ impl Show {
         if self.plot {
             let RunLocator { state, cluster } = &self.locator;
             let steps = Steps::load(&self.job, cluster, state.as_deref()).await?;
-            let curves = ["loss", "held_out_loss"].map(|name| (name.to_owned(), steps.curve(name)));
+            let jobs = std::slice::from_ref(&steps);
+            let curves =
+                ["loss", "held_out_loss"].map(|name| (display_name(jobs, name), steps.curve(name)));
             let nonempty = curves.into_iter().filter(|(_, points)| !points.is_empty());
             print_colored([plot::plot(&nonempty.collect::<Vec<_>>())]);
             return Ok(ExitCode::SUCCESS);

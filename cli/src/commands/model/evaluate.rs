@@ -34,7 +34,7 @@ use crate::render::output::{eprint_line, escape_control_chars, print_lines};
 #[command(after_help = "\
 Examples: muster evaluate iris
           muster evaluate iris --by region --html report.html
-          muster evaluate model.safetensors test.csv --workers 8 --hosts b,c,d")]
+          muster evaluate model.safetensors test.csv --nproc 8 --hosts b,c,d")]
 pub(crate) struct Evaluate {
     #[command(flatten)]
     model: ModelArguments,
@@ -46,7 +46,7 @@ pub(crate) struct Evaluate {
     #[arg(long, value_name = "NAME", requires = "data", conflicts_with_all = ["held_out", "workers"])]
     sheet: Option<String>,
     /// Treat DATA as the training file and evaluate only its validation split
-    #[arg(long)]
+    #[arg(long = "validation", alias = "held-out")]
     held_out: bool,
     /// Number of rows to show with the largest errors or the highest scores
     #[arg(long, value_name = "N", default_value_t = 10)]
@@ -55,7 +55,7 @@ pub(crate) struct Evaluate {
     analyses: Analyses,
     /// Distribute the samples over this many ranks; results are identical [default: use threads in
     /// this process]
-    #[arg(long, value_name = "N", value_parser = parse_nonzero::<NonZero<u16>>)]
+    #[arg(long = "nproc", alias = "workers", value_name = "N", value_parser = parse_nonzero::<NonZero<u16>>)]
     workers: Option<NonZero<u16>>,
     /// Additional machines for the ranks, as in `muster train`
     #[arg(long, value_name = "HOST", value_delimiter = ',', requires = "workers")]
@@ -80,7 +80,7 @@ impl Evaluate {
             (None, None) => {
                 return Err(Failure::bad_input(
                     "an exported model does not record its data source; specify a data \
-                     file, with --held-out if the model was trained on it",
+                     file, with --validation if the model was trained on it",
                 ));
             }
         };
@@ -165,9 +165,9 @@ impl Evaluate {
             .arg(std::env::current_exe()?)
             .arg("evaluate")
             .args([file, data]);
-        command.args(matches!(samples, Samples::HeldOut(_)).then_some("--held-out"));
+        command.args(matches!(samples, Samples::HeldOut(_)).then_some("--validation"));
         command.args([
-            format!("--workers={num_ranks}"),
+            format!("--nproc={num_ranks}"),
             format!("--worst={}", self.worst),
         ]);
         command.arg(format!(

@@ -10,19 +10,19 @@ use crate::render::output::{escape_control_chars, print_colored};
 use crate::render::run_table::{cell, differing_keys};
 use crate::render::{plot, show};
 use crate::run_locator::{RunLocator, Settings, fetch_settings};
-use crate::steps::Steps;
+use crate::steps::{Steps, display_name};
 
 /// Compare the settings, results and curves of jobs
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Example: muster compare digits digits-2 --metric held_out_accuracy")]
+Example: muster compare digits digits-2 --metric validation_accuracy")]
 pub(crate) struct Compare {
     /// The jobs' names
     #[arg(value_name = "JOB", required = true, num_args = 2..)]
     jobs: Vec<String>,
     #[command(flatten)]
     locator: RunLocator,
-    /// The metric to plot; `muster metrics JOB` lists all names
+    /// The metric to plot: a column of `muster metrics JOB`, or validation_NAME
     #[arg(long, value_name = "NAME", default_value = "loss")]
     metric: String,
 }
@@ -105,7 +105,7 @@ fn results(jobs: &[Steps]) -> Vec<Vec<String>> {
     let mut rows: Vec<Vec<String>> = vec![["steps".to_owned()].into_iter().chain(steps).collect()];
     let is_result = |name: &&str| *name == "loss" || name.starts_with("held_out_");
     for name in names(jobs).into_iter().filter(is_result) {
-        rows.push(row(name, &|job| {
+        rows.push(row(&display_name(jobs, name), &|job| {
             job.curve(name).last().map(|(_, value)| *value)
         }));
     }
@@ -122,9 +122,8 @@ fn results(jobs: &[Steps]) -> Vec<Vec<String>> {
         ("held_out_rmse", "lowest", f64::min),
     ] {
         if jobs.iter().any(|job| values(job, name).count() > 1) {
-            rows.push(row(&format!("{name}, {label}"), &|job| {
-                values(job, name).reduce(best)
-            }));
+            let title = format!("{}, {label}", display_name(jobs, name));
+            rows.push(row(&title, &|job| values(job, name).reduce(best)));
         }
     }
     let median = |job: &Steps| {

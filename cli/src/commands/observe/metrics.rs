@@ -20,7 +20,8 @@ use crate::steps::Steps;
 /// Export per-step metrics as CSV, Parquet or TensorBoard files
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Each row is a committed step, including any validation that ran after it. Past runs of \
+    after_help = "Each row is a committed step, including any validation that ran after it. The \
+     columns of validation metrics are named held_out_NAME. Past runs of \
      `muster train` can be exported too.\n\nExamples: muster metrics digits > \
      digits.csv\n          muster metrics digits digits-2 --parquet runs.parquet\n          \
      muster metrics digits --tensorboard runs; tensorboard --logdir runs"

@@ -12,19 +12,20 @@ use crate::failure::{Failure, Outcome};
 use crate::render::output::{eprint_line, escape_control_chars, print_colored};
 use crate::render::plot::{Curve, map, plot, svg};
 use crate::run_locator::RunLocator;
-use crate::steps::Steps;
+use crate::steps::{Steps, display_name};
 
 /// Plot training curves or a self-organizing map, in the terminal or as SVG
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples: muster plot iris
-          muster plot iris iris-2 --metric held_out_accuracy --svg curves.svg
+          muster plot iris iris-2 --metric validation_accuracy --svg curves.svg
           muster plot customers --map --svg map.svg")]
 pub(crate) struct Plot {
     /// The jobs' names
     #[arg(value_name = "JOB", required = true)]
     jobs: Vec<String>,
-    /// Metrics to plot; `muster metrics JOB` lists all names [default: loss,held_out_loss]
+    /// Metrics to plot: columns of `muster metrics JOB`, or validation_NAME [default:
+    /// loss,validation_loss]
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     metric: Vec<String>,
     /// Draw the map of a som model: its U-matrix and the samples per cell [default for a single
@@ -69,7 +70,7 @@ impl Plot {
             .try_for_each(|metric| require_metric(&jobs, metric))?;
         if self.metric.is_empty() {
             require_metric(&jobs, "loss")?;
-            self.metric = vec!["loss".to_owned(), "held_out_loss".to_owned()];
+            self.metric = vec!["loss".to_owned(), display_name(&jobs, "held_out_loss")];
         }
         let curves = self.metric.iter().flat_map(|metric| {
             jobs.iter()
@@ -151,10 +152,13 @@ pub(crate) fn require_metric(jobs: &[Steps], metric: &str) -> Result<(), Failure
             "none of these jobs has completed a step yet",
         ));
     }
-    let mut names = names(jobs);
-    if names.contains(&metric) {
+    if jobs.iter().any(|steps| steps.find_metric(metric).is_some()) {
         return Ok(());
     }
+    let mut names: Vec<String> = names(jobs)
+        .into_iter()
+        .map(|name| display_name(jobs, name))
+        .collect();
     names.sort_unstable();
     Err(Failure::bad_input(format!(
         "--metric {metric}: none of these jobs has this metric; available: {}",

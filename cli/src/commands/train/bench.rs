@@ -69,7 +69,7 @@ struct RunOptions {
     /// Make the program's trainer fault tolerant without changing its code
     #[arg(long)]
     adapt: bool,
-    /// Number of logical shards
+    /// Number of shards
     #[arg(long, value_name = "N")]
     shards: Option<String>,
     /// OMP_NUM_THREADS for each rank

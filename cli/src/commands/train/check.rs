@@ -51,7 +51,7 @@ pub(crate) struct Check {
     /// Make the program's trainer fault tolerant without changing its code, as in muster run
     #[arg(long)]
     adapt: bool,
-    /// Number of logical shards, as in muster run [default: the program's own, or with --adapt one
+    /// Number of shards, as in muster run [default: the program's own, or with --adapt one
     /// per rank or replica group]
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..))]
     shards: Option<u32>,

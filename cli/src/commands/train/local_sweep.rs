@@ -160,7 +160,7 @@ impl Train {
         command.args(
             ranks
                 .or(self.workers)
-                .map(|ranks| format!("--workers={ranks}")),
+                .map(|ranks| format!("--nproc={ranks}")),
         );
         command.args(threads.map(|threads| format!("--threads={threads}")));
         command.args(

@@ -29,7 +29,7 @@ const LATENCY_S: f64 = 1e-4;
 /// Estimate memory and step time for data, sharded and pipeline parallelism
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples: muster plan examples/gpt2/job.toml\n          muster plan job.toml --workers 8 \
+    after_help = "Examples: muster plan examples/gpt2/job.toml\n          muster plan job.toml --nproc 8 \
      --memory 16GB --link 1Gbit\n\nShows how the model would be partitioned over the ranks, \
      without training it. Times are measured by running one layer of each kind on this machine's \
      CPU. Without --memory, the ranks are assumed to share this machine, as in `muster \
@@ -43,7 +43,7 @@ pub(crate) struct Plan {
     #[arg(long, value_name = "KEY=VALUE")]
     set: Vec<String>,
     /// Number of ranks [default: one per core, within the job's range]
-    #[arg(long, value_name = "N", value_parser = parse_nonzero::<NonZero<u32>>)]
+    #[arg(long = "nproc", alias = "workers", value_name = "N", value_parser = parse_nonzero::<NonZero<u32>>)]
     workers: Option<NonZero<u32>>,
     /// Memory of each rank's machine, such as 16GB
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]

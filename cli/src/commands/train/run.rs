@@ -146,7 +146,7 @@ fn shorten_help(arg: Arg) -> Arg {
         "nproc" => "Number of ranks: N, MIN:MAX or gpu",
         "name" => "The job's name [default: the script's]",
         "fresh" => "Discard the saved run, and start over",
-        "shards" => "Number of logical shards per step",
+        "shards" => "Number of shards per step",
         "checkpoint_every" => "In steps (500) or time (10m)",
         "hosts" => "Further machines, as ssh host names",
         "json" => "Print only events, as JSON lines",

@@ -90,8 +90,8 @@ fn errors_name_the_invalid_field() {
         ],
         [
             "the message is missing its stopping condition",
-            "invalid job in the message: cannot split 0 shards among 2 to 4 workers",
-            "invalid job in the message: cannot split 8 shards among 0 to 4 workers",
+            "invalid job in the message: cannot split 0 shards among 2 to 4 ranks",
+            "invalid job in the message: cannot split 8 shards among 0 to 4 ranks",
             "invalid device in the message: unknown value \"abacus\"",
             "invalid redundancy in the message: unknown value \"some\"",
             "the message is missing its checkpoint",

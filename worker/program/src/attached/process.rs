@@ -257,7 +257,7 @@ impl Process {
             Ok(exit_reason) => exit_reason,
             Err(error) => {
                 return unavailable(format!(
-                    "the process that supervises its program (the keeper) has exited: {error}"
+                    "the process that supervises its program has exited: {error}"
                 ));
             }
         };

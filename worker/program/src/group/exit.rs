@@ -32,7 +32,7 @@ pub(super) fn classify(
 ) -> Result<Exit, Error> {
     let reason = reason.map_err(|error| {
         Error::Unavailable(format!(
-            "the process that supervises its program (the keeper) has exited: {error}"
+            "the process that supervises its program has exited: {error}"
         ))
     })?;
     let kind = match (&reason, gpu_error(&reason, log)) {

@@ -17,7 +17,7 @@ pub(super) const KEYS: [Key; 4] = [
         .optional()
         .affects(Affects::Nothing)
         .about(
-            "Whether a lone replica group keeps shadow copies of its state in host memory, so that \
+            "Whether a lone replica group keeps copies of its state in host memory, so that \
              a failure costs no step; default: true.",
         ),
     Key::of("elastic_group", Kind::Flag, "false")

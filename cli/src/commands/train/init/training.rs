@@ -14,7 +14,7 @@ const GENERAL: [(&str, &str, &str); 8] = [
     (
         "train.global_batch_size",
         "32",
-        "Each step's batch is split into logical shards. Their number is the maximum number of ranks.",
+        "Each step's batch is split into shards. Their number is the maximum number of ranks.",
     ),
     ("train.logical_shards", "4", ""),
     (

@@ -15,7 +15,7 @@ pub(super) struct GroupFlags {
     /// --nproc must be a multiple of it
     #[arg(long, value_name = "K", value_parser = value_parser!(u32).range(1..))]
     group_size: Option<u32>,
-    /// With --group-size: keep no shadow copies of the state in host memory. A lone group then
+    /// With --group-size: keep no copies of the state in host memory. A lone group then
     /// falls back to its last checkpoint after a failure
     #[arg(long)]
     no_shadows: bool,

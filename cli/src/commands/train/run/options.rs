@@ -21,7 +21,7 @@ pub(super) struct ProgramOptions {
     /// The job's name [default: derived from the program]
     #[arg(long)]
     pub(super) name: Option<String>,
-    /// Split each step into this many logical shards, for a program that trains with muster.Run.
+    /// Split each step's batch into this many shards, for a program that trains with muster.Run.
     /// Results are bitwise identical for any number of ranks [default: the shards argument of
     /// muster.Run, 8 with --group-size, or with --adapt the first launch's ranks or groups]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]

@@ -407,7 +407,7 @@ fn conflicting_values_are_rejected() {
 fn oversized_step_is_rejected_before_allocation() {
     let settings = ["train.global_batch_size=16777216", "train.logical_shards=4"];
     let message = resolve_with(JOB, &settings).unwrap_err().to_string();
-    expect!["--set train.global_batch_size: a layer has 4294967296 values for the 4194304 samples of a logical shard; expected at most 2147483648: use more logical_shards or a smaller batch"].assert_eq(&message);
+    expect!["--set train.global_batch_size: a layer has 4294967296 values for the 4194304 samples of a shard; expected at most 2147483648: use more logical_shards or a smaller batch"].assert_eq(&message);
 }
 
 #[test]

@@ -184,7 +184,7 @@ fn incompatible_settings_are_rejected() {
         --set train.reduction: unknown reduction "quick"; expected one of "canonical", "fast"
         --set train.recompute: unknown choice of train.recompute "block"; expected one of "none", "blocks"; did you mean "blocks"?
         --set model.hidden: model.hidden applies only to others, but family is "gpt"; remove it or change family
-        job.toml:12: a layer has 549755813888 values for the 2 samples of a logical shard; expected at most 2147483648: use more logical_shards or a smaller batch
+        job.toml:12: a layer has 549755813888 values for the 2 samples of a shard; expected at most 2147483648: use more logical_shards or a smaller batch
         job.toml:3: the model has 52777455845376 parameters; expected at most 8589934592: make its layers narrower
         job.toml:8: family "gpt" cannot use format = "csv"; a "gpt" trains on tokens: set format = "text" or "tokens"
         --set model.layers: model.layers applies only to others, but family is "cnn"; remove it or change family

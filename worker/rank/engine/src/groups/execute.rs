@@ -163,7 +163,8 @@ impl<P: Process> GroupRank<P> {
                     machine.set_group_holdings(None, v1::GroupHoldings::default());
                 });
                 let cause = Cause {
-                    reason: "no replica group or shadow copy has the training state".to_owned(),
+                    reason: "no replica group or copy in host memory has the training state"
+                        .to_owned(),
                     ..Cause::default()
                 };
                 return Err(self.close(world, cause));

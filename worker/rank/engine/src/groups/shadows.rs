@@ -83,7 +83,7 @@ pub(super) fn check_memory(group: &Group<'_>) -> Option<Failure> {
             (needed_bytes > free_bytes).then(|| Failure {
             rank,
             message: format!(
-                "shadow copies need {} MiB of host memory here, but only {} MiB are free; spread \
+                "copies of the state need {} MiB of host memory here, but only {} MiB are free; spread \
                  the group over more machines, or pass --no-shadows (program.shadows = false), \
                  after which a failure of the only group falls back to the last checkpoint",
                 needed_bytes.div_ceil(1 << 20),

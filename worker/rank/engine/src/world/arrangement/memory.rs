@@ -84,8 +84,7 @@ impl<P: Process> TrainingLoop<P> {
             return RankError::Failed(reason);
         };
         if min_ranks < world.plan.size {
-            let hint =
-                format!("; or run {min_ranks} of these ranks, with --workers or workers.max");
+            let hint = format!("; or run {min_ranks} of these ranks, with --nproc or workers.max");
             return RankError::Failed(reason + &hint);
         }
         let can_grow_to_fit = min_ranks > world.plan.size && min_ranks <= self.spec.workers.max;
