@@ -37,7 +37,7 @@ def train_custom(action, after=None, **attributes):
 
 
 class Combined(optim.Optimizer):
-    """The class from docs/reference/optimizers.md."""
+    """The class from docs/reference/pytorch.md."""
 
     def __init__(self, *parts):
         super().__init__([group for part in parts for group in part.param_groups], {})
