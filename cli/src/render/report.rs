@@ -62,6 +62,8 @@ pub(crate) struct EventFormatter {
     num_lost: u64,
     /// The step of the newest evaluation.
     last_evaluated_step: Option<u64>,
+    /// Whether the job is known to train a built-in model. Its events do not say.
+    is_built_in: bool,
     /// Whether the job runs a program.
     is_program: bool,
     /// The time in seconds at which an evaluation was last printed, or `None` if output is not
@@ -93,6 +95,7 @@ impl EventFormatter {
     pub(crate) fn with_classes(num_classes: u32) -> Self {
         Self {
             learning_check: LearningCheck::with_classes(num_classes),
+            is_built_in: true,
             ..Self::default()
         }
     }

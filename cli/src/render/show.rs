@@ -50,7 +50,7 @@ pub(crate) fn table(header: &[&str], rows: &[Vec<String>]) -> String {
 /// that does not fit beside its job is printed below it.
 pub(crate) fn jobs(jobs: &[v1::JobView], now_s: u64, width: Option<usize>) -> String {
     if jobs.is_empty() {
-        return "no jobs; submit one with `muster submit JOB.toml`".to_owned();
+        return "no jobs; submit one with `muster submit -- python train.py`".to_owned();
     }
     let summaries: Vec<_> = jobs.iter().map(json::job_summary).collect();
     let columns = queue::columns(&summaries, now_s);

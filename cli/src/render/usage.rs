@@ -13,7 +13,7 @@ const TOTALS: [&str; 5] = ["JOBS", "DEVICES", "DEVICE-HOURS", "SHARE", "GOODPUT"
 /// Formats usage as a table of teams and a table of users.
 pub(crate) fn usage(reply: &v1::UsageReply) -> String {
     if reply.rows.is_empty() && reply.teams.is_empty() {
-        return "no usage yet; submit a job with `muster submit JOB.toml`".to_owned();
+        return "no usage yet; submit a job with `muster submit -- python train.py`".to_owned();
     }
     let usage = json::usage(reply);
     let mut parts = vec![usage_table(

@@ -217,10 +217,10 @@ impl Up {
         lines.extend(dashboard_url.map(|dashboard_url| format!("dashboard    {dashboard_url}")));
         let address_list = addresses(members).join(",");
         lines.push(if address_list == "127.0.0.1:4600" {
-            "ready: muster submit JOB.toml; Ctrl-C stops the cluster".to_owned()
+            "ready: run jobs with `muster submit`; Ctrl-C stops the cluster".to_owned()
         } else {
             format!(
-                "ready: export MUSTER_COORDINATOR={address_list}, then muster submit JOB.toml; Ctrl-C \
+                "ready: export MUSTER_COORDINATOR={address_list}, then use `muster submit`; Ctrl-C \
                  stops the cluster"
             )
         });

@@ -132,7 +132,11 @@ impl EventFormatter {
             num => lines.push(format!("skipped     {num} updates")),
         }
         if has_details && !peak_memory_bytes.is_empty() {
-            lines.push(format!("memory      {}", peak_memory(peak_memory_bytes)));
+            let mut line = format!("memory      {}", peak_memory(peak_memory_bytes));
+            if !self.is_built_in {
+                line += ", excluding any program";
+            }
+            lines.push(line);
         }
         if !arena_hash.is_empty() && (has_details || !is_failed) {
             lines.push(format!(

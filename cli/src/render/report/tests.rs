@@ -41,6 +41,21 @@ fn peak_memory_is_listed_per_rank_or_as_a_range() {
     assert_eq!(mib(&many), "peak 5 to 9 MiB across 9 ranks");
 }
 
+#[test]
+fn peak_memory_of_a_program_is_not_presented_as_its_total() {
+    let finished = event(
+        r#""event":"finished","state":"completed","step":1,"steps_run":1,"arena_hash":"","optimizer_hash":"",
+        "trace":"","metrics":{},"goodput":1.0,"wall_s":1.0,"reason":"","path":"","peak_memory_bytes":[4194304],
+        "rank_time":{"useful_s":1.0,"healing_s":0.0,"waiting_for_world_s":0.0,"waiting_for_checkpoint_s":0.0,
+        "data_s":0.0,"queued_s":0.0}"#,
+    );
+    let line = "memory      peak 4 MiB per rank".to_owned();
+    let unknown = EventFormatter::default().summary(&finished);
+    assert!(unknown.contains(&format!("{line}, excluding any program")));
+    let built_in = EventFormatter::with_classes(2).summary(&finished);
+    assert!(built_in.contains(&line));
+}
+
 /// Builds an event from these JSON fields.
 fn event(fields: &str) -> Event {
     let json = format!(r#"{{"time":1.0,"job":"digits","history":1,{fields}}}"#);

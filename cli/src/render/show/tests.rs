@@ -103,8 +103,8 @@ fn silent_worker_shows_the_time_since_its_last_heartbeat() {
     };
     assert_eq!(
         nodes(&[node]),
-        "WORKER  STATE             BUSY  HOST      CANARY  VERSION\n\
-         a       silent for 2.3 s  1/2   10.0.0.2          unknown"
+        "WORKER  STATE             BUSY  HOST      NUMERICS  VERSION\n\
+         a       silent for 2.3 s  1/2   10.0.0.2            unknown"
     );
 }
 
@@ -138,8 +138,8 @@ fn gpus_are_shown_with_their_jobs() {
     };
     assert_eq!(
         nodes(std::slice::from_ref(&node)),
-        "WORKER  STATE      BUSY  HOST      CANARY  VERSION\n\
-         a       connected  0/1   10.0.0.2          0.4.0\n\
+        "WORKER  STATE      BUSY  HOST      NUMERICS  VERSION\n\
+         a       connected  0/1   10.0.0.2            0.4.0\n\
          \n\
          WORKER  DEVICE  NAME         MEMORY    JOB\n\
          a       cuda:0  NVIDIA H200  150.8 GB  digits\n\

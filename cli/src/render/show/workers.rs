@@ -55,7 +55,7 @@ pub(crate) fn nodes(nodes: &[v1::NodeView]) -> String {
         ]
     };
     let rows: Vec<Vec<String>> = nodes.iter().map(row).collect();
-    let mut header = vec!["WORKER", "STATE", "BUSY", "HOST", "CANARY", "VERSION"];
+    let mut header = vec!["WORKER", "STATE", "BUSY", "HOST", "NUMERICS", "VERSION"];
     if nodes.iter().any(|node| !node.labels.is_empty()) {
         header.push("LABELS");
     }

@@ -65,7 +65,7 @@ fn check_system(system: &System) -> Vec<Finding> {
         Ok(class) => ok(
             "numerics",
             format!(
-                "canary {}, features {}; both must match on all machines of a job",
+                "fingerprint {}, features {}; both must match on all machines of a job",
                 crate::render::show::short_hash(&class.canary),
                 class.cpu
             ),

@@ -130,7 +130,7 @@ fn healthy_machine_has_no_problems() {
             CHECK          RESULT
         ok  system         Debian GNU/Linux 13 (trixie), Linux 6.12.0, x86_64
         ok  CPUs           16 x AMD EPYC 9654 (avx2, fma, avx512f)
-        ok  numerics       canary 0123456789ab, features x86_64:feed; both must match on all machines of a job
+        ok  numerics       fingerprint 0123456789ab, features x86_64:feed; both must match on all machines of a job
         ok  memory         64.4 GB of 68.7 GB available
         ok  GPUs           none: this machine has no NVIDIA driver
         ok  CUDA           not supported by this build, so its libraries are not needed
