@@ -34,6 +34,41 @@ jobs:
           path: target/dist-wheel
           if-no-files-found: error
 
+  wheel-aarch64:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - name: Install Rust
+        run: |
+          rustup toolchain install 1.95 --profile minimal --target aarch64-unknown-linux-gnu
+          rustup default 1.95
+      - run: scripts/build-wheel.sh --target aarch64-unknown-linux-gnu
+      - uses: actions/upload-artifact@v4
+        with:
+          name: wheel-aarch64
+          path: target/dist-wheel
+          if-no-files-found: error
+
+  test-aarch64:
+    needs: wheel-aarch64
+    runs-on: ubuntu-24.04-arm
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - uses: actions/download-artifact@v5
+        with:
+          name: wheel-aarch64
+          path: target/dist-wheel
+      - run: pip install torch numpy
+      - run: sh tests/wheel/run.sh target/dist-wheel/*.whl
+
   image:
     needs: packages
     runs-on: ubuntu-24.04

@@ -1,5 +1,6 @@
 #!/bin/sh
-# Installs Muster into a clean virtual environment outside the checkout, and trains the digits examples there.
+# Installs Muster into a clean virtual environment outside the checkout, and runs the quickstart and the digits
+# examples there.
 #
 #   sh scripts/test.sh wheel WHEEL
 #   sh scripts/test.sh wheel SDIST                                   # these two compile it
@@ -19,14 +20,14 @@ case $#:${1:-} in
     exit 2
     ;;
 esac
-examples=$(realpath "$(dirname "$0")/../../examples")
+root=$(realpath "$(dirname "$0")/../..")
 python=${PYTHON:-python3}
 digits_hash=38bcc38d9c13
 
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 cd "$work"
-cp -r "$examples/digits" "$examples/pytorch" .
+cp -r "$root/examples/digits" "$root/examples/pytorch" .
 unset PYTHONPATH MUSTER_COORDINATOR MUSTER_TOKEN MUSTER_LOGIN
 export MUSTER_STATE="$work/state" MUSTER_CACHE="$work/cache" XDG_CONFIG_HOME="$work/config"
 
@@ -50,7 +51,11 @@ expect() {
 
 muster --version
 expect "the command" "$(command -v muster)" "$work/venv/bin/muster"
-expect "the digits job on two ranks" "$(final_hash train --json digits/job.toml --workers 2)" $digits_hash
+if [ "$(uname -m)" != x86_64 ]; then
+    # Other CPUs round differently.
+    digits_hash=$(final_hash train --json digits/job.toml --nproc 1 --set name=one-rank)
+fi
+expect "the digits job on two ranks" "$(final_hash train --json digits/job.toml --nproc 2)" $digits_hash
 
 # Appended to the search path, so the wheel takes precedence over a package beside torch.
 dirname "$(dirname "$torch")" > "$(python -c 'import site; print(site.getsitepackages()[0])')/torch.pth"
@@ -59,3 +64,12 @@ run() {
     final_hash run --json --name "ranks-$1" --nproc "$1" --shards 8 pytorch/digits.py
 }
 expect "muster.Run on two ranks and on one" "$(run 2)" "$(run 1)"
+
+# Prints the quickstart's code blocks in one language.
+quickstart() {
+    sed -n "/^\`\`\`$1\$/,/^\`\`\`\$/p" "$root/docs/getting-started/quickstart.md" | grep -v '^```'
+}
+mkdir quickstart
+cd quickstart
+quickstart python > train.py
+expect "the quickstart" "$(sh -ec "$(quickstart sh)" | tail -n 1)" identical
