@@ -31,6 +31,7 @@ case ${1:-check} in
 check)
     references --check
     python3 scripts/docs/check_pages.py
+    python3 scripts/docs/check_examples.py
     run_mkdocs build --strict --site-dir "$target/site"
     ;;
 generate) references ;;

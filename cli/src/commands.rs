@@ -267,4 +267,6 @@ fn completion_script(shell: clap_complete::Shell) -> String {
 }
 
 #[cfg(test)]
+mod manual_tests;
+#[cfg(test)]
 mod tests;

@@ -18,10 +18,13 @@ def long_guides() -> Iterator[str]:
 
 def unlisted_pages() -> Iterator[str]:
     """Report pages that a reader of the plain Markdown would not find."""
-    for index in sorted(ROOT.glob("docs/*/README.md")):
-        for path in sorted(index.parent.glob("*.md")):
-            if path != index and f"({path.name})" not in index.read_text():
-                yield f"{index}: add a link to {path.name}"
+    for path in sorted(ROOT.glob("docs/*/*.md")):
+        index = path.with_name("README.md")
+        if not index.exists():
+            index = ROOT / "docs/README.md"
+        link = path.relative_to(index.parent)
+        if path != index and f"({link})" not in index.read_text():
+            yield f"{index}: add a link to {link}"
 
 
 def unknown_messages(code: str) -> Iterator[str]:

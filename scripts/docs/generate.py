@@ -75,8 +75,8 @@ def environment() -> Iterator[str]:
     yield "\n".join(["| variable | meaning |", "|---|---|", *rows])
     yield (
         "Other `MUSTER_*` variables are internal. Muster also reads the standard variables for"
-        " [buckets](../guides/storage.md#urls), [OpenTelemetry](../guides/prometheus.md#opentelemetry),"
-        " [proxies](../guides/webhooks.md), [torchrun](torchrun.md#options) and [GPU selection](cluster.md#devices),"
+        " [buckets](cluster-jobs.md#object-storage), [OpenTelemetry](cluster.md#opentelemetry),"
+        " [proxies](cluster.md#hooks), [torchrun](../guides/torchrun.md) and [GPU selection](cluster.md#devices),"
         " and [`CUDA_PATH`](../guides/gpus.md#runtime-requirements)."
     )
 
