@@ -1,8 +1,8 @@
-"""Measure Muster, and write the tables and charts of the performance pages in docs/reference.
+"""Measure Muster, and write the tables and charts of docs/reference/performance.md.
 
-python -m benches.report               run every section of the pages, then write the pages
+python -m benches.report               run every section of the page, then write the page
 python -m benches.report SECTION...    run only these sections, and print their figures
-python -m benches.report --write       write the pages from the stored results
+python -m benches.report --write       write the page from the stored results
 
 Run it from the repository's root, on an idle machine.
 """
@@ -27,29 +27,26 @@ def main() -> None:
     parser.add_argument("names", nargs="*", metavar="SECTION", help=", ".join(sections))
     parser.add_argument("--binaries", type=Path, help="a folder with muster and muster-bench; default: build them")
     parser.add_argument("--results", type=Path, default=TARGET / "report", help="default: target/report")
-    parser.add_argument("--write", action="store_true", help="write the pages that show the named sections, or all")
+    parser.add_argument("--write", action="store_true", help="write the page from the stored results")
     options = parser.parse_args()
     if unknown := [name for name in options.names if name not in sections]:
         parser.error(f"unknown section {unknown[0]}; expected one of: {', '.join(sections)}")
     if not options.names and not options.write:
-        shown = {name for path in page.PAGES for name in page.section_names(path)}
+        shown = page.section_names()
         options.names = [name for name in sections if name in shown]
         options.write = True
     if options.names:
         binaries = options.binaries or build()
         measure_all([sections[name] for name in options.names], binaries.resolve(), options.results)
     if options.write:
-        for path in page.PAGES:
-            if options.names and set(options.names).isdisjoint(page.section_names(path)):
-                continue
-            page.write(path, results.load(options.results))
-            print(f"Wrote {path}. Check its text and README.md against the new figures.")
+        page.write(results.load(options.results))
+        print(f"Wrote {page.PAGE}. Check its text and README.md against the new figures.")
 
 
 def build() -> Path:
-    """Build the release binaries, and return their folder."""
-    subprocess.run(["cargo", "build", "--release", "-p", "muster", "-p", "muster-bench"], cwd=ROOT, check=True)
-    return TARGET / "release"
+    """Build the fully optimized binaries, and return their folder."""
+    subprocess.run(["cargo", "build", "--profile=dist", "-p", "muster", "-p", "muster-bench"], cwd=ROOT, check=True)
+    return TARGET / "dist"
 
 
 def measure_all(sections: list[Section], binaries: Path, folder: Path) -> None:

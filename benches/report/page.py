@@ -1,54 +1,36 @@
-"""Writes results into the pages, between the lines `<!-- report: NAME -->` and `<!-- end -->`."""
+"""Writes results into the performance page, between the lines `<!-- report: NAME -->` and `<!-- end -->`."""
 
 import re
-from pathlib import Path
 
 from . import ROOT, ReportError
 from .charts import CHARTS
 from .results import Result
-from .tables import extract_figures, format_header, format_row
+from .tables import format_header, format_row
 
-# Each page, with its charts.
-PAGES = {
-    ROOT / "docs/reference/performance.md": CHARTS,
-    ROOT / "docs/reference/large-jobs.md": (),
-    ROOT / "docs/reference/replica-groups.md": (),
-    ROOT / "docs/reference/frameworks.md": (),
-}
+PAGE = ROOT / "docs/reference/performance.md"
 IMAGES = ROOT / "docs/images"
 BLOCK = re.compile(r"(<!-- report: ([\w-]+) -->)(.*?)(<!-- end -->)", re.DOTALL)
 # The block that describes the machine. Every other block is named after a section.
 SETUP = "setup"
 
 
-def section_names(page: Path) -> list[str]:
-    """Return the sections that a page shows."""
-    return [block[2] for block in BLOCK.finditer(page.read_text()) if block[2] != SETUP]
+def section_names() -> list[str]:
+    """Return the sections that the page shows."""
+    return [block[2] for block in BLOCK.finditer(PAGE.read_text()) if block[2] != SETUP]
 
 
-def write(page: Path, results: dict[str, Result]) -> None:
-    """Replace a page's tables that have results, and its charts.
-
-    The setup is replaced if all tables have results from one build and machine. Otherwise, new tables name their own.
-    """
-    names = section_names(page)
-    measured = {name: results[name] for name in names if name in results}
-    is_uniform = len(measured) == len(names) and all(
-        each.setup == results[names[0]].setup for each in measured.values()
-    )
-    blocks = {block[2]: block[3].strip() for block in BLOCK.finditer(page.read_text())}
-    for name, result in measured.items():
-        blocks[name] = f"{result.figures}\n\nSection `{name}`: `{result.command}`"
-        if not is_uniform:
-            software = [result.setup["build"], *(f"{peer} {version}" for peer, version in result.peers.items())]
-            blocks[name] += f", with {', '.join(software)} on {result.setup['CPU']}"
-    if is_uniform:
-        blocks[SETUP] = _format_setup(list(measured.values()))
-    if empty := [name for name, text in blocks.items() if not text]:
-        raise ReportError(f"{page.name} needs results of: {' '.join(empty)}")
-    tables = {name: extract_figures(text) for name, text in blocks.items()}
-    files = {IMAGES / chart.file_name: chart.draw(tables) for chart in PAGES[page]}
-    files[page] = BLOCK.sub(lambda block: f"{block[1]}\n\n{blocks[block[2]]}\n\n{block[4]}", page.read_text())
+def write(results: dict[str, Result]) -> None:
+    """Replace the page's tables and charts. All results must be from one build and machine."""
+    names = section_names()
+    if missing := [name for name in names if name not in results]:
+        raise ReportError(f"{PAGE.name} needs results of: {' '.join(missing)}")
+    if others := [name for name in names if results[name].setup != results[names[0]].setup]:
+        raise ReportError(f"not from the build and machine of {names[0]}: {' '.join(others)}; run the whole report")
+    blocks = {name: f"{results[name].figures}\n\nSection `{name}`: `{results[name].command}`" for name in names}
+    blocks[SETUP] = _format_setup([results[name] for name in names])
+    tables = {name: results[name].figures for name in names}
+    files = {IMAGES / chart.file_name: chart.draw(tables) for chart in CHARTS}
+    files[PAGE] = BLOCK.sub(lambda block: f"{block[1]}\n\n{blocks[block[2]]}\n\n{block[4]}", PAGE.read_text())
     for path, text in files.items():
         path.write_text(text)
 
