@@ -21,6 +21,53 @@ plugins:
   - search:
       # Also split at punctuation, so that "FSDP" finds "ZeRO-3/FSDP".
       separator: '[\s\-,:;=/.()\[\]"]+'
+  - redirects:
+      redirect_maps:
+        concepts/README.md: concepts/recovery.md
+        concepts/guarantees.md: concepts/recovery.md
+        guides/README.md: README.md
+        guides/bench.md: guides/check.md
+        guides/disk-space.md: guides/maintenance.md
+        guides/evaluation.md: guides/models.md
+        guides/fine-tuning.md: guides/jobs.md
+        guides/forecasting.md: guides/data.md
+        guides/health.md: guides/maintenance.md
+        guides/high-availability.md: guides/cluster.md
+        guides/image-folders.md: guides/data.md
+        guides/local-runs.md: guides/resume.md
+        guides/python-client.md: guides/monitoring.md
+        guides/pytorch-metrics.md: guides/pytorch.md
+        guides/pytorch-phases.md: reference/pytorch.md
+        guides/queue.md: guides/submit.md
+        guides/resources.md: guides/submit.md
+        guides/retention.md: guides/maintenance.md
+        guides/runs.md: guides/sweeps.md
+        guides/scaling.md: guides/maintenance.md
+        guides/sentence-transformers.md: guides/transformers.md
+        guides/storage.md: guides/spot-instances.md
+        guides/systemd.md: guides/cluster.md
+        guides/trl.md: guides/transformers.md
+        guides/upgrading.md: guides/maintenance.md
+        guides/webhooks.md: guides/prometheus.md
+        reference/README.md: README.md
+        reference/attributes.md: reference/pytorch.md
+        reference/code.md: reference/cluster-jobs.md
+        reference/coordinator-disk.md: reference/cluster.md
+        reference/families.md: reference/models.md
+        reference/gpus.md: reference/replica-groups.md
+        reference/group-checkpoints.md: reference/replica-groups.md
+        reference/large-jobs.md: reference/performance.md
+        reference/lightning.md: reference/frameworks.md
+        reference/monitoring.md: reference/cluster-jobs.md
+        reference/optimizers.md: reference/pytorch.md
+        reference/projects.md: reference/checkpoints.md
+        reference/pytorch-data.md: reference/pytorch.md
+        reference/queue.md: reference/cluster-jobs.md
+        reference/security.md: concepts/security.md
+        reference/split-batches.md: reference/frameworks.md
+        reference/torchrun.md: guides/torchrun.md
+        reference/training.md: reference/models.md
+        reference/transformers.md: reference/frameworks.md
 # Adds the files outside docs/ that pages link to, as repository/PATH.
 hooks: [scripts/docs/repository_files.py]
 
@@ -39,7 +86,8 @@ validation:
   unrecognized_links: warn
   anchors: warn
 not_in_nav: |
-  /adr/0*.md
+  /adr/
+  /internals/
   /repository/
 
 nav:
@@ -47,124 +95,74 @@ nav:
       - README.md
       - Installation: getting-started/installation.md
       - Quickstart: getting-started/quickstart.md
-      - Which mode do I need?: getting-started/modes.md
-      - Cluster tutorial: getting-started/tutorial.md
-      - Examples: repository/examples/README.md
-      - Troubleshooting: getting-started/troubleshooting.md
+      - Choose a mode: getting-started/modes.md
   - Guides:
-      - guides/README.md
-      - PyTorch:
-          - Training loops: guides/pytorch.md
-          - Local runs: guides/local-runs.md
-          - LLaMA-Factory, Axolotl and unchanged scripts: guides/adapt.md
-          - Transformers: guides/transformers.md
+      - Convert your code:
+          - PyTorch loops: guides/pytorch.md
+          - Data loading: guides/pytorch-data.md
+          - Recipes and unchanged scripts: guides/adapt.md
+          - Hugging Face trainers: guides/transformers.md
           - Accelerate: guides/accelerate.md
-          - TRL: guides/trl.md
-          - Sentence Transformers: guides/sentence-transformers.md
           - Lightning: guides/lightning.md
-          - Check a program: guides/check.md
-          - Profile a program: guides/bench.md
           - torchrun scripts: guides/torchrun.md
-          - Data pipelines: guides/pytorch-data.md
-          - Phases and rounds: guides/pytorch-phases.md
           - Sharded models: guides/sharded-models.md
-          - Metrics and early stopping: guides/pytorch-metrics.md
           - GPUs: guides/gpus.md
-      - Built-in models:
-          - Job files: guides/jobs.md
-          - Tables and text: guides/data.md
-          - Forecast a time series: guides/forecasting.md
-          - Image folders: guides/image-folders.md
-          - Predict and export: guides/models.md
-          - Understand a model: guides/evaluation.md
-          - Fine-tuning: guides/fine-tuning.md
-          - Sweeps: guides/runs.md
-          - Model parallelism: guides/partitions.md
-      - Running jobs:
-          - Submit a program: guides/submit.md
+          - Examples: repository/examples/README.md
+      - Daily work:
+          - Runs and resuming: guides/resume.md
+          - Seeds and sweeps: guides/sweeps.md
+          - Trackers: guides/trackers.md
+          - Check and profile: guides/check.md
+          - Debug a run: guides/debugging.md
+          - Troubleshooting: getting-started/troubleshooting.md
+      - Several machines:
+          - Slurm and SSH: guides/slurm.md
+          - Cluster tutorial: getting-started/tutorial.md
+          - Submit jobs: guides/submit.md
+          - Monitor jobs: guides/monitoring.md
           - Container images: guides/containers.md
           - Shells and notebooks: guides/interactive.md
-          - Resume a job: guides/resume.md
-          - Monitor jobs: guides/monitoring.md
-          - Debug a run: guides/debugging.md
-          - Queue jobs: guides/queue.md
-          - CPUs, memory and GPUs: guides/resources.md
-          - Python client: guides/python-client.md
-          - Slurm and SSH: guides/slurm.md
-          - Spot instances: guides/spot-instances.md
-          - Object storage: guides/storage.md
-      - Operating a cluster:
-          - Set up a cluster: guides/cluster.md
-          - Security: guides/security.md
-          - systemd: guides/systemd.md
-          - Kubernetes: guides/kubernetes.md
-          - High availability: guides/high-availability.md
-          - Scale and drain: guides/scaling.md
-          - Autoscaling: guides/autoscaling.md
-          - Health checks: guides/health.md
-          - Teams and quotas: guides/teams.md
-          - Prometheus: guides/prometheus.md
-          - Webhooks: guides/webhooks.md
-          - Retention: guides/retention.md
-          - Disk space: guides/disk-space.md
-          - Upgrade: guides/upgrading.md
-          - Disaster recovery: guides/disaster-recovery.md
+          - Spot instances and buckets: guides/spot-instances.md
+      - Built-in models:
+          - Train a model: guides/jobs.md
+          - Prepare data: guides/data.md
+          - Use a model: guides/models.md
+          - Model parallelism: guides/partitions.md
+  - Administration:
+      - Set up a cluster: guides/cluster.md
+      - Access and secrets: guides/security.md
+      - Teams and quotas: guides/teams.md
+      - Kubernetes: guides/kubernetes.md
+      - Autoscaling: guides/autoscaling.md
+      - Metrics and alerts: guides/prometheus.md
+      - Maintenance: guides/maintenance.md
+      - Disaster recovery: guides/disaster-recovery.md
   - Concepts:
-      - concepts/README.md
-      - How recovery works: concepts/recovery.md
-      - Guarantees: concepts/guarantees.md
+      - Recovery and guarantees: concepts/recovery.md
       - Reproducibility: concepts/reproducibility.md
       - Security model: concepts/security.md
       - Glossary: concepts/glossary.md
   - Reference:
-      - reference/README.md
       - Interfaces:
           - Commands: reference/commands.md
           - Job keys: reference/job-keys.md
           - Environment variables: reference/environment.md
           - Python API: reference/python-api.md
           - Events: reference/events.md
-      - PyTorch:
-          - Frameworks: reference/frameworks.md
+      - Training:
           - muster.Run: reference/pytorch.md
-          - run.steps: reference/pytorch-data.md
-          - Optimizers: reference/optimizers.md
-          - Replica groups: reference/replica-groups.md
-          - Transformers: reference/transformers.md
-          - Lightning: reference/lightning.md
-          - Split batches: reference/split-batches.md
-          - Saved attributes: reference/attributes.md
-          - torchrun: reference/torchrun.md
-          - GPUs: reference/gpus.md
-      - Built-in models:
-          - Model families: reference/families.md
-          - Training settings: reference/training.md
-          - Data formats: reference/data.md
-          - Model formats: reference/models.md
-      - Clusters:
+          - Frameworks: reference/frameworks.md
+          - GPUs and sharded models: reference/replica-groups.md
           - Checkpoints: reference/checkpoints.md
-          - Checkpoints of replica groups: reference/group-checkpoints.md
-          - Projects and revisions: reference/projects.md
-          - Failures and signals: reference/failures.md
-          - A coordinator's disk: reference/coordinator-disk.md
+          - Failures: reference/failures.md
           - Debugging tools: reference/debugging.md
-          - Cluster options: reference/cluster.md
-          - Code snapshots: reference/code.md
-          - Placement: reference/queue.md
-          - Status and logs: reference/monitoring.md
-          - Roles and accounts: reference/security.md
+          - Built-in models: reference/models.md
+          - Data formats: reference/data.md
+      - Clusters:
+          - Cluster jobs: reference/cluster-jobs.md
+          - Cluster administration: reference/cluster.md
       - Releases:
           - Performance: reference/performance.md
-          - Large jobs: reference/large-jobs.md
           - Compatibility: reference/compatibility.md
           - Upgrade notes: reference/upgrade-notes.md
           - Changelog: repository/CHANGELOG.md
-  - Internals:
-      - internals/README.md
-      - Architecture: repository/ARCHITECTURE.md
-      - Decisions: adr/README.md
-      - Extending: internals/extending.md
-      - Testing: internals/testing.md
-      - Randomized tests: internals/randomized-tests.md
-      - Contributing: repository/CONTRIBUTING.md
-      - Security policy: repository/SECURITY.md
