@@ -97,6 +97,32 @@ pub(crate) fn cell(settings: &Settings, key: &str) -> String {
     }
 }
 
+/// Removes the common start of a setting's values, if different ones would get the same [`cell`].
+fn trim_common_prefix(runs: &mut [RunSummary], key: &str) {
+    /// The number of common characters that stay in front of the difference.
+    const CONTEXT_LEN: usize = 6;
+
+    let mut by_cell: BTreeMap<String, Vec<&mut String>> = BTreeMap::new();
+    for run in runs {
+        let values = by_cell.entry(cell(&run.settings, key)).or_default();
+        values.extend(run.settings.get_mut(key));
+    }
+    for values in by_cell.into_values() {
+        let (Some(first), Some(last)) = (values.iter().min(), values.iter().max()) else {
+            continue;
+        };
+        if first == last {
+            continue;
+        }
+        let pairs = first.chars().zip(last.chars());
+        let common_len = pairs.take_while(|(left, right)| left == right).count();
+        for value in values {
+            let rest = value.chars().skip(common_len.saturating_sub(CONTEXT_LEN));
+            *value = "...".chars().chain(rest).collect();
+        }
+    }
+}
+
 pub(crate) fn table(runs: &[RunSummary]) -> String {
     let mut runs = runs.to_vec();
     for run in &mut runs {
@@ -117,6 +143,10 @@ pub(crate) fn table(runs: &[RunSummary]) -> String {
         )
     });
     let hidden_keys = keys.split_off(keys.len().min(MAX_COLUMNS));
+    let mut trimmed = runs.clone();
+    for key in &keys {
+        trim_common_prefix(&mut trimmed, key);
+    }
     let is_mixed = runs.iter().any(|run| run.location != runs[0].location);
     let regression_metrics: Vec<_> = [("rmse", "RMSE"), ("mae", "MAE"), ("r2", "R2")]
         .into_iter()
@@ -159,9 +189,38 @@ pub(crate) fn table(runs: &[RunSummary]) -> String {
         &keys[..],
     ]
     .concat();
-    let text = show::table(&header, &runs.iter().map(row).collect::<Vec<_>>());
+    let text = show::table(&header, &trimmed.iter().map(row).collect::<Vec<_>>());
     match hidden_keys.len() {
         0 => text,
         number => format!("{text}\nother settings that differ: {number}; see `muster compare A B`"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_values_show_where_they_differ() {
+        let paths = [
+            "/shared/données/images/v1/train",
+            "/shared/données/images/v2/train",
+            "/scratch/another/long/path",
+        ];
+        let runs = paths.map(|path| RunSummary {
+            settings: [("data.source".to_owned(), path.to_owned())].into(),
+            ..RunSummary::default()
+        });
+        let text = table(&runs);
+        let rows = text.lines().skip(1);
+        let cells: Vec<_> = rows.filter_map(|row| row.split(' ').next_back()).collect();
+        assert_eq!(
+            cells,
+            [
+                "...ages/v1/train",
+                "...ages/v2/train",
+                "/scratch/another/..."
+            ]
+        );
     }
 }

@@ -41,14 +41,34 @@ fn peak_memory_is_listed_per_rank_or_as_a_range() {
     assert_eq!(mib(&many), "peak 5 to 9 MiB across 9 ranks");
 }
 
+/// Returns the last event of a job of five steps.
+fn completed(steps_run: u64) -> Event {
+    event(&format!(
+        r#""event":"finished","state":"completed","step":5,"steps_run":{steps_run},"arena_hash":"",
+        "optimizer_hash":"","trace":"","metrics":{{}},"goodput":1.0,"wall_s":1.0,"reason":"","path":"",
+        "peak_memory_bytes":[4194304],"rank_time":{{"useful_s":1.0,"healing_s":0.0,"waiting_for_world_s":0.0,
+        "waiting_for_checkpoint_s":0.0,"data_s":0.0,"queued_s":0.0}}"#
+    ))
+}
+
+#[test]
+fn rerun_of_a_finished_program_says_that_nothing_was_trained() {
+    for from_step in [0, 3, 5] {
+        let mut formatter = EventFormatter::for_attached_program();
+        let submitted = format!(r#""event":"submitted","from_step":{from_step},"workers":1"#);
+        formatter.lines(&event(&submitted));
+        let text = formatter.lines(&completed(5 - from_step)).join("\n");
+        assert_eq!(
+            text.contains("no steps were left"),
+            from_step == 5,
+            "{text}"
+        );
+    }
+}
+
 #[test]
 fn peak_memory_of_a_program_is_not_presented_as_its_total() {
-    let finished = event(
-        r#""event":"finished","state":"completed","step":1,"steps_run":1,"arena_hash":"","optimizer_hash":"",
-        "trace":"","metrics":{},"goodput":1.0,"wall_s":1.0,"reason":"","path":"","peak_memory_bytes":[4194304],
-        "rank_time":{"useful_s":1.0,"healing_s":0.0,"waiting_for_world_s":0.0,"waiting_for_checkpoint_s":0.0,
-        "data_s":0.0,"queued_s":0.0}"#,
-    );
+    let finished = completed(5);
     let line = "memory      peak 4 MiB per rank".to_owned();
     let unknown = EventFormatter::default().summary(&finished);
     assert!(unknown.contains(&format!("{line}, excluding any program")));
