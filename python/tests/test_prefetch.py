@@ -67,7 +67,7 @@ def exit_during_read(how: str) -> None:
 
     first = Samples(Noise(), batch_size=1, seed=0).indices(step=0, shard=0, num_shards=1)[0]
     model = nn.Linear(5, 1)
-    run = muster.Run(model, torch.optim.SGD(model.parameters(), 0.1), shards=1)
+    run = muster.Run(model, torch.optim.SGD(model.parameters(), 0.1), shards=1, seed=0)
     for step in run.steps(Slow(), batch_size=1, epochs=1, workers=2):
         for _ in step:
             busy.acquire()
