@@ -152,7 +152,7 @@ class FinishedRunTest(EverydayCase):
         self.assertIn("arguments --size=8 --lr 0.1", self.muster("logs", "a"))
         self.assertEqual(self.muster("logs", "script", "--rank=0", "--tail=1"), "[g1 rank 0] hello\n")
         self.muster("rm", "--yes", "script")
-        self.assertRegex(self.muster("runs"), r"ACCURACY +--lr\nb .* 0.003\na .* 0.1\n")
+        self.assertRegex(self.muster("runs"), r"STEPS +--lr\nb .* 0.003\na .* 0.1\n")
         sizes = {job["job"]: job["checkpoint_bytes"] for job in json.loads(self.muster("du", "--json"))["jobs"]}
         self.assertEqual(sorted(sizes), ["a", "b"])
         self.assertTrue(all(sizes.values()), sizes)

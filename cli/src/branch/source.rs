@@ -211,8 +211,8 @@ impl Source {
         }
         if spec.is_program() && from_step == 0 {
             eprint_line(
-                "warning: the program starts from the beginning, so it must not resume from \
-                 checkpoint files that it has saved itself",
+                "note: the program starts from the beginning; if it resumes from checkpoint files \
+                 of its own, turn that off",
             );
         }
         Ok(())

@@ -198,6 +198,13 @@ fn renamed_flags_are_hidden_aliases_of_their_new_names() {
 }
 
 #[test]
+fn skipped_steps_are_split_at_commas() {
+    let listed = parse("rewind a --to 1 --skip 2,4..5").unwrap();
+    let repeated = parse("rewind a --to 1 --skip 2 --skip 4..5").unwrap();
+    assert_eq!(format!("{listed:?}"), format!("{repeated:?}"));
+}
+
+#[test]
 fn coordinator_addresses_are_split_at_commas() {
     let Ok(Command::Worker(worker)) = parse("worker --join a:1,b:2 --join c:3") else {
         panic!("expected the worker command");

@@ -17,6 +17,16 @@ use crate::run_locator::Settings;
 const MAX_COLUMNS: usize = 4;
 const MAX_VALUE_LEN: usize = 20;
 
+/// The metrics that get a column if any run has them, and their titles.
+const RESULT_COLUMNS: [(&str, &str); 6] = [
+    ("best_step", "BEST STEP"),
+    ("loss", "VALIDATION LOSS"),
+    ("accuracy", "ACCURACY"),
+    ("rmse", "RMSE"),
+    ("mae", "MAE"),
+    ("r2", "R2"),
+];
+
 /// One row of the table.
 #[derive(Clone, Debug, Default, Serialize)]
 pub(crate) struct RunSummary {
@@ -41,6 +51,15 @@ impl RunSummary {
             .get(&format!("best_{name}"))
             .or(self.metrics.get(name));
         value.copied().filter(|value| value.is_finite())
+    }
+
+    fn result_cell(&self, name: &str) -> Option<String> {
+        let value = self.metric(name)?;
+        Some(match name {
+            "best_step" => value.to_string(),
+            "accuracy" => format!("{:.2} %", 100.0 * value),
+            _ => plot::number(value),
+        })
     }
 
     /// Orders completed runs first, and then by `metric` and by loss, best first.
@@ -148,47 +167,26 @@ pub(crate) fn table(runs: &[RunSummary]) -> String {
         trim_common_prefix(&mut trimmed, key);
     }
     let is_mixed = runs.iter().any(|run| run.location != runs[0].location);
-    let regression_metrics: Vec<_> = [("rmse", "RMSE"), ("mae", "MAE"), ("r2", "R2")]
+    let results: Vec<_> = RESULT_COLUMNS
         .into_iter()
-        .filter(|(name, _)| runs.iter().any(|run| run.metric(name).is_some()))
+        .filter(|(name, _)| runs.iter().any(|run| run.result_cell(name).is_some()))
         .collect();
     let row = |run: &RunSummary| {
-        let fixed_cells = [
-            if is_mixed {
-                format!("{} ({})", run.job, run.location)
-            } else {
-                run.job.clone()
-            },
-            run.state.clone(),
-            run.step.to_string(),
-            run.metrics
-                .get("best_step")
-                .map(f64::to_string)
-                .unwrap_or_default(),
-            run.metric("loss").map(plot::number).unwrap_or_default(),
-            run.metric("accuracy")
-                .map(|accuracy| format!("{:.2} %", 100.0 * accuracy))
-                .unwrap_or_default(),
-        ];
-        fixed_cells
-            .into_iter()
-            .chain(
-                regression_metrics
-                    .iter()
-                    .map(|(name, _)| run.metric(name).map(plot::number).unwrap_or_default()),
-            )
-            .chain(keys.iter().map(|key| cell(&run.settings, key)))
-            .collect()
+        let job = if is_mixed {
+            format!("{} ({})", run.job, run.location)
+        } else {
+            run.job.clone()
+        };
+        let mut cells = vec![job, run.state.clone(), run.step.to_string()];
+        for (name, _) in &results {
+            cells.push(run.result_cell(name).unwrap_or_default());
+        }
+        cells.extend(keys.iter().map(|key| cell(&run.settings, key)));
+        cells
     };
-    let header = [
-        &["JOB", "STATE", "STEPS", "BEST", "LOSS", "ACCURACY"],
-        &regression_metrics
-            .iter()
-            .map(|(_, title)| *title)
-            .collect::<Vec<_>>()[..],
-        &keys[..],
-    ]
-    .concat();
+    let mut header = vec!["JOB", "STATE", "STEPS"];
+    header.extend(results.iter().map(|(_, title)| *title));
+    header.extend(&keys);
     let text = show::table(&header, &trimmed.iter().map(row).collect::<Vec<_>>());
     match hidden_keys.len() {
         0 => text,
@@ -199,6 +197,15 @@ pub(crate) fn table(runs: &[RunSummary]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_recorded_metrics_get_a_column() {
+        let run = RunSummary {
+            metrics: [("loss".to_owned(), 0.5)].into(),
+            ..RunSummary::default()
+        };
+        assert!(table(&[run]).starts_with("JOB  STATE  STEPS  VALIDATION LOSS\n"));
+    }
 
     #[test]
     fn long_values_show_where_they_differ() {

@@ -33,8 +33,8 @@ pub(crate) struct Rewind {
     /// The last step to keep
     #[arg(long, value_name = "STEP")]
     to: u64,
-    /// Leave out the batches of these steps, including both ends; may be repeated
-    #[arg(long, value_name = "A..B", value_parser = parse_range)]
+    /// Leave out the batches of these steps, such as 56,120..130. A range includes both ends
+    #[arg(long, value_name = "STEPS", value_delimiter = ',', value_parser = parse_range)]
     skip: Vec<RangeInclusive<u64>>,
     /// Train on the later steps that the job was told to skip before
     #[arg(long)]

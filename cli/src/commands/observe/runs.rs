@@ -16,7 +16,7 @@ use crate::run_locator::{RunLocator, Settings, fetch_settings};
 #[derive(Debug, Args)]
 #[command(
     after_help = "Only settings and arguments that differ between the runs are shown. Metrics are those at the end of each \
-     run, or at step BEST for a run that keeps its best parameters.\n\nExample: muster runs iris \
+     run, or at BEST STEP for a built-in model with train.best.\n\nExample: muster runs iris \
      --sort accuracy"
 )]
 pub(crate) struct Runs {

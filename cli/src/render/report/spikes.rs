@@ -44,7 +44,8 @@ impl ReportedSpikes {
 
     /// Returns a line that says that repeats are omitted, on the first call.
     pub(super) fn take_notice(&mut self) -> Option<String> {
-        let notice = "further spikes on samples that were already reported are not printed";
+        let notice = "further spikes on samples that were already reported are not printed; \
+                      `muster show` lists the latest";
         (!std::mem::replace(&mut self.has_given_notice, true)).then(|| notice.to_owned())
     }
 }
