@@ -109,7 +109,7 @@ def print_speedup(name: str, ours: Iterable[float], stock_name: str, stock: Iter
 
 def speed(args: argparse.Namespace) -> None:
     print(format_header("Muster", "step, s", "torchrun", "its step, s", "speedup"))
-    for name, flags in {"one group without shadow copies": ["--no-shadows"], "one group": []}.items():
+    for name, flags in {"one group with `--no-shadows`": ["--no-shadows"], "one group": []}.items():
         ours = time_steps(under_muster(args.muster, 1, *flags), 1, args.rounds, args)
         print_speedup(name, ours, "FSDP2", time_steps(under_torchrun(1), 1, args.rounds, args))
     # Eight processes do not fit in memory together, so these jobs run one after the other.
