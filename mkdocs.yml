@@ -6,7 +6,7 @@ site_dir: target/site
 theme:
   name: material
   font: false
-  features: [navigation.tabs, navigation.sections, navigation.indexes, navigation.footer, content.code.copy]
+  features: [navigation.tabs, navigation.sections, navigation.footer, content.code.copy]
   palette:
     - media: "(prefers-color-scheme: light)"
       scheme: default
@@ -92,7 +92,7 @@ not_in_nav: |
 
 nav:
   - Getting started:
-      - README.md
+      - Overview: README.md
       - Installation: getting-started/installation.md
       - Quickstart: getting-started/quickstart.md
       - Choose a mode: getting-started/modes.md
