@@ -140,6 +140,7 @@ test("jobs show the use of their GPUs, and an unknown utilization stays empty", 
   await other.goto(dashboard);
   assert.deepEqual((await cells("Jobs", "busy")).slice(6, 8), ["87 %", "1.5 of 6 GiB"]);
   assert.deepEqual((await cells("Jobs", "unknown")).slice(6, 8), ["", "0 of 6 GiB"]);
+  await other.locator(".facts div", { hasText: "Devices in use" }).getByText("2 of 2 GPUs").waitFor();
   await other.goto(`${dashboard}/#job/busy`);
   await other.locator(".facts div", { hasText: "GPU utilization" }).getByText("87 %").waitFor();
   await other.goto(`${dashboard}/#worker/gpu`);

@@ -14,6 +14,16 @@ function stateOf(worker) {
 // The reasons why a worker takes no work, as elements.
 const reasonsOf = (worker, tag) => [worker.health_reason, worker.drain_reason].filter(Boolean).map((text) => el(tag, { class: "why" }, text));
 
+// A worker's `busy` and `devices` count only its CPU slots.
+function devicesInUse(workers) {
+  const sum = (name) => workers.reduce((all, worker) => all + worker[name], 0);
+  const slots = `${sum("busy")} of ${sum("devices")}`;
+  const gpus = workers.flatMap((worker) => worker.gpus);
+  if (!gpus.length) return slots;
+  const text = `${gpus.filter((gpu) => gpu.job).length} of ${gpus.length} ${gpus.length === 1 ? "GPU" : "GPUs"}`;
+  return sum("busy") ? `${text}, ${slots} CPU slots` : text;
+}
+
 function drain({ worker, draining }) {
   const question = draining ? `Return ${worker} to service?` : `Move all ranks off ${worker}? Its jobs continue on other workers.`;
   return action(draining ? "Undrain" : "Drain", question, `api/${path("workers", worker, "drain")}`, { drains: !draining });
@@ -83,7 +93,6 @@ class Cluster {
     this.last = { jobs: [], workers: [], ...this.last, ...now };
     const { jobs, workers, group } = this.last;
     const count = (state) => jobs.filter((job) => job.status === state).length;
-    const sum = (name) => workers.reduce((all, worker) => all + worker[name], 0);
     const heard = workers.filter((worker) => worker.connected).length;
     const failing = jobs.filter((job) => job.checkpoint_failure).length;
     const answering = group.members.filter((member) => member.answers).length;
@@ -91,7 +100,7 @@ class Cluster {
       ["Running", String(count("running"))],
       ["Queued", String(count("queued")), count("queued") ? "queued" : undefined],
       failing && ["Checkpoints failing", `${failing} ${failing === 1 ? "job" : "jobs"}`, "fault"],
-      ["Devices in use", `${sum("busy")} of ${sum("devices")}`],
+      ["Devices in use", devicesInUse(workers)],
       ["Workers online", `${heard} of ${workers.length}`, heard < workers.length ? "gone" : undefined],
       ["Coordinators", `${answering} of ${group.members.length}`, answering < group.members.length ? "gone" : undefined],
     ])]);
@@ -124,7 +133,7 @@ class Cluster {
     const machines = shown.map((worker) => {
       const [kind, text] = stateOf(worker);
       const { machine } = worker;
-      return [LINK("worker", worker.worker), el("td", { class: kind }, text, ...reasonsOf(worker, "div")), `${worker.busy} of ${worker.devices}`,
+      return [LINK("worker", worker.worker), el("td", { class: kind }, text, ...reasonsOf(worker, "div")), devicesInUse([worker]),
         machine ? percent(machine.processors) : "", machine?.memory_total_bytes ? percent(machine.memory_bytes / machine.memory_total_bytes) : "",
         worker.gpus.map((gpu) => gpu.fault ? `${gpu.name} (faulty)` : gpu.name).join(", ") || "CPU", worker.jobs.join(", "), worker.host,
         ...(hasLabels ? [el("td", { class: "why" }, labelsOf(worker))] : []), ...(key ? [drain(worker)] : [])];
@@ -185,7 +194,7 @@ class Worker {
     });
     replace(this.top, [
       facts([
-        ["State", text, kind], ["Devices in use", `${worker.busy} of ${worker.devices}`], ["Address", worker.host],
+        ["State", text, kind], ["Devices in use", devicesInUse([worker])], ["Address", worker.host],
         machine && ["Memory", `${gib(machine.memory_bytes)} of ${gib(machine.memory_total_bytes)}`],
         machine && ["Disk free", gib(machine.disk_free_bytes)],
       ]),

@@ -206,12 +206,6 @@ impl Screen {
             let jobs = self.jobs.iter();
             jobs.filter(|job| job["status"] == state.as_str()).count()
         };
-        let sum = |name: &str| {
-            workers
-                .iter()
-                .map(|worker| json_u64(&worker[name]))
-                .sum::<u64>()
-        };
         let connected = workers
             .iter()
             .filter(|worker| worker["connected"] == true)
@@ -235,7 +229,7 @@ impl Screen {
                 count(JobState::Running),
                 count(JobState::Queued)
             )),
-            Span::from(format!("  devices {}/{}", sum("busy"), sum("devices"))),
+            Span::from(format!("  devices {}", devices_in_use(workers))),
             count_span("workers", connected, workers.len()),
             count_span("coordinators", responding, members.len()),
         ])
@@ -273,11 +267,7 @@ impl Screen {
             Row::new(vec![
                 Cell::from(json_string(&worker["worker"])),
                 state_cell(status),
-                Cell::from(format!(
-                    "{}/{}",
-                    json_u64(&worker["busy"]),
-                    json_u64(&worker["devices"])
-                )),
+                Cell::from(devices_in_use(std::slice::from_ref(worker))),
                 Cell::from(jobs.join(", ")),
             ])
         });
@@ -389,6 +379,18 @@ impl Screen {
     }
 }
 
+/// Returns the busy and total GPUs of `workers`, or their CPU slots if they have no GPU.
+fn devices_in_use(workers: &[Value]) -> String {
+    let gpus = || workers.iter().flat_map(|worker| json_array(worker, "gpus"));
+    let num_gpus = gpus().count();
+    if num_gpus > 0 {
+        let num_busy = gpus().filter(|gpu| gpu["job"].is_string()).count();
+        return format!("{num_busy}/{num_gpus} GPUs");
+    }
+    let sum = |name: &str| -> u64 { workers.iter().map(|worker| json_u64(&worker[name])).sum() };
+    format!("{}/{}", sum("busy"), sum("devices"))
+}
+
 #[cfg(test)]
 mod tests {
     use ratatui::Terminal;
@@ -396,6 +398,16 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn busy_gpus_count_as_devices_in_use() {
+        let gpus = json!([{ "job": "digits" }, { "job": null }]);
+        let with_gpus = json!({ "busy": 0, "devices": 8, "gpus": gpus });
+        let without_gpus = json!({ "busy": 3, "devices": 4, "gpus": [] });
+        let workers = [with_gpus, without_gpus];
+        assert_eq!(devices_in_use(&workers), "1/2 GPUs");
+        assert_eq!(devices_in_use(&workers[1..]), "3/4");
+    }
 
     #[test]
     fn cluster_view_fits_80_by_24_terminal() {
