@@ -29,7 +29,8 @@ pub(crate) struct ProcessIdentity {
 impl ProcessIdentity {
     /// Returns the running process that currently has this pid, if any.
     pub(crate) fn from_pid(pid: u32) -> Option<Self> {
-        let stat = fs::read(format!("/proc/{pid}/stat")).ok()?;
+        // Under qemu-user, a process reads an emulated start time from its own /proc/PID/stat.
+        let stat = fs::read(format!("/proc/{pid}/task/{pid}/stat")).ok()?;
         let start_time = parse_start_time(&stat)?;
         Some(Self { pid, start_time })
     }
