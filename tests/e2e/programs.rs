@@ -7,7 +7,7 @@ use std::fs;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
-use muster_tests::{Sandbox, Signal, eventually, list_processes};
+use muster_tests::{Cluster, Sandbox, Signal, eventually, list_processes};
 use serde_json::Value;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -139,6 +139,26 @@ fn same_program_name_in_two_folders_gives_two_jobs() {
             "{stderr}"
         );
     }
+}
+
+#[test]
+fn local_run_with_an_alias_is_named_only_if_it_is_used() {
+    let sandbox = sandbox();
+    let stderr_in = |folder: &str, arguments: &[&str]| {
+        let folder = sandbox.path().join(folder);
+        fs::create_dir_all(&folder).unwrap();
+        let mut command = sandbox.muster();
+        let output = command.current_dir(folder).args(arguments).output();
+        assert_exited(&sandbox, &output.unwrap(), 0).1
+    };
+    stderr_in("a", &["run", "--", "true"]);
+    stderr_in("b", &["run", "--", "true"]);
+    let cluster = Cluster::new(env!("CARGO_BIN_EXE_muster"));
+    let coordinator = format!("--coordinator={}", cluster.address());
+    let logs = || stderr_in("b", &["logs", "true", &coordinator]);
+    assert!(logs().contains("using job true-b"));
+    stderr_in("b", &["submit", &coordinator, "--", "true"]);
+    assert!(!logs().contains("true-b"));
 }
 
 #[test]

@@ -96,12 +96,15 @@ impl Candidates {
     }
 
     /// Returns the stored name of this project's job, or else `name`.
+    pub(crate) fn stored_name<'a>(&'a self, name: &'a str) -> &'a str {
+        self.own_job().unwrap_or(name)
+    }
+
+    /// Like [`Self::stored_name`], and tells the user if the names differ.
     pub(crate) fn choose(&self, name: &str) -> String {
-        let Some(own) = self.own_job() else {
-            return name.to_owned();
-        };
-        eprint_line(&format!("using job {own}, which is this project's {name}"));
-        own.to_owned()
+        let stored = self.stored_name(name);
+        report_alias(name, stored);
+        stored.to_owned()
     }
 
     /// Like [`Self::choose`], and names the folder of another project's job.
@@ -123,6 +126,15 @@ impl Candidates {
         let near = aliased.filter_map(|(name, project)| Some((distance(project)?, name)));
         let (distance, name) = near.min()?;
         limit.is_none_or(|limit| distance < limit).then_some(name)
+    }
+}
+
+/// Tells the user if `name` means a job that is stored under another name.
+pub(crate) fn report_alias(name: &str, stored: &str) {
+    if stored != name {
+        eprint_line(&format!(
+            "using job {stored}, which is this project's {name}"
+        ));
     }
 }
 

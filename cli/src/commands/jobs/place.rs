@@ -12,7 +12,7 @@ use crate::failure::Failure;
 use crate::local::is_in_use;
 use crate::local::past_runs::unknown_job_error;
 use crate::local::stored_run::StoredRun;
-use crate::project::lookup::Candidates;
+use crate::project::lookup::{Candidates, report_alias};
 
 /// The options of a command that works on a cluster's jobs and on local runs.
 #[derive(Debug, Args)]
@@ -61,13 +61,15 @@ impl JobPlace {
             }
             return Ok(None);
         };
-        if is_in_use(&run.folder) && !self.is_explicit() {
-            return Ok(Some(run));
+        let takes_precedence = is_in_use(&run.folder) && !self.is_explicit();
+        if !takes_precedence
+            && let Some(client) = self.client()?
+            && Box::pin(is_on_cluster(name, &client)).await?
+        {
+            return Ok(None);
         }
-        match self.client()? {
-            Some(client) if Box::pin(is_on_cluster(name, &client)).await? => Ok(None),
-            _ => Ok(Some(run)),
-        }
+        report_alias(name, &run.name);
+        Ok(Some(run))
     }
 
     /// Prefers this project's run, and then one with checkpoints to a torchrun script.
@@ -76,8 +78,9 @@ impl JobPlace {
         let folders = ["train", "run"].map(|kind| state.join(kind));
         let mut all = folders.map(|folder| (Candidates::of_local_runs(name, &folder), folder));
         all.sort_by_key(|(candidates, _)| !candidates.has_own_job());
-        all.iter()
-            .find_map(|(candidates, folder)| StoredRun::find_in(folder, &candidates.choose(name)))
+        all.iter().find_map(|(candidates, folder)| {
+            StoredRun::find_in(folder, candidates.stored_name(name))
+        })
     }
 
     /// Divides names into local runs and the names of a cluster's jobs.
