@@ -9,7 +9,7 @@ import itertools
 import json
 import os
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import TypeVar
 
@@ -34,7 +34,7 @@ class JobRecord:
     def __init__(self, root: str) -> None:
         # A program may have several trainers, such as one for testing, each with its own choices.
         self._number = next(_trainer_numbers)
-        self.job = os.environ.get("MUSTER_RANK_JOB", "job")
+        self.job = _job_name()
         self.root = self.shared_folder("root", root)
         self._folder = Path("." if "://" in self.root else self.root, ".muster").absolute()
 
@@ -93,13 +93,34 @@ class JobRecord:
 
 
 @contextmanager
-def _open_json(folder: Path, name: str) -> Iterator[JsonObject]:
-    """Lock a file, yield its contents, and write them back atomically."""
+def lock_folder_choices() -> Iterator[None]:
+    """Exclude the job's other processes, so that one process names all folders, with the same timestamp."""
+    with ExitStack() as stack:
+        if is_on_rank():
+            # The program's folder may be read-only.
+            with suppress(OSError):
+                stack.enter_context(_lock(Path(launch_folder(), ".muster"), f"{_job_name()}.choices"))
+        yield
+
+
+def _job_name() -> str:
+    return os.environ.get("MUSTER_RANK_JOB", "job")
+
+
+@contextmanager
+def _lock(folder: Path, name: str) -> Iterator[None]:
     folder.mkdir(parents=True, exist_ok=True)
-    path = folder / f"{name}.json"
     with open(folder / f"{name}.lock", "w") as lock:
         # A POSIX record lock is released when its process exits, even if the process has forked. It also works on NFS.
         fcntl.lockf(lock, fcntl.LOCK_EX)
+        yield
+
+
+@contextmanager
+def _open_json(folder: Path, name: str) -> Iterator[JsonObject]:
+    """Lock a file, yield its contents, and write them back atomically."""
+    path = folder / f"{name}.json"
+    with _lock(folder, name):
         text = path.read_text() if path.exists() else "{}"
         try:
             record = json.loads(text)

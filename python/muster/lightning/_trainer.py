@@ -26,7 +26,7 @@ from muster.lightning._ddp_options import remove_placement
 from muster.lightning._fit import Fit
 from muster.lightning._outputs import Outputs, adopt_initial_rank
 from muster.lightning._packages import PACKAGE, needs_standalone_trainer, package_of
-from muster.lightning._record import JobRecord
+from muster.lightning._record import JobRecord, lock_folder_choices
 from muster.lightning._strategy import AdaptedDdpStrategy, RankStrategy
 from muster.lightning._support import check_fit, check_group, check_placement, check_replacements
 
@@ -82,14 +82,15 @@ class Trainer(StockTrainer, metaclass=_TrainerType):
         self._shards = shards
         self._reserve_bytes = reserve_bytes
         self._deterministic = kwargs.get("deterministic") is not False
-        self._record = JobRecord(self.default_root_dir)
-        internals.root_folder.set(self, self._record.root)
-        self._checkpoints = checkpoints_type(self, self._record)
-        if not is_in_group():
-            internals.accelerator_connector(self).strategy = strategy_type(self.strategy, self._checkpoints)
-        self._outputs = Outputs(self, self._record)
-        self._outputs.choose_folders()
-        self._checkpoints.choose_folders()
+        with lock_folder_choices():
+            self._record = JobRecord(self.default_root_dir)
+            internals.root_folder.set(self, self._record.root)
+            self._checkpoints = checkpoints_type(self, self._record)
+            if not is_in_group():
+                internals.accelerator_connector(self).strategy = strategy_type(self.strategy, self._checkpoints)
+            self._outputs = Outputs(self, self._record)
+            self._outputs.choose_folders()
+            self._checkpoints.choose_folders()
         internals.replace_prepare_data(self, self._prepare)
         self.fit_loop: internals.FitLoop = _Loop(self.fit_loop)
         if is_on_rank():

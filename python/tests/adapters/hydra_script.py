@@ -5,6 +5,7 @@ import json
 import os
 import sys
 import time
+from contextlib import suppress
 from pathlib import Path
 
 import hydra
@@ -96,6 +97,17 @@ class Classifier(pl.LightningModule):
         optimizer = self.create_optimizer(self.parameters())
         scheduler = {"scheduler": self.create_scheduler(optimizer), "monitor": "val/loss"}
         return {"optimizer": optimizer, "lr_scheduler": scheduler}
+
+
+class SlowLogger(pl.loggers.CSVLogger):
+    """Delays the first process that constructs its trainer, so that another one can overtake it."""
+
+    @property
+    def save_dir(self):
+        with suppress(FileExistsError):
+            Path(get_original_cwd(), "delayed").touch(exist_ok=False)
+            time.sleep(3)
+        return super().save_dir
 
 
 @hydra.main(version_base="1.3", config_path=".", config_name="hydra_script")

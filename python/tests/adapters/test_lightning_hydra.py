@@ -45,7 +45,8 @@ class HydraTest(unittest.TestCase):
 
     @pytest.mark.full
     def test_ranks_share_one_folder_and_survive_kills(self):
-        result, outcome = self.train("kills", "hydra.job.chdir=true", ranks=2, kills=kills(6))
+        overrides = ["hydra.job.chdir=true", "logger._target_=__main__.SlowLogger"]
+        result, outcome = self.train("kills", *overrides, ranks=2, kills=kills(6))
         self.assertEqual((result, outcome.num_kills), (self.expected, 1), outcome.output)
         named = set(re.findall("warning: (Classifier.*?) between ranks", outcome.output))
         self.assertEqual(named, {"Classifier.exported, Classifier.speed differ"})
