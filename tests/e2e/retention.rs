@@ -159,12 +159,8 @@ fn member_that_installs_a_snapshot_replaces_the_files_of_a_reused_name() {
     let absent = group.leader() % 3 + 1;
     group.wait_until_applied(&[absent]);
     group.kill(absent);
-    let address = group.cluster.address();
-    std::thread::scope(|scope| {
-        for _ in 0..30 {
-            scope.spawn(move || set_policy_repeatedly(address, "", 170));
-        }
-    });
+    // A snapshot keeps 5,000 entries. Concurrent requests would share entries.
+    set_policy_repeatedly(group.cluster.address(), "", 5_100);
     set_policy(&group.cluster, "retention.max_age = '1s'");
     wait_for_files(&group.data(group.leader()).join("events"), &[]);
     set_policy(&group.cluster, "");

@@ -15,7 +15,8 @@ class Pace(TrainerCallback):
 
     def on_step_end(self, args, state, control, **kwargs):
         if os.path.exists(os.environ["SLOW"]):
-            time.sleep(0.6)
+            # The 300 steps outlast three replacements, each of which may take 120 seconds.
+            time.sleep(1.3)
 
 
 set_seed(0)

@@ -1,6 +1,6 @@
 //! The actions that continue from an earlier checkpoint: rewinds and forks.
 
-use super::{Scenario, newest, text};
+use super::{ENDLESS, Scenario, newest, text};
 
 impl Scenario {
     /// Stops the jobs. Returns the folder of job `a` and the step of its last checkpoint but one.
@@ -42,10 +42,14 @@ impl Scenario {
         let Some((folder, step)) = self.branch_point().filter(|_| is_free) else {
             return println!("nothing to fork");
         };
-        self.site.run(
-            &self.runs[&folder].owner,
-            &["fork", "a", "b", "--step", &step],
-        );
+        let mut arguments = vec!["fork", "a", "b", "--step", &step];
+        // A restored log may predate the submission that extended the job.
+        let extension = format!("--set=train.steps={ENDLESS}");
+        let total_steps = self.job("a").unwrap()["total_steps"].as_u64();
+        if total_steps < step.parse().ok() {
+            arguments.push(&extension);
+        }
+        self.site.run(&self.runs[&folder].owner, &arguments);
         let fork = self.settle("b", false);
         assert_ne!(fork["state"], "failed", "{fork}");
         assert_eq!(fork["worlds"][0]["first_step"].to_string(), step);
