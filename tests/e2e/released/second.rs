@@ -33,6 +33,11 @@ macro_rules! test_each_release {
             fn release_4() {
                 super::$test(crate::released::FOURTH_RELEASE);
             }
+
+            #[test]
+            fn release_5() {
+                super::$test(crate::released::FIFTH_RELEASE);
+            }
         }
     )+};
 }

@@ -5,8 +5,9 @@ use std::path::Path;
 
 use muster_tests::{Sandbox, TrainCommand};
 
-use super::{StoppedJob, forked_job, rewound_job, sandbox_with_recorded_state, unpack_models};
-use crate::released::{BINARY, RECORDED_DIR, json_lines};
+use super::{forked_job, rewound_job};
+use crate::released::models::{StoppedJob, sandbox_with_recorded_state, unpack_models};
+use crate::released::{BINARY, FOURTH_RELEASE, RECORDED_DIR, json_lines};
 
 const JOB_FILE: &str = "branches/job.toml";
 
@@ -22,7 +23,7 @@ fn assert_resumes(job: &StoppedJob, train: TrainCommand<'_>, sandbox: &Sandbox, 
 
 #[test]
 fn rewound_job_resumes_and_keeps_its_abandoned_checkpoints() {
-    let _unpacked = unpack_models();
+    let _unpacked = unpack_models(FOURTH_RELEASE);
     let sandbox = sandbox_with_recorded_state();
     let job = rewound_job(JOB_FILE);
     // The log knows the skipped steps, so the original command suffices.
@@ -36,14 +37,14 @@ fn rewound_job_resumes_and_keeps_its_abandoned_checkpoints() {
         .unwrap();
     assert!(output.status.success(), "{output:?}");
     let events = json_lines(&String::from_utf8(output.stdout).unwrap());
-    StoppedJob::new("abandoned", JOB_FILE, &[]).assert_resumed(&events, 80);
+    StoppedJob::new(FOURTH_RELEASE, "abandoned", JOB_FILE, &[]).assert_resumed(&events, 80);
 }
 
 #[test]
 fn rewound_job_without_its_log_ignores_abandoned_checkpoints() {
     let job = rewound_job(JOB_FILE);
     for (is_newer_folder_lost, from) in [(false, job.stopped_at()), (true, 40)] {
-        let _unpacked = unpack_models();
+        let _unpacked = unpack_models(FOURTH_RELEASE);
         if is_newer_folder_lost {
             fs::remove_dir_all(Path::new(RECORDED_DIR).join(FOLDER_AFTER_REWIND)).unwrap();
         }
@@ -54,7 +55,7 @@ fn rewound_job_without_its_log_ignores_abandoned_checkpoints() {
 
 #[test]
 fn fork_resumes() {
-    let _unpacked = unpack_models();
+    let _unpacked = unpack_models(FOURTH_RELEASE);
     let sandbox = sandbox_with_recorded_state();
     let job = forked_job(JOB_FILE);
     let train = job.train(&sandbox).set("name=fork");

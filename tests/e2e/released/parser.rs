@@ -1,14 +1,14 @@
-//! Models that read their data with parser version 3.
+//! Models that read their data with parser version 3 (the fourth release) or 4 (the fifth).
 
 use serde_json::Value;
 
-use super::{StoppedJob, sandbox_with_recorded_state, unpack_models};
-use crate::released::{RECORDED_DIR, distance, json_lines};
+use super::models::{StoppedJob, sandbox_with_recorded_state, unpack_models};
+use super::{FIFTH_RELEASE, FOURTH_RELEASE, RECORDED_DIR, distance, json_lines};
 
 const JOBS: [&str; 3] = ["sales", "meters", "scans"];
 
-fn stopped_job(name: &str) -> StoppedJob {
-    StoppedJob::new(name, &format!("parser/{name}.toml"), &[])
+fn stopped_job(release: &str, name: &str) -> StoppedJob {
+    StoppedJob::new(release, name, &format!("parser/{name}.toml"), &[])
 }
 
 #[track_caller]
@@ -23,12 +23,11 @@ fn assert_same_prediction(row: &Value, expected: &Value) {
     }
 }
 
-#[test]
-fn stored_and_exported_models_give_the_recorded_predictions() {
-    let _unpacked = unpack_models();
+fn assert_recorded_predictions(release: &str) {
+    let _unpacked = unpack_models(release);
     let sandbox = sandbox_with_recorded_state();
     for name in JOBS {
-        let recorded = stopped_job(name).recorded;
+        let recorded = stopped_job(release, name).recorded;
         let data = recorded["data"].as_str().unwrap();
         let expected = recorded["predictions"].as_array().unwrap();
         for model in [name, &format!("{name}.safetensors")] {
@@ -48,14 +47,25 @@ fn stored_and_exported_models_give_the_recorded_predictions() {
     }
 }
 
-#[test]
-fn interrupted_runs_resume() {
-    let _unpacked = unpack_models();
+fn assert_runs_resume(release: &str) {
+    let _unpacked = unpack_models(release);
     let sandbox = sandbox_with_recorded_state();
     for name in JOBS {
-        let job = stopped_job(name);
+        let job = stopped_job(release, name);
         let outcome = job.train(&sandbox).start().finish();
         outcome.assert_completed(&sandbox, name);
         job.assert_resumed(&outcome.events, job.stopped_at());
     }
+}
+
+#[test]
+fn stored_and_exported_models_give_the_recorded_predictions() {
+    assert_recorded_predictions(FOURTH_RELEASE);
+    assert_recorded_predictions(FIFTH_RELEASE);
+}
+
+#[test]
+fn interrupted_runs_resume() {
+    assert_runs_resume(FOURTH_RELEASE);
+    assert_runs_resume(FIFTH_RELEASE);
 }
