@@ -74,7 +74,7 @@ def memory_bytes(root: int) -> int:
     """Return the memory of a process tree. Shared pages count once, and memfd pages count even if unmapped."""
     private = 0
     memfds = {}
-    libraries = {}
+    libraries: dict[str, int] = {}
     for pid in descendants(root):
         with suppress(OSError):
             private += read_size(f"/proc/{pid}/smaps_rollup", "Pss_Anon")
@@ -125,7 +125,7 @@ def run(
             # The trainer measures split batches in its first step, which is not timed.
             variables["MUSTER_MEASURE_SPLIT"] = "0"
         log = Path(folder, "log")
-        peak_bytes = {}
+        peak_bytes: dict[int, int] = {}
         with log.open("w") as output:
             process = subprocess.Popen(command, stdout=output, stderr=output, cwd=folder, env=os.environ | variables)
         while sampled_steps and process.poll() is None:

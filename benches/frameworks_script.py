@@ -65,7 +65,12 @@ def train_with_accelerate(options: argparse.Namespace) -> None:
     pairs = random_texts(options, first=30, second=31)
     rows = [{**tokenizer(pair["first"], pair["second"]), "labels": index % 2} for index, pair in enumerate(pairs)]
     collator = transformers.DataCollatorWithPadding(tokenizer)
-    loader = torch.utils.data.DataLoader(rows, options.batch_size, shuffle=True, collate_fn=collator)
+    loader: torch.utils.data.DataLoader[object] = torch.utils.data.DataLoader(
+        rows,  # type: ignore[arg-type]
+        options.batch_size,
+        shuffle=True,
+        collate_fn=collator,
+    )
     optimizer = torch.optim.AdamW(model.parameters(), lr=2e-5)
     scheduler = transformers.get_linear_schedule_with_warmup(optimizer, 0, len(loader))
     model, optimizer, loader, scheduler = accelerator.prepare(model, optimizer, loader, scheduler)

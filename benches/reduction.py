@@ -78,7 +78,7 @@ def count(machines: list[str], num_shards: int, rank: int) -> tuple[float, float
     for _ in range(2):
         all_reduce = AllReduce(group, worker, holdings, terms, result, is_fast=False, checksum=checksum)
         group.num_exchanges = group.num_remote_elements = 0
-        counter = OperationCounter()
+        counter = OperationCounter()  # type: ignore[no-untyped-call]
         with counter:
             all_reduce.join()
     return (counter.count + group.num_exchanges) / len(all_reduce.buckets), group.num_remote_elements / NUM_PARAMETERS

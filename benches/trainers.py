@@ -92,7 +92,8 @@ def fit_lightning(trainer_class: Any, model: Any, rows: list[Any]) -> None:
             return torch.optim.AdamW(self.parameters(), 1e-4)
 
     quiet = {"logger": False, "enable_checkpointing": False, "enable_progress_bar": False}
-    trainer_class(max_epochs=1, accelerator="cpu", **quiet).fit(Module(), torch.utils.data.DataLoader(rows, BATCH_SIZE))
+    loader = torch.utils.data.DataLoader(rows, BATCH_SIZE)  # type: ignore[arg-type, var-annotated]
+    trainer_class(max_epochs=1, accelerator="cpu", **quiet).fit(Module(), loader)
 
 
 def run_in_turns(command: list[str], environments: dict[str, dict[str, str]]) -> dict[str, dict[str, float]]:

@@ -57,6 +57,7 @@ def main() -> None:
             schedule.step(tokens[:, :-1].contiguous())
         else:
             schedule.step(target=tokens[:, 1:].contiguous())
+        assert stage.wte.grad is not None
         dist.all_reduce(stage.wte.grad)
         optimizer.step()
         if rank == 0:

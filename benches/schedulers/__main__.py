@@ -6,7 +6,8 @@ import sys
 import tempfile
 from pathlib import Path
 
-from ..report.tables import Spread, format_header, format_row
+# For mypy, benches is a folder on the search path and not a package.
+from ..report.tables import Spread, format_header, format_row  # type: ignore[import-not-found]
 
 # Slurm listens on every interface, and the end of a PID namespace stops the daemons and their jobs.
 NAMESPACES = ("unshare", "--net", "--pid", "--fork", "--kill-child", "--mount-proc")

@@ -15,12 +15,14 @@ repeatedly. Ids 0 to 255 are the bytes, and each merge adds one id. The last id 
 <|endoftext|>, which --documents appends to each document (documents are separated by blank lines).
 Any text can be encoded, and decoding restores it.
 """
+
 import argparse
 import bz2
 import codecs
 import collections
 import gzip
 import heapq
+import itertools
 import json
 import lzma
 import re
@@ -44,17 +46,17 @@ def train(text: str, vocabulary: int) -> list[Pair]:
     counts = collections.Counter(pieces(text))
     words = [list(piece) for piece in counts]
     weights = list(counts.values())
-    pairs = collections.Counter()
+    pairs: collections.Counter[Pair] = collections.Counter()
     words_with_pair = collections.defaultdict(set)
     for number, word in enumerate(words):
-        for pair in zip(word, word[1:]):
+        for pair in itertools.pairwise(word):
             pairs[pair] += weights[number]
             words_with_pair[pair].add(number)
     # Take the most frequent pair first, and break ties by lowest ids so that training is
     # deterministic. Stale entries stay in the heap and are skipped when popped.
     heap = [(-count, pair) for pair, count in pairs.items()]
     heapq.heapify(heap)
-    merges = []
+    merges: list[Pair] = []
     while len(merges) < vocabulary - 257 and heap:
         count, pair = heapq.heappop(heap)
         if pairs[pair] != -count or count == 0:
@@ -64,11 +66,11 @@ def train(text: str, vocabulary: int) -> list[Pair]:
         changed = set()
         for number in words_with_pair.pop(pair):
             word, weight = words[number], weights[number]
-            for old in zip(word, word[1:]):
+            for old in itertools.pairwise(word):
                 pairs[old] -= weight
                 changed.add(old)
             words[number] = word = merge(word, pair, new)
-            for new_pair in zip(word, word[1:]):
+            for new_pair in itertools.pairwise(word):
                 pairs[new_pair] += weight
                 words_with_pair[new_pair].add(number)
                 changed.add(new_pair)
@@ -92,7 +94,7 @@ def merge(word: list[int], pair: Pair, new: int) -> list[int]:
 
 class Tokenizer:
     def __init__(self, merges: Iterable[Sequence[int]], vocabulary: int) -> None:
-        self.merges = [tuple(pair) for pair in merges]
+        self.merges = [(left, right) for left, right in merges]
         self.vocabulary = vocabulary
         self.ranks = {pair: rank for rank, pair in enumerate(self.merges)}
         self.cache: dict[bytes, list[int]] = {}
@@ -117,7 +119,7 @@ class Tokenizer:
             return self.cache[piece]
         word = list(piece)
         while len(word) > 1:
-            rank = min(self.ranks.get(pair, len(self.ranks)) for pair in zip(word, word[1:]))
+            rank = min(self.ranks.get(pair, len(self.ranks)) for pair in itertools.pairwise(word))
             if rank == len(self.ranks):
                 break
             word = merge(word, self.merges[rank], 256 + rank)
@@ -141,7 +143,11 @@ def read_text(path: str) -> str:
     try:
         with open(path, "rb") as file:
             data = file.read()
-        for start, decompress in ((b"\x1f\x8b", gzip.decompress), (b"BZh", bz2.decompress), (b"\xfd7zXZ", lzma.decompress)):
+        for start, decompress in (
+            (b"\x1f\x8b", gzip.decompress),
+            (b"BZh", bz2.decompress),
+            (b"\xfd7zXZ", lzma.decompress),
+        ):
             if data.startswith(start):
                 data = decompress(data)
     except (OSError, EOFError, ValueError, lzma.LZMAError, zlib.error) as error:
@@ -156,7 +162,10 @@ def read_text(path: str) -> str:
         return data.decode(encoding)
     except UnicodeDecodeError as error:
         if encoding != "utf-8-sig" or sum(byte < 32 and byte not in b"\t\n\v\f\r\x1b" for byte in data[:65536]) > 9:
-            sys.exit(f"{path}: byte {error.start} is not valid {encoding}, and the file does not look like text; expected UTF-8 text")
+            sys.exit(
+                f"{path}: byte {error.start} is not valid {encoding}, and the file does not look like text;"
+                " expected UTF-8 text"
+            )
         offset = error.start
     # Invalid UTF-8 bytes decode to surrogates, which the tokenizer turns back into the same bytes.
     text = data.decode(encoding, errors="surrogateescape")
@@ -167,7 +176,10 @@ def read_text(path: str) -> str:
         text = data.decode("cp1252")
     except UnicodeDecodeError as error:
         sys.exit(f"{path}: byte {error.start} is neither UTF-8 nor Windows-1252; save the file as UTF-8")
-    print(f"{path}: not valid UTF-8, reading it as Windows-1252; save it as UTF-8 if characters look wrong", file=sys.stderr)
+    print(
+        f"{path}: not valid UTF-8, reading it as Windows-1252; save it as UTF-8 if characters look wrong",
+        file=sys.stderr,
+    )
     return text
 
 
@@ -207,8 +219,10 @@ def main() -> None:
     with open(options.out, "wb") as file:
         tokens.tofile(file)
     size = len(text.encode(errors="surrogateescape"))
-    print(f"{options.out}: {number} tokens from {size} bytes, {size / max(number, 1):.2f} bytes per token, "
-          f"highest id {highest_id}; set vocabulary = {tokenizer.vocabulary} in the job")
+    print(
+        f"{options.out}: {number} tokens from {size} bytes, {size / max(number, 1):.2f} bytes per token, "
+        f"highest id {highest_id}; set vocabulary = {tokenizer.vocabulary} in the job"
+    )
 
 
 main()

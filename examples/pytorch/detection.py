@@ -35,7 +35,7 @@ parser.add_argument("--steps", type=int, default=1000)
 options = parser.parse_args()
 
 
-class Scenes(Dataset):
+class Scenes(Dataset[dict[str, Tensor]]):
     """Random scenes. Each has its objects as rows of x, y, width, height and class, and a target for every cell."""
 
     def __init__(self, digits: np.ndarray, photos: list[np.ndarray]) -> None:

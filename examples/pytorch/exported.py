@@ -139,7 +139,7 @@ def build(card: Card) -> nn.Module:
 
 
 def load(path: str) -> tuple[nn.Module, Card]:
-    card = json.loads(safe_open(path, "numpy").metadata()["model"])
+    card = json.loads(safe_open(path, "numpy").metadata()["model"])  # type: ignore[no-untyped-call]
     model = build(card)
     model.load_state_dict({name: torch.from_numpy(values) for name, values in load_file(path).items()})
     return model.eval().requires_grad_(False), card

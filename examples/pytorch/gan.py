@@ -54,7 +54,7 @@ def classify(samples: Tensor) -> Tensor:
 
 
 run = muster.Run(generator, discriminator, *optimizers.values(), shards=4)
-loader = DataLoader(images, 128, shuffle=True, drop_last=True)
+loader: DataLoader[torch.Tensor] = DataLoader(images, 128, shuffle=True, drop_last=True)  # type: ignore[arg-type]
 # Each batch has two rounds, so that the generator learns from the updated discriminator.
 for step in run.steps(loader, count=options.batches, rounds=("discriminator", "generator")):
     for real in step:

@@ -41,7 +41,7 @@ training_brain = scan[is_training & (tissue > 0)]
 scan = (scan - training_brain.mean()) / training_brain.std()
 
 
-class Patches(Dataset):
+class Patches(Dataset[tuple[Tensor, Tensor]]):
     """Cubes that are centred in the brain and have no voxel in the validation slab."""
 
     def __init__(self) -> None:

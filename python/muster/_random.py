@@ -12,7 +12,7 @@ import torch
 def seed(key: int) -> None:
     """Seed the global generators of PyTorch, ``random`` and NumPy."""
     torch.default_generator.manual_seed(key)
-    if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+    if torch.cuda.is_initialized():
         torch.cuda.manual_seed_all(key)
     random.seed(key)
     numpy.random.seed(key % (1 << 32))

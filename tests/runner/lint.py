@@ -1,50 +1,99 @@
-"""Runs ruff on the Python code, and mypy on the code that is not a test."""
+"""Runs the linters and the type checker. Each checks all files of its language, except those excluded here."""
 
 import ast
+import re
+from collections.abc import Sequence
+from fnmatch import fnmatchcase
+from pathlib import Path
 
-from . import environments
+from . import environments, sources
 from .system import ROOT, TARGET, Failure, run
 
-LINTED = """
-    benches cli/src/sandbox examples ml/tables/testdata python scripts/docs
-    tests/gpu/jobs tests/kubernetes tests/runner tests/systemd tests/team
-    worker/program/src/hang worker/program/src/keeper/startup worker/program/src/snapshot
-"""
-TYPE_CHECKED = """
-    benches/batches.py benches/buckets.py benches/checkpoints.py benches/checkpoints_script.py benches/device_memory.py
-    benches/frameworks.py benches/frameworks_script.py benches/groups.py benches/groups_script.py benches/kill_curve.py
-    benches/models/forecasts.py benches/recording.py benches/reduction.py benches/report benches/trainers.py
-    benches/breakdown.py benches/group_estimates.py benches/schedulers tests/gpu/group_program.py
-    benches/evaluation.py benches/finetuning_speed.py benches/step_profile.py benches/step_reports.py benches/turns.py
-    benches/images.py
-    benches/startup.py cli/src/sandbox/python examples python/muster scripts/docs tests/kubernetes tests/runner
-    worker/program/src/hang worker/program/src/keeper/startup worker/program/src/snapshot/sitecustomize.py
-"""
+CONFIG = "python/pyproject.toml"
+OXLINT = "oxlint@1.100.0"
+SHELL_SHEBANG = re.compile(rb"#!.*\b(ba|da)?sh\b")
+
+# In these patterns, `*` also matches `/`. Name source files exactly, so that a new file beside them is checked.
+MYPY_EXCLUSIONS = (
+    # Tests, their fixtures and the programs that they run need no annotations.
+    "python/tests/*",
+    "tests/e2e/*",
+    "tests/gpu/jobs/*",
+    "tests/images/*",
+    "tests/runner/tests/*",
+    "tests/systemd/*",
+    "tests/team/*",
+    # Older scripts without annotations.
+    "benches/peers/torch_gpu.py",
+    "ml/models/testdata/record_torch_families.py",
+    "ml/models/testdata/record_torch_step.py",
+)
+SHELLCHECK_EXCLUSIONS = (
+    # Scripts that predate the linter.
+    "scripts/gpu-check.sh",
+    "scripts/gpu-pack.sh",
+    "scripts/llvm-sdk.sh",
+    "scripts/test.sh",
+)
+OXLINT_EXCLUSIONS = (
+    # Third-party code.
+    "client/dashboard/page/uplot.js",
+    # Scripts that predate the linter.
+    "client/dashboard/page/base.js",
+    "client/dashboard/page/charts.js",
+    "client/dashboard/page/job.js",
+    "client/dashboard/page/page.js",
+    "client/dashboard/page/views.js",
+    "tests/page/cluster.js",
+    "tests/page/page.test.js",
+)
 
 
 def check() -> None:
     _check_paired_bindings()
     programs = environments.LINTERS.python().parent
-    ruff_options = ["--no-cache", "--config=python/pyproject.toml", "--extend-exclude=examples/gpt2"]
-    run(programs / "ruff", "check", *ruff_options, *LINTED.split())
-    run(programs / "ruff", "format", "--check", *ruff_options, *LINTED.split())
-    run(
-        programs / "mypy",
-        "--config-file=python/pyproject.toml",
-        "--python-version=3.11",
+    python_files = sources.files("*.py")
+    run(programs / "ruff", "check", "--no-cache", f"--config={CONFIG}", *python_files)
+    run(programs / "ruff", "format", "--check", "--no-cache", f"--config={CONFIG}", *python_files)
+
+    shell_files = [file for file in sources.files() if is_shell_script(ROOT / file)]
+    run(programs / "shellcheck", *select(shell_files, SHELLCHECK_EXCLUSIONS))
+
+    javascript_files = sources.files("*.js", "*.cjs", "*.mjs")
+    run("npx", "--yes", OXLINT, "--deny-warnings", *select(javascript_files, OXLINT_EXCLUSIONS))
+
+    mypy_options = [
+        f"--config-file={CONFIG}",
         f"--cache-dir={TARGET / 'mypy'}",
-        "--explicit-package-bases",
-        "--exclude=examples/gpt2/|tests/runner/tests/",
-        # Third-party types are ignored, so that the result does not depend on a version of PyTorch.
-        "--no-site-packages",
-        "--ignore-missing-imports",
-        "--allow-subclassing-any",
-        "--allow-untyped-decorators",
-        "--no-warn-return-any",
-        "--no-warn-unused-ignores",
-        *TYPE_CHECKED.split(),
-        variables={"MYPYPATH": "python:scripts/docs:examples/gallery:tests/kubernetes:cli/src/sandbox/python"},
-    )
+        f"--python-executable={environments.NEWEST.python()}",
+    ]
+    for files in mypy_runs(select(python_files, MYPY_EXCLUSIONS)):
+        run(programs / "mypy", *mypy_options, *files)
+
+
+def select(files: Sequence[str], exclusions: Sequence[str]) -> list[str]:
+    """Return the files that match no exclusion. An exclusion that matches no file is an error."""
+    excluded: set[str] = set()
+    for pattern in exclusions:
+        matches = {file for file in files if fnmatchcase(file, pattern)}
+        if not matches:
+            raise Failure(f"the exclusion {pattern} matches no file; update it in tests/runner/lint.py")
+        excluded |= matches
+    return [file for file in files if file not in excluded]
+
+
+def is_shell_script(path: Path) -> bool:
+    if path.suffix == ".sh":
+        return True
+    with path.open("rb") as file:
+        return SHELL_SHEBANG.match(file.read(128)) is not None
+
+
+def mypy_runs(files: Sequence[str]) -> list[list[str]]:
+    """Give each sitecustomize.py a separate run, because mypy refuses two modules with the same name."""
+    hooks = [file for file in files if Path(file).name == "sitecustomize.py"]
+    others = [file for file in files if file not in hooks]
+    return [others, *([hook] for hook in hooks)]
 
 
 def _check_paired_bindings() -> None:

@@ -27,7 +27,7 @@ digits_hash=38bcc38d9c13
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 cd "$work"
-cp -r "$root/examples/digits" "$root/examples/pytorch" .
+cp -R "$root/examples/digits" "$root/examples/pytorch" .
 unset PYTHONPATH MUSTER_COORDINATOR MUSTER_TOKEN MUSTER_LOGIN
 export MUSTER_STATE="$work/state" MUSTER_CACHE="$work/cache" XDG_CONFIG_HOME="$work/config"
 
@@ -55,7 +55,7 @@ if [ "$(uname -m)" != x86_64 ]; then
     # Other CPUs round differently.
     digits_hash=$(final_hash train --json digits/job.toml --nproc 1 --set name=one-rank)
 fi
-expect "the digits job on two ranks" "$(final_hash train --json digits/job.toml --nproc 2)" $digits_hash
+expect "the digits job on two ranks" "$(final_hash train --json digits/job.toml --nproc 2)" "$digits_hash"
 
 # Appended to the search path, so the wheel takes precedence over a package beside torch.
 dirname "$(dirname "$torch")" > "$(python -c 'import site; print(site.getsitepackages()[0])')/torch.pth"

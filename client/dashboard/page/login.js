@@ -4,7 +4,7 @@
 let isLoggedOut = false;
 
 // Shows who the user is, or the login form. Returns whether the page may show the cluster.
-async function checkSession() {
+async function checkSession() { // oxlint-disable-line no-unused-vars -- page.js calls it.
   const response = await fetch("api/session").catch(() => undefined);
   if (response?.headers.has("WWW-Authenticate")) showLogin("");
   else if (response?.ok) showSession(await response.json());

@@ -14,11 +14,11 @@ attention, GELU, convolution, batch norm and cross-entropy.
     <model>.loss, <model>.correct  mean loss, number of correct predictions
     resnet.evaluated               mean loss on the same samples with the updated running statistics
 """
+
 import sys
 
 import torch
 import torch.nn.functional as F
-
 from record_torch_step import write_safetensors
 
 LAYERS, HEADS, WIDTH, CONTEXT, VOCABULARY = 2, 2, 8, 6, 13
@@ -26,7 +26,9 @@ LAYERS, HEADS, WIDTH, CONTEXT, VOCABULARY = 2, 2, 8, 6, 13
 
 def gpt_parameters():
     # Larger than the usual initial values, so that attention is not uniform.
-    draw = lambda *shape: torch.randn(*shape) * 0.4
+    def draw(*shape):
+        return torch.randn(*shape) * 0.4
+
     parameters = {"wte.weight": draw(VOCABULARY, WIDTH), "wpe.weight": draw(CONTEXT, WIDTH)}
 
     def norm(name):
@@ -49,8 +51,12 @@ def gpt_parameters():
 
 
 def gpt(p, tokens):
-    norm = lambda x, name: F.layer_norm(x, [WIDTH], p[f"{name}.weight"], p[f"{name}.bias"])
-    linear = lambda x, name: F.linear(x, p[f"{name}.weight"].T, p[f"{name}.bias"])
+    def norm(x, name):
+        return F.layer_norm(x, [WIDTH], p[f"{name}.weight"], p[f"{name}.bias"])
+
+    def linear(x, name):
+        return F.linear(x, p[f"{name}.weight"].T, p[f"{name}.bias"])
+
     samples = tokens.shape[0]
     x = F.embedding(tokens, p["wte.weight"]) + p["wpe.weight"]
     for block in range(1, LAYERS + 1):

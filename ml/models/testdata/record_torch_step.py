@@ -16,6 +16,7 @@ from Muster's). All tensors are f32 in PyTorch's layout: a linear weight is [out
 
 The hyperparameters are in OPTIMIZERS below and in the test. Weight decay does not apply to biases.
 """
+
 import csv
 import gzip
 import json
@@ -61,10 +62,12 @@ class Mlp(nn.Module):
 
 def optimizer(name, model):
     named = list(model.named_parameters())
-    return OPTIMIZERS[name]([
-        {"params": [p for n, p in named if n.endswith("weight")], "weight_decay": WEIGHT_DECAY},
-        {"params": [p for n, p in named if n.endswith("bias")], "weight_decay": 0.0},
-    ])
+    return OPTIMIZERS[name](
+        [
+            {"params": [p for n, p in named if n.endswith("weight")], "weight_decay": WEIGHT_DECAY},
+            {"params": [p for n, p in named if n.endswith("bias")], "weight_decay": 0.0},
+        ]
+    )
 
 
 def write_safetensors(path, tensors):
@@ -84,7 +87,7 @@ def main(source, target):
     torch.set_num_threads(1)
     torch.manual_seed(7)
     with gzip.open(source, "rt") as file:
-        rows = [[float(field) for field in row] for _, row in zip(range(8), csv.reader(file))]
+        rows = [[float(field) for field in row] for _, row in zip(range(8), csv.reader(file), strict=False)]
     samples = torch.tensor([row[:64] for row in rows]) / 16
     labels = torch.tensor([int(row[64]) for row in rows])
     tensors = {"samples": samples, "labels": labels}

@@ -60,7 +60,7 @@ pq.write_table(pa.table({"x": [1]}), FOLDER / "brotli.parquet", compression="bro
 nulls = pa.table({"x": pa.nulls(40_000_000)})
 pq.write_table(nulls, FOLDER / "huge.parquet", row_group_size=len(nulls), max_rows_per_page=len(nulls))
 
-table = [[], [None, "day", "clock", "flag"], [None, date(1850, 1, 2), time(8, 30), True]]
+table: list[list[object]] = [[], [None, "day", "clock", "flag"], [None, date(1850, 1, 2), time(8, 30), True]]
 table.append([None, datetime(2024, 2, 29, 13, 0, 1), None, "#N/A"])
 save_workbook("sheets.xlsx", cover=[["Read me"]], hidden=[[1, 2]], table=table)
 save_workbook("uncomputed.xlsx", table=[["a", "b"], [1, "=A2*2"]])

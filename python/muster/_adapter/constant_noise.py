@@ -38,7 +38,7 @@ class ConstantNoise(operators.TorchDispatchMode):
     supports_higher_order_operators = True
 
     def __init__(self, rows: range, level: float) -> None:
-        super().__init__()  # type: ignore[no-untyped-call]
+        super().__init__()
         self._rows = rows
         self._level = level
         self._num_draws = 0

@@ -55,7 +55,7 @@ class OwnedGenerators:
                 path
                 for path, generator in self._generators.items()
                 if path not in self._drawn
-                and (generator is not generators.get(path) or _state(generator) != before[path])
+                and (path not in generators or generator is not generators[path] or _state(generator) != before[path])
             }
             self._drawn |= drawn
             # The training loop may share a generator, and must not see which samples this process has read.

@@ -17,7 +17,7 @@ from muster._groups.sums import PartialSums
 from muster._host.tree import Node
 from muster._results import Results
 from muster._tensors.checksum import to_integer
-from muster._tensors.dtensor import local, mesh_of
+from muster._tensors.dtensor import is_dtensor, local
 from muster._types import Batch
 
 if TYPE_CHECKING:
@@ -129,10 +129,12 @@ class Accumulator:
 
 def _take_gradient(parameter: Tensor) -> Tensor:
     gradient = parameter.grad
+    assert gradient is not None
     parameter.grad = None
-    if mesh_of(gradient) is None:
+    if not is_dtensor(gradient):
         # The program may have assigned a tensor that it uses again.
         return gradient.detach().to_dense().to(torch.float32, memory_format=torch.contiguous_format, copy=True)
+    assert is_dtensor(parameter)
     if gradient.placements != parameter.placements:
         # The gradient of a replicated parameter can be a partial sum.
         gradient = gradient.redistribute(placements=parameter.placements)

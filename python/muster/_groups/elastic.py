@@ -44,7 +44,7 @@ class ElasticAccumulator(Accumulator):
         self.num_slices = num_shards
         self._backward: _BackwardPass | None = None
         for module in state.fsdp.modules:
-            module.set_custom_reduce_scatter(self)
+            module.set_custom_reduce_scatter(self)  # type: ignore[arg-type]
             module.set_gradient_divide_factor(1.0)
             module.set_force_sum_reduction_for_comms(True)
         for index, (name, parameter) in enumerate(state.parameters):
@@ -173,6 +173,7 @@ class _BackwardPass:
             raise gradient_refusal()
         size = self._members.size
         gradient = parameter.grad
+        assert gradient is not None
         if size == 1:
             # FSDP skips the reduce-scatter.
             self._received = self._outgoing(local(gradient).reshape(1, -1))

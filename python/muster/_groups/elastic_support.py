@@ -112,7 +112,7 @@ class UnavailableGradient(Tensor):
         return operators.without_storage(cls, like)
 
     @classmethod
-    def __torch_dispatch__(
+    def __torch_dispatch__(  # type: ignore[override]
         cls, func: Any, types: Sequence[type], args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
         raise gradient_refusal()
@@ -136,7 +136,8 @@ class UpdateGuard(operators.TorchDispatchMode):
 
 def _check_output(operation: Any, output: DTensor) -> None:
     for placement in output.placements:
-        if placement.is_partial() and output.is_floating_point() and placement.reduce_op not in ("min", "max"):
+        is_partial_float = placement.is_partial() and output.is_floating_point()
+        if is_partial_float and placement.reduce_op not in ("min", "max"):  # type: ignore[attr-defined]
             raise refusal(
                 f"torch.nn.utils.clip_grad_norm_ and other sums over a sharded tensor (here {operation}), whose"
                 " rounding depends on the size of the group",

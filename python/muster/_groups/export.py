@@ -90,6 +90,7 @@ def _gather(layout: Layout, name: str, weights: Mapping[str, Tensor]) -> Iterato
         for position, part in owners.items():
             target = piece[box.overlap(part)]
             if position == 0:
+                assert own is not None
                 target.copy_(own)
             elif target.numel():
                 received = torch.empty(target.shape, dtype=dtype, device=_transport_device())

@@ -20,7 +20,7 @@ from muster._groups.file_format import Entry, as_bytes, from_bytes
 from muster._groups.hashing import MODULUS, hash_term
 from muster._groups.layout import DUPLICATE, OWNER, REPLICA, Layout, Part, distribute_like
 from muster._serialize import dumps, loads, require_serializable
-from muster._tensors.dtensor import local, mesh_of
+from muster._tensors.dtensor import is_dtensor, local
 from muster._tensors.subclasses import is_wrapper
 
 _OTHER_MODEL = "restore the model and optimizer that saved it, or start over with --fresh"
@@ -150,10 +150,11 @@ class StateReader(_Reader):
             return Entry(values, part, details)
         if details["index"] >= len(self._optimizers.get(name, ())):
             raise ValueError(f"the saved state has optimizer state for {name}, which is not optimized; {_OTHER_MODEL}")
-        options = {"dtype": saved.values.dtype, "device": "cpu" if details["on_host"] else values.device}
+        dtype = saved.values.dtype
+        device = "cpu" if details["on_host"] else values.device
         if details["form"] in ("sharded", "local"):
-            return Entry(torch.empty_like(values, **options), part, details)
-        return Entry(torch.empty(saved.part.shape, **options), saved.part, details)
+            return Entry(torch.empty_like(values, dtype=dtype, device=device), part, details)
+        return Entry(torch.empty(saved.part.shape, dtype=dtype, device=device), saved.part, details)
 
     def _finish(self) -> None:
         if missing := self._tensors.keys() - self._targets.keys():
@@ -245,18 +246,18 @@ def _encode(name: str, value: object, parameter: Tensor) -> tuple[str, Tensor]:
     values = local(value)
     # Older versions of PyTorch lack this class.
     if type(values).__name__ == "AsyncCollectiveTensor":
-        values = values.wait()
+        values = values.wait()  # type: ignore[attr-defined]
     if is_wrapper(values):
         raise ValueError(
             f"{name} is a {type(values).__name__}, which a replica group cannot save; use an optimizer whose"
             " state has plain tensors, such as torch.optim.AdamW"
         )
     values = values.detach()
-    if mesh_of(value) is None:
+    if not is_dtensor(value):
         if value.dim() != parameter.dim() or value.shape != local(parameter).shape:
             return "whole", values
-        return "local" if mesh_of(parameter) is not None else "sharded", values
-    if mesh_of(value) == mesh_of(parameter):
+        return "local" if is_dtensor(parameter) else "sharded", values
+    if is_dtensor(parameter) and value.device_mesh == parameter.device_mesh:
         if (value.shape, value.placements) == (parameter.shape, parameter.placements):
             return "sharded", values
         if all(placement.is_replicate() for placement in value.placements):
@@ -270,6 +271,6 @@ def _encode(name: str, value: object, parameter: Tensor) -> tuple[str, Tensor]:
 def _decode(form: str, values: Tensor, parameter: Tensor) -> Any:
     if form == "pickled":
         return loads(values.numpy().tobytes())
-    if form == "replicated" and mesh_of(parameter) is not None:
+    if form == "replicated" and is_dtensor(parameter):
         return type(parameter).from_local(values, parameter.device_mesh)
     return distribute_like(parameter, values) if form == "sharded" else values

@@ -7,7 +7,7 @@ exactly one of them owns it, so that hashes, norms and exports count every eleme
 import hashlib
 import math
 from collections.abc import Collection, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -15,7 +15,10 @@ from torch import Tensor
 
 from muster._groups.hashing import hash_term
 from muster._state.export import safetensors_dtype
-from muster._tensors.dtensor import local, mesh_of
+from muster._tensors.dtensor import is_dtensor, local
+
+if TYPE_CHECKING:
+    from torch.distributed.tensor import DTensor
 
 # The roles of a part's holders. A DTensor's placements declare a replica to be equal to the owner's part. A duplicate
 # only has the same name, so its values are compared before it is dropped.
@@ -144,7 +147,7 @@ class Layout:
             raise ValueError(f"{name} is on the meta device; initialize it, or remove it from this member's model")
         part = _find_part(name, tensor)
         checksum = None
-        mesh_size = tensor.device_mesh.size() if mesh_of(tensor) is not None else 1
+        mesh_size = tensor.device_mesh.size() if is_dtensor(tensor) else 1
         if mesh_size < self.size and part.is_owned:
             checksum = hash_term(name, local(tensor).detach(), part.shape, part.offsets)
         return _Holding(tensor.dtype, part, name in self.buffers, checksum)
@@ -178,7 +181,7 @@ class Layout:
 
 def distribute_like(tensor: Tensor, values: Tensor) -> Tensor:
     """Return local ``values`` as a tensor that is distributed like ``tensor``, without communicating."""
-    if mesh_of(tensor) is None:
+    if not is_dtensor(tensor):
         return values
     mesh = tensor.device_mesh
     placements = tensor.placements
@@ -192,7 +195,7 @@ def distribute_like(tensor: Tensor, values: Tensor) -> Tensor:
 
 def _find_part(name: str, tensor: Tensor) -> Part:
     """Return this member's part, as its owner unless the placements make it a replica."""
-    if mesh_of(tensor) is None:
+    if not is_dtensor(tensor):
         return Part.whole(tensor.shape, OWNER)
     mesh = tensor.device_mesh
     shape = tuple(tensor.shape)
@@ -219,7 +222,7 @@ def _find_part(name: str, tensor: Tensor) -> Part:
     return Part(shape, tuple(offsets), tuple(sizes), REPLICA if is_replica else OWNER)
 
 
-def _split_order(name: str, tensor: Tensor) -> list[list[int]]:
+def _split_order(name: str, tensor: "DTensor") -> list[list[int]]:
     """For each dimension of a DTensor, return the mesh dimensions that split it, outermost first."""
     mesh = tensor.device_mesh
     orders: list[list[int]] = [[] for _ in tensor.shape]
@@ -228,7 +231,7 @@ def _split_order(name: str, tensor: Tensor) -> list[list[int]]:
             continue
         # A strided shard applies after later mesh dimensions have made `split_factor` pieces, as in FSDP over TP.
         if placement.is_shard() or hasattr(placement, "split_factor"):
-            order = orders[placement.dim]
+            order = orders[placement.dim]  # type: ignore[attr-defined]
             pieces = [math.prod(map(mesh.size, order[:count])) for count in range(len(order) + 1)]
             if (split_factor := getattr(placement, "split_factor", 1)) in pieces:
                 order.insert(pieces.index(split_factor), mesh_dim)

@@ -37,7 +37,7 @@ class Members:
             # Another member may still be loading data for longer than connecting may take. The store has the timeout
             # that the program has chosen.
             _wait_for_all(self.position, self.size, f"muster/arrived/{next(_connection_numbers)}")
-            self._group.timeout = distributed.default_store().timeout
+            self._group.timeout = distributed.default_store().timeout  # type: ignore[attr-defined]
         store = f"{os.environ['MASTER_ADDR']}:{os.environ['MASTER_PORT']}"
         with _reporting_lost_members():
             self._group.connect(store, host, prefix=f"muster/members/{next(_connection_numbers)}")

@@ -2,13 +2,15 @@
 
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
 from torch import Tensor
 
 from muster._internals.library import Field
 from muster._internals.pytorch import TORCH
+
+_Subclass = TypeVar("_Subclass", bound=Tensor)
 
 TorchDispatchMode: Any = TORCH.find("torch.utils._python_dispatch", "TorchDispatchMode")
 # Higher-order operators have no schema.
@@ -20,7 +22,7 @@ scale_each: Callable[[Sequence[Tensor], float], None] = TORCH.function("_foreach
 norm_of_each: Callable[[Sequence[Tensor]], list[Tensor]] = TORCH.function("_foreach_norm", of=torch)
 
 
-def without_storage(subclass: type[Tensor], like: Tensor) -> Tensor:
+def without_storage(subclass: type[_Subclass], like: Tensor) -> _Subclass:
     """Return an instance of a tensor subclass that has a shape, but no memory."""
     return TORCH.get(Tensor, "_make_wrapper_subclass")(subclass, like.shape, dtype=like.dtype, device=like.device)
 

@@ -69,7 +69,7 @@ def summing_collective(operator: Any, args: Sequence[Any]) -> Collective | None:
         return None
     kind = arguments["reduce_op"]
     if isinstance(kind, torch.ScriptObject):
-        kind = dist.ReduceOp.RedOpType(kind.op()).name
+        kind = dist.ReduceOp.RedOpType(kind.op()).name  # type: ignore[attr-defined]
     elif isinstance(kind, dist.ReduceOp):
         kind = kind.op.name
     if kind.lower() not in ("sum", "avg", "premul_sum"):

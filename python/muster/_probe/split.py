@@ -122,7 +122,7 @@ def has_drawn_since_seeding() -> bool:
 
 def _generator_states() -> list[Any]:
     states = [torch.get_rng_state()]
-    if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+    if torch.cuda.is_initialized():
         states.append(torch.cuda.get_rng_state())
     _, key, position, *_ = numpy.random.get_state()
     return [random.getstate(), key.tobytes(), position, *(state.numpy().tobytes() for state in states)]
@@ -136,7 +136,7 @@ def _sketch(gradient: Tensor) -> Tensor:
 
 
 def _constant_noise(original: Callable[..., Tensor], *args: Any, **kwargs: Any) -> Tensor:
-    devices = [torch.cuda.current_device()] if torch.cuda.is_initialized() else []  # type: ignore[no-untyped-call]
+    devices = [torch.cuda.current_device()] if torch.cuda.is_initialized() else []
     with torch.random.fork_rng(devices):
         noise = original(*args, **kwargs)
     noise.detach().fill_(_CONSTANT_NOISE)

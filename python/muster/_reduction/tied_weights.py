@@ -62,7 +62,7 @@ def _on_forward(hooks: ExitStack, area: Area | None, layer: nn.Linear, _: object
     for _ in range(_MAX_DEPTH):
         for node in nodes:
             for parent, _ in node.next_functions:
-                if getattr(parent, "variable", None) is layer.weight:
+                if parent is not None and getattr(parent, "variable", None) is layer.weight:
                     node.register_hook(_drop_view_base)
                     if area and len(node.next_functions) == 1:
                         # The graph may outlive the micro-batch, after which the area holds other values.
@@ -82,15 +82,15 @@ def _move_to_area(area: Area, accumulator: "Node", gradients: Sequence[Any], _: 
     (gradient,) = gradients
     if torch.compiler.is_compiling() or torch.is_grad_enabled() or type(gradient) is not Tensor or gradient.is_sparse:
         return None
-    if gradient.dtype != accumulator.variable.dtype or not _only_becomes_grad(accumulator):
+    weight: Tensor = accumulator.variable  # type: ignore[attr-defined]
+    if gradient.dtype != weight.dtype or not _only_becomes_grad(accumulator, weight):
         return None
-    target = area.lend(accumulator.variable)
+    target = area.lend(weight)
     return None if target is None else (target.copy_(gradient),)
 
 
-def _only_becomes_grad(accumulator: "Node") -> bool:
+def _only_becomes_grad(accumulator: "Node", weight: Tensor) -> bool:
     """Return whether this backward pass sets a weight's ``.grad``, and gives the tensor to no code that may keep it."""
-    weight = accumulator.variable
     # The area has one hook of its own.
     if weight.grad is not None or pytorch.gradient_hooks(weight) or len(pytorch.accumulation_hooks(weight) or ()) != 1:
         return False

@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import lru_cache
 from types import CodeType, FrameType, ModuleType, TracebackType
+from typing import cast
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
@@ -97,7 +98,7 @@ def cache_keys(value: object) -> set[str]:
     """Return the attributes that a library is known to compute again in each process."""
     keys = set(_library_caches(type(value)))  # type: ignore[arg-type]
     if issubclass(type(value), nn.Module):
-        keys.update(_recomputed_weights(value))
+        keys.update(_recomputed_weights(cast(nn.Module, value)))
     return keys
 
 

@@ -12,7 +12,7 @@ RandomGenerator: TypeAlias = "random.Random | np.random.RandomState | np.random.
 # The run seeds these for every micro-batch. The functions of both modules are methods of a generator.
 GLOBAL_GENERATORS = (
     random.random.__self__,  # type: ignore[attr-defined]
-    np.random.rand.__self__,
+    np.random.rand.__self__,  # type: ignore[attr-defined]
     torch.default_generator,
 )
 

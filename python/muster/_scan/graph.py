@@ -138,7 +138,7 @@ def walk(
 def hidden_state(value: Any) -> object:
     """Return plain values that describe an object of the kind ``OPAQUE``."""
     if isinstance(value, _BUFFERS):
-        return np.frombuffer(value, dtype=np.uint8)
+        return np.frombuffer(value, dtype=np.uint8)  # type: ignore[call-overload]
     if isinstance(value, MethodType | BuiltinMethodType):
         return value.__self__, getattr(value, "__func__", None) or value.__name__
     if isinstance(value, _SOURCES_OF_BITS):

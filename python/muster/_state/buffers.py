@@ -130,7 +130,7 @@ class Buffers:
         for index, (buffer, view) in enumerate(zip(self._tensors, views, strict=True)):
             constant = self._constants.get(index)
             is_constant = constant is not None and torch.equal(view, constant.real.float().cpu())
-            buffer.copy_(exact.get(index, constant if is_constant else view))
+            buffer.copy_(exact.get(index, self._constants[index] if is_constant else view))
 
 
 def fits_float32(tensor: Tensor) -> bool:

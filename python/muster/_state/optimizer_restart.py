@@ -25,6 +25,7 @@ def changing_attributes(trial: Optimizer, names: Sequence[str]) -> list[str]:
     scope = Scope.of_parts([trial, *parameters])
     scanner = Scanner([root_owner(trial, scope)], scope)
     for parameter in parameters:
+        assert parameter.grad is not None
         parameter.grad.fill_(0.5)
     # A matrix decomposition may fail on these gradients.
     with suppress(RuntimeError):
@@ -79,6 +80,7 @@ def _weights_after_two_steps(optimizer: Optimizer, stand_ins: Mapping[int, Tenso
 
 def _step(trial: Optimizer) -> None:
     for parameter in _trained(trial):
+        assert parameter.grad is not None
         parameter.grad.normal_()
     type(trial).step(trial)
 

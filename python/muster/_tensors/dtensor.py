@@ -1,15 +1,22 @@
 """Helpers for tensors that may be DTensors. They do not import that class, which older versions of PyTorch lack."""
 
-from typing import Any
+from typing import TYPE_CHECKING, Any, TypeGuard
 
 from torch import Tensor
 
 from muster._internals import pytorch
 
+if TYPE_CHECKING:
+    from torch.distributed.tensor import DTensor
+
 
 def mesh_of(value: Any) -> Any:
     """Return the device mesh of a DTensor, or None for any other value."""
     return getattr(value, "device_mesh", None) if isinstance(value, Tensor) else None
+
+
+def is_dtensor(value: object) -> TypeGuard["DTensor"]:
+    return mesh_of(value) is not None
 
 
 def local(tensor: Any) -> Tensor:

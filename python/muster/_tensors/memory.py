@@ -93,7 +93,7 @@ def as_integers(tensor: Tensor) -> Tensor:
 
 def like(parameter: Tensor, flat: Tensor) -> Tensor:
     """Return a view of ``flat`` with the shape and the strides of ``parameter``, which fused optimizers require."""
-    order = sorted(range(parameter.dim()), key=lambda dim: -parameter.stride(dim))
+    order = sorted(range(parameter.dim()), key=lambda dim: -parameter.stride()[dim])
     if parameter.is_contiguous() or not parameter.detach().permute(order).is_contiguous():
         return flat.view(parameter.shape)
     return flat.as_strided(parameter.shape, parameter.stride())

@@ -25,7 +25,7 @@ def load_attributes(state: StateDict, tracker: AttributeTracker, datasets: list[
             continue
         values = vars(tracker.owners[name].value)
         current = values.get(key)
-        value = unpack_list(data, loads) if isinstance(data, list) else loads(data)
+        value: Any = unpack_list(data, loads) if isinstance(data, list) else loads(data)
         restored.append((name, key))
         if isinstance(current, nn.Module):
             current.load_state_dict(value)

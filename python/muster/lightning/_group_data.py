@@ -6,7 +6,7 @@ With ``--adapt``, the members of all shards divide each round. Without replica g
 import copy
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, cast
 
 from lightning.fabric.utilities.distributed import DistributedSamplerWrapper
 from lightning.pytorch import Trainer
@@ -48,7 +48,7 @@ def group_loader(loader: Any, width: int) -> DataLoader[Any]:
     batcher = loader.batch_sampler
     if type(batcher) is not BatchSampler:
         refuse(f"a custom batch_sampler or batch_size=None {where}", advice)
-    sampler = batcher.sampler
+    sampler = cast("DistributedSampler[int]", batcher.sampler)
     if type(sampler) not in (DistributedSampler, DistributedSamplerWrapper) or sampler.num_replicas != width:
         refuse(
             f"this {type(sampler).__name__} {where}",

@@ -44,7 +44,7 @@ class Logs(internals.ResultCollection):
         self._entries: list[tuple[Any, ...]] | None = None
         self._is_replaying = False
 
-    @torch.compiler.disable
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
     def log(self, fx: str, name: str, value: object, **options: Any) -> None:
         value = whole(value)
         if self._entries is None:

@@ -23,7 +23,11 @@ from muster.lightning._packing import pack
 # is updated exactly.
 _SMALL_ARGUMENTS = 16
 
-_REDUCTIONS = {dim_zero_sum: torch.add, dim_zero_max: torch.maximum, dim_zero_min: torch.minimum}
+_REDUCTIONS: dict[object, Callable[[Tensor, Tensor], Tensor]] = {
+    dim_zero_sum: torch.add,
+    dim_zero_max: torch.maximum,
+    dim_zero_min: torch.minimum,
+}
 
 # A metric's name, whether it was called (rather than only updated), and either "arguments" or "state" with that data.
 Update = tuple[str, bool, str, bytes]

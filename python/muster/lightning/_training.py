@@ -248,7 +248,9 @@ class TrainingStep:
         for entry in entries:
             is_metric = isinstance(entry.value, str)
             value = (
-                internals.metric_batch_value(self._effects.metrics.by_name[entry.value]) if is_metric else entry.value
+                internals.metric_batch_value(self._effects.metrics.by_name[entry.value])
+                if isinstance(entry.value, str)
+                else entry.value
             )
             if is_metric and not entry.options["on_step"]:
                 continue

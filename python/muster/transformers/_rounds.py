@@ -28,7 +28,7 @@ def group_loader(prepared: Any, group_size: int) -> DataLoader[Any]:
         return loader
     if group_size == 1:
         return loader
-    shard = loader.batch_sampler
+    shard: BatchSamplerShard = loader.batch_sampler
     if not isinstance(shard, BatchSamplerShard):
         reject_in_group("dispatch_batches with a map-style dataset, or a loader that accelerator.prepare did not shard")
     if not (shard.even_batches or shard.drop_last):
