@@ -1,4 +1,4 @@
-"""Compare two builds of Muster, such as the release and dist profiles, in alternating runs.
+"""Compare two builds of Muster, such as the quick and dist profiles, in alternating runs.
 
 python benches/profiles.py MUSTER_BENCH FIRST_MUSTER SECOND_MUSTER [ROUNDS]
 """

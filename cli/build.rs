@@ -1,5 +1,6 @@
 //! Passes the checked-out commit to the compiler as `GIT_COMMIT`, which is empty if it is unknown,
-//! and sets the linker options of debug builds.
+//! and sets the linker options of debug builds. A debug build has `dev` in place of the commit, so
+//! that committing does not recompile it.
 
 use std::path::Path;
 use std::process::Command;
@@ -23,10 +24,18 @@ fn main() {
         println!("cargo::rustc-link-arg-bins=-no-pie");
     }
 
+    println!("cargo::rerun-if-changed=build.rs");
+    if is_debug {
+        println!("cargo::rustc-env=GIT_COMMIT=dev");
+    } else {
+        pass_commit();
+    }
+}
+
+fn pass_commit() {
     let commit = git(&["rev-parse", "--short=8", "HEAD"]).unwrap_or_default();
     println!("cargo::rustc-env=GIT_COMMIT={commit}");
 
-    println!("cargo::rerun-if-changed=build.rs");
     let mut names = vec!["HEAD", "logs/HEAD", "reftable"];
     let branch = git(&["symbolic-ref", "HEAD"]);
     names.extend(branch.as_deref());

@@ -2,7 +2,7 @@
 
 use std::sync::LazyLock;
 
-/// The commit that `build.rs` found, or an empty string.
+/// The commit that `build.rs` found, `dev` in a debug build, or an empty string.
 pub(crate) const COMMIT: &str = env!("GIT_COMMIT");
 
 /// The text that `--version` prints.

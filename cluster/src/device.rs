@@ -1,6 +1,6 @@
 //! Compute devices: a job's request ([`DeviceSpec`]), a rank's device ([`Device`]) and a worker's
 //! GPUs ([`Gpu`]). Devices in the same [`NumericsClass`] have the same build and hardware kind, and
-//! so compute identical results. Workers discover their devices, and [`crate::plan`] assigns them
+//! so compute identical results. Workers discover their devices, and the planner assigns them
 //! to ranks.
 
 mod error;

@@ -40,7 +40,7 @@ pub use simulate::{ScheduleError, SimulationResult, StageCost, simulate};
 
 use crate::ids::RankId;
 use crate::job::spec::{Partition, Redundancy};
-use crate::plan::initial_holders;
+use crate::segment_assignment;
 use crate::segments::Holders;
 use crate::tree::{self, IndexRange};
 
@@ -258,7 +258,7 @@ impl WorldResources {
         redundancy: Redundancy,
     ) -> Option<Self> {
         let ranges = tree::split_evenly(num_shards, num_ranks)?;
-        let holders = initial_holders(redundancy, Partition::Auto, ranges.len());
+        let holders = segment_assignment::initial(redundancy, Partition::Auto, ranges.len());
         let ranks = (0u32..).map(RankId).zip(ranges).map(|(rank, shards)| Rank {
             memory_limit,
             shards,

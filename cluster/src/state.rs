@@ -284,7 +284,7 @@ impl Phase {
 impl Job {
     /// Whether the job may start processes on a worker: it is allowed there, and the worker's total
     /// capacity meets the requests of one process.
-    pub(crate) fn can_run_on(&self, worker: &WorkerName, node: &Node) -> bool {
+    pub fn can_run_on(&self, worker: &WorkerName, node: &Node) -> bool {
         let resources = self.spec.resources();
         let is_enough = |capacity: Capacity| {
             let request = resources.per_process();
@@ -298,12 +298,12 @@ impl Job {
 
     /// Whether the job can use a worker that registers no capacity. Such a build would ignore
     /// requests, and reject a name that includes a user.
-    pub(crate) fn runs_on_older_workers(&self) -> bool {
+    pub fn runs_on_older_workers(&self) -> bool {
         !self.spec.resources().has_requests() && self.spec.name.user().is_none()
     }
 
     /// Whether a worker accepts the job's owner and has its labels, and the job has not excluded it.
-    pub(crate) fn is_allowed_on(&self, worker: &WorkerName, node: &Node) -> bool {
+    pub fn is_allowed_on(&self, worker: &WorkerName, node: &Node) -> bool {
         let mut labels = self.spec.queue.labels.iter();
         node.accepts_jobs_of(&self.spec.owner)
             && !self.excluded_workers.contains_key(worker)
@@ -327,7 +327,7 @@ impl Job {
 
     /// Returns the numerics class that produced the checkpoint from which the next world starts. A
     /// world that starts from the initial parameters may use any class.
-    pub(crate) fn class_of_checkpoint(&self) -> Option<&NumericsClass> {
+    pub fn class_of_checkpoint(&self) -> Option<&NumericsClass> {
         let generation = self.latest_manifest()?.generation;
         let mut worlds = self.ledger.iter().rev();
         worlds

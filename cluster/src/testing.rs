@@ -1,19 +1,19 @@
-//! Fixtures for the tests of `apply` and `plan`: jobs, workers and checkpoints.
+//! Fixtures for the tests of this crate and of `muster-planner`: jobs, workers and checkpoints.
 
 use std::collections::BTreeMap;
 
-use crate::command::{Command, SUBMISSION_RULES_VERSION, Submission};
-use crate::device::{Device, DeviceSpec, Gpu, NumericsClass};
-use crate::ids::{Generation, History, Incarnation, JobName, ProcessId, Step, WorkerName};
-use crate::job::queue::{Condition, QueueSpec, parse_label, parse_time_limit_ms};
-use crate::job::spec::{
+use muster_cluster::command::{Command, SUBMISSION_RULES_VERSION, Submission};
+use muster_cluster::device::{Device, DeviceSpec, Gpu, NumericsClass};
+use muster_cluster::ids::{Generation, History, Incarnation, JobName, ProcessId, Step, WorkerName};
+use muster_cluster::job::queue::{Condition, QueueSpec, parse_label, parse_time_limit_ms};
+use muster_cluster::job::spec::{
     CheckpointInterval, CheckpointSpec, Partition, Redundancy, StopSpec, WorkersSpec,
 };
-use crate::job::table::identity;
-use crate::job::{Affects, JobSpec, Table, TrainingSettings};
-use crate::quantity::{parse_memory_bytes, parse_millicpus};
-use crate::state::{DeviceLocation, Manifest, Node, Outcome, OutcomeKind, Placement};
-use crate::tree::IndexRange;
+use muster_cluster::job::table::identity;
+use muster_cluster::job::{Affects, JobSpec, Table, TrainingSettings};
+use muster_cluster::quantity::{parse_memory_bytes, parse_millicpus};
+use muster_cluster::state::{DeviceLocation, Manifest, Node, Outcome, OutcomeKind, Placement};
+use muster_cluster::tree::IndexRange;
 
 /// Returns a small job with eight logical shards. `overrides` are settings such as `workers.max=2`.
 /// Unknown keys go into the table of training settings, which is opaque to the control plane.

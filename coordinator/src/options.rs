@@ -6,8 +6,8 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+use muster_cluster::Timeouts;
 use muster_cluster::command::ResolveJob;
-use muster_cluster::plan::Timeouts;
 
 use crate::hooks::Hook;
 

@@ -12,9 +12,9 @@ use muster_collective::device::check::{self, CheckOptions, TestDevice};
 use muster_collective::device::{
     DeviceGroup, DeviceTransport, DeviceTransportError, Kernels, Region,
 };
-use muster_collective::nccl::{self, Adder, Memory, Options};
 use muster_collective::tcp::Listener;
 use muster_collective::{Error, Group};
+use muster_nccl::{self as nccl, Adder, Memory, Options};
 use tempfile::TempDir;
 
 const TIMEOUT: Duration = Duration::from_secs(60);

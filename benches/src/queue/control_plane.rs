@@ -14,13 +14,13 @@ use muster_cluster::job::spec::{
     CheckpointInterval, CheckpointSpec, MAX_STEPS, Partition, Redundancy, StopSpec, WorkersSpec,
 };
 use muster_cluster::job::{Capacity, JobSpec, TrainingSettings};
-use muster_cluster::plan::Observed;
 use muster_cluster::policy::{Policy, Team};
 use muster_cluster::state::{
     ClusterState, DeviceLocation, Job, Manifest, Node, OutcomeKind, Placement, RankRecovery,
     RecoveryPlan, World,
 };
 use muster_cluster::{Device, Incarnation, JobName, Step, WorkerName, tree};
+use muster_planner::Observed;
 
 use super::assumptions::{GPUS_PER_MACHINE, MIN_RUN_S};
 

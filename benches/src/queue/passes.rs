@@ -3,10 +3,11 @@
 use std::collections::BTreeSet;
 use std::time::Instant;
 
+use muster_cluster::Timeouts;
 use muster_cluster::device::DeviceSpec;
 use muster_cluster::job::queue::QueueSpec;
 use muster_cluster::job::{Affects, Resources};
-use muster_cluster::plan::{CloseDirective, ObservedWorld, Timeouts, plan};
+use muster_planner::{CloseDirective, ObservedWorld, plan};
 
 use super::control_plane::{ControlPlane, job_name};
 use crate::run::{Rng, median};

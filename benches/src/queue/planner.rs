@@ -4,12 +4,12 @@
 use std::collections::BTreeMap;
 
 use muster_cluster::Step;
+use muster_cluster::Timeouts;
 use muster_cluster::command::{Command, QueueCommand};
 use muster_cluster::device::DeviceSpec;
 use muster_cluster::job::queue::QueueSpec;
-use muster_cluster::plan::Timeouts;
-use muster_cluster::plan::queue::{Action, Allotment, Decision, schedule};
 use muster_cluster::state::{Job, OutcomeKind};
+use muster_planner::queue::{Action, Allotment, Decision, schedule};
 
 use super::assumptions::{min_gpus, time_limit_s};
 use super::control_plane::{ControlPlane, job_index, job_name};

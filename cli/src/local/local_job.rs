@@ -5,7 +5,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use muster_cluster::plan::Timeouts;
+use muster_cluster::Timeouts;
 use muster_data::{DataSpec, Objective};
 use muster_program::input::SharedInput;
 use muster_program::node::Node;

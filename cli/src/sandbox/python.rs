@@ -1,26 +1,15 @@
 //! The sandbox's Python files. They do not depend on the version of the program's `muster` package.
 
 use std::ffi::OsString;
+use std::io;
 use std::path::Path;
-use std::{fs, io};
 
 /// With this name, the `muster` package does not take these modules for the user's code.
 const MODULES_DIR: &str = "site-packages";
 
-macro_rules! embed {
-    ($($name:literal)*) => { &[$(($name, include_str!(concat!("python/", $name)))),*] };
-}
-
-static FILES: &[(&str, &str)] = embed! {
-    "sitecustomize.py" "_muster_sandbox/__init__.py" "_muster_sandbox/files.py"
-    "_muster_sandbox/patches.py" "_muster_sandbox/services.py" "_muster_sandbox/view.py"
-};
-
 /// Writes the files into a sandbox's folder.
 pub(super) fn write(sandbox: &Path) -> io::Result<()> {
-    let modules = sandbox.join(MODULES_DIR);
-    fs::create_dir_all(modules.join("_muster_sandbox"))?;
-    (FILES.iter()).try_for_each(|(name, text)| fs::write(modules.join(name), text))
+    muster_embedded::SANDBOX_HOOK.write(&sandbox.join(MODULES_DIR))
 }
 
 /// Returns the variables that make Python load the files, given the program's own `PYTHONPATH`.

@@ -3,7 +3,7 @@
 use super::{CommandResult, Effect, Refusal};
 use crate::ids::{Generation, JobName};
 use crate::job::{ProgramSettings, source};
-use crate::plan::segments;
+use crate::segment_assignment;
 use crate::state::{ClusterState, Job};
 use crate::tree;
 
@@ -65,7 +65,7 @@ impl ClusterState {
         }
         let workers = &job.spec.workers;
         world.segments =
-            segments::initial(workers.redundancy, workers.partition, world.ranks.len());
+            segment_assignment::initial(workers.redundancy, workers.partition, world.ranks.len());
         world.generation = generation.next();
         job.generation = world.generation;
         // These were started with the previous settings.

@@ -8,11 +8,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 
+use muster_cluster::Timeouts;
 use muster_cluster::ids::{Generation, JobName, ProcessId, WorkerName};
-use muster_cluster::plan::queue::JobDemand;
-use muster_cluster::plan::{CloseDirective, Observed, QueueStatus, StartFailures, Timeouts, Wait};
 use muster_cluster::state::{ClusterState, Job, World};
 use muster_consensus::{Recovered, Replica, ReplicaId};
+use muster_planner::queue::JobDemand;
+use muster_planner::{CloseDirective, Observed, QueueStatus, StartFailures, Wait};
 use muster_proto::event::RankTime;
 use muster_proto::v1;
 

@@ -9,10 +9,10 @@
 use std::collections::BTreeMap;
 
 use muster_cluster::ids::{Generation, History, ProcessId, RankId, Step, WorkerName};
-use muster_cluster::plan::{CloseReport, ObservedWorld, Standby};
 use muster_cluster::segments::{NUM_SEGMENTS, optimizer_hash};
 use muster_cluster::state::{FileRef, FoundCheckpoints, Job, Manifest, ProgramFailure, World};
 use muster_cluster::tree::IndexRange;
+use muster_planner::{CloseReport, ObservedWorld, Standby};
 use muster_proto::convert::{self, BadMessage};
 use muster_proto::v1;
 

@@ -8,8 +8,8 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use muster_cluster::ids::{ProcessId, RankId};
-use muster_cluster::plan::{self, Activity, ProcessTimings, Straggler, WorldTimings};
 use muster_cluster::state::World;
+use muster_planner::{Activity, ProcessTimings, Straggler, WorldTimings};
 use muster_proto::v1;
 
 /// The number of recent steps that the medians cover.
@@ -110,7 +110,7 @@ impl TimingTracker {
     }
 
     fn check_stragglers(&mut self, world: &World, speed: &WorldTimings) {
-        let slow = plan::find_stragglers(world, speed);
+        let slow = muster_planner::find_stragglers(world, speed);
         for (rank, placement) in (0u32..).map(RankId).zip(&world.ranks) {
             let checks = self.checks.entry(placement.process).or_default();
             checks.push_back(slow.get(&rank).copied());

@@ -120,7 +120,7 @@ impl Cluster {
                 replaces_addresses: false,
             },
             checkpoints: None,
-            timeouts: muster_cluster::plan::Timeouts::default(),
+            timeouts: muster_cluster::Timeouts::default(),
             hooks: Vec::new(),
             resolve_job: Arc::new(resolve_job),
         };

@@ -2,8 +2,8 @@
 //! state), and the plan for completing an interrupted step.
 
 use muster_cluster::Device;
+use muster_cluster::holdings::{GroupHoldings, ShadowCopy};
 use muster_cluster::ids::{Generation, History, Incarnation, ProcessId, RankId, Step};
-use muster_cluster::plan::{GroupHoldings, ShadowCopy};
 use muster_cluster::segments::{Holders, Move};
 use muster_cluster::state::{
     CatchUp, DeviceLocation, LedgerEntry, Placement, RankRecovery, RecoveryPlan, SuspectShards,

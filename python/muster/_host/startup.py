@@ -1,6 +1,6 @@
 """Calls the package ``_muster_startup``, which a rank loads into every Python process of its program.
 
-Its source is in ``worker/program/src/keeper/startup``. Under plain ``python``, these functions do nothing.
+Its source is in ``worker/embedded/python/startup``. Under plain ``python``, these functions do nothing.
 """
 
 import os

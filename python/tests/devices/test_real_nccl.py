@@ -8,7 +8,7 @@ from pathlib import Path
 
 import torch
 
-PROBE = Path(__file__).parents[3] / "worker/program/src/hang/probe.py"
+PROBE = Path(__file__).parents[3] / "worker/embedded/python/hang/_muster_probe.py"
 
 SCRIPT = """
 import json, os, runpy, sys

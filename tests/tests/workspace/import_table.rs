@@ -6,11 +6,12 @@ use std::path::Path;
 use cargo_metadata::{Dependency, DependencyKind, MetadataCommand, Package};
 
 /// The crates without IO. Even their tests must not use the isolated dependencies.
-const IO_FREE_CRATES: [&str; 6] = [
+const IO_FREE_CRATES: [&str; 7] = [
     "autoscale",
     "cluster",
     "consensus",
     "coordinator-core",
+    "planner",
     "worker-core",
     "rank-engine",
 ];

@@ -227,25 +227,14 @@ fn paired_binding_is_distinguished_from_other_destructuring() {
 }
 
 #[test]
-fn dist_profile_fully_optimizes_every_package_that_the_release_profile_does_not() {
+fn release_and_dist_profiles_fully_optimize_every_package() {
     let manifest = std::fs::read_to_string(root().join("Cargo.toml")).unwrap();
-    let overrides = |profile: &str| -> Vec<(&str, bool)> {
-        let header = format!("[profile.{profile}.package]");
-        let lines = manifest.lines().skip_while(|line| *line != header);
-        let entries = lines.take_while(|line| !line.is_empty());
-        let entries = entries.filter_map(|line| line.split_once(" = { opt-level = "));
-        entries
-            .map(|(package, level)| (package, level.starts_with('3')))
-            .collect()
-    };
-    let mut lowered = overrides("release");
-    lowered.retain(|(_, is_optimized)| !is_optimized);
-    let raised: Vec<_> = lowered
-        .iter()
-        .map(|(package, _)| (*package, true))
-        .collect();
-    assert!(!raised.is_empty());
-    assert_eq!(overrides("dist"), raised);
+    for profile in ["profile.release", "profile.dist"] {
+        let tables = manifest.split("\n[");
+        let settings: String = tables.filter(|table| table.starts_with(profile)).collect();
+        assert!(!settings.is_empty(), "{profile}");
+        assert!(!settings.contains("opt-level"), "{settings}");
+    }
 }
 
 #[test]

@@ -11,14 +11,13 @@
 //!    [`DeviceTransport`].
 //! 4. [`check`]: a self-test that works with any kind of device.
 //!
-//! The production [`DeviceTransport`] uses NCCL (module and feature `nccl`). `host.rs` (feature
+//! The production [`DeviceTransport`] uses NCCL (crate `muster-nccl`). `host.rs` (feature
 //! `host-devices`) replaces it when CPUs act as devices. In both cases, the thread in
 //! `communicator_thread.rs` owns the communicator. This crate's tests use the fake in `memory.rs`,
 //! whose devices are host buffers.
 
 pub mod check;
-#[cfg(any(test, feature = "nccl", feature = "host-devices"))]
-pub(crate) mod communicator_thread;
+pub mod communicator_thread;
 pub mod group;
 #[cfg(any(test, feature = "host-devices"))]
 pub mod host;

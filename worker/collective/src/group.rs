@@ -347,7 +347,8 @@ impl Group {
         Error::Invalid { detail }
     }
 
-    pub(crate) fn fail(&mut self, error: Error) -> Error {
+    /// Marks the group as failed, and returns its first error.
+    pub fn fail(&mut self, error: Error) -> Error {
         self.failure.get_or_insert(error).clone()
     }
 

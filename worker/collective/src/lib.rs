@@ -15,7 +15,7 @@
 //! 6. The transports: [`memory`] (threads in one process) and [`tcp`] (processes; those on the same
 //!    host use shared memory).
 //! 7. [`device`]: the same reductions over device memory, with a group for failure detection. The
-//!    `nccl` module (feature `nccl`) transfers data between NVIDIA GPUs.
+//!    crate `muster-nccl` transfers data between NVIDIA GPUs.
 //!
 //! ```
 //! use std::time::Duration;
@@ -74,8 +74,6 @@ pub mod group;
 mod links;
 pub mod membership;
 pub mod memory;
-#[cfg(feature = "nccl")]
-pub mod nccl;
 mod queue;
 mod records;
 pub mod reduction;

@@ -1,7 +1,7 @@
 //! Connects the first rank of a local run to the standard input of its launcher.
 //!
 //! The program opens the same terminal, pipe or file, so nothing is consumed unless it reads. Its
-//! prompts go to its log like other output. `keeper/startup/prompts.py` has the program's side.
+//! prompts go to its log like other output. `_muster_startup/prompts.py` has the program's side.
 
 use std::ffi::OsString;
 use std::fs::File;

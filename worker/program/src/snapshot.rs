@@ -32,8 +32,6 @@ pub const FRESH_INPUT: &str = "program.fresh";
 
 /// The subdirectory of an unpacked snapshot that has the submitted files, if they were sent.
 pub const FILES_DIR: &str = "files";
-/// The module that makes Python load the submitted code.
-pub const PYTHON_HOOK: &str = include_str!("snapshot/sitecustomize.py");
 
 const INDEX_FILE: &str = "index.json";
 const HOOK_DIR: &str = "python";
@@ -65,8 +63,7 @@ const CONFIG_WORDS: [&str; 9] = [
 /// Returns an error if a file cannot be written.
 pub fn install(root: &Path, index: &Index) -> io::Result<()> {
     fs::write(root.join(INDEX_FILE), serde_json::to_vec(index)?)?;
-    fs::create_dir(root.join(HOOK_DIR))?;
-    fs::write(root.join(HOOK_DIR).join("sitecustomize.py"), PYTHON_HOOK)
+    muster_embedded::SNAPSHOT_HOOK.write(&root.join(HOOK_DIR))
 }
 
 /// Replaces the index of a snapshot that may be in use.

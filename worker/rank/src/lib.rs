@@ -65,8 +65,8 @@ mod world_links;
 #[cfg(feature = "cuda")]
 pub mod nccl {
     pub use muster_collective::device::check::CheckOptions;
-    pub use muster_collective::nccl::Options;
-    pub use muster_collective::nccl::check::{RankExit, check, check_rank};
+    pub use muster_nccl::Options;
+    pub use muster_nccl::check::{RankExit, check, check_rank};
 }
 
 pub use checkpoints::{CHECKPOINT_SERVER_ENV_VAR, CheckpointServer, folder_of};

@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use clap::Args;
 use muster_client::local_clusters::announce;
+use muster_cluster::Timeouts;
 use muster_cluster::error_chain;
 use muster_cluster::job::draft::{is_url, resolve_path};
-use muster_cluster::plan::Timeouts;
 use muster_coordinator::{
     AllowedUsers, DiskOptions, Hook, PresharedTokens, Security, local_address,
 };

@@ -2,8 +2,6 @@
 
 use super::*;
 use crate::ids::FolderId;
-use crate::plan::queue::{Action, schedule};
-use crate::plan::{Observed, Timeouts};
 use crate::state::{FileRef, OutputsRecord, StoredOutputs, WorkFolderState};
 
 const PROGRAM: [&str; 2] = ["program.command=sh", "input.program.folder=0"];
@@ -134,22 +132,6 @@ fn suspended_job_stores_its_outputs_when_it_is_cancelled() {
     assert_eq!(summary(&state), ("stopping", true));
     apply(&mut state, record(1, Vec::new())).unwrap();
     assert_eq!(summary(&state), ("cancelled", false));
-}
-
-#[test]
-fn job_that_is_storing_counts_towards_its_array_limit() {
-    let array = ["array=x", "array_limit=1"];
-    let mut state = after_program(submit_program("a", &array), OutcomeKind::Completed);
-    apply(&mut state, submit_program("c", &array)).unwrap();
-    let action = |state: &ClusterState| {
-        let decisions = schedule(state, &Observed::default(), Timeouts::default(), 0);
-        let decision = decisions.into_iter().find(|it| *it.name == job("c"));
-        decision.unwrap().action
-    };
-    let reason = "array x runs at most 1 job at a time";
-    assert_eq!(action(&state), Action::Wait(reason.to_owned()));
-    apply(&mut state, record(1, Vec::new())).unwrap();
-    assert_eq!(action(&state), Action::Unrestricted);
 }
 
 #[test]

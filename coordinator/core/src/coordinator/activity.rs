@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 
 use muster_cluster::command::{Command, QueueCommand};
 use muster_cluster::ids::{JobName, RankId, WorkerName};
-use muster_cluster::plan::CloseDirective;
 use muster_cluster::state::{Job, Phase, Placement};
+use muster_planner::CloseDirective;
 
 use super::{Coordinator, Output, ProposalKind};
 

@@ -12,7 +12,6 @@ use muster_cluster::access::{Actor, Role};
 use muster_cluster::apply::{CommandResult, Refusal};
 use muster_cluster::command::{Command, Outcome, OutcomeKind, StampedCommand, StopReason};
 use muster_cluster::ids::{Incarnation, RankId, Step, WorkerName};
-use muster_cluster::plan;
 use muster_cluster::state::{Job, Manifest, Phase, World};
 use muster_proto::convert::LogEntry;
 use muster_proto::v1;
@@ -46,7 +45,8 @@ impl Coordinator {
         if is_plan_in_flight || self.is_drain_in_flight() || !self.may_plan() {
             return self.pacing.note_change();
         }
-        let plan = plan::plan(&self.state, &self.observed, self.timeouts, now.monotonic_ms);
+        let plan =
+            muster_planner::plan(&self.state, &self.observed, self.timeouts, now.monotonic_ms);
         // A job's event stream must list an observation before any decision that followed it. If a
         // job has pending events, its decisions are deferred and recomputed once those events are
         // in the log.
@@ -142,7 +142,8 @@ impl Coordinator {
         let target_job = new_state.jobs.get_mut(job).map(Arc::make_mut)?;
         target_job.abandoned = Some(target_job.generation);
         self.observe(now);
-        let plan = |state| plan::plan(state, &self.observed, self.timeouts, now.monotonic_ms);
+        let plan =
+            |state| muster_planner::plan(state, &self.observed, self.timeouts, now.monotonic_ms);
         let is_plan_unchanged = plan(&self.state) == plan(&new_state);
         is_plan_unchanged.then(|| Refusal::NothingToAbandon(job.clone()))
     }

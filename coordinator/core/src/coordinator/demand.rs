@@ -2,8 +2,8 @@
 
 use muster_cluster::device::DeviceSpec;
 use muster_cluster::ids::JobName;
-use muster_cluster::plan::queue::{self, JobDemand, WaitingFor};
 use muster_cluster::state::Job;
+use muster_planner::queue::{self, JobDemand, WaitingFor};
 use muster_proto::{convert, v1};
 
 use super::Coordinator;

@@ -394,10 +394,10 @@ impl Coordinator {
         }
         self.is_leader = is_ready_leader;
         self.needs_decision = true;
-        self.observed = muster_cluster::plan::Observed::default();
+        self.observed = muster_planner::Observed::default();
         self.links.clear();
         self.stranded = StrandedWorkers::default();
-        self.start_failures = muster_cluster::plan::StartFailures::default();
+        self.start_failures = muster_planner::StartFailures::default();
         self.worlds.clear();
         self.waits.clear();
         self.queue.clear();

@@ -1,7 +1,7 @@
 //! Decides when the leader runs a planning pass, which reads every open job. A stable cluster needs
 //! none until a deadline, and a long queue gets at most one per tick.
 
-use muster_cluster::plan::Deadline;
+use muster_planner::Deadline;
 use muster_proto::v1::from_worker::Message as FromWorker;
 
 use super::{Coordinator, Input, TICK_MS};

@@ -1,8 +1,8 @@
 //! The leader's handling of the reports that workers forward from ranks and standbys.
 
 use muster_cluster::ids::{Generation, History, JobName, ProcessId, Step};
-use muster_cluster::plan::SuspectSamples;
 use muster_cluster::state::ProgramFailure;
+use muster_planner::SuspectSamples;
 use muster_proto::v1;
 use v1::rank_report::Report;
 

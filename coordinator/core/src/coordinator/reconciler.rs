@@ -11,9 +11,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use muster_cluster::ids::{Generation, JobName, ProcessId, RankId, Step, StorageIds};
-use muster_cluster::plan::CloseDirective;
 use muster_cluster::state::{Job, Phase, Placement, World};
 use muster_cluster::tree::IndexRange;
+use muster_planner::CloseDirective;
 use muster_proto::{convert, v1};
 use v1::rank_directive::Directive;
 use v1::to_worker::Message;

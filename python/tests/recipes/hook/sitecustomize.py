@@ -6,7 +6,7 @@ import runpy
 from pathlib import Path
 
 _ROOT = Path(__file__).parents[4]
-when_imported = runpy.run_path(_ROOT / "worker/program/src/keeper/startup/imports.py")["when_imported"]
+when_imported = runpy.run_path(_ROOT / "worker/embedded/python/startup/_muster_startup/imports.py")["when_imported"]
 
 
 def add_kill_points(module):

@@ -22,10 +22,10 @@ use std::time::{Duration, Instant};
 
 use super::{DeviceTransportError, Transfer};
 
-pub(crate) use connecting::wait_connected;
+pub use connecting::wait_connected;
 
 /// A communicator and its stream, driven by the communicator thread.
-pub(crate) trait TransferEngine {
+pub trait TransferEngine {
     /// Returns whether all ranks are connected.
     fn is_connected(&mut self) -> Result<bool, DeviceTransportError>;
 
@@ -46,10 +46,10 @@ pub(crate) trait TransferEngine {
 
 /// A flag that is set when an abort is requested.
 #[derive(Debug, Default)]
-pub(crate) struct StopFlag(AtomicBool);
+pub struct StopFlag(AtomicBool);
 
 impl StopFlag {
-    pub(crate) fn is_set(&self) -> bool {
+    pub fn is_set(&self) -> bool {
         self.0.load(Ordering::SeqCst)
     }
 }
@@ -63,7 +63,7 @@ const POLL_SLEEP: Duration = Duration::from_micros(50);
 
 /// Backoff for a polling thread: busy-polls first, then sleeps between polls.
 #[derive(Debug, Default)]
-pub(crate) struct PollBackoff {
+pub struct PollBackoff {
     num_polls: u32,
 }
 
@@ -78,7 +78,7 @@ impl PollBackoff {
         }
     }
 
-    pub(crate) fn wait(&mut self) {
+    pub fn wait(&mut self) {
         match self.delay() {
             Duration::ZERO => thread::yield_now(),
             delay => thread::park_timeout(delay),
@@ -141,7 +141,7 @@ impl Shared {
 }
 
 /// A handle to the thread. Dropping it aborts the communicator without joining the thread.
-pub(crate) struct CommunicatorThread {
+pub struct CommunicatorThread {
     shared: Arc<Shared>,
     num_started: u64,
     thread: Option<JoinHandle<()>>,
@@ -149,7 +149,7 @@ pub(crate) struct CommunicatorThread {
 
 impl CommunicatorThread {
     /// Spawns the thread, which creates its engine by calling `create_engine`.
-    pub(crate) fn start<E: TransferEngine>(
+    pub fn start<E: TransferEngine>(
         create_engine: impl FnOnce(&StopFlag) -> Result<E, DeviceTransportError> + Send + 'static,
     ) -> Result<Self, DeviceTransportError> {
         let shared = Arc::new(Shared {
@@ -195,7 +195,7 @@ impl CommunicatorThread {
     }
 
     /// Submits a transfer and returns its sequence number.
-    pub(crate) fn begin(&mut self, transfer: Transfer) -> Result<u64, DeviceTransportError> {
+    pub fn begin(&mut self, transfer: Transfer) -> Result<u64, DeviceTransportError> {
         let mut state = self.shared.lock();
         match &state.phase {
             Phase::Starting | Phase::Ready if state.close_deadline.is_none() => {}
@@ -209,11 +209,7 @@ impl CommunicatorThread {
     }
 
     /// Waits up to `timeout` for a transfer, and returns whether it has completed.
-    pub(crate) fn wait(
-        &self,
-        sequence: u64,
-        timeout: Duration,
-    ) -> Result<bool, DeviceTransportError> {
+    pub fn wait(&self, sequence: u64, timeout: Duration) -> Result<bool, DeviceTransportError> {
         let deadline = Instant::now() + timeout;
         let mut state = self.shared.lock();
         loop {
@@ -233,13 +229,13 @@ impl CommunicatorThread {
     }
 
     /// Aborts and waits up to `timeout` for the regions to be released. Returns whether they were.
-    pub(crate) fn abort(&mut self, timeout: Duration) -> bool {
+    pub fn abort(&mut self, timeout: Duration) -> bool {
         self.stop();
         self.join(timeout)
     }
 
     /// Shuts down the communicator cleanly, or aborts it if that takes longer than `timeout`.
-    pub(crate) fn close(&mut self, timeout: Duration) {
+    pub fn close(&mut self, timeout: Duration) {
         let deadline = Instant::now() + timeout;
         self.shared
             .update(|state| state.close_deadline = Some(deadline));

@@ -49,7 +49,6 @@ impl Group {
 
     /// Like [`Self::all_gather`], but visible to [`Self::has_peer_started_next`] on this rank's
     /// neighbors in the topology. Each rank receives one frame from every other rank.
-    #[cfg(any(test, feature = "nccl", feature = "host-devices"))]
     pub(crate) fn all_gather_eagerly(
         &mut self,
         bytes: Vec<u8>,
@@ -64,7 +63,6 @@ impl Group {
     }
 
     /// Returns whether a peer has started the next operation.
-    #[cfg(any(test, feature = "nccl", feature = "host-devices"))]
     pub(crate) fn has_peer_started_next(&self) -> bool {
         !self.next_op_frames.is_empty()
     }

@@ -86,7 +86,6 @@ impl Reduction {
 
     /// Makes this rank broadcast its metadata even if it is short enough to be batched with that of
     /// others, so that all its neighbors in the topology learn immediately that it has started.
-    #[cfg(any(test, feature = "nccl", feature = "host-devices"))]
     pub(crate) fn broadcast_metadata(&mut self) {
         self.metadata.broadcasts = true;
     }

@@ -20,7 +20,7 @@ const HOOK_ENV_VAR: &str = "MUSTER_PROGRAM_WATCHDOG";
 /// The time without a sample after which the probe's thread is considered blocked.
 const SILENCE_MS: u64 = 5000;
 
-/// One sample of `probe.py`. It has a stack only if no collective was issued since the last one.
+/// One sample of `_muster_probe.py`. It has a stack only if no collective was issued since the last one.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 struct Sample {
@@ -66,8 +66,7 @@ impl Observer {
     /// Returns an error if a file cannot be written. `launch` is then unchanged.
     pub fn install(folder: &Path, launch: &mut Launch, world_size: u32) -> io::Result<Self> {
         let hook = folder.join("sitecustomize.py");
-        fs::write(folder.join("_muster_probe.py"), include_str!("probe.py"))?;
-        fs::write(&hook, include_str!("sitecustomize.py"))?;
+        muster_embedded::HANG_HOOK.write(folder)?;
         prepend_python_path(&mut launch.variables, folder);
         let variable = (HOOK_ENV_VAR.to_owned(), hook.display().to_string());
         launch.variables.push(variable);

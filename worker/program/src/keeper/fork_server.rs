@@ -14,9 +14,8 @@ use super::processes::is_python;
 use super::{ExitReason, Launch, log_output};
 use crate::signals::with_stop_signals_blocked;
 
-/// The interpreter's script. It is sent as the first line of input to keep it out of process
-/// listings.
-const SERVER_SCRIPT: &str = include_str!("fork_server.py");
+/// Runs the interpreter's script, which is sent as the first line of input to keep it out of
+/// process listings.
 const BOOTSTRAP_CODE: &str = "import json; exec(json.loads(open(0, 'rb', 0, closefd=False).readline()), {'__name__': 'muster'})";
 
 /// An event from the interpreter about the program that it forked.
@@ -103,7 +102,7 @@ impl Interpreter {
         let events = child.stdout.take();
         let (mut requests, events) = requests.zip(events).ok_or(io::ErrorKind::BrokenPipe)?;
         let preamble = [
-            serde_json::to_string(SERVER_SCRIPT)?,
+            serde_json::to_string(&muster_embedded::FORK_SERVER.files()["fork_server.py"])?,
             serde_json::to_string(modules)?,
         ];
         writeln!(requests, "{}", preamble.join("\n"))?;

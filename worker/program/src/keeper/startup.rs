@@ -1,9 +1,9 @@
-//! The hook that each Python process of a program runs at its start; see `startup/__init__.py`.
+//! The hook that each Python process of a program runs at its start; see `STARTUP_HOOK`.
 //! It also records how the training process exits, which a shell or a launcher may hide.
 
-use std::path::Path;
-use std::{fs, io};
+use std::fs;
 
+use muster_embedded::STARTUP_HOOK;
 use muster_storage::TemporaryFolder;
 use rustix::process::Pid;
 
@@ -12,16 +12,6 @@ use crate::environment::prepend_python_path;
 
 /// The path of the hook, for an interpreter that is preloaded or has another `PYTHONPATH`.
 const HOOK_ENV_VAR: &str = "MUSTER_PROGRAM_STARTUP";
-
-const PACKAGE: &str = "_muster_startup";
-const PACKAGE_FILES: [(&str, &str); 6] = [
-    ("__init__.py", include_str!("startup/__init__.py")),
-    ("adapt.py", include_str!("startup/adapt.py")),
-    ("exits.py", include_str!("startup/exits.py")),
-    ("imports.py", include_str!("startup/imports.py")),
-    ("launchers.py", include_str!("startup/launchers.py")),
-    ("prompts.py", include_str!("startup/prompts.py")),
-];
 
 /// The names of the exit records, starting with the one that counts most.
 const RECORDS: [&str; 2] = ["training", "starting"];
@@ -33,7 +23,7 @@ impl StartupHook {
     /// Writes the hook to a temporary folder, and makes `launch` load it.
     pub(super) fn install(launch: &mut Launch) -> Option<Self> {
         let folder = TemporaryFolder::new("muster-startup-");
-        let written = folder.and_then(|folder| write_files(folder.path()).map(|()| folder));
+        let written = folder.and_then(|folder| STARTUP_HOOK.write(folder.path()).map(|()| folder));
         let folder = written
             .inspect_err(|error| {
                 tracing::warn!(
@@ -62,19 +52,7 @@ impl StartupHook {
     }
 }
 
-fn write_files(folder: &Path) -> io::Result<()> {
-    fs::write(
-        folder.join("sitecustomize.py"),
-        include_str!("startup/sitecustomize.py"),
-    )?;
-    fs::create_dir(folder.join(PACKAGE))?;
-    for (name, text) in PACKAGE_FILES {
-        fs::write(folder.join(PACKAGE).join(name), text)?;
-    }
-    Ok(())
-}
-
-/// The file that `startup/exits.py` writes.
+/// The file that `_muster_startup/exits.py` writes.
 struct ExitRecord {
     pid: i32,
     /// `None` if the process has not exited by itself.

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 
 use muster_cluster::ids::{Generation, History, JobName};
 use muster_program::node::Node;
-use muster_program::snapshot::{FileKind, Index, PYTHON_HOOK, hash_file};
+use muster_program::snapshot::{FileKind, Index, hash_file};
 use muster_storage::{archive, deletion, durable};
 
 /// The file that lists the submitted files which have been copied and synced.
@@ -33,7 +33,8 @@ pub(super) const CACHE_KIND: &str = "code";
 
 /// Returns the key of a snapshot's cache entry. Another release may share the cache.
 pub(super) fn cache_key(digest: &str, is_archive: bool) -> String {
-    blake3::hash(format!("{digest} {is_archive} {PYTHON_HOOK}").as_bytes()).to_string()
+    let hook = &muster_embedded::SNAPSHOT_HOOK.files()["sitecustomize.py"];
+    blake3::hash(format!("{digest} {is_archive} {hook}").as_bytes()).to_string()
 }
 
 /// The directory that contains a working directory and its bookkeeping.

@@ -43,15 +43,14 @@ pub(super) fn between_devices(
     match gpu {
         #[cfg(feature = "cuda")]
         Some(ordinal) => {
-            use muster_collective::nccl;
-            let options = nccl::Options {
+            let options = muster_nccl::Options {
                 ordinal,
                 library: None,
                 opt_out_reason: earlier_failure
                     .map(|reason| format!("it failed on this rank earlier: {reason}")),
             };
             Some(Box::new(move |group: &mut Group, timeout| {
-                let transport = nccl::connect(group, &options, timeout)?;
+                let transport = muster_nccl::connect(group, &options, timeout)?;
                 Ok(transport.map(|transport| Box::new(transport) as Box<dyn DeviceTransport>))
             }))
         }

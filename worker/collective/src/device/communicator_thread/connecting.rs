@@ -17,7 +17,7 @@ const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(10);
 ///
 /// # Errors
 /// Returns [`Error::Device`] if a communicator does not connect, or any error from the group.
-pub(crate) fn wait_connected(
+pub fn wait_connected(
     group: &mut Group,
     mut communicator: CommunicatorThread,
     interrupt: impl FnOnce(),
