@@ -16,7 +16,12 @@ jobs:
   ci:
     runs-on: ubuntu-24.04
     timeout-minutes: 120
+    env:
+      # Incremental caches take gigabytes, and only a second build would use them.
+      CARGO_INCREMENTAL: "0"
     steps:
+      - name: Free disk space
+        run: sudo rm -rf /usr/local/lib/android /usr/local/.ghcup /usr/share/dotnet /opt/hostedtoolcache/CodeQL
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
@@ -24,7 +29,7 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
       - uses: taiki-e/install-action@v2
         with:
-          tool: cargo-nextest
+          tool: cargo-deny,cargo-nextest
       - name: Install Rust
         run: |
           rustup toolchain install 1.95 --profile minimal --component clippy,rustfmt
