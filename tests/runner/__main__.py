@@ -6,9 +6,9 @@ import os
 import signal
 import sys
 
-from . import environments, inventory, lint, tiers, tools
+from . import changes, environments, inventory, lint, tiers, tools
 from .catalog import PACKAGE_SUITES, SUITES
-from .suite import Options, Tier, Versions
+from .suite import Options, Selection, Tier, Versions
 from .system import Failure
 
 DESCRIPTION = """\
@@ -34,7 +34,7 @@ def pin() -> None:
 TIERS = {"ci": Tier.CI, "full": Tier.FULL}
 TASKS = {
     "tiers": (inventory.check, "count the tests per tier, and check that none is left out"),
-    "lint": (lint.check, "run ruff and mypy"),
+    "lint": (lint.check, "run ruff, mypy, shellcheck and oxlint"),
     "install": (install, "install the packages of the CI tier in advance"),
     "pin": (pin, "update the pinned versions in tests/environments"),
 }
@@ -63,7 +63,28 @@ def create_parser() -> argparse.ArgumentParser:
         help="the versions of PyTorch and the frameworks (default: newest)",
     )
     parser.add_argument("--allow-skips", action="store_true", help="pass even if this machine cannot run some tests")
+    parser.add_argument(
+        "--changed",
+        nargs="?",
+        const="",
+        metavar="COMMIT",
+        help="with ci: run only the tests for the changes since COMMIT (default: origin/main, or else HEAD)",
+    )
+    parser.add_argument("--dry-run", action="store_true", help="with a tier: only list the suites that would run")
     return parser
+
+
+def select_changed(commit: str) -> Selection:
+    files = changes.changed_files(commit)
+    if not files:
+        raise Failure(f"no file has changed since {commit}; name an earlier commit, as in `--changed HEAD~1`")
+    print(f"Files changed since {commit}: {len(files)}")
+    return changes.select(files)
+
+
+def print_selection(selection: Selection) -> None:
+    names = [f"part of {name}" if arguments else name for name, arguments in selection.items()]
+    print(f"Suites: {', '.join(names)}", flush=True)
 
 
 def main() -> None:
@@ -77,7 +98,12 @@ def main() -> None:
         advice = f"did you mean {similar[0]!r}?" if similar else "--help lists the suites"
         parser.error(f"unknown suite {name!r}; {advice}")
     if name not in SUITES and (arguments or parsed.full):
-        parser.error(f"{name} takes neither --full nor arguments; name one suite instead")
+        unexpected = arguments[0] if arguments else "--full"
+        parser.error(f"{name} does not take {unexpected}; see --help, or name one suite instead")
+    if parsed.changed is not None and (name != "ci" or versions != Versions.NEWEST):
+        parser.error("--changed applies only to ci, with the newest versions")
+    if parsed.dry_run and name not in TIERS:
+        parser.error("--dry-run applies only to ci and full")
     if versions != Versions.NEWEST and name not in TIERS and SUITES.get(name) not in PACKAGE_SUITES:
         parser.error(f"--env does not apply to {name}, only to the suites of the Python package")
 
@@ -90,7 +116,14 @@ def main() -> None:
         task, _ = TASKS[name]
         task()
     elif name in TIERS:
-        tiers.run(Options(TIERS[name], versions, parsed.allow_skips, arguments))
+        options = Options(TIERS[name], versions, parsed.allow_skips, arguments)
+        if parsed.changed is None:
+            selection = tiers.all_suites(options)
+        else:
+            selection = select_changed(parsed.changed or changes.default_commit())
+        print_selection(selection)
+        if not parsed.dry_run:
+            tiers.run(selection, options)
     else:
         suite = SUITES[name]
         tier = Tier.FULL if parsed.full else max(suite.tier, Tier.CI)

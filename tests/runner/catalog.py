@@ -1,12 +1,17 @@
-"""All suites, in the order in which a tier runs them."""
+"""All suites, in the order in which a tier starts them."""
 
-from . import commands
+from . import commands, rust
 from .commands import CommandSuite
 from .environments import OLDEST_FRAMEWORKS, OLDEST_TORCH, OLDEST_TRANSFORMERS_5
 from .gpu import CudaSuite, KernelSuite
 from .python import ALL_FILES, ImageSuite, PythonSuite, RecipeSuite
 from .rust import RustSuite
 from .suite import Suite, Tier
+
+RUST_SUITES: list[Suite] = [
+    CommandSuite("doctests", Tier.DEFAULT, "Rust's doc tests, and that all commands share one build", rust.doc_tests),
+    RustSuite("rust", Tier.DEFAULT, "unit tests, simulations and end-to-end tests"),
+]
 
 # The suites of the Python package, with the longest first.
 PACKAGE_SUITES: list[Suite] = [
@@ -51,7 +56,6 @@ PACKAGE_SUITES: list[Suite] = [
 ]
 
 OTHER_SUITES: list[Suite] = [
-    RustSuite("rust", Tier.DEFAULT, "unit tests, simulations and end-to-end tests"),
     CommandSuite("dashboard", Tier.CI, "the dashboard, in Chromium", commands.dashboard, ("tests/page/*.test.js",)),
     CommandSuite("alerts", Tier.CI, "the Prometheus alerts", commands.alerts),
     PythonSuite("runner", Tier.CI, "this test runner", folder="tests/runner/tests"),
@@ -84,4 +88,4 @@ OTHER_SUITES: list[Suite] = [
     KernelSuite("kernels", Tier.FULL, "the device code, on CubeCL's CPU runtime"),
 ]
 
-SUITES = {suite.name: suite for suite in OTHER_SUITES + PACKAGE_SUITES}
+SUITES = {suite.name: suite for suite in RUST_SUITES + PACKAGE_SUITES + OTHER_SUITES}

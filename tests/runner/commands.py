@@ -60,6 +60,8 @@ def s3(options: Options) -> None:
 
 def kubernetes(options: Options) -> None:
     tools.add_to_path(tools.conda_packages("kubernetes", *KUBERNETES_TOOLS))
+    if not options.arguments:
+        rust.refresh_embedded_files()
     arguments = options.arguments or [str(rust.binary())]
     run(ROOT / "tests/kubernetes/run.sh", *arguments)
 

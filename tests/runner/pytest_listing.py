@@ -13,6 +13,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_collection_finish(session: pytest.Session) -> None:
     tests = []
     for item in session.items:
+        assert isinstance(item, pytest.Function)
         # An inherited test is listed under the file and the class that define it.
         test = {
             "file": item.location[0],

@@ -1,14 +1,14 @@
 """Reads the JUnit reports of nextest and pytest, and rejects the skips that tests/expected-skips.toml does not list."""
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from xml.etree import ElementTree
 
 import tomllib
 
-from .suite import Options
+from .suite import Options, Tier
 from .system import ROOT, TARGET, Failure
 
 FOLDER = TARGET / "test-reports"
@@ -25,9 +25,7 @@ class Skip:
 def check(report: Path, environment: str, options: Options) -> None:
     """Print the slowest and the skipped tests of a run that has passed, and fail if a skip is unexpected."""
     cases = list(ElementTree.parse(report).iter("testcase"))
-    print("Slowest tests:")
-    for case in sorted(cases, key=_seconds, reverse=True)[:NUM_SLOWEST]:
-        print(f"{_seconds(case):8.1f} s  {_name(case)}")
+    print_slowest([report], count=NUM_SLOWEST)
 
     expected = tomllib.loads((ROOT / EXPECTED_SKIPS).read_text()).get(environment, {})
     num_unexpected = 0
@@ -40,6 +38,23 @@ def check(report: Path, environment: str, options: Options) -> None:
     if num_unexpected > 0 and not options.allows_skips:
         advice = f"provide what the tests need, pass --allow-skips, or list them in {EXPECTED_SKIPS}"
         raise Failure(f"unexpected skips: {num_unexpected}; {advice}")
+
+
+def nextest_report(tier: Tier) -> Path:
+    # nextest writes its reports here even if CARGO_TARGET_DIR is set.
+    return ROOT / f"target/nextest/{tier}/junit.xml"
+
+
+def written_since(start_time: float, tier: Tier) -> list[Path]:
+    candidates = [nextest_report(tier), *FOLDER.glob("*.xml")]
+    return [report for report in candidates if report.exists() and report.stat().st_mtime >= start_time]
+
+
+def print_slowest(reports: Iterable[Path], count: int) -> None:
+    cases = [case for report in reports for case in ElementTree.parse(report).iter("testcase")]
+    print("Slowest tests:")
+    for case in sorted(cases, key=_seconds, reverse=True)[:count]:
+        print(f"{_seconds(case):8.1f} s  {_name(case)}")
 
 
 def _skips(cases: list[ElementTree.Element]) -> Iterator[Skip]:

@@ -2,9 +2,12 @@
 
 import json
 import os
+import re
 import shutil
 from collections.abc import Sequence
 from pathlib import Path
+
+import tomllib
 
 from . import environments, reports, tools
 from .suite import Options, Suite, Test, Tier
@@ -27,8 +30,6 @@ class RustSuite(Suite):
             for name, seeds in FULL_TIER_SEEDS.items():
                 os.environ.setdefault(name, seeds)
         nextest(["--workspace"], options)
-        if not options.arguments:
-            run("cargo", "test", "--workspace", "--locked", "--doc")
 
     def tests(self) -> list[Test]:
         tests: dict[tuple[str, str], Test] = {}
@@ -46,13 +47,18 @@ class RustSuite(Suite):
 
 def nextest(selection: Sequence[str], options: Options, wrapper: Sequence[str] = ()) -> None:
     """Run the selected tests of a tier. ``wrapper`` is a command that runs another one."""
-    # nextest writes its reports here even if CARGO_TARGET_DIR is set.
-    report = ROOT / f"target/nextest/{options.tier}/junit.xml"
+    report = reports.nextest_report(options.tier)
     report.unlink(missing_ok=True)
     # End-to-end tests often wait.
     os.environ.setdefault("NEXTEST_TEST_THREADS", str(NUM_CORES + 1))
     run(*wrapper, *_command("run", options.tier, options.arguments), *selection, *options.arguments)
     reports.check(report, "rust", options)
+
+
+def default_filter() -> str:
+    """Return the filterset of the default tier."""
+    config = tomllib.loads((ROOT / ".config/nextest.toml").read_text())
+    return " ".join(config["profile"]["default"]["default-filter"].split())
 
 
 def _command(action: str, tier: Tier, arguments: Sequence[str] = ()) -> list[str]:
@@ -65,14 +71,43 @@ def _command(action: str, tier: Tier, arguments: Sequence[str] = ()) -> list[str
 
 
 def build() -> None:
-    """Build the binary with all tests. A narrower selection would compile most dependencies a second time."""
+    """Build the binary and all tests."""
     run("cargo", "test", "--workspace", "--locked", "--no-run")
+
+
+def doc_tests(options: Options) -> None:
+    """Run the doc tests, and check that they and ``cargo run`` need nothing beyond the build of the other tests."""
+    cargo_options = ["--locked", "--quiet", "--message-format=json-render-diagnostics"]
+    built = _artifacts(output("cargo", "test", "--workspace", "--no-run", *cargo_options))
+    messages = output("cargo", "build", *cargo_options)
+    messages += output("cargo", "test", "--workspace", "--doc", *cargo_options, *options.arguments)
+    num_passed = sum(map(int, re.findall(r"test result: ok. (\d+) passed", messages)))
+    print(f"{num_passed} doc tests passed.")
+    rebuilt = [name for file, name in _artifacts(messages).items() if file not in built]
+    if rebuilt:
+        raise Failure(
+            f"`cargo run` or the doc tests compile {len(rebuilt)} crates again, such as {', '.join(rebuilt[:3])}; "
+            "give them the tests' features, which `cargo tree --workspace --edges features --invert CRATE` shows"
+        )
+
+
+def _artifacts(messages: str) -> dict[str, str]:
+    """Return the name of each crate in Cargo's messages, by its file. File names contain a hash of all options."""
+    artifacts = [json.loads(line) for line in messages.splitlines() if line.startswith('{"reason":"compiler-artifact"')]
+    return {artifact["filenames"][-1]: artifact["target"]["name"] for artifact in artifacts}
+
+
+def refresh_embedded_files() -> None:
+    """Make the next build embed the current Python files, for tests that run the binary without this checkout."""
+    if "MUSTER" not in os.environ:
+        run("cargo", "clean", "--quiet", "--package=muster-embedded")
 
 
 def binary() -> Path:
     """Return the binary that ``MUSTER`` names, or else build that of this checkout."""
     if "MUSTER" not in os.environ:
-        build()
+        # Some tests load the stand-in for NVML from beside the binary.
+        run("cargo", "build", "--locked", "--package=muster", "--package=muster-standin-nvml")
         return TARGET / "debug/muster"
     path = Path(os.environ["MUSTER"]).absolute()
     if not path.is_file():

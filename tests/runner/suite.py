@@ -4,6 +4,9 @@ from abc import ABC, abstractmethod
 from dataclasses import dataclass
 from enum import IntEnum, StrEnum
 
+# The suites to run, each with the arguments that select its tests. No arguments select them all.
+Selection = dict[str, list[str]]
+
 
 class Tier(IntEnum):
     """A set of tests. Each tier includes those before it."""

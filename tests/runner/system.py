@@ -46,6 +46,11 @@ def _run(command: tuple[str | Path, ...], variables: Mapping[str, str], folder: 
     return text
 
 
+def idle_seconds() -> float:
+    """Return the idle time of the average core since the machine started."""
+    return float(Path("/proc/uptime").read_text().split()[1]) / (os.cpu_count() or 1)
+
+
 @contextmanager
 def lock(name: str) -> Iterator[None]:
     """Exclude other runners that use the same target folder."""

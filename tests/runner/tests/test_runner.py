@@ -110,6 +110,9 @@ def test_excluded_file_is_not_a_selection():
     [
         ("adaptors", "did you mean 'adapters'?"),
         ("ci -k kills", "name one suite instead"),
+        ("ci --chagned", "ci does not take --chagned"),
+        ("rust --changed", "--changed applies only to ci"),
+        ("lint --dry-run", "--dry-run applies only to ci and full"),
         ("rust --env oldest", "--env does not apply to rust"),
         ("python --env older", "invalid choice"),
     ],
