@@ -27,7 +27,7 @@ impl Membership {
     }
 
     /// Returns all ranks in ascending order.
-    pub(crate) fn ranks(&self) -> impl Iterator<Item = RankId> + use<> {
+    pub fn ranks(&self) -> impl Iterator<Item = RankId> + use<> {
         (0..self.size).map(RankId)
     }
 

@@ -20,7 +20,7 @@ const HOOK_ENV_VAR: &str = "MUSTER_PROGRAM_WATCHDOG";
 /// The time without a sample after which the probe's thread is considered blocked.
 const SILENCE_MS: u64 = 5000;
 
-/// One sample of `_muster_probe.py`. It has a stack only if no collective was issued since the last one.
+/// One sample of the probe. It has a stack only if no collective was issued since the last one.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 struct Sample {
