@@ -17,7 +17,7 @@ pub struct Membership {
 
 impl Membership {
     /// Returns the index of `rank` in a per-rank list.
-    pub(crate) fn index(rank: RankId) -> usize {
+    pub fn index(rank: RankId) -> usize {
         rank.0 as usize
     }
 

@@ -177,7 +177,7 @@ impl CommunicatorThread {
     }
 
     /// Waits up to `timeout` for all ranks to connect, and returns whether they have.
-    pub(crate) fn wait_ready(&self, timeout: Duration) -> Result<bool, DeviceTransportError> {
+    pub fn wait_ready(&self, timeout: Duration) -> Result<bool, DeviceTransportError> {
         let deadline = Instant::now() + timeout;
         let mut state = self.shared.lock();
         loop {
