@@ -35,7 +35,7 @@ jobs:
       - name: Install system packages
         run: |
           apt-get update
-          apt-get install -y --no-install-recommends chromium debootstrap fonts-dejavu-core iproute2 \
+          apt-get install -y --no-install-recommends chromium debootstrap fonts-dejavu-core iproute2 nftables \
             python3-pip python3-venv runc tmux
       - run: sh scripts/test.sh full --env ${{ matrix.versions }}
       - uses: actions/upload-artifact@v4

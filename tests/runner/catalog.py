@@ -33,6 +33,12 @@ PACKAGE_SUITES: list[Suite] = [
         },
     ),
     PythonSuite(
+        "network",
+        Tier.CI,
+        "outages, bad links, long saves and Slurm, on emulated hosts",
+        folder="python/tests/network",
+    ),
+    PythonSuite(
         "groups",
         Tier.CI,
         "replica groups: FSDP, tensor and pipeline parallelism",

@@ -87,6 +87,7 @@ RULES: dict[str, list[Part]] = {
     "python/tests/debugging/test_*": [Part("debugging")],
     "python/tests/devices/test_*": [Part("devices")],
     "python/tests/groups/test_*": [Part("groups")],
+    "python/tests/network/*": [Part("network")],
     "python/tests/*": PACKAGE,
     "tests/e2e/*": [_rust("binary(e2e)")],
     "tests/page/*": [Part("dashboard")],

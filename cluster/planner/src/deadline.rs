@@ -59,10 +59,11 @@ fn of_running_job(
     let Decision { name, job, .. } = *decision;
     let num_ranks = job.world.as_ref().map_or(0, |world| world.ranks.len());
     let may_grow = schedule.is_allotted && num_ranks < job.spec.workers.max as usize;
-    let is_backing_off = observed
-        .worlds
-        .get(name)
-        .is_some_and(|world| !world.failures.is_empty() || world.standby_preempted_ms.is_some());
+    let is_backing_off = observed.worlds.get(name).is_some_and(|world| {
+        !world.failures.is_empty()
+            || world.standby_preempted_ms.is_some()
+            || world.isolations.has_timer()
+    });
     let has_timer = job.phase != Phase::Running
         || plan.waits.contains_key(name)
         || job.spec.groups().is_some()

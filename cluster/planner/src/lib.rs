@@ -44,7 +44,9 @@ mod world_reason;
 pub use deadline::Deadline;
 pub use full_disks::FullDisks;
 pub use observed::Observed;
-pub use observed_world::{CloseReport, Failures, ObservedWorld, Standby, SuspectSamples};
+pub use observed_world::{
+    CloseReport, ClosingNotice, Failures, ObservedWorld, Standby, SuspectSamples,
+};
 pub use pass::{MAX_WORLDS_WITHOUT_PROGRESS, Plan, plan};
 pub use queue::QueueStatus;
 pub use start_failures::{StartFailures, Suspects};

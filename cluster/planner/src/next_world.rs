@@ -20,6 +20,9 @@ use super::world_reason::WorldReason;
 use super::{balance, rank_order, suspect_shards};
 use members::Members;
 
+/// The longest delay between two worlds whose ranks cannot reach each other.
+const MAX_OUTAGE_PAUSE_MS: u64 = 32_000;
+
 /// The inputs for planning a job's next world, taken from the reports of the closed world's ranks.
 pub(super) struct NextWorld<'a> {
     pub(super) running: &'a RunningJob<'a>,
@@ -276,14 +279,19 @@ impl<'a> NextWorld<'a> {
 
     /// Delays the next world after several consecutive worlds without progress, because its ranks
     /// would probably close again. The delay doubles each time, until the job falls back or fails.
+    /// Ranks with unsaved steps that cannot reach each other keep trying, because outages end.
     fn back_off(&self, num_without_progress: u32, num_immediate: u32) -> Option<Verdict> {
         let running = self.running;
         let doublings = num_without_progress.checked_sub(num_immediate + 1)?;
-        let pause_ms = running
+        let mut pause_ms = running
             .timeouts
             .detect_ms
             .saturating_mul(1u64.checked_shl(doublings).unwrap_or(u64::MAX));
-        if pause_ms > running.timeouts.fallback_after_ms {
+        let mut reports = self.survivors.iter().map(|survivor| survivor.report);
+        let is_outage = reports.any(|report| !report.lost.is_empty());
+        if is_outage && self.step > running.job.committed_step() {
+            pause_ms = pause_ms.min(MAX_OUTAGE_PAUSE_MS);
+        } else if pause_ms > running.timeouts.fallback_after_ms {
             let suspect_shards = running.job.suspect_shards.clone();
             return Some(Verdict::FallBack(self.reason.clone(), suspect_shards));
         }

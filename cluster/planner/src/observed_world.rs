@@ -13,7 +13,7 @@ use muster_cluster::state::{CatchUp, DeviceLocation, Placement, ProgramFailure, 
 use muster_cluster::tree::IndexRange;
 
 use super::full_disks::FullDisks;
-use super::isolation;
+use super::isolation::{self, Isolations};
 use super::straggler::WorldTimings;
 
 /// The leader's observations of one world.
@@ -26,6 +26,8 @@ pub struct ObservedWorld {
     pub exits: BTreeMap<RankId, String>,
     /// The ranks that have closed this world, with their reports.
     pub close_reports: BTreeMap<RankId, CloseReport>,
+    /// The latest notice of each rank that is too busy to report.
+    pub closing_notices: BTreeMap<RankId, ClosingNotice>,
     /// The time at which the leader began to wait for the ranks' reports: when the ranks were
     /// instructed to close immediately, or when the first report arrived. A directive to close
     /// after the step does not start the wait, because a step may take a long time.
@@ -51,7 +53,7 @@ pub struct ObservedWorld {
     /// The workers that had no room for the job's files.
     pub full_disks: FullDisks,
     /// The workers whose machines had a bad link in an earlier world.
-    pub isolations: BTreeSet<WorkerName>,
+    pub isolations: Isolations,
     /// The measured speed of the ranks.
     pub speed: WorldTimings,
     /// The last output lines of the process that exited most recently.
@@ -97,6 +99,7 @@ pub struct CloseReport {
     /// The ranks with incorrect results, possibly including the reporting rank.
     pub suspects: Vec<RankId>,
     /// The ranks of a machine with a bad link. The programs' process group works only without them.
+    /// They are also `lost` if the ranks have tested the link themselves.
     pub isolated: Vec<RankId>,
     /// The number of steps that the rank has applied; `None` if it has no training state.
     pub step: Option<Step>,
@@ -113,6 +116,15 @@ pub struct CloseReport {
     pub has_current_parameters: bool,
     /// The rank's part of the state, if the job has replica groups.
     pub group: GroupHoldings,
+}
+
+/// A rank's notice that it is alive, and will close its world when its program allows that.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ClosingNotice {
+    /// The time of its arrival, on the leader's clock.
+    pub received_ms: u64,
+    /// Whether the program has failed to leave an aborted collective.
+    pub is_stuck: bool,
 }
 
 /// The progress of a process that waits to join a world.
@@ -233,7 +245,7 @@ impl ObservedWorld {
         next.speed.step_us = self.speed.step_us;
         let Some(old) = old else { return next };
         next.exits = self.exits_in(old, new);
-        next.isolations = isolation::for_next_world(self, old, new);
+        next.isolations = isolation::for_next_world(self, old, new, now_ms);
         if self.progressed || new.first_step > old.first_step {
             next.failures.retain(|worker, failures| {
                 let is_newer = |rank: &Placement| rank.process > failures.process;

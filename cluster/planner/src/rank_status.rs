@@ -18,6 +18,10 @@ use super::observed::Observed;
 use super::observed_world::{CloseReport, ObservedWorld, Standby};
 use super::workers::Workers;
 
+/// The time for which a busy rank's notice is valid. A machine that writes a large checkpoint may
+/// stall for seconds.
+const NOTICE_LIFETIME_MS: u64 = 15_000;
+
 /// A job that has a world, with all inputs for its next decision.
 pub(super) struct RunningJob<'a> {
     pub(super) name: &'a JobName,
@@ -181,10 +185,24 @@ impl<'a> RunningJob<'a> {
             }
             (_, Some(report)) => RankStatus::Closed(report),
             (Presence::SilentForMs(_), None) => RankStatus::Silent,
-            (Presence::Connected, None) => {
-                self.status_without_report(placement.process, any_rank_closed)
-            }
+            (Presence::Connected, None) => self.status_of_busy_rank(rank).unwrap_or_else(|| {
+                self.status_without_report(rank, placement.process, any_rank_closed)
+            }),
         }
+    }
+
+    /// Returns the status of a rank that has recently announced a later report. Such a rank enforces
+    /// the hang limit itself, and until then only an operator gives up its state.
+    fn status_of_busy_rank(&self, rank: RankId) -> Option<RankStatus<'a>> {
+        let notice = self.observed_world?.closing_notices.get(&rank)?;
+        if self.now_ms.saturating_sub(notice.received_ms) > NOTICE_LIFETIME_MS {
+            return None;
+        }
+        if notice.is_stuck {
+            let cause = "its program is stuck in a collective".to_owned();
+            return Some(RankStatus::Unreachable(cause));
+        }
+        (self.job.abandoned != Some(self.job.generation)).then_some(RankStatus::Alive)
     }
 
     /// Returns how much of `ms`, the time since the worker's last heartbeat, counts towards the
@@ -204,7 +222,12 @@ impl<'a> RunningJob<'a> {
 
     /// Returns the status of a rank that has not reported its state although its worker is
     /// connected.
-    fn status_without_report(&self, process: ProcessId, any_rank_closed: bool) -> RankStatus<'a> {
+    fn status_without_report(
+        &self,
+        rank: RankId,
+        process: ProcessId,
+        any_rank_closed: bool,
+    ) -> RankStatus<'a> {
         let since = self
             .observed_world
             .and_then(|observations| observations.closing_since_ms);
@@ -213,8 +236,14 @@ impl<'a> RunningJob<'a> {
             .observed_world
             .and_then(|observations| observations.speed.timings.get(&process));
         let timing = timing.copied().unwrap_or_default();
-        if waited_ms > self.timeouts.fallback_after_ms {
-            RankStatus::Gone(format!("no response for {} s", waited_ms / 1000))
+        let notice = self
+            .observed_world
+            .and_then(|observations| observations.closing_notices.get(&rank));
+        let silent_ms = notice.map_or(waited_ms, |notice| {
+            waited_ms.min(self.now_ms.saturating_sub(notice.received_ms))
+        });
+        if silent_ms > self.timeouts.fallback_after_ms {
+            RankStatus::Gone(format!("no response for {} s", silent_ms / 1000))
         } else if any_rank_closed && waited_ms > self.timeouts.report_timeout_ms(timing.updating_us)
         {
             RankStatus::Unreachable("it is not responding".to_owned())

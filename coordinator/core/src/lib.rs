@@ -50,6 +50,7 @@ pub mod ranks;
 mod removed_failures;
 pub mod retention;
 mod revision_view;
+mod slow_links;
 pub mod snapshot;
 mod spikes;
 mod stall;

@@ -56,6 +56,8 @@ pub struct WorldTracker {
     pub ready_since_ms: Option<u64>,
     /// The recent step timings of the ranks.
     pub timings: TimingTracker,
+    /// The data that each rank's program has recently sent to other machines.
+    pub link_usage: BTreeMap<RankId, v1::LinkUsage>,
     /// The long-running activities that the ranks reported.
     pub busy_reports: BusyReports,
     /// The duration of the stall in this world's latest `stalled` event; 0 if there is none.

@@ -374,14 +374,19 @@ impl Coordinator {
         // Each entry of `fields` is the workload of one rank.
         let workload = |rank: u32| self.arrangement(name, job)?.fields.get(rank as usize);
         let share = |rank| workload(rank).map_or(1.0, |workload| workload.share);
-        let straggler = |process| tracker.and_then(|tracker| tracker.timings.straggler(process));
+        let link_usage = tracker.iter().flat_map(|it| it.link_usage.values());
+        let slow_links = crate::slow_links::find(link_usage);
+        let straggler = |rank: u32, process| {
+            let slow_link = slow_links.get(&rank).copied();
+            slow_link.or_else(|| tracker?.timings.straggler(process))
+        };
         (0u32..)
             .zip(placements)
             .map(|(rank, placement)| v1::RankView {
-                slow_in: straggler(placement.process)
+                slow_in: straggler(rank, placement.process)
                     .map(|slow| slow.activity.as_str().to_owned())
                     .unwrap_or_default(),
-                slow_percent: straggler(placement.process).map_or(0, |slow| slow.percent),
+                slow_percent: straggler(rank, placement.process).map_or(0, |slow| slow.percent),
                 shard_us: (f64::from(timing(placement.process).computing_us) * share(rank)) as u32,
                 update_us: timing(placement.process).updating_us,
                 awaited_us: timing(placement.process).reducing_us,

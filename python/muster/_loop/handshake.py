@@ -3,6 +3,7 @@
 import torch
 
 from muster._checks.hash_order import note_hash_order
+from muster._host import hang_limit
 from muster._host.launcher import is_on_rank
 from muster._host.numerics import numerics
 from muster._host.rank import create_host
@@ -38,6 +39,7 @@ def negotiate_backend(context: RunContext) -> HostBackend:
         "num_shards": settings.num_shards,
         "has_explicit_shards": settings.has_explicit_shards,
         "seed": None if settings.has_explicit_seed else settings.seed,
+        "collective_timeout_s": hang_limit.seconds(),
     }
     host = create_host(hello, settings.num_shards, state.num_elements, state.num_elements + state.length)
     return ResidentBackend(context, host) if host.resident else HostBackend(context, host)

@@ -22,6 +22,7 @@ from torch import Tensor
 from muster._host.files import accessible_path
 from muster._internals import distributed
 from muster._reduction import nccl
+from muster._reduction.gloo import Waiter
 
 _NO_TIMEOUT = timedelta(days=365)
 # The store is listening before any program learns its address.
@@ -62,6 +63,8 @@ class Group:
         self._device = device
         self._is_gloo = device.type == "cpu"
         self._backend: Any = None
+        # Exists from the time at which a gloo backend does.
+        self._waiter: Waiter | None = None
         # The reason for the abort.
         self._failure: str | None = None
         self._lock = threading.Lock()
@@ -96,8 +99,7 @@ class Group:
             if self._is_gloo:
                 works = [self._backend.recv([tensor], peer, _DATA_TAG) for peer, tensor in receives.items()]
                 works += [self._backend.send([tensor], peer, _DATA_TAG) for peer, tensor in sends.items()]
-                for work in works:
-                    work.wait(self.timeout)
+                self._wait(works)
             else:
                 # PyTorch 2.16 also compares the dtypes of empty tensors.
                 dtypes = (tensor.dtype for tensor in (*receives.values(), *sends.values()))
@@ -113,7 +115,10 @@ class Group:
             options.timeout = _NO_TIMEOUT
             with self._operation():
                 if self._is_gloo:
-                    self._backend.allreduce([tensor], options).wait()
+                    # After an abort, gloo's own thread may still add what it has received.
+                    total = tensor.clone()
+                    self._wait([self._backend.allreduce([total], options)])
+                    tensor.copy_(total)
                 else:
                     self._backend.run("allreduce", [tensor], options)
 
@@ -137,6 +142,16 @@ class Group:
                 self._abort_backend(self._backend)
         self._is_settled.set()
 
+    def _wait(self, works: Sequence["dist.Work"]) -> None:
+        # An abandoned call also keeps the backend alive, whose destructor would wait for the transfer.
+        def wait() -> None:
+            for work in works:
+                work.wait(self.timeout)
+
+        assert self._waiter is not None
+        if works:
+            self._waiter.run(wait)
+
     def _by_peer(self, tensors: Sequence[Tensor | None]) -> dict[int, Tensor]:
         """Return the tensors that have elements and belong to another rank."""
         return {
@@ -154,6 +169,8 @@ class Group:
         for peer in set(range(self.size)) - {self.rank}:
             with suppress(RuntimeError):
                 backend.recv([torch.empty(1)], peer, _UNUSED_TAG).wait(timedelta(milliseconds=1))
+        assert self._waiter is not None
+        self._waiter.close()
 
     @contextmanager
     def _operation(self) -> Iterator[None]:
@@ -186,6 +203,8 @@ class Group:
         """Make :meth:`abort` reach ``backend``, even if it has already been called."""
         with self._lock:
             self._backend = backend
+            if self._is_gloo:
+                self._waiter = Waiter()
             if self._failure is not None:
                 self._abort_backend(backend)
 

@@ -25,7 +25,7 @@ from muster._internals import distributed
 CONNECT_TIMEOUT = timedelta(seconds=120)
 
 _POLL_INTERVAL_S = 0.1
-# The time that an abort waits for a call to return. The rank kills a program that has not responded after 10 s.
+# The time that an abort waits for a call to return. After 10 s, the job continues without the program if it can.
 _CALL_TIMEOUT_S = 5.0
 # The time that a new communicator, or the program's exit, waits for earlier ones to be freed.
 _FREE_TIMEOUT_S = 5.0
@@ -104,7 +104,7 @@ class Communicator:
                 logging.getLogger("muster").warning("warning: %s; set NCCL_DEBUG=WARN to see the cause", reason)
                 on_error(reason)
         # The program does not wait for the first call, which has its own time limit. Interrupting a later one is a
-        # last resort: the program would otherwise be killed.
+        # last resort: the program would otherwise stay stuck.
         if self._call_lock.acquire(timeout=_CALL_TIMEOUT_S if self._is_connected else -1):
             self._call_lock.release()
         try:

@@ -16,6 +16,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader
 
 from muster._adapter.main_process import is_first
+from muster._host import hang_limit
 from muster._internals import frames
 from muster.accelerate import _internals as internals
 from muster.accelerate._batches import Stage
@@ -53,6 +54,9 @@ class Accelerator(accelerate.Accelerator):
         # There is no process group to configure.
         handlers = arguments.get("kwargs_handlers") or ()
         arguments["kwargs_handlers"] = [each for each in handlers if not isinstance(each, InitProcessGroupKwargs)]
+        for handler in handlers:
+            if isinstance(handler, InitProcessGroupKwargs):
+                hang_limit.extend_to(handler.timeout)
         self._training = Training(
             self,
             super(),

@@ -8,6 +8,7 @@ from typing import Any
 from lightning.pytorch.strategies import DDPStrategy, DeepSpeedStrategy, Strategy, StrategyRegistry
 
 from muster._adapter.replacements import find_replacements
+from muster._host import hang_limit
 from muster._host.launcher import is_in_group, starts_as_first_rank
 from muster.lightning import _internals as internals
 from muster.lightning._support import LIGHTNING_PACKAGES, refuse
@@ -48,6 +49,7 @@ def _remove_ddp(options: dict[str, Any], strategy: DDPStrategy) -> None:
         # Muster's strategy inherits the patches of the base class.
         if replacement.owner is not Strategy:
             refuse(str(replacement), reason)
+    hang_limit.extend_to(internals.collective_timeout(strategy))
     plugins = options.get("plugins") or []
     plugins = list(plugins) if isinstance(plugins, list | tuple) else [plugins]
     plugins += filter(None, [internals.given_checkpoint_io(strategy), internals.given_precision(strategy)])

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterator
 from datetime import timedelta
+from datetime import timedelta
 from typing import Any
 
 from lightning.fabric import Fabric
@@ -122,6 +123,7 @@ link_checkpoint: Field[Callable[..., None]] = _LIGHTNING.field("_link_checkpoint
 strip_protocol: Callable[[object, str], str] = Library("fsspec").method("_strip_protocol")
 
 # `--adapt`.
+collective_timeout: Field[timedelta | None] = _LIGHTNING.field("_timeout")
 communication_hook: Field[object] = _LIGHTNING.field("_ddp_comm_hook")
 given_checkpoint_io: Field[object] = _LIGHTNING.field("_checkpoint_io")
 given_precision: Field[object] = _LIGHTNING.field("_precision_plugin")

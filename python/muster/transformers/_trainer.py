@@ -12,6 +12,7 @@ from transformers.trainer_utils import TrainOutput
 
 from muster._adapter.overrides import overriding
 from muster._adapter.profile import Profile
+from muster._host import hang_limit
 from muster._host.launcher import is_branch_start, is_in_group, is_trial
 from muster._host.rank import Rank
 from muster._replay.session import REPLAY
@@ -90,6 +91,7 @@ class TrainerMixin(transformers.Trainer):
         """Train like the original trainer. ``resume_from_checkpoint`` applies only if the job has no state yet."""
         check_loop_methods(self)
         warn_about_unused_methods(self)
+        hang_limit.extend_to(self.args.ddp_timeout)
         # The stock method would load the checkpoint immediately, even on a restarted rank that already has the job's
         # state.
         self._resume_from_checkpoint = resume_from_checkpoint

@@ -57,7 +57,7 @@ pub struct ProgramSpec {
     pub is_adapted: bool,
     /// The time that a program which manages its own state may take to exit after a signal.
     pub shutdown_timeout: Duration,
-    /// The response to a hang of such a program.
+    /// The response to a hang.
     pub hang_policy: HangPolicy,
 }
 
@@ -118,8 +118,9 @@ const PROGRAM_KEYS: [Key; 13] = [
         .optional()
         .affects(Affects::Nothing)
         .about(
-            "Restart a torchrun script whose ranks have waited this long for a stuck rank; \
-             \"off\" disables the watchdog; default: only warn, after one minute.",
+            "How long ranks wait for a stuck rank, or \"off\". A torchrun script is then \
+             restarted (default: only warn, after one minute). With muster.Run, that rank is \
+             replaced (default: 30m; normally at least 10m).",
         ),
     Key::of("preload", Kind::TextList, "[\"torch\"]")
         .optional()
@@ -330,16 +331,8 @@ pub fn check(draft: &JobDraft, base_dir: &Path) -> Result<JobSpec, Error> {
             let message = "each rank of a program holds the whole model: remove partition";
             resolved.refuse("workers.partition", message);
         }
-        match table.get(HANG_TIMEOUT_PATH).map(str::parse::<HangPolicy>) {
-            Some(Err(expected)) => {
-                resolved.refuse(HANG_TIMEOUT_PATH, format!("hang_timeout: {expected}"));
-            }
-            Some(Ok(_)) if num_shards.is_some() => {
-                let message = "hang_timeout applies only to torchrun scripts, because Muster \
-                     watches the steps of muster.Run itself; remove it";
-                resolved.refuse(HANG_TIMEOUT_PATH, message);
-            }
-            _ => {}
+        if let Some(Err(expected)) = table.get(HANG_TIMEOUT_PATH).map(str::parse::<HangPolicy>) {
+            resolved.refuse(HANG_TIMEOUT_PATH, format!("hang_timeout: {expected}"));
         }
         let command = table.strings("program.command").unwrap_or_default();
         if command.first().is_none_or(String::is_empty) || has_nul(&command) {

@@ -16,6 +16,7 @@ use muster_trainer::ProgramFingerprint;
 use crate::devices;
 use crate::environment;
 use crate::failpoints;
+use crate::link_monitor::LinkMonitor;
 use crate::program_fingerprint;
 use crate::shared::Shared;
 use crate::transport;
@@ -36,6 +37,7 @@ pub(crate) struct WorldConnector {
     pub(crate) detect_timeout: Duration,
     pub(crate) timeout: Duration,
     pub(crate) device: devices::Connector,
+    pub(crate) link_monitor: Option<LinkMonitor>,
     /// The libraries, data and initial state of the user's program, if the rank runs one.
     pub(crate) fingerprint: Option<ProgramFingerprint>,
 }
@@ -120,6 +122,16 @@ impl Connector for WorldConnector {
         let spans_machines = addresses
             .iter()
             .any(|peer| peer.ip() != self.listener.addr().ip());
+        let monitor = self.link_monitor.filter(|_| spans_machines);
+        let program_links =
+            monitor.map(|monitor| monitor.watch(&mut group, &addresses, self.timeout));
+        let program_links = match program_links.transpose() {
+            Ok(program_links) => program_links,
+            Err(error) => {
+                group.close_in_background();
+                return Err(error);
+            }
+        };
         let device = if self.listener.is_encrypted() && spans_machines {
             self.device.through_host()
         } else {
@@ -138,6 +150,7 @@ impl Connector for WorldConnector {
                 Some(false) | None => usize::MAX,
             },
             links,
+            program_links,
             timeout: self.timeout,
         })
     }

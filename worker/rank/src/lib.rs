@@ -42,6 +42,7 @@ mod image;
 mod inputs;
 mod leave;
 mod lifecycle;
+mod link_monitor;
 mod memory;
 mod outage;
 mod parent_watch;

@@ -17,6 +17,7 @@ use crate::fault_injection::FaultInjector;
 use crate::feed::{FeedIdentity, FeedServer};
 use crate::image;
 use crate::inputs;
+use crate::link_monitor::LinkMonitor;
 use crate::prepare::{
     Build, Job, attach_program, build_member, build_model, parse_job, start_program,
 };
@@ -68,6 +69,7 @@ pub(crate) fn run_lifecycle(
     let device = PreparedDevice::new(assignment, build, class, host, (&spec, &job))?;
     let is_encrypted = spec.is_encrypted();
     let is_on_gpu = assignment.cuda.is_some() && !spec.is_program();
+    let link_monitor = spec.is_program().then(|| LinkMonitor::new(shared));
     let open_process = |num_elements| {
         let listener = listen(host, is_encrypted)?;
         let identity = identity(assignment, is_encrypted)?;
@@ -87,6 +89,7 @@ pub(crate) fn run_lifecycle(
             is_on_gpu,
             feed,
             identity,
+            link_monitor,
             feed_clients: Mutex::default(),
             fault_injector: Mutex::new(FaultInjector::for_process(assignment.process)),
         });
@@ -95,6 +98,7 @@ pub(crate) fn run_lifecycle(
     let mut configured = None;
     let (train, trainer) = match job {
         Job::Program(program) if spec.groups().is_some() => {
+            shared.update(|control| control.set_min_hang_limit(program.hang_policy.hang_limit()));
             let waiting = Arc::clone(shared);
             let member =
                 build_member(assignment, &spec, program, host, move || waiting.wake_all())?;
@@ -105,7 +109,12 @@ pub(crate) fn run_lifecycle(
             ));
         }
         Job::Program(program) => {
+            let mut hang_limit = program.hang_policy.hang_limit();
             let started = start_program(assignment, &spec, program)?;
+            if let Some(started) = &started {
+                hang_limit = hang_limit.max(started.collective_timeout());
+            }
+            shared.update(|control| control.set_min_hang_limit(hang_limit));
             configured = settings_request::negotiate(shared, assignment, &spec, started.as_ref())?;
             if let Some(assignment) = &configured {
                 (spec, _) = parse_job(assignment, class)?;

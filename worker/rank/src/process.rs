@@ -137,7 +137,7 @@ fn run_rank(
         ClusterFiles::new(daemon.clone(), key.clone()),
     ));
     leave::register(&shared);
-    report_delays(Arc::clone(&shared))?;
+    report_delays(Arc::clone(&shared), assignment.detect_ms)?;
     let store = checkpoints::open(&shared, &assignment.checkpoint_folder, host);
     let commits = Commits::start(&shared, &store, &assignment)?;
     let reader_shared = Arc::clone(&shared);
@@ -165,14 +165,20 @@ fn run_rank(
 }
 
 /// Spawns a thread that periodically reports long-running activities until the process exits.
-fn report_delays(shared: Arc<Shared>) -> io::Result<()> {
-    const POLL_INTERVAL: Duration = Duration::from_secs(2);
+fn report_delays(shared: Arc<Shared>, detect_ms: u64) -> io::Result<()> {
     const REPORT_INTERVAL: Duration = Duration::from_secs(10);
+    // The coordinator waits twice `detect_ms` for the first answer of a closing rank.
+    let poll_interval = Duration::from_millis((detect_ms / 2).clamp(50, 2_000));
     let monitor = move || {
         let mut last_report = Duration::ZERO;
         loop {
-            thread::sleep(POLL_INTERVAL);
+            thread::sleep(poll_interval);
             let now = shared.now();
+            shared.update(|control| {
+                if let Some(closing) = control.closing(now) {
+                    control.report_best_effort(Report::Closing(closing));
+                }
+            });
             if now < last_report + REPORT_INTERVAL {
                 continue;
             }

@@ -28,6 +28,7 @@ use crate::failpoints;
 use crate::fault_injection::FaultInjector;
 use crate::feed::{FeedIdentity, FeedServer};
 use crate::feed_client::FeedClient;
+use crate::link_monitor::LinkMonitor;
 use crate::memory;
 use crate::resources::{self, Heap};
 use crate::shared::Shared;
@@ -55,6 +56,8 @@ pub(crate) struct ProcessResources {
     pub(crate) identity: FeedIdentity,
     /// The connections to the processes that this one replicates while it is on standby.
     pub(crate) feed_clients: Mutex<BTreeMap<ProcessId, Arc<FeedClient>>>,
+    /// Present if the rank runs a program.
+    pub(crate) link_monitor: Option<LinkMonitor>,
     pub(crate) fault_injector: Mutex<FaultInjector>,
 }
 
@@ -151,6 +154,7 @@ impl Process for RankProcess {
             device: inner
                 .device
                 .connector(&inner.shared, trainer, assignment, token)?,
+            link_monitor: inner.link_monitor.clone(),
             fingerprint: trainer
                 .and_then(Training::as_program)
                 .map(Program::fingerprint),

@@ -8,15 +8,19 @@ use std::time::Duration;
 
 use muster_cluster::ids::{RankId, ShardId};
 use muster_collective::{Error, Group, Operation, Values};
+use muster_rank_engine::machine::Cause;
 use muster_rank_engine::process::{self, ReducedStep, StepSum};
 use muster_rank_engine::{PartialSums, ReducedVector};
 
 use crate::devices::{self, Links};
+use crate::link_monitor::ProgramLinks;
 
 /// The connections of one world.
 #[derive(Debug)]
 pub(crate) struct WorldLinks {
     pub(crate) links: Links,
+    /// The connections of the rank's program, if it has peers on other machines.
+    pub(crate) program_links: Option<ProgramLinks>,
     /// Reductions of at least this many elements start during the backward pass.
     pub(crate) min_overlap_elements: usize,
     pub(crate) timeout: Duration,
@@ -129,6 +133,18 @@ impl process::Links for WorldLinks {
 
     fn watch(&mut self) -> Result<(), Error> {
         self.links.group().watch(Duration::ZERO)
+    }
+
+    fn find_dead_link(&mut self, num_ranks: u32) -> Result<Option<Cause>, Error> {
+        match &self.program_links {
+            Some(links) => links.find_dead(self.links.group(), num_ranks, self.timeout),
+            None => Ok(None),
+        }
+    }
+
+    fn was_transferring(&self, duration: Duration) -> bool {
+        let links = self.program_links.as_ref();
+        links.is_some_and(|links| links.was_transferring(duration))
     }
 
     fn straggler(&mut self) -> Option<(RankId, Duration)> {

@@ -23,11 +23,6 @@ const COORDINATOR_TIMEOUT: Duration = Duration::from_secs(60);
 /// wait is harmless, because all workers connect promptly unless one fails to start.
 const GATHER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The time without a heartbeat after which a worker is considered dead. In a local run, such a
-/// worker is left over from an earlier run that had more workers. The worker exited with that run,
-/// and any orphaned ranks exit after 30 s.
-const FALLBACK_AFTER_MS: &str = "40000";
-
 impl Run<'_> {
     /// Starts the coordinators. Returns their addresses, a client, and the workers to start.
     pub(super) async fn start_coordinators(
@@ -141,8 +136,6 @@ impl Run<'_> {
             &detect_ms,
             "--gather-ms",
             &gather_ms,
-            "--fallback-after-ms",
-            FALLBACK_AFTER_MS,
             "--disk-reserve-mib=0",
             "--no-compress-events",
             "--dashboard",

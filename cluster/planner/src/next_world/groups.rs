@@ -29,6 +29,9 @@ const BROKEN_LINK_WORLDS: u32 = 3;
 /// time in which a frozen rank is detected.
 const SHRINK_DELAY_MS: u64 = 2_000;
 
+/// The time that a lone group waits for another machine before it tests a dead link again.
+const RETEST_DELAY_MS: u64 = 30_000;
+
 /// Decides what follows a world whose ranks have all reported, failed or become unreachable.
 pub(crate) fn decide<'a>(
     running: &'a RunningJob<'a>,
@@ -192,7 +195,12 @@ impl<'a> NextWorld<'a> {
     ) -> Result<Vec<Candidate<'a>>, String> {
         // The job leaves a worker only if it keeps its minimum size.
         let stays = |candidate: &Candidate<'_>| candidate.is_needed || !candidate.is_leaving;
-        if candidates.iter().copied().filter(stays).count() >= sizes.min {
+        let keeps_minimum = candidates.iter().copied().filter(stays).count() >= sizes.min;
+        // A machine with a dead link is as useless as one that has failed.
+        let has_active_group = candidates.iter().any(|candidate| candidate.is_active);
+        let drops_bad_link = self.has_found_bad_link()
+            && (has_active_group || self.expects_standbys(RETEST_DELAY_MS));
+        if keeps_minimum || drops_bad_link {
             candidates.retain(stays);
         }
         let mut num_members = sizes.num_members(candidates.len());

@@ -173,6 +173,10 @@ impl Scenario {
                 }
                 observed.closing_since_ms.get_or_insert(now_ms);
             }
+            "closing" => {
+                let notices = &mut self.observed_world(name).closing_notices;
+                notices.insert(line.rank(), line.closing_notice(now_ms));
+            }
             "active" => {
                 self.observed_world(name).active_groups =
                     line.numbers("groups").into_iter().collect();

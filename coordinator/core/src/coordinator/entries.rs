@@ -139,6 +139,7 @@ impl Coordinator {
             self.shift_progress(step);
         }
         let merges_steps = matches!(&stamped.command, Command::Submit { submission, .. } if submission.rules_version >= 4);
+        let has_no_processes = matches!(&stamped.command, Command::Submit { submission, .. } if submission.has_no_processes);
         let removed_jobs = self.jobs_to_remove(command.as_ref());
         self.demands.take();
         let response = self.state.apply(stamped);
@@ -146,6 +147,11 @@ impl Coordinator {
             (_, Ok(Effect::Queued { job, .. })) => {
                 self.assign_removal_round(job);
                 (self.archive.removed_failures).on_submitted(&self.state.jobs[job].spec);
+            }
+            // Some of the previous run's workers may never return to report the loss of their ranks.
+            (_, Ok(Effect::AlreadyRunning { job })) if has_no_processes && self.is_leader => {
+                let reason = "the previous run was killed".to_owned();
+                self.tracker_mut(job).observed.unrecoverable_reason = Some(reason);
             }
             (Some(Command::Queue(QueueCommand::Forget { jobs })), Ok(_)) => self.remove_jobs(jobs),
             (Some(Command::Queue(QueueCommand::Remove(removal))), Ok(_)) => {

@@ -2,7 +2,7 @@
 
 use muster_cluster::ids::{Generation, History, JobName, ProcessId, Step};
 use muster_cluster::state::ProgramFailure;
-use muster_planner::SuspectSamples;
+use muster_planner::{ClosingNotice, SuspectSamples};
 use muster_proto::v1;
 use v1::rank_report::Report;
 
@@ -110,6 +110,16 @@ impl Coordinator {
             }
             Report::NewerCheckpoints(found) => self.on_newer_checkpoints(&job, found.into()),
             Report::ScriptHang(hang) => self.on_script_hang(&job, key, hang),
+            Report::Closing(closing) => {
+                let notice = ClosingNotice {
+                    received_ms: now.monotonic_ms,
+                    is_stuck: closing.is_stuck,
+                };
+                tracker.observed.closing_notices.insert(rank, notice);
+            }
+            Report::LinkUsage(usage) => {
+                tracker.link_usage.insert(rank, usage);
+            }
             Report::Busy(busy) => self.on_busy(session, &job, key, busy, outputs),
             // The process sent this before it learned that it had become a rank.
             Report::Following(_) | Report::CheckpointWriteFailed(_) | Report::HostUnusable(_) => {

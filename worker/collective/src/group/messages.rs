@@ -26,15 +26,7 @@ impl Group {
     /// Returns the same errors as [`Self::all_reduce`]. A timeout fails the group, because part of
     /// the message may already have been sent.
     pub fn send(&mut self, to: RankId, bytes: Vec<u8>, timeout: Duration) -> Result<(), Error> {
-        self.send_until(to, bytes, Instant::now().checked_add(timeout))
-    }
-
-    pub(super) fn send_until(
-        &mut self,
-        to: RankId,
-        bytes: Vec<u8>,
-        deadline: Option<Instant>,
-    ) -> Result<(), Error> {
+        let deadline = Instant::now().checked_add(timeout);
         self.check_usable()?;
         self.check_peer(to)?;
         if bytes.len() > crate::reduction::MAX_METADATA_BYTES {
@@ -85,14 +77,7 @@ impl Group {
     /// Returns the same errors as [`Self::all_reduce`]. After [`Error::TimedOut`], the group
     /// remains usable.
     pub fn recv(&mut self, from: RankId, timeout: Duration) -> Result<Vec<u8>, Error> {
-        self.recv_until(from, Instant::now().checked_add(timeout))
-    }
-
-    pub(super) fn recv_until(
-        &mut self,
-        from: RankId,
-        deadline: Option<Instant>,
-    ) -> Result<Vec<u8>, Error> {
+        let deadline = Instant::now().checked_add(timeout);
         self.check_usable()?;
         self.check_peer(from)?;
         self.transport.begin_polling();

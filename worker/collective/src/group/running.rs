@@ -8,6 +8,7 @@ use muster_cluster::tree::IndexRange;
 
 use super::{Group, NextEvent};
 use crate::error::Error;
+use crate::frame::PART_BYTES;
 use crate::queue::{PushError, WhenFull};
 use crate::reduction::{Input, Operation, Output, Reduced, Reduction};
 use crate::values::Values;
@@ -93,6 +94,10 @@ impl Group {
             };
             if let Input::Frame { from, frame } = &input {
                 self.stragglers.record_frame(*from, &frame.body);
+                // The timeout limits the time without progress, and not the length of the vector.
+                if frame.num_bytes() >= PART_BYTES {
+                    deadline = Instant::now().checked_add(timeout);
+                }
             }
             machine.handle(input, &mut outputs);
             if machine.have_all_started() {

@@ -2,9 +2,9 @@
 //!
 //! The first message is the element count (8 bytes), so a length mismatch is detected before any
 //! data is transferred. The elements follow, at most [`MESSAGE_ELEMENTS`] per message. All values
-//! are little-endian.
+//! are little-endian. The timeout applies to each message, so it does not limit a vector's length.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use muster_cluster::RankId;
 
@@ -31,11 +31,10 @@ impl Group {
         values: &[f32],
         timeout: Duration,
     ) -> Result<(), Error> {
-        let deadline = Instant::now().checked_add(timeout);
         let num_elements = values.len() as u64;
-        self.send_until(to, num_elements.to_le_bytes().to_vec(), deadline)?;
+        self.send(to, num_elements.to_le_bytes().to_vec(), timeout)?;
         for message in values.chunks(MESSAGE_ELEMENTS) {
-            self.send_until(to, le_bytes(message).into_owned(), deadline)?;
+            self.send(to, le_bytes(message).into_owned(), timeout)?;
         }
         Ok(())
     }
@@ -52,8 +51,7 @@ impl Group {
         num_elements: usize,
         timeout: Duration,
     ) -> Result<Vec<f32>, Error> {
-        let deadline = Instant::now().checked_add(timeout);
-        let length_prefix = self.recv_until(from, deadline)?;
+        let length_prefix = self.recv(from, timeout)?;
         if length_prefix != (num_elements as u64).to_le_bytes() {
             let detail = match <[u8; 8]>::try_from(length_prefix.as_slice()) {
                 Ok(len) => format!("a vector of {} elements", u64::from_le_bytes(len)),
@@ -64,7 +62,7 @@ impl Group {
         }
         let mut values = self.pool.take(num_elements);
         for part in values.chunks_mut(MESSAGE_ELEMENTS) {
-            let message = self.recv_until(from, deadline);
+            let message = self.recv(from, timeout);
             let message = message.map_err(|error| self.fail(error))?;
             let len = message.len();
             let expected = size_of_val(part);

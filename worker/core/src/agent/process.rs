@@ -107,6 +107,8 @@ impl Process {
             Report::SuspectSamples(_)
                 | Report::CheckpointWriteFailed(_)
                 | Report::Busy(_)
+                | Report::Closing(_)
+                | Report::LinkUsage(_)
                 | Report::ScriptHang(_)
                 | Report::Exiting(_)
         ) {

@@ -21,9 +21,6 @@ use super::wire::{Hello, Reply, Request};
 use super::{CallError, Position, ProgramTrainer, invalid_message, unavailable};
 use crate::store::Store;
 
-/// The time in which a program must confirm that it has aborted an operation.
-const ABORT_TIMEOUT: Duration = Duration::from_secs(10);
-
 /// The rank's knowledge of such a program.
 #[derive(Debug)]
 pub(super) struct Resident {
@@ -249,13 +246,12 @@ impl ResidentState for ProgramTrainer {
     }
 
     fn finish_operation(&mut self) -> Result<GroupOutcome, Error> {
-        if !self.wait_for_operation(ABORT_TIMEOUT) {
+        if !self.wait_for_operation(Duration::ZERO) {
             self.position = Position::Exited;
             self.process.kill()?;
-            return Err(unavailable(format!(
-                "the program did not leave its process group within {} s, so it was killed",
-                ABORT_TIMEOUT.as_secs()
-            )));
+            return Err(unavailable(
+                "the program did not leave its process group within the hang limit, so it was killed",
+            ));
         }
         let response = self.read_response()?;
         let shard_ms = response.metrics.get("shard_ms");

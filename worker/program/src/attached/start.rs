@@ -1,6 +1,7 @@
 //! A program between its hello and its first step, when it may still choose the job's settings.
 
 use std::path::Path;
+use std::time::Duration;
 
 use muster_cluster::job::program_settings::SEED_OF_SCRIPT;
 use muster_cluster::job::spec::MAX_SHARDS;
@@ -72,6 +73,12 @@ impl StartedProgram {
             settings.num_shards = self.hello.num_shards?;
         }
         Some(settings)
+    }
+
+    /// Returns the timeout that the script has chosen for collectives, or zero.
+    #[must_use]
+    pub fn collective_timeout(&self) -> Duration {
+        Duration::from_secs(self.hello.collective_timeout_s.into())
     }
 
     /// Makes the program and its later restarts use the settings that the job has recorded.

@@ -102,6 +102,9 @@ pub(super) struct Hello {
     /// The seed of the run, unless it has a `seed` argument.
     #[serde(default)]
     pub(super) seed: Option<u32>,
+    /// The timeout that the script has chosen for collectives, such as `ddp_timeout`; otherwise 0.
+    #[serde(default)]
+    pub(super) collective_timeout_s: u32,
 }
 
 fn outdated_package() -> Option<String> {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::str::FromStr;
+use std::time::Duration;
 
 use muster_cluster::quantity::parse_duration_ms;
 
@@ -26,6 +27,19 @@ pub enum HangPolicy {
     Warn,
     /// A hang that lasts for this many milliseconds also restarts the script.
     RestartAfterMs(u64),
+}
+
+impl HangPolicy {
+    /// Returns the least time that the ranks of a `muster.Run` program wait for each other.
+    #[must_use]
+    pub fn hang_limit(self) -> Duration {
+        match self {
+            Self::Off => Duration::from_hours(365 * 24),
+            // This is the default `ddp_timeout` of Transformers, and Lightning's default timeout.
+            Self::Warn => Duration::from_mins(30),
+            Self::RestartAfterMs(ms) => Duration::from_millis(ms),
+        }
+    }
 }
 
 impl FromStr for HangPolicy {

@@ -4,6 +4,7 @@
 mod activity;
 mod exit;
 mod handoff;
+mod late_close;
 mod leaving;
 mod mailbox;
 mod program_event;
@@ -24,6 +25,7 @@ pub use activity::ActivityKind;
 pub use exit::{FAILURE_LOG_TARGET, ProcessExit};
 use handoff::Handoff;
 pub(crate) use handoff::{Received, RendezvousEvent, RendezvousResult};
+pub(crate) use late_close::Collective;
 pub use leaving::GracePeriod;
 pub(crate) use leaving::IdleAction;
 use mailbox::Mailbox;
@@ -75,6 +77,10 @@ pub struct Control<L> {
     /// through the host.
     device_link_failure: Option<String>,
     activity: Activity,
+    collective: Collective,
+    /// The longest time that one activity may take, and the least that the program asks for.
+    hang_limit: Duration,
+    min_hang_limit: Duration,
 }
 
 /// A callback that aborts every pending operation on a world's connections.
@@ -106,6 +112,9 @@ impl<L> Control<L> {
             machine: RankMachine::new(assignment.generation),
             outbox: Outbox::default(),
             reports: Vec::new(),
+            collective: Collective::Outside,
+            hang_limit: Duration::from_millis(assignment.collective_timeout_ms),
+            min_hang_limit: Duration::ZERO,
             assignment: (assignment.generation > 0).then_some(assignment),
             peers: None,
             follow: None,
@@ -161,7 +170,7 @@ impl<L> Control<L> {
     pub fn take_effects(&mut self) -> Effects {
         // Hold back reports while the program runs: reporting that the world is closed would start
         // the next world or end the job.
-        if !self.is_program_running {
+        if !self.is_program_running && !self.is_leaving_collective() {
             for report in self.machine.take_reports() {
                 self.report(report);
             }
@@ -360,7 +369,10 @@ impl<L> Control<L> {
     /// neither has arrived.
     pub fn next_world(&mut self) -> Option<Option<v1::Assignment>> {
         match self.assignment.take() {
-            Some(assignment) => Some(Some(assignment)),
+            Some(mut assignment) => {
+                self.adopt_hang_limit(&mut assignment);
+                Some(Some(assignment))
+            }
             None => self.is_exit_ordered.then_some(None),
         }
     }

@@ -23,6 +23,7 @@ use crate::applied_step::AppliedStep;
 use crate::control::Control;
 use crate::error::RankError;
 use crate::feed::{Feed, FeedRequest, OutgoingPart};
+use crate::machine::Cause;
 use crate::offer::Resources;
 use crate::partial_sums::{PartialSums, ReducedVector};
 use crate::segments::Action;
@@ -231,6 +232,20 @@ pub trait Links: fmt::Debug {
     /// Returns an error if a peer is lost or the connections are revoked.
     fn watch(&mut self) -> Result<(), Error> {
         Ok(())
+    }
+
+    /// Tests a link on which the programs of the first `num_ranks` ranks have lost packets, if there
+    /// is one. Returns the cause for closing the world if it is dead. All ranks must call this.
+    ///
+    /// # Errors
+    /// Returns an error if a peer is lost or the connections are revoked.
+    fn find_dead_link(&mut self, _num_ranks: u32) -> Result<Option<Cause>, Error> {
+        Ok(None)
+    }
+
+    /// Whether this rank's program has sent bulk data to its peers within the last `duration`.
+    fn was_transferring(&self, _duration: Duration) -> bool {
+        false
     }
 
     /// Returns the rank that the last reduction waited for longest, and the duration of that wait.

@@ -89,6 +89,8 @@ pub(crate) struct GroupFailures {
     pub(crate) num_searches: u32,
     /// The ranks of the machine that those searches have found.
     pub(crate) isolated: Vec<u32>,
+    /// The time at which the ranks first found a dead link.
+    pub(crate) dead_link_since: Option<Duration>,
     /// The reason for the last failure.
     pub(crate) reason: String,
 }

@@ -217,12 +217,8 @@ impl<'a> Launch<'a> {
                  gloo, TCPStore) stay unencrypted despite --encrypt",
             );
         }
-        match &options.program.hang_timeout {
-            Some(_) if has_managed_state => {
-                eprint_line("note: --hang-timeout has no effect with muster.Run");
-            }
-            Some(timeout) => keys.push(("program.hang_timeout", quoted(timeout))),
-            None => {}
+        if let Some(timeout) = &options.program.hang_timeout {
+            keys.push(("program.hang_timeout", quoted(timeout)));
         }
         if let Some(seconds) = self.torchrun.shutdown_timeout_s {
             keys.push(("program.shutdown_timeout_s", seconds.to_string()));

@@ -8,8 +8,8 @@ use muster_cluster::quantity::{parse_memory_bytes, parse_millicpus};
 use muster_cluster::state::Node;
 use muster_cluster::tree::IndexRange;
 
-use crate::CloseReport;
 use crate::testing::{gpus, node};
+use crate::{CloseReport, ClosingNotice};
 
 /// The words of a line after the first: plain words and `key=value` pairs.
 pub(super) struct Line<'a> {
@@ -130,6 +130,14 @@ impl<'a> Line<'a> {
                 shadows: shadows.collect(),
                 notice: self.find("notice").map(str::to_owned),
             },
+        }
+    }
+
+    /// Parses the notice of a rank that is too busy to report.
+    pub(super) fn closing_notice(&self, received_ms: u64) -> ClosingNotice {
+        ClosingNotice {
+            received_ms,
+            is_stuck: self.has("stuck"),
         }
     }
 

@@ -52,6 +52,8 @@ pub(super) struct World<L> {
     pub(super) is_group_whole: bool,
     /// The last time at which that was so, or at which the world began.
     pub(super) last_whole: Duration,
+    /// The time at which the world began.
+    pub(super) started_at: Duration,
     /// Whether the program has been sent a reduction in this world.
     pub(super) has_reduced: bool,
     /// As in [`CheckpointStatus::last`], with the last time at which a rank was writing it.
@@ -223,6 +225,7 @@ impl<P: Process> GroupRank<P> {
                 contact: member.contact.clone(),
                 membership: member.membership,
                 program: member.state.clone(),
+                has_state: member.step.is_some(),
                 copies: member.copies.list(),
                 saving: member.saving(),
                 changes_state_early: member.changes_state_early,

@@ -34,7 +34,7 @@ const COPY_INTERVAL: Duration = Duration::from_millis(25);
 /// The time that a failing job waits for the copy of a broken group, whose GPUs may be stuck.
 const BROKEN_COPY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The time in which a program must confirm that it has aborted a reduction.
+/// The time in which a program must leave an aborted reduction, if the job can do without its state.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl<P: Process> GroupRank<P> {
@@ -44,8 +44,6 @@ impl<P: Process> GroupRank<P> {
         let result = self.run_rounds(&mut world).await;
         self.begin(ActivityKind::Idle);
         world.links.close_in_background();
-        let deadline = &mut self.member.reduce_deadline;
-        *deadline = deadline.map(|_| self.process.now() + ABORT_TIMEOUT);
         if self.member.state == ProgramState::Absent {
             // If this rank has missed a launch, the other members have left keys in its store.
             self.member.reset()?;
@@ -97,6 +95,7 @@ impl<P: Process> GroupRank<P> {
             collective_timeout: Duration::from_millis(assignment.collective_timeout_ms),
             is_group_whole: false,
             last_whole: self.process.now(),
+            started_at: self.process.now(),
             has_reduced: false,
             last_checkpoint: None,
             reported_groups: None,
@@ -105,6 +104,7 @@ impl<P: Process> GroupRank<P> {
 
     async fn run_rounds(&mut self, world: &mut World<P::Links>) -> Result<(), RankError> {
         self.catch_up(world).await?;
+        self.leave_dead_link(world).await?;
         self.recorder.resume(self.process.now());
         let mut timeout = Duration::ZERO;
         loop {
@@ -118,6 +118,7 @@ impl<P: Process> GroupRank<P> {
             let statuses: Vec<Status> = self.all_gather(world, &status).await?;
             let survey = Survey::new(&statuses, self.spec.size_in(statuses.len() as u32));
             self.observe(world, &survey);
+            self.check_abort(world, &survey)?;
             let action = decide(&survey, self.spec, self.num_shards);
             self.prepare_for(&action).await?;
             self.round += 1;
@@ -175,6 +176,71 @@ impl<P: Process> GroupRank<P> {
         Ok(())
     }
 
+    /// Stops the groups that have a member on a machine with a dead link, and closes the world so
+    /// that the planner can replace that machine. Groups with the only state wait for the link.
+    async fn leave_dead_link(&mut self, world: &mut World<P::Links>) -> Result<(), RankError> {
+        let size = self.machine(|machine| machine.plan().size);
+        let dead_link = world.links.find_dead_link(self.spec.num_members(size));
+        let dead_link = dead_link.map_err(|error| {
+            self.process
+                .update(|control| control.on_collective_error(world.generation, &error))
+        })?;
+        let Some(cause) = dead_link else {
+            return Ok(());
+        };
+        self.poll_program(Duration::ZERO).await?;
+        let status = self.status(world);
+        let statuses: Vec<Status> = self.all_gather(world, &status).await?;
+        let survey = Survey::new(&statuses, self.spec.size_in(size));
+        let is_affected = |group: &Group<'_>| {
+            let mut ranks = cause.isolated.iter();
+            ranks.any(|rank| group.ranks.contains(&(*rank as usize)))
+        };
+        if !survey.has_state_without(is_affected) {
+            if world.rank == 0 {
+                tracing::warn!("{}; waiting, because the job needs its state", cause.reason);
+            }
+            return Ok(());
+        }
+        if survey.group_of(world.rank).is_some_and(is_affected) {
+            self.member.kill()?;
+            self.publish_holdings();
+        }
+        if survey.is_stopping() {
+            return Ok(());
+        }
+        // No rank may close the world before all have updated their holdings.
+        self.all_gather(world, &()).await?;
+        Err(self.close(world, cause))
+    }
+
+    /// Kills a program that is stuck in the reduction of an earlier world, unless that may lose the
+    /// state. The other busy groups may be stuck too.
+    fn check_abort(
+        &mut self,
+        world: &World<P::Links>,
+        survey: &Survey<'_>,
+    ) -> Result<(), RankError> {
+        let is_stuck = self.member.reduce_deadline.is_some()
+            && !world.has_reduced
+            && self.process.now() > world.started_at + ABORT_TIMEOUT;
+        if is_stuck && survey.has_state_without(|group| group.phase == Phase::Busy) {
+            let cause = Cause {
+                reason: self.kill_stuck_program()?,
+                ..Cause::default()
+            };
+            return Err(self.close(world, cause));
+        }
+        Ok(())
+    }
+
+    /// Returns the reason for closing the world.
+    fn kill_stuck_program(&mut self) -> Result<String, RankError> {
+        self.member.kill()?;
+        self.publish_holdings();
+        Ok("the program did not abort its reduction, so it was killed".to_owned())
+    }
+
     /// Closes the world if the program has died or its reduction has failed. That aborts the
     /// reductions of the other groups, and tells the coordinator why.
     fn check_program(&mut self, world: &World<P::Links>) -> Result<(), RankError> {
@@ -183,7 +249,8 @@ impl<P: Process> GroupRank<P> {
             .member
             .reduce_deadline
             .is_some_and(|deadline| deadline <= now)
-            && !self.process.was_at_prompt(world.collective_timeout);
+            && !self.process.was_at_prompt(world.collective_timeout)
+            && !world.links.was_transferring(world.collective_timeout);
         let error = self
             .member
             .reduce_error
@@ -201,11 +268,7 @@ impl<P: Process> GroupRank<P> {
             _ if is_late && world.has_reduced => {
                 "the reduction between replica groups timed out".to_owned()
             }
-            _ if is_late => {
-                self.member.kill()?;
-                self.publish_holdings();
-                "the program did not abort its reduction, so it was killed".to_owned()
-            }
+            _ if is_late && now > world.started_at + ABORT_TIMEOUT => self.kill_stuck_program()?,
             _ => return Ok(()),
         };
         Err(self.close(world, cause))

@@ -13,6 +13,8 @@ pub(super) struct Status {
     pub(super) contact: Contact,
     pub(super) membership: Option<Membership>,
     pub(super) program: ProgramState,
+    /// Whether the program has a training state, even if it is busy.
+    pub(super) has_state: bool,
     pub(super) copies: Vec<CopyInfo>,
     /// The copy that the program is writing.
     pub(super) saving: Option<CopySet>,

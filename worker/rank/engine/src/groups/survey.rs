@@ -151,6 +151,16 @@ impl<'a> Survey<'a> {
             .max_by_key(|source| (source.state.step, source.has_mean))
     }
 
+    /// Whether the copies or the remaining groups have the state if some groups are killed.
+    pub(super) fn has_state_without(&self, is_killed: impl Fn(&Group<'_>) -> bool) -> bool {
+        let has_state = |group: &Group<'_>| {
+            matches!(group.phase, Phase::Active | Phase::Busy)
+                && group.members.iter().all(|member| member.has_state)
+        };
+        let mut remaining = self.groups.iter().filter(|group| !is_killed(group));
+        self.source().is_some() || remaining.any(has_state)
+    }
+
     /// Whether a committed checkpoint has `step` steps.
     pub(super) fn is_saved(&self, step: u64) -> bool {
         self.any(|status| status.checkpoints.committed >= step)

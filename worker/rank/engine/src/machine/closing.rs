@@ -24,7 +24,28 @@ pub struct Cause {
     pub program_exit_code: u8,
 }
 
+impl Cause {
+    /// Returns the cause of a world in which a test has found the machine of `ranks` unreachable.
+    #[must_use]
+    pub fn dead_link(ranks: Vec<u32>, reason: String) -> Self {
+        Self {
+            lost: ranks.clone(),
+            isolated: ranks,
+            reason,
+            ..Self::default()
+        }
+    }
+}
+
 impl RankMachine {
+    /// Whether the world closes once the current step is applied.
+    pub(crate) fn has_deferred_close(&self) -> bool {
+        matches!(
+            self.phase,
+            Phase::Applying { close: Some(_) } | Phase::Following { close: Some(_), .. }
+        )
+    }
+
     /// Closes a generation: the rank applies no more of its steps, and reports which state and
     /// partial results it holds. Has no effect if the rank is not in that generation or has already
     /// closed it.

@@ -15,7 +15,7 @@ use super::assignment::WorldPlan;
 use super::mode::StepMode;
 use super::step::{Computed, Reduced};
 use crate::audit::AuditHashes;
-use crate::control::{ActivityKind, Revoker};
+use crate::control::{ActivityKind, Collective, Revoker};
 use crate::error::{RankError, rank_error};
 use crate::machine::Cause;
 use crate::partial_sums::PartialSums;
@@ -32,6 +32,12 @@ const MAX_FAILURES: u32 = 2;
 /// The time limit for that search, in multiples of the limit for other operations. It forms several
 /// groups in turn, each of which may time out.
 const SEARCH_TIMEOUT_FACTOR: u32 = 4;
+
+/// The time after an abort from which the job continues without the program, if it can.
+const ABORT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The time that a job waits for the repair of a dead link to a machine that it cannot do without.
+const REPAIR_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// The first byte of a rank's message before connecting. The store's address or a reason follows.
 const CONNECT: u8 = 0;
@@ -76,6 +82,7 @@ impl<P: Process> TrainingLoop<P> {
         self.group_failures.count = 0;
         self.group_failures.num_searches = 0;
         self.group_failures.isolated.clear();
+        self.group_failures.dead_link_since = None;
         self.confirm_sums(links, world, computed).await
     }
 
@@ -146,7 +153,11 @@ impl<P: Process> TrainingLoop<P> {
             return Ok(());
         }
         self.begin(ActivityKind::Connecting);
-        if self.agree_on_failures(links).await? {
+        let should_search = self.agree_on_failures(links).await?;
+        let dead_link = links.find_dead_link(world.plan.size);
+        if let Some(cause) = dead_link.map_err(|error| self.close_on_error(&error))? {
+            self.on_dead_link(world, cause)?;
+        } else if should_search {
             self.isolate_bad_link(links, world).await?;
         }
         let rank = world.plan.rank;
@@ -219,6 +230,20 @@ impl<P: Process> TrainingLoop<P> {
         }
         let may_all_search = gathered.iter().all(|words| words.get(1) == Some(&1));
         Ok(highest >= u64::from(MAX_FAILURES) && may_all_search)
+    }
+
+    /// Closes the world, so that the planner can drop a machine. If the job keeps that machine and
+    /// its link stays dead, gives up the process group instead.
+    fn on_dead_link(&mut self, world: &WorldPlan, cause: Cause) -> Result<(), RankError> {
+        let now = self.process.now();
+        let since = *self.group_failures.dead_link_since.get_or_insert(now);
+        if now < since + REPAIR_TIMEOUT {
+            self.machine(|machine| machine.close(world.plan.generation, cause));
+            return Err(RankError::Closed);
+        }
+        self.group_failures.count = MAX_FAILURES;
+        self.group_failures.reason = cause.reason;
+        Ok(())
     }
 
     /// Has the programs search for a machine with a bad link. If there is one, closes the world so
@@ -296,22 +321,37 @@ impl<P: Process> TrainingLoop<P> {
         let deadline = self.process.now() + timeout;
         let started = self.resident().start_operation(operation);
         started.map_err(|error| rank_error(&error))?;
+        self.set_collective(Collective::Running);
         let mut interruption = None;
         while interruption.is_none() && !self.resident().wait_for_operation(WATCH_INTERVAL) {
             if let Err(error) = links.watch() {
                 interruption = Some(self.close_on_error(&error));
-            } else if self.process.now() >= deadline && !self.process.was_at_prompt(timeout) {
+            } else if self.process.now() >= deadline
+                && !self.process.was_at_prompt(timeout)
+                && !links.was_transferring(timeout)
+            {
                 let waiting_for = Vec::new();
                 let reason = Error::TimedOut { waiting_for }.to_string();
                 interruption = Some(self.on_group_failure(world, reason));
             }
         }
+        if !self.resident().wait_for_operation(ABORT_TIMEOUT) {
+            // The program may have the only copy of the state, which only the coordinator knows.
+            self.set_collective(Collective::Stuck);
+            self.resident().wait_for_operation(world.collective_timeout);
+        }
         let outcome = self.resident().finish_operation();
+        self.set_collective(Collective::Outside);
         match (outcome.map_err(|error| rank_error(&error))?, interruption) {
             (_, Some(error)) => Err(error),
             (GroupOutcome::Done(payloads), None) => Ok(payloads),
             (GroupOutcome::Failed(reason), None) => Err(self.on_group_failure(world, reason)),
         }
+    }
+
+    fn set_collective(&self, collective: Collective) {
+        self.process
+            .update(|control| control.set_collective(collective));
     }
 
     fn on_group_failure(&mut self, world: &WorldPlan, reason: String) -> RankError {
