@@ -23,7 +23,7 @@ use crate::arguments::state_folder;
 use crate::failure::{Failure, Outcome};
 use crate::jobfile::JobRequest;
 use crate::jobfile::snapshot::SnapshotOptions;
-use crate::local::tasks::{Rendezvous, TaskOptions};
+use crate::local::tasks::{DEFAULT_JOIN_TIMEOUT, Rendezvous, TaskOptions};
 use crate::local::{
     OUTPUT_TIMEOUT, SHUTDOWN_TIMEOUT, Signals, Supervisor, lock, previous_group_size,
 };
@@ -119,6 +119,8 @@ impl LocalOptions {
             state: self.state.clone(),
             hosts: self.hosts.clone(),
             exports: self.export.clone(),
+            join_timeout: DEFAULT_JOIN_TIMEOUT,
+            requeues: false,
         }
     }
 

@@ -134,8 +134,13 @@ impl Output {
         let task_client = client.clone();
         let task_job = job.to_owned();
         let task = tokio::spawn(async move {
-            while let Ok(Some(line)) = new_lines.next().await {
-                print(&lines, &line, &task_client, &task_job).await;
+            loop {
+                match new_lines.next().await {
+                    Ok(Some(line)) => print(&lines, &line, &task_client, &task_job).await,
+                    // The output continues after a network outage.
+                    Err(muster_client::Error::NoAnswer { .. }) => {}
+                    Ok(None) | Err(_) => break,
+                }
             }
         });
         self.log_task = Some((AbortOnDropHandle::new(task), client.clone(), job.to_owned()));

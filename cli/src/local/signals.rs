@@ -7,6 +7,7 @@
 //! [`PARENT_SIGNAL`].
 
 use std::future::poll_fn;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
@@ -40,6 +41,14 @@ const STOP_SIGNALS: [(Signal, Kind, StopReason); 5] = [
     (Signal::USR1, Kind::Warning, StopReason::Sigusr1),
     (Signal::USR2, Kind::Warning, StopReason::Sigusr2),
 ];
+
+static HAS_RECEIVED_USR1: AtomicBool = AtomicBool::new(false);
+static HAS_RECEIVED_OTHER: AtomicBool = AtomicBool::new(false);
+
+/// Whether this process has handled SIGUSR1, and no other stop signal.
+pub(crate) fn has_received_only_usr1() -> bool {
+    HAS_RECEIVED_USR1.load(Ordering::Relaxed) && !HAS_RECEIVED_OTHER.load(Ordering::Relaxed)
+}
 
 /// A request to stop this process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -146,6 +155,10 @@ impl Signals {
                 Poll::Pending
             })
             .await;
+            match reason {
+                StopReason::Sigusr1 => HAS_RECEIVED_USR1.store(true, Ordering::Relaxed),
+                _ => HAS_RECEIVED_OTHER.store(true, Ordering::Relaxed),
+            }
             if let Some(request) = self.requests.record(kind, Instant::now()) {
                 self.stop_reason = reason;
                 return request;

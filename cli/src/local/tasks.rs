@@ -11,13 +11,15 @@
 //! The rendezvous is encrypted, and authenticated with a secret of the run (`handshake`). Through
 //! it, each task receives a token with which its worker joins the coordinator over TLS.
 //!
-//! Tasks join in one of two ways. `dial`, `listener`, `rendezvous` and `follower` serve both.
+//! Tasks join in one of two ways. `dial`, `listener`, `rendezvous`, `follower` and `outage` serve
+//! both.
 //!
 //! | | `fixed` (Slurm and ssh) | `nodes` (`--nnodes`) |
 //! |---|---|---|
 //! | first task | task 0, on one of several ports | the launcher that listens at the endpoint |
-//! | admission | by task number, until all have connected | by matching options, at any time |
+//! | admission | by task number | by matching options, at any time |
 //! | a lost task | is an ordinary worker failure | must be replaced if too few nodes remain |
+//! | a lost first task | ends the run, or requeues it (`slurm_job`) | may be started again |
 
 mod checkpoints;
 mod connection;
@@ -29,8 +31,10 @@ mod hosts;
 mod key_files;
 mod listener;
 pub(crate) mod nodes;
+mod outage;
 mod rendezvous;
 mod slurm;
+mod slurm_job;
 mod task;
 
 use std::path::{Path, PathBuf};
@@ -45,15 +49,18 @@ use crate::arguments::state_folder;
 use crate::failure::{Failure, INTERRUPTED, Outcome};
 use crate::local::Signals;
 use crate::local::gpu_pool::TaskGpu;
-use crate::startup::{machine_name, secret};
+use crate::startup::secret;
 use follower::Follower;
 use handshake::Trust;
 use key_files::KeyFiles;
+use outage::OutagePolicy;
 use task::Task;
 
 pub(crate) use checkpoints::ServedCheckpoints;
 pub(crate) use connection::WorkerSettings;
+pub(crate) use outage::DEFAULT_JOIN_TIMEOUT;
 pub(crate) use rendezvous::Rendezvous;
+pub(crate) use slurm_job::SlurmJob;
 
 /// The options that determine the tasks of a run.
 pub(crate) struct TaskOptions {
@@ -63,6 +70,10 @@ pub(crate) struct TaskOptions {
     pub(crate) hosts: Vec<String>,
     /// The names of additional environment variables for these machines.
     pub(crate) exports: Vec<String>,
+    /// The time for which a task that has lost the first one tries to join again.
+    pub(crate) join_timeout: Duration,
+    /// The value of `--requeue`.
+    pub(crate) requeues: bool,
 }
 
 /// Calls `run` in task 0. Every other task starts a worker instead. If there are hosts, the other
@@ -88,9 +99,9 @@ pub(crate) async fn run_on_all_tasks(
         None => Trust::Files(KeyFiles::for_step(&state)?),
     };
     if task.number > 0 {
-        return provide_worker(&task, &trust, &state).await;
+        return Box::pin(provide_worker(options, &task, &trust, &state)).await;
     }
-    let rendezvous = fixed::open(&task, trust).await?;
+    let rendezvous = fixed::open(&task, trust, &state, options.join_timeout).await?;
     let outcome = run(Some(&rendezvous)).await;
     rendezvous.finish(&outcome).await;
     outcome
@@ -101,10 +112,17 @@ async fn run_on_hosts(
     run: impl AsyncFnOnce(Option<&Rendezvous>) -> Outcome,
 ) -> Outcome {
     let task = hosts::first_task(&options.hosts)?;
+    let state = state_folder(options.state.as_deref())?;
     let token = secret()?;
     let trust = Trust::Token(SharedSecret::stretch(token.as_bytes()));
-    let rendezvous = fixed::open(&task, trust).await?;
-    let mut remote_tasks = hosts::start(&options.hosts, &options.exports, &task, &token)?;
+    let rendezvous = fixed::open(&task, trust, &state, options.join_timeout).await?;
+    let mut remote_tasks = hosts::start(
+        &options.hosts,
+        &options.exports,
+        &task,
+        &token,
+        options.join_timeout,
+    )?;
     let mut signals = Signals::new()?;
     let early_outcome = tokio::select! {
         biased;
@@ -125,25 +143,25 @@ async fn run_on_hosts(
 }
 
 /// Runs a worker for the first task's run, and exits with that run's exit code.
-async fn provide_worker(task: &Task, trust: &Trust, state: &Path) -> Outcome {
+async fn provide_worker(
+    options: &TaskOptions,
+    task: &Task,
+    trust: &Trust,
+    state: &Path,
+) -> Outcome {
     // Once the run has started, signals are handled by task 0, which also receives them.
     let mut signals = Signals::new()?;
     let gpus = TaskGpu::list(&Inventory::of_this_machine());
-    let connection = tokio::select! {
-        connection = fixed::connect(task, trust, &gpus) => connection?,
+    let (admission, address) = tokio::select! {
+        admitted = fixed::connect(task, trust, &gpus) => admitted?,
         _ = signals.next() => return Ok(ExitCode::from(INTERRUPTED)),
     };
-    let machine = machine_name();
-    let name = match task.local_index {
-        0 => machine,
-        number => format!("{machine}-{number}"),
+    let policy = OutagePolicy {
+        join_timeout: options.join_timeout,
+        requeues: options.requeues,
+        awaits_restart: false,
     };
-    let follower = Follower {
-        connection,
-        name,
-        number: task.number,
-        run_name: task.step.clone(),
-        local: None,
-    };
-    follower.run(state, signals).await
+    let follower = Follower::new(admission, state, &task.step, None, policy);
+    let redial = async |place| fixed::redial(task, trust, address, place).await;
+    follower.run(signals, redial).await
 }

@@ -22,7 +22,7 @@ use clap::{Arg, Args};
 use crate::arguments::parse_checkpoint_interval;
 use crate::failure::{Failure, Outcome};
 use crate::local::local_job::LocalOptions;
-use crate::local::tasks::run_on_all_tasks;
+use crate::local::tasks::{SlurmJob, run_on_all_tasks};
 use crate::startup::raise_open_file_limit;
 use devices::DeviceChoice;
 use flags::Flags;
@@ -80,6 +80,10 @@ pub(crate) struct Run {
     /// such as train.on_spike=skip; may be repeated. See `muster job-reference --program`
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse_setting)]
     set: Vec<String>,
+    /// Under Slurm: requeue the job after SIGUSR1 has stopped it, or if its first node fails
+    // Every allocation would start over with --fresh.
+    #[arg(long, conflicts_with = "fresh")]
+    requeue: bool,
     /// Print only the output of these ranks
     #[arg(long, value_name = "RANK", value_delimiter = ',')]
     ranks: Vec<u32>,
@@ -93,7 +97,21 @@ pub(crate) struct Run {
 }
 
 impl Run {
-    pub(crate) async fn run(mut self) -> Outcome {
+    pub(crate) async fn run(self) -> Outcome {
+        let requeued_job = SlurmJob::from_env().filter(|_| self.requeue);
+        if self.requeue && requeued_job.is_none() {
+            return Err(Failure::bad_input(
+                "--requeue needs a Slurm job, but SLURM_JOB_ID is not set; use it in a batch script",
+            ));
+        }
+        let outcome = Box::pin(self.launch()).await;
+        if let Some(job) = requeued_job {
+            job.requeue_after_warning(&outcome).await?;
+        }
+        outcome
+    }
+
+    async fn launch(mut self) -> Outcome {
         raise_open_file_limit();
         // torchrun's `PET_*` variables apply to the user's job. Ignore them in a run that another
         // `muster` command started internally.
@@ -103,9 +121,11 @@ impl Run {
         if self.nproc.is_some() {
             self.flags.discard_default("nproc-per-node");
         }
-        let tasks = self.local.task_options();
+        let mut tasks = self.local.task_options();
         let torchrun = Torchrun::from_flags(self.flags, !tasks.hosts.is_empty());
         let torchrun = torchrun.map_err(Failure::bad_input)?;
+        tasks.join_timeout = torchrun.join_timeout;
+        tasks.requeues = self.requeue;
         let options = JobOptions {
             nproc: self.nproc,
             device: self.device,
@@ -133,7 +153,7 @@ impl Run {
             }
             Launchers::Nodes(nodes) => {
                 let launch = Launch::new(&options, &torchrun, None).await?;
-                Box::pin(launch.run_on_nodes(nodes)).await
+                Box::pin(launch.run_on_nodes(nodes, self.requeue)).await
             }
         }
     }

@@ -14,7 +14,9 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 
+use crate::failure::Failure;
 use crate::local::gpu_pool::GpusByTask;
+use crate::startup::{machine_name, secret};
 
 /// The timeout for one connection attempt or handshake, and the delay before a connection is
 /// retried.
@@ -29,6 +31,23 @@ const MAX_HANDSHAKE_BYTES: usize = 1 << 10;
 
 /// The time after which a machine that does not respond is considered lost.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The identity of the first task, which it sends to each task that it admits.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct FirstTask {
+    /// A secret that differs for each start of the command.
+    pub(super) id: String,
+    pub(super) machine: String,
+}
+
+impl FirstTask {
+    pub(super) fn this_process() -> Result<Self, Failure> {
+        Ok(Self {
+            id: secret()?,
+            machine: machine_name(),
+        })
+    }
+}
 
 /// The state of the run, which the first task sends to the other tasks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -132,7 +151,8 @@ impl Connection {
         self.stream.write_all(line.as_bytes()).await
     }
 
-    /// Returns the next message. This method is cancel safe.
+    /// Returns the next message, or `UnexpectedEof` if the peer has closed the connection. This
+    /// method is cancel safe.
     pub(super) async fn receive<T: DeserializeOwned>(&mut self) -> io::Result<T> {
         let limit = match self.session {
             Some(_) => MAX_LINE_BYTES,
@@ -140,7 +160,9 @@ impl Connection {
         };
         let limit = limit.saturating_sub(self.pending.len());
         let mut stream = (&mut self.stream).take(limit as u64);
-        stream.read_until(b'\n', &mut self.pending).await?;
+        if stream.read_until(b'\n', &mut self.pending).await? == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
         let mut line = std::mem::take(&mut self.pending);
         if let Some(session) = &mut self.session {
             let opened = session.open(line.trim_ascii_end());

@@ -2,25 +2,46 @@
 //! several ports. Each other task finds it, and sends its number and its GPUs.
 
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
+use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::connection::{Connection, RETRY_DELAY, RunState};
+use super::connection::{FirstTask, RETRY_DELAY, RunState};
 use super::dial::{Attempt, dial, resolve};
 use super::handshake::{SET_TOKEN_HINT, Trust};
 use super::key_files::KeyFiles;
 use super::listener::{Listener, Peer};
+use super::outage::{Admission, Place, Redial};
 use super::rendezvous::{RENDEZVOUS_TIMEOUT, Rendezvous};
 use super::task::Task;
 use crate::failure::Failure;
 use crate::local::gpu_pool::TaskGpu;
 use crate::render::output::eprint_line;
+use crate::startup::machine_name;
 
-/// Listens for the other tasks.
-pub(super) async fn open(task: &Task, trust: Trust) -> Result<Rendezvous, Failure> {
+/// The first message of a task. The reply is the [`FirstTask`], or `None` if it has been replaced.
+#[derive(Serialize, Deserialize)]
+enum Hello {
+    Join {
+        number: u32,
+        gpus: Vec<TaskGpu>,
+    },
+    /// The first task's id proves that the caller was admitted, even if the run has no secret.
+    Rejoin(FirstTask),
+}
+
+/// Listens for the other tasks. `state` is the state directory.
+pub(super) async fn open(
+    task: &Task,
+    trust: Trust,
+    state: &Path,
+    join_timeout: Duration,
+) -> Result<Rendezvous, Failure> {
     let socket = listen(task).await?;
     let key_files = match &trust {
         Trust::Files(files) => Some(files.clone()),
@@ -28,6 +49,9 @@ pub(super) async fn open(task: &Task, trust: Trust) -> Result<Rendezvous, Failur
     };
     let rendezvous = Rendezvous {
         num_tasks: task.num_tasks,
+        join_timeout,
+        first: FirstTask::this_process()?,
+        folder: state.to_owned(),
         is_secure: true,
         key_files: key_files.inspect(KeyFiles::write),
         ..Rendezvous::default()
@@ -53,28 +77,41 @@ async fn listen(task: &Task) -> Result<TcpListener, Failure> {
     )))
 }
 
-/// Admits tasks until all have connected, and then closes the port.
+/// Admits each task, and admits it again after an outage.
 async fn admit_tasks(
     rendezvous: Rendezvous,
-    mut listener: Listener<(u32, Vec<TaskGpu>)>,
+    mut listener: Listener<Hello>,
     states: watch::Receiver<RunState>,
 ) {
+    let mut awaited_tasks = Some(states);
     let mut has_warned = false;
-    while !rendezvous.has_all_tasks(&rendezvous.gpus.borrow()) {
-        let Some(Peer {
+    let serve = |connection| {
+        let states = rendezvous.state.subscribe();
+        tokio::spawn(rendezvous.clone().serve(connection, states, || ()));
+    };
+    while let Some(peer) = listener.next().await {
+        let Peer {
             mut connection,
-            hello: (number, gpus),
+            hello,
             host,
             is_authenticated,
-        }) = listener.next().await
-        else {
-            return;
+        } = peer;
+        let (number, gpus) = match hello {
+            Hello::Join { number, gpus } => (number, gpus),
+            Hello::Rejoin(first) => {
+                // The steps of a requeued job have the same names and ports as before.
+                let reply = (first == rendezvous.first).then_some(first);
+                if connection.send(&reply).await.is_ok() && reply.is_some() {
+                    serve(connection);
+                }
+                continue;
+            }
         };
         // A task connects again if its attempt has timed out.
         let is_allowed = is_authenticated || !rendezvous.gpus.borrow().contains_key(&number);
         if !is_allowed
             || !(1..rendezvous.num_tasks).contains(&number)
-            || connection.send(&()).await.is_err()
+            || connection.send(&Some(&rendezvous.first)).await.is_err()
         {
             continue;
         }
@@ -86,18 +123,30 @@ async fn admit_tasks(
             .gpus
             .send_modify(|all| drop(all.insert(number, gpus)));
         rendezvous.host.send_replace(host);
-        tokio::spawn(rendezvous.clone().serve(connection, states.clone()));
+        serve(connection);
+        if rendezvous.has_all_tasks(&rendezvous.gpus.borrow()) {
+            drop(awaited_tasks.take());
+            rendezvous.remove_key_files();
+        }
     }
-    rendezvous.remove_key_files();
 }
 
-/// Connects to the first task, trying each candidate host and port until the timeout.
+/// Connects to the first task, trying each candidate host and port until the timeout. Also returns
+/// the address that has answered.
 pub(super) async fn connect(
     task: &Task,
     trust: &Trust,
     gpus: &[TaskGpu],
-) -> Result<Connection, Failure> {
-    let hello = (task.number, gpus);
+) -> Result<(Admission, SocketAddr), Failure> {
+    let number = task.number;
+    let hello = Hello::Join {
+        number,
+        gpus: gpus.to_vec(),
+    };
+    let worker = match task.local_index {
+        0 => machine_name(),
+        index => format!("{}-{index}", machine_name()),
+    };
     let search = async {
         loop {
             let mut refusal = None;
@@ -107,19 +156,25 @@ pub(super) async fn connect(
                     continue;
                 };
                 for port in &task.ports {
-                    match dial((ip, *port).into(), &task.step, trust, &hello).await {
+                    let address = SocketAddr::new(ip, *port);
+                    match dial(address, &task.step, trust, &hello).await {
                         Attempt::Answered {
                             connection,
-                            reply: (),
+                            reply: first,
                             is_authenticated,
                         } => {
                             if !is_authenticated {
                                 warn_unauthenticated("the first task");
                             }
-                            return Ok(connection);
+                            let place = Place {
+                                first,
+                                number,
+                                worker,
+                            };
+                            return Ok((Admission { connection, place }, address));
                         }
                         Attempt::Refused(reason) => refusal = Some(reason),
-                        Attempt::Unanswered => {}
+                        Attempt::PortClosed | Attempt::Unanswered => {}
                     }
                 }
             }
@@ -145,6 +200,28 @@ pub(super) async fn connect(
             task.ports
         ))
     })?
+}
+
+/// Tries once to join the first task at `address` again.
+pub(super) async fn redial(
+    task: &Task,
+    trust: &Trust,
+    address: SocketAddr,
+    place: Place,
+) -> Redial {
+    let hello = Hello::Rejoin(place.first.clone());
+    match dial::<Option<FirstTask>>(address, &task.step, trust, &hello).await {
+        Attempt::Answered {
+            connection,
+            reply: Some(_),
+            ..
+        } => Redial::Admitted(Box::new(Admission { connection, place })),
+        Attempt::Answered { .. } | Attempt::Refused(_) => {
+            Redial::Refused(format!("another run listens at {address}"))
+        }
+        Attempt::PortClosed => Redial::PortClosed,
+        Attempt::Unanswered => Redial::Unanswered,
+    }
 }
 
 /// Warns that the peer of a Slurm task is not authenticated.

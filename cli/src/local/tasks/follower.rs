@@ -1,271 +1,325 @@
 //! A follower: any task (`muster` process) of a multi-machine run except the first (task 0). A
 //! follower provides a worker for the first task's job, and exits with that job's exit code.
 
-use std::net::IpAddr;
+mod worker;
+
+use std::io;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use muster_client::{Client, Connector, Options};
-use muster_program::node::Node;
-use muster_rank::CHECKPOINT_SERVER_ENV_VAR;
 use muster_storage::deletion::delete_or_warn;
-use tokio::time::{Instant, sleep_until};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until, timeout};
 
-use super::connection::{Connection, RunState, Tokens, WorkerSettings};
+use super::connection::{Connection, RunState, WorkerSettings};
+use super::dial::probe;
+use super::outage::{Admission, Outage, OutagePolicy, Place, Redial, Verdict, WORKERS_DIR};
+use super::slurm_job::{PendingRequeue, SlurmJob};
 use crate::failure::{Failure, INTERRUPTED, Outcome};
-use crate::local::output::{Output, RankFilter};
-use crate::local::signals::StopRequest;
-use crate::local::{OUTPUT_TIMEOUT, SHUTDOWN_TIMEOUT, Signals, Supervisor, worker_spec};
+use crate::local::signals::{StopRequest, has_received_only_usr1};
+use crate::local::{OUTPUT_TIMEOUT, Signals};
 use crate::render::output::eprint_line;
-use crate::render::status_bar::StatusBar;
+use crate::startup::machine_name;
+use worker::{SAVE_TIMEOUT, Worker, WorkerOptions};
+
+pub(crate) use worker::LocalNode;
+pub(super) use worker::{SAME_ARGUMENTS_HINT, command_difference};
 
 /// The time that a launcher waits after a stop signal before it leaves the job. If the first
 /// launcher received the signal too, the whole job stops instead.
 const SIGNAL_DELAY: Duration = Duration::from_secs(1);
 
-/// The time limit for a launcher's worker to shut down. Its ranks may still be saving their state.
-const LEAVE_TIMEOUT: Duration = Duration::from_secs(600);
-
-/// The subdirectory of the state directory that holds the followers' worker directories.
-const WORKERS_DIR: &str = "lent";
-
-/// The settings of a node that has its own launcher.
-pub(crate) struct LocalNode {
-    pub(crate) node: Node,
-    pub(crate) num_ranks: u32,
-    /// Whether the command line asks for GPUs.
-    pub(crate) has_gpus: bool,
-    /// The GPU of each rank if the job runs on GPUs, or the reason why the node has too few.
-    pub(crate) gpus: Result<Vec<u32>, String>,
-    /// The value of `--shards`.
-    pub(crate) shards: Option<u32>,
-    /// The ranks whose output is printed; `None` prints no output.
-    pub(crate) filter: Option<RankFilter>,
-    /// The address at which the other nodes reach this one, if the user chose it.
-    pub(crate) address: Option<IpAddr>,
-    /// The value of `--state`.
-    pub(crate) state: Option<PathBuf>,
-}
-
-/// A task that is connected to task 0.
+/// A task that task 0 has admitted.
 pub(super) struct Follower {
-    pub(super) connection: Connection,
-    /// The worker's name.
-    pub(super) name: String,
-    /// The task's number.
-    pub(super) number: u32,
-    /// A name for the run that is unique on this machine.
-    pub(super) run_name: String,
+    connection: Connection,
+    place: Place,
+    /// The state directory.
+    state: PathBuf,
+    /// The directory of this task's workers.
+    folder: PathBuf,
     /// The task's own settings. If `None`, the task uses the settings of task 0, and task 0 prints
     /// all output and handles all signals.
-    pub(super) local: Option<LocalNode>,
+    local: Option<LocalNode>,
+    policy: OutagePolicy,
+    /// The last state that task 0 has sent.
+    current: RunState,
+    worker: Option<Worker>,
+    /// The time of the first stop signal.
+    signalled_at: Option<Instant>,
 }
 
-/// The worker of one job, and the output of its ranks.
-struct Worker {
-    supervisor: Supervisor,
-    output: Option<Output>,
+/// The reason why a follower stops.
+enum Ending {
+    /// The run has ended, or this task leaves it, with this exit code.
+    Exit(u8),
+    /// A stop signal has ended the wait for task 0.
+    Interrupted,
+    /// A second stop signal has arrived.
+    Aborted,
+    Failed(Failure),
+    CutOff(Verdict, Option<PendingRequeue>),
 }
 
 impl Follower {
-    /// Provides a worker until the run ends. `state` is the state directory.
-    pub(super) async fn run(mut self, state: &Path, mut signals: Signals) -> Outcome {
-        // Use one directory per run, because another run may also have a worker on this machine.
-        let workers_dir = state.join(WORKERS_DIR);
-        remove_expired_folders(&workers_dir);
-        let folder = workers_dir.join(&self.run_name);
-        let mut current = RunState::default();
-        let mut worker = None::<Worker>;
-        let mut leave_at = None;
-        // If this write fails, the next read detects the broken connection.
-        let _ = self.connection.send(&self.name).await;
-        let code = loop {
-            let failure = async { worker.as_mut()?.supervisor.failure_rx.recv().await };
-            let next: RunState = tokio::select! {
-                next = self.connection.receive() => match next {
-                    Ok(next) => next,
-                    Err(_) => break Err(Failure::failed("lost the connection to the first node, so the run has stopped")),
-                },
-                Some(failure) = failure => break Err(failure),
-                request = signals.next() => {
-                    if request == StopRequest::Immediate {
-                        return Ok(ExitCode::from(INTERRUPTED));
-                    }
-                    leave_at = self.local.as_ref().map(|_| Instant::now() + SIGNAL_DELAY);
-                    continue;
-                }
-                () = sleep_until(leave_at.unwrap_or_else(Instant::now)), if leave_at.is_some() && !current.is_stopping => {
-                    eprint_line("leaving the job; the other nodes continue");
-                    break Ok(INTERRUPTED);
-                }
+    /// Creates a follower. `run_name` is a name for the run that is unique on this machine.
+    pub(super) fn new(
+        admission: Admission,
+        state: &Path,
+        run_name: &str,
+        local: Option<LocalNode>,
+        policy: OutagePolicy,
+    ) -> Self {
+        Self {
+            connection: admission.connection,
+            place: admission.place,
+            state: state.to_owned(),
+            // Use one directory per run, because another run may also have a worker on this machine.
+            folder: state.join(WORKERS_DIR).join(run_name),
+            local,
+            policy,
+            current: RunState::default(),
+            worker: None,
+            signalled_at: None,
+        }
+    }
+
+    /// Provides a worker until the run ends. `redial` tries once to join task 0 again.
+    pub(super) async fn run(
+        mut self,
+        mut signals: Signals,
+        redial: impl AsyncFn(Place) -> Redial,
+    ) -> Outcome {
+        remove_expired_folders(&self.state.join(WORKERS_DIR));
+        let ending = loop {
+            let error = match self.follow(&mut signals).await {
+                Ok(ending) => break ending,
+                Err(error) => error,
             };
-            let previous = std::mem::replace(&mut current, next);
-            if let Some(code) = current.code {
-                break Ok(code);
-            }
-            if let Some(settings) = &current.settings
-                && current.settings != previous.settings
-            {
-                // The previous job was discarded, so its processes are killed.
-                drop(worker.take());
-                worker = Some(
-                    self.start_worker(settings, &current.tokens, &folder)
-                        .await?,
-                );
+            if let Err(ending) = Box::pin(self.rejoin(&error, &mut signals, &redial)).await {
+                break ending;
             }
         };
-        if let Some(Worker { supervisor, output }) = worker {
-            let shutdown = async {
-                supervisor.shutdown().await;
-                if let Some(output) = output.filter(|_| code.is_ok()) {
-                    output.finish(None).await;
-                }
-            };
-            tokio::select! {
-                () = shutdown => {}
-                () = signals.wait_for_immediate() => {}
-            }
-        }
-        let code = code?;
+        let code = self.current.code.unwrap_or(INTERRUPTED);
+        let code = tokio::select! {
+            code = Box::pin(self.finish(ending)) => code?,
+            () = signals.wait_for_immediate() => code,
+        };
         if code == 0 {
             // The logs of a successful run are not needed.
-            delete_or_warn(&folder.join(&self.name));
-            let _ = std::fs::remove_dir(&folder);
+            delete_or_warn(&self.folder.join(&self.place.worker));
+            let _ = std::fs::remove_dir(&self.folder);
         }
-        if let Some(error) = current.error.filter(|_| self.local.is_some()) {
+        if let Some(error) = self.current.error.filter(|_| self.local.is_some()) {
             eprint_line(&format!("the job failed: {error}"));
         }
         Ok(ExitCode::from(code))
     }
 
-    async fn start_worker(
-        &self,
-        settings: &WorkerSettings,
-        tokens: &Tokens,
-        folder: &Path,
-    ) -> Result<Worker, Failure> {
-        // A killed worker of the previous job may still hold the lock on its directory.
-        let mut folder = folder.join(&self.name);
-        std::fs::create_dir_all(&folder)
-            .and_then(|()| tempfile::Builder::new().prefix("job-").tempdir_in(&folder))
-            .map(|unique| folder = unique.keep())
-            .map_err(|error| Failure::failed(format!("{}: {error}", folder.display())))?;
-        // Some file systems have no modes. That must not prevent a run.
-        let _ = muster_security::files::restrict(&folder, 0o700);
-        let node = self.node(settings)?;
-        let local = self.local.as_ref();
-        let mut output = None;
-        if let Some(filter) = local.and_then(|local| local.filter.clone()) {
-            let node = Some(self.name.clone());
-            let output = output.insert(Output::new(
-                true,
-                RankFilter { node, ..filter },
-                StatusBar::default(),
-            ));
-            let connector = match &tokens.viewer {
-                Some(token) => {
-                    Connector::default().acting_as(&token.parse().map_err(Failure::failed)?)
+    /// Applies the states that task 0 sends. Returns an error if the connection is lost.
+    async fn follow(&mut self, signals: &mut Signals) -> io::Result<Ending> {
+        self.connection.send(&self.place.worker).await?;
+        let mut probes = JoinSet::<Option<String>>::new();
+        loop {
+            let may_leave = self.local.is_some() && !self.current.is_stopping;
+            let leave_at = self
+                .signalled_at
+                .filter(|_| may_leave)
+                .map(|time| time + SIGNAL_DELAY);
+            let failure = async { self.worker.as_mut()?.supervisor.failure_rx.recv().await };
+            let next: RunState = tokio::select! {
+                next = self.connection.receive() => next?,
+                Some(failure) = failure => return Ok(Ending::Failed(failure)),
+                Some(Ok(Some(warning))) = probes.join_next() => {
+                    // Without its own launcher, a task shares its output with task 0.
+                    if self.local.is_some() {
+                        eprint_line(&format!("warning: {warning}"));
+                    }
+                    self.connection.send(&warning).await?;
+                    continue;
                 }
-                None => Connector::default(),
+                request = signals.next() => {
+                    if request == StopRequest::Immediate {
+                        return Ok(Ending::Aborted);
+                    }
+                    self.signalled_at = Some(Instant::now());
+                    continue;
+                }
+                () = sleep_until(leave_at.unwrap_or_else(Instant::now)), if leave_at.is_some() => {
+                    eprint_line("leaving the job; the other nodes continue");
+                    return Ok(Ending::Exit(INTERRUPTED));
+                }
             };
-            let client =
-                Client::with_connector(settings.join.clone(), Options::default(), connector)?;
-            output.follow(&client, &settings.job).await;
+            let previous = std::mem::replace(&mut self.current, next);
+            if let Some(code) = self.current.code {
+                return Ok(Ending::Exit(code));
+            }
+            let tokens = &self.current.tokens;
+            if let Some(settings) = &self.current.settings
+                && self.current.settings != previous.settings
+            {
+                // The previous job was discarded, so its processes are killed.
+                self.worker = None;
+                probes = JoinSet::new();
+                probes.spawn(find_problem(
+                    settings.clone(),
+                    self.place.number,
+                    self.policy,
+                ));
+                let options = WorkerOptions {
+                    place: &self.place,
+                    local: self.local.as_ref(),
+                };
+                match options.start(settings, tokens, &self.folder).await {
+                    Ok(worker) => self.worker = Some(worker),
+                    Err(failure) => return Ok(Ending::Failed(failure)),
+                }
+            } else if let Some((worker, token)) = self.worker.as_ref().zip(tokens.worker.as_ref()) {
+                worker.renew_token(token);
+            }
         }
-        let slots = local.map_or(settings.slots, |local| local.num_ranks);
-        let slots = slots.to_string();
-        let threads = settings.threads.to_string();
-        let gpus = self.gpus(settings)?;
-        let arguments = ["--devices", &slots, "--threads", &threads, "--gpus", &gpus];
-        let token = tokens.worker.as_deref();
-        let mut spec = worker_spec(&folder, &self.name, &settings.join, token, &arguments)?;
-        spec.variables
-            .extend(node.as_ref().map(Node::to_variable).transpose()?);
-        if let Some(access) = settings
-            .checkpoints
-            .as_ref()
-            .filter(|access| !access.probe.exists())
-        {
-            spec.variables
-                .push((CHECKPOINT_SERVER_ENV_VAR.to_owned(), access.server.clone()));
-        }
-        if let Some(address) = local.and_then(|local| local.address) {
-            spec.arguments
-                .extend(["--host".to_owned(), address.to_string()]);
-        }
-        let mut supervisor = Supervisor::new(match (local, &node) {
-            (Some(_), _) => LEAVE_TIMEOUT,
-            (None, Some(_)) => OUTPUT_TIMEOUT,
-            (None, None) => SHUTDOWN_TIMEOUT,
-        })?;
-        supervisor.start_worker(spec)?;
-        Ok(Worker { supervisor, output })
     }
 
-    /// Returns the `--gpus` value of this task's worker.
-    fn gpus(&self, settings: &WorkerSettings) -> Result<String, Failure> {
-        let indices = match &self.local {
-            _ if !settings.has_gpus => None,
-            Some(local) => Some(local.gpus.as_ref().map_err(|reason| {
-                Failure::bad_input(format!(
-                    "the first node gives each rank a GPU, but on this node {reason}; start fewer \
-                     ranks here, or pass --device cpu on every node"
-                ))
-            })?),
-            None if settings.task_gpus.is_empty() => return Ok("all".to_owned()),
-            None => settings.task_gpus.get(&self.number),
+    /// Joins task 0 again after `error` has ended the connection. The worker keeps running, unless
+    /// task 0 has been started again.
+    async fn rejoin(
+        &mut self,
+        error: &io::Error,
+        signals: &mut Signals,
+        redial: &impl AsyncFn(Place) -> Redial,
+    ) -> Result<(), Ending> {
+        let job = SlurmJob::from_env().filter(|_| self.policy.requeues);
+        let requeue = job.map(|job| PendingRequeue::announce(job, &self.state));
+        let name = describe_node(self.place.number);
+        let notice = format!(
+            "{name} lost the connection to the first node; trying to join again for {} s",
+            self.policy.join_timeout.as_secs()
+        );
+        // Under Slurm and ssh, output goes through the first node, so printing may block.
+        tokio::task::spawn_blocking(move || eprint_line(&notice));
+        let outage = Outage {
+            policy: self.policy,
+            place: &self.place,
+            state: &self.state,
+            was_closed: error.kind() == io::ErrorKind::UnexpectedEof,
         };
-        let list = |indices: &Vec<u32>| indices.iter().map(u32::to_string).collect::<Vec<_>>();
-        Ok(indices.map_or("none".to_owned(), |indices| list(indices).join(",")))
+        let stop = async {
+            if self.signalled_at.is_none() {
+                signals.next().await;
+                self.signalled_at = Some(Instant::now());
+            }
+            // After the warning of a time limit, this task may still have to requeue the job.
+            if self.policy.requeues && has_received_only_usr1() {
+                signals.next().await;
+            }
+        };
+        let Admission { connection, place } = tokio::select! {
+            result = outage.wait(redial) => result.map_err(|verdict| Ending::CutOff(verdict, requeue))?,
+            () = stop => return Err(Ending::Interrupted),
+        };
+        self.connection = connection;
+        if place.first == self.place.first {
+            eprint_line(&format!("{name} rejoined the run"));
+            return Ok(());
+        }
+        eprint_line("the first node was started again; stopping the ranks of the previous run");
+        self.place = place;
+        self.current = RunState::default();
+        let mut stopped = std::pin::pin!(stop_worker(self.worker.take()));
+        loop {
+            tokio::select! {
+                () = &mut stopped => return Ok(()),
+                request = signals.next() => match request {
+                    StopRequest::Graceful => self.signalled_at = Some(Instant::now()),
+                    StopRequest::Immediate => return Err(Ending::Aborted),
+                },
+            }
+        }
     }
 
-    /// Returns the settings for this machine's ranks.
-    fn node(&self, settings: &WorkerSettings) -> Result<Option<Node>, Failure> {
-        let Some(mut first) = settings.node.clone() else {
-            return Ok(None);
-        };
-        let Some(local) = &self.local else {
-            // Use one subdirectory per worker: every machine has the same local rank numbers, and
-            // the machines may share the log directory.
-            if let Some(files) = &mut first.log_files {
-                files.folder.push(&self.name);
+    /// Stops the worker, and returns the exit code. Dropping the worker kills it.
+    async fn finish(&mut self, ending: Ending) -> Result<u8, Failure> {
+        let mut worker = self.worker.take();
+        let output = worker.as_mut().and_then(|worker| worker.output.take());
+        match ending {
+            Ending::Aborted | Ending::CutOff(Verdict::Finished(0), _) => drop(worker),
+            // The job has its last checkpoint, or the user has chosen not to wait for it.
+            Ending::Exit(_) if self.local.is_none() && self.current.error.is_none() => {
+                if timeout(OUTPUT_TIMEOUT, stop_worker(worker)).await.is_err() {
+                    tracing::warn!(
+                        "the last output of the ranks on {} may be missing",
+                        self.place.worker
+                    );
+                }
             }
-            return Ok(Some(first));
-        };
-        if let Some(difference) = command_difference(&local.node.command, &first.command) {
-            if settings.checkpoints.is_some() {
-                return Err(Failure::bad_input(format!(
-                    "{difference}; {SAME_ARGUMENTS_HINT}"
-                )));
-            }
-            eprint_line(&format!("warning: {difference}"));
+            _ => stop_worker(worker).await,
         }
-        Ok(Some(Node {
-            shards_file: first.shards_file,
-            ..local.node.clone()
-        }))
+        match ending {
+            Ending::Exit(code) => {
+                if let Some(output) = output {
+                    output.finish(None).await;
+                }
+                Ok(code)
+            }
+            Ending::Interrupted | Ending::Aborted => Ok(INTERRUPTED),
+            Ending::Failed(failure) => Err(failure),
+            Ending::CutOff(Verdict::Finished(code), _) => {
+                eprint_line(&format!("the run ended with code {code} during the outage"));
+                Ok(code)
+            }
+            Ending::CutOff(Verdict::GaveUp(reason), _) => Err(Failure::failed(reason)),
+            Ending::CutOff(Verdict::Lost(loss), requeue) => {
+                let reason = format!("{}, so the run has stopped", loss.describe());
+                if let Some(requeue) = requeue {
+                    let result = requeue.complete(loss, SAVE_TIMEOUT).await;
+                    result.map_err(|error| Failure::failed(format!("{reason}; {error}")))?;
+                }
+                Err(Failure::failed(reason))
+            }
+        }
     }
 }
 
-/// The advice for a `muster.Run` program whose arguments differ between nodes.
-pub(super) const SAME_ARGUMENTS_HINT: &str = "muster.Run needs the same arguments on every node";
+/// Waits until the worker's ranks have handed over or saved their state, and have exited.
+async fn stop_worker(worker: Option<Worker>) {
+    if let Some(worker) = worker {
+        worker.supervisor.shutdown().await;
+    }
+}
 
-/// Describes how a node's program arguments differ from the first node's, if they do. The
-/// interpreter and the script's directory may differ.
-pub(super) fn command_difference(own: &[String], first: &[String]) -> Option<String> {
-    let arguments = |command: &[String]| {
-        let mut arguments: Vec<String> = command.iter().skip(1).cloned().collect();
-        let is_script = |word: &&mut String| Path::new(word).extension() == Some("py".as_ref());
-        if let Some(script) = arguments.iter_mut().find(is_script) {
-            script.drain(..script.rfind('/').map_or(0, |slash| slash + 1));
+fn describe_node(number: u32) -> String {
+    format!("node {number} ({})", machine_name())
+}
+
+/// Checks that this task reaches the first node's servers and files. Returns a warning otherwise.
+async fn find_problem(
+    settings: WorkerSettings,
+    number: u32,
+    policy: OutagePolicy,
+) -> Option<String> {
+    let name = describe_node(number);
+    let unshared = settings.checkpoints.filter(|access| !access.probe.exists());
+    let mut addresses = settings.join;
+    // The address is followed by a secret.
+    let server = unshared
+        .as_ref()
+        .and_then(|access| access.server.split(' ').next());
+    addresses.extend(server.map(str::to_owned));
+    for address in addresses {
+        if let Err(reason) = probe(&address).await {
+            return Some(format!(
+                "{name} was admitted, but cannot connect to the first node at {address}: {reason}; \
+                 open all TCP ports between the nodes in the firewall, or open a range and set \
+                 MUSTER_PORT_RANGE=LOW-HIGH on every node"
+            ));
         }
-        arguments
-    };
-    let own = arguments(own);
-    let first = arguments(first);
-    (own != first)
-        .then(|| format!("the program's arguments are {own:?}, but {first:?} on the first node"))
+    }
+    (policy.requeues && unshared.is_some()).then(|| {
+        format!(
+            "{name} does not share the first node's checkpoint folder, so a requeued job may start \
+             over; put --state on a shared file system"
+        )
+    })
 }
 
 /// Deletes the directories of failed runs after a week.

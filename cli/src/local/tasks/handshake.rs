@@ -123,7 +123,7 @@ impl Trust {
         let (kind, secret) = match self {
             Self::Anyone => (SecretKind::Nothing, None),
             Self::Token(secret) => (SecretKind::Token, Some(secret.clone())),
-            Self::Files(files) => match challenge.key_file.and_then(|id| files.read(id)) {
+            Self::Files(files) => match files.first_key(challenge.key_file) {
                 Some(secret) => (SecretKind::KeyFile, Some(secret)),
                 None if files.are_shared => return Ok(Err(Refusal::MissingKeyFile)),
                 None => (SecretKind::Nothing, None),

@@ -2,6 +2,7 @@
 //! task (task 0) of the run, and starts one more task (a `muster` process) on each host.
 
 use std::process::Stdio;
+use std::time::Duration;
 
 use muster_security::logins::LOGIN_ENV_VAR;
 use tokio::io::AsyncWriteExt as _;
@@ -120,6 +121,7 @@ pub(super) fn start(
     exports: &[String],
     first: &Task,
     token: &str,
+    join_timeout: Duration,
 ) -> Result<JoinSet<Failure>, Failure> {
     let program = std::env::current_exe()?;
     let program = shell_quote(&program.display().to_string());
@@ -138,7 +140,9 @@ pub(super) fn start(
         // Send the script on standard input. The variables may contain access tokens, and other
         // users can read a command line.
         let script = format!(
-            "{variables}export {TASK_ENV_VAR}={task} {TOKEN_ENV_VAR}={token}\nexec {program} run -- true\n"
+            "{variables}export {TASK_ENV_VAR}={task} {TOKEN_ENV_VAR}={token}\n\
+             exec {program} run --rdzv-conf join_timeout={} -- true\n",
+            join_timeout.as_secs()
         );
         let ssh = Command::new("ssh")
             // The rendezvous uses IPv4.

@@ -7,6 +7,7 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 
 use muster_security::files::{self, can_hold_key, is_private};
 use muster_security::{SharedSecret, random};
@@ -33,6 +34,8 @@ pub(super) struct KeyFiles {
     pub(super) are_shared: bool,
     pub(super) id: u64,
     key: [u8; 32],
+    /// The first task's key, once this task has read it.
+    first_key: OnceLock<SharedSecret>,
 }
 
 impl KeyFiles {
@@ -42,6 +45,7 @@ impl KeyFiles {
             are_shared,
             id: u64::from_le_bytes(random()?),
             key: random()?,
+            first_key: OnceLock::new(),
         })
     }
 
@@ -77,8 +81,17 @@ impl KeyFiles {
         }
     }
 
+    /// Returns the key that the first task has announced as `id`. A task that joins again uses the
+    /// same key as before, although the files are gone by then.
+    pub(super) fn first_key(&self, id: Option<u64>) -> Option<SharedSecret> {
+        if self.first_key.get().is_none() {
+            let _ = self.first_key.set(self.read(id?)?);
+        }
+        self.first_key.get().cloned()
+    }
+
     /// Reads the key with this id, from a file that belongs to this user alone.
-    pub(super) fn read(&self, id: u64) -> Option<SharedSecret> {
+    fn read(&self, id: u64) -> Option<SharedSecret> {
         self.paths(id).find_map(|path| {
             fs::symlink_metadata(&path).ok().filter(is_private)?;
             let key = hex::decode(fs::read(path).ok()?).ok()?;

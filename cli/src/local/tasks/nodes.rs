@@ -13,10 +13,11 @@ use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::time::{Instant, sleep};
 
-use super::connection::{Connection, RETRY_DELAY};
+use super::connection::{FirstTask, RETRY_DELAY};
 use super::dial::{Attempt, dial, resolve};
 use super::follower::Follower;
 use super::handshake::{SET_TOKEN_HINT, Trust};
+use super::outage::{Admission, OutagePolicy, Place, Redial};
 use super::rendezvous::Rendezvous;
 use crate::arguments::state_folder;
 use crate::failure::{Failure, INTERRUPTED, Outcome};
@@ -50,7 +51,7 @@ pub(crate) struct NodeOptions {
     pub(crate) port: u16,
     /// The address at which the other nodes reach this one.
     pub(crate) local_address: Option<String>,
-    /// The time limit for at least `min` nodes to join.
+    /// The time limit for at least `min` nodes to join, and for a node to join again.
     pub(crate) join_timeout: Duration,
     /// The time that a job with `min` nodes waits for more.
     pub(crate) last_call_timeout: Duration,
@@ -70,13 +71,25 @@ impl NodeOptions {
         let width = (self.max - 1).to_string().len();
         format!("node-{index:0width$}-")
     }
+
+    fn place(&self, hello: &Hello, first: FirstTask, number: u32) -> Place {
+        // A node that replaces a failed one, or joins a new run, needs a new worker name, so that
+        // the coordinator accepts it immediately.
+        let prefix = self.worker_prefix(number);
+        let worker = format!("{prefix}{:.6}{:.2}", hello.launcher, first.id);
+        Place {
+            first,
+            number,
+            worker,
+        }
+    }
 }
 
 /// The role of this launcher.
 enum Role {
     First(TcpListener),
-    /// Any node other than node 0, with its node rank.
-    Follower(Box<Connection>, u32),
+    /// Any node other than node 0.
+    Follower(Box<Admission>),
 }
 
 /// Calls `run` on the first node once enough nodes have joined, and passes it the number of ranks
@@ -96,6 +109,8 @@ pub(crate) async fn run_on_nodes(
         None => None,
     };
     let hello = Hello {
+        launcher: secret()?,
+        previous: None,
         machine: machine_name(),
         run_id: local.node.run_id.clone(),
         num_nodes: (options.min, options.max),
@@ -117,26 +132,54 @@ pub(crate) async fn run_on_nodes(
         role = find_role(options, &trust, &hello) => role?,
         _ = signals.next() => return Ok(ExitCode::from(INTERRUPTED)),
     };
-    let (connection, index) = match role {
+    let admission = match role {
         Role::First(listener) => {
-            let first = FirstNode::new(options, hello, address, &trust).await;
+            let first = FirstNode::new(options, hello, address, &trust, &state).await?;
             return first.run(listener, trust, signals, run).await;
         }
-        Role::Follower(connection, index) => (*connection, index),
+        Role::Follower(admission) => *admission,
     };
-    local.node.index = Some(index);
     local.address = address;
-    // Add a random suffix. A node that replaces a failed one needs a new worker name, so that the
-    // coordinator accepts it immediately.
-    let name = options.worker_prefix(index) + &secret()?[..6];
-    let follower = Follower {
-        connection,
-        run_name: name.clone(),
-        name,
-        number: index,
-        local: Some(local),
+    let policy = OutagePolicy {
+        join_timeout: options.join_timeout,
+        requeues: local.requeues,
+        awaits_restart: true,
     };
-    follower.run(&state, signals).await
+    let run_name = admission.place.worker.clone();
+    let follower = Follower::new(admission, &state, &run_name, Some(local), policy);
+    let redial = async |place| redial(options, &trust, &hello, place).await;
+    Box::pin(follower.run(signals, redial)).await
+}
+
+/// Tries once to join the first node again. It may have been started again, at another address.
+async fn redial(options: &NodeOptions, trust: &Trust, hello: &Hello, previous: Place) -> Redial {
+    let hello = Hello {
+        previous: Some(previous),
+        ..hello.clone()
+    };
+    let mut result = Redial::Unanswered;
+    for address in resolve(&options.host).await {
+        match dial((address, options.port).into(), RUN_NAME, trust, &hello).await {
+            Attempt::Answered {
+                connection,
+                reply: (reply, first),
+                ..
+            } => {
+                return match reply {
+                    Reply::Admitted(index) => {
+                        let place = options.place(&hello, first, index);
+                        Redial::Admitted(Box::new(Admission { connection, place }))
+                    }
+                    Reply::Occupied(reason) => Redial::Occupied(reason),
+                    Reply::Refused(reason) => Redial::Refused(reason),
+                };
+            }
+            Attempt::Refused(refusal) => return Redial::Refused(refusal.describe("this node")),
+            Attempt::PortClosed => result = Redial::PortClosed,
+            Attempt::Unanswered => {}
+        }
+    }
+    result
 }
 
 /// Returns the address of this machine that `host` names, preferably not a loopback address.
@@ -182,16 +225,19 @@ async fn find_role(options: &NodeOptions, trust: &Trust, hello: &Hello) -> Resul
             let address = SocketAddr::new(address, options.port);
             match dial(address, RUN_NAME, trust, hello).await {
                 Attempt::Answered {
-                    connection, reply, ..
+                    connection,
+                    reply: (reply, first),
+                    ..
                 } => match reply {
                     Reply::Admitted(index) => {
-                        return Ok(Role::Follower(Box::new(connection), index));
+                        let place = options.place(hello, first, index);
+                        return Ok(Role::Follower(Box::new(Admission { connection, place })));
                     }
                     Reply::Refused(reason) => return Err(refused(reason)),
                     Reply::Occupied(reason) => problem = reason,
                 },
                 Attempt::Refused(refusal) => return Err(refused(refusal.describe("this node"))),
-                Attempt::Unanswered => {}
+                Attempt::PortClosed | Attempt::Unanswered => {}
             }
         }
         if start.elapsed() > options.join_timeout {

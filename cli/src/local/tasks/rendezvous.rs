@@ -2,15 +2,20 @@
 //! settings, their tokens and the exit code, however they have joined.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::net::IpAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use muster_client::Client;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use super::connection::{Connection, RunState, Tokens, WorkerSettings};
+use super::connection::{Connection, FirstTask, RunState, Tokens, WorkerSettings};
 use super::key_files::KeyFiles;
+use super::outage::record_exit_code;
 use crate::failure::{Failure, Outcome, numeric_exit_code};
 use crate::local::access::{viewer_token, worker_token};
 use crate::local::gpu_pool::{GpuPool, TaskGpu};
@@ -19,13 +24,21 @@ use crate::render::output::eprint_line;
 /// The rendezvous timeout. Slurm starts all tasks together, but a machine may be slow.
 pub(super) const RENDEZVOUS_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The time limit for the other tasks to stop their workers.
+/// The time limit for the other tasks to stop their workers. The job has ended by then, so no
+/// checkpoint depends on it.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The first task's side of the rendezvous.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Rendezvous {
     pub(crate) num_tasks: u32,
+    /// The time for which a task that has lost this one tries to join again.
+    pub(crate) join_timeout: Duration,
+    pub(super) first: FirstTask,
+    /// The state directory.
+    pub(super) folder: PathBuf,
+    /// Whether a connection has ended without being closed. Its task may still be running.
+    pub(super) has_lost_task: Arc<AtomicBool>,
     /// Whether the run's coordinators require mutual TLS.
     pub(crate) is_secure: bool,
     /// The key files that this task has written.
@@ -68,19 +81,38 @@ impl Rendezvous {
     }
 
     /// Sends the run's state to another task until that task disconnects. The task first sends the
-    /// name of its worker.
-    pub(super) async fn serve(self, mut task: Connection, mut states: watch::Receiver<RunState>) {
-        let Ok(worker) = task.receive::<String>().await else {
-            return;
-        };
+    /// name of its worker, when it is ready to start one. That calls `on_ready`.
+    pub(super) async fn serve(
+        self,
+        task: Connection,
+        states: watch::Receiver<RunState>,
+        on_ready: impl FnOnce(),
+    ) {
+        // `states` keeps `finish` waiting until the loss is recorded.
+        let result = self.send_states(task, states.clone(), on_ready).await;
+        if result.is_err_and(|error| error.kind() != io::ErrorKind::UnexpectedEof) {
+            self.has_lost_task.store(true, Ordering::SeqCst);
+        }
+    }
+
+    async fn send_states(
+        &self,
+        mut task: Connection,
+        mut states: watch::Receiver<RunState>,
+        on_ready: impl FnOnce(),
+    ) -> io::Result<()> {
+        let worker: String = task.receive().await?;
+        on_ready();
         let mut sent = RunState::default();
         states.mark_changed();
         loop {
             tokio::select! {
                 // The channel stays open, because `self` has a sender.
                 _ = states.changed() => {}
-                // The other task sends nothing more, so this means that it has disconnected.
-                _ = task.receive::<()>() => return,
+                warning = task.receive::<String>() => {
+                    eprint_line(&format!("warning: {}", warning?));
+                    continue;
+                }
             }
             let mut state = states.borrow_and_update().clone();
             state.tokens = sent.tokens.clone();
@@ -103,9 +135,7 @@ impl Rendezvous {
                     }
                 }
             }
-            if task.send(&state).await.is_err() {
-                return;
-            }
+            task.send(&state).await?;
             sent = state;
         }
     }
@@ -186,10 +216,13 @@ impl Rendezvous {
         if let Err(failure) = outcome {
             self.send_error(&failure.text);
         }
-        let code = Some(numeric_exit_code(outcome));
-        self.state.send_modify(|state| state.code = code);
+        let code = numeric_exit_code(outcome);
+        self.state.send_modify(|state| state.code = Some(code));
         // A task whose machine has failed never disconnects.
-        let _ = timeout(SHUTDOWN_TIMEOUT, self.state.closed()).await;
+        let closed = timeout(SHUTDOWN_TIMEOUT, self.state.closed()).await;
+        if closed.is_err() || self.has_lost_task.load(Ordering::SeqCst) {
+            record_exit_code(&self.folder, &self.first, code);
+        }
         self.remove_key_files();
     }
 }

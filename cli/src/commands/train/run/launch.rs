@@ -156,7 +156,7 @@ impl<'a> Launch<'a> {
     }
 
     /// Joins the other nodes' launchers, and runs the job if this is node 0.
-    pub(super) async fn run_on_nodes(mut self, nodes: &NodeOptions) -> Outcome {
+    pub(super) async fn run_on_nodes(mut self, nodes: &NodeOptions, requeues: bool) -> Outcome {
         let gpus = self.pool.assign(self.num_local_ranks).remove(&0);
         let has_enough = self.demand != GpuDemand::None && self.pool.size() >= self.num_local_ranks;
         let local = LocalNode {
@@ -170,6 +170,7 @@ impl<'a> Launch<'a> {
             filter: (!self.options.local.is_json()).then(|| self.filter()),
             address: None,
             state: self.options.local.state().map(Path::to_owned),
+            requeues,
         };
         run_on_nodes(nodes, local, async |rendezvous, ranks_per_node| {
             self.node.index = Some(0);

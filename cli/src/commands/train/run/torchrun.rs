@@ -9,6 +9,7 @@ use super::flags::Flags;
 use super::program::{ProgramKind, sanitize_name};
 use super::ranks::{NumRanks, parse_range};
 use crate::failure::Failure;
+use crate::local::tasks::DEFAULT_JOIN_TIMEOUT;
 use crate::local::tasks::nodes::NodeOptions;
 
 const MAX_NODES: u32 = 10_000;
@@ -18,6 +19,8 @@ const MAX_NODES: u32 = 10_000;
 pub(super) struct Torchrun {
     pub(super) nproc_per_node: Option<NumRanks>,
     pub(super) launchers: Launchers,
+    /// The `join_timeout` of Slurm tasks and `--hosts`.
+    pub(super) join_timeout: Duration,
     pub(super) max_restarts: u32,
     pub(super) shutdown_timeout_s: Option<u32>,
     pub(super) kind: ProgramKind,
@@ -75,6 +78,7 @@ impl Torchrun {
         Ok(Self {
             nproc_per_node: flags.value("nproc-per-node")?,
             launchers,
+            join_timeout: task_join_timeout(&flags).unwrap_or(DEFAULT_JOIN_TIMEOUT),
             max_restarts: flags.number("max-restarts", 1_000_000)?.unwrap_or(3),
             shutdown_timeout_s: flags.number("shutdown-timeout", 86_400)?,
             kind,
@@ -164,7 +168,7 @@ fn launchers(flags: &Flags, notes: &mut Vec<String>) -> Result<Launchers, String
         host,
         port,
         local_address: flags.value("local-addr")?,
-        join_timeout: Duration::from_secs(600),
+        join_timeout: DEFAULT_JOIN_TIMEOUT,
         last_call_timeout: Duration::from_secs(30),
     };
     configure(&mut options, flags, notes)?;
@@ -198,6 +202,13 @@ fn endpoint(flags: &Flags, is_static: bool) -> Result<(String, u16), String> {
         ));
     }
     Ok((host.to_owned(), port))
+}
+
+/// Returns the only entry of `--rdzv-conf` that applies without `--nnodes`.
+fn task_join_timeout(flags: &Flags) -> Option<Duration> {
+    let mut entries = flags.text("rdzv-conf")?.rsplit(',');
+    let seconds = entries.find_map(|entry| entry.trim().strip_prefix("join_timeout="))?;
+    Some(Duration::from_secs(seconds.parse::<u32>().ok()?.into()))
 }
 
 /// Applies `--rdzv-conf`.

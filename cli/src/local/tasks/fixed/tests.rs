@@ -36,9 +36,17 @@ async fn ports() -> Vec<u16> {
         .to_vec()
 }
 
+async fn open_first(ports: &[u16]) -> Rendezvous {
+    let state = Path::new("/dev/null");
+    open(&task(0, ports), trust(), state, Duration::ZERO)
+        .await
+        .unwrap()
+}
+
 /// Joins the run, and returns its final state.
 async fn final_state(task: Task) -> RunState {
-    let mut connection = connect(&task, &trust(), &[]).await.unwrap();
+    let (admission, _) = connect(&task, &trust(), &[]).await.unwrap();
+    let mut connection = admission.connection;
     connection.send(&"worker").await.unwrap();
     loop {
         let state: RunState = connection.receive().await.unwrap();
@@ -63,7 +71,7 @@ async fn rendezvous_succeeds_if_the_first_port_is_taken() {
         ..WorkerSettings::default()
     };
     let others = [1, 2].map(|number| tokio::spawn(final_state(task(number, &ports))));
-    let rendezvous = open(&task(0, &ports), trust()).await.unwrap();
+    let rendezvous = open_first(&ports).await;
     assert!(rendezvous.host().await.unwrap().is_loopback());
     let join = settings.join.clone();
     let plaintext = Connector::default();
@@ -82,7 +90,7 @@ async fn rendezvous_succeeds_if_the_first_port_is_taken() {
 #[tokio::test]
 async fn unknown_callers_neither_join_nor_delay_the_tasks() {
     let ports = ports().await;
-    let rendezvous = open(&task(0, &ports), trust()).await.unwrap();
+    let rendezvous = open_first(&ports).await;
     let mut unknown_callers = Vec::new();
     for bytes in [&b""[..], b"{", b"\"7.0\"\n", &[0xff; 5000]].repeat(75) {
         let mut stream = TcpStream::connect(("127.0.0.1", ports[0])).await.unwrap();
@@ -103,7 +111,7 @@ async fn unknown_callers_neither_join_nor_delay_the_tasks() {
 #[tokio::test]
 async fn early_failure_stops_all_tasks() {
     let ports = ports().await;
-    let rendezvous = open(&task(0, &ports), trust()).await.unwrap();
+    let rendezvous = open_first(&ports).await;
     let others = [1, 2].map(|number| tokio::spawn(final_state(task(number, &ports))));
     rendezvous
         .finish(&Err(Failure::bad_input("a misspelt key")))
@@ -112,4 +120,18 @@ async fn early_failure_stops_all_tasks() {
         let state = other.await.unwrap();
         assert_eq!((state.code, state.settings), (Some(2), None));
     }
+}
+
+#[tokio::test]
+async fn task_rejoins_only_the_first_task_that_admitted_it() {
+    let ports = ports().await;
+    let _rendezvous = open_first(&ports).await;
+    let task = task(1, &ports);
+    let (admission, address) = connect(&task, &trust(), &[]).await.unwrap();
+    let mut place = admission.place;
+    let same = redial(&task, &trust(), address, place.clone()).await;
+    assert!(matches!(same, Redial::Admitted(_)));
+    place.first.id.push('0');
+    let other = redial(&task, &trust(), address, place).await;
+    assert!(matches!(other, Redial::Refused(_)));
 }

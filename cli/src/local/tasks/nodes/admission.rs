@@ -6,10 +6,15 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::local::tasks::follower::{SAME_ARGUMENTS_HINT, command_difference};
+use crate::local::tasks::outage::Place;
 
 /// The first message of a node that wants to join.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Hello {
+    /// A random id of the node's launcher.
+    pub(super) launcher: String,
+    /// The node's place before it lost the first node. Its ranks are still running.
+    pub(super) previous: Option<Place>,
     /// The node's host name.
     pub(super) machine: String,
     pub(super) run_id: Option<String>,
@@ -83,7 +88,16 @@ pub(super) fn admit(hello: &Hello, first: &Hello, members: &BTreeMap<u32, Hello>
         return Reply::Refused(format!("{difference}; {SAME_ARGUMENTS_HINT}"));
     }
     let (_, max) = first.num_nodes;
-    let free = (0..max).find(|index| !members.contains_key(index));
+    let is_member = members
+        .values()
+        .any(|other| other.launcher == hello.launcher);
+    if is_member && hello.previous.is_some() {
+        return Reply::Occupied("its previous connection has not timed out yet".to_owned());
+    }
+    let previous = hello.previous.iter().map(|place| place.number);
+    let free = previous
+        .chain(0..max)
+        .find(|index| !members.contains_key(index));
     let Some(index) = hello.rank.or(free).filter(|index| *index < max) else {
         return Reply::Occupied(format!("the job already has its {max} nodes"));
     };
@@ -122,6 +136,28 @@ mod tests {
         assert_eq!(reply(Some(2), &[0, 2]), Reply::Occupied(taken));
         let full = "the job already has its 3 nodes".to_owned();
         assert_eq!(reply(None, &[0, 1, 2]), Reply::Occupied(full));
+    }
+
+    #[test]
+    fn returning_node_gets_its_previous_rank_and_never_two() {
+        let returning = Hello {
+            launcher: "b".to_owned(),
+            previous: Some(Place {
+                number: 2,
+                ..Place::default()
+            }),
+            ..hello(None)
+        };
+        let first = hello(None);
+        let mut members = BTreeMap::from([(0, first.clone())]);
+        assert_eq!(admit(&returning, &first, &members), Reply::Admitted(2));
+        members.insert(2, returning.clone());
+        assert!(matches!(
+            admit(&returning, &first, &members),
+            Reply::Occupied(_)
+        ));
+        members.insert(2, hello(None));
+        assert_eq!(admit(&returning, &first, &members), Reply::Admitted(1));
     }
 
     #[test]

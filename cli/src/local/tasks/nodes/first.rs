@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::path::Path;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,6 +18,7 @@ use super::admission::{Hello, Reply, admit};
 use super::{NOTICE_DELAY, NodeOptions, RUN_NAME, own_address};
 use crate::failure::{Failure, INTERRUPTED, Outcome};
 use crate::local::Signals;
+use crate::local::tasks::connection::FirstTask;
 use crate::local::tasks::handshake::Trust;
 use crate::local::tasks::listener::{Listener, Peer};
 use crate::local::tasks::rendezvous::Rendezvous;
@@ -24,6 +26,10 @@ use crate::render::output::eprint_line;
 
 /// The maximum `last_call_timeout`, which is the coordinator's limit for `--gather-ms`.
 const MAX_LAST_CALL_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// The time in which the nodes of a previous run find a first node that was started again: one
+/// keepalive probe, and one attempt to join.
+const RETURN_DELAY: Duration = Duration::from_secs(7);
 
 /// The state of the first node.
 pub(super) struct FirstNode {
@@ -37,15 +43,20 @@ pub(super) struct FirstNode {
 }
 
 impl FirstNode {
-    /// Creates the first node. `address` is the value of `--local-addr`.
+    /// Creates the first node. `address` is the value of `--local-addr`, and `state` the state
+    /// directory.
     pub(super) async fn new(
         options: &NodeOptions,
         hello: Hello,
         address: Option<IpAddr>,
         trust: &Trust,
-    ) -> Self {
+        state: &Path,
+    ) -> Result<Self, Failure> {
         let rendezvous = Rendezvous {
             num_tasks: options.max,
+            join_timeout: options.join_timeout,
+            first: FirstTask::this_process()?,
+            folder: state.to_owned(),
             is_secure: matches!(trust, Trust::Token(_)),
             worker_prefix: Some(options.worker_prefix(0)),
             last_call_timeout: Some(options.last_call_timeout.min(MAX_LAST_CALL_TIMEOUT)),
@@ -57,13 +68,13 @@ impl FirstNode {
         let own = own_address(&options.host).await;
         let own = own.filter(|own| is_literal || !own.is_loopback());
         rendezvous.host.send_replace(address.or(own));
-        Self {
+        Ok(Self {
             options: options.clone(),
             members: watch::Sender::new(BTreeMap::from([(0, hello.clone())])),
             hello,
             rendezvous,
             has_started: AtomicBool::new(false),
-        }
+        })
     }
 
     /// Waits for enough nodes, calls `run`, and passes its result on to the other nodes.
@@ -126,7 +137,9 @@ impl FirstNode {
         let notice_delay = NOTICE_DELAY.min(join_timeout);
         for limit in [notice_delay, join_timeout.saturating_sub(notice_delay)] {
             let enough = members.wait_for(|members| members.len() >= min as usize && has_address());
-            if let Ok(Ok(members)) = timeout(limit, enough).await {
+            if timeout(limit, enough).await.is_ok() {
+                self.wait_for_previous_ranks().await;
+                let members = self.members.borrow();
                 self.has_started.store(true, Ordering::SeqCst);
                 return Ok(members.values().map(|member| member.num_ranks).collect());
             }
@@ -143,6 +156,20 @@ impl FirstNode {
             join_timeout.as_secs(),
             status()
         ))
+    }
+
+    /// Waits until the nodes of a previous run have stopped their ranks, so that this run resumes
+    /// from the state that those save. Each node limits its own save.
+    async fn wait_for_previous_ranks(&self) {
+        let mut members = self.members.subscribe();
+        let all = members.wait_for(|members| members.len() >= self.options.max as usize);
+        let _ = timeout(RETURN_DELAY.min(self.options.last_call_timeout), all).await;
+        let are_ready =
+            |members: &BTreeMap<u32, Hello>| members.values().all(|node| node.previous.is_none());
+        if !are_ready(&members.borrow()) {
+            eprint_line("waiting for the other nodes to stop the ranks of the previous run");
+        }
+        let _ = members.wait_for(are_ready).await;
     }
 
     /// Waits until the job has had too few nodes for longer than `join_timeout`, and then reports
@@ -196,8 +223,13 @@ impl FirstNode {
         host: Option<IpAddr>,
     ) -> Reply {
         let reply = admit(&hello, &self.hello, members);
-        let Reply::Admitted(index) = reply else {
-            return reply;
+        let previous = hello.previous.as_ref();
+        let is_from_other_run = previous.is_some_and(|place| place.first != self.rendezvous.first);
+        let index = match reply {
+            Reply::Admitted(index) => index,
+            // Its ranks must not keep their devices while it waits for a place.
+            Reply::Occupied(reason) if is_from_other_run => return Reply::Refused(reason),
+            _ => return reply,
         };
         let current_host = *self.rendezvous.host.borrow();
         let is_remote = host.is_some_and(|host| !host.is_loopback());
@@ -230,13 +262,18 @@ impl FirstNode {
             state.settings.is_some() && state.code.is_none()
         };
         // If this write fails, the next write detects the broken connection.
-        let _ = connection.send(&reply).await;
+        let _ = connection.send(&(&reply, &rendezvous.first)).await;
         match reply {
             Reply::Admitted(index) => {
                 if is_running() {
                     eprint_line(&format!("node {index} ({machine}) joined"));
                 }
-                rendezvous.clone().serve(connection, states).await;
+                let on_ready = || {
+                    self.members.send_modify(|members| {
+                        members.entry(index).and_modify(|node| node.previous = None);
+                    });
+                };
+                rendezvous.clone().serve(connection, states, on_ready).await;
                 self.members
                     .send_modify(|members| drop(members.remove(&index)));
                 if is_running() {
