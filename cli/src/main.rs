@@ -35,6 +35,7 @@ use std::process::ExitCode;
 
 use commands::{Arguments, Command};
 use failure::Failure;
+use muster_collective::ports::PortRange;
 
 fn main() -> ExitCode {
     if rustix::process::getpid().is_init() {
@@ -63,6 +64,8 @@ fn run() -> ExitCode {
     if let Err(reason) = &telemetry {
         tracing::warn!("{reason}");
     }
-    let outcome = log_setup.and_then(|()| commands::run(arguments.command));
+    let outcome = log_setup
+        .and_then(|()| PortRange::from_env().map_err(Failure::bad_input))
+        .and_then(|_| commands::run(arguments.command));
     outcome.unwrap_or_else(Failure::exit)
 }

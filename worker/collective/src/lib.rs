@@ -13,7 +13,7 @@
 //! 4. [`frame`]: the messages between ranks, and their wire format.
 //! 5. [`group`]: a rank's handle, which is the same for every transport.
 //! 6. The transports: [`memory`] (threads in one process) and [`tcp`] (processes; those on the same
-//!    host use shared memory).
+//!    host use shared memory). [`ports`] chooses the ports of all of Muster's listeners.
 //! 7. [`device`]: the same reductions over device memory, with a group for failure detection. The
 //!    crate `muster-nccl` transfers data between NVIDIA GPUs.
 //!
@@ -74,6 +74,7 @@ pub mod group;
 mod links;
 pub mod membership;
 pub mod memory;
+pub mod ports;
 mod queue;
 mod records;
 pub mod reduction;

@@ -26,12 +26,10 @@ use socket2::{SockAddr, Socket, Type};
 use crate::error::Error;
 use crate::group::{self, Counters, Group, Revoker};
 use crate::links::{Host, Links};
+use crate::ports::{self, BACKLOG};
 use crate::topology::{Topology, TopologyOptions};
 
 pub use seal::{Credentials, Token};
-
-/// The accept backlog, sized so that an entire world can connect at once.
-const BACKLOG: i32 = 1024;
 
 /// A bound port that accepts connections from lower ranks.
 #[derive(Debug)]
@@ -51,7 +49,8 @@ impl Listener {
     /// # Errors
     /// Returns an error if the socket cannot be bound, for example if `ip` is not a local address.
     pub fn bind(ip: IpAddr) -> io::Result<Self> {
-        let socket = listen(&SocketAddr::new(ip, 0).into(), Type::STREAM)?;
+        let socket = Socket::from(ports::listen(ip)?);
+        socket.set_nonblocking(true)?;
         let addr = socket
             .local_addr()?
             .as_socket()

@@ -37,7 +37,7 @@ impl Port {
         host: IpAddr,
         serve: impl Fn(u64, TcpStream) -> io::Result<()> + Send + Sync + 'static,
     ) -> io::Result<Self> {
-        let listener = TcpListener::bind((host, 0))?;
+        let listener = muster_collective::ports::listen(host)?;
         let address = listener.local_addr()?;
         let clients = Clients::default();
         let thread_clients = clients.clone();

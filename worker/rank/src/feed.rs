@@ -65,7 +65,7 @@ impl FeedServer {
         identity: FeedIdentity,
         num_elements: usize,
     ) -> io::Result<(Arc<Self>, SocketAddr)> {
-        let listener = TcpListener::bind((host, 0))?;
+        let listener = muster_collective::ports::listen(host)?;
         let address = listener.local_addr()?;
         let bytes = num_elements.saturating_mul(size_of::<f32>()).max(1);
         let max_queued = (MAX_QUEUED_BYTES / bytes).clamp(MIN_QUEUED_STEPS, MAX_QUEUED_STEPS);

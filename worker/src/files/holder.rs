@@ -143,7 +143,9 @@ pub(super) async fn run(
     let mut host = launch.host;
     loop {
         let serving = async {
-            let listener = TcpListener::bind((host, 0)).await?;
+            let listener = muster_collective::ports::listen(host)?;
+            listener.set_nonblocking(true)?;
+            let listener = TcpListener::from_std(listener)?;
             let secret = muster_security::random().map_err(io::Error::other)?;
             let hello = v1::HolderHello {
                 worker: transfers.worker.clone(),

@@ -1,6 +1,7 @@
 //! Describes one task (one `muster` process) of a multi-machine run, and derives the ports on which
 //! the tasks find each other.
 
+use muster_collective::ports::PortRange;
 use serde::{Deserialize, Serialize};
 
 /// This process's position among the tasks that were started together.
@@ -22,16 +23,19 @@ pub(super) struct Task {
     pub(super) ports: Vec<u16>,
 }
 
-/// The start of the rendezvous port range, which is below the ephemeral range.
-const FIRST_PORT: u64 = 20_000;
-const NUM_PORTS: u64 = 10_000;
+/// The default range of rendezvous ports, which is below the ephemeral range.
+const DEFAULT_RANGE: PortRange = PortRange {
+    low: 20_000,
+    high: 29_999,
+};
 
 /// The number of ports that task 0 tries, because some may be in use.
-const NUM_CANDIDATE_PORTS: u64 = 8;
+const NUM_CANDIDATE_PORTS: usize = 8;
 
 /// Derives the candidate ports from a number that identifies the run.
 pub(super) fn ports(seed: u64) -> Vec<u16> {
-    let ports =
-        (0..NUM_CANDIDATE_PORTS).map(|offset| FIRST_PORT + (seed % NUM_PORTS + offset) % NUM_PORTS);
-    ports.filter_map(|port| u16::try_from(port).ok()).collect()
+    // `main` has rejected an invalid range.
+    let range = PortRange::from_env().ok().flatten();
+    let ports = range.unwrap_or(DEFAULT_RANGE).rotated(seed);
+    ports.take(NUM_CANDIDATE_PORTS).collect()
 }

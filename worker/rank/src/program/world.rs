@@ -1,15 +1,15 @@
 //! Runs a user program in one world. The ranks connect, and each starts a copy of the program. Rank
 //! 0 serves the key-value store through which the copies find each other.
 
-use std::net::{IpAddr, SocketAddr, TcpListener};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use muster_cluster::device::GpuError;
-use muster_collective::tcp;
 use muster_collective::{DirectPeers, Error as CollectiveError, Group, Revoker, TopologyOptions};
+use muster_collective::{ports, tcp};
 use muster_program::environment::Framework;
 use muster_program::failure::{describe, gpu_error, log_length, log_since};
 use muster_program::hang::{HangPolicy, Observer};
@@ -74,19 +74,15 @@ impl ProgramRunner<'_> {
         let pmi = (is_rank_zero && is_mpi).then(|| Pmi::start(self.host, &hosts));
         let pmi = pmi.transpose();
         let pmi = pmi.map_err(|error| cannot_listen(self.host, &error))?;
-        let free_address = match &pmi {
-            Some(pmi) => Ok(pmi.address()),
-            // Find a free port and release it for the program to bind. Another process could take
-            // it in the meantime.
-            None => TcpListener::bind((self.host, 0)).and_then(|listener| listener.local_addr()),
-        };
+        let (reservation, free_address) =
+            ports::reserve(self.host).map_err(|error| cannot_listen(self.host, &error))?;
         let gpu_variable = |name: &str| {
             let value = assignment.cuda.and_then(|_| std::env::var(name).ok());
             value.unwrap_or_default()
         };
         let local_info = PeerInfo {
             store: store.as_ref().map(Store::address),
-            free_address: free_address.map_err(|error| cannot_listen(self.host, &error))?,
+            free_address: pmi.as_ref().map_or(free_address, Pmi::address),
             node: self.node.as_ref().and_then(|node| node.index),
             num_failures: self.num_failures,
             gpu: gpu_variable("CUDA_VISIBLE_DEVICES"),
@@ -102,6 +98,8 @@ impl ProgramRunner<'_> {
         let peer_infos = group
             .all_gather(local_info.encode(), timeout)
             .map_err(|error| self.on_collective_error(generation, &error))?;
+        // All ranks have chosen their ports. Another job could take this one before the program.
+        drop(reservation);
         let mut launch = self.launch_in_world(assignment, &hosts, &peer_infos)?;
         let rendezvous_started = Arc::new(AtomicBool::new(false));
         let monitor = PeerMonitor {
