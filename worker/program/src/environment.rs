@@ -3,8 +3,12 @@
 //! The variables of `torchrun` are always set. Those of other frameworks are set only if the
 //! program uses that framework, because some libraries would otherwise assume a different launcher.
 
+mod gloo;
+
 use std::net::SocketAddr;
 use std::path::Path;
+
+pub use gloo::gloo_variable;
 
 /// The position of one rank in a world, as passed to its program.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -24,7 +24,9 @@ use crate::attached::abort::AbortPipe;
 use crate::attached::allocator::HeapUse;
 use crate::attached::process::{launch_settings, listen, seed_variable};
 use crate::attached::{invalid_message, unavailable};
-use crate::environment::{LaunchSettings, RankPosition, first_rank_variable, variables};
+use crate::environment::{
+    LaunchSettings, RankPosition, first_rank_variable, gloo_variable, variables,
+};
 use crate::failure::{log_length, log_since};
 use crate::jobs::ProgramSpec;
 use crate::keeper::{Launch, Program};
@@ -188,6 +190,11 @@ impl GroupMember {
             nccl_error_handling: nccl_error_handling.as_deref(),
         };
         let mut variables = variables(&RankPosition::from_hosts(&nodes, position), &settings);
+        let hosts = members.iter().filter_map(|member| member.host.parse().ok());
+        variables.extend(gloo_variable(
+            self.settings.host,
+            &hosts.collect::<Vec<_>>(),
+        ));
         let local = members
             .iter()
             .zip(&nodes)

@@ -4,7 +4,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use muster_program::environment::{
-    Framework, LaunchSettings, RankPosition, first_rank_variable, variables,
+    Framework, LaunchSettings, RankPosition, first_rank_variable, gloo_variable, variables,
 };
 use muster_program::keeper::Launch;
 use muster_program::node::LOCAL_RANK_MACRO;
@@ -126,6 +126,7 @@ impl ProgramRunner<'_> {
             },
         );
         variables.push(first_rank_variable(assignment.rank == 0));
+        variables.extend(gloo_variable(self.host, hosts));
         if let Some(framework) = self.program_spec.framework {
             let addresses: Vec<SocketAddr> = peers.iter().map(|peer| peer.free_address).collect();
             variables.extend(framework.variables(&position, &addresses));
