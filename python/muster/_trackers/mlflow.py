@@ -1,7 +1,11 @@
 """Makes MLflow continue the job's run. The server chooses the ids of runs, so the job's is found by a tag."""
 
 import inspect
+import os
+import threading
+import time
 from collections.abc import Callable
+from contextlib import suppress
 from functools import wraps
 from typing import Any
 
@@ -12,6 +16,9 @@ from muster._trackers.job import JOB
 _JOB_TAG = "muster.job"
 _PARENT_TAG = "mlflow.parentRunId"
 _DEFAULT_EXPERIMENT = "0"
+
+# The longest wait for a value that the program logs asynchronously.
+_DELIVERY_TIMEOUT_S = 1.0
 
 
 def patch(module: object) -> None:
@@ -28,6 +35,7 @@ class _Runs:
     def __init__(self) -> None:
         # The parameters that each run had before, by its id.
         self._parameters: dict[str, dict[str, str]] = {}
+        self._delivery = _Delivery()
 
     def with_search(self, original: Callable[..., Any]) -> Callable[..., Any]:
         @wraps(original)
@@ -59,34 +67,53 @@ class _Runs:
             if run_id not in self._parameters:
                 return original(client, *args, **kwargs)
             if original.__name__ == "log_param":
-                arguments["value"] = self._first_value(client, run_id, arguments["key"], arguments["value"])
+                arguments["value"] = self._first_value(client, arguments, arguments["key"], arguments["value"])
             elif parameters := arguments.get("params"):
                 arguments["params"] = [
-                    type(each)(each.key, self._first_value(client, run_id, each.key, each.value)) for each in parameters
+                    type(each)(each.key, self._first_value(client, arguments, each.key, each.value))
+                    for each in parameters
                 ]
-            if arguments.get("synchronous") is not False:
-                return original(*call.args, **call.kwargs)
-            # A queued value is lost if the process is killed, and its step is not repeated.
-            from mlflow.utils.async_logging.run_operations import RunOperations
-
-            arguments["synchronous"] = True
-            try:
-                original(*call.args, **call.kwargs)
-            except Exception:
-                # The caller does not expect an error. The queue tries again, and logs it.
-                arguments["synchronous"] = False
-                return original(*call.args, **call.kwargs)
-            return RunOperations([])
+            result = original(*call.args, **call.kwargs)
+            if arguments.get("synchronous") is False and result is not None:
+                self._delivery.wait_briefly(result.wait)
+            return result
 
         return log
 
-    def _first_value(self, client: Any, run_id: str, name: str, value: object) -> object:
+    def _first_value(self, client: Any, arguments: dict[str, Any], name: str, value: object) -> object:
         """Return the value to log. MLflow refuses to change a parameter, so a new value becomes a tag."""
+        run_id = arguments["run_id"]
         first = self._parameters[run_id].get(name, str(value))
         if first == str(value):
             return value
-        client.set_tag(run_id, f"muster.latest.{name}", value)
+        options = {"synchronous": arguments["synchronous"]} if "synchronous" in arguments else {}
+        client.set_tag(run_id, f"muster.latest.{name}", value, **options)
         return first
+
+
+class _Delivery:
+    """Waits for queued values while the server is responsive. A kill loses the queue, and no step is repeated."""
+
+    def __init__(self) -> None:
+        self._watcher: threading.Thread | None = None
+        self._is_responsive = True
+
+    def wait_briefly(self, wait: Callable[[], None]) -> None:
+        """Call ``wait``, which has no timeout, in a thread. An outage delays only the first of its values."""
+        is_behind = self._watcher is not None and self._watcher.is_alive()
+        if is_behind or int(os.environ.get("MLFLOW_ASYNC_LOGGING_BUFFERING_SECONDS") or 0):
+            return
+        self._watcher = threading.Thread(target=self._watch, args=(wait,), name="muster-mlflow", daemon=True)
+        self._watcher.start()
+        if self._is_responsive:
+            self._watcher.join(_DELIVERY_TIMEOUT_S)
+
+    def _watch(self, wait: Callable[[], None]) -> None:
+        start = time.monotonic()
+        # MLflow's queue logs the error.
+        with suppress(Exception):
+            wait()
+        self._is_responsive = time.monotonic() - start < _DELIVERY_TIMEOUT_S
 
 
 def _find_run(client: Any, experiment: str, key: str) -> Any:

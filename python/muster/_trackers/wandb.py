@@ -2,13 +2,15 @@
 
 import hashlib
 import json
+import logging
 import os
 from collections.abc import Callable
 from contextlib import suppress
-from functools import wraps
+from functools import partial, wraps
+from pathlib import Path
 from typing import Any
 
-from muster._host.launcher import state_folder
+from muster._host.launcher import starts_as_first_rank, state_folder
 from muster._internals import others
 from muster._trackers.job import JOB
 
@@ -21,6 +23,11 @@ _CHOOSING_VARIABLES = ("WANDB_RUN_ID", "WANDB_SWEEP_ID", "WANDB_FORK_FROM", "WAN
 _LOCATING_ARGUMENTS = ("entity", "project", "dir", "mode")
 
 _ID_LENGTH = 16
+
+# The server's reason for refusing the id of a deleted run. The error has no type or code of its own.
+_DELETED_MESSAGE = "previously created and deleted"
+
+_LOGGER = logging.getLogger("muster")
 
 
 def patch(wandb: Any) -> None:
@@ -46,8 +53,7 @@ class _Runs:
         def init(*args: Any, **kwargs: Any) -> Any:
             if not JOB.is_first or _has_chosen_run(kwargs):
                 return original(*args, **kwargs)
-            run_id = hashlib.sha256(JOB.run_key(len(self._ids)).encode()).hexdigest()[:_ID_LENGTH]
-            run = original(*args, **{**kwargs, "id": run_id, "resume": "allow"})
+            run = self._open(partial(original, *args, **{**kwargs, "resume": "allow"}))
             if not self._ids:
                 self._save_location(kwargs)
             self._ids.add(run.id)
@@ -78,14 +84,51 @@ class _Runs:
 
         return log
 
+    def _open(self, init: Callable[..., Any]) -> Any:
+        """Open the job's next run. A deleted run's id determines its successor's, so all machines find the same one."""
+        run_id = _derive_id(JOB.run_key(len(self._ids)))
+        while True:
+            # W&B retries a deleted id until its timeout, so remember the refusal.
+            tombstone = self._location_file.with_name(f"{JOB.name}.{run_id}.deleted")
+            if not os.path.exists(tombstone):
+                try:
+                    return init(id=run_id)
+                except self._wandb.errors.CommError as error:
+                    if _DELETED_MESSAGE not in str(error):
+                        return self._continue_offline(init, error)
+                _LOGGER.warning(f"warning: the W&B run {run_id} was deleted, so this job continues in a new run")
+                _try_to_write(tombstone, "")
+            run_id = _derive_id(run_id)
+
+    def _continue_offline(self, init: Callable[..., Any], error: Exception) -> Any:
+        """Keep an outage from failing a recovery. At the job's first start, the error is more likely a mistake."""
+        was_opened = os.path.exists(self._location_file) or not starts_as_first_rank()
+        if not was_opened or isinstance(error, self._wandb.errors.AuthenticationError):
+            raise error
+        # W&B's service keeps the id of a failed `init` in use, so this run gets a random one.
+        run = init(mode="offline", resume=None)
+        _LOGGER.warning(
+            f"warning: cannot reopen the W&B run ({error}); logging offline. To upload that later, run"
+            f" `wandb sync {Path(run.dir).parent}`"
+        )
+        return run
+
     def _save_location(self, kwargs: dict[str, Any]) -> None:
         location = {name: str(kwargs[name]) for name in _LOCATING_ARGUMENTS if kwargs.get(name)}
-        partial = self._location_file.with_name(f"{JOB.name}.partial")
         # Without the file, the script has to call `init` from `run.on_first`.
-        with suppress(OSError):
-            partial.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-            partial.write_text(json.dumps(location))
-            partial.replace(self._location_file)
+        _try_to_write(self._location_file, json.dumps(location))
+
+
+def _derive_id(key: str) -> str:
+    return hashlib.sha256(key.encode()).hexdigest()[:_ID_LENGTH]
+
+
+def _try_to_write(path: Path, text: str) -> None:
+    temporary = path.with_name(f"{path.name}.partial")
+    with suppress(OSError):
+        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        temporary.write_text(text)
+        temporary.replace(path)
 
 
 def _has_chosen_run(kwargs: dict[str, Any]) -> bool:
