@@ -7,6 +7,7 @@ use std::time::Duration;
 use muster_client::{Client, Connector, Options};
 use muster_program::node::Node;
 use muster_rank::CHECKPOINT_SERVER_ENV_VAR;
+use muster_worker::FIRST_NODE_ENV_VAR;
 
 use crate::failure::Failure;
 use crate::local::output::{Output, RankFilter};
@@ -16,7 +17,7 @@ use crate::local::{Supervisor, worker_spec};
 use crate::render::output::eprint_line;
 use crate::render::status_bar::StatusBar;
 
-/// The time limit for a worker to shut down while its ranks save their state. The worker has its
+/// The time for which a worker that shuts down may write nothing. The worker has its
 /// own limits, so this one only ends a worker that hangs.
 pub(super) const SAVE_TIMEOUT: Duration = Duration::from_secs(3600);
 
@@ -127,7 +128,7 @@ impl WorkerOptions<'_> {
         } else if let (Some(_), Some(address)) = (&settings.checkpoints, settings.join.first()) {
             // The ranks save their state by themselves if they cannot reach this address.
             spec.variables
-                .push(("MUSTER_TREE_FIRST_NODE".to_owned(), address.clone()));
+                .push((FIRST_NODE_ENV_VAR.to_owned(), address.clone()));
         }
         if let Some(address) = local.and_then(|local| local.address) {
             spec.arguments

@@ -1,0 +1,58 @@
+"""A small job that trains slowly until the file ``hurry`` exists, for tests of launchers."""
+
+import hashlib
+
+from hosts import SiteTest
+
+PROGRAM = """
+import os, socket, time
+import muster, torch
+
+torch.manual_seed(0)
+data = torch.utils.data.TensorDataset(torch.randn(120, 4), torch.randn(120, 1))
+model = torch.nn.Linear(4, 1)
+optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
+run = muster.Run(model, optimizer)
+for step in run.steps(data, batch_size=24, epochs=160):
+    for x, y in step:
+        (model(x) - y).pow(2).mean().backward()
+    optimizer.step()
+    with open("steps", "a") as file:
+        file.write(f"{socket.gethostname()} {os.getpid()} {run.step}\\n")
+    if not os.path.exists("hurry"):
+        print("trained", flush=True)
+        time.sleep(0.5)
+run.export("model.safetensors")
+"""
+
+
+def records(site, host=None):
+    """Return the process id and the number of each step that one host, or any host, has trained."""
+    lines = [line.split() for line in site.read("steps").splitlines()]
+    return [(int(pid), int(step)) for name, pid, step in lines if host is None or name == host.name]
+
+
+def wait_for_steps(site, *hosts):
+    """Wait until each of the hosts has trained several more steps."""
+    targets = {host: len(records(site, host)) + 4 for host in hosts}
+    site.wait_until(lambda: all(len(records(site, host)) >= targets[host] for host in hosts))
+
+
+def model_hash(folder):
+    return hashlib.sha256((folder / "model.safetensors").read_bytes()).hexdigest()
+
+
+class PacedJobTest(SiteTest):
+    def assert_no_step_was_lost(self, site):
+        newest = 0
+        for _, step in records(site):
+            # A program records a step before that step is complete on all ranks.
+            self.assertGreaterEqual(step, newest - 1, site.logs())
+            newest = max(newest, step)
+
+    def assert_model_is_undisturbed(self, site):
+        folder = self.folder(main=PROGRAM)
+        (folder / "hurry").touch()
+        reference = self.launch(folder, "--shards=8", OMP_NUM_THREADS="1")
+        self.assertEqual(reference.wait(), 0, reference.read())
+        self.assertEqual(model_hash(site.folder), model_hash(folder))
