@@ -6,6 +6,7 @@ pub(crate) mod access;
 pub(crate) mod allocation;
 pub(crate) mod child_run;
 mod console;
+mod disk_reporter;
 mod followed_job;
 mod gpu_faults;
 pub(crate) mod gpu_pool;
@@ -20,6 +21,7 @@ mod previous_run;
 mod queue_reporter;
 mod repeated_errors;
 mod requests;
+mod rescued_state;
 mod restart_backoff;
 mod revision;
 mod run;
@@ -34,7 +36,7 @@ use std::path::{Path, PathBuf};
 
 use muster_client::{Client, Options};
 use muster_security::{Keyring, files};
-use socket2::{Domain, Socket, Type};
+use socket2::Socket;
 
 use crate::failure::Failure;
 use crate::render::output::eprint_line;
@@ -89,14 +91,9 @@ impl Port {
     }
 
     fn free(host: IpAddr) -> std::io::Result<Self> {
-        let any_port = SocketAddr::new(host, 0);
-        let socket = Socket::new(Domain::for_address(any_port), Type::STREAM, None)?;
-        // This lets the member bind the port while it is reserved.
-        socket.set_reuse_address(true)?;
-        socket.bind(&any_port.into())?;
-        let address = socket.local_addr()?.as_socket();
+        let (socket, address) = muster_collective::ports::reserve(host)?;
         Ok(Self {
-            number: address.ok_or(std::io::ErrorKind::AddrNotAvailable)?.port(),
+            number: address.port(),
             _reserved: Some(socket),
         })
     }
@@ -215,7 +212,7 @@ impl CoordinatorGroup {
             });
             return ports.collect();
         }
-        if self.num_members == 1 {
+        if self.num_members == 1 && self.host.is_loopback() {
             return Ok(vec![Port::fixed(0)]);
         }
         let ports = (0..self.num_members).map(|_| Port::free(self.host));

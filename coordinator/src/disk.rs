@@ -61,15 +61,13 @@ struct Reserve {
 }
 
 impl Disk {
-    /// Reserves up to `target_bytes` in a data directory whose log store is open.
+    /// Reserves up to `target_bytes` in a data directory whose log store is open. With 0, there is
+    /// never any [`Pressure`], but writes still wait for space.
     pub(crate) fn open(
         data: &Path,
         target_bytes: u64,
         shutdown: CancellationToken,
     ) -> io::Result<Self> {
-        if target_bytes == 0 {
-            return Ok(Self::default());
-        }
         // Without a name, the file is freed at exit, which leaves room for the next start.
         let path = data.join("snapshots").join("reserve.tmp");
         let file = muster_security::files::private_options().open(&path)?;
@@ -94,7 +92,9 @@ impl Disk {
         };
         let held = reserve.held();
         let target = reserve.target_bytes;
-        if held <= target / 8 {
+        if target == 0 {
+            Pressure::None
+        } else if held <= target / 8 {
             Pressure::Critical
         } else if held <= target - target / 4 {
             Pressure::Full

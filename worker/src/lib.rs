@@ -73,6 +73,7 @@ mod tail;
 mod takeover;
 mod task;
 mod task_event;
+mod write_progress;
 
 pub use error::Error;
 pub use files::ONE_MACHINE_ENV_VAR;
@@ -82,5 +83,6 @@ pub use masking::mask_output;
 pub use options::{Options, RunAs};
 pub use probe::share_probe;
 pub use run::run;
-pub use shutdown::{SHUTDOWN_SIGNAL, Shutdown};
+pub use shutdown::{FIRST_NODE_ENV_VAR, SHUTDOWN_SIGNAL, Shutdown};
 pub use state_folder::worker_state_folder;
+pub use write_progress::WriteProgress;

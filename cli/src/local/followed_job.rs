@@ -1,6 +1,6 @@
 //! The event stream of a local run's job, and the request to stop it.
 
-use muster_client::{Client, Events};
+use muster_client::{Client, Error, Events};
 use muster_proto::v1;
 
 use super::unsaved_steps::UnsavedSteps;
@@ -22,8 +22,11 @@ impl FollowedJob<'_> {
         let client = self.client.clone();
         let job = self.job.to_owned();
         tokio::spawn(async move {
-            if let Err(error) = client.stop(&job, reason).await {
-                tracing::warn!("{error}");
+            while let Err(error) = client.stop(&job, reason).await {
+                // A coordinator does not answer while it waits for disk space.
+                if !matches!(error, Error::NoAnswer { .. }) {
+                    return tracing::warn!("{error}");
+                }
             }
         });
     }

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use muster_client::local_clusters::announce_for;
-use muster_client::{Client, json};
+use muster_client::{Client, Error, json};
 use muster_program::input::SharedInput;
 use muster_program::node::Node;
 use muster_program::snapshot::ARCHIVE_INPUT;
@@ -15,6 +15,7 @@ use muster_proto::event::{Event, EventKind};
 use muster_proto::{JobState, v1};
 use tokio::task::JoinHandle;
 
+use super::disk_reporter::DiskReporter;
 use super::followed_job::FollowedJob;
 use super::gpu_faults::wait_for_gpu_shortage;
 use super::gpu_pool::GpusByTask;
@@ -23,6 +24,7 @@ use super::output::{JobFailure, Output};
 use super::pinned_code::PinnedCode;
 use super::previous_run::PreviousRun;
 use super::queue_reporter::spawn_queue_reporter;
+use super::rescued_state;
 use super::revision::Revision;
 use super::unsaved_steps::UnsavedSteps;
 use crate::failure::{Failure, INTERRUPTED, Outcome, exit_code_for_state};
@@ -95,6 +97,10 @@ impl Run<'_> {
         signals: &mut Signals,
     ) -> Outcome {
         let _ = std::fs::remove_file(self.folder.join(PROGRESS_FILE));
+        let mut rescued = tokio::select! {
+            found = rescued_state::recover(self.request, self.folder, self.checkpoints) => found?,
+            _ = signals.next() => return Ok(self.report_early_interrupt()),
+        };
         let (join, client, mut workers) = tokio::select! {
             started = self.start_coordinators(supervisor) => started?,
             _ = signals.next() => return Ok(self.report_early_interrupt()),
@@ -118,7 +124,7 @@ impl Run<'_> {
         };
         let mut has_workers = false;
         loop {
-            let submit = v1::Submit {
+            let mut submit = v1::Submit {
                 // `alone` guarantees that no process of the job is running. That is true until this
                 // run starts its workers, because this run holds the directory lock.
                 alone: !has_workers,
@@ -126,6 +132,7 @@ impl Run<'_> {
                 source: self.revision.source.clone(),
                 ..self.request.to_proto()?
             };
+            submit.found = rescued.take().or(submit.found);
             let branch = self.request.branch.as_ref().filter(|_| !has_workers);
             let reply = match branch {
                 // A signal waits, so that the user learns whether the job has changed.
@@ -221,9 +228,14 @@ impl Run<'_> {
         let min = self.request.job.spec.workers.min;
         let mut gpu_shortage = std::pin::pin!(wait_for_gpu_shortage(followed.client.clone(), min));
         let mut shortage_message = None;
+        let disk = DiskReporter::spawn(self.folder, self.reporter.bar());
         loop {
             tokio::select! {
                 record = followed.events.next() => {
+                    if matches!(record, Err(Error::NoAnswer { .. })) && disk.was_full() {
+                        // The coordinator is waiting for space.
+                        continue;
+                    }
                     let Some(record) = record? else { continue };
                     let event: Event = serde_json::from_str(&record.json)
                         .map_err(|error| Failure::failed(format!("invalid event: {error}")))?;

@@ -12,6 +12,7 @@ use std::process::{ExitStatus, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use muster_worker::WriteProgress;
 use rustix::process::{Pid, kill_process};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::{Child, Command};
@@ -200,8 +201,8 @@ pub(crate) struct Supervisor {
 }
 
 impl Supervisor {
-    /// Creates a supervisor. `worker_shutdown_timeout` limits a worker's shutdown, during which its
-    /// ranks may write checkpoints.
+    /// Creates a supervisor. `worker_shutdown_timeout` limits a worker's shutdown, and starts again
+    /// whenever its ranks make progress in writing checkpoints.
     pub(crate) fn new(worker_shutdown_timeout: Duration) -> Result<Self, Failure> {
         let (failure_tx, failure_rx) = mpsc::unbounded_channel();
         let (lifeline, writer) = pipe()?;
@@ -305,12 +306,17 @@ async fn terminate(name: &str, child: &mut Child, timeout: Duration) {
         // The child may have just exited.
         let _ = kill_process(pid, PARENT_SIGNAL);
     }
-    if tokio::time::timeout(timeout, child.wait()).await.is_err() {
-        tracing::warn!(
-            "{name} did not exit within {} s and was killed; the last output of the ranks may be \
-             missing",
-            timeout.as_secs()
-        );
-        let _ = child.kill().await;
+    let mut progress = WriteProgress::new(child.id().unwrap_or_default(), Instant::now());
+    while progress.stalled_for(Instant::now()) < timeout {
+        let exit = tokio::time::timeout(Duration::from_secs(1), child.wait());
+        if exit.await.is_ok() {
+            return;
+        }
     }
+    tracing::warn!(
+        "{name} did not exit within {} s and was killed; the last output of the ranks may be \
+         missing",
+        timeout.as_secs()
+    );
+    let _ = child.kill().await;
 }

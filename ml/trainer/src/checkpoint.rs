@@ -14,7 +14,8 @@
 //!
 //! All are safetensors files that PyTorch can read. A JSON manifest next to them (`description`)
 //! lets another machine discover the checkpoint (`search`). The coordinator and the ranks decide
-//! which files belong to a committed checkpoint and which rank writes each file.
+//! which files belong to a committed checkpoint and which rank writes each file. A rank without a
+//! coordinator lists its files in a `receipt`.
 //!
 //! A checkpoint includes a model card (`card`), which describes the model's architecture and
 //! inputs. The model can therefore be loaded or exported without its job (`saved`).
@@ -30,6 +31,7 @@ mod format;
 mod load;
 mod parallel;
 mod reader;
+mod receipt;
 mod removal;
 mod saved;
 mod search;
@@ -53,6 +55,7 @@ pub use load::{Content, Files};
 pub use muster_cluster::state::FileRef;
 pub(crate) use reader::Reader;
 pub use reader::{tensor, tensor_len};
+pub use receipt::{Receipt, Receipts};
 pub use removal::{
     Commit, DeletionRecord, inspect_folder, remove_folder, remove_replaced, remove_retired,
 };

@@ -95,6 +95,15 @@ impl Snapshot {
         }
     }
 
+    /// Adds the parameters of the copied segments, as the snapshot of a partitioned model has them.
+    #[must_use]
+    pub fn with_segment_parameters(self, partitioned: BTreeMap<u32, Vec<f32>>) -> Self {
+        Self {
+            partitioned,
+            ..self
+        }
+    }
+
     /// Limits the hash to the first `len` values, because the others may differ between ranks.
     #[must_use]
     pub fn with_hashed_len(self, len: usize) -> Self {

@@ -7,7 +7,8 @@
 //!   the files.
 //! - `launcher`: the folder on a run's first node, through that node's `server`.
 //!
-//! `commits` describes each committed checkpoint, and removes the files that it retires.
+//! `commits` describes each committed checkpoint, and removes the files that it retires. `rescue`
+//! saves the state when there is no coordinator to commit it.
 
 mod bucket;
 mod commits;
@@ -18,6 +19,7 @@ mod folder;
 mod launcher;
 mod marker;
 mod private_folder;
+mod rescue;
 mod server;
 mod store;
 
@@ -36,8 +38,22 @@ use file_stores::FileStores;
 use folder::Folder;
 pub use folder::folder_of;
 use launcher::Launcher;
+pub(crate) use rescue::watch_first_node;
 pub use server::{CHECKPOINT_SERVER_ENV_VAR, CheckpointServer};
 pub(crate) use store::CheckpointStore;
+
+/// The variable that is set on the first node of a run without a cluster.
+pub const LOCAL_RUN_ENV_VAR: &str = "MUSTER_TREE_LOCAL_RUN";
+
+/// Whether this rank is on any node of a run without a cluster.
+pub(crate) fn is_in_local_run() -> bool {
+    let names = [
+        LOCAL_RUN_ENV_VAR,
+        rescue::FIRST_NODE_ENV_VAR,
+        CHECKPOINT_SERVER_ENV_VAR,
+    ];
+    names.iter().any(|name| std::env::var_os(name).is_some())
+}
 
 /// Returns the store to which a rank at `host` writes.
 pub(crate) fn open(shared: &Arc<Shared>, folder: &str, host: IpAddr) -> Arc<dyn CheckpointStore> {

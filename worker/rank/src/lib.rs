@@ -70,7 +70,7 @@ pub mod nccl {
     pub use muster_nccl::check::{RankExit, check, check_rank};
 }
 
-pub use checkpoints::{CHECKPOINT_SERVER_ENV_VAR, CheckpointServer, folder_of};
+pub use checkpoints::{CHECKPOINT_SERVER_ENV_VAR, CheckpointServer, LOCAL_RUN_ENV_VAR, folder_of};
 pub use class::{check_cpu_features, class, probe};
 pub use code::{
     OutputsRequest, OutputsSummary, ProgramFolder, handle_job_files, verify_outputs, write_outputs,

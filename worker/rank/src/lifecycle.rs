@@ -103,6 +103,7 @@ pub(crate) fn run_lifecycle(
             let member =
                 build_member(assignment, &spec, program, host, move || waiting.wake_all())?;
             let (process, ready) = open_process(0)?;
+            checkpoints::watch_first_node(shared, assignment, &spec)?;
             let member = Box::new(member);
             return block_on(groups::run_lifecycle(
                 process, spec, member, assignment, ready,
@@ -125,6 +126,7 @@ pub(crate) fn run_lifecycle(
     };
     let assignment = configured.as_ref().unwrap_or(assignment);
     let (process, ready) = open_process(trainer.num_elements())?;
+    checkpoints::watch_first_node(shared, assignment, &spec)?;
     let job = muster_rank_engine::Job {
         spec,
         train,

@@ -225,6 +225,11 @@ impl Process for RankProcess {
         self.0.store.publish(step, content, file)
     }
 
+    fn waits_for_disk_space(&self) -> bool {
+        // No other job needs the devices, and a second Ctrl-C ends the wait.
+        crate::checkpoints::is_in_local_run()
+    }
+
     fn stage(&self, file: &File<'_>) -> Option<Bytes> {
         let warn = |error: &std::io::Error| {
             tracing::warn!(%error, "cannot copy a checkpoint to the cache; training waits for its upload");

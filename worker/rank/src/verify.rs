@@ -308,9 +308,11 @@ fn read_back(trainer: &mut Trainer, recorded: &v1::Manifest) -> Result<(), Strin
             manifest.trace.clone(),
         ),
     ];
+    // Ranks that saved their segments without a coordinator could not hash the whole state.
+    let is_unknown = |hash: &str| manifest.is_imported() && hash.is_empty();
     let mismatch = pairs
         .into_iter()
-        .find(|(_, actual, expected)| actual != expected);
+        .find(|(_, actual, expected)| actual != expected && !is_unknown(expected));
     mismatch.map_or(Ok(()), |(field, actual, expected)| {
         Err(format!(
             "step {step}: the manifest records the {field} as {expected}, but the checkpoint in \

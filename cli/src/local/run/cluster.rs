@@ -95,6 +95,8 @@ impl Run<'_> {
                 .push(("MUSTER_PROGRESS_FILE".to_owned(), file));
             spec.variables
                 .extend(self.input.iter().flat_map(SharedInput::variables));
+            spec.variables
+                .push((muster_rank::LOCAL_RUN_ENV_VAR.to_owned(), "1".to_owned()));
             if self.rendezvous.is_none() {
                 let name = muster_worker::ONE_MACHINE_ENV_VAR.to_owned();
                 spec.variables.push((name, "1".to_owned()));

@@ -20,6 +20,7 @@ use muster_cluster::job::table::Entry;
 use muster_cluster::job::{Affects, Table};
 use muster_cluster::state::{FileRef, Manifest, Provenance};
 use muster_storage::{Object, Store};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::CheckpointError;
@@ -28,7 +29,7 @@ use super::files::{self, named_file_ref, publish_as};
 
 const VERSION: u32 = 2;
 const LOGICAL_NAME: &str = "manifest";
-const SUFFIX: &str = ".json";
+pub(super) const SUFFIX: &str = ".json";
 
 /// Larger files are ignored, since a description is only a few kilobytes.
 const MAX_BYTES: u64 = 1 << 20;
@@ -48,7 +49,7 @@ pub struct Description {
 
 /// The on-disk format. Fields are written in this order.
 #[derive(Debug, Serialize, Deserialize)]
-struct DescriptionJson {
+pub(super) struct DescriptionJson {
     version: u32,
     job: String,
     /// This field and the next are missing from the descriptions of earlier builds.
@@ -122,14 +123,14 @@ impl SettingsJson {
 }
 
 impl Description {
-    fn to_json(&self) -> Vec<u8> {
+    pub(super) fn to_json(&self) -> DescriptionJson {
         let manifest = &self.manifest;
         let file = |file: &FileRef| FileJson {
             name: file.name.clone(),
             bytes: file.bytes,
             blake3: file.hash.clone(),
         };
-        let record = DescriptionJson {
+        DescriptionJson {
             version: VERSION,
             job: self.job.to_string(),
             job_id: self.provenance.job_id.map(|id| id.to_string()),
@@ -145,17 +146,12 @@ impl Description {
             arena_hash: manifest.arena_hash.clone(),
             optimizer_hash: manifest.optimizer_hash.clone(),
             trace: manifest.trace.clone(),
-        };
-        let mut json = serde_json::to_vec_pretty(&record)
-            .expect("numbers and strings always serialize to JSON");
-        json.push(b'\n');
-        json
+        }
     }
 
-    /// Parses a description stored in `folder`. Returns `None` if `json` is invalid or has another
+    /// Parses a description stored in `folder`. Returns `None` if it is invalid or has another
     /// version.
-    fn from_json(json: &[u8], folder: &Path) -> Option<Self> {
-        let parsed: DescriptionJson = serde_json::from_slice(json).ok()?;
+    pub(super) fn from_json(parsed: DescriptionJson, folder: &Path) -> Option<Self> {
         let file = |file: FileJson| FileRef {
             name: file.name,
             bytes: file.bytes,
@@ -203,11 +199,23 @@ impl Description {
 /// Returns an error if the store fails.
 pub fn describe(folder: &Path, description: &Description) -> Result<(), CheckpointError> {
     let step = description.manifest.step;
-    let json = description.to_json();
+    publish_json(folder, step, LOGICAL_NAME, &description.to_json())
+}
+
+/// Durably writes a JSON file whose hash is part of its name.
+pub(super) fn publish_json(
+    folder: &Path,
+    step: Step,
+    logical_name: &str,
+    value: &impl Serialize,
+) -> Result<(), CheckpointError> {
+    let mut json =
+        serde_json::to_vec_pretty(value).expect("numbers and strings always serialize to JSON");
+    json.push(b'\n');
     let file = json[..].into();
     publish_as(
         folder,
-        &named_file_ref(step, LOGICAL_NAME, SUFFIX, &file),
+        &named_file_ref(step, logical_name, SUFFIX, &file),
         &file,
     )
     .map(drop)
@@ -242,21 +250,34 @@ pub(super) fn read_all(
     folder: &Path,
     objects: &[Object],
 ) -> Result<Vec<(String, Description)>, CheckpointError> {
-    let mut descriptions = Vec::new();
+    let objects = objects.iter().filter(|it| parse_step(&it.name).is_some());
+    read_json(store, folder, objects, |json| {
+        Description::from_json(json, folder)
+    })
+}
+
+/// Reads files of [`publish_json`], and returns the valid ones with their names.
+pub(super) fn read_json<'a, Json: DeserializeOwned, T>(
+    store: &dyn Store,
+    folder: &Path,
+    objects: impl Iterator<Item = &'a Object>,
+    convert: impl Fn(Json) -> Option<T>,
+) -> Result<Vec<(String, T)>, CheckpointError> {
+    let mut values = Vec::new();
     for Object { name, bytes, .. } in objects {
-        if parse_step(name).is_none() || *bytes > MAX_BYTES {
+        if *bytes > MAX_BYTES {
             continue;
         }
         let json = match store.read(name).map_err(CheckpointError::from) {
             Err(error) if is_absent(folder, &error) => continue,
             json => json?,
         };
-        // Ignore truncated or modified descriptions.
+        // Ignore truncated or modified files.
         let is_intact = name.contains(files::short_hash(&blake3::hash(&json).to_hex()));
-        let description = Description::from_json(&json, folder).filter(|_| is_intact);
-        descriptions.extend(description.map(|description| (name.clone(), description)));
+        let parsed = serde_json::from_slice(&json).ok().filter(|_| is_intact);
+        values.extend(parsed.and_then(&convert).map(|value| (name.clone(), value)));
     }
-    Ok(descriptions)
+    Ok(values)
 }
 
 /// Whether an error means that an entry of `folder` was just removed, or that a local one belongs

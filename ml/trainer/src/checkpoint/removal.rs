@@ -7,10 +7,10 @@ use std::path::Path;
 use muster_cluster::retirement::{Commits, KeepReason, RecentFiles, Retirement, Verdict};
 use muster_cluster::state::{JobFiles, Manifest};
 use muster_cluster::{Step, error_chain};
-use muster_storage::{PROBE_PREFIX, Store, deletion};
+use muster_storage::{Object, PROBE_PREFIX, Store, deletion};
 
 use super::branch::MARK_SUFFIX;
-use super::{CheckpointError, Description, description, files};
+use super::{CheckpointError, Description, description, files, receipt};
 
 /// A job's newest commit.
 #[derive(Debug)]
@@ -33,7 +33,8 @@ pub struct Commit<'a> {
 /// Returns an error if the folder cannot be read or a file cannot be removed.
 pub fn remove_retired(folder: &Path, commit: &Commit<'_>) -> Result<Vec<String>, CheckpointError> {
     let store = files::open(folder)?;
-    let objects = store.children()?.objects;
+    let mut objects = store.children()?.objects;
+    retire_receipts(&*store, folder, commit, &mut objects)?;
     let mut known = description::read_all(&*store, folder, &objects)?;
     known.retain(|(_, it)| {
         commit
@@ -70,11 +71,47 @@ pub fn remove_retired(folder: &Path, commit: &Commit<'_>) -> Result<Vec<String>,
     let descriptions = known.iter().filter(|(_, it)| is_retired(&it.manifest));
     retired.extend(descriptions.map(|(name, _)| name.as_str()));
     delete_all(&*store, folder, retired)?;
-    store.remove_unfinished(&|name: &str| {
-        let step = files::parse_step(name).or_else(|| description::parse_step(name));
-        step.is_some_and(|step| step < commit.step.0)
-    })?;
+    store
+        .remove_unfinished(&|name: &str| step_of(name).is_some_and(|step| step < commit.step.0))?;
     Ok(unknown)
+}
+
+/// Removes the receipts of earlier steps that the job does not keep, with their files and with the
+/// descriptions that were made from them. Leaves only the `objects` that no receipt accounts for.
+fn retire_receipts(
+    store: &dyn Store,
+    folder: &Path,
+    commit: &Commit<'_>,
+    objects: &mut Vec<Object>,
+) -> Result<(), CheckpointError> {
+    let receipts = receipt::read_all(store, folder, objects)?;
+    if receipts.is_empty() {
+        return Ok(());
+    }
+    let listed = receipts
+        .iter()
+        .flat_map(|(_, it)| &it.checkpoint.manifest.files);
+    let mut names: Vec<&str> = listed.map(|file| file.name.as_str()).collect();
+    let mut adopted = description::read_all(store, folder, objects)?;
+    adopted.retain(|(_, it)| {
+        (it.manifest.files.iter()).all(|file| names.contains(&file.name.as_str()))
+    });
+    names.extend(adopted.iter().map(|(name, _)| name.as_str()));
+    // The receipts go last, because they identify the files that a crash leaves behind.
+    names.extend(receipts.iter().map(|(name, _)| name.as_str()));
+    objects.retain(|object| !names.contains(&object.name.as_str()));
+    let kept_steps = Vec::from_iter(commit.kept.iter().filter_map(|it| files::parse_step(it)));
+    names.retain(|name| {
+        step_of(name).is_some_and(|step| step < commit.step.0 && !kept_steps.contains(&step))
+    });
+    delete_all(store, folder, names)
+}
+
+/// Parses the step from the name of a checkpoint file, a description or a receipt.
+fn step_of(name: &str) -> Option<u64> {
+    files::parse_step(name)
+        .or_else(|| description::parse_step(name))
+        .or_else(|| receipt::parse_step(name))
 }
 
 /// Removes a checkpoint that a fresh start has replaced: the files that its manifest lists, and its
@@ -196,7 +233,7 @@ fn is_written_by_muster(name: &str) -> bool {
     let outputs = name
         .strip_prefix("outputs-g")
         .and_then(|it| it.strip_suffix(".tar"));
-    files::parse_step(name).is_some()
+    step_of(name).is_some()
         || description::parse_step(name.trim_end_matches(MARK_SUFFIX)).is_some()
         || outputs.is_some_and(|it| it.split('-').map(is_hex).eq([true; 3]))
         || name.strip_prefix(".folder-id-").is_some_and(is_hex)

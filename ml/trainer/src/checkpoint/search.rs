@@ -52,14 +52,7 @@ pub fn newest(
     accept: impl Fn(&Description) -> bool,
 ) -> Result<Option<FoundCheckpoints>, CheckpointError> {
     let prefix = job.map(|job| format!("{job}-")).unwrap_or_default();
-    let names = match files::open(folder)?
-        .children()
-        .map_err(CheckpointError::from)
-    {
-        // A missing bucket is an error, unlike a missing folder.
-        Err(error) if !files::is_bucket(folder) && is_absent(folder, &error) => return Ok(None),
-        children => children?.folders,
-    };
+    let names = folder_names(folder)?;
     let mut candidates = Vec::new();
     let mut damaged = None;
     for name in names.iter().filter(|name| name.starts_with(&prefix)) {
@@ -85,6 +78,18 @@ pub fn newest(
             ),
         }),
         None => Ok(newest_run(&candidates)),
+    }
+}
+
+/// Returns the names of the jobs' folders under `folder`.
+pub(super) fn folder_names(folder: &Path) -> Result<Vec<String>, CheckpointError> {
+    match files::open(folder)?
+        .children()
+        .map_err(CheckpointError::from)
+    {
+        // A missing bucket is an error, unlike a missing folder.
+        Err(error) if !files::is_bucket(folder) && is_absent(folder, &error) => Ok(Vec::new()),
+        children => Ok(children?.folders),
     }
 }
 

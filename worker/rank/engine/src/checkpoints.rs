@@ -203,7 +203,9 @@ impl CheckpointWrite {
         } else if let Err(error) = self.write_once(process).await {
             let reason = error_chain(&error);
             tracing::warn!(step, reason, "skipped a checkpoint that cannot be written");
-            report_unwritten(process, step, reason, &error);
+            if purpose != Purpose::Rescue {
+                report_unwritten(process, step, reason, &error);
+            }
             if purpose == Purpose::BeforeExit {
                 let retry_at = process.now() + INITIAL_BACKOFF;
                 process.wait_until(retry_at, |_| None::<()>).await;
@@ -216,7 +218,7 @@ impl CheckpointWrite {
     /// Writes the final checkpoint, retrying as needed: the state is intact and has no other copy.
     async fn write_final<P: Process>(&self, process: &P) -> FinalWriteOutcome {
         let step = self.step();
-        let mut reported_reason = None;
+        let mut reported_cause = None;
         let mut backoff = INITIAL_BACKOFF;
         let mut first_failure = None;
         loop {
@@ -230,15 +232,22 @@ impl CheckpointWrite {
                 was_stopped: process
                     .update(|control| control.is_stopped() || control.machine().is_stopping()),
             });
+            let may_abandon = !(is_out_of_space(&error) && process.waits_for_disk_space());
             let is_abandoned = || {
-                failure.should_abandon(
-                    process.update(|control| control.stop_reason()),
-                    process.now(),
-                )
+                may_abandon
+                    && failure.should_abandon(
+                        process.update(|control| control.stop_reason()),
+                        process.now(),
+                    )
             };
-            if reported_reason.as_ref() != Some(&reason) && !is_abandoned() {
+            // The whole reason names a temporary file, which differs in each attempt.
+            let cause =
+                std::error::Error::source(&error).map_or(reason.clone(), ToString::to_string);
+            if reported_cause.as_ref() != Some(&cause) && !is_abandoned() {
                 tracing::warn!(step, reason, "cannot write the final checkpoint yet");
-                let retry_period = if failure.was_stopped {
+                let retry_period = if !may_abandon {
+                    "until there is space".to_owned()
+                } else if failure.was_stopped {
                     format!("for {} s", STOPPED_RETRY_TIMEOUT.as_secs())
                 } else {
                     "until this is fixed or the job is stopped".to_owned()
@@ -248,7 +257,7 @@ impl CheckpointWrite {
                      tries again {retry_period}"
                 );
                 report_unwritten(process, step, message, &error);
-                reported_reason = Some(reason.clone());
+                reported_cause = Some(cause);
             }
             let retry_at = process.now() + backoff;
             loop {
@@ -260,7 +269,7 @@ impl CheckpointWrite {
                     .deadline(now)
                     .map_or(retry_at, |deadline| deadline.min(retry_at));
                 let wait = process.wait_until(until, |control| {
-                    if failure.should_abandon(control.stop_reason(), now) {
+                    if may_abandon && failure.should_abandon(control.stop_reason(), now) {
                         return Some(FinalWriteOutcome::Abandoned(reason.clone()));
                     }
                     control
@@ -293,12 +302,19 @@ impl CheckpointWrite {
             Contents::Snapshot(snapshot) => {
                 let part = snapshot.part();
                 for content in &snapshot.files {
-                    write_file(process, &part, *content, &snapshot.encode(*content)).await?;
+                    write_file(
+                        process,
+                        self.purpose,
+                        &part,
+                        *content,
+                        &snapshot.encode(*content),
+                    )
+                    .await?;
                 }
             }
             Contents::Encoded { part, files } => {
                 for (content, bytes) in files {
-                    write_file(process, part, *content, &bytes[..].into()).await?;
+                    write_file(process, self.purpose, part, *content, &bytes[..].into()).await?;
                 }
             }
         }
@@ -346,6 +362,7 @@ impl SnapshotFiles {
 /// Writes one file, and reports it once it is durable.
 async fn write_file<P: Process>(
     process: &P,
+    purpose: Purpose,
     part: &v1::CheckpointPart,
     content: FileKind,
     file: &File<'_>,
@@ -358,20 +375,28 @@ async fn write_file<P: Process>(
         file: Some((&written).into()),
         ..part.clone()
     };
-    process.update(|control| control.machine().on_part_written(part));
+    process.update(|control| {
+        control.on_written(part.clone());
+        if purpose != Purpose::Rescue {
+            control.machine().on_part_written(part);
+        }
+    });
     Ok(())
 }
 
-fn report_unwritten<P: Process>(process: &P, step: u64, reason: String, error: &CheckpointError) {
+fn is_out_of_space(error: &CheckpointError) -> bool {
     use std::io::ErrorKind::{QuotaExceeded, StorageFull};
-    let out_of_space = matches!(
+    matches!(
         error,
         CheckpointError::Io { source, .. } if matches!(source.kind(), StorageFull | QuotaExceeded)
-    );
+    )
+}
+
+fn report_unwritten<P: Process>(process: &P, step: u64, reason: String, error: &CheckpointError) {
     let unwritten = v1::CheckpointWriteFailed {
         step,
         reason,
-        out_of_space,
+        out_of_space: is_out_of_space(error),
     };
     process.update(|control| control.report_best_effort(Report::CheckpointWriteFailed(unwritten)));
 }

@@ -8,6 +8,7 @@ mod late_close;
 mod leaving;
 mod mailbox;
 mod program_event;
+mod rescue;
 
 use std::fmt;
 use std::time::Duration;
@@ -31,6 +32,7 @@ pub(crate) use leaving::IdleAction;
 use mailbox::Mailbox;
 pub use mailbox::{Event, ReceivedPart, StandbyMessage};
 pub use program_event::ProgramEvent;
+pub use rescue::Rescue;
 
 /// The maximum number of unacknowledged step records (metrics). A rank that reaches it blocks.
 const MAX_UNACKED: usize = 65_536;
@@ -71,6 +73,13 @@ pub struct Control<L> {
     is_writing: bool,
     /// Whether that snapshot has been dropped, because its files are staged on the local disk.
     is_staged: bool,
+    /// The files that this rank has written since the last commit.
+    written: Vec<v1::CheckpointPart>,
+    rescue: Rescue,
+    /// Whether the main task is between two worlds.
+    is_idle: bool,
+    /// Whether the rescue needs a state that only a busy program has.
+    pub(crate) rescue_awaits_program: bool,
     rank_error: Option<RankError>,
     is_exit_announced: bool,
     /// The reason why the device-to-device transport failed. If set, later worlds send vectors
@@ -128,6 +137,10 @@ impl<L> Control<L> {
             is_exit_ordered: false,
             is_writing: false,
             is_staged: false,
+            written: Vec::new(),
+            rescue: Rescue::Unneeded,
+            is_idle: false,
+            rescue_awaits_program: false,
             rank_error: None,
             is_exit_announced: false,
             device_link_failure: None,
@@ -194,7 +207,7 @@ impl<L> Control<L> {
             reports: std::mem::take(&mut self.reports),
             should_exit: self.leave_requested_at.is_some()
                 && !self.is_program_running
-                && self.machine.may_leave(),
+                && (self.machine.may_leave() || self.is_rescued()),
         }
     }
 
@@ -260,6 +273,7 @@ impl<L> Control<L> {
             Directive::Follow(follow) => self.follow = Some(follow),
             Directive::Stop(stop) => self.stop = Some(stop.reason()),
             Directive::Committed(committed) => {
+                self.written.retain(|part| part.step > committed.step);
                 self.outbox.on_committed(committed.step);
                 self.machine.on_committed(committed.step);
             }

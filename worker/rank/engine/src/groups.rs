@@ -20,6 +20,7 @@ mod member;
 mod order;
 mod rank;
 mod records;
+mod rescue;
 mod rounds;
 mod shadows;
 mod status;
@@ -30,6 +31,7 @@ use muster_proto::v1;
 use muster_trainer::group::{GroupProgram, ProgramStatus};
 use v1::rank_report::Report;
 
+use crate::control::IdleAction;
 use crate::error::RankError;
 use crate::process::{LifecyclePoint, Process, wait_for};
 use rank::GroupRank;
@@ -63,12 +65,21 @@ pub async fn run_lifecycle<P: Process>(
     let mut rank = GroupRank::new(process.clone(), &spec, program, assignment)?;
     process.reach(LifecyclePoint::Ready).await;
     process.update(|control| control.report(Report::Ready(ready)));
-    while let Some(assignment) = wait_for(&process, |control| control.next_world().map(Ok)).await? {
+    loop {
+        let action = wait_for(&process, |control| control.next_idle_action(false).map(Ok));
+        let assignment = match action.await? {
+            IdleAction::Enter(assignment) => assignment,
+            IdleAction::ExitOrdered => return Ok(()),
+            IdleAction::Save => unreachable!("a member cannot save a whole checkpoint"),
+            IdleAction::Rescue => {
+                crate::rescue::start_write(&process, Ok(rank.contents_to_rescue().await?));
+                continue;
+            }
+        };
         match rank.run_world(&assignment).await {
             Ok(()) => {}
             Err(RankError::Closed) => process.reach(LifecyclePoint::Closed).await,
             Err(error) => return Err(error),
         }
     }
-    Ok(())
 }

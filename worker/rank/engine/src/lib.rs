@@ -43,6 +43,7 @@ mod outbox;
 mod partial_sums;
 pub mod process;
 mod rendezvous;
+mod rescue;
 mod restore;
 mod routes;
 pub mod segments;

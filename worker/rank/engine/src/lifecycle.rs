@@ -21,6 +21,7 @@ use crate::machine::{JobSettings, RankMachine};
 use crate::partial_sums::PartialSums;
 use crate::process::task::{Destination, Purpose};
 use crate::process::{LifecyclePoint, Process, Task, wait_for};
+use crate::rescue;
 use crate::restore::restore;
 use crate::training_loop::{GroupFailures, Measurements, TimeSpent, TrainingLoop};
 
@@ -190,12 +191,16 @@ async fn wait_for_next_world<P: Process>(
 ) -> Result<Option<v1::Assignment>, RankError> {
     loop {
         match wait_for(&training.process, |control| {
-            control.next_idle_action().map(Ok)
+            control.next_idle_action(true).map(Ok)
         })
         .await?
         {
             IdleAction::Enter(assignment) => return Ok(Some(assignment)),
             IdleAction::ExitOrdered => return Ok(None),
+            IdleAction::Rescue => {
+                let contents = training.contents_to_rescue();
+                rescue::start_write(&training.process, contents);
+            }
             IdleAction::Save => {
                 tracing::info!(
                     step = training.trainer.step().0,

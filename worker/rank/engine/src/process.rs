@@ -137,6 +137,11 @@ pub trait Process: Clone {
         file: &File<'_>,
     ) -> impl Future<Output = Result<FileRef, CheckpointError>>;
 
+    /// Whether even a stopped job waits for the disk space that its final checkpoint needs.
+    fn waits_for_disk_space(&self) -> bool {
+        false
+    }
+
     /// Copies a checkpoint file to the local disk. Returns `None` if that is not possible.
     fn stage(&self, _file: &File<'_>) -> Option<Bytes> {
         None

@@ -3,6 +3,7 @@
 - ``adapt`` connects the frameworks to the ``muster`` package for ``--adapt``, or suggests that option.
 - ``launchers`` makes a torchrun inside an adapted program start one process.
 - ``exits`` records how the training process ends.
+- ``output`` keeps ``print`` from failing on a full disk.
 - ``prompts`` makes ``input()`` and ``breakpoint()`` work in a local run.
 - ``imports`` delays a change to a module until the program imports it.
 
@@ -11,7 +12,7 @@ Every Python that the program starts loads this package, so it avoids slow impor
 
 import os
 
-from . import adapt, exits, prompts
+from . import adapt, exits, output, prompts
 from .imports import when_imported
 
 __all__ = ["exits", "prepare_process", "prompts", "seed_generators", "when_imported"]
@@ -23,6 +24,7 @@ _CHILD_VARIABLE = "MUSTER_PROGRAM_SEEDED"
 def prepare_process() -> None:
     """Runs once in each process."""
     exits.note_outermost_python()
+    output.install()
     prompts.install()
     adapt.install()
 

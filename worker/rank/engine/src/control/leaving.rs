@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use muster_proto::v1;
 
-use super::Control;
+use super::{Control, Rescue};
 
 /// The time that a leaving rank waits for a new process group to take over its state. During this
 /// time, the rank retries any failed attempt to save the state.
@@ -17,6 +17,8 @@ pub(crate) enum IdleAction {
     /// Write a complete checkpoint without the other ranks: the process is leaving and may hold the
     /// only copy of the state.
     Save,
+    /// Write the state for a [`Rescue`]. The caller holds the checkpoint write lock.
+    Rescue,
     ExitOrdered,
 }
 
@@ -48,11 +50,14 @@ impl<L> Control<L> {
     /// Whether the grace period expired before the leaving rank could save or hand over its state.
     pub fn is_grace_period_over(&self, grace: &mut GracePeriod, now: Duration) -> bool {
         let machine = &self.machine;
-        grace.is_saving = machine.is_saving();
-        if machine.is_open()
-            || self.is_program_running
-            || grace.is_saving && !machine.has_failed_to_save()
-        {
+        let is_advancing = if self.rescue == Rescue::Unneeded {
+            grace.is_saving = machine.is_saving();
+            machine.is_open() || grace.is_saving && !machine.has_failed_to_save()
+        } else {
+            grace.is_saving = false;
+            self.is_rescue_advancing()
+        };
+        if is_advancing || self.is_program_running {
             grace.last_progress = now;
         }
         let is_expired = now >= grace.last_progress + GRACE_PERIOD && !grace.is_saving;
@@ -83,12 +88,21 @@ impl<L> Control<L> {
         (machine.is_state_committed() || !machine.is_saving() || self.is_exit_ordered).then_some(())
     }
 
-    /// Returns the next action of a process that is not in a process group.
-    pub(crate) fn next_idle_action(&mut self) -> Option<IdleAction> {
-        if let Some(next) = self.next_world() {
+    /// Returns the next action of a process that is not in a process group. Only a process that
+    /// `can_save` a whole checkpoint gets [`IdleAction::Save`].
+    pub(crate) fn next_idle_action(&mut self, can_save: bool) -> Option<IdleAction> {
+        let next = self.next_world();
+        self.is_idle = next.is_none();
+        if let Some(next) = next {
+            self.rescue = Rescue::Unneeded;
             return Some(next.map_or(IdleAction::ExitOrdered, IdleAction::Enter));
         }
-        let must_save = self.leave_requested_at.is_some() && self.machine.must_save();
-        must_save.then_some(IdleAction::Save)
+        if self.rescue == Rescue::Requested && !self.is_writing {
+            self.rescue = Rescue::Attempting;
+            self.is_writing = true;
+            return Some(IdleAction::Rescue);
+        }
+        let must_save = can_save && self.is_leaving() && self.machine.must_save();
+        (must_save && self.rescue == Rescue::Unneeded).then_some(IdleAction::Save)
     }
 }

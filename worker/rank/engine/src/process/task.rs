@@ -126,4 +126,6 @@ pub(crate) enum Purpose {
     /// A checkpoint by a leaving process that may hold the only copy of the state. It is retried on
     /// failure.
     BeforeExit,
+    /// The files of a [rescue](crate::control::Rescue). The coordinator never hears of them.
+    Rescue,
 }
