@@ -82,13 +82,18 @@ class Host:
             run(f"ip -n {self.site.switches} link set {self._port(network)} up mtu 9000")
 
     def drop_jumbo_frames(self, network):
-        run(f"ip -n {self.site.switches} link set {self._port(network)} mtu 1500")
+        # A virtual link ignores the MTU of packets that are still to be segmented.
+        run(f"ip -n {self.namespace} link set eth{network} gso_max_segs 1")
+        run(f"ip -n {self.site.switches} link set {self._port(network)} mtu 1500 gso_max_segs 1")
 
     def limit_rate(self, network, mbit):
         """Limit both directions of a link."""
         queue = f"root tbf rate {mbit}mbit burst 32kb limit 4mb"
         run(f"tc -n {self.site.switches} qdisc replace dev {self._port(network)} {queue}")
         run(f"tc -n {self.namespace} qdisc replace dev eth{network} {queue}")
+
+    def bytes_sent(self, network):
+        return int(run(f"ip netns exec {self.namespace} cat /sys/class/net/eth{network}/statistics/tx_bytes"))
 
     def power_off(self):
         """Kill all processes. The peers see no closed connections."""

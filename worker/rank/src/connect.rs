@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use muster_cluster::ids::{Generation, History, RankId};
 use muster_collective::tcp::{self, Token};
-use muster_collective::{DirectPeers, Membership, Revoker, TopologyOptions};
+use muster_collective::{DirectPeers, Error, Membership, Revoker, TopologyOptions};
 use muster_proto::v1;
+use muster_rank_engine::machine::Cause;
 use muster_rank_engine::process;
 use muster_rank_engine::{Connector, RankError};
 use muster_trainer::ProgramFingerprint;
@@ -66,6 +67,27 @@ pub(crate) fn parse(addresses: &[String]) -> Result<Vec<SocketAddr>, RankError> 
     parsed.map_err(|_| RankError::Failed(format!("invalid peer addresses: {addresses:?}")))
 }
 
+impl WorldConnector {
+    /// Closes the world, and names the address of a peer on another machine that does not answer.
+    fn on_connect_error(&self, error: &Error, addresses: &[SocketAddr]) -> RankError {
+        let generation = self.membership.generation.0;
+        let lost: Vec<u32> = error.suspected_ranks().iter().map(|rank| rank.0).collect();
+        let mut peers = lost.iter().filter_map(|rank| addresses.get(*rank as usize));
+        let remote = peers.find(|peer| peer.ip() != self.listener.addr().ip());
+        self.shared.update(|control| {
+            if let Some(address) = remote {
+                let cause = Cause {
+                    lost,
+                    reason: format!("{error} (cannot connect to {address})"),
+                    ..Cause::default()
+                };
+                control.machine().close(generation, cause);
+            }
+            control.on_collective_error(generation, error)
+        })
+    }
+}
+
 impl Connector for WorldConnector {
     type Links = WorldLinks;
 
@@ -80,7 +102,6 @@ impl Connector for WorldConnector {
         direct_peers: DirectPeers,
         has_state: bool,
     ) -> Result<WorldLinks, RankError> {
-        let generation = self.membership.generation.0;
         let overlap = transport::overlap()?;
         let addresses = parse(&addresses)?;
         let mut group = tcp::connect(
@@ -92,10 +113,7 @@ impl Connector for WorldConnector {
             &self.revoker,
             self.timeout,
         )
-        .map_err(|error| {
-            self.shared
-                .update(|control| control.on_collective_error(generation, &error))
-        })?;
+        .map_err(|error| self.on_connect_error(&error, &addresses))?;
         group.extend_timeouts_if(muster_program::input::was_at_prompt);
         failpoints::hit(&self.shared, "after rendezvous");
         if let Err(error) = environment::compare(&mut group, has_state, &self.shared, self.timeout)

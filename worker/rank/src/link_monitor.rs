@@ -3,7 +3,8 @@
 //!
 //! A thread reads the kernel's counters (`sockets`), and follows them over time (`history`). If a
 //! peer's kernel stops acknowledging data, the thread closes the world. The next world tests that
-//! link (`probe`), and names the faulty one of its `machines`.
+//! link (`probe`), and names the faulty one of its `machines`. It also tests a link on which the
+//! ranks' own heartbeats have stopped, because a wrong MTU looks the same from both ends.
 
 mod history;
 mod machines;
@@ -16,7 +17,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::Duration;
 
-use muster_collective::{Error, Group, Membership};
+use muster_collective::{Error, Group, LossReason, Membership};
 use muster_proto::v1;
 use muster_rank_engine::RankError;
 use muster_rank_engine::machine::Cause;
@@ -61,10 +62,17 @@ impl LinkMonitor {
         timeout: Duration,
     ) -> Result<ProgramLinks, RankError> {
         let world = group.membership();
-        let machines = Machines::gather(group, addresses, timeout).map_err(|error| {
+        let on_error = |error| {
             self.shared
                 .update(|control| control.on_collective_error(world.generation.0, &error))
-        })?;
+        };
+        let machines = Machines::gather(group, addresses, timeout).map_err(on_error)?;
+        let dead_link = self.test_silent_route(group, &machines, timeout);
+        if let Some(cause) = dead_link.map_err(on_error)? {
+            self.shared
+                .update(|control| control.machine().close(world.generation.0, cause));
+            return Err(RankError::Closed);
+        }
         let machines = Arc::new(machines);
         let (running, has_ended) = channel();
         let links = ProgramLinks {
@@ -87,6 +95,27 @@ impl LinkMonitor {
         Ok(links)
     }
 
+    /// Tests the link on which a rank has lost a peer in its last world. If that is dead, all ranks
+    /// report the same machine as lost. It cannot hand over any state, so it is not just isolated.
+    fn test_silent_route(
+        &self,
+        group: &mut Group,
+        machines: &Machines,
+        timeout: Duration,
+    ) -> Result<Option<Cause>, Error> {
+        let own = self.history().silent_route.take();
+        let mut routes = all_gather(group, &own, timeout)?.into_iter().flatten();
+        let Some(route) = routes.find(|route| machines.ends(*route).is_some()) else {
+            return Ok(None);
+        };
+        let faulty = probe::find_faulty_machine(group, machines, route, timeout)?;
+        Ok(faulty.map(|machine| Cause {
+            lost: machines.ranks(machine),
+            reason: describe_dead_link(machine, route),
+            ..Cause::default()
+        }))
+    }
+
     fn sample(&self, machines: &Machines, world: Membership) -> std::io::Result<()> {
         let mut sockets = sockets::of_descendants()?;
         sockets.retain(|socket| machines.ends(socket.route).is_some());
@@ -94,6 +123,8 @@ impl LinkMonitor {
         let stall = self.history().record(&sockets, now);
         if let Some((route, duration)) = stall {
             let cause = Cause {
+                // Either end may be at fault, so the rank blames no peer.
+                lost: vec![world.rank.0],
                 reason: format!("no data has arrived {route} for {} s", duration.as_secs()),
                 ..Cause::default()
             };
@@ -154,11 +185,20 @@ impl ProgramLinks {
             return Ok(None);
         };
         history.mark_dead(route);
-        let reason = format!(
-            "the machine of rank {machine} has a dead link: no data arrives {route} (check its \
-             cable, switch port and MTU)"
-        );
+        let reason = describe_dead_link(machine, route);
         Ok(Some(Cause::dead_link(self.machines.ranks(machine), reason)))
+    }
+
+    /// Remembers a peer whose heartbeats have stopped, at the end of a world.
+    pub(crate) fn note_silent_peer(&self, group: &Group) {
+        if let Some(&Error::PeerLost {
+            rank,
+            reason: LossReason::Silent,
+        }) = group.failure()
+        {
+            let route = self.machines.route(rank, group.membership().rank);
+            self.monitor.history().silent_route = Some(route);
+        }
     }
 
     /// Implements [`muster_rank_engine::process::Links::was_transferring`].
@@ -166,4 +206,11 @@ impl ProgramLinks {
         let last = self.monitor.history().last_transfer();
         last.is_some_and(|time| self.monitor.shared.now() < time + duration)
     }
+}
+
+fn describe_dead_link(machine: u32, route: Route) -> String {
+    format!(
+        "the machine of rank {machine} has a dead link: no data arrives {route} (check its cable, \
+         switch port and MTU)"
+    )
 }

@@ -153,6 +153,9 @@ impl process::Links for WorldLinks {
 
     fn close_in_background(mut self) {
         let group = self.links.group();
+        if let Some(program_links) = &self.program_links {
+            program_links.note_silent_peer(group);
+        }
         let refused = &group.counters().refused;
         if !refused.is_empty() {
             let generation = group.membership().generation.0;

@@ -23,6 +23,13 @@ const COORDINATOR_TIMEOUT: Duration = Duration::from_secs(60);
 /// wait is harmless, because all workers connect promptly unless one fails to start.
 const GATHER_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// The bounds of the time that the job waits for a silent worker that has the only copy of its state.
+const MIN_FALLBACK_TIME: Duration = Duration::from_mins(10);
+const MAX_FALLBACK_TIME: Duration = Duration::from_hours(24);
+
+/// The time that a launcher takes to notice an outage, and to rejoin after it.
+const REJOIN_MARGIN: Duration = Duration::from_mins(1);
+
 impl Run<'_> {
     /// Starts the coordinators. Returns their addresses, a client, and the workers to start.
     pub(super) async fn start_coordinators(
@@ -131,6 +138,14 @@ impl Run<'_> {
             .rendezvous
             .and_then(|rendezvous| rendezvous.last_call_timeout);
         let gather_ms = gather.unwrap_or(GATHER_TIMEOUT).as_millis().to_string();
+        let join_timeout = self
+            .rendezvous
+            .map(|it| it.join_timeout)
+            .unwrap_or_default();
+        let fallback_time = join_timeout
+            .saturating_add(REJOIN_MARGIN)
+            .clamp(MIN_FALLBACK_TIME, MAX_FALLBACK_TIME);
+        let fallback_after_ms = fallback_time.as_millis().to_string();
         let arguments = [
             "--checkpoints",
             &checkpoints,
@@ -138,6 +153,8 @@ impl Run<'_> {
             &detect_ms,
             "--gather-ms",
             &gather_ms,
+            "--fallback-after-ms",
+            &fallback_after_ms,
             "--disk-reserve-mib=0",
             "--no-compress-events",
             "--dashboard",

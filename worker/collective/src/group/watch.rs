@@ -47,6 +47,12 @@ impl Group {
         }
     }
 
+    /// Returns the error that has made the group unusable, if there is one.
+    #[must_use]
+    pub fn failure(&self) -> Option<&Error> {
+        self.failure.as_ref()
+    }
+
     /// Like [`Self::all_gather`], but visible to [`Self::has_peer_started_next`] on this rank's
     /// neighbors in the topology. Each rank receives one frame from every other rank.
     pub(crate) fn all_gather_eagerly(

@@ -23,6 +23,8 @@ pub(super) struct History {
     by_inode: BTreeMap<u32, Connection>,
     /// The routes to test, with the longest time for which each was unanswered.
     suspects: BTreeMap<Route, Duration>,
+    /// The route on which a peer's heartbeats have stopped in the last world.
+    pub(super) silent_route: Option<Route>,
     window_start: Duration,
     last_transfer: Option<Duration>,
 }

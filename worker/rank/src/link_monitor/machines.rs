@@ -14,6 +14,7 @@ use super::sockets::Route;
 #[derive(Debug)]
 pub(super) struct Machines {
     by_rank: Vec<u32>,
+    listeners: Vec<SocketAddr>,
     /// Several machines may have the same address, such as that of a container bridge.
     by_address: BTreeMap<IpAddr, BTreeSet<u32>>,
 }
@@ -43,6 +44,7 @@ impl Machines {
         }
         Ok(Self {
             by_rank,
+            listeners: listeners.to_vec(),
             by_address,
         })
     }
@@ -55,6 +57,14 @@ impl Machines {
         let ranks = (0..).zip(&self.by_rank);
         let own = ranks.filter(|(_, other)| **other == machine);
         own.map(|(rank, _)| rank).collect()
+    }
+
+    /// Returns the route of the connection between two ranks themselves.
+    pub(super) fn route(&self, from: RankId, to: RankId) -> Route {
+        Route {
+            from: self.listeners[from.0 as usize].ip(),
+            to: self.listeners[to.0 as usize].ip(),
+        }
     }
 
     /// Returns the sending and the receiving machine, if a route connects two of this world's.

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
-use muster_collective::{Error, Group};
+use muster_collective::{Error, Group, ports};
 
 use super::machines::{Machines, all_gather};
 use super::sockets::Route;
@@ -86,7 +86,7 @@ struct EchoServer(Arc<TcpListener>);
 
 impl EchoServer {
     fn start(address: std::net::IpAddr) -> io::Result<Self> {
-        let listener = Arc::new(TcpListener::bind((address, 0))?);
+        let listener = Arc::new(ports::listen(address)?);
         let server = Self(Arc::clone(&listener));
         let builder = || thread::Builder::new().name("echo".to_owned());
         builder().spawn(move || {
