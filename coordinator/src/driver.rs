@@ -48,8 +48,8 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 const WORKER_SHUTDOWN_GRACE: Duration = Duration::from_millis(500);
 
 /// Maximum time that the leader then waits for those workers' ranks to save a checkpoint and leave.
-/// A checkpoint is valid only once it is committed to the log.
-const WORKER_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(600);
+/// A checkpoint is valid only once it is committed to the log. Workers end a stalled save sooner.
+const WORKER_SHUTDOWN_TIMEOUT: Duration = Duration::from_hours(1);
 
 /// Maximum number of acknowledgements that a slow worker may fall behind by. Beyond that, the
 /// stream is closed and the worker resends its step records.

@@ -62,6 +62,8 @@ scenarios! {
     leader_fails_between_close_and_world
     leader_fails_during_recovery
     hanging_rank
+    busy_rank
+    dead_link
     slow_update
     frozen_rank
     bad_worker

@@ -52,7 +52,7 @@ pub(crate) const UNKNOWN_SIGNAL: i32 = 0;
 
 /// The grace period after a stop signal kills a wrapper such as a shell script. It applies to the
 /// wrapped processes that handle the signal. The rank normally terminates them much earlier.
-const WRAPPED_GRACE: Duration = Duration::from_secs(600);
+const WRAPPED_GRACE: Duration = Duration::from_hours(1);
 
 /// The interval for checking whether those processes have exited.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);

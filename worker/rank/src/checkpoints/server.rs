@@ -53,7 +53,7 @@ pub(super) const DISK_FULL: u8 = 3;
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The time limit for an idle connection. The server sends nothing while it writes a file.
-pub(super) const IO_TIMEOUT: Duration = Duration::from_secs(600);
+pub(super) const IO_TIMEOUT: Duration = Duration::from_mins(30);
 
 /// A running server. Dropping it closes all connections.
 #[derive(Debug)]
