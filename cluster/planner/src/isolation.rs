@@ -16,6 +16,9 @@ use super::observed_world::ObservedWorld;
 /// The time that a job waits for other machines before it tries those that it has left.
 const RETRY_AFTER_MS: u64 = 600_000;
 
+/// The same time for machines whose links the ranks have tested, if the job has found another.
+const DOUBT_AFTER_MS: u64 = 2_000;
+
 /// The first of the growing intervals, and the number of times that it is doubled.
 const FIRST_RETEST_MS: u64 = 120_000;
 const MAX_DOUBLINGS: u32 = 5;
@@ -53,12 +56,16 @@ pub(super) fn hosts<'a>(
     now_ms: u64,
 ) -> BTreeSet<&'a str> {
     let waited_ms = now_ms.saturating_sub(observed.closing_since_ms.unwrap_or(now_ms));
+    let reported = reported_workers(observed, world);
+    // Another dead link suggests that an earlier test has blamed the wrong one of two machines.
+    let doubts_tests = !reported.is_empty() && waited_ms >= DOUBT_AFTER_MS;
     let workers = observed
         .isolations
         .current(now_ms)
+        .filter(|(_, end_ms)| end_ms.is_none() || !doubts_tests)
         .map(|(worker, _)| worker)
         .filter(|_| waited_ms < RETRY_AFTER_MS);
-    let workers = workers.chain(reported_workers(observed, world));
+    let workers = workers.chain(reported);
     let nodes = workers.filter_map(|worker| state.nodes.get(worker));
     nodes.map(|node| node.host.as_str()).collect()
 }

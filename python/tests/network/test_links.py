@@ -1,5 +1,8 @@
 """Dead and slow links on the network that carries the gradients, and kills in the middle of a transfer."""
 
+import os
+import re
+import signal
 import time
 from dataclasses import replace
 
@@ -52,6 +55,22 @@ class DeadLinkTest(JobTest):
     @pytest.mark.full
     def test_host_state_with_a_wrong_mtu(self):
         self.break_link(HOST, Host.drop_jumbo_frames, 0)
+
+    @pytest.mark.full
+    def test_link_dies_while_a_dial_waits_for_a_busy_rank(self):
+        job = self.job(HOST, PATIENT, COMPUTE_S="15")
+        first, second, third = job.hosts
+        job.launch(*job.hosts)
+        job.wait_for_step(0, job.hosts)
+        # The first rank starts the next world, while the second is frozen in its shard.
+        frozen = job.entries(second)[-1].pid
+        os.kill(frozen, signal.SIGSTOP)
+        third.power_off()
+        listeners = "ss", "-Hltn", f"src {second.address(DATA)}"
+        job.wait_until(lambda: re.search(r"LISTEN +[1-9]", second.call(*listeners)))
+        second.disconnect(DATA)
+        os.kill(frozen, signal.SIGCONT)
+        job.wait_for_step(1, [first])
 
     @pytest.mark.full
     def test_one_group(self):

@@ -108,7 +108,7 @@ impl LinkMonitor {
         let Some(route) = routes.find(|route| machines.ends(*route).is_some()) else {
             return Ok(None);
         };
-        let faulty = probe::find_faulty_machine(group, machines, route, timeout)?;
+        let faulty = probe::find_faulty_machine(group, machines, route, &[], timeout)?;
         Ok(faulty.map(|machine| Cause {
             lost: machines.ranks(machine),
             reason: describe_dead_link(machine, route),
@@ -121,7 +121,9 @@ impl LinkMonitor {
         sockets.retain(|socket| machines.ends(socket.route).is_some());
         let now = self.shared.now();
         let stall = self.history().record(&sockets, now);
-        if let Some((route, duration)) = stall {
+        // Several ranks see the same stall, and must not interrupt its test.
+        let is_tested = self.history().tested_generation == world.generation.0;
+        if let Some((route, duration)) = stall.filter(|_| is_tested) {
             let cause = Cause {
                 // Either end may be at fault, so the rank blames no peer.
                 lost: vec![world.rank.0],
@@ -169,6 +171,17 @@ impl ProgramLinks {
         num_ranks: u32,
         timeout: Duration,
     ) -> Result<Option<Cause>, Error> {
+        let cause = self.test_worst_suspect(group, num_ranks, timeout)?;
+        self.monitor.history().tested_generation = group.membership().generation.0;
+        Ok(cause)
+    }
+
+    fn test_worst_suspect(
+        &self,
+        group: &mut Group,
+        num_ranks: u32,
+        timeout: Duration,
+    ) -> Result<Option<Cause>, Error> {
         let is_used = |route: Route| {
             let ends = self.machines.ends(route);
             ends.is_some_and(|ends| ends.iter().all(|first_rank| *first_rank < num_ranks))
@@ -178,7 +191,8 @@ impl ProgramLinks {
         let Some((_, route)) = suspects.into_iter().flatten().max() else {
             return Ok(None);
         };
-        let faulty = probe::find_faulty_machine(group, &self.machines, route, timeout)?;
+        let dead = self.monitor.history().dead_routes();
+        let faulty = probe::find_faulty_machine(group, &self.machines, route, &dead, timeout)?;
         let mut history = self.monitor.history();
         history.clear_suspects(is_used);
         let Some(machine) = faulty else {
@@ -186,6 +200,10 @@ impl ProgramLinks {
         };
         history.mark_dead(route);
         let reason = describe_dead_link(machine, route);
+        // The launcher shows the reason for a new world only once that world trains.
+        if group.membership().rank.0 == 0 && !dead.contains(&route) {
+            tracing::warn!("{reason}");
+        }
         Ok(Some(Cause::dead_link(self.machines.ranks(machine), reason)))
     }
 

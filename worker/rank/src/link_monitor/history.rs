@@ -25,6 +25,8 @@ pub(super) struct History {
     suspects: BTreeMap<Route, Duration>,
     /// The route on which a peer's heartbeats have stopped in the last world.
     pub(super) silent_route: Option<Route>,
+    /// The newest world in which the ranks have tested their suspected links.
+    pub(super) tested_generation: u64,
     window_start: Duration,
     last_transfer: Option<Duration>,
 }
@@ -127,6 +129,15 @@ impl History {
 
     pub(super) fn clear_suspects(&mut self, is_used: impl Fn(Route) -> bool) {
         self.suspects.retain(|route, _| !is_used(*route));
+    }
+
+    /// Returns the routes that have failed their last test.
+    pub(super) fn dead_routes(&self) -> Vec<Route> {
+        let dead = self
+            .suspects
+            .iter()
+            .filter(|(_, duration)| **duration == Duration::MAX);
+        dead.map(|(route, _)| *route).collect()
     }
 
     /// Has every world that uses `route` test it first, until it works.

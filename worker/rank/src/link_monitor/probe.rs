@@ -3,13 +3,15 @@
 //! Both ends echo data for the duration of the test. The sending end tries the receiving one, and up
 //! to two other machines try both.
 
+use std::cmp::Reverse;
 use std::io::{self, Read as _, Write as _};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
 use muster_collective::{Error, Group, ports};
+use serde::{Deserialize, Serialize};
 
 use super::machines::{Machines, all_gather};
 use super::sockets::Route;
@@ -23,11 +25,35 @@ const NUM_BYTES: usize = 32 << 10;
 const NUM_OTHER_MACHINES: usize = 2;
 const MAX_CONNECTIONS: usize = 16;
 
-/// Returns the machine to drop, or `None` if `route` works or cannot be tested.
+/// An end's own evidence, which decides if there is no third machine. The healthier end is greater.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+struct Health {
+    has_carrier: bool,
+    num_dead_routes: Reverse<usize>,
+}
+
+impl Health {
+    fn of(address: IpAddr, dead: &[Route]) -> Self {
+        let interfaces = if_addrs::get_if_addrs().unwrap_or_default();
+        let own_routes = dead
+            .iter()
+            .filter(|route| route.from == address || route.to == address);
+        Self {
+            has_carrier: interfaces
+                .iter()
+                .any(|it| it.ip() == address && it.is_oper_up()),
+            num_dead_routes: Reverse(own_routes.count()),
+        }
+    }
+}
+
+/// Returns the machine to drop, or `None` if `route` works or cannot be tested. `dead` has the routes
+/// that have failed earlier tests.
 pub(super) fn find_faulty_machine(
     group: &mut Group,
     machines: &Machines,
     route: Route,
+    dead: &[Route],
     timeout: Duration,
 ) -> Result<Option<u32>, Error> {
     let Some(ends @ [sender, receiver]) = machines.ends(route) else {
@@ -56,13 +82,16 @@ pub(super) fn find_faulty_machine(
     if reached[sender as usize].contains(&receiver) {
         return Ok(None);
     }
-    // If the test cannot tell the ends apart, the job keeps more ranks, or else the first.
+    let own_health = address.map(|address| Health::of(address.ip(), dead));
+    let health = all_gather(group, &own_health, timeout)?;
+    // If nothing tells the ends apart, the job keeps more ranks, or else the first.
     let score = |end: &u32| {
         let num_successes = reached.iter().filter(|ends| ends.contains(end)).count();
         (
             num_successes,
+            health[*end as usize],
             machines.ranks(*end).len(),
-            std::cmp::Reverse(*end),
+            Reverse(*end),
         )
     };
     Ok(ends.into_iter().min_by_key(score))
@@ -85,7 +114,7 @@ fn set_timeouts(stream: &TcpStream) -> io::Result<()> {
 struct EchoServer(Arc<TcpListener>);
 
 impl EchoServer {
-    fn start(address: std::net::IpAddr) -> io::Result<Self> {
+    fn start(address: IpAddr) -> io::Result<Self> {
         let listener = Arc::new(ports::listen(address)?);
         let server = Self(Arc::clone(&listener));
         let builder = || thread::Builder::new().name("echo".to_owned());

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use muster_cluster::RankId;
 use rustix::event::{PollFd, PollFlags};
-use socket2::Socket;
+use socket2::{Socket, TcpKeepalive};
 
 use super::{Connector, ReadySockets, store_stream};
 use crate::frame::RejectReason;
@@ -165,7 +165,10 @@ impl Connector<'_> {
                 )
             }
             DialState::Connecting(stream) => Ok(match (stream.take_error(), stream.peer_addr()) {
-                (Ok(None), Ok(_)) => await_challenge(stream, false),
+                (Ok(None), Ok(_)) => {
+                    set_silence_limit(&stream, Some(self.detect_timeout));
+                    await_challenge(stream, false)
+                }
                 (Ok(None), Err(error)) if error.kind() == ErrorKind::NotConnected => {
                     Some(DialState::Connecting(stream))
                 }
@@ -186,6 +189,8 @@ impl Connector<'_> {
                 Ok(None) => Ok(Some(DialState::AwaitingReply(exchange))),
                 Ok(Some(reply)) => match self.check(&reply, Kind::Welcome) {
                     Ok(()) if reply.from == dial.peer => {
+                        // Heartbeats take over.
+                        set_silence_limit(&exchange.socket, None);
                         return Some(exchange.finish(Side::Dialer));
                     }
                     Ok(()) => Err(RejectReason::Sender),
@@ -216,4 +221,17 @@ impl Connector<'_> {
             None => MIN_STREAMS.div_ceil(num_remote.max(1)) as u8,
         }
     }
+}
+
+/// Has the kernel end a TCP connection whose peer's kernel stops answering. A busy rank may take
+/// minutes to answer a dial, and the link may die meanwhile.
+fn set_silence_limit(socket: &Socket, limit: Option<Duration>) {
+    const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+    let keepalive = TcpKeepalive::new()
+        .with_time(PROBE_INTERVAL)
+        .with_interval(PROBE_INTERVAL);
+    // Unix sockets neither have nor need these options.
+    let _ = socket.set_tcp_keepalive(&keepalive);
+    let _ = socket.set_keepalive(limit.is_some());
+    let _ = socket.set_tcp_user_timeout(limit.map(|limit| limit + 3 * PROBE_INTERVAL));
 }
