@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Iterator
 from datetime import timedelta
-from datetime import timedelta
 from typing import Any
 
 from lightning.fabric import Fabric

@@ -88,6 +88,8 @@ class Host:
 
     def limit_rate(self, network, mbit):
         """Limit both directions of a link."""
+        # Real gradients exceed a socket's buffer, so that a killed sender leaves half of a message.
+        self.call("sh", "-c", "echo 4096 65536 262144 > /proc/sys/net/ipv4/tcp_wmem")
         queue = f"root tbf rate {mbit}mbit burst 32kb limit 4mb"
         run(f"tc -n {self.site.switches} qdisc replace dev {self._port(network)} {queue}")
         run(f"tc -n {self.namespace} qdisc replace dev eth{network} {queue}")

@@ -79,7 +79,7 @@ class RandomFaultCase(JobTest):
             job.launch(third, nodes=2)
         self.assertEqual(job.hosts[0].wait(), 0, job.site.logs())
         job.assert_no_step_was_lost()
-        if fault is kill_program and mode.kind != "fsdp":
+        if mode.kind != "fsdp" and (fault is kill_program or (fault is power_off and victim.number > 0)):
             healthy = {(entry.host, entry.pid) for entry in job.entries() if entry.host != victim.name}
             self.assertEqual(len(healthy), len(dict(healthy)), f"a healthy program was restarted\n{job.site.logs()}")
         self.assertEqual(job.site.read("hash"), self.undisturbed_hash(mode, NUM_STEPS), job.site.logs())
@@ -93,7 +93,8 @@ class RandomFaultCase(JobTest):
 
 class OneSeedTest(RandomFaultCase):
     def test_killed_program(self):
-        self.check(DEVICE, seed=0)
+        # This seed strikes early, so it lands in a transfer even on a slow machine.
+        self.check(DEVICE, seed=140)
 
 
 @pytest.mark.full

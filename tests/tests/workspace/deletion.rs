@@ -15,7 +15,7 @@ const MAY_USE_TEMPFILE: [&str; 9] = [
     "cli/src/commands/model/evaluate.rs",
     "cli/src/commands/train/run/torchrun.rs",
     "cli/src/local/previous_run.rs",
-    "cli/src/local/tasks/follower.rs",
+    "cli/src/local/tasks/follower/worker.rs",
     "cli/src/outputs.rs",
     "ml/inference/src/group_checkpoint.rs",
     "ml/job/src/inputs.rs",

@@ -22,17 +22,16 @@ use crate::error::RankError;
 use crate::machine::{Cause, RankMachine, RankPlan};
 use crate::outbox::Outbox;
 use activity::Activity;
-pub use activity::ActivityKind;
+pub(crate) use activity::Collective;
+pub use activity::{ActivityKind, Rescue};
 pub use exit::{FAILURE_LOG_TARGET, ProcessExit};
 use handoff::Handoff;
 pub(crate) use handoff::{Received, RendezvousEvent, RendezvousResult};
-pub(crate) use late_close::Collective;
 pub use leaving::GracePeriod;
 pub(crate) use leaving::IdleAction;
 use mailbox::Mailbox;
 pub use mailbox::{Event, ReceivedPart, StandbyMessage};
 pub use program_event::ProgramEvent;
-pub use rescue::Rescue;
 
 /// The maximum number of unacknowledged step records (metrics). A rank that reaches it blocks.
 const MAX_UNACKED: usize = 65_536;

@@ -46,6 +46,31 @@ impl ActivityKind {
     }
 }
 
+/// A program's position relative to the operations of its process group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Collective {
+    Outside,
+    Running,
+    /// The operation should have ended by now, because it was aborted.
+    Stuck,
+}
+
+/// The progress of a rescue, in which a rank saves its state without a coordinator (ADR 69).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Rescue {
+    /// The coordinator is not known to be lost.
+    #[default]
+    Unneeded,
+    /// The rank is waiting for its turn, or is writing.
+    Attempting,
+    /// It is the rank's turn, but its main task has not taken the snapshot yet.
+    Requested,
+    /// The last attempt has not completed a checkpoint.
+    Incomplete,
+    /// The job's folder has the state of this step, or a newer one.
+    Complete(u64),
+}
+
 /// A rank's current activity, with its step and start time.
 #[derive(Debug, Default)]
 pub(super) struct Activity {

@@ -6,15 +6,7 @@ use std::time::Duration;
 use muster_proto::v1;
 
 use super::Control;
-
-/// A program's position relative to the operations of its process group.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Collective {
-    Outside,
-    Running,
-    /// The operation should have ended by now, because it was aborted.
-    Stuck,
-}
+use super::activity::Collective;
 
 impl<L> Control<L> {
     /// Raises the hang limit that the coordinator assigns to at least `limit`.

@@ -4,24 +4,8 @@
 use muster_proto::v1;
 use muster_trainer::checkpoint::FileKind;
 
-use super::{ActivityKind, Control};
+use super::{ActivityKind, Control, Rescue};
 use crate::machine::Cause;
-
-/// The progress of a rescue.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Rescue {
-    /// The coordinator is not known to be lost.
-    #[default]
-    Unneeded,
-    /// The rank is waiting for its turn, or is writing.
-    Attempting,
-    /// It is the rank's turn, but its main task has not taken the snapshot yet.
-    Requested,
-    /// The last attempt has not completed a checkpoint.
-    Incomplete,
-    /// The job's folder has the state of this step, or a newer one.
-    Complete(u64),
-}
 
 impl<L> Control<L> {
     /// Whether the rank would wait forever without a coordinator, to exit or with unsaved steps.
