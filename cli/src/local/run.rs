@@ -168,7 +168,13 @@ impl Run<'_> {
                     self.reporter.print_message(&format!(
                         "job {job} was still running when the last run exited"
                     ));
-                    self.count_events(&client, &job).await?
+                    let num_events = self.count_events(&client, &job).await?;
+                    // The leader ends the job at once if that run had asked it to stop.
+                    let state = JobState::parse(&client.job(&job).await?.state);
+                    if state.is_some_and(JobState::has_ended) {
+                        continue;
+                    }
+                    num_events
                 }
                 _ => reply.first_event,
             };

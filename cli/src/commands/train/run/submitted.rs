@@ -109,9 +109,15 @@ impl CommandOptions {
 
     /// Whether the command trains with `muster.Run`, and no option decides how it starts.
     fn has_auto_shards(&self, command: &[String], job: &JobArguments) -> bool {
-        let deciding_keys = [SHARDS_PATH, AUTO_SHARDS_PATH, "program.group_size"];
+        let deciding_keys = [
+            SHARDS_PATH,
+            AUTO_SHARDS_PATH,
+            "program.group_size",
+            "program.hang_timeout",
+        ];
         let mut keys = job.set.iter().filter_map(|it| it.split('=').next());
         !keys.any(|key| deciding_keys.contains(&key.trim()))
+            && self.program.hang_timeout.is_none()
             && self.program.predict(command, Path::new(".")) == Prediction::Run
     }
 

@@ -98,7 +98,7 @@ fn commit_retires_earlier_receipts_unless_the_job_keeps_their_step() {
 
 #[test]
 fn recorded_receipt_of_version_1_is_read() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/released/receipts");
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/receipts");
     let receipts = Receipts::read(&folder).unwrap();
     assert!(receipts.has_reached(History(1), Step(5)));
 }
