@@ -80,13 +80,12 @@ class InputTest(EverydayCase):
     @pytest.mark.full
     def test_no_watchdog_interrupts_a_prompt(self):
         group = 'torch.distributed.init_process_group("gloo"); breakpoint(); torch.distributed.barrier(); sys.exit(0)'
-        # A collective times out after 600 times the heartbeat timeout, plus a grace period.
-        for parts, flag, seconds in [
-            ({"setup": group}, "--hang-timeout=10s", 30),
-            ({"inner": "if run.step == 1 and step.shard == 0: breakpoint()"}, "--detect-ms=400", 330),
-        ]:
+        inner = "if run.step == 1 and step.shard == 0: breakpoint()"
+        # With muster.Run, the hang limit is at least 600 times the heartbeat timeout. A grace period follows it.
+        for parts, flags, seconds in [({"setup": group}, [], 30), ({"inner": inner}, ["--detect-ms=400"], 330)]:
             self.write(**parts)
-            terminal = Terminal(self, ["run", "--nproc=2", "--ranks=0", flag, "--", sys.executable, "train.py"])
+            options = ["--nproc=2", "--ranks=0", "--hang-timeout=10s", *flags]
+            terminal = Terminal(self, ["run", *options, "--", sys.executable, "train.py"])
             terminal.expect("(Pdb) ")
             self.assertTrue(terminal.is_silent_for(seconds))
             terminal.type("continue\n")

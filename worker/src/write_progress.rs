@@ -3,6 +3,8 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
+use crate::process_handle::process_tree;
+
 /// The amount that counts as progress. Heartbeats and log lines add up to less.
 const MIN_BYTES: u64 = 16 << 20;
 
@@ -49,15 +51,8 @@ impl WriteProgress {
 }
 
 fn bytes_written_below(parent: u32) -> u64 {
-    let mut num_bytes = 0;
-    let threads = fs::read_dir(format!("/proc/{parent}/task"));
-    for thread in threads.into_iter().flatten().flatten() {
-        let children = fs::read_to_string(thread.path().join("children")).unwrap_or_default();
-        for child in children.split_whitespace().flat_map(str::parse) {
-            num_bytes += bytes_written_by(child) + bytes_written_below(child);
-        }
-    }
-    num_bytes
+    let descendants = process_tree(parent, usize::MAX).into_iter().skip(1);
+    descendants.map(bytes_written_by).sum()
 }
 
 /// Adds two counts: `wchar` covers all kinds of files, but `write_bytes` grows during a long call.

@@ -1,12 +1,13 @@
 //! Tells the user that the disk of a local run is full. No event can, because events are stored
 //! there before they are shown.
 
-use std::io::{ErrorKind, Write as _};
+use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use muster_storage::is_out_of_space;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::render::output::eprint_line;
@@ -68,5 +69,5 @@ async fn report(folder: PathBuf, bar: StatusBar, was_full: Arc<AtomicBool>) {
 /// Writes one block, because the free space does not reflect quotas.
 fn is_full(folder: &Path) -> bool {
     let written = tempfile::tempfile_in(folder).and_then(|mut file| file.write_all(&[1; 4096]));
-    written.is_err_and(|it| matches!(it.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded))
+    written.is_err_and(|error| is_out_of_space(&error))
 }

@@ -16,7 +16,8 @@ use super::observed_world::ObservedWorld;
 /// The time that a job waits for other machines before it tries those that it has left.
 const RETRY_AFTER_MS: u64 = 600_000;
 
-/// The same time for machines whose links the ranks have tested, if the job has found another.
+/// Replaces [`RETRY_AFTER_MS`] if link tests have blamed several machines, since an earlier test
+/// may have blamed the wrong end of a link.
 const DOUBT_AFTER_MS: u64 = 2_000;
 
 /// The first of the growing intervals, and the number of times that it is doubled.

@@ -63,7 +63,7 @@ class Group:
         self._device = device
         self._is_gloo = device.type == "cpu"
         self._backend: Any = None
-        # Exists from the time at which a gloo backend does.
+        # Created together with a gloo backend.
         self._waiter: Waiter | None = None
         # The reason for the abort.
         self._failure: str | None = None

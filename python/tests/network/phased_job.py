@@ -90,6 +90,7 @@ class Job:
         newest = 0
         for entry in self.entries(phase="compute"):
             # A rank that was cut off may have begun the step after the one that the others finish.
+            # A single replica group may also repeat one step after it loses the first node.
             assert entry.step >= newest - 1, logs
             newest = max(newest, entry.step)
 

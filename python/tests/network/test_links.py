@@ -95,7 +95,9 @@ class SlowLinkTest(JobTest):
         job.wait_for_step(3, job.hosts)
         job.wait_until(lambda: "straggler" in job.show())
         (line,) = [line for line in job.show().splitlines() if "straggler" in line]
-        self.assertRegex(line, r"node-[12]\S* is a straggler: reducing")
+        # Nodes are numbered in the order in which they join.
+        (node,) = re.findall(rf"node (\d) \({job.hosts[1].name}\b.* joined", job.hosts[0].log())
+        self.assertRegex(line, rf"node-{node}-\S* is a straggler: reducing")
         self.assertNotIn("resuming at step", job.site.logs())
 
     def test_device_state(self):
@@ -114,7 +116,6 @@ class KillDuringTransferTest(JobTest):
         victim.limit_rate(DATA, 4)
         start = victim.bytes_sent(DATA)
         job.wait_until(lambda: victim.bytes_sent(DATA) > start + 300_000)
-        # A plain kill would still deliver what the kernel has buffered.
         victim.power_off()
         self.assertEqual(survivor.wait(), 0, job.site.logs())
         job.assert_no_step_was_lost()

@@ -5,12 +5,12 @@ from phased_job import DEVICE, TRAINER, JobTest
 
 
 class LongSaveTest(JobTest):
-    def assert_save_completes(self, mode, seconds, *options, has_kill=True, **variables):
+    def assert_save_completes(self, mode, seconds, *options, loses_a_host=True, **variables):
         job = self.job(mode, *options, num_steps=4, SAVE_S=str(seconds), **variables)
         job.launch(*job.hosts)
         job.wait_until(lambda: job.entries(phase="save"))
         save = job.entries(phase="save")[0]
-        if has_kill:
+        if loses_a_host:
             # The third rank reports at once, so the job could continue without the one that saves.
             victim = next(host for host in job.hosts[1:] if host.name != save.host)
             victim.power_off()
@@ -24,7 +24,7 @@ class LongSaveTest(JobTest):
 
     @pytest.mark.full
     def test_save_of_twelve_minutes(self):
-        self.assert_save_completes(DEVICE, 720, has_kill=False)
+        self.assert_save_completes(DEVICE, 720, loses_a_host=False)
 
     @pytest.mark.full
     def test_save_of_twelve_minutes_with_a_lost_rank(self):

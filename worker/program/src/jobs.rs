@@ -120,7 +120,7 @@ const PROGRAM_KEYS: [Key; 13] = [
         .about(
             "How long ranks wait for a stuck rank, or \"off\". A torchrun script is then \
              restarted (default: only warn, after one minute). With muster.Run, that rank is \
-             replaced (default: 30m; normally at least 10m).",
+             replaced (default: 30m; never less than 600 heartbeat timeouts).",
         ),
     Key::of("preload", Kind::TextList, "[\"torch\"]")
         .optional()

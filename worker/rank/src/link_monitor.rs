@@ -125,7 +125,8 @@ impl LinkMonitor {
         let is_tested = self.history().tested_generation == world.generation.0;
         if let Some((route, duration)) = stall.filter(|_| is_tested) {
             let cause = Cause {
-                // Either end may be at fault, so the rank blames no peer.
+                // Either end may be at fault, so the rank names itself rather than a peer. The
+                // planner prefers a reason that names a rank.
                 lost: vec![world.rank.0],
                 reason: format!("no data has arrived {route} for {} s", duration.as_secs()),
                 ..Cause::default()

@@ -118,7 +118,7 @@ impl History {
         self.last_transfer
     }
 
-    /// Returns the used route that was unanswered for longest, after that duration.
+    /// Returns the longest time without an acknowledgement among the used routes, and its route.
     pub(super) fn worst_suspect(
         &self,
         is_used: impl Fn(Route) -> bool,

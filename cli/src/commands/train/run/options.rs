@@ -37,9 +37,9 @@ pub(super) struct ProgramOptions {
     pub(super) torchrun: bool,
     #[command(flatten)]
     groups: GroupFlags,
-    /// How long ranks wait for a stuck rank (45m), or "off". A torchrun script is then restarted
-    /// [default: only warn, after 1m]. With muster.Run, that rank is replaced [default: 30m;
-    /// normally at least 10m]
+    /// How long ranks wait for a stuck rank: a duration such as 45m, or "off". A torchrun script
+    /// is then restarted [default: only warn, after 1m]. With muster.Run, that rank is replaced
+    /// [default: 30m; never less than 600 times --detect-ms]
     #[arg(long, value_name = "DURATION", value_parser = parse_hang_timeout)]
     pub(super) hang_timeout: Option<String>,
     /// OMP_NUM_THREADS for each rank [default: its current value, or else 1; unset for a torchrun
