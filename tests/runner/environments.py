@@ -1,6 +1,7 @@
 """The Python environments in tests/environments: ``NAME.in`` lists the packages, and ``NAME.txt`` pins them."""
 
 import shutil
+import sys
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -43,7 +44,11 @@ class Environment:
         with installation(folder, "\n".join([self.python_version, *requirements])) as is_needed:
             if is_needed:
                 run(tools.uv(), "venv", "--quiet", "--no-project", "--python", self._base_python(), folder)
-                run(tools.uv(), "pip", "install", "--quiet", "--no-deps", "--python", python, *requirements)
+                options = ["--quiet", "--no-deps"]
+                if sys.dont_write_bytecode:
+                    # Each of the tests' many interpreters would otherwise compile all that it imports.
+                    options.append("--compile-bytecode")
+                run(tools.uv(), "pip", "install", *options, "--python", python, *requirements)
                 for torch in folder.glob("lib/python*/site-packages/torch"):
                     cuda_stubs.build(torch / "lib")
                 # This optional extension is built for CUDA.
