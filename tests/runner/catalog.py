@@ -48,7 +48,7 @@ PACKAGE_SUITES: list[Suite] = [
     PythonSuite(
         "devices",
         Tier.CI,
-        "muster.Run with its state on a simulated device",
+        "muster.Run with its state on simulated GPUs",
         folder="python/tests/devices",
         oldest={OLDEST_TRANSFORMERS_5: ALL_FILES},
     ),

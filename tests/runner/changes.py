@@ -90,6 +90,7 @@ RULES: dict[str, list[Part]] = {
     "python/tests/network/*": [Part("network")],
     "python/tests/*": PACKAGE,
     "tests/e2e/*": [_rust("binary(e2e)")],
+    "tests/gpu/pytorch/*": [Part("devices"), Part("groups", "python/tests/groups/test_trainers.py")],
     "tests/page/*": [Part("dashboard")],
     "tests/runner/tests/*": [],
     "tests/tests/*": [_rust("package(muster-tests)")],

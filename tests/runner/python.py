@@ -87,7 +87,7 @@ class PythonSuite(Suite):
         return [str(path.relative_to(ROOT)) for path in sorted(paths)]
 
     def _variables(self, python: Path) -> dict[str, str]:
-        folders = dict.fromkeys([self.folder, "python", "python/tests", "python/tests/adapters"])
+        folders = dict.fromkeys([self.folder, "python", "python/tests", "python/tests/adapters", "tests/gpu/pytorch"])
         return {
             "PATH": os.pathsep.join([str(python.parent), os.environ["PATH"]]),
             "PYTHONPATH": os.pathsep.join(str(ROOT / folder) for folder in folders),

@@ -1,0 +1,191 @@
+// Runs the operations of an NCCL communicator on a thread. Each message is a file in STANDIN_FOLDER.
+//
+// As with NCCL over NVLink, a dead peer causes no error. The operation waits until it is aborted, and leaves its
+// output as it was.
+
+#include "communicator.h"
+
+#include <limits.h>
+#include <signal.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <unistd.h>
+
+enum { POLL_INTERVAL_US = 500 };
+
+Faults standin_faults;
+
+static atomic_int num_communicators;
+
+void pause_briefly(void) { usleep(POLL_INTERVAL_US); }
+
+static void fail(const char *problem) {
+    fprintf(stderr, "NCCL violation: %s\n", problem);
+    abort();
+}
+
+static void format_path(char *path, const Communicator *communicator, int source, int target, long number) {
+    snprintf(path, PATH_MAX, "%s/%s.%d.%d.%ld", getenv("STANDIN_FOLDER"), communicator->name, source, target, number);
+}
+
+static void send_message(Communicator *communicator, const Transfer *transfer) {
+    char path[PATH_MAX];
+    char partial[PATH_MAX + 8];
+    format_path(path, communicator, communicator->rank, transfer->peer, communicator->num_sent[transfer->peer]++);
+    snprintf(partial, sizeof partial, "%s.partial", path);
+    FILE *file = fopen(partial, "w");
+    if (!file) {
+        fail("cannot write to STANDIN_FOLDER");
+    }
+    fwrite(&transfer->size, sizeof transfer->size, 1, file);
+    if (has_values(transfer->size)) {
+        fwrite(transfer->data, 1, transfer->size, file);
+    }
+    fclose(file);
+    rename(partial, path);
+    if (transfer->peer != communicator->rank) {
+        standin_counters.nccl_bytes += transfer->size;
+    }
+}
+
+// Returns false if the communicator is aborted first.
+static bool receive_message(Communicator *communicator, const Transfer *transfer) {
+    char path[PATH_MAX];
+    format_path(path, communicator, transfer->peer, communicator->rank, communicator->num_received[transfer->peer]++);
+    FILE *file;
+    for (long attempt = 0; !(file = fopen(path, "r")); attempt++) {
+        if (communicator->is_aborted) {
+            return false;
+        }
+        usleep(attempt < 20 ? POLL_INTERVAL_US : 10 * POLL_INTERVAL_US);
+    }
+    size_t size = 0;
+    if (fread(&size, sizeof size, 1, file) != 1 || size != transfer->size) {
+        fail("a send and its receive have different sizes");
+    }
+    if (has_values(size) && fread(transfer->data, 1, size, file) != size) {
+        fail("a message is truncated");
+    }
+    fclose(file);
+    unlink(path);
+    return true;
+}
+
+static bool run_transfers(Communicator *communicator, const Operation *operation) {
+    const Transfer *end = operation->transfers + operation->num_transfers;
+    for (const Transfer *transfer = operation->transfers; transfer < end; transfer++) {
+        if (transfer->is_send) {
+            send_message(communicator, transfer);
+        }
+    }
+    for (const Transfer *transfer = operation->transfers; transfer < end; transfer++) {
+        if (!transfer->is_send && !receive_message(communicator, transfer)) {
+            return false;
+        }
+    }
+    return true;
+}
+
+static void run(Communicator *communicator, const Operation *operation) {
+    while (!communicator->is_aborted && (communicator->status || !is_reached(&operation->start))) {
+        pause_briefly();
+    }
+    if (standin_faults.is_link_broken) {
+        communicator->status = NCCL_REMOTE_ERROR;
+        while (!communicator->is_aborted) {
+            pause_briefly();
+        }
+    }
+    if (!communicator->is_aborted && run_transfers(communicator, operation) && operation->finish) {
+        operation->finish(operation->argument);
+    }
+}
+
+// Exchanges the UUIDs of the GPUs, and refuses two ranks on one GPU, as NCCL does. Returns the status.
+static int connect_peers(Communicator *communicator) {
+    unsigned char uuids[MAX_GPUS][UUID_BYTES];
+    Operation operation = {0};
+    for (int peer = 0; peer < communicator->size; peer++) {
+        add_transfer(&operation, (Transfer){peer, true, communicator->uuid, UUID_BYTES});
+        add_transfer(&operation, (Transfer){peer, false, uuids[peer], UUID_BYTES});
+    }
+    int status = run_transfers(communicator, &operation) ? 0 : NCCL_REMOTE_ERROR;
+    free(operation.transfers);
+    for (int peer = 0; peer < communicator->size && !status; peer++) {
+        for (int other = 0; other < peer; other++) {
+            if (memcmp(uuids[peer], uuids[other], UUID_BYTES) == 0) {
+                status = NCCL_INVALID_USAGE;
+            }
+        }
+    }
+    return status;
+}
+
+static Operation *dequeue(Communicator *communicator) {
+    pthread_mutex_lock(&communicator->lock);
+    while (!communicator->first) {
+        pthread_cond_wait(&communicator->has_work, &communicator->lock);
+    }
+    Operation *operation = communicator->first;
+    communicator->first = operation->next;
+    pthread_mutex_unlock(&communicator->lock);
+    return operation;
+}
+
+static void *serve(void *argument) {
+    Communicator *communicator = argument;
+    sigset_t signals;
+    sigfillset(&signals);
+    pthread_sigmask(SIG_BLOCK, &signals, NULL);
+    communicator->status = connect_peers(communicator);
+    for (;;) {
+        Operation *operation = dequeue(communicator);
+        run(communicator, operation);
+        free(operation->transfers);
+        free(operation->argument);
+        free(operation);
+        end_operation(communicator->number);
+    }
+    return NULL;
+}
+
+Communicator *create_communicator(const char *name, int rank, int size) {
+    Communicator *communicator = calloc(1, sizeof(Communicator));
+    snprintf(communicator->name, sizeof communicator->name, "%s", name);
+    communicator->rank = rank;
+    communicator->size = size;
+    communicator->number = num_communicators++;
+    communicator->status = NCCL_IN_PROGRESS;
+    if (communicator->number >= MAX_COMMUNICATORS || size > MAX_GPUS) {
+        fail("the stand-in has too few communicators or ranks");
+    }
+    write_uuid(standin_current_gpu(), communicator->uuid);
+    pthread_mutex_init(&communicator->lock, NULL);
+    pthread_cond_init(&communicator->has_work, NULL);
+    pthread_t thread;
+    pthread_create(&thread, NULL, serve, communicator);
+    pthread_detach(thread);
+    return communicator;
+}
+
+void add_transfer(Operation *operation, Transfer transfer) {
+    operation->transfers = realloc(operation->transfers, (operation->num_transfers + 1) * sizeof(Transfer));
+    operation->transfers[operation->num_transfers++] = transfer;
+}
+
+void enqueue(Communicator *communicator, Operation *operation, void *stream) {
+    while (standin_faults.do_calls_block) {
+        pause_briefly();
+    }
+    pthread_mutex_lock(&communicator->lock);
+    operation->start = begin_operation(stream, communicator->number);
+    if (communicator->first) {
+        communicator->last->next = operation;
+    } else {
+        communicator->first = operation;
+    }
+    communicator->last = operation;
+    pthread_cond_signal(&communicator->has_work);
+    pthread_mutex_unlock(&communicator->lock);
+}

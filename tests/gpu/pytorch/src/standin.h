@@ -1,0 +1,91 @@
+// The parts of the stand-in that several of its files share. See ../gpu_standin/__init__.py.
+//
+// An exported function declares only the leading parameters that it uses. The calling conventions allow that.
+
+#pragma once
+
+#include <stdatomic.h>
+#include <stdbool.h>
+#include <stddef.h>
+
+// Defines a function that does nothing, and reports success.
+#define SUCCEEDS(name) \
+    int name(void) { return 0; }
+
+// Defines a function that writes a constant through its first parameter.
+#define RETURNS(name, type, value) \
+    int name(type *result) {       \
+        *result = (type)(value);   \
+        return 0;                  \
+    }
+
+// Defines a function that writes a constant through its second parameter, for any handle.
+#define RETURNS_FOR_HANDLE(name, type, value) \
+    int name(void *handle, type *result) {    \
+        *result = (type)(value);              \
+        return 0;                             \
+    }
+
+enum {
+    CUDA_VERSION = 13020,
+    CUDA_OUT_OF_MEMORY = 2,
+    CUDA_INITIALIZATION_ERROR = 3,
+    CUDA_NO_DEVICE = 100,
+    CUDA_INVALID_DEVICE = 101,
+    CUDA_NOT_READY = 600,
+    CUDA_ALREADY_REGISTERED = 712,
+    CUDA_NOT_REGISTERED = 713,
+};
+
+// machine.c: the settings, and the machine's GPUs.
+
+#define GPU_NAME "Stand-in H100"
+enum { MAX_GPUS = 64, UUID_BYTES = 16 };
+
+int num_gpus(void);
+size_t gpu_capacity_bytes(void);
+// Whether a copy or a message of this size has values.
+bool has_values(size_t num_bytes);
+void write_uuid(int gpu, unsigned char *uuid);
+void format_uuid(int gpu, char *text);
+// Returns the GPU whose UUID starts with `length` characters of `text`, or -1.
+int find_gpu(const char *text, size_t length);
+
+// devices.c: the GPUs that this process sees.
+
+// The index of this thread's device among the visible ones, and among those of the machine.
+int current_device(void);
+int standin_current_gpu(void);
+// Creates the context of the current device. Returns an error in a forked process, or without a device.
+int use_context(void);
+// Makes `error` the result of the next `cudaGetLastError`, and returns it.
+int record_error(int error);
+
+// streams.c: the order of asynchronous work. Only NCCL's operations are asynchronous.
+
+enum { MAX_COMMUNICATORS = 128 };
+
+// For each communicator, a number of its operations.
+typedef struct {
+    long num_operations[MAX_COMMUNICATORS];
+} Position;
+
+// Queues an operation of a communicator on a stream. Returns the position that it must wait for.
+Position begin_operation(void *stream, int communicator);
+void end_operation(int communicator);
+bool is_reached(const Position *position);
+void standin_wait_for_stream(void *stream);
+
+// The totals of this process, which `gpu_standin.counters` reads.
+typedef struct {
+    atomic_long launches;
+    // The waits for a stream or the device, which include blocking copies, and those for an event.
+    atomic_long waits;
+    atomic_long event_waits;
+    atomic_long bytes_to_host;
+    atomic_long bytes_to_device;
+    atomic_long pinned_bytes;
+    atomic_long nccl_bytes;
+} Counters;
+
+extern Counters standin_counters;
