@@ -412,7 +412,7 @@ impl Command {
 /// The current version of the rules by which a submission is accepted or refused. Each log entry
 /// records the version that it was proposed with, so that the log replays to the same state in
 /// every later build.
-pub const SUBMISSION_RULES_VERSION: u32 = 5;
+pub const SUBMISSION_RULES_VERSION: u32 = 6;
 
 /// A job as a client submits it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -11,13 +11,15 @@ from typing import Any, ClassVar
 
 import torch
 
+from muster._checks.devices import require_assigned_gpus
 from muster._checks.sharded_models import check_sharding
 from muster._checks.versions import warn_if_torch_is_untested
 from muster._checks.warnings import Warnings
 from muster._data.phases import Phase, Steps, create_source
 from muster._data.sources import LoaderSource
 from muster._host import startup
-from muster._host.launcher import bench_plan, expect_run, is_in_group, is_relaunch_expected, require_ranks
+from muster._host.determinism import choose_determinism
+from muster._host.launcher import expect_run, is_in_group, is_relaunch_expected, require_ranks
 from muster._host.seeds import seed_of_job, seed_of_script
 from muster._internals import frames
 from muster._loop.backend import Backend
@@ -49,8 +51,9 @@ class Run:
         reserve_bytes: Additional space for :attr:`state` and other Python objects that grow during training.
         unfreeze: The modules or parameters that are frozen at first but trained later, or that are added to an
             optimizer later. Unlike other frozen parameters, they use memory and bandwidth from the start.
-        deterministic: Whether to turn on deterministic algorithms for a model on a GPU. They can be slower, especially
-            for attention, and some operations have none. Without them, results vary from run to run.
+        deterministic: Whether to turn on deterministic algorithms for a model on a GPU, unless the job sets
+            ``train.deterministic``. They can be slower, especially for attention, and some operations have none.
+            Without them, results vary from run to run.
         data_mesh: Under ``muster run --group-size``, the ``DeviceMesh`` over which each shard's samples are split,
             which is the one passed to ``fully_shard``. Without it, all members of a replica group get the same samples.
     """
@@ -103,12 +106,8 @@ class Run:
             create_backend = negotiate_backend
 
         protect_from_swaps(state._weights)
-        override = bench_plan().get("deterministic")
-        if override is False:
-            torch.use_deterministic_algorithms(False)
-            torch.backends.cudnn.deterministic = False
-        elif override or (deterministic and state.computes_on_device):
-            _use_deterministic_algorithms()
+        require_assigned_gpus(parameter.device for module in state.modules for parameter in module.parameters())
+        is_deterministic = choose_determinism(by_argument=deterministic, computes_on_device=state.computes_on_device)
 
         self._state = state
         settings = RunSettings(
@@ -117,7 +116,7 @@ class Run:
             num_shards=num_shards,
             has_explicit_shards=shards is not None,
             not_finite=not_finite,
-            is_deterministic=deterministic,
+            is_deterministic=is_deterministic,
         )
         self._context = RunContext(state, self._warnings, self._first_rank, settings)
         self._schedule = self._context.schedule
@@ -326,18 +325,6 @@ class Run:
             f"the DataLoader's sampler yields more batches than its length in epoch {epoch + 1}, and those are left"
             " out; to read them all, return an upper bound from its __len__",
         )
-
-
-def _use_deterministic_algorithms() -> None:
-    # The program may have chosen `warn_only` itself.
-    if not torch.are_deterministic_algorithms_enabled():
-        torch.use_deterministic_algorithms(True)
-        # Filling costs a kernel per allocation, and affects only programs that read uninitialized memory.
-        if settings := getattr(torch.utils, "deterministic", None):
-            settings.fill_uninitialized_memory = False
-    torch.backends.cudnn.benchmark = False
-    # Transformers passes this to the flash-attn package, which ignores PyTorch's setting.
-    os.environ.setdefault("FLASH_ATTENTION_DETERMINISTIC", "1")
 
 
 def require_at_least(minimum: int, **values: float | None) -> None:

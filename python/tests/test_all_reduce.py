@@ -17,6 +17,7 @@ from muster._host.tree import children
 from muster._reduction import all_reduce
 from muster._reduction.all_reduce import AllReduce, Term, Worker
 from muster._reduction.gradient_area import GradientArea
+from muster._reduction.group import Group
 from muster._reduction.overlap import checksum
 from muster._reduction.schedule import plan_additions, plan_stages
 
@@ -137,7 +138,7 @@ class AllReduceTest(unittest.TestCase):
         del buffer
         # `assertRaises` would clear the frames of the traceback.
         with suppress(IndexError):
-            worker.join()
+            worker.join(Group(torch.device("cpu"), generation=0, rank=0, size=1))
             self.fail("the error was lost")
         self.assertIsNone(reference())
 

@@ -34,8 +34,11 @@ class ChecksumTest(unittest.TestCase):
                 in_parts = VectorChecksum(length, vector.device)
                 for start in reversed(range(0, length, 1000)):
                     arrived[start:] = vector[start:]
-                    in_parts.read(split_into_parts(arrived), start, start + 1000)
-                self.assertEqual(to_integer(in_parts.finish(arrived).tolist()), expected)
+                    in_parts.read(arrived, split_into_parts(arrived), start, start + 1000)
+                self.assertEqual(to_integer(in_parts.finish().tolist()), expected)
+                for start in range(0, length, 3 * 1024):
+                    in_parts.read_part(vector[start : start + 3 * 1024].clone(), start)
+                self.assertEqual(to_integer(in_parts.finish().tolist()), expected)
 
     def test_terms_of_rows_add_up_and_every_bit_counts(self):
         for width in 1, 3, 4:

@@ -1,17 +1,20 @@
 """Tests that a run does not copy its state, and that evaluation cannot change the state."""
 
 import io
+import itertools
 import os
 import platform
 import subprocess
 import sys
 import unittest
+from unittest import mock
 
 import muster
 import torch
 from loops import DATA, classify, start, train, two_layers
+from muster._state import protection
 from muster._state.optimizer_slots import ELEMENTWISE, find_layout
-from muster._state.weights import Baseline
+from muster._state.protection import Baseline
 from restart_simulation import flat_weights
 from torch import nn, optim
 from torch.profiler import profile
@@ -139,6 +142,31 @@ class CopiesTest(unittest.TestCase):
         run.evaluate(DATA, lambda _: {"value": model[0].weight.data[3, 1].add_(1)}, 1)
         with self.assertRaisesRegex(RuntimeError, "an evaluation changed the frozen parameter 0.weight"):
             train(model, optimizer, run)
+
+    def test_frozen_parameter_is_read_three_times_per_evaluation_and_a_late_change_is_rejected(self):
+        def evaluate(changing_batch):
+            model = two_layers()
+            model[0].requires_grad_(False)
+            model, optimizer, run = start(model=model)
+            batches = itertools.count()
+
+            def measure(_):
+                if next(batches) == changing_batch:
+                    model[0].weight.data[3, 1] += 1
+                return {}
+
+            run.evaluate(DATA, measure, every=3, batch_size=4)
+            with mock.patch.object(protection, "tensor_fingerprints", wraps=protection.tensor_fingerprints) as read:
+                for step in run.steps(DATA, 16, 3):
+                    for x, y in step:
+                        classify(model, x, y).backward()
+                    optimizer.step()
+            self.assertGreater(next(batches), 5)
+            return sum(any(tensor is model[0].weight for tensor in call.args[0]) for call in read.call_args_list)
+
+        self.assertEqual(evaluate(changing_batch=None), 3)
+        with self.assertRaisesRegex(RuntimeError, "an evaluation changed the frozen parameter 0.weight"):
+            evaluate(changing_batch=4)
 
     def test_frozen_parameter_may_be_reassigned_only_to_equal_values(self):
         def reassign(offset):

@@ -32,8 +32,8 @@ class StateRanksTest(unittest.TestCase):
         self.assertEqual(outcome.returncode, code, outcome.stdout + outcome.stderr)
         return outcome
 
-    def on_ranks(self, program, ranks, faults, code=0):
-        options = ["--json", "--name", "x", "--detect-ms", "10000", "--nproc", ranks, "--shards", "4", "--"]
+    def on_ranks(self, program, ranks, faults, *options, code=0):
+        options = ["--json", "--name", "x", "--detect-ms", "10000", "--nproc", ranks, "--shards", "4", *options, "--"]
         outcome = self.call(
             Path(MUSTER).resolve(), "run", *options, warm_python(), LOOP, program, faults=faults, code=code
         )
@@ -63,6 +63,15 @@ class StateRanksTest(unittest.TestCase):
             )
             for name in ("run.safetensors", "checkpoint.safetensors"):
                 torch.testing.assert_close(read(self.folder / name), weights, rtol=0, atol=0)
+
+    def test_fine_tuning_without_master_weights_survives_kills(self):
+        results = []
+        for ranks, faults in (("1", ""), ("2", "evaluation:3 update:4 shard:6")):
+            self.new_folder()
+            self.on_ranks("fine_tune", ranks, faults, "--set=train.master_weights=false")
+            results.append(self.digests())
+        self.assertEqual(results[0], results[1])
+        self.assertNotEqual(results[0], self.in_process("fine_tune"))
 
     def test_k_means_resumes_after_a_value_that_cannot_be_saved(self):
         expected = self.in_process("k_means")

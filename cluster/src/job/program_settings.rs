@@ -53,9 +53,8 @@ impl JobSpec {
 
     /// Returns the job with a recorded seed.
     #[must_use]
-    pub fn with_program_seed(mut self, seed: &str) -> Self {
-        self.work.table.set(&seed_key(), seed, Affects::Nothing);
-        self
+    pub fn with_program_seed(self, seed: &str) -> Self {
+        self.with_source_value(source::SEED, Some(seed))
     }
 
     /// Returns the job with the number of shards that its program has chosen, and with no more
@@ -76,22 +75,17 @@ impl JobSpec {
         self
     }
 
-    /// Returns the job with the settings that its program has chosen in an `earlier` submission.
+    /// Returns the job with the settings that an `earlier` submission has recorded.
     #[must_use]
     pub fn continuing(mut self, earlier: &Table) -> Self {
-        self.work.table.remove(&seed_key());
-        if let Some(seed) = earlier.source_value(source::SEED) {
-            self = self.with_program_seed(seed);
+        for key in [source::SEED, source::MASTER_WEIGHTS] {
+            self = self.with_source_value(key, earlier.source_value(key));
         }
         match earlier.value(SHARDS_PATH) {
             Ok(num_shards) => self.with_program_shards(num_shards),
             Err(_) => self,
         }
     }
-}
-
-fn seed_key() -> String {
-    format!("{}{}", source::PREFIX, source::SEED)
 }
 
 /// Returns the identity of a program's job.

@@ -18,6 +18,8 @@ pub const CODE: &str = "code";
 pub const EDITED: &str = "edited";
 /// The seed that the program's code has set. A job without it has the seed 0.
 pub const SEED: &str = "seed";
+/// `false` if the job trains without master weights by default. A job without it has them.
+pub const MASTER_WEIGHTS: &str = "master_weights";
 /// Present if the job only holds resources for `muster shell`.
 pub const SHELL: &str = "shell";
 
@@ -65,6 +67,17 @@ impl Table {
 }
 
 impl JobSpec {
+    /// Sets or removes one value of the source.
+    #[must_use]
+    pub fn with_source_value(mut self, key: &str, value: Option<&str>) -> Self {
+        let key = format!("{PREFIX}{key}");
+        self.work.table.remove(&key);
+        if let Some(value) = value {
+            self.work.table.set(&key, value, Affects::Nothing);
+        }
+        self
+    }
+
     /// Adds a source. It does not change the job's identity.
     ///
     /// # Errors

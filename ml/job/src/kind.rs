@@ -77,8 +77,8 @@ fn resolve(submission: &Submission, existing: Option<&JobSpec>) -> Result<JobSpe
     Ok(with_program_settings(spec, submission, existing))
 }
 
-/// Gives a resumed program the number of shards and the seed that its job has recorded. Imported
-/// checkpoints bring their own.
+/// Gives a resumed program the number of shards, the seed and the precision that its job has
+/// recorded. Imported checkpoints bring their own.
 fn with_program_settings(
     spec: JobSpec,
     submission: &Submission,
@@ -92,14 +92,18 @@ fn with_program_settings(
         let seed = spec.program_seed().to_owned();
         return spec.with_program_seed(&seed);
     }
-    match existing {
+    let spec = match existing {
         Some(existing) => spec.continuing(existing.table()),
         // Replica groups start their programs too late to have a number recorded.
         None if spec.groups().is_some() => {
             spec.with_program_seed(job::program_settings::SEED_OF_SCRIPT)
         }
         None => spec,
+    };
+    if existing.is_none() || submission.fresh {
+        return programs::with_precision_of_new_job(spec);
     }
+    spec
 }
 
 /// Adds the skipped steps that a resumed job had, if any. Its original command does not name those

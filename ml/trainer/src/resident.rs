@@ -2,6 +2,7 @@
 //! its gradients on its own device. The programs of all ranks exchange tensors over a private
 //! process group. The ranks decide what is exchanged, and commit each step.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use muster_cluster::tree::IndexRange;
@@ -75,6 +76,9 @@ pub trait ResidentState {
 
     /// Whether the program has the partial sums of the shards that it computed for the next step.
     fn has_partial_sums(&self) -> bool;
+    /// Ends a reduction that has started during a backward pass, if an earlier world has left one.
+    /// A program that cannot end it is restarted, and loses its partial sums.
+    fn cancel_overlap(&mut self) -> Result<(), Error>;
     /// Configures the next contribution. If `is_first`, the program discards its partial sums. With
     /// `overlap`, it starts that reduction during the backward pass.
     fn plan_contribution(&mut self, is_first: bool, overlap: Option<Holdings>);
@@ -86,6 +90,11 @@ pub trait ResidentState {
 
     /// Copies the state to the host, where [`Training`](crate::Training) reads it.
     fn copy_to_host(&mut self) -> Result<(), Error>;
+    /// Returns a range of the state. A large state is not copied to the host whole for that.
+    fn read_values(&mut self, range: Range<usize>) -> Result<Vec<f32>, Error>;
+    /// Whether [`Program::finish`](crate::Program::finish) leaves no copy of the state, so that the
+    /// final checkpoint must be committed first.
+    fn drops_state_at_finish(&self, stopped: bool) -> bool;
     /// Makes the program keep a host copy of its state and pass its gradients through the rank from
     /// now on.
     fn use_host_copy(&mut self) -> Result<(), Error>;

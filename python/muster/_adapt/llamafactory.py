@@ -1,6 +1,7 @@
 """The profile of LLaMA-Factory."""
 
 import json
+import os
 import sys
 from collections.abc import Callable, Iterator
 from functools import wraps
@@ -40,10 +41,18 @@ class LlamaFactoryProfile(Profile):
 
 def install() -> None:
     """Patch the tool's modules as they are imported."""
+    _use_expandable_segments()
     wrap_on_import("llamafactory.hparams.parser", "get_ray_args", _refusing_ray)
     wrap_on_import("llamafactory.hparams.finetuning_args", "FinetuningArguments.__post_init__", _checking_options)
     wrap_on_import("llamafactory.train.callbacks", "LogCallback.on_init_end", _keeping_log)
     wrap_on_import("llamafactory.train.callbacks", "LogCallback.on_train_begin", _continuing_log)
+
+
+def _use_expandable_segments() -> None:
+    """Configure the allocator as the tool does when it starts torchrun, which it skips on a rank's single GPU."""
+    is_wanted = os.environ.get("OPTIM_TORCH", "1").lower() in ("true", "y", "1")
+    if is_wanted and "PYTORCH_ALLOC_CONF" not in os.environ:
+        os.environ.setdefault("PYTORCH_CUDA_ALLOC_CONF", "expandable_segments:True")
 
 
 def _refusing_ray(original: Callable[..., Any]) -> Callable[..., Any]:

@@ -85,28 +85,34 @@ def override_on_other_ranks(original: property, value: int) -> property:
 
 
 def with_lock(original: Callable[..., AbstractContextManager[None]]) -> Callable[..., Any]:
-    """Replace a barrier with a lock, which also works on the machines that do not have rank 0."""
+    """Admit rank 0 first. The others then take a lock, which also works on the machines that do not have that rank."""
 
     @contextmanager
     def locked(*args: Any, **kwargs: Any) -> Iterator[None]:
-        global _has_lock
         if _has_lock or has_process_group() or "MUSTER_RANK_JOB" not in os.environ:
             with original(*args, **kwargs):
                 yield
-            return
-        # The ranks on a machine share their working directory, and locking it leaves no file behind.
-        directory = os.open(".", os.O_RDONLY)
-        try:
-            fcntl.flock(directory, fcntl.LOCK_EX)
-            _has_lock = True
-            yield
-        finally:
-            _has_lock = False
-            # Closing is not enough if a forked child has inherited the descriptor.
-            fcntl.flock(directory, fcntl.LOCK_UN)
-            os.close(directory)
+        else:
+            with BARRIER.first_rank_first(), _machine_lock():
+                yield
 
     return locked
+
+
+@contextmanager
+def _machine_lock() -> Iterator[None]:
+    global _has_lock
+    # The ranks on a machine share their working directory, and locking it leaves no file behind.
+    directory = os.open(".", os.O_RDONLY)
+    try:
+        fcntl.flock(directory, fcntl.LOCK_EX)
+        _has_lock = True
+        yield
+    finally:
+        _has_lock = False
+        # Closing is not enough if a forked child has inherited the descriptor.
+        fcntl.flock(directory, fcntl.LOCK_UN)
+        os.close(directory)
 
 
 def _with_barrier(original: Callable[[PartialState], None]) -> Callable[[PartialState], None]:

@@ -14,7 +14,7 @@ from muster._loop.evaluation import Evaluator
 from muster._loop.step import Step
 from muster._run import DEFAULT_SHARDS, Run
 from muster._serialize import loads
-from muster._state.weights import Baseline
+from muster._state.protection import Baseline
 from muster._tensors.memory import release_freed_memory, reserve_heap
 
 # Returns a context for one forward and backward pass of a measurement.
@@ -81,6 +81,7 @@ class AdapterRun(Run):
             with self._loop.backend.protecting_parameters(baseline):
                 result = evaluation.chunk(chunk, self._state.modules)
             values.append(loads(result.payload))
+        baseline.finish()
         return values
 
     def skip_to(self, batch: int, epoch: int, index: int) -> None:

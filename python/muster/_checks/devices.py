@@ -1,8 +1,9 @@
-"""Warnings about avoidable copies from a GPU to the host, and about code that is recompiled for a GPU."""
+"""Checks that a model is on its rank's GPU. Warns about avoidable copies to the host, and about recompiled code."""
 
 import logging
 import os
 import re
+from collections.abc import Iterable
 
 import torch
 
@@ -13,6 +14,25 @@ from muster._internals import pytorch
 _LARGE_BYTES = 1 << 20
 # A failed guard on a static or a symbolic shape. The program's source may follow it, as a comment or on further lines.
 _SHAPE_GUARD = re.compile(r"[^#\n]*(size mismatch|rank mismatch|\.size\(\)\[)")
+
+
+def require_assigned_gpus(devices: Iterable[torch.device]) -> None:
+    """Raise an error if one of ``devices`` is a GPU that Muster has not assigned to this rank."""
+    assigned = os.environ.get("MUSTER_RANK_GPUS")
+    # CUDA may report the UUID of a MIG instance's parent.
+    if assigned is None or "MIG-" in assigned:
+        return
+    for device in {device for device in devices if device.type == "cuda"}:
+        # Older versions of PyTorch do not report it.
+        uuid = getattr(torch.cuda.get_device_properties(device), "uuid", None)
+        if uuid is None or f"GPU-{uuid}" in assigned.split(","):
+            continue
+        # A UUID that the driver does not list proves nothing.
+        if f"GPU-{uuid}" in pytorch.gpu_uuids_of_machine():
+            raise RuntimeError(
+                f"the model is on {device} (GPU-{uuid}), but this rank's GPU is {assigned or 'none'}; leave"
+                " CUDA_VISIBLE_DEVICES unchanged and use the device that the rank sees, or pass --device unmanaged"
+            )
 
 
 def warn_if_unassigned(device: torch.device) -> None:

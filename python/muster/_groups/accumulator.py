@@ -1,6 +1,6 @@
 """Maps the shards of a group to this member's micro-batches, and adds their gradients to its partial sums."""
 
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
@@ -40,11 +40,15 @@ class Accumulator:
         self.scales_losses = members.data_size > 1
         # Whether the step is audited, and whether the current shards are computed only for their checksums.
         self.is_audited = self.is_recomputing = False
+        # Takes the numbers of shards and of sums so far, and returns whether the sums must leave the device.
+        self.needs_offloading: Callable[[int, int], bool] = lambda num_shards, num_sums: False
         self.checksums: list[tuple[int, int]] = []
 
     def compute(self, shards: Sequence[int], step: "GroupStep") -> Iterator[Batch]:
         """Yield this member's micro-batches of ``shards``."""
         for shard in shards:
+            if self.needs_offloading(len(self.sums.shards), len(self.sums.by_node)):
+                self.sums.offload()
             yield from self._compute_shard(shard, step)
 
     def updating(self) -> AbstractContextManager[None]:

@@ -8,6 +8,7 @@ import torch
 from muster._checks.warnings import Warnings
 from muster._groups.members import Members
 from muster._groups.state import GroupState, checksums
+from muster._host.launcher import has_master_weights
 from muster._serialize import dumps
 from muster._tensors.dtensor import local
 
@@ -63,7 +64,8 @@ class Agreement:
                         " is initialized on CPUs after sharding; seed with the rank first, or load whole weights",
                     )
                 seen.add((name, checksum))
-        if name := next((name for name, parameter in parameters if parameter.dtype != torch.float32), None):
+        name = next((name for name, parameter in parameters if parameter.dtype != torch.float32), "")
+        if name and has_master_weights():
             warnings.warn(
                 "master weights",
                 f"a replica group keeps no float32 master weights for 16-bit parameters such as {name}, so small"

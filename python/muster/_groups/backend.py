@@ -40,7 +40,8 @@ from muster._loop.actions import Action, Compute, Finish, Seek, Update
 from muster._loop.backend import Backend, ExitPoint
 from muster._loop.context import RunContext
 from muster._reduction.group import GroupError
-from muster._state.weights import Baseline
+from muster._reduction.offloading import Offloading
+from muster._state.protection import Baseline
 from muster._tensors.clipping import gradient_norm
 from muster._tensors.memory import create_file, release_freed_memory
 
@@ -221,7 +222,9 @@ class GroupBackend(Backend):
         return gradient_norm(owned, partial(self._members.gather, "run.clip_grad_norm_"))
 
     def leave_loop(self, point: ExitPoint) -> None:
-        """Do nothing: the rank learns of a step with the next status."""
+        """Name the samples of a failed micro-batch. The rank learns of a completed step with the next status."""
+        if self._settings.accepts_failed_batch and (batch := self._step._current_batch()):
+            self._connection.report_failed_batch(batch)
 
     def close(self) -> None:
         self._step._monitor.unwatch()
@@ -234,6 +237,10 @@ class GroupBackend(Backend):
         accumulator = kind(self._state, self._members, self._settings.num_shards)
         if self._context.hooks.has_equal_weights:
             accumulator.scales_losses = False
+        if usual := self._settings.usual_num_shards:
+            sum_bytes = 4 * sum(shape.numel() for shape in self._state.local_shapes)
+            offloading = Offloading(self._state.device, sum_bytes, self._context.warnings)
+            accumulator.needs_offloading = lambda count, num_sums: count >= usual and offloading.is_needed(num_sums)
         return accumulator
 
     def _begin_program_command(self, command: Command) -> None:

@@ -31,7 +31,9 @@ class Column:
         """Return the mean over all shards, or raise ``GroupError``. It overwrites a partial sum, to save memory."""
         holdings = [[(start, end) for start, end in nodes] for nodes in command["holdings"]]
         own = [sums.by_node[node] for node in holdings[command["index"]]]
-        mean = next(filter(None, own), None) or sums.zeros()
+        # A sum may have been moved to host memory.
+        on_device = (tensors for tensors in own if tensors and tensors[0].device == self._device)
+        mean = next(on_device, None) or sums.zeros()
         if len(holdings) == 1 or not any(tensor.numel() for tensor in mean):
             return list(mean)
         # The root is already divided.
@@ -69,10 +71,12 @@ class _Vector:
         self.length = self._starts[-1]
 
     def read(self, start: int, bucket: Views) -> Views:
-        if self._parts:
+        if not self._parts:
+            bucket.whole.zero_()
+        elif self._parts[0].device == bucket.whole.device:
             torch.cat(self._pieces(start, start + len(bucket.whole)), out=bucket.whole)
         else:
-            bucket.whole.zero_()
+            bucket.whole.copy_(torch.cat(self._pieces(start, start + len(bucket.whole))))
         return bucket
 
     def write(self, start: int, values: Tensor) -> None:

@@ -8,6 +8,7 @@ import os
 import socket
 import threading
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, fields
 from typing import Any
 
@@ -23,6 +24,8 @@ class Settings:
     """The contents of the variable ``MUSTER_GROUP``."""
 
     num_shards: int
+    # The most shards that a group computes while the job has all of its groups.
+    usual_num_shards: int | None
     not_finite: str | None
     audit_every: int | None
     skip_policy: JsonObject | None
@@ -39,6 +42,11 @@ class Settings:
     def has_old_rank(self) -> bool:
         """Whether the rank is that of Muster 0.4.0, which repeats reductions, and does not compare their orders."""
         return self.protocol_version is None
+
+    @property
+    def accepts_failed_batch(self) -> bool:
+        """Whether the rank is newer than that of Muster 0.5.0."""
+        return (self.protocol_version or 0) >= 3
 
     @staticmethod
     def from_environment() -> "Settings":
@@ -60,6 +68,7 @@ class Connection:
         self._socket.settimeout(None)
         self._socket.connect("\0" + os.environ["MUSTER_PROGRAM"])
         self.sockets = [self._socket]
+        self._pid = os.getpid()
         self._send_lock = threading.Lock()
         self._error: Exception | None = None
 
@@ -74,6 +83,13 @@ class Connection:
     def report_saved(self, length: int | None) -> None:
         """Report the length of a file that was written in the background, or None if it is invalid. Thread-safe."""
         self._send(length)
+
+    def report_failed_batch(self, batch: JsonObject) -> None:
+        """Report the micro-batch in which the program has left its loop."""
+        # A forked child may unwind the loop too. If the rank is gone, the program is about to be terminated.
+        if os.getpid() == self._pid:
+            with suppress(OSError):
+                self._send(batch)
 
     def interrupt(self, error: Exception) -> None:
         """Raise another thread's error in the main thread, when that waits for a command."""

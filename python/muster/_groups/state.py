@@ -15,9 +15,10 @@ from muster._groups.layout import Layout
 from muster._internals import pytorch
 from muster._serialize import dumps, loads
 from muster._state.optimizers import OptimizerState, ScalarState
+from muster._state.protection import Baseline, tensor_fingerprints
 from muster._state.state import State, Unfreezable
 from muster._state.structure import FrozenParameters
-from muster._state.weights import Baseline, tensor_fingerprints
+from muster._state.upload import Read, read_in_place
 from muster._tensors.dtensor import local, mesh_of
 from muster._tensors.memory import allocate_vector, as_integers, is_on_device
 from muster._types import StateDict
@@ -54,7 +55,12 @@ class _OptimizerSettings(OptimizerState):
             )
 
     def load(
-        self, is_present: Sequence[int], scalars: ScalarState, groups: Sequence[dict[str, Any]], added: list[list[int]]
+        self,
+        is_present: Sequence[int],
+        scalars: ScalarState,
+        groups: Sequence[dict[str, Any]],
+        added: list[list[int]],
+        read: Read = read_in_place,
     ) -> None:
         self._load_groups(groups)
 

@@ -51,6 +51,8 @@ class GroupStep(Step):
         self._accumulator = accumulator
         self._slices_by_phase = slices_by_phase
         self._is_filler = False
+        # The number of the slice's samples up to the end of the current micro-batch.
+        self._num_computed_samples = 0
         self._unreported: list[tuple[int, bytes, list[Results]]] = []
         # The weight of the current or last micro-batch.
         self.weight = 0.0
@@ -90,6 +92,8 @@ class GroupStep(Step):
         batch, num_samples = micro_batch
         context.seed(slice_number, number)
         self._shard = slice_number
+        self._num_earlier_samples = self._num_computed_samples if number else 0
+        self._num_computed_samples = self._num_earlier_samples + num_samples
         self._is_filler = is_filler
         self.weight = 0 if is_filler else num_samples
         self._results = results = Results(self.weight, checksum=self._state.checksum, num_samples=num_samples)

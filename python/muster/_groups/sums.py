@@ -40,12 +40,17 @@ class PartialSums:
             tensors = _add_in_place(self.by_node.pop(sibling), tensors)
             node = parent
         if node == self.root:
-            if tensors is None:
-                tensors = self.zeros()
+            tensors = self.zeros() if tensors is None else [tensor.to(self.divisor.device) for tensor in tensors]
             if num_shards > 1:
                 for tensor in tensors:
                     tensor.div_(self.divisor)
         self.by_node[node] = tensors
+
+    def offload(self) -> None:
+        """Move the sums to host memory. Each returns when a sum on the device is added to it."""
+        for tensors in filter(None, self.by_node.values()):
+            for index, tensor in enumerate(tensors):
+                tensors[index] = tensor.cpu()
 
     def zeros(self) -> list[Tensor]:
         """Allocate a gradient of zeros."""
@@ -58,6 +63,11 @@ class PartialSums:
 
 
 def _add_in_place(first: list[Tensor] | None, second: list[Tensor] | None) -> list[Tensor] | None:
+    if first and second and first[0].device != second[0].device:
+        on_host, on_device = (first, second) if first[0].device.type == "cpu" else (second, first)
+        for total, addend in zip(on_device, on_host, strict=True):
+            total.add_(addend.to(total.device))
+        return on_device
     if first and second:
         operators.add_each(first, second)
         return first

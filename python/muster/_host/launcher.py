@@ -49,6 +49,17 @@ def adapted_replicas() -> int | None:
     return int(text) if text else None
 
 
+def job_determinism() -> bool | None:
+    """Return the job's ``train.deterministic``, if it is set."""
+    text = os.environ.get("MUSTER_PROGRAM_DETERMINISTIC")
+    return text == "1" if text else None
+
+
+def has_master_weights() -> bool:
+    """Return whether half-precision parameters get float32 master weights in this job."""
+    return os.environ.get("MUSTER_PROGRAM_MASTER_WEIGHTS") != "0"
+
+
 def starts_as_first_rank() -> bool:
     """Return whether this process was started as rank 0, or without Muster. ``Run.is_first`` follows later changes."""
     return os.environ.get("MUSTER_IS_FIRST") != "0"

@@ -98,6 +98,11 @@ def recompilation_reasons() -> Mapping[CodeType, Sequence[object]]:
     return getattr(sys.modules.get("torch._dynamo.utils"), "guard_failures", {})
 
 
+def gpu_uuids_of_machine() -> list[str]:
+    """Return the UUIDs that NVML reports, whatever ``CUDA_VISIBLE_DEVICES`` hides."""
+    return TORCH.get(torch.cuda, "_raw_device_uuid_nvml")() or []
+
+
 def create_worker_info(dataset: object, number: int, num_workers: int) -> object:
     """Return the description of a data loader's worker."""
     create = TORCH.find("torch.utils.data._utils.worker", "WorkerInfo")

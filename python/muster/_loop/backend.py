@@ -10,7 +10,7 @@ from torch import Tensor
 from muster._host.rank import Endpoint, ShardResult
 from muster._loop.actions import Action
 from muster._loop.step import Step
-from muster._state.weights import Baseline
+from muster._state.protection import Baseline
 
 # The point in a step at which a program has left its loop. The values are part of the wire protocol.
 ExitPoint = Literal["before_update", "after_update", "invalid"]

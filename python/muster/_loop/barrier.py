@@ -10,6 +10,7 @@ import struct
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import cached_property
 from pathlib import Path
 from typing import NamedTuple
 
@@ -131,6 +132,33 @@ class Barrier:
             if action == FINISH:
                 # The rank that replaces rank 0 runs the code after the loop again.
                 raise SystemExit(0)
+
+    @contextmanager
+    def first_rank_first(self) -> Iterator[None]:
+        """Before training, run a block only once rank 0 has completed it, if this process can see that rank."""
+        if self._path is None or self._position.step != _BEFORE_LOOP:
+            yield
+        elif self._is_first:
+            try:
+                yield
+            finally:
+                self.wait("main_process_first")
+        else:
+            if self._sees_first_rank:
+                self.wait("main_process_first")
+            else:
+                self._position = self._position._replace(num_calls=self._position.num_calls + 1)
+            yield
+
+    @cached_property
+    def _sees_first_rank(self) -> bool:
+        """Whether rank 0 shares this state directory. It may be on another machine, or a little behind."""
+        deadline = time.monotonic() + _PATIENCE_S
+        while self._read()[0] is None:
+            if time.monotonic() > deadline:
+                return False
+            time.sleep(_POLL_INTERVAL_S)
+        return True
 
     def wait_for_exit(self) -> None:
         """After the loop, return once rank 0 has exited. A later command of a shell script may need its files."""

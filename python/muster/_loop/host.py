@@ -25,8 +25,8 @@ from muster._loop.backend import Backend, ExitPoint
 from muster._loop.context import RunContext
 from muster._loop.step import Step
 from muster._probe.profiler import BETWEEN_STEPS, EVALUATION, PROFILER
-from muster._reduction.exchange import Exchange, HostExchange
-from muster._state.weights import Baseline
+from muster._reduction.exchange import Exchange, HostExchange, LazyHostExchange
+from muster._state.protection import Baseline
 from muster._tensors.clipping import gradient_norm
 from muster._tensors.memory import is_on_device
 
@@ -125,7 +125,8 @@ class HostBackend(Backend):
 
     def report_exit(self, point: ExitPoint) -> None:
         """Tell the host that the program has left its loop. The state must be detached."""
-        self.host.report_loop_exit(self._context.step, self._status(**self._update_fields, left=point))
+        status = self._status(**self._update_fields, left=point, failed_batch=self._step._current_batch())
+        self.host.report_loop_exit(self._context.step, status)
 
     def close(self) -> None:
         self.detach()
@@ -134,7 +135,8 @@ class HostBackend(Backend):
         warn_if_unassigned(self._state.device)
 
     def _create_exchange(self) -> Exchange:
-        return HostExchange(self._state, self.host.memory, self._context.reads)
+        exchange_type = LazyHostExchange if self._state.updates_in_half_precision else HostExchange
+        return exchange_type(self._state, self.host.memory, self._context.reads)
 
     def _create_baseline(self) -> Baseline:
         return Baseline()
@@ -146,10 +148,11 @@ class HostBackend(Backend):
         context = self._context
         context.first_rank.on_request(context.step)
         reply = self.host.request(context.step, message)
-        if reply.action != EVALUATE:
+        if reply.action == EVALUATE:
+            self._baseline = self._baseline or self._create_baseline()
+        elif baseline := self._baseline:
             self._baseline = None
-        elif self._baseline is None:
-            self._baseline = self._create_baseline()
+            baseline.finish()
         return reply
 
     def _status(self, **fields: object) -> Status:

@@ -129,6 +129,7 @@ class OuterLoop:
         """
         if not self.backend.supports_break:
             self._has_abandoned_step = True
+            self.backend.leave_loop("invalid")
             return
         step = self.current
         assert step is not None

@@ -9,7 +9,7 @@ from muster._loop.host import HostBackend
 from muster._probe.profiler import PROFILER, REDUCTION
 from muster._reduction.exchange import Exchange, GroupExchange
 from muster._reduction.resident import Resident
-from muster._state.weights import Baseline
+from muster._state.protection import Baseline
 
 
 class ResidentBackend(HostBackend):
@@ -54,6 +54,7 @@ class ResidentBackend(HostBackend):
         settings = self.host.resident
         assert settings is not None
         state.is_resident = True
+        state.moves_in_pieces = settings.get("moves_in_pieces", False)
         exchange = GroupExchange(state, self.host.num_shards, settings["is_fast"], context.reads, context.warnings)
         self.resident = Resident(state, exchange, settings, self._use_host_copy, self._pause_update)
         if settings["segments"] is not None:

@@ -26,7 +26,7 @@ from muster._results import Results, add, concatenate, means, sums, to_transfera
 from muster._scan.schedule import is_due
 from muster._tensors.dtensor import whole
 from muster._tensors.memory import is_on_device
-from muster._types import Batch
+from muster._types import Batch, JsonObject
 
 # The maximum serialized size of the values of `add` and `gather` for all shards of a step.
 MAX_EXCHANGED_BYTES = 32 << 20
@@ -73,6 +73,8 @@ class Step:
         self._gathered: dict[str, Any] = {}
         self._action: Action = Compute(shards=[])
         self._shard = 0
+        # The number of the shard's samples in its earlier micro-batches.
+        self._num_earlier_samples = 0
         self._is_inner_loop_pending = False
         self._has_diverged = False
 
@@ -181,6 +183,13 @@ class Step:
             )
         yield from self._inner_loop()
 
+    def _current_batch(self) -> JsonObject | None:
+        """Return the rank's ``FailedBatch`` for the micro-batch that the program has not completed, if there is one."""
+        if self._results is None:
+            return None
+        rows = self._rows(1, self._shard)[self._num_earlier_samples :]
+        return {"step": self._context.step + 1, "shard": self._shard, "samples": rows[: self._results.num_samples]}
+
     def _inner_loop(self) -> Iterator[Batch]:
         PROFILER.enter(MUSTER)
         if self._gradients.are_parameters_modified():
@@ -231,6 +240,7 @@ class Step:
         area = self._exchange.begin_shard(shard, plan, factor)
         for number, (batch, num_samples) in enumerate(data.micro_batches):
             context.seed(shard, number)
+            self._num_earlier_samples = sum(earlier.num_samples for earlier in all_results)
             self._results = results = Results(num_samples, checksum=state.checksum, num_samples=num_samples)
             batch_size = self._batch_position.batch_size or num_samples * self.num_shards
             self._monitor.begin_micro_batch(context.step, num_samples, batch_size)

@@ -2,6 +2,7 @@
 
 - ``gradients``: moves each ``.grad`` into a ``gradient_area``, and sets it from the mean afterwards.
 - ``exchange``: turns the areas of all shards into their mean, either through the host or among the programs.
+- ``lazy_area``: the area of a job without master weights.
 - ``tied_weights``: saves memory in the backward pass.
 
 The other modules apply only if the state stays on a device, so that the programs reduce among themselves.
@@ -9,6 +10,7 @@ The other modules apply only if the state stays on a device, so that the program
 - ``link_search``: finds the machine that makes the process group fail.
 - ``resident``: executes the rank's commands.
 - ``area_pool``: the areas of the partial sums. A ``compact_area`` saves memory with half-precision parameters.
+- ``offloading``: decides when those move to host memory.
 - ``group``: the ``torch.distributed`` group. ``nccl`` makes its NCCL backend safe to abort.
 - ``all_reduce``: the all-reduce in a fixed order. ``overlap`` starts it during the backward pass.
 - ``schedule``: plans its transfers and additions, first within each machine. ``reducer`` carries them out.

@@ -15,14 +15,15 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from muster._reduction.compact_area import CompactArea
 from muster._reduction.gradient_area import Area, GradientArea
 from muster._reduction.group import Group
 from muster._reduction.reducer import Reducer, Views
 from muster._reduction.schedule import Holdings
 from muster._tensors.checksum import VectorChecksum
 
+# This is also the length of a part of a `VectorChecksum`.
 _BUCKET_SIZE = (16 << 20) // 4
+_STUCK_POLL_INTERVAL_S = 0.5
 
 
 class Bucket(NamedTuple):
@@ -34,15 +35,15 @@ class Bucket(NamedTuple):
     has_gradients: bool
 
 
-def split_into_buckets(area: GradientArea) -> list[Bucket]:
+def split_into_buckets(area: Area) -> list[Bucket]:
     """Return the buckets of an area, in the order in which a backward pass usually completes them."""
 
     def split(start: int, end: int, has_gradients: bool) -> list[Bucket]:
         return [Bucket(at, min(at + _BUCKET_SIZE, end), has_gradients) for at in range(start, end, _BUCKET_SIZE)]
 
-    boundary = len(area.gradients)
+    boundary = area.num_gradients
     gradients = split(0, boundary, has_gradients=True)
-    return gradients[::-1] + split(boundary, len(area.flat), has_gradients=False)
+    return gradients[::-1] + split(boundary, area.length, has_gradients=False)
 
 
 @dataclass
@@ -55,10 +56,9 @@ class Term:
 
     def read(self, bucket: Bucket, reducer: Reducer, scratch: Views) -> Views:
         """Return the values of a bucket. If they must be computed, they are written to ``scratch``."""
-        if isinstance(self.area, GradientArea):
+        if isinstance(self.area, GradientArea) and self.area.device == scratch.whole.device:
             values = reducer.views(self.area, bucket.start, bucket.end)
         else:
-            assert isinstance(self.area, CompactArea)
             self.area.copy_to(scratch.whole, bucket.start)
             values = scratch
         if bucket.has_gradients and self.factor != 1:
@@ -87,9 +87,12 @@ class Worker:
         event = None if self._stream is None else self._current_stream().record_event()
         self._tasks.put((task, event))
 
-    def join(self) -> None:
-        """Order later work on the current stream after all tasks, and raise their error, if there was one."""
-        self._tasks.join()
+    def join(self, group: Group) -> None:
+        """Order later work on the current stream after all tasks, which use ``group``. Raises their error, if any."""
+        with self._tasks.all_tasks_done:
+            while self._tasks.unfinished_tasks:
+                if not self._tasks.all_tasks_done.wait(_STUCK_POLL_INTERVAL_S):
+                    group.check_abort()
         if self._stream is not None:
             self._current_stream().wait_stream(self._stream)
         # In a local variable, the error would form a cycle with its traceback, which refers to the tasks' buffers.
@@ -127,7 +130,7 @@ class AllReduce:
         worker: Worker,
         holdings: Holdings,
         terms: Sequence[Term],
-        result: GradientArea,
+        result: Area,
         is_fast: bool,
         checksum: VectorChecksum | None = None,
     ) -> None:
@@ -144,12 +147,16 @@ class AllReduce:
         self._reducer = worker.reducer
         num_shards = max(end for nodes in holdings for _, end in nodes)
         # CUDA divides by a Python number through its reciprocal, which rounds differently than the host copy does.
-        self._divisor = torch.full((), num_shards, dtype=torch.float32, device=result.flat.device)
-        self._norms = torch.zeros(len(self.buckets), dtype=torch.float32, device=result.flat.device)
+        self._divisor = torch.full((), num_shards, dtype=torch.float32, device=result.device)
+        self._norms = torch.zeros(len(self.buckets), dtype=torch.float32, device=result.device)
         self.num_started = 0
 
     def start_next(self) -> None:
         """Queue the next bucket. Its inputs must not change until :meth:`join`."""
+        if not isinstance(self.result, GradientArea):
+            # The mean is used on the caller's stream, so that is where its memory must be allocated.
+            start, end, _ = self.buckets[self.num_started]
+            self.result.pieces(start, end)
         self._worker.submit(partial(self._reduce, self.num_started))
         self.num_started += 1
 
@@ -157,12 +164,15 @@ class AllReduce:
         """Reduce the remaining buckets. Returns the norm of the mean gradient in each bucket."""
         while self.num_started < len(self.buckets):
             self.start_next()
-        self._worker.join()
+        self._worker.join(self.group)
         return self._norms
 
     def _reduce(self, number: int) -> None:
         bucket = self.buckets[number]
-        mean = self._reducer.views(self.result, bucket.start, bucket.end)
+        if isinstance(self.result, GradientArea):
+            mean = self._reducer.views(self.result, bucket.start, bucket.end)
+        else:
+            mean = self._reducer.scratch(bucket.end - bucket.start, like=self._divisor)
         sums = (term.read(bucket, self._reducer, scratch=mean) for term in self._terms)
         if self.group.size == 1 and len(self._terms) == 1:
             torch.div(next(sums).whole, self._divisor, out=mean.whole)
@@ -172,8 +182,12 @@ class AllReduce:
             self._reducer.reduce(sums, self._divisor, mean)
         if bucket.has_gradients:
             torch.linalg.vector_norm(mean.whole, out=self._norms[number])
-            if self._checksum:
-                self._checksum.read(self.result.checksum_parts, bucket.start, bucket.end)
+        if not isinstance(self.result, GradientArea):
+            if self._checksum and bucket.has_gradients:
+                self._checksum.read_part(mean.whole, bucket.start)
+            self.result.copy_from(mean.whole, bucket.start)
+        elif self._checksum and bucket.has_gradients:
+            self._checksum.read(self.result.gradients, self.result.checksum_parts, bucket.start, bucket.end)
 
     def _reduce_in_any_order(self, bucket: Bucket, mean: Views) -> None:
         if self._terms:

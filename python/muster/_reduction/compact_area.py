@@ -45,12 +45,5 @@ class CompactArea(Area):
         numbers = range(bisect_right(starts, start) - 1, bisect_right(starts, end - 1))
         return [runs[number][max(0, start - starts[number]) : end - starts[number]] for number in numbers]
 
-    def copy_to(self, target: Tensor, start: int) -> None:
-        """Fill a float32 vector with the values from position ``start`` on."""
-        pieces = self.pieces(start, start + len(target))
-        parts = [target] if len(pieces) == 1 else target.split_with_sizes(list(map(len, pieces)))
-        for part, piece in zip(parts, pieces, strict=True):
-            part.copy_(piece)
-
     def _defers_scaling(self) -> bool:
         return True

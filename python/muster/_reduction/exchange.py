@@ -3,6 +3,7 @@
 import math
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, Protocol
 
 import torch
@@ -11,9 +12,11 @@ from torch import Tensor
 from muster._checks.warnings import Warnings
 from muster._host.tree import Node, parent_and_sibling
 from muster._reduction.all_reduce import AllReduce, Term, Worker
-from muster._reduction.area_pool import AreaPool
+from muster._reduction.area_pool import AreaPool, LazyAreaPool
 from muster._reduction.gradient_area import HAS_GRADIENT_HOOK, Area, GradientArea
 from muster._reduction.group import Group, GroupError
+from muster._reduction.lazy_area import LazyArea
+from muster._reduction.offloading import Offloading
 from muster._reduction.overlap import CHANGED_BY_LOOP, Overlap
 from muster._state.state import State
 from muster._tensors.checksum import NOT_FINITE, VectorChecksum, to_integer
@@ -50,7 +53,7 @@ class Exchange(Protocol):
     def end_shard(self, encode: Encode) -> bytes:
         """Take the gradient from the area. Returns the shard's results for the host, unless they are sent later."""
 
-    def mean(self) -> tuple[GradientArea, float | None]:
+    def mean(self) -> tuple[Area, float | None]:
         """Return the mean over all shards, and the norm of its gradients if that is known."""
 
 
@@ -63,7 +66,7 @@ class HostExchange:
         self._shared = memory[: state.num_elements]
         self._reads = reads
         # A GPU scales and accumulates its own gradients, so that they are the same as without the host copy.
-        self._is_separate = is_on_device(state.device)
+        self._is_separate = is_on_device(state.device) and not state.updates_in_half_precision
         flat = torch.empty_like(self._shared, device=state.device) if self._is_separate else self._shared
         self._area = GradientArea(state.parameters, state.buffers.shapes, flat)
         if state.device.type == "cuda":
@@ -84,10 +87,42 @@ class HostExchange:
         self._reads.flush()
         return encode()
 
-    def mean(self) -> tuple[GradientArea, float | None]:
+    def mean(self) -> tuple[Area, float | None]:
         if self._is_separate:
             self._area.flat.copy_(self._shared)
         return self._area, None
+
+
+class LazyHostExchange(HostExchange):
+    """The same for a job without master weights. Only the host's memory has float32 gradients."""
+
+    def __init__(self, state: State, memory: Tensor, reads: HostReads) -> None:
+        super().__init__(state, memory, reads)
+        self._create_area = partial(LazyArea, state.parameters, state.buffers.shapes, state.device)
+        self._leaf: Area | None = None
+
+    def begin_shard(self, shard: int, plan: Any, current_factor: Callable[[], float] | None) -> Area:
+        self._leaf = self._create_area()
+        return self._leaf
+
+    def shard_checksum(self) -> int:
+        self._move_to_host()
+        return super().shard_checksum()
+
+    def end_shard(self, encode: Encode) -> bytes:
+        self._move_to_host()
+        return super().end_shard(encode)
+
+    def mean(self) -> tuple[Area, float | None]:
+        area = self._create_area()
+        area.copy_from(self._shared, start=0)
+        return area, None
+
+    def _move_to_host(self) -> None:
+        if self._leaf is not None:
+            self._leaf.copy_to(self._shared, start=0)
+            self._area.multiply(self._leaf.pending_factor)
+        self._leaf = None
 
 
 class GroupExchange:
@@ -104,8 +139,10 @@ class GroupExchange:
         self._worker = Worker(state.device)
         self.timer = ShardTimer(state.device)
         self.group: Group | None = None
-        self._pool = AreaPool(state.parameters, state.buffers.shapes, state.device)
-        # The sum of the newest shard alone may be compact.
+        pool_type = LazyAreaPool if state.updates_in_half_precision else AreaPool
+        self._pool = pool_type(state.parameters, state.buffers.shapes, state.device)
+        self._offloading = Offloading(state.device, 4 * state.num_elements, warnings)
+        # Only the sum of the newest shard alone may be in half precision.
         self._sums: dict[Node, Area] = {}
         self._encoders: dict[int, Encode] = {}
         # The newest shard, until it has been added to the sums.
@@ -115,7 +152,7 @@ class GroupExchange:
         self._backoff = 0
         # The parameters that have ever had a gradient in this process.
         self._used: set[int] = set()
-        self._result: GradientArea | None = None
+        self._result: Area | None = None
         # The norm of the result, if that is valid.
         self._norm: float | None = None
         self._checksum = VectorChecksum(sum(parameter.numel() for _, parameter in state.parameters), state.device)
@@ -126,11 +163,16 @@ class GroupExchange:
         self._release_result()
         if plan["is_first"]:
             self._release_sums()
-        sums = {node: self._pool.to_float32(area) for node, area in self._sums.items()}
+        if not plan.get("has_extra_shards") and plan["is_first"]:
+            self._pool.clear_host()
+        is_offloading = plan.get("has_extra_shards") and self._offloading.is_needed(len(self._sums))
+        convert = self._pool.to_host if is_offloading else self._pool.to_float32
+        sums = {node: convert(area) for node, area in self._sums.items()}
         self._sums.update(sums)
         area = self._pool.take_for_shard(is_one_micro_batch=current_factor is not None)
         self._leaf = shard, area
         may_overlap = HAS_GRADIENT_HOOK and not self._backoff and self.group is not None and self.group.size > 1
+        may_overlap &= all(other.device == area.device for other in sums.values())
         if plan["overlap"] and current_factor and self._used and may_overlap and not plan.get("audit"):
             node, siblings = self._merge_path(shard)
             term = Term(area, addends=[sums[sibling] for sibling in siblings])
@@ -183,26 +225,25 @@ class GroupExchange:
         self._backoff = max(0, self._backoff - 1)
         return [self._encoders[shard]() for start, end in holdings[self.group.rank] for shard in range(start, end)]
 
-    def mean(self) -> tuple[GradientArea, float | None]:
+    def mean(self) -> tuple[Area, float | None]:
         assert self._result is not None and self._norm is not None, "the step was committed without an all-reduce"
         self._release_sums()
         norm = self._norm
         self._norm = None
         return self._result, norm
 
-    def spare_views(self) -> list[Tensor] | None:
-        """Return an unused float32 tensor for each parameter, if there are any. Do not call this during an update."""
+    def spare_views(self) -> Sequence[Tensor] | None:
+        """Return an unused tensor for each parameter, if there are any. Do not call this during an update."""
         if self._running is None and self._norm is None:
             self._release_result()
-        area = self._pool.spare()
-        return area.views if area else None
+        return self._pool.spare_views()
 
     def cancel(self) -> None:
         """Stop any all-reduce that is in progress, and keep the sums."""
         if (running := self._running) is not None:
             running.group.abort()
             with suppress(GroupError):
-                self._worker.join()
+                self._worker.join(running.group)
         self._running = self._overlap = None
         self._add_leaf()
 
@@ -221,7 +262,7 @@ class GroupExchange:
         terms = {node: Term(area, area.pending_factor) for node, area in self._sums.items()} | terms
         own = [terms[node] for node in nodes[self.group.rank]]
         self._release_result()
-        self._result = self._pool.take()
+        self._result = self._pool.take_for_mean()
         return AllReduce(self.group, self._worker, nodes, own, self._result, self._is_fast, self._checksum)
 
     def _finish(self, all_reduce: AllReduce) -> bool:
@@ -229,14 +270,13 @@ class GroupExchange:
         self._running = all_reduce
         values: list[float] = []
         self._reads.add(torch.cat([all_reduce.join(), all_reduce.result.flag]), values.extend)
-        gradients = all_reduce.result.gradients
-        self._reads.add(self._checksum.finish(gradients), values.extend)
+        self._reads.add(self._checksum.finish(), values.extend)
         self._reads.flush()
         all_reduce.group.check()
         self._running = self._overlap = None
         *norms, flag, low, high = values
         # A norm can overflow although all elements are finite.
-        is_finite = math.isfinite(sum(norms)) or all(map(math.isfinite, gradients.aminmax()))
+        is_finite = math.isfinite(sum(norms)) or all_reduce.result.is_finite()
         self.digest = f"{to_integer([low, high]):016x}" if is_finite else NOT_FINITE
         if flag * self._num_shards > CHANGED_BY_LOOP / 2:
             self._backoff = _OVERLAP_BACKOFF
@@ -265,9 +305,9 @@ class GroupExchange:
         node, siblings = self._merge_path(shard)
         for addend in map(self._sums.pop, siblings):
             assert isinstance(addend, GradientArea)
-            area = self._pool.to_float32(area)
-            area.flat.add_(addend.flat)
-            self._pool.release(addend)
+            area.add_to(addend)
+            self._pool.release(area)
+            area = addend
         self._sums[node] = area
 
     def _release_sums(self) -> None:

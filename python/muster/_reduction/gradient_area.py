@@ -6,7 +6,7 @@ It is in the memory that the program shares with its Muster rank, or on the mode
 import math
 import weakref
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cached_property, partial
 
@@ -24,6 +24,8 @@ HAS_GRADIENT_HOOK = hasattr(Tensor, "register_post_accumulate_grad_hook")
 _BLOCK_SIZE = 1 << 17
 # The number of elements on a device that are converted to float32 at a time.
 _DEVICE_BLOCK_SIZE = 1 << 23
+# The same for an addition. It is one bucket of an all-reduce.
+_ADDED_BLOCK_SIZE = 1 << 22
 # An estimated norm reads the start of each stretch of elements, so it is at most four times too high.
 _SAMPLE_SIZE = 1 << 10
 _STRETCH_SIZE = 1 << 14
@@ -42,9 +44,13 @@ class Area(ABC):
         sizes = [shape.numel() for shape in buffers]
         *chunks, self.flag = tail.split_with_sizes([*sizes, len(tail) - sum(sizes)])
         self.named = named
-        self.views: list[Tensor] = []
+        self.views: Sequence[Tensor] = []
         self.buffer_views = [chunk.view(shape) for chunk, shape in zip(chunks, buffers, strict=True)]
+        self.device = tail.device
         self.is_on_device = is_on_device(tail.device)
+        self.num_gradients = sum(parameter.numel() for _, parameter in named)
+        """The number of gradient elements. The buffers and the flag follow them."""
+        self.length = self.num_gradients + len(tail)
         # The parameters whose gradient the backward pass has produced, and those whose `.grad` is now a view.
         self._seen: set[int] = set()
         self._moved: set[int] = set()
@@ -64,6 +70,26 @@ class Area(ABC):
     @abstractmethod
     def pieces(self, start: int, end: int) -> list[Tensor]:
         """Return the vectors that together hold a range of the area."""
+
+    def copy_to(self, target: Tensor, start: int) -> None:
+        """Fill a float32 vector with the values from position ``start`` on, without the pending factor."""
+        for piece, part in self._pair_with(target, start):
+            part.copy_(piece)
+
+    def copy_from(self, source: Tensor, start: int) -> None:
+        """Overwrite the values from position ``start`` on with a float32 vector, which may be rounded."""
+        for piece, part in self._pair_with(source, start):
+            piece.copy_(part)
+
+    def add_to(self, target: "GradientArea") -> None:
+        """Add the values to another area, with the same result as if this one were float32 and scaled."""
+        scratch = target.flat.new_empty(min(self.length, _ADDED_BLOCK_SIZE))
+        for start in range(0, self.length, _ADDED_BLOCK_SIZE):
+            block = scratch[: self.length - start]
+            self.copy_to(block, start)
+            if self.pending_factor != 1:
+                block[: max(0, self.num_gradients - start)].mul_(self.pending_factor)
+            target.flat[start : start + len(block)].add_(block)
 
     def reset(self) -> None:
         """Prepare the area for a new shard."""
@@ -146,9 +172,19 @@ class Area(ABC):
         """Multiply the gradients by ``factor``, or else make it the pending factor."""
         if self._defers_scaling():
             self.pending_factor = factor
-        elif factor != 1:
+        else:
+            self.multiply(factor)
+
+    def multiply(self, factor: float) -> None:
+        """Multiply the gradients by ``factor`` now."""
+        if factor != 1:
             for run in self._runs:
                 run.mul_(factor)
+
+    def gradient(self, index: int) -> Tensor:
+        """Return the ``.grad`` for a parameter, if this area is the mean."""
+        # Assigning to `grad.data` must not point the view itself away from the area.
+        return self.views[index].detach().to(self.named[index][1].device)
 
     def measure_and_scale(self, factor: float) -> float:
         """Return the norm of gradients on the CPU, and :meth:`scale` them. The norm does not depend on the layout."""
@@ -191,6 +227,10 @@ class Area(ABC):
             total += float(block.sum())
         return "" if math.isfinite(total) else self.find_not_finite()
 
+    def is_finite(self) -> bool:
+        """Return whether all gradients are finite. This waits for the device."""
+        return all(math.isfinite(bound) for run in self._runs if len(run) for bound in run.aminmax())
+
     def find_not_finite(self) -> str:
         """Return a description of the first non-finite value, or an empty string."""
         for (name, _), view in zip(self.named, self.views, strict=True):
@@ -209,8 +249,14 @@ class Area(ABC):
         self._blocks = runs if self.is_on_device else [block for run in runs for block in run.split(_BLOCK_SIZE)]
         self._addresses = range(memory.data_ptr(), memory.data_ptr() + memory.numel() * memory.element_size())
 
+    def _pair_with(self, vector: Tensor, start: int) -> Iterable[tuple[Tensor, Tensor]]:
+        """Return the pieces from position ``start`` on, each with the corresponding part of ``vector``."""
+        pieces = self.pieces(start, start + len(vector))
+        parts = [vector] if len(pieces) == 1 else vector.split_with_sizes(list(map(len, pieces)))
+        return zip(pieces, parts, strict=True)
+
     def _float32_blocks(self, size: int) -> Iterator[Tensor]:
-        length = sum(map(len, self._runs))
+        length = self.num_gradients
         for start in range(0, length, size):
             pieces = [piece.float() for piece in self.pieces(start, min(start + size, length))]
             # A kernel's order of summation can depend on the alignment.
@@ -246,7 +292,10 @@ class Area(ABC):
     def _is_misplaced(self, gradient: Tensor, view: Tensor) -> bool:
         if not self._moved or gradient.is_sparse:
             return False
-        return gradient.data_ptr() in self._addresses and not _is_alias(gradient, view)
+        return not _is_alias(gradient, view) and self._contains(gradient)
+
+    def _contains(self, tensor: Tensor) -> bool:
+        return tensor.data_ptr() in self._addresses
 
 
 class GradientArea(Area):
@@ -266,6 +315,12 @@ class GradientArea(Area):
 
     def pieces(self, start: int, end: int) -> list[Tensor]:
         return [self.flat[start:end]]
+
+    def add_to(self, target: "GradientArea") -> None:
+        if self.device == target.device and self.pending_factor == 1:
+            target.flat.add_(self.flat)
+        else:
+            super().add_to(target)
 
 
 def _is_alias(gradient: Tensor, view: Tensor) -> bool:

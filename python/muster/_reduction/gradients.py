@@ -17,7 +17,7 @@ from torch.utils.hooks import RemovableHandle
 
 from muster._host.launcher import adapted_replicas
 from muster._internals import pytorch
-from muster._reduction.gradient_area import Area, GradientArea
+from muster._reduction.gradient_area import Area
 from muster._results import Results
 from muster._state.state import State
 from muster._state.weights import set_gradient
@@ -175,7 +175,7 @@ class Gradients:
 
     def receive(
         self,
-        area: GradientArea,
+        area: Area,
         norm: float | None,
         shards: Sequence[Sequence[Results]],
         unit_weight: float,
@@ -189,7 +189,7 @@ class Gradients:
         total_weight = math.fsum(result.weight for result in results)
         self._scale = unit_weight * len(shards) / total_weight if total_weight else 1.0
         if self._norm is not None and self._norm * self._scale < _SAFE_NORM:
-            area.scale(self._scale)
+            area.multiply(self._scale)
             problem_in_sum = ""
         else:
             problem_in_sum = area.scale_and_check(self._scale)
@@ -207,7 +207,7 @@ class Gradients:
         self._had_gradient |= set(range(len(self._parameters))) - unused
         frozen = set(results[-1].frozen)
         is_skipped = self.skips_update()
-        for index, (parameter, view) in enumerate(zip(self._parameters, area.views, strict=True)):
+        for index, parameter in enumerate(self._parameters):
             # Sync `requires_grad`: a rank that computed no shard has not run the inner loop, which may have changed it.
             is_trainable = index not in frozen
             if parameter.requires_grad != is_trainable:
@@ -215,8 +215,7 @@ class Gradients:
             if is_skipped or index in unused:
                 parameter.grad = None
             else:
-                # Assigning to `grad.data` must not point the view itself away from the area.
-                set_gradient(parameter, view.detach().to(parameter.device))
+                set_gradient(parameter, area.gradient(index))
 
     def skips_update(self) -> bool:
         """Return whether this step's gradient is withheld from the optimizers."""

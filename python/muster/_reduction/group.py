@@ -38,6 +38,10 @@ class GroupError(Exception):
     """The process group has failed or was aborted. The training state is not affected."""
 
 
+class StuckError(Exception):
+    """An abort has not ended a call to NCCL. The training state is not affected, but no other group can be used."""
+
+
 def backend_problem(device: torch.device) -> str | None:
     """Return the reason why this build of PyTorch cannot form a group for tensors on ``device``, if there is one."""
     name = "Gloo" if device.type == "cpu" else "NCCL"
@@ -132,6 +136,11 @@ class Group:
         """Raise an error if the group was aborted. NCCL's operations then end without one, and leave invalid data."""
         if self._failure is not None:
             raise GroupError(self._failure)
+
+    def check_abort(self) -> None:
+        """Raise an error if an operation will not end, although the group was aborted."""
+        if not self._is_gloo and self._backend is not None and self._backend.is_stuck():
+            raise StuckError(f"{self._failure}, and an NCCL call did not return")
 
     def abort(self, reason: str = "it was aborted") -> None:
         """End all current and future operations, without waiting for NCCL. The first reason is kept."""

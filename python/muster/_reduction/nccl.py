@@ -8,6 +8,7 @@ In PyTorch 2.16, ``ProcessGroupNCCL`` is an alias of another implementation, ``P
 """
 
 import logging
+import math
 import os
 import socket
 import threading
@@ -27,6 +28,8 @@ CONNECT_TIMEOUT = timedelta(seconds=120)
 _POLL_INTERVAL_S = 0.1
 # The time that an abort waits for a call to return. After 10 s, the job continues without the program if it can.
 _CALL_TIMEOUT_S = 5.0
+# The time that the abort then has to interrupt it. In PyTorch 2.16, it cannot: it waits for the call's mutex.
+_INTERRUPT_TIMEOUT_S = 2.0
 # The time that a new communicator, or the program's exit, waits for earlier ones to be freed.
 _FREE_TIMEOUT_S = 5.0
 # A call blocks while NCCL's work queue is full, and the queue does not drain after a peer has failed.
@@ -69,6 +72,7 @@ class Communicator:
         self._rank = rank
         self._call_lock = threading.Lock()
         self._is_aborted = threading.Event()
+        self._aborted_at = math.inf
         self._is_connected = False
         self._in_flight: deque[torch.cuda.Event] = deque()
         # Only the thread keeps `on_error`. In a cycle, the backend could be destroyed by a forked process's collector.
@@ -93,7 +97,13 @@ class Communicator:
     def abort(self) -> None:
         """Refuse further calls, and end the queued operations in the background. Call this only once."""
         _aborting.add(self._thread)
+        self._aborted_at = time.monotonic()
         self._is_aborted.set()
+
+    def is_stuck(self) -> bool:
+        """Return whether a call has outlasted the abort. Its stream may then never complete its work."""
+        is_overdue = time.monotonic() > self._aborted_at + _CALL_TIMEOUT_S + _INTERRUPT_TIMEOUT_S
+        return is_overdue and self._call_lock.locked()
 
     def _watch(self, on_error: Callable[[str], None]) -> None:
         # Older versions of PyTorch do not expose the error state.

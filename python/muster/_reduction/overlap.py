@@ -39,13 +39,13 @@ class Overlap:
         # The buckets are in reverse order: the last one starts at element 0.
         size = buckets[-1].end if buckets else 1
         start = 0
-        for index, ((_, parameter), view) in enumerate(zip(area.named, area.views, strict=True)):
-            end = start + view.numel()
+        for index, (_, parameter) in enumerate(area.named):
+            end = start + parameter.numel()
             numbers = range(len(buckets) - 1 - (end - 1) // size, len(buckets) - start // size)
-            is_expected = index in used and parameter.requires_grad and view.numel()
+            is_expected = index in used and parameter.requires_grad and parameter.numel()
             self._buckets_of.append(numbers if is_expected else range(0))
             if not is_expected:
-                view.zero_()
+                area.views[index].zero_()
             for number in self._buckets_of[-1]:
                 self._num_missing[number] += 1
             start = end

@@ -32,6 +32,7 @@ class Reducer:
         self._stages = plan_stages(holdings, group.machines, group.rank)
         # The buffer of each stage, by the length of the bucket.
         self._buffers: dict[int, list[_StageBuffer]] = {}
+        self._scratch: dict[int, Views] = {}
         self._views: WeakKeyDictionary[GradientArea, dict[tuple[int, int], Views]] = WeakKeyDictionary()
 
     def views(self, area: GradientArea, start: int, end: int) -> Views:
@@ -40,6 +41,12 @@ class Reducer:
         if (start, end) not in known:
             known[start, end] = self.views_of(area.flat[start:end])
         return known[start, end]
+
+    def scratch(self, length: int, like: Tensor) -> Views:
+        """Return the views of a bucket that belongs to no area. Each length has its own."""
+        if length not in self._scratch:
+            self._scratch[length] = self.views_of(like.new_empty(length))
+        return self._scratch[length]
 
     def views_of(self, bucket: Tensor) -> Views:
         """Return new views of a vector."""

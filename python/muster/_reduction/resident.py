@@ -13,7 +13,7 @@ from torch import Tensor
 
 from muster._host.rank import ShardResult, Status
 from muster._reduction.exchange import GroupExchange
-from muster._reduction.group import AbortListener, Group, GroupError, backend_problem
+from muster._reduction.group import AbortListener, Group, GroupError, StuckError, backend_problem
 from muster._reduction.link_search import LinkSearch
 from muster._state.sharding import NUM_SEGMENTS
 from muster._state.state import State
@@ -80,8 +80,14 @@ class Resident:
                 return ShardResult(0, payload=_pack([struct.pack("<I", rank) for rank in self._find_bad_link(command)]))
             if name == "connect":
                 self._connect(command)
+            elif name == "cancel":
+                self.exchange.cancel()
             elif name == "gather":
                 self._exchange_parameters(command["segments"])
+        except StuckError as error:
+            # The rank restarts this program from the host copy.
+            self._state.copy_to_host()
+            return Status(fields={"error": str(error), "is_stuck": True})
         except GroupError as error:
             return Status(fields={"error": str(error)})
         if name == "hold":
@@ -90,6 +96,8 @@ class Resident:
             fields["segments"] = [self._state.segment_ranges(segment) for segment in range(NUM_SEGMENTS)]
         elif name == "copy_to_host":
             self._state.copy_to_host()
+        elif name == "upload":
+            self._state.upload((bounds["start"], bounds["end"]) for bounds in command["ranges"])
         elif name == "snapshot":
             self._state.take_snapshot(command["memory"], command["plan"])
             return Status(fields={"has_snapshot": True})

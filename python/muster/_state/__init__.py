@@ -5,7 +5,8 @@
   stepping an ``optimizer_copy``, and ``sharding`` divides them among ranks.
 - ``bitsandbytes``: adjustments for that library's layers and paged optimizers.
 - ``object_area`` and ``journal``: its Python objects.
-- ``snapshot``: the copy of a rank's part for a checkpoint.
+- ``snapshot``: the copy of a rank's part for a checkpoint. ``upload`` loads a large state in pieces.
+- ``protection``: undoes an evaluation's changes to the weights.
 - ``settings``: hyperparameters that have changed when a run resumes.
 - ``experiment``: the record of what the run trains. ``fingerprints`` summarizes its data and weights.
 - ``structure``: changes to a model that the state cannot hold.

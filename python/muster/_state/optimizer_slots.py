@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn, optim
 
+from muster._host.launcher import has_master_weights
 from muster._serialize import dumps, require_serializable
 from muster._state.optimizer_copy import copy_optimizer
 from muster._state.optimizer_modes import find_modes
@@ -166,7 +167,7 @@ def _create_proxies(
         state = optimizer.state.get(parameter, {})
         key: tuple[Any, ...] = (id(parameter),)
         if is_on_device(parameter.device) and not is_tiny and not state:
-            key = (groups.get(id(parameter)), is_trained, parameter.device, parameter.shape)
+            key = (groups.get(id(parameter)), is_trained, parameter.device, parameter.shape, _trial_dtype(parameter))
         if key not in shared:
             shared[key] = _create_proxy(parameter, is_trained, is_tiny)
         proxy = proxies[id(parameter)] = shared[key]
@@ -179,14 +180,18 @@ def _create_proxies(
 
 
 def _create_proxy(parameter: Tensor, is_trained: bool, is_tiny: bool) -> Tensor:
-    """Return a parameter for the trial. A trainable one is float32, like master weights, and has a gradient."""
+    """Return a parameter for the trial. A trainable one has a gradient."""
     shape = (2,) if is_tiny and parameter.dim() else parameter.shape
     if not is_trained:
         # Pages that are never written take no memory.
         return nn.Parameter(torch.empty(shape, dtype=parameter.dtype, device=parameter.device), requires_grad=False)
     if is_tiny:
-        proxy = nn.Parameter(torch.ones(shape, dtype=torch.float32, device=parameter.device))
+        proxy = nn.Parameter(torch.ones(shape, dtype=_trial_dtype(parameter), device=parameter.device))
     else:
-        proxy = nn.Parameter(parameter.data.to(torch.float32, copy=True))
+        proxy = nn.Parameter(parameter.data.to(_trial_dtype(parameter), copy=True))
     proxy.grad = torch.zeros_like(proxy)
     return proxy
+
+
+def _trial_dtype(parameter: Tensor) -> torch.dtype:
+    return torch.float32 if has_master_weights() else parameter.dtype

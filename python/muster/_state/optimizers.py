@@ -19,6 +19,7 @@ from muster._state.bitsandbytes import disable_paging
 from muster._state.optimizer_modes import NUM_SWITCHES, find_modes, switching
 from muster._state.optimizer_slots import find_layout, global_state, parameters_of
 from muster._state.sharding import SHARDED, OptimizerShards
+from muster._state.upload import Read, Target, read_in_place
 from muster._state.weights import HalfWeight, Weight
 from muster._tensors.memory import is_on_device, release_pages
 from muster._tensors.placement import map_tensors
@@ -224,18 +225,32 @@ class OptimizerState:
         if self.shards:
             self.shards.release_host_copy()
 
+    def begin_upload(self) -> list[Target]:
+        """Free the tensors that :meth:`load` is about to replace, and return the slots that belong on a device."""
+        self.optimizer.state.clear()
+        targets = self.shards.begin_upload() if self.shards else []
+        for parameter, key, device, _, _, shared in self.slots:
+            if is_on_device(device) and not shared and not self._is_sharded(parameter, key):
+                targets.append(Target(self._view_of(parameter, key), device))
+        return targets
+
     def load(
-        self, is_present: Sequence[int], scalars: ScalarState, groups: Sequence[dict[str, Any]], added: list[list[int]]
+        self,
+        is_present: Sequence[int],
+        scalars: ScalarState,
+        groups: Sequence[dict[str, Any]],
+        added: list[list[int]],
+        read: Read = read_in_place,
     ) -> None:
         """Restore the state written by :meth:`save`. ``added`` is the result of :meth:`added_groups`."""
         optimizer = self.optimizer
         # The loaded state may be older and have fewer entries. Do not keep any from this process.
         optimizer.state.clear()
         optimizer.param_groups[0].pop(NUM_SWITCHES, None)
-        for parameter, tensors in self._read_slots(is_present).items():
+        for parameter, tensors in self._read_slots(is_present, read).items():
             self._set_slots(parameter, tensors)
         if self.shards:
-            self.shards.load()
+            self.shards.load(read)
         for index, values in scalars.items():
             parameter = self._weights[index].parameter
             optimizer.state[parameter].update(_to_device_of(parameter, values))
@@ -244,7 +259,7 @@ class OptimizerState:
         ]
         self._load_groups(groups)
 
-    def _read_slots(self, is_present: Sequence[int]) -> dict[Tensor, dict[str, Any]]:
+    def _read_slots(self, is_present: Sequence[int], read: Read) -> dict[Tensor, dict[str, Any]]:
         states: dict[Tensor, dict[str, Any]] = {}
         copies: dict[tuple[int, bytes], Tensor] = {}
         for (parameter, key, device, _, _, shared), has_value in zip(self.slots, is_present, strict=True):
@@ -252,13 +267,13 @@ class OptimizerState:
                 continue
             state = states.setdefault(parameter, {})
             view = self._view_of(parameter, key)
-            if self.shards and key in self.shards.keys.get(parameter, ()):
+            if self._is_sharded(parameter, key):
                 state[key] = SHARDED
             elif shared:
                 # The optimizer may have given some of these parameters their own tensors since the first step.
                 state[key] = copies.setdefault((shared, dumps(view)), view.to(device, copy=True))
             else:
-                state[key] = _place(view, parameter, device)
+                state[key] = _place(read(view), parameter, device)
         return states
 
     def _load_groups(self, groups: Sequence[dict[str, Any]]) -> None:
@@ -293,6 +308,9 @@ class OptimizerState:
             f"{type(self.optimizer).__name__} changed the shape or type of {key!r} for {self._weights[index].name}, so"
             " it cannot be saved; configure the optimizer and load its state before muster.Run is created"
         )
+
+    def _is_sharded(self, parameter: Tensor, key: str) -> bool:
+        return self.shards is not None and key in self.shards.keys.get(parameter, ())
 
     def _view_of(self, parameter: Tensor, key: str) -> Tensor:
         return self._slots_by_parameter[id(parameter)][key][1]

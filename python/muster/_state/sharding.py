@@ -16,6 +16,7 @@ from torch.optim import Optimizer
 
 from muster._internals import pytorch
 from muster._state.optimizer_slots import ELEMENTWISE, Slot, parameters_of
+from muster._state.upload import Read, Target, read_in_place
 from muster._tensors.memory import is_on_device, release_pages
 
 NUM_SEGMENTS = 32
@@ -134,12 +135,22 @@ class OptimizerShards:
                 for view in views.values():
                     release_pages(view)
 
-    def load(self) -> None:
-        """Replace the held pieces with those in the shared memory."""
+    def begin_upload(self) -> list[Target]:
+        """Free the pieces that :meth:`load` is about to replace, and return all that belong on a device."""
         self._tensors = {}
-        self.hold(self.held)
+        return [
+            Target(view, parameter.device)
+            for (parameter, _), views in self.views.items()
+            for view in views.values()
+            if is_on_device(parameter.device)
+        ]
 
-    def hold(self, segments: int) -> None:
+    def load(self, read: Read) -> None:
+        """Replace the held pieces with the stored ones."""
+        self._tensors = {}
+        self.hold(self.held, read)
+
+    def hold(self, segments: int, read: Read = read_in_place) -> None:
         """Keep only the pieces of ``segments``. The missing ones are loaded from the shared memory."""
         self.held = segments
         self._tensors = {location: tensors for location, tensors in self._tensors.items() if self._holds(location[1])}
@@ -148,7 +159,7 @@ class OptimizerShards:
                 state = self._optimizer.state.get(parameter, {})
                 device = parameter.device
                 self._tensors[parameter, piece] = {
-                    key: view.to(device, copy=True) if is_on_device(device) else view
+                    key: read(view).to(device, copy=True) if is_on_device(device) else view
                     for key, view in views.items()
                     if state.get(key) is SHARDED
                 }
@@ -156,7 +167,7 @@ class OptimizerShards:
     def step(
         self,
         original: Callable[[], Any],
-        as_float32: Callable[[], AbstractContextManager[None]],
+        using_master_weights: Callable[[], AbstractContextManager[None]],
         closure: Callable[[], Any] | None = None,
     ) -> Any:
         """Run ``original``, the optimizer's step, on the held pieces. Then gather all other pieces."""
@@ -167,7 +178,7 @@ class OptimizerShards:
         with torch.enable_grad():
             loss = None if closure is None else closure()
         self._cut_whole_tensors()
-        with as_float32(), torch.no_grad():
+        with using_master_weights(), torch.no_grad():
             members = parameters_of(self._optimizer)
             stepped = [parameter for parameter in members if parameter in self.keys and parameter.grad is not None]
             flat = {parameter: parameter.detach().contiguous().view(-1) for parameter in stepped}

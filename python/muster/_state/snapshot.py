@@ -3,6 +3,7 @@
 The contents are defined in the rank's Rust module ``attached::snapshot_plan``.
 """
 
+import math
 import os
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
@@ -57,8 +58,12 @@ def _read(pieces: Sequence[_Piece], start: int, end: int) -> Iterator[Tensor]:
     end = 4 * end
     while start < end:
         offset, view, values = pieces[bisect_right(pieces, start, key=lambda piece: piece[0]) - 1]
-        data = values.detach().to(view.dtype).expand(view.shape).contiguous().view(-1).view(torch.uint8)
-        data = data[start - offset : end - offset]
+        # Only the elements of the range are converted, because a device may have no room for all.
+        size = view.element_size()
+        first = (start - offset) // size
+        elements = values.detach().expand(view.shape).contiguous().view(-1)[first : math.ceil((end - offset) / size)]
+        offset += first * size
+        data = elements.to(view.dtype).view(torch.uint8)[start - offset : end - offset]
         yield data
         start += len(data)
 

@@ -32,11 +32,13 @@ from muster._state.journal import Journal
 from muster._state.object_area import ObjectArea
 from muster._state.optimizer_slots import parameters_of
 from muster._state.optimizers import UNFREEZE_ADVICE, OptimizerState, require_no_optimizer
+from muster._state.protection import Baseline, discarding_changes
 from muster._state.settings import InitialSettings, groups_of
 from muster._state.sharding import Gather, OptimizerShards, cut, shardable_slots
 from muster._state.snapshot import Plan, SnapshotBuffer
 from muster._state.structure import FrozenParameters, ModuleMembers
-from muster._state.weights import Baseline, Weight, create_weight, discarding_changes
+from muster._state.upload import Read, Target, Upload, read_in_place
+from muster._state.weights import Weight, create_weight
 from muster._tensors.memory import is_on_device, map_file, num_values, release_freed_memory, reserve_heap, split
 from muster._tensors.placement import device_bytes, place_like
 from muster._types import StateDict
@@ -91,6 +93,9 @@ class State:
         self.is_resident = self.is_sharded = False
         # Whether the memory has the tensors of a resident state, or at least its weights.
         self._has_host_copy = self._has_weights_on_host = False
+        # Whether the rank reads a resident state in pieces, so that it needs no initial copy.
+        self.moves_in_pieces = False
+        self._upload: Upload | None = None
         self._snapshot_buffer: SnapshotBuffer | None = None
         # The settings that determine which samples each step reads.
         self.order: dict[str, int] = {}
@@ -194,6 +199,11 @@ class State:
         """Whether any trained layer runs on a GPU."""
         return any(is_on_device(parameter.device) for _, parameter in self.parameters)
 
+    @property
+    def updates_in_half_precision(self) -> bool:
+        """Whether a half-precision parameter is trained without master weights."""
+        return any(weight.update_dtype != torch.float32 for weight in self._weights)
+
     def serialized_device_bytes(self) -> int:
         """Return the size of the tensors on a device that each :meth:`save` reads and serializes."""
         return device_bytes([self.values, *(other.state_dict() for other in self.others if not _is_adapter(other))])
@@ -227,7 +237,7 @@ class State:
                 if piece.segment == segment:
                     for view in views.values():
                         start = (view.data_ptr() - self._memory.data_ptr()) // 4
-                        ranges.append((start, start + len(view)))
+                        ranges.append((start, start + num_values(view.shape, view.dtype)))
         return ranges
 
     def attach(self, memory: Tensor, has_state: bool) -> None:
@@ -250,7 +260,8 @@ class State:
         else:
             self._object_area.reset()
             self.save()
-            self.copy_to_host()
+            if not self.moves_in_pieces:
+                self.copy_to_host()
         release_freed_memory()
         reserve_heap(parameter for _, parameter in self.parameters)
 
@@ -290,6 +301,8 @@ class State:
         self._snapshot_buffer.fill(plan, self._memory, self._device_tensors())
         # Reading the slots that have no value yet has allocated their pages.
         self._has_host_copy = True
+        if self.moves_in_pieces:
+            self.release_host_copy()
 
     def release_host_copy(self) -> None:
         """Free the shared memory's copy of a resident state, which the next update makes obsolete."""
@@ -310,20 +323,35 @@ class State:
             fields = dumps({**loads(fields), "buffers": exact_buffers})
         self._object_area.write(fields + self._metrics, self._order, self._appendix_bytes)
 
+    def upload(self, ranges: Iterable[tuple[int, int]]) -> None:
+        """Move ranges of a new state from the memory to the device. The state is invalid until :meth:`load`."""
+        if self._upload is None:
+            targets = [target for state in self.optimizer_states for target in state.begin_upload()]
+            for weight in self._weights:
+                for view, values in weight.device_tensors():
+                    targets.append(Target(view, values.device, values if values.is_contiguous() else None))
+            self._upload = Upload(self._memory, targets)
+        for start, end in ranges:
+            self._upload.move(start, end)
+
     def load(self) -> None:
-        """Load the state from the memory."""
+        """Load the state from the memory, and from what :meth:`upload` has moved."""
+        upload = self._upload
+        self._upload = None
+        read = upload.take if upload else read_in_place
         for weight in self._weights:
-            weight.load()
+            weight.load(read(weight.view))
         saved, (self.means, self.evaluation) = self._object_area.read()
         self.buffers.load(self._buffer_views, saved["buffers"])
         if self._appendix:
             self._appendix.decode(self._object_area.after_pickles())
-        self._load_fields(saved)
+        self._load_fields(saved, read)
         self._object_area.reset()
         self.save()
-        self.copy_to_host()
+        if upload is None:
+            self.copy_to_host()
 
-    def _load_fields(self, saved: StateDict) -> None:
+    def _load_fields(self, saved: StateDict, read: Read = read_in_place) -> None:
         """Restore the values that :meth:`_serialize` has written."""
         order: dict[str, int] = saved["order"]
         for name, number in self.order.items():
@@ -335,7 +363,7 @@ class State:
         self.experiment = saved.get("experiment", b"")
         self.position.clear()
         self.position.update(saved.get("position", {}))
-        self._load_parts(saved)
+        self._load_parts(saved, read)
         toggled = set(saved["toggled"])
         for number, (_, parameter) in enumerate(self.parameters):
             was_trainable = self._was_trainable[number]
@@ -423,7 +451,7 @@ class State:
         self._frozen_values.check(self.scans.is_full)
         self._members.check()
 
-    def _load_parts(self, saved: StateDict) -> None:
+    def _load_parts(self, saved: StateDict, read: Read) -> None:
         """Load the optimizers and the other parts, applying any settings that have changed since they were saved."""
         added = saved.get("added_groups", [[] for _ in saved["groups"]])
         num_groups = [
@@ -439,8 +467,9 @@ class State:
             self._place_objects(saved)
         self.notices += self._settings.apply(saved)
         is_present = iter(saved["has_state"])
-        for state, *fields in zip(self.optimizer_states, saved["optimizer_state"], saved["groups"], added, strict=True):
-            state.load(list(islice(is_present, len(state.slots))), *fields)
+        fields = zip(self.optimizer_states, saved["optimizer_state"], saved["groups"], added, strict=True)
+        for state, scalars, groups, added_groups in fields:
+            state.load(list(islice(is_present, len(state.slots))), scalars, groups, added_groups, read)
         for state, extras in zip(self.optimizer_states, saved.get("optimizer_extras", ()), strict=False):
             state.load_extras(extras)
         for other, state_dict in zip(self.others, saved["others"], strict=True):

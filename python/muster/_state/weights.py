@@ -2,20 +2,17 @@
 
 Every parameter is stored as float32. A float32 parameter on the CPU uses the shared memory directly. For a bfloat16 or
 float16 parameter, the stored values are its master weights: optimizers update those, and the model computes with their
-rounded copy.
+rounded copy. In a job without master weights, they are an exact copy of the parameter instead.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
 
 import torch
 from torch import Tensor, nn
-from torch.optim import Optimizer
 
-from muster._internals import pytorch
+from muster._host.launcher import has_master_weights
 from muster._tensors.memory import as_integers, is_on_device, release_pages
-from muster._tensors.subclasses import largest_part
 
 HALF_DTYPES = (torch.bfloat16, torch.float16)
 _DEVICE_TYPES = ["cpu", "cuda"]
@@ -35,9 +32,14 @@ class Weight:
         # The values of the last save, while the parameter has provisional ones.
         self._saved: Tensor | None = None
 
+    @property
+    def update_dtype(self) -> torch.dtype:
+        """The dtype of the values and the gradient that optimizers see."""
+        return torch.float32
+
     def attach(self, view: Tensor) -> None:
         """Store the parameter in ``view``. Call :meth:`save` or :meth:`load` next."""
-        self._view = view
+        self.view = view
         self._address = view.data_ptr()
 
     def save(self) -> None:
@@ -45,29 +47,29 @@ class Weight:
         self._check_shape()
         self._saved = None
         if not self._is_on_device and self.parameter.data_ptr() != self._address:
-            self.parameter.data = self._view.copy_(self.parameter.data)
+            self.parameter.data = self.view.copy_(self.parameter.data)
 
     def copy_to_host(self) -> None:
         """Copy the values to the shared memory if they are on a device. Call :meth:`save` first."""
-        self.back_up(self._view)
+        self.back_up(self.view)
 
     def back_up(self, target: Tensor) -> None:
-        """Copy the saved values to a float32 tensor, if they are on a device."""
+        """Copy the saved values to a tensor that can represent them, if they are on a device."""
         for _, values in self.device_tensors():
             target.copy_(values)
 
     def release_host_copy(self) -> None:
         """Free the memory that :meth:`copy_to_host` has written."""
         if self._is_on_device:
-            release_pages(self._view)
+            release_pages(self.view)
 
     def load(self, backup: Tensor | None = None) -> None:
         """Load the values from the shared memory, or from the target of :meth:`back_up`."""
         self._saved = None
         if self._is_on_device:
-            self.parameter.data.copy_(self._view if backup is None else backup)
+            self.parameter.data.copy_(self.view if backup is None else backup)
         else:
-            self.parameter.data = self._view
+            self.parameter.data = self.view
 
     def detach(self, private: Tensor) -> None:
         """Use ``private``, a private copy of the stored values, until the next :meth:`save` or :meth:`load`."""
@@ -81,7 +83,7 @@ class Weight:
     def device_tensors(self) -> Iterator[tuple[Tensor, Tensor]]:
         """Yield the view in the shared memory and the saved values, if they are on a device."""
         if self._is_on_device:
-            yield self._view, self.parameter.data if self._saved is None else self._saved
+            yield self.view, self.parameter.data if self._saved is None else self._saved
 
     @property
     def is_provisional(self) -> bool:
@@ -93,21 +95,56 @@ class Weight:
         if self._is_on_device and self._saved is None:
             self._saved = self.parameter.data.clone()
         elif self.parameter.data_ptr() == self._address:
-            self._saved = self._view
-            self.parameter.data = self._view.clone()
+            self._saved = self.view
+            self.parameter.data = self.view.clone()
 
     @contextmanager
     def changing_provisionally(self) -> Iterator[Tensor]:
-        """Yield provisional float32 values to change in place. The parameter's version counter stays the same."""
+        """Yield provisional values to change in place. The parameter's version counter stays the same."""
         self.make_provisional()
         yield self.parameter.data
 
     def _check_shape(self) -> None:
-        if self.parameter.shape != self._view.shape:
+        if self.parameter.shape != self.view.shape:
             raise RuntimeError(
-                f"{self.name} changed shape from {list(self._view.shape)} to {list(self.parameter.shape)};"
+                f"{self.name} changed shape from {list(self.view.shape)} to {list(self.parameter.shape)};"
                 " parameter shapes must not change after muster.Run is created"
             )
+
+
+class PlainHalfWeight(Weight):
+    """A bfloat16 or float16 parameter that optimizers update directly, as in a plain loop."""
+
+    def __init__(self, name: str, parameter: nn.Parameter) -> None:
+        super().__init__(name, parameter)
+        self._dtype = parameter.dtype
+
+    @property
+    def update_dtype(self) -> torch.dtype:
+        return self._dtype
+
+    def attach(self, view: Tensor) -> None:
+        super().attach(view)
+        if not self._is_on_device:
+            # Fused optimizers need the strides of their state, which is in the shared memory.
+            self.parameter.data = self.parameter.data.contiguous()
+
+    def save(self) -> None:
+        self._check_shape()
+        self._saved = None
+        if not self._is_on_device:
+            self.view.copy_(self.parameter.data)
+
+    def load(self, backup: Tensor | None = None) -> None:
+        self._saved = None
+        self.parameter.data.copy_(self.view if backup is None or not self._is_on_device else backup)
+
+    def is_in_shared_memory(self) -> bool:
+        return False
+
+    def make_provisional(self) -> None:
+        if self._saved is None:
+            self._saved = self.parameter.data.clone() if self._is_on_device else self.view
 
 
 class HalfWeight(Weight):
@@ -126,19 +163,19 @@ class HalfWeight(Weight):
         self._check_shape()
         self._saved = None
         if self._master is None:
-            self._master = self._rounded.float() if self._is_on_device else self._view.copy_(self._rounded)
+            self._master = self._rounded.float() if self._is_on_device else self.view.copy_(self._rounded)
         self._copy_changes_to_master(self._master)
-        if not self._is_on_device and self._master is not self._view:
-            self._master = self._view.copy_(self._master)
+        if not self._is_on_device and self._master is not self.view:
+            self._master = self.view.copy_(self._master)
 
     def load(self, backup: Tensor | None = None) -> None:
         self._saved = None
-        source = self._view if backup is None else backup
-        self._master = source.to(self._rounded.device, copy=True) if self._is_on_device else self._view
+        source = self.view if backup is None else backup
+        self._master = source.to(self._rounded.device, copy=True) if self._is_on_device else self.view
         self.parameter.data = self._rounded.copy_(self._master)
 
     def detach(self, private: Tensor) -> None:
-        if self._master is self._view:
+        if self._master is self.view:
             self._master = private
 
     def is_in_shared_memory(self) -> bool:
@@ -146,7 +183,7 @@ class HalfWeight(Weight):
 
     def device_tensors(self) -> Iterator[tuple[Tensor, Tensor]]:
         if self._is_on_device and self._master is not None:
-            yield self._view, self._master if self._saved is None else self._saved
+            yield self.view, self._master if self._saved is None else self._saved
 
     def make_provisional(self) -> None:
         if self._master is not None and self._saved is None:
@@ -210,82 +247,19 @@ def create_weight(name: str, parameter: nn.Parameter) -> Weight:
         )
     if parameter.device.type not in _DEVICE_TYPES:
         raise TypeError(f"{name} is on {parameter.device}; muster.Run supports only CPU and CUDA devices")
-    return (HalfWeight if parameter.dtype in HALF_DTYPES else Weight)(name, parameter)
+    if parameter.dtype not in HALF_DTYPES:
+        return Weight(name, parameter)
+    return HalfWeight(name, parameter) if has_master_weights() else PlainHalfWeight(name, parameter)
 
 
 def set_gradient(parameter: Tensor, gradient: Tensor) -> None:
-    """Set ``.grad`` to a float32 tensor, without a copy, even if the parameter has a lower precision."""
-    if gradient.dtype == parameter.dtype:
+    """Set ``.grad`` without a copy, even to a float32 tensor if the parameter has a lower precision."""
+    if gradient.dtype == (getattr(parameter, "grad_dtype", None) or parameter.dtype):
         parameter.grad = gradient
     else:
         # PyTorch checks the dtype only when `.grad` is assigned.
         parameter.grad = parameter.new_empty(()).expand(parameter.shape)
         parameter.grad.data = gradient
-
-
-@dataclass
-class Baseline:
-    """Work that consecutive uses of :func:`discarding_changes` share. No parameter may change between them."""
-
-    # Unused memory on the device, for a backup of each weight. Without it, the shared memory must have the weights.
-    backups: Sequence[Tensor] | None = None
-    is_backed_up: bool = False
-    fingerprints: list[tuple[int, int]] | None = None
-
-
-@contextmanager
-def discarding_changes(
-    weights: Sequence[Weight],
-    private: Sequence[Tensor],
-    frozen: Sequence[tuple[str, Tensor]],
-    optimizers: Sequence[Optimizer],
-    baseline: Baseline,
-) -> Iterator[None]:
-    """Undo any change to the saved ``weights``, and raise an error if a ``frozen`` parameter is changed.
-
-    ``private`` is a copy-on-write mapping of the weights, so the shared memory is unchanged even after a crash. The
-    settings of ``optimizers`` are restored too, because they may record which form the weights have.
-    """
-    backups = dict(zip(weights, baseline.backups or (), strict=False))
-    if not baseline.is_backed_up:
-        for weight, backup in backups.items():
-            weight.back_up(backup)
-        baseline.is_backed_up = True
-    groups = [(group, dict(group)) for optimizer in optimizers for group in optimizer.param_groups]
-    provisional = {}
-    for weight in weights:
-        if weight.is_provisional:
-            with weight.changing_provisionally() as values:
-                provisional[weight] = values.clone()
-    external = [weight for weight in weights if not weight.is_in_shared_memory()]
-    parameters = [*(weight.parameter for weight in external), *(parameter for _, parameter in frozen)]
-    originals = [parameter.data for parameter in parameters]
-    before = baseline.fingerprints or tensor_fingerprints(parameters)
-    for weight, copy in zip(weights, private, strict=True):
-        if weight.is_in_shared_memory():
-            weight.detach(copy)
-    try:
-        yield
-    finally:
-        for parameter, original in zip(parameters, originals, strict=True):
-            parameter.data = original
-        pairs = zip(parameters, before, tensor_fingerprints(parameters), strict=True)
-        changed = {id(tensor) for tensor, old, new in pairs if old != new}
-        baseline.fingerprints = None if changed else before
-        for weight in weights:
-            if weight.is_in_shared_memory() or weight.is_provisional or id(weight.parameter) in changed:
-                weight.load(backups.get(weight))
-        for weight, original in provisional.items():
-            with weight.changing_provisionally() as values:
-                values.copy_(original)
-        for group, settings in groups:
-            group.clear()
-            group.update(settings)
-    if name := next((name for name, parameter in frozen if id(parameter) in changed), None):
-        raise RuntimeError(
-            f"an evaluation changed the frozen parameter {name}, which would make the ranks diverge; evaluate without"
-            " changing it, for example without merging adapters into it"
-        )
 
 
 def _copy_changed_elements(exact: Tensor, rounded: Tensor) -> None:
@@ -296,16 +270,3 @@ def _copy_changed_elements(exact: Tensor, rounded: Tensor) -> None:
 
 def _metadata(tensor: Tensor) -> tuple[torch.device, torch.dtype, torch.Size]:
     return tensor.device, tensor.dtype, tensor.shape
-
-
-def tensor_fingerprints(tensors: Sequence[Tensor]) -> list[tuple[int, int]]:
-    """Return each tensor's version counter, and a checksum of its bytes, which detects changes through ``.data``."""
-    sums: dict[torch.device, dict[int, Tensor]] = {}
-    for index, data in enumerate(largest_part(tensor).data for tensor in tensors):
-        if type(data) is type(torch.empty(0, device=data.device)) and data.layout == torch.strided:
-            integers = as_integers(data.int_repr() if data.is_quantized else data)
-            sums.setdefault(data.device, {})[index] = integers.sum(dtype=integers.dtype).long()
-    checksums: dict[int, int] = {}
-    for by_index in sums.values():
-        checksums.update(zip(by_index, torch.stack([*by_index.values()]).tolist(), strict=True))
-    return [(pytorch.tensor_version(tensor), checksums.get(index, 0)) for index, tensor in enumerate(tensors)]

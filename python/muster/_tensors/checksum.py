@@ -78,22 +78,32 @@ class VectorChecksum:
         origins = [(0, row) for row in first_rows]
         self._checksum = MatrixChecksum([*shapes, (1, _ROW_LENGTH)], [*origins, (0, height)], device, is_strict)
         self._last_row = torch.zeros(_ROW_LENGTH, dtype=torch.float32, device=device)
+        self._part_length = _PART_HEIGHT * _ROW_LENGTH
         self._boundary = length - rest
         self._rest = self._last_row[:rest]
 
     def __call__(self, vector: Tensor) -> Tensor:
-        self.read(split_into_parts(vector), 0, len(vector))
-        return self.finish(vector)
+        self.read(vector, split_into_parts(vector), 0, len(vector))
+        return self.finish()
 
-    def read(self, parts: Sequence[Tensor], start: int, end: int) -> None:
+    def read(self, vector: Tensor, parts: Sequence[Tensor], start: int, end: int) -> None:
         """Read the parts that begin in a range of the vector. All values from ``start`` on must be final."""
-        length = _PART_HEIGHT * _ROW_LENGTH
+        length = self._part_length
         for index in range(math.ceil(start / length), math.ceil(min(end, self._boundary) / length)):
             self._checksum.read(index, parts[index])
+        if start <= self._boundary < end:
+            self._rest.copy_(vector[self._boundary :])
 
-    def finish(self, vector: Tensor) -> Tensor:
+    def read_part(self, values: Tensor, start: int) -> None:
+        """Read the ``values`` of the part at ``start``. Those of the last part include any incomplete row."""
+        (rows,) = split_into_parts(values)
+        assert start % self._part_length == 0
+        self._checksum.read(start // self._part_length, rows)
+        if start + len(values) > self._boundary:
+            self._rest.copy_(values[self._boundary - start :])
+
+    def finish(self) -> Tensor:
         """Return the two halves of the checksum, once all ranges are read."""
-        self._rest.copy_(vector[self._boundary :])
         self._checksum.read(-1, self._last_row)
         return self._checksum.finish()
 

@@ -18,7 +18,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from muster._adapter.run import AdapterRun
 from muster._data.phases import UNKNOWN_STEPS, Steps
 from muster._host.console import claim_progress_display
-from muster._host.launcher import adapted_replicas
+from muster._host.launcher import adapted_replicas, job_determinism
 from muster._loop.step import Step
 from muster._scan.digests import tensor_digests
 from muster._state.experiment import numeric_settings
@@ -154,10 +154,10 @@ class Fit:
             deterministic=trainer._deterministic,
         )
         if is_on_device(trainer.lightning_module.device):
-            if not trainer._deterministic:
+            if not trainer._deterministic and job_determinism() is None:
                 message = "with deterministic=False, results vary from run to run; remove it for identical results"
                 run.warnings.warn("deterministic", message)
-            elif wants_benchmark:
+            elif wants_benchmark and not torch.backends.cudnn.benchmark:
                 message = "benchmark=True is ignored, because results would vary; pass deterministic=False to use it"
                 run.warnings.warn("deterministic", message)
         # The modes of all submodules are saved.

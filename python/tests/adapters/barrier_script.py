@@ -54,6 +54,11 @@ args = transformers.TrainingArguments(
     use_cpu=True,
 )
 rows = [{"labels": torch.tensor(1.0)}] * 24
+if PartialState().is_main_process:
+    # Another rank would enter the block first if it did not wait.
+    time.sleep(0.5)
+with args.main_process_first(), open("order", "a") as file:
+    file.write(f"{PartialState().is_main_process}\n")
 share("before")
 Trainer(Line(), args, train_dataset=rows, eval_dataset=rows, callbacks=[Sharing()]).train()
 share("after")

@@ -1,4 +1,4 @@
-"""Tests ``wait_for_everyone`` on real ranks."""
+"""Tests ``wait_for_everyone`` and ``main_process_first`` on real ranks."""
 
 from pathlib import Path
 
@@ -16,6 +16,7 @@ class BarrierTest(TransformersTest):
         kills = [{"point": point, "step": 0, "only_first": True, "whole_rank": False} for point in kill_points]
         outcome = RUNNER.run(folder, [script], 2, ["--shards", "3", "--detect-ms", "20000"], kills)
         self.assertEqual((outcome.code, outcome.num_kills), (0, len(kills)), outcome.output)
+        self.assertEqual((folder / "order").read_text().split()[:2], ["True", "False"])
         return (folder / "reads").read_text().splitlines(), outcome.output
 
     def test_every_rank_reads_what_the_first_one_wrote(self):

@@ -7,9 +7,11 @@ import unittest
 from functools import cache
 from pathlib import Path
 
+import torch
 from script_runner import ScriptRunner
 
 LOOP = Path(__file__).with_name("device_loop.py")
+GPU = torch.device("cuda", 0)
 DEVICE = ["--state-location", "device"]
 SHARDED = ["--shard-optimizer"]
 RUNNER = ScriptRunner("torch", "torch.distributed")

@@ -12,6 +12,7 @@ import sys
 import threading
 from types import SimpleNamespace
 
+import gpu_standin
 import muster
 import torch
 import torch.nn.functional as F
@@ -25,8 +26,8 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 DEFAULTS = {
-    # "sim", "cpu", or "unshared": CPU tensors that Muster treats as on a device, which is faster than "sim".
-    "device": "sim",
+    # "cuda", "cpu", or "unshared": CPU tensors that Muster treats as on a device, which is faster than "cuda".
+    "device": "cuda",
     "width": 24,
     "steps": 12,
     "half": False,
@@ -42,21 +43,20 @@ DEFAULTS = {
     "broken_from": None,
     # The step in which NCCL has a network error on rank 1. No abort of that group ever returns.
     "network_error_at": None,
+    # The step in which a call to NCCL never returns, on each rank.
+    "blocked_call_at": None,
     # The address of a machine that reaches no other from step 3 on. Only its peers see errors.
     "bad_machine": None,
     # What the loop does in step 7: "raise", "raise-in-evaluation", "break", "break-on-one" or "save-optimizer".
     "event": None,
 }
 settings = SimpleNamespace(**{**DEFAULTS, **json.loads(os.environ.get("SETTINGS", "{}"))})
-counters = {"bytes": 0, "waits": 0}
-if settings.device == "sim":
-    sys.path.append(os.path.dirname(__file__))
-    from simulated_device import counters
-elif settings.device == "unshared":
+if settings.device == "unshared":
     settings.device = "cpu"
     memory._HOST_DEVICE_TYPE = "none"
 all_reduce._BUCKET_SIZE = 40 * settings.width
 num_exchanges = num_second_stages = 0
+faults = gpu_standin.faults()
 if settings.ranks_per_machine:
     connect = Group.connect
     Group.connect = lambda group, store, _: connect(
@@ -96,7 +96,7 @@ def install_kill_points():
         if settings.broken_from is not None and run.step >= settings.broken_from and group.rank == 0:
             group.abort("the network is broken")
         if settings.bad_machine in group.machines and run.step >= 2:
-            group._backend._backend.is_link_broken = group.machines[group.rank] != settings.bad_machine
+            faults.is_link_broken = group.machines[group.rank] != settings.bad_machine
         transfer(group, outputs, inputs)
         num_exchanges += 1
         if num_exchanges % 3 == 0:
@@ -120,6 +120,7 @@ def install_kill_points():
                 os.sched_yield()
             point("commit")
 
+    Group.connect = connect_with_new_links
     Group.exchange = exchange_with_points
     Resident.execute = execute_with_points
     Rank._send = send_with_point
@@ -127,10 +128,19 @@ def install_kill_points():
 
 
 def break_link(group):
-    backend = group._backend._backend
-    backend.is_link_broken = group.rank == 1
-    backend.free = threading.Event().wait
+    faults.is_link_broken = group.rank == 1
+    faults.do_aborts_block = True
     nccl._FREE_TIMEOUT_S = 0.5
+
+
+def connect_with_new_links(group, *arguments, connect=Group.connect):
+    faults.is_link_broken = False
+    connect(group, *arguments)
+
+
+def totals():
+    counters = gpu_standin.counters()
+    return {"bytes": counters["bytes_to_host"] + counters["bytes_to_device"], "waits": counters["waits"]}
 
 
 class Model(nn.Module):
@@ -145,8 +155,7 @@ class Model(nn.Module):
         self.scale = nn.Parameter(torch.ones(()))
 
     def forward(self, x):
-        # The simulated device has no convolution, so the weight is used through a matrix product.
-        x = F.unfold(x, 2).mT @ self.conv.weight.flatten(1).T + self.conv.bias
+        x = self.conv(x)
         x = self.hidden(self.norm(x.flatten(1)).to(self.hidden.weight.dtype)).float().tanh()
         x = self.frozen(x * (torch.rand(x.shape) > 0.2).to(x.device) if self.training and is_random else x)
         return self.head(self.rare(x) if run.step % 3 else x) * self.scale
@@ -218,6 +227,11 @@ for step in run.steps(data, 36, count=settings.steps, micro_batch_size=settings.
     measurements = {"early_buckets": 0}
     if run.step + 1 == settings.network_error_at:
         break_link(current_resident().exchange.group)
+    if run.step + 1 == settings.blocked_call_at and not os.path.exists(f"blocked-{os.environ['MUSTER_RANK_PROCESS']}"):
+        open(f"blocked-{os.environ['MUSTER_RANK_PROCESS']}", "w").close()
+        faults.do_calls_block = True
+        # NCCL's queue is full because a peer has failed, which also makes a rank abort the group.
+        threading.Timer(1, current_resident().exchange.group.abort).start()
     for x, y in step:
         backward(step, x, y)
     point("update")
@@ -236,7 +250,7 @@ for step in run.steps(data, 36, count=settings.steps, micro_batch_size=settings.
     if settings.event == "break" and run.step == 6:
         break
     shared_bytes = 512 * os.fstat(run._loop.backend.host.memory_file).st_blocks
-    measurements.update(optimizer_bytes=optimizer_bytes(), shared_bytes=shared_bytes, total=dict(counters))
+    measurements.update(optimizer_bytes=optimizer_bytes(), shared_bytes=shared_bytes, total=totals())
     if current_resident() and current_resident().exchange.group:
         measurements.update(machines=current_resident().exchange.group.machines, second_stages=num_second_stages)
     report("step", step=run.step + 1, pid=os.getpid(), **measurements)

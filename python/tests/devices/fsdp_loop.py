@@ -1,4 +1,4 @@
-"""Trains with FSDP2 on the CPU or the simulated device, in replica groups of two or as a torchrun script.
+"""Trains with FSDP2 on the CPU, a GPU or the simulated device, in replica groups of two or as a torchrun script.
 
 ``SETTINGS`` has the options as JSON. The first process prints its measurements after each step.
 """
@@ -13,11 +13,9 @@ from contextlib import nullcontext, suppress
 from pathlib import Path
 
 import muster
-import simulated_device
 import torch
 import torch.distributed as dist
 from muster._groups import column
-from simulated_clock import Clock
 from simulated_runtime import counters, current_stream, stream
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
@@ -28,7 +26,12 @@ from torch.utils._pytree import tree_leaves
 from torch.utils.data import DataLoader
 
 SETTINGS = json.loads(os.environ["SETTINGS"])
-DEVICE = SETTINGS.get("device", "sim")
+# Only the simulated device can hold back a copy, or take time.
+NEEDS_SIMULATION = "holds_copies" in SETTINGS or "clock" in SETTINGS
+DEVICE = SETTINGS.get("device", "sim" if NEEDS_SIMULATION else "cuda")
+if DEVICE == "sim":
+    import simulated_device
+    from simulated_clock import Clock
 NUM_STEPS = SETTINGS.get("steps", 3)
 NUM_LAYERS = SETTINGS.get("layers", 16)
 WIDTH = SETTINGS.get("width", 256)
@@ -38,7 +41,7 @@ NUM_MICRO_BATCHES = SETTINGS.get("micro_batches", 1)
 
 
 class PeakMemory(TorchDispatchMode):
-    """Finds the largest total size of the live storages on the device."""
+    """Finds the largest total size of the live storages on the CPU."""
 
     def __init__(self):
         super().__init__()
@@ -50,7 +53,7 @@ class PeakMemory(TorchDispatchMode):
             return NotImplemented
         result = func(*args, **(kwargs or {}))
         for tensor in tree_leaves([args, result]):
-            if type(tensor) in (torch.Tensor, simulated_device.DeviceTensor) and tensor.device.type == DEVICE:
+            if type(tensor) is torch.Tensor:
                 self._storages.add(tensor.untyped_storage())
         self.num_bytes = max(self.num_bytes, sum(storage.nbytes() for storage in self._storages))
         return result
@@ -113,9 +116,10 @@ def update(step, is_first):
     optimizer.step()
     optimizer.zero_grad()
     if is_first:
+        peak_bytes = torch.cuda.max_memory_allocated() if DEVICE == "cuda" else memory.num_bytes
         measurements = {
             "step": step,
-            "bytes_per_parameter": memory.num_bytes / (NUM_PARAMETERS / 2),
+            "bytes_per_parameter": peak_bytes / (NUM_PARAMETERS / 2),
             "time": stream.completion_time(),
             "traffic": clock.traffic if clock else {},
             "counters": counters,
@@ -151,7 +155,9 @@ def train_without_muster():
 
 # The buckets are as small, relative to the model, as they are for a large one. This size leaves a short last bucket.
 column._BUCKET_SIZE = 10_000
-dist.init_process_group("gloo")
+if DEVICE == "cuda":
+    torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
+dist.init_process_group("nccl" if DEVICE == "cuda" else "gloo")
 mesh = init_device_mesh(DEVICE, (dist.get_world_size() // 2, 2), mesh_dim_names=("replicate", "shard"))
 torch.manual_seed(0)
 samples = torch.randn(NUM_STEPS, 2 * NUM_MICRO_BATCHES, WIDTH)
@@ -164,7 +170,7 @@ optimizer = torch.optim.AdamW(model.parameters(), fused=True)
 gate = CopyGate()
 memory = PeakMemory()
 clock = Clock(NUM_PARAMETERS, num_tokens=1, **SETTINGS["clock"]) if "clock" in SETTINGS else None
-with memory if SETTINGS.get("measures_memory") else nullcontext():
+with memory if SETTINGS.get("measures_memory") and DEVICE == "cpu" else nullcontext():
     if "MUSTER_GROUP" in os.environ:
         train_in_group()
     else:

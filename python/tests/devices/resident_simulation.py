@@ -1,6 +1,7 @@
 """Runs a loop in one process with the gradient exchange of a resident state, and counts its memory on the device."""
 
-import weakref
+import gc
+import os
 from contextlib import contextmanager
 from unittest import mock
 
@@ -10,10 +11,10 @@ from muster._loop.host import HostBackend
 from muster._reduction import all_reduce, overlap
 from muster._reduction.exchange import GroupExchange
 from muster._reduction.group import Group
-from simulated_device import DEVICE, DeviceTensor
+from muster._tensors import checksum
 from torch import nn
 
-WIDTH = 128
+WIDTH = 256
 
 
 class IdlePeer(Group):
@@ -64,36 +65,36 @@ def reducing_on_device():
         yield
 
 
+@contextmanager
+def without_master_weights():
+    with (
+        mock.patch.dict(os.environ, MUSTER_PROGRAM_MASTER_WEIGHTS="0"),
+        # The checksum of the mean then reads one bucket at a time.
+        mock.patch.object(checksum, "_PART_HEIGHT", WIDTH * WIDTH // 1024),
+    ):
+        yield
+
+
 def peak_bytes(program):
-    """Return the most bytes that the tensors of ``program`` on the simulated device take at once, on all threads."""
-    live = {}
-    totals = []
-    create = DeviceTensor.__new__
-
-    def create_and_count(cls, values):
-        storage = values.untyped_storage()
-        if id(storage) not in live:
-            live[id(storage)] = storage.nbytes()
-            weakref.finalize(storage, live.pop, id(storage))
-            totals.append(sum(live.copy().values()))
-        return create(cls, values)
-
-    with mock.patch.object(DeviceTensor, "__new__", create_and_count):
-        program()
-    return max(totals)
+    """Return the most bytes that ``program`` has allocated on the GPU at once."""
+    gc.collect()
+    torch.cuda.reset_peak_memory_stats()
+    before = torch.cuda.memory_allocated()
+    program()
+    return torch.cuda.max_memory_allocated() - before
 
 
 def bytes_per_parameter(dtype, num_shards, num_micro_batches, **adamw_options):
     """Return the growth of the peak with the depth of a model, which leaves out buffers of a fixed size."""
 
     def train(depth):
-        model = nn.Sequential(*(nn.Linear(WIDTH, WIDTH, bias=False, dtype=dtype) for _ in range(depth))).to(DEVICE)
+        model = nn.Sequential(*(nn.Linear(WIDTH, WIDTH, bias=False, dtype=dtype) for _ in range(depth))).cuda()
         optimizer = torch.optim.AdamW(model.parameters(), **adamw_options)
         data = torch.ones(num_shards * num_micro_batches, WIDTH, dtype=dtype)
         run = muster.Run(model, optimizer, shards=num_shards, deterministic=False)
         for step in run.steps(data, len(data), count=3, micro_batch_size=1):
             for batch in step:
-                model(batch.to(DEVICE)).mean().backward()
+                model(batch.cuda()).mean().backward()
             nn.utils.clip_grad_norm_(model.parameters(), 1.0)
             optimizer.step()
 

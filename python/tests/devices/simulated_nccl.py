@@ -1,4 +1,4 @@
-"""Stand-ins for PyTorch's two NCCL backends, for the tensors of ``simulated_device``."""
+"""Stand-ins for PyTorch's two NCCL backends, which check the rules of fault tolerance."""
 
 import os
 import threading
@@ -9,6 +9,7 @@ from types import SimpleNamespace
 
 import torch
 import torch.distributed as dist
+from gpu_standin.kernels import on_host
 from torch._C._distributed_c10d import ErrorType
 
 # The longest acceptable time limit for connecting, and the shortest for an operation.
@@ -102,7 +103,8 @@ class SimulatedNccl:
         self._is_in_call = False
 
         def wait():
-            torch.sim.current_stream().synchronize()
+            if hasattr(torch, "sim"):
+                torch.sim.current_stream().synchronize()
             try:
                 if self.is_link_broken:
                     self._error = ErrorType.COMM_ERROR
@@ -117,9 +119,9 @@ class SimulatedNccl:
 
     @staticmethod
     def _unwrap(tensors):
-        if not all(tensor.device.type == "sim" and tensor.is_contiguous() for tensor in tensors):
+        if not all(tensor.device.type != "cpu" and tensor.is_contiguous() for tensor in tensors):
             raise ValueError("Tensors must be CUDA and dense")
-        return [tensor.values_ for tensor in tensors]
+        return [on_host(tensor) if tensor.is_cuda else tensor.values_ for tensor in tensors]
 
 
 class SimulatedNccl2(SimulatedNccl):
@@ -133,7 +135,7 @@ class SimulatedNccl2(SimulatedNccl):
         self, store: dist.Store, rank: int, size: int, options: SimpleNamespace, device_id: torch.device | None = None
     ) -> None:
         super().__init__(store, rank, size, options)
-        self._device = device_id or torch.device("sim", rank)
+        self._device = device_id or torch.device("cuda", rank)
         if self._device.index is None:
             raise RuntimeError("setBoundDeviceId must have an index")
         self._forbid(not options.lazy_init, "connecting in the constructor")

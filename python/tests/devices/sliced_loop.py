@@ -1,12 +1,12 @@
 """A training script with cheap steps, whose state is large enough for sliced checkpoints.
 
-``DEVICE`` is "sim" or "cpu". With ``DIVERGES``, one value of the first rank's optimizer differs from the others'.
+``DEVICE`` is "cuda" or "cpu". With ``DIVERGES``, one value of the first rank's optimizer differs from the others'.
 """
 
 import json
 import os
-import sys
 
+import gpu_standin
 import muster
 import torch
 from kills import kill_point
@@ -16,11 +16,6 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 device = os.environ["DEVICE"]
-counters = {"bytes": 0}
-if device == "sim":
-    sys.path.append(os.path.dirname(__file__))
-    from simulated_device import counters
-
 torch.manual_seed(0)
 data = TensorDataset(torch.randn(12, 1500))
 model = nn.Sequential(nn.Linear(1500, 1501), nn.BatchNorm1d(1501), nn.Linear(1501, 3).bfloat16()).to(device)
@@ -37,4 +32,5 @@ for step in run.steps(data, 12, count=int(os.environ["STEPS"])):
     optimizer.step()
     if "DIVERGES" in os.environ and run.is_first:
         optimizer.state[model[0].weight]["exp_avg"][7, 7].add_(1)
-    print("step", json.dumps({"step": run.step + 1, "pid": os.getpid(), "bytes": counters["bytes"]}), flush=True)
+    num_bytes = gpu_standin.counters()["bytes_to_host"]
+    print("step", json.dumps({"step": run.step + 1, "pid": os.getpid(), "bytes": num_bytes}), flush=True)

@@ -10,9 +10,9 @@ from unittest import mock
 
 import torch
 import torch.distributed as dist
+from device_case import GPU
 from muster._reduction import nccl
 from muster._reduction.group import Group, GroupError
-from simulated_device import DEVICE
 from simulated_nccl import SimulatedNccl, SimulatedNccl2
 
 TIMEOUT_S = 20
@@ -37,7 +37,7 @@ def backend_of(group):
 
 
 def transfer(group):
-    group.exchange(*(torch.zeros(2, device=DEVICE).split(1) for _ in range(2)))
+    group.exchange(*(torch.zeros(2, device=GPU).split(1) for _ in range(2)))
     group.synchronize()
 
 
@@ -46,6 +46,7 @@ class AbortTest(unittest.TestCase):
 
     def setUp(self):
         self.patch(mock.patch.object(dist, "ProcessGroupNCCL", self.backend_type))
+        self.patch(mock.patch.object(dist, "ProcessGroupNCCL2", SimulatedNccl2, create=True))
         self.patch(mock.patch.dict(os.environ))
         self.pool = ThreadPoolExecutor(4)
         self.gate = Gate()
@@ -62,7 +63,7 @@ class AbortTest(unittest.TestCase):
 
     def start_connecting(self):
         self.stores.append(store := dist.TCPStore("127.0.0.1", 0, is_master=True))
-        groups = [Group(DEVICE, generation=1, rank=rank, size=2) for rank in range(2)]
+        groups = [Group(GPU, generation=1, rank=rank, size=2) for rank in range(2)]
         self.peer = groups[1]
         for group in groups:
             self.addCleanup(group.abort)
@@ -86,7 +87,7 @@ class AbortTest(unittest.TestCase):
 
     def test_exchange_of_a_dtype_other_than_the_default(self) -> None:
         group, backend = self.connect()
-        sent = torch.tensor([1, 2], dtype=torch.bfloat16).to(DEVICE)
+        sent = torch.tensor([1, 2], dtype=torch.bfloat16).to(GPU)
         received = torch.zeros_like(sent)
         sending = self.pool.submit(self.peer.exchange, [], [sent])
         self.pool.submit(group.exchange, [None, received], []).result(TIMEOUT_S)
@@ -150,7 +151,7 @@ class AbortTest(unittest.TestCase):
     def test_aborted_communicator_does_not_keep_its_group(self):
         self.patch(mock.patch.object(dist, "ProcessGroupNCCL"))
         self.patch(mock.patch.object(nccl, "_POLL_INTERVAL_S", TIMEOUT_S))
-        group = Group(DEVICE, generation=1, rank=0, size=2)
+        group = Group(GPU, generation=1, rank=0, size=2)
         communicator = group._create_backend(store=None, host="127.0.0.1")
         reference = weakref.ref(group)
         del group

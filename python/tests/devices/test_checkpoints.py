@@ -60,7 +60,7 @@ class SlicedCheckpointTest(DeviceCase):
         folder = self.folder()
         whole = self.folder()
         options = [*SHARDED, "--checkpoint-every", "1ms"]
-        first = self.run_loop(folder, "3:3", options, steps=5, device="sim", **self.slow_disk())
+        first = self.run_loop(folder, "3:3", options, steps=5, device="cuda", **self.slow_disk())
         # The checkpoints that were due during the write are postponed.
         self.assertEqual([len(self.files(folder, step, "segment")) for step in (2, 3, 4)], [32, 0, 0])
         size = sum(path.stat().st_size for path in self.files(folder, 2))
@@ -95,5 +95,5 @@ class SlicedCheckpointTest(DeviceCase):
     @pytest.mark.full
     def test_device_and_host_compute_the_same_checksums(self):
         options = [*DEVICE, "--checkpoint-every", "1", "--json"]
-        outcome = self.run_loop(self.folder(), "2:2", options, steps=2, device="sim", OLD_PACKAGE="1")
+        outcome = self.run_loop(self.folder(), "2:2", options, steps=2, device="cuda", OLD_PACKAGE="1")
         self.assertEqual(outcome.steps("checkpoint"), [1, 2])

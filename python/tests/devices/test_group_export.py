@@ -4,9 +4,9 @@ import unittest
 from unittest import mock
 
 import torch
+from device_case import GPU
 from muster._groups import export
 from muster._groups.layout import Layout
-from simulated_device import DEVICE, stream
 
 
 class GroupExportTest(unittest.TestCase):
@@ -19,9 +19,9 @@ class GroupExportTest(unittest.TestCase):
         calls = mock.Mock()
         with (
             mock.patch.object(export, "_PIECE_BYTES", weights["weight"][0].nbytes),
-            mock.patch.object(export, "_transport_device", return_value=DEVICE.type),
+            mock.patch.object(export, "_transport_device", return_value=GPU.type),
             mock.patch.object(torch.distributed, "send", calls.send),
-            mock.patch.object(stream, "synchronize", calls.synchronize),
+            mock.patch.object(torch.cuda.Stream, "synchronize", calls.synchronize),
         ):
             list(export._gather(layout, "weight", weights))
         self.assertEqual([name for name, _, _ in calls.mock_calls], ["send", "synchronize"] * 3)

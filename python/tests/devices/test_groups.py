@@ -1,4 +1,4 @@
-"""Tests of the memory and the shadow copies of replica groups, with FSDP2 on the simulated device."""
+"""Tests of the memory and the shadow copies of replica groups, with FSDP2."""
 
 from functools import cache
 
@@ -17,7 +17,7 @@ def bytes_per_parameter(options, **settings):
 
 @cache
 def undisturbed(**settings):
-    (result,) = lines(train(in_groups("--no-shadows"), **SMALL, **settings), "result")
+    (result,) = lines(train(in_groups("--no-shadows"), device="sim", **SMALL, **settings), "result")
     return result
 
 
@@ -35,7 +35,7 @@ class MemoryTest(DeviceCase):
         self.assertLess(accumulating, bytes_per_parameter(STOCK, micro_batches=3, **model) + 4)
 
     def test_group_on_a_device_needs_the_memory_of_fsdp(self):
-        self.check(device="sim")
+        self.check(device="cuda")
 
     @pytest.mark.full
     def test_group_on_cpus_needs_the_memory_of_fsdp(self):
@@ -111,6 +111,6 @@ class ShadowTest(DeviceCase):
     def test_exception_during_a_copy_loses_no_step(self):
         folder = self.folder()
         train(in_groups(), folder=folder, code=1, holds_copies=True, problems={3: "raise"}, **SMALL)
-        outcome = train(in_groups(), folder=folder, **SMALL)
+        outcome = train(in_groups(), folder=folder, device="sim", **SMALL)
         self.assertEqual(steps_of(outcome, "forward"), [3, 4, 5])
         self.assert_undisturbed(outcome)

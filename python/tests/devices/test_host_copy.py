@@ -1,4 +1,4 @@
-"""Tests of ``muster.Run`` in a single process, with a model on the simulated device."""
+"""Tests of ``muster.Run`` in a single process, with a model on a GPU."""
 
 import os
 import unittest
@@ -7,12 +7,12 @@ from unittest import mock
 import custom_optimizer
 import muster
 import torch
+from device_case import GPU
 from loops import captured_warnings
 from muster._checks.devices import warn_if_unassigned
 from muster._state.optimizer_slots import _create_proxy, find_layout
 from muster._tensors.memory import pin
 from restart_simulation import run_program
-from simulated_device import DEVICE
 from torch import nn
 
 
@@ -52,7 +52,7 @@ class HostCopyTest(unittest.TestCase):
     def test_deterministic_algorithms_are_enabled_unless_the_program_has_chosen(self):
         def mode(warn_only=False, **options):
             torch.use_deterministic_algorithms(warn_only, warn_only=warn_only)
-            model = nn.Linear(2, 2).to(DEVICE)
+            model = nn.Linear(2, 2).to(GPU)
             muster.Run(model, torch.optim.SGD(model.parameters(), 0.1), **options)
             return torch.get_deterministic_debug_mode()
 
@@ -63,7 +63,7 @@ class HostCopyTest(unittest.TestCase):
         torch.utils.deterministic.fill_uninitialized_memory = True
         with mock.patch.dict(os.environ):
             os.environ.pop("FLASH_ATTENTION_DETERMINISTIC", None)
-            train_with_average(DEVICE)
+            train_with_average(GPU)
             self.assertEqual(os.environ["FLASH_ATTENTION_DETERMINISTIC"], "1")
         self.assertFalse(torch.utils.deterministic.fill_uninitialized_memory)
 
@@ -72,13 +72,13 @@ class HostCopyTest(unittest.TestCase):
             return run_program(lambda: train_with_average(before), [1], lambda: train_with_average(after))[0]
 
         # The initial tensors decide, so the late one arrives on the CPU.
-        self.assertEqual(resume(DEVICE, DEVICE), ["sim", "cpu", "cpu", "sim"])
-        self.assertEqual(resume(DEVICE, "cpu"), ["cpu"] * 4)
-        self.assertEqual(resume("cpu", DEVICE), ["sim", "cpu", "cpu", "sim"])
+        self.assertEqual(resume(GPU, GPU), ["cuda", "cpu", "cpu", "cuda"])
+        self.assertEqual(resume(GPU, "cpu"), ["cpu"] * 4)
+        self.assertEqual(resume("cpu", GPU), ["cuda", "cpu", "cpu", "cuda"])
 
     def test_large_tensors_of_objects_cause_a_warning(self):
-        self.assertIn("1 MiB on the GPU", str(run_program(lambda: train_with_average(DEVICE, size=1 << 18))[2]))
-        self.assertNotIn("on the GPU", str(run_program(lambda: train_with_average(DEVICE))[2]))
+        self.assertIn("1 MiB on the GPU", str(run_program(lambda: train_with_average(GPU, size=1 << 18))[2]))
+        self.assertNotIn("on the GPU", str(run_program(lambda: train_with_average(GPU))[2]))
 
     def test_unassigned_gpu_causes_a_warning_with_several_ranks(self):
         def count(device, **variables):
@@ -93,9 +93,9 @@ class HostCopyTest(unittest.TestCase):
 
     def test_gradients_and_restored_state_keep_their_strides_and_device(self):
         def program():
-            model = nn.Conv2d(3, 4, 2, bias=False).to(DEVICE, memory_format=torch.channels_last)
+            model = nn.Conv2d(3, 4, 2, bias=False).to(GPU, memory_format=torch.channels_last)
             optimizer = torch.optim.RMSprop(model.parameters(), 0.1, foreach=False)
-            optimizer.param_groups[0]["scale"] = torch.ones((), device=DEVICE)
+            optimizer.param_groups[0]["scale"] = torch.ones((), device=GPU)
             for step in muster.Run(model, optimizer, shards=2).steps(count=2):
                 for _ in step:
                     model.weight.square().sum().backward()
@@ -104,10 +104,10 @@ class HostCopyTest(unittest.TestCase):
                 found = [tensor.stride() for tensor in tensors], optimizer.param_groups[0]["scale"].device
             return found
 
-        self.assertEqual(run_program(program, crashes=[1])[0], ([(12, 1, 6, 3)] * 2, DEVICE))
+        self.assertEqual(run_program(program, crashes=[1])[0], ([(12, 1, 6, 3)] * 2, GPU))
 
     def test_quantized_optimizer_state_returns_to_the_device(self):
-        _, optimizer = run_program(lambda: custom_optimizer.train(DEVICE), crashes=[1, 4])[0]
+        _, optimizer = run_program(lambda: custom_optimizer.train(GPU), crashes=[1, 4])[0]
         self.assertEqual(custom_optimizer.digest(optimizer), custom_optimizer.digest(custom_optimizer.train()[1]))
 
     def test_trial_step_sees_the_values_of_each_group(self):
@@ -118,12 +118,12 @@ class HostCopyTest(unittest.TestCase):
                 for (parameter,) in (group["params"] for group in self.param_groups):
                     self.state[parameter]["p0"] = parameter.data.clone() if parameter.any() else torch.zeros(())
 
-        parameters = [nn.Parameter(create(3, device=DEVICE)) for create in (torch.zeros, torch.ones)]
+        parameters = [nn.Parameter(create(3, device=GPU)) for create in (torch.zeros, torch.ones)]
         optimizer = Anchored([{"params": [parameter]} for parameter in parameters])
         self.assertEqual([slot.shape for slot in find_layout(optimizer, set(map(id, parameters))).slots], [(), (3,)])
 
     def test_trial_step_copies_one_parameter_of_each_shape(self):
-        parameters = [nn.Parameter(torch.ones(shape, device=DEVICE)) for shape in [(4, 3), (3,)] * 5]
+        parameters = [nn.Parameter(torch.ones(shape, device=GPU)) for shape in [(4, 3), (3,)] * 5]
         with mock.patch("muster._state.optimizer_slots._create_proxy", wraps=_create_proxy) as create:
             slots = find_layout(torch.optim.Adafactor(parameters), set(map(id, parameters))).slots
         self.assertEqual(create.call_count, 2)
@@ -135,8 +135,8 @@ class HostCopyTest(unittest.TestCase):
         for code, num_launches in [(0, 0), (2, 1)]:
             runtime.cudaHostRegister.return_value = code
             launch = mock.Mock(side_effect=RuntimeError("CUDA error: out of memory"))
-            with mock.patch("torch.sim.cudart", lambda: runtime), mock.patch("torch.ones", launch):
-                pin(memory, DEVICE, set())
+            with mock.patch("torch.cuda.cudart", lambda: runtime), mock.patch("torch.ones", launch):
+                pin(memory, GPU, set())
             runtime.cudaHostRegister.assert_called_with(memory.data_ptr(), 32, 0)
             self.assertEqual(launch.call_count, num_launches)
             runtime.cudaHostUnregister.assert_called_once_with(memory.data_ptr())

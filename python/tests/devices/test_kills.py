@@ -6,6 +6,7 @@ from collections import Counter
 
 import pytest
 from device_case import DEVICE, SHARDED, DeviceCase, lines
+from gpu_case import kill
 from kills import seeds
 
 POINTS = ["forward", "backward", "collective", "before reduce", "after reduce", "commit", "update", "after update"]
@@ -13,12 +14,8 @@ RARE_POINTS = ["evaluate", "before connect", "after connect", "after copy_to_hos
 SHARDED_POINTS = ["between optimizers", "before gather", "after gather", "after hold"]
 # Whether a run reaches these depends on its ranks and on earlier failures.
 UNCERTAIN_POINTS = ["collective", "after hold", *RARE_POINTS]
-DEVICES = ["sim"] + ["cpu"] * 2 + ["unshared"] * 7
+DEVICES = ["cuda"] + ["cpu"] * 2 + ["unshared"] * 7
 OPTIONS = ["--detect-ms", "500"]
-
-
-def kill(point, step, **options):
-    return {"point": point, "step": step, "only_first": False, "whole_rank": False, **options}
 
 
 def random_kills(generator, points, count, has_peers):
@@ -70,7 +67,7 @@ class KillTest(DeviceCase):
 
     @pytest.mark.full
     def test_silent_peer_costs_no_step(self):
-        for device in ("sim", "cpu"):
+        for device in ("cuda", "cpu"):
             outcome = self.train(3, DEVICE + OPTIONS, [kill("collective", 5, silent=True)], device=device)
             self.assertEqual(outcome.num_kills, 1)
             self.assert_result(outcome)
@@ -82,6 +79,15 @@ class KillTest(DeviceCase):
         self.assertIn("NCCL reported COMM_ERROR on rank 1", outcome.output)
         self.assertNotIn("copied to the host", outcome.output)
         self.assertEqual(len({step["pid"] for step in lines(outcome, "step")}), 2)
+        self.assert_result(outcome)
+        self.assert_no_step_lost(outcome)
+
+    @pytest.mark.full
+    def test_nccl_call_that_no_abort_can_end_costs_no_step(self):
+        # No rank could continue without its program, so each restarts that from a copy of the state.
+        outcome = self.train("2:2", [*DEVICE, "--hang-timeout=1h"], blocked_call_at=3)
+        self.assertEqual(outcome.output.count("an NCCL call did not end"), 2, outcome.output)
+        self.assertNotIn("copied to the host", outcome.output)
         self.assert_result(outcome)
         self.assert_no_step_lost(outcome)
 

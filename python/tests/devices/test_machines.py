@@ -5,8 +5,9 @@ from itertools import groupby
 
 import pytest
 from device_case import DEVICE, SHARDED, DeviceCase, lines
+from gpu_case import kill
 from kills import seeds
-from test_kills import POINTS, kill
+from test_kills import POINTS
 
 NUM_STEPS = 6
 LAYOUTS = [[2, 2], [2, 1, 1], [1, 2, 1], [3, 1], [1, 3]]

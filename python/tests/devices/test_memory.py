@@ -8,7 +8,7 @@ from unittest import mock
 import muster
 import torch
 from muster._state import weights
-from resident_simulation import DEVICE, WIDTH, bytes_per_parameter, reducing_on_device
+from resident_simulation import WIDTH, bytes_per_parameter, reducing_on_device, without_master_weights
 from restart_simulation import flat_weights, run_program
 from torch import nn
 
@@ -59,6 +59,17 @@ class MemoryTest(unittest.TestCase):
             # Each layer also has activations and a step counter.
             self.assertAlmostEqual(bytes_per_parameter(torch.bfloat16, 1, num_micro_batches, fused=True), expected, 1)
 
+    def test_bytes_per_parameter_without_master_weights_are_those_of_ddp(self):
+        for num_micro_batches in (1, 2):
+            with without_master_weights():
+                found = bytes_per_parameter(torch.bfloat16, 1, num_micro_batches, fused=True)
+            # With these tiny buckets, the checksum takes an eighth of a byte per parameter.
+            self.assertAlmostEqual(found, 10.125, 1)
+
+    def test_gradients_without_master_weights_equal_those_of_the_host_copy(self):
+        with without_master_weights():
+            self.test_half_precision_gradients_equal_those_of_the_host_copy()
+
     def test_half_precision_gradients_equal_those_of_the_host_copy(self):
         for layout, change in itertools.product(
             [(1, None), (1, 5), (4, None), (3, 2)], [None, clip, second_pass, swap, refine]
@@ -72,7 +83,7 @@ class MemoryTest(unittest.TestCase):
                     self.assertNotIn("cannot overlap", str(warnings))
 
     def test_weights_are_read_once_per_validation_batch_and_no_batch_sees_a_change(self):
-        model = nn.Linear(2, 2).to(DEVICE)
+        model = nn.Linear(2, 2).cuda()
         seen = []
         run = muster.Run(model, torch.optim.SGD(model.parameters(), 0.1), shards=1, deterministic=False)
 

@@ -6,9 +6,9 @@ from unittest import mock
 
 import muster
 import torch
+from device_case import GPU
 from loops import captured_warnings
 from muster._internals.pytorch import recompilation_reasons
-from simulated_device import DEVICE
 from torch import nn
 
 
@@ -16,7 +16,6 @@ def warnings_of(device: torch.device, lengths: list[int], deterministic: bool = 
     """Return the warnings about a loop that calls a compiled function, for training and evaluation, on each length."""
     dropout = nn.Dropout()
 
-    # The compiler does not support the simulated device, so this gets CPU tensors.
     @torch.compile(backend="eager")
     def scale(values: torch.Tensor) -> torch.Tensor:
         return dropout(values).mean()
@@ -26,7 +25,7 @@ def warnings_of(device: torch.device, lengths: list[int], deterministic: bool = 
     with captured_warnings() as messages:
         run = muster.Run(model, optimizer, shards=1, deterministic=deterministic)
         for step in run.steps(count=len(lengths)):
-            values = torch.ones(lengths[run.step])
+            values = torch.ones(lengths[run.step], device=device)
             dropout.train()
             for _ in step:
                 (model.weight.mean() * scale(values)).backward()
@@ -46,11 +45,11 @@ class RecompilationTest(unittest.TestCase):
         torch.use_deterministic_algorithms(False)
 
     def test_changed_shape_warns_once(self) -> None:
-        (message,) = warnings_of(DEVICE, lengths=[3, 4, 5, 6])
+        (message,) = warnings_of(GPU, lengths=[3, 4, 5, 6])
         self.assertRegex(message, r"recompiled scale \(test_recompilation.py:\d+\).*pad the inputs")
 
     def test_switch_to_evaluation_does_not_warn(self) -> None:
-        self.assertEqual(warnings_of(DEVICE, lengths=[3, 3, 3]), [])
+        self.assertEqual(warnings_of(GPU, lengths=[3, 3, 3]), [])
         self.assertTrue(recompilation_reasons())
 
     def test_cpu_does_not_warn(self) -> None:
@@ -58,4 +57,4 @@ class RecompilationTest(unittest.TestCase):
         self.assertEqual(warnings_of(torch.device("cpu"), lengths=[3, 4, 5]), [])
 
     def test_run_without_determinism_does_not_warn(self) -> None:
-        self.assertEqual(warnings_of(DEVICE, lengths=[3, 4, 5], deterministic=False), [])
+        self.assertEqual(warnings_of(GPU, lengths=[3, 4, 5], deterministic=False), [])

@@ -1,4 +1,4 @@
-"""Tests of ``muster.Run`` with its state on a simulated device, and its gradients reduced over a process group."""
+"""Tests of ``muster.Run`` with its state on a GPU, and its gradients reduced over a process group."""
 
 from itertools import pairwise
 
@@ -22,7 +22,7 @@ class ResidentTest(DeviceCase):
     def test_results_and_state_equal_those_of_the_host_copy(self):
         host = self.train(2, HOST)
         self.assert_result(host)
-        for ranks, device in [(1, "sim"), (2, "cpu"), (3, "sim"), (4, "cpu")]:
+        for ranks, device in [(1, "cuda"), (2, "cpu"), (3, "cuda"), (4, "cpu")]:
             with self.subTest(ranks=ranks, device=device):
                 outcome = self.train(f"{ranks}:{ranks}", DEVICE, device=device)
                 self.assert_result(outcome)
@@ -31,7 +31,8 @@ class ResidentTest(DeviceCase):
 
     def test_step_copies_little_waits_twice_and_overlaps(self):
         small, large = (self.train("2:2", DEVICE, width=width) for width in (32, 512))
-        self.assertEqual({cost["waits"] for cost in step_costs(small) + step_costs(large)}, {2})
+        # The script itself waits for two copies to the GPU in each of its three shards.
+        self.assertEqual({cost["waits"] for cost in step_costs(small) + step_costs(large)}, {2 + 6})
         # Only the norms of the buckets grow. The script's buckets are tiny, and grow more slowly than its model.
         self.assertLess(max(cost["bytes"] for cost in step_costs(large)), step_costs(small)[0]["bytes"] + 200)
         steps = [step for step in lines(large, "step") if step["step"] % 4 != 1]

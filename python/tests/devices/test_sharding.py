@@ -36,7 +36,7 @@ class ShardingTest(DeviceCase):
         self.assert_result(self.train("3:3", SHARDED, ranks_per_machine=2))
 
     def test_each_of_four_ranks_holds_half_of_the_state(self):
-        for device in ("sim", "cpu"):
+        for device in ("cuda", "cpu"):
             whole, sharded = (
                 [
                     step

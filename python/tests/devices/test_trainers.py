@@ -1,4 +1,4 @@
-"""Tests of both trainers in a single process, with a model on the simulated device."""
+"""Tests of both trainers in a single process, with a model on a GPU."""
 
 import logging
 import tempfile
@@ -10,11 +10,10 @@ import muster.lightning
 import muster.transformers
 import torch
 import transformers
-from lightning.pytorch.accelerators import CPUAccelerator
+from device_case import GPU
 from loops import captured_warnings
 from muster.lightning._attributes import Attributes
 from muster.lightning._merge import Merger
-from simulated_device import DEVICE
 from torch import nn
 from torch.utils.data import DataLoader
 
@@ -22,12 +21,12 @@ from torch.utils.data import DataLoader
 class Module(L.LightningModule):
     def __init__(self):
         super().__init__()
-        self.weight = nn.Parameter(torch.ones(2, device=DEVICE))
+        self.weight = nn.Parameter(torch.ones(2, device=GPU))
         self.collected = []
         self.seen = set()
 
     def forward(self, rows):
-        return {"loss": (rows.to(DEVICE) * self.weight).square().mean()}
+        return {"loss": (rows.to(GPU) * self.weight).square().mean()}
 
     def training_step(self, batch, index):
         return {**self(batch), "pair": (batch, batch.cpu())}
@@ -51,30 +50,24 @@ class Module(L.LightningModule):
     def configure_optimizers(self):
         return torch.optim.SGD(self.parameters(), 0.1)
 
-    def cpu(self):
-        # Lightning calls this after training, but a simulated parameter cannot change its device.
-        return self
-
-
-class Accelerator(CPUAccelerator):
-    def setup_device(self, device):
-        pass
-
 
 class TrainerTest(unittest.TestCase):
     def setUp(self):
         logging.getLogger("lightning.pytorch.utilities.rank_zero").setLevel(logging.ERROR)
-        # The simulated device has no allocator.
-        self.enterContext(mock.patch("accelerate.utils.memory.clear_device_cache"))
         self.folder = self.enterContext(tempfile.TemporaryDirectory())
         self.addCleanup(torch.use_deterministic_algorithms, False)
         self.addCleanup(setattr, torch.backends.cudnn, "benchmark", False)
 
     def fit(self, **options):
         trainer = muster.lightning.Trainer(
-            accelerator=Accelerator(), default_root_dir=self.folder, barebones=True, max_epochs=1, shards=2, **options
+            accelerator="gpu",
+            devices=1,
+            default_root_dir=self.folder,
+            barebones=True,
+            max_epochs=1,
+            shards=2,
+            **options,
         )
-        trainer.strategy._root_device = DEVICE
         module = Module()
         loader = DataLoader(torch.arange(12.0).view(6, 2), batch_size=6)
         with captured_warnings() as warnings:
@@ -83,20 +76,20 @@ class TrainerTest(unittest.TestCase):
 
     def test_lightning_hooks_receive_tensors_on_their_device(self):
         module, _ = self.fit()
-        self.assertEqual(module.seen, {(name, "sim", "cpu") for name in ("training", "validation", "collected")})
+        self.assertEqual(module.seen, {(name, "cuda", "cpu") for name in ("training", "validation", "collected")})
 
     def test_lightning_job_of_an_earlier_release_keeps_collecting_on_the_cpu(self):
         def resume(state):
-            module = Module().to(DEVICE)
+            module = Module().to(GPU)
             attributes = Attributes(mock.Mock(lightning_module=module, datamodule=None, callbacks=[]))
             attributes.load_state_dict(state)
-            addition = ("append", ("Module", "collected"), [torch.ones(1, device=DEVICE)])
+            addition = ("append", ("Module", "collected"), [torch.ones(1, device=GPU)])
             attributes.replay([attributes.pack([addition])], Merger([1]))
             return module.collected[0].device.type, attributes.state_dict()
 
         device, state = resume({"is_per_sample": [], "values": []})
         self.assertEqual((device, resume(state)[0]), ("cpu", "cpu"))
-        self.assertEqual(resume({"is_per_sample": []})[0], "sim")
+        self.assertEqual(resume({"is_per_sample": []})[0], "cuda")
 
     def test_lightning_is_deterministic_unless_that_is_turned_off(self):
         cases = [(None, 2, "is ignored"), (False, 0, "vary from run to run")]
@@ -109,11 +102,10 @@ class TrainerTest(unittest.TestCase):
         for options, mode in [({"deterministic": False}, 0), ({}, 2)]:
             torch.use_deterministic_algorithms(False)
             args = transformers.TrainingArguments(
-                self.folder, use_cpu=True, max_steps=1, optim="sgd", save_strategy="no", report_to=[], disable_tqdm=True
+                self.folder, max_steps=1, optim="sgd", save_strategy="no", report_to=[], disable_tqdm=True
             )
-            model = Module()
             rows = [{"rows": torch.ones(2)}] * 8
-            # Accelerate would move the model to the CPU.
-            model.to = lambda *_, model=model: model
-            muster.transformers.Trainer(model, args, train_dataset=rows, shards=1, **options).train()
+            # The process sees all GPUs, which the trainer would use through DataParallel.
+            args._n_gpu = 1
+            muster.transformers.Trainer(Module(), args, train_dataset=rows, shards=1, **options).train()
             self.assertEqual(torch.get_deterministic_debug_mode(), mode)

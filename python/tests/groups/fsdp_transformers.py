@@ -5,7 +5,6 @@ import sys
 
 import torch
 import transformers
-from cpu_fsdp import enable_fsdp_on_cpus
 from faults import Faults
 from safetensors.torch import load_file
 
@@ -42,9 +41,7 @@ class ObservedTrainer(Trainer):
         super()._save_rng_state(folder)
 
 
-def main(dropout=0.0, lora=False, stream=False, mean_loss=False, resume=None, cpu_fsdp=True, **changes):
-    if cpu_fsdp:
-        enable_fsdp_on_cpus()
+def main(dropout=0.0, lora=False, stream=False, mean_loss=False, resume=None, **changes):
     settings = {
         "fsdp": True,
         "per_device_train_batch_size": 2,
@@ -60,7 +57,7 @@ def main(dropout=0.0, lora=False, stream=False, mean_loss=False, resume=None, cp
         "eval_steps": 2,
         "save_steps": 2,
     }
-    args = transformers.TrainingArguments("out", use_cpu=True, disable_tqdm=True, **settings | changes)
+    args = transformers.TrainingArguments("out", disable_tqdm=True, **settings | changes)
     torch.manual_seed(0)
     sizes = {"hidden_size": 16, "intermediate_size": 24, "num_hidden_layers": 1, "num_attention_heads": 2}
     config = transformers.LlamaConfig(vocab_size=32, attention_dropout=dropout, tie_word_embeddings=lora, **sizes)

@@ -1,8 +1,12 @@
-"""Transformers with FSDP2, and Lightning with ``ModelParallelStrategy``, in replica groups on CPUs."""
+"""Transformers with FSDP2 on the stand-in's GPUs, and Lightning with ``ModelParallelStrategy``, in replica groups."""
 
 import json
+import os
 import re
+import tempfile
+from unittest import mock
 
+import gpu_standin
 import pytest
 import torch
 from faults import Faults
@@ -66,6 +70,14 @@ class TransformersTest(TrainerCase):
     SCRIPT = "fsdp_transformers.py"
     MODULES = ("transformers.trainer", "transformers.trainer_seq2seq", "transformers.models.llama.modeling_llama")
 
+    @classmethod
+    def setUpClass(cls):
+        variables = gpu_standin.variables(cls.enterClassContext(tempfile.TemporaryDirectory()))
+        cls.enterClassContext(mock.patch.dict(os.environ, variables))
+        cls.enterClassContext(
+            mock.patch.dict(VARIABLES, PYTHONPATH=f"{VARIABLES['PYTHONPATH']}:{variables['PYTHONPATH']}")
+        )
+
     @pytest.mark.full
     def test_matches_stock_and_either_resumes_from_the_other(self):
         options = {"load_best_model_at_end": True}
@@ -87,7 +99,7 @@ class TransformersTest(TrainerCase):
 
     @pytest.mark.full
     def test_unsupported_options_are_refused(self):
-        self.assert_refused("has not enabled FSDP on the device cpu", cpu_fsdp=False)
+        self.assert_refused("has not enabled FSDP on the device cpu", use_cpu=True)
         self.assert_refused("does not support FSDP1", fsdp_config={"version": 1})
         self.assert_refused("does not support --elastic-group", "--elastic-group")
         self.assert_refused("--group-size needs a sharded model", fsdp=None)

@@ -1,4 +1,4 @@
-"""Runs a recipe with the stock tool and with ``muster run --adapt``, and compares their output folders."""
+"""Runs a recipe with the stock tool and with ``muster run --adapt`` on the stand-in's GPUs, and compares the output."""
 
 import json
 import os
@@ -8,6 +8,7 @@ import tempfile
 import unittest
 from pathlib import Path
 
+import gpu_standin
 import torch
 import yaml
 from launcher import MUSTER
@@ -17,6 +18,10 @@ from safetensors.torch import load_file
 TIMEOUT_S = 900
 # The runs add gradients in another order, and Adam amplifies the rounding of small ones.
 TOLERANCE = 1e-4
+# Two units in the last place of a bfloat16 value.
+BFLOAT16_TOLERANCE = 2**-6
+# Adam turns the rounding of a small bfloat16 gradient into a whole step of its element.
+MAX_UPDATE_DIFFERENCE = 0.1
 MEASUREMENTS = re.compile("runtime|_per_sec|memory|_time|flos")
 # Each stock process saves its generators, and Muster adds files of its own.
 PROCESS_FILES = re.compile(r"rng_state|muster_state\.bin|\.muster-job")
@@ -43,6 +48,31 @@ def weights(folder):
     return load_file(min(folder.glob("out/*model.safetensors")))
 
 
+def update_difference(actual, expected):
+    """Return the distance between two runs' weights, relative to the distance that training has moved them."""
+    initial = load_file(expected / "model/model.safetensors")
+    found = weights(actual)
+    differences = []
+    updates = []
+    for name, values in weights(expected).items():
+        # The initial values of a LoRA adapter are not saved, but its second matrix starts at zero.
+        if name in initial or "lora_B" in name:
+            start = initial[name].to(values.dtype).float() if name in initial else 0
+            updates.append((values.float() - start).flatten())
+            differences.append((values.float() - found[name].float()).flatten())
+    ratio = float(torch.cat(differences).norm() / torch.cat(updates).norm())
+    print(f"the weights differ by {ratio:.4f} of their update")
+    return ratio
+
+
+def saved_dtypes(folder):
+    """Return the dtypes of the final weights, and of the optimizer's state in the trainer's checkpoints."""
+    states = [torch.load(path, map_location="cpu")["state"] for path in folder.glob("out/checkpoint-*/optimizer.pt")]
+    values = (value for state in states for slots in state.values() for value in slots.values())
+    in_optimizer = {value.dtype for value in values if torch.is_tensor(value) and value.dim()}
+    return {tensor.dtype for tensor in weights(folder).values()}, in_optimizer
+
+
 def logs(folder):
     """Return the logged values by step and name."""
     histories = [json.loads(file.read_text())["log_history"] for file in folder.glob("out/**/trainer_state.json")]
@@ -55,6 +85,10 @@ class RecipeTest(unittest.TestCase):
     python_variable = None
     command = ()
     torchrun_arguments = ()
+
+    @classmethod
+    def setUpClass(cls):
+        cls.machine = gpu_standin.variables(cls.enterClassContext(tempfile.TemporaryDirectory()))
 
     def project(self, recipe):
         """Return a new folder with a recipe, its model and its data."""
@@ -70,6 +104,7 @@ class RecipeTest(unittest.TestCase):
         environment = {
             **os.environ,
             **_VARIABLES,
+            **self.machine,
             "PATH": f"{Path(os.environ[self.python_variable]).parent}:{os.environ['PATH']}",
             "PYTHONPATH": f"{Path(__file__).with_name('hook')}:{os.environ['PYTHONPATH']}",
             "HF_HOME": str(folder / ".cache"),
@@ -80,7 +115,8 @@ class RecipeTest(unittest.TestCase):
         }
         streams = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
         result = subprocess.run(command, cwd=folder, env=environment, text=True, timeout=TIMEOUT_S, **streams)
-        self.assertEqual(result.returncode, code, result.stdout[-5000:])
+        (folder / "output").write_text(result.stdout)
+        self.assertEqual(result.returncode, code, result.stdout[-30_000:])
         self.assertEqual(len(os.listdir(markers)), len(kills), result.stdout[-5000:])
         return result.stdout
 
@@ -128,7 +164,6 @@ class RecipeTest(unittest.TestCase):
 
     def assert_fsdp_matches_stock(self, recipe, **variables):
         """Compare a replica group with the stock tool, and with a run that is killed."""
-        variables["CPU_FSDP"] = "1"
         group = ("--nproc=2", "--group-size=2")
         adapted = self.project(recipe)
         self.adapt(adapted, *group, **variables)
@@ -136,6 +171,23 @@ class RecipeTest(unittest.TestCase):
         killed = self.project(recipe)
         self.adapt(killed, *group, kills=[kill("step", 3)], **variables)
         self.assert_matches(killed, adapted, tolerance=0)
+
+    def assert_matches_stock_in_bfloat16(self, recipe, *options, **variables):
+        """Compare two ranks with the stock tool, and with a run that is killed. Returns the first run's output."""
+        adapted = self.run_undisturbed(recipe, "--nproc=2", *options, **variables)
+        stock = self.run_stock(recipe, 2, **variables)
+        self.assertEqual(files(adapted), files(stock))
+        self.assertEqual(saved_dtypes(adapted), saved_dtypes(stock))
+        losses = {key: value for key, value in logs(stock).items() if key[1] in ("loss", "grad_norm")}
+        self.assertTrue(losses)
+        for key, value in losses.items():
+            self.assertAlmostEqual(logs(adapted)[key], value, delta=BFLOAT16_TOLERANCE * value, msg=key)
+        self.assertLess(update_difference(adapted, stock), MAX_UPDATE_DIFFERENCE)
+        killed = self.project(recipe)
+        output = self.adapt(killed, "--nproc=2", *options, kills=[kill("step", 3)], **variables)
+        self.assertNotIn("falling back", output)
+        self.assert_matches(killed, adapted, tolerance=0)
+        return (adapted / "output").read_text()
 
     def assert_refused(self, recipe, pattern, **variables):
         self.assertRegex(self.adapt(self.project(recipe), code=1, **variables), f"--adapt does not support .*{pattern}")

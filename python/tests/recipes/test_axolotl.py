@@ -2,7 +2,8 @@
 
 from recipe_case import RecipeTest
 
-SFT = {
+# By default, the tool trains in bfloat16, and uses its own kernels for LoRA.
+DEFAULTS = {
     "base_model": "model",
     "adapter": "lora",
     "lora_r": 4,
@@ -26,8 +27,16 @@ SFT = {
     "val_set_size": 0.25,
     "eval_steps": 4,
     "seed": 42,
-    # These need a GPU.
-    **dict.fromkeys(["bf16", "fp16", *(f"lora_{part}_kernel" for part in ("mlp", "qkv", "o", "embedding"))], False),
+}
+SFT = DEFAULTS | {"bf16": False, "fp16": False}
+FSDP = {
+    "adapter": None,
+    "fsdp_version": 2,
+    "fsdp_config": {
+        "reshard_after_forward": True,
+        "auto_wrap_policy": "TRANSFORMER_BASED_WRAP",
+        "state_dict_type": "FULL_STATE_DICT",
+    },
 }
 PACKING = SFT | {"sample_packing": True, "num_epochs": 3}
 DPO = SFT | {"rl": "dpo", "datasets": [{"path": "dpo.jsonl", "split": "train", "type": "chatml.prompt_pairs"}]}
@@ -59,9 +68,24 @@ class AxolotlTest(RecipeTest):
         self.assert_survives(DPO, self.assert_matches_stock(DPO, pooled=pooled))
 
     def test_fsdp2(self):
-        wrapping = {"auto_wrap_policy": "TRANSFORMER_BASED_WRAP", "state_dict_type": "FULL_STATE_DICT"}
-        settings = {"fsdp_version": 2, "fsdp_config": {"reshard_after_forward": True, **wrapping}}
-        self.assert_fsdp_matches_stock(PACKING | {"adapter": None, "curriculum_sampling": True} | settings)
+        self.assert_fsdp_matches_stock(PACKING | {"curriculum_sampling": True} | FSDP)
+
+    def test_lora_in_bfloat16(self):
+        self.assert_matches_stock_in_bfloat16(DEFAULTS)
+
+    def test_qlora(self):
+        quantization = {"adapter": "qlora", "load_in_4bit": True, "optimizer": "paged_adamw_8bit"}
+        self.assert_matches_stock_in_bfloat16(DEFAULTS | quantization | {"gradient_checkpointing": True})
+
+    def test_full_fine_tuning_in_bfloat16(self):
+        output = self.assert_matches_stock_in_bfloat16(DEFAULTS | {"adapter": None, "optimizer": "adamw_torch_fused"})
+        # The tool itself keeps some parameters in float32.
+        self.assertIn("training ['torch.bfloat16', 'torch.float32'] on GPU 1", output)
+
+    def test_fsdp2_in_bfloat16(self):
+        loading = {"cpu_ram_efficient_loading": True, "activation_checkpointing": True}
+        recipe = DEFAULTS | FSDP | {"fsdp_config": FSDP["fsdp_config"] | loading, "optimizer": "adamw_torch_fused"}
+        self.assert_matches_stock_in_bfloat16(recipe, "--group-size=2")
 
     def test_unsupported_options_are_named(self):
         zero = {"zero_optimization": {"stage": 3}}

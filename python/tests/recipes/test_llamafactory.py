@@ -3,7 +3,7 @@
 import json
 
 from launcher import MUSTER
-from recipe_case import RecipeTest, kill
+from recipe_case import RecipeTest, kill, weights
 
 SFT = {
     "model_name_or_path": "model",
@@ -17,7 +17,6 @@ SFT = {
     "cutoff_len": 400,
     "output_dir": "out",
     "report_to": "none",
-    "use_cpu": True,
     "per_device_train_batch_size": 2,
     "gradient_accumulation_steps": 2,
     "learning_rate": 1e-3,
@@ -50,6 +49,17 @@ class LlamaFactoryTest(RecipeTest):
 
     def test_sft(self):
         self.assert_survives(SFT, self.assert_matches_stock(SFT))
+
+    def test_lora_in_bfloat16_tokenizes_once_and_uses_expandable_segments(self):
+        output = self.assert_matches_stock_in_bfloat16(SFT | {"bf16": True, "overwrite_cache": True})
+        self.assertEqual(output.count("expandable segments: True"), 2)
+        self.assertNotRegex(output, r"\[1\].*Running tokenizer")
+
+    def test_full_fine_tuning_in_bfloat16(self):
+        self.assert_matches_stock_in_bfloat16(SFT | {"finetuning_type": "full", "pure_bf16": True})
+
+    def test_sft_on_cpus(self):
+        self.assertTrue(weights(self.run_undisturbed(SFT | {"use_cpu": True}, "--nproc=2", "--device=cpu")))
 
     def test_sft_with_packing(self):
         self.assert_matches_stock(SFT | {"packing": True}, processes=1)

@@ -27,6 +27,7 @@ mod errors;
 mod extra;
 mod handshake;
 mod memory;
+mod pieces;
 pub(crate) mod process;
 mod resident;
 mod segments;
@@ -52,6 +53,7 @@ use commands::ShardPlan;
 use copy_policy::CopyPolicy;
 pub(crate) use errors::{invalid_message, unavailable};
 use memory::Memory;
+use pieces::StateHashes;
 pub use process::no_step_error;
 use process::{Exit, Process};
 use resident::{Resident, lost_state};
@@ -85,6 +87,12 @@ pub struct ProgramTrainer {
     is_state_intact: bool,
     /// The number of ranks, or 0 until this process has joined a process group.
     world_size: u32,
+    /// This process's rank in its latest world.
+    rank: u32,
+    /// The hash of the program's initial state, if the job starts from that.
+    initial_hash: String,
+    /// Set once the program has finished without a host copy of its state.
+    final_hashes: Option<StateHashes>,
     /// The minimum number of ranks that the job needs.
     min_ranks: u32,
     is_rank_zero: bool,
@@ -309,6 +317,8 @@ impl ProgramTrainer {
             resident.on_exit(left.is_some());
         }
         let point = left.as_ref().and_then(|request| request.status.left);
+        let failed_batch = left.as_ref().map(|request| &request.status.failed_batch);
+        self.process.failed_batch = failed_batch.cloned().flatten();
         let exit = match left {
             Some(_) => self.process.classify_exit_after_loop(),
             None => self.process.classify_exit(),

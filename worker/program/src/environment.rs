@@ -123,6 +123,13 @@ pub fn first_rank_variable(is_first: bool) -> (String, String) {
     ("MUSTER_IS_FIRST".to_owned(), u8::from(is_first).to_string())
 }
 
+/// Returns the variables that give a program these GPUs, in place of its rank's own. Its startup
+/// hook reads the second one if the program overwrites the first.
+#[must_use]
+pub fn gpu_variables(uuids: &[&str]) -> [(String, String); 2] {
+    ["CUDA_VISIBLE_DEVICES", "MUSTER_PROGRAM_GPUS"].map(|name| (name.to_owned(), uuids.join(",")))
+}
+
 /// Puts a directory first in the `PYTHONPATH` that a program gets from `variables` or inherits.
 pub(crate) fn prepend_python_path(variables: &mut Vec<(String, String)>, folder: &Path) {
     let own = variables.iter().rfind(|(name, _)| name == "PYTHONPATH");

@@ -1,5 +1,7 @@
 //! Summarizes why a program failed in one sentence, based on its exit status and log.
 
+mod advice;
+
 use std::fs::File;
 use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::path::Path;
@@ -10,6 +12,7 @@ use rustix::fs::{FlockOperation, flock};
 use rustix::process::Signal;
 
 use crate::keeper::{ExitReason, UNKNOWN_SIGNAL};
+pub(crate) use advice::{FailedBatch, describe_run};
 
 /// The target of the log record about a killed program that its rank restarts.
 pub const RESTART_LOG_TARGET: &str = "muster_program::restart";
@@ -33,8 +36,8 @@ pub fn describe(exit_reason: &ExitReason, log: &str) -> String {
     let description = describe_exit(exit_reason, log);
     match gpu_error(exit_reason, log) {
         Some((GpuError::OutOfMemory, _)) => format!(
-            "the GPU is out of memory: {description}; use smaller micro-batches (more shards with \
-             muster.Run), activation checkpointing or mixed precision"
+            "the GPU is out of memory: {description}; turn on activation checkpointing, or else \
+             use smaller micro-batches"
         ),
         // Only a `muster.Run` program without groups lacks torchrun's variables.
         _ if description.contains("environment variable RANK expected") => format!(
@@ -258,7 +261,10 @@ fn parse_location(line: &str) -> Option<String> {
 }
 
 fn truncate(text: &str) -> String {
-    text.chars().take(MAX_MESSAGE_CHARS).collect()
+    match text.char_indices().nth(MAX_MESSAGE_CHARS) {
+        Some((end, _)) => format!("{}...", &text[..end]),
+        None => text.to_owned(),
+    }
 }
 
 #[cfg(test)]

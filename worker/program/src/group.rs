@@ -25,10 +25,10 @@ use crate::attached::allocator::HeapUse;
 use crate::attached::process::{launch_settings, listen, seed_variable};
 use crate::attached::{invalid_message, unavailable};
 use crate::environment::{
-    LaunchSettings, RankPosition, first_rank_variable, gloo_variable, variables,
+    LaunchSettings, RankPosition, first_rank_variable, gloo_variable, gpu_variables, variables,
 };
-use crate::failure::{log_length, log_since};
-use crate::jobs::ProgramSpec;
+use crate::failure::{FailedBatch, log_length, log_since};
+use crate::jobs::{Numerics, ProgramSpec};
 use crate::keeper::{Launch, Program};
 use crate::store::Store;
 use buffer::MemoryFile;
@@ -38,8 +38,9 @@ use freeze::FreezeDetector;
 /// The variable that holds the [`Settings`].
 const SETTINGS_ENV_VAR: &str = "MUSTER_GROUP";
 
-/// Version 2 adds [`Command::Discard`] and [`Command::AcceptOrder`].
-const PROTOCOL_VERSION: u32 = 2;
+/// Version 2 adds [`Command::Discard`] and [`Command::AcceptOrder`]. Version 3 accepts a
+/// [`FailedBatch`].
+const PROTOCOL_VERSION: u32 = 3;
 
 /// The time after which an idle program that does not read its command is killed.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -71,6 +72,8 @@ pub struct GroupMember {
     connection: Option<(Pid, UnixStream)>,
     freeze: FreezeDetector,
     log_start: u64,
+    numerics: Numerics,
+    failed_batch: Option<FailedBatch>,
     precedes_checkpoint: bool,
 }
 
@@ -78,6 +81,8 @@ pub struct GroupMember {
 #[derive(Debug, Serialize)]
 struct Settings {
     num_shards: u32,
+    /// The most shards that a group computes while the job has all of its groups.
+    usual_num_shards: u32,
     not_finite: Option<String>,
     audit_every: Option<u64>,
     skip_policy: SkipPolicy,
@@ -141,12 +146,15 @@ impl GroupMember {
             .push((SETTINGS_ENV_VAR.to_owned(), "{}".to_owned()));
         program.prepare(&preload, program_spec.preload.as_deref())?;
         let abort = AbortPipe::new()?;
+        let group_size = spec.groups().map_or(1, |groups| groups.size);
+        let max_groups = spec.workers.max.div_ceil(group_size).max(1);
         Ok(Self {
             program,
             launch,
             job: spec.name.to_string(),
             settings: Settings {
                 num_shards: spec.num_shards,
+                usual_num_shards: spec.num_shards.div_ceil(max_groups),
                 audit_every: crate::jobs::audit_interval(spec),
                 not_finite: spec.work.table.get("train.not_finite").map(str::to_owned),
                 skip_policy,
@@ -164,6 +172,8 @@ impl GroupMember {
             connection: None,
             freeze: FreezeDetector::new(options.detect_timeout),
             log_start: 0,
+            numerics: program_spec.numerics,
+            failed_batch: None,
             precedes_checkpoint: false,
         })
     }
@@ -201,7 +211,7 @@ impl GroupMember {
             .filter(|(_, node)| **node == nodes[position as usize]);
         let gpus: Vec<&str> = local.map(|(member, _)| member.gpu.as_str()).collect();
         if gpus.iter().all(|gpu| !gpu.is_empty()) {
-            variables.push(("CUDA_VISIBLE_DEVICES".to_owned(), gpus.join(",")));
+            variables.extend(gpu_variables(&gpus));
         }
         Ok(variables)
     }
@@ -250,6 +260,7 @@ impl GroupProgram for GroupMember {
         variables.push(first_rank_variable(in_first_group && position == 0));
         self.connection = None;
         self.log_start = log_length();
+        self.failed_batch = None;
         self.freeze.reset();
         let launch = Launch {
             variables,
@@ -296,14 +307,18 @@ impl GroupProgram for GroupMember {
                         self.connection = Some((pid, stream));
                     }
                 }
-                Message::Event(pid, _) if self.connected_pid() != Some(pid) => {}
+                Message::Event(pid, _) | Message::Failed(pid, _)
+                    if self.connected_pid() != Some(pid) => {}
+                Message::Failed(_, batch) => self.failed_batch = Some(batch),
                 Message::Event(_, event) => {
                     return Some(event.map_err(|error| invalid_message(&error)));
                 }
                 Message::Exited(reason) => {
                     self.connection = None;
                     let log = log_since(self.log_start).unwrap_or_default();
-                    let exit = exit::classify(reason, &log, self.freeze.is_frozen());
+                    let was_frozen = self.freeze.is_frozen();
+                    let batch = self.failed_batch.as_ref();
+                    let exit = exit::classify(reason, &log, was_frozen, self.numerics, batch);
                     return Some(exit.map(Event::Exited));
                 }
             }

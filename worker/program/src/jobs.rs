@@ -7,6 +7,7 @@
 mod adapt;
 mod groups;
 mod image;
+mod numerics;
 
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
@@ -28,6 +29,7 @@ pub use adapt::{ADAPT_PATH, is_adapted};
 pub use groups::group_conflict;
 pub use image::{IMAGE_PATH, ImageSpec, MOUNTS_PATH, Mount};
 pub use muster_trainer::spike::parse_range;
+pub use numerics::{DETERMINISTIC_PATH, Numerics, with_precision_of_new_job};
 
 /// The program that a job's ranks run.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -55,6 +57,8 @@ pub struct ProgramSpec {
     pub num_shards: Option<u32>,
     /// Whether an import hook adds Muster's adapter to the program's trainer.
     pub is_adapted: bool,
+    /// The settings for the arithmetic of a program that trains with `muster.Run`.
+    pub numerics: Numerics,
     /// The time that a program which manages its own state may take to exit after a signal.
     pub shutdown_timeout: Duration,
     /// The response to a hang.
@@ -236,6 +240,7 @@ pub fn schema() -> &'static Schema {
                 REDUCTION_KEY,
             ]
             .into_iter()
+            .chain(numerics::KEYS)
             .chain(spike::KEYS)
             .collect(),
             choice: None,
@@ -318,7 +323,8 @@ pub fn check(draft: &JobDraft, base_dir: &Path) -> Result<JobSpec, Error> {
         resolve_state_location(&mut resolved, num_shards.is_some(), num_ranks);
         image::validate(&mut resolved);
         spike::validate(&mut resolved);
-        for Key { name, .. } in spike::KEYS.into_iter().chain([AUDIT_KEY]) {
+        let run_keys = spike::KEYS.into_iter().chain([AUDIT_KEY]);
+        for Key { name, .. } in run_keys.chain(numerics::KEYS) {
             let path = format!("train.{name}");
             if num_shards.is_none() && table.get(&path).is_some() {
                 let message = format!(
@@ -456,6 +462,7 @@ impl ProgramSpec {
             preload: optional_strings(table, "program.preload")?,
             num_shards: table.optional(SHARDS_PATH)?,
             is_adapted: is_adapted(table),
+            numerics: Numerics::from_table(table)?,
             hang_policy: table.optional(HANG_TIMEOUT_PATH)?.unwrap_or_default(),
             shutdown_timeout: Duration::from_secs(
                 shutdown_timeout_s.unwrap_or(DEFAULT_SHUTDOWN_TIMEOUT_S),

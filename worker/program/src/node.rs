@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
+use crate::environment::gpu_variables;
 use crate::jobs::ProgramSpec;
 use crate::log_files::LogFiles;
 use crate::snapshot::{SharedSnapshot, read_index};
@@ -119,8 +120,7 @@ impl Node {
             snapshot.add_variables(&mut program.variables);
         }
         if self.hides_gpus {
-            let hidden = ("CUDA_VISIBLE_DEVICES".to_owned(), String::new());
-            program.variables.push(hidden);
+            program.variables.extend(gpu_variables(&[]));
         }
     }
 }

@@ -70,7 +70,9 @@ fn mismatch(fingerprints: &[Vec<u8>], rank: usize) -> Option<RankError> {
              provide the same data on this machine"
         )));
     }
-    (!state.is_empty() && state != first_state).then(|| {
+    // A rank that has received its state has no hash.
+    let are_comparable = !state.is_empty() && !first_state.is_empty();
+    (are_comparable && state != first_state).then(|| {
         RankError::Failed(format!(
             "its program starts with a different model or optimizer than that of rank \
              {first}; initialize them identically on every rank, and call \

@@ -234,16 +234,21 @@ fn rank_command(
     if launch.has_private_checkpoints {
         command.env("MUSTER_RANK_PRIVATE", "1");
     }
+    // A program may overwrite `CUDA_VISIBLE_DEVICES`, so a private variable repeats its value.
+    command
+        .env_remove("MUSTER_RANK_GPUS")
+        .env_remove("MUSTER_PROGRAM_GPUS");
     if request.hides_gpus {
-        command.env("CUDA_VISIBLE_DEVICES", "");
+        command
+            .env("CUDA_VISIBLE_DEVICES", "")
+            .env("MUSTER_RANK_GPUS", "");
     } else if !request.gpus.is_empty() {
         // Expose only the rank's own GPUs, regardless of CUDA's device order. Every rank then sees
         // its GPU at index 0, so kernel caches keyed by device index work for all GPUs.
+        let uuids = gpu_uuids(request.gpus, launch)?.join(",");
         command
-            .env(
-                "CUDA_VISIBLE_DEVICES",
-                gpu_uuids(request.gpus, launch)?.join(","),
-            )
+            .env("CUDA_VISIBLE_DEVICES", &uuids)
+            .env("MUSTER_RANK_GPUS", &uuids)
             .env("MUSTER_RANK_GPU_SET", &launch.gpu_set)
             .env("MUSTER_RANK_CUDA", "0");
     }

@@ -69,6 +69,9 @@ struct RunOptions {
     /// Make the program's trainer fault tolerant without changing its code
     #[arg(long)]
     adapt: bool,
+    /// Do not turn on deterministic algorithms on GPUs
+    #[arg(long)]
+    no_deterministic: bool,
     /// Number of shards
     #[arg(long, value_name = "N")]
     shards: Option<String>,
@@ -200,6 +203,10 @@ impl RunOptions {
             .into_iter()
             .filter_map(|(name, value)| Some(format!("--{name}={}", value.as_ref()?)))
             .chain(self.adapt.then(|| "--adapt".to_owned()))
+            .chain(
+                self.no_deterministic
+                    .then(|| "--no-deterministic".to_owned()),
+            )
             .chain(self.shard_optimizer.then(|| "--shard-optimizer".to_owned()))
     }
 }

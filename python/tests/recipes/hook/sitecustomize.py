@@ -1,20 +1,20 @@
-"""Injects failures into a tool whose code the tests do not change, and lets it run several processes on CPUs."""
+"""Installs the stand-in for GPUs, and injects failures into a tool whose code the tests do not change."""
 
 import gc
 import os
-import runpy
-from pathlib import Path
 
-_ROOT = Path(__file__).parents[4]
-when_imported = runpy.run_path(_ROOT / "worker/embedded/python/startup/_muster_startup/imports.py")["when_imported"]
+import gpu_standin
+from gpu_standin.patches import when_imported
 
 
 def add_kill_points(module):
     from kills import kill_point
 
-    def on_step_begin(callback, args, state, control, **_):
+    def on_step_begin(callback, args, state, control, model, **_):
         if str(state.global_step) == os.environ.get("FAIL_AFTER_STEP"):
             raise RuntimeError("planned failure")
+        if state.global_step == 1:
+            report_setup(model)
         kill_point("step", state.global_step, state.is_world_process_zero)
 
     def on_train_end(callback, args, state, control, **_):
@@ -24,29 +24,17 @@ def add_kill_points(module):
     module.DefaultFlowCallback.on_train_end = on_train_end
 
 
-def keep_model_on_cpu(module):
-    normalize = module.normalize_config
+def report_setup(model):
+    import torch
 
-    def normalize_config(config):
-        normalize(config)
-        config.device_map = None
-        # Axolotl collects garbage very often, which takes most of a short run.
-        gc.freeze()
-
-    module.normalize_config = normalize_config
+    if torch.cuda.is_initialized():
+        dtypes = sorted({str(parameter.dtype) for parameter in model.parameters() if parameter.requires_grad})
+        is_expandable = all(segment["is_expandable"] for segment in torch.cuda.memory_snapshot()[-1:])
+        print(f"training {dtypes} on GPU {gpu_standin.current_gpu()}, expandable segments: {is_expandable}", flush=True)
 
 
-def enable_fsdp(accelerate):
-    runpy.run_path(_ROOT / "python/tests/groups/cpu_fsdp.py")["enable_fsdp_on_cpus"]()
-    # Axolotl always asks for a mesh of GPUs.
-    build = accelerate.ParallelismConfig.build_device_mesh
-    accelerate.ParallelismConfig.build_device_mesh = lambda config, device_type: build(config, "cpu")
-
-
-# `accelerate launch` resets this variable.
-os.environ["ACCELERATE_USE_CPU"] = "true"
+if "STANDIN_FOLDER" in os.environ:
+    gpu_standin.install()
 when_imported("transformers.trainer_callback", add_kill_points)
-when_imported("axolotl.utils.environment", lambda module: vars(module).update(check_cuda_p2p_support=lambda: True))
-when_imported("axolotl.utils.config", keep_model_on_cpu)
-if "CPU_FSDP" in os.environ:
-    when_imported("accelerate", enable_fsdp)
+# Axolotl collects garbage very often, which takes most of a short run.
+when_imported("axolotl.utils.config", lambda _: gc.freeze())

@@ -5,6 +5,7 @@
 //! A set of segments (fixed slices of the optimizer state) is a bit mask.
 
 use std::io;
+use std::ops::Range;
 
 use muster_trainer::resident::Holdings;
 use serde::Serialize;
@@ -27,6 +28,8 @@ pub(super) struct ResidentSettings {
     pub(super) aborted: u64,
     /// The segments to hold, or `None` if the optimizer state is not sharded.
     pub(super) segments: Option<u32>,
+    /// Whether the initial state stays on the device. See [`super::pieces`].
+    pub(super) moves_in_pieces: bool,
 }
 
 /// The body of a request to compute a shard. Other programs get it only in an audited step.
@@ -36,6 +39,8 @@ pub(super) struct ShardPlan {
     pub(super) is_first: bool,
     /// The reduction to start during the backward pass.
     pub(super) overlap: Option<HoldingPairs>,
+    /// Whether the rank stands in for others, so that its partial sums may not fit on its device.
+    pub(super) has_extra_shards: bool,
     /// Set if the program must return the checksum of the gradient.
     pub(super) audit: Option<Purpose>,
 }
@@ -59,6 +64,8 @@ pub(super) enum Command {
     Reduce {
         holdings: HoldingPairs,
     },
+    /// End a reduction that has started during a backward pass, and keep the partial sums.
+    Cancel,
     /// Exchange the updated parameters. `segments` is indexed by rank.
     Gather {
         segments: Vec<Option<u32>>,
@@ -69,6 +76,10 @@ pub(super) enum Command {
     },
     LocateSegments,
     CopyToHost,
+    /// Move these ranges of a state that is being loaded to the device, and free their memory.
+    Upload {
+        ranges: Vec<Range<usize>>,
+    },
     /// Write a snapshot to the file `memory`.
     Snapshot {
         memory: String,

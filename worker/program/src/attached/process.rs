@@ -18,8 +18,8 @@ use super::allocator::{self, HeapUse};
 use super::errors::unavailable;
 use super::wire::Hello;
 use crate::environment::first_rank_variable;
-use crate::failure::{describe, gpu_error, is_crash, log_length, log_since};
-use crate::jobs::ProgramSpec;
+use crate::failure::{FailedBatch, describe_run, gpu_error, is_crash, log_length, log_since};
+use crate::jobs::{Numerics, ProgramSpec};
 use crate::keeper::{ExitReason, Launch, Program};
 
 /// A program that is killed this many times without responding in between is not restarted.
@@ -63,6 +63,9 @@ pub(super) struct Process {
     num_crashes: u32,
     /// The signal that ended the program, until it is launched again.
     pub(super) last_signal: Option<i32>,
+    /// The micro-batch in which the program has left its loop, until it is launched again.
+    pub(super) failed_batch: Option<FailedBatch>,
+    numerics: Numerics,
     log_start: u64,
     /// The time from the program's last start to its hello.
     startup_time: Duration,
@@ -96,6 +99,7 @@ pub(crate) fn launch_settings(spec: &ProgramSpec, socket: &str, heap: HeapUse) -
         .into_iter()
         .map(|(name, value)| (name.to_owned(), value.to_owned()))
         .chain(adapt_variable(spec))
+        .chain(spec.numerics.variables())
         .chain(allocator::default_variables(heap, names.chain(inherited)));
     Launch {
         command: spec.command.clone(),
@@ -168,6 +172,8 @@ impl Process {
             num_kills: 0,
             num_crashes: 0,
             last_signal: None,
+            failed_batch: None,
+            numerics: spec.numerics,
             log_start: 0,
             startup_time: Duration::ZERO,
         })
@@ -191,6 +197,7 @@ impl Process {
         loop {
             self.log_start = log_length();
             self.last_signal = None;
+            self.failed_batch = None;
             self.program.run(launch.clone()).map_err(unavailable)?;
             match self.events.recv() {
                 Ok(Event::Connected(mut stream)) => {
@@ -278,8 +285,9 @@ impl Process {
             ExitReason::Signal(_) => true,
             ExitReason::Code(_) | ExitReason::NotStarted(_) => false,
         };
+        let batch = self.failed_batch.as_ref();
         Error::Program {
-            message: describe(&exit_reason, &log),
+            message: describe_run(&exit_reason, &log, self.numerics, batch),
             exit_code: exit_reason.exit_code(),
             was_killed,
         }

@@ -5,6 +5,7 @@
 
 use std::io;
 use std::net::IpAddr;
+use std::ops::Range;
 use std::time::Duration;
 
 use muster_cluster::job::JobSpec;
@@ -15,6 +16,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use super::abort::AbortPipe;
 use super::commands::{Command, ResidentSettings, split_payloads, to_pairs};
 use super::memory::Memory;
+use super::pieces::PIECE_LEN;
 use super::segments::Segments;
 use super::snapshot_plan::{SnapshotPlan, allocation_error};
 use super::wire::{Hello, Reply, Request};
@@ -31,6 +33,14 @@ pub(super) struct Resident {
     store: Option<Store>,
     is_connected: bool,
     pub(super) has_partial_sums: bool,
+    /// The number of shards in those sums.
+    num_summed_shards: u32,
+    /// The number of ranks for which the user has sized the job.
+    max_ranks: u32,
+    /// Whether the program may have started a reduction that no command has ended.
+    may_be_reducing: bool,
+    /// Whether the state is too large to pass through the shared memory whole.
+    pub(super) moves_in_pieces: bool,
     /// Whether the shared memory has the current state.
     pub(super) is_on_host: bool,
     /// The target of snapshots. It is reused, because allocating and pinning it is slow.
@@ -57,6 +67,8 @@ impl Resident {
             tracing::warn!("gradients and state are copied to the host in every step: {problem}");
             return Ok(None);
         }
+        let is_large = hello.layout().len() > PIECE_LEN;
+        let moves_in_pieces = hello.is_on_device && hello.can_upload && is_large;
         Ok(Some(Self {
             host,
             is_fast: setting("train.reduction") == Some("fast"),
@@ -65,7 +77,11 @@ impl Resident {
             store: None,
             is_connected: false,
             has_partial_sums: false,
-            is_on_host: true,
+            num_summed_shards: 0,
+            max_ranks: spec.workers.max.max(1),
+            may_be_reducing: false,
+            moves_in_pieces,
+            is_on_host: !moves_in_pieces,
             snapshot_memory: None,
             device_time_per_shard: None,
             segments: is_sharded.then(Segments::default),
@@ -82,6 +98,7 @@ impl Resident {
             abort_pipe: self.abort.path(),
             aborted: self.abort.generation(),
             segments: self.segments.as_mut().map(Segments::announce),
+            moves_in_pieces: self.moves_in_pieces,
         }
     }
 
@@ -89,6 +106,7 @@ impl Resident {
     pub(super) fn on_exit(&mut self, has_reported: bool) {
         self.is_connected = false;
         self.has_partial_sums = false;
+        self.may_be_reducing = false;
         self.is_on_host |= has_reported;
     }
 
@@ -99,7 +117,7 @@ impl Resident {
 }
 
 impl ProgramTrainer {
-    fn resident_mut(&mut self) -> &mut Resident {
+    pub(super) fn resident_mut(&mut self) -> &mut Resident {
         let resident = self.resident.as_mut();
         resident.expect("`Program::resident` offers this interface only to such programs")
     }
@@ -174,14 +192,21 @@ impl ProgramTrainer {
     }
 
     fn read_response(&mut self) -> Result<Request, Error> {
-        self.next_request(Ok(()), false)
-            .map_err(|error| match error {
-                CallError::Other(error) => error,
-                CallError::Killed | CallError::Left(_) => lost_state(),
-            })
+        let response = self.next_request(Ok(()), false);
+        let response = response.map_err(|error| match error {
+            CallError::Other(error) => error,
+            CallError::Killed | CallError::Left(_) => lost_state(),
+        })?;
+        if response.status.is_stuck {
+            tracing::warn!("an NCCL call did not end when it was aborted");
+            self.position = Position::Exited;
+            self.resident_mut().on_exit(true);
+            self.process.kill()?;
+        }
+        Ok(response)
     }
 
-    fn run_command(&mut self, command: &Command) -> Result<Request, Error> {
+    pub(super) fn run_command(&mut self, command: &Command) -> Result<Request, Error> {
         self.send_command(command)?;
         self.read_response()
     }
@@ -231,6 +256,7 @@ impl ResidentState for ProgramTrainer {
             },
             GroupOperation::GatherParameters(segments) => Command::Gather { segments },
         };
+        self.resident_mut().may_be_reducing = false;
         self.send_command(&command)
     }
 
@@ -271,7 +297,26 @@ impl ResidentState for ProgramTrainer {
         resident.is_some_and(|own| own.has_partial_sums)
     }
 
+    fn cancel_overlap(&mut self) -> Result<(), Error> {
+        if std::mem::take(&mut self.resident_mut().may_be_reducing) {
+            self.run_command(&Command::Cancel)?;
+        }
+        Ok(())
+    }
+
     fn plan_contribution(&mut self, is_first: bool, overlap: Option<Holdings>) {
+        let num_shards = self.num_shards;
+        let world_size = self.world_size;
+        let resident = self.resident_mut();
+        if is_first {
+            resident.num_summed_shards = 0;
+        }
+        resident.num_summed_shards += 1;
+        resident.may_be_reducing = overlap.is_some();
+        let usual_num_shards = num_shards.div_ceil(resident.max_ranks);
+        let has_extra_shards =
+            world_size < resident.max_ranks || resident.num_summed_shards > usual_num_shards;
+        self.next_shard.has_extra_shards = has_extra_shards;
         self.next_shard.is_first = is_first;
         self.next_shard.overlap = overlap.as_ref().map(to_pairs);
     }
@@ -290,6 +335,18 @@ impl ResidentState for ProgramTrainer {
         self.run_command(&Command::CopyToHost)?;
         self.resident_mut().is_on_host = true;
         Ok(())
+    }
+
+    fn read_values(&mut self, range: Range<usize>) -> Result<Vec<f32>, Error> {
+        let mut values = Vec::with_capacity(range.len());
+        self.read_in_pieces(&[range], |piece| values.extend_from_slice(piece))?;
+        Ok(values)
+    }
+
+    fn drops_state_at_finish(&self, stopped: bool) -> bool {
+        // If rank 0 fails in the code after the loop, rank 1 runs that code again.
+        let num_copies = if stopped { 1 } else { 2 };
+        self.is_only_on_device() && self.segments().is_none() && self.rank >= num_copies
     }
 
     fn use_host_copy(&mut self) -> Result<(), Error> {

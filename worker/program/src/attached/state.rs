@@ -5,8 +5,9 @@ use std::ops::Range;
 use muster_trainer::checkpoint::{
     self, CheckpointError, FileKind, Files, restore_flat_params_in_parts,
 };
-use muster_trainer::{Error, Progress, SharedValues};
+use muster_trainer::{Error, Progress};
 
+use super::pieces::Upload;
 use super::wire::Reply;
 use super::{CallError, ProgramTrainer, extra, unavailable};
 
@@ -65,24 +66,6 @@ impl ProgramTrainer {
         Ok(())
     }
 
-    /// Writes the `values` at `offset` of the state, except for segments that other ranks hold.
-    fn write_held(&mut self, offset: usize, values: &[f32]) {
-        let range = offset..offset + values.len();
-        let held = self.segments().map(|segments| segments.held_within(&range));
-        for range in held.unwrap_or_else(|| vec![range]) {
-            let values = &values[range.start - offset..range.end - offset];
-            self.memory.write(self.state_start() + range.start, values);
-        }
-    }
-
-    /// Returns the hash of the part of the state that all ranks hold.
-    pub(super) fn replicated_hash(&self) -> String {
-        match self.segments() {
-            Some(_) => SharedValues::new(self.read_part(None)).hash(),
-            None => self.hash(0..self.layout.len()),
-        }
-    }
-
     /// Returns the number of values at the start of the state that must be equal on all ranks.
     pub(super) fn compared_len(&self) -> usize {
         let len = self.layout.len();
@@ -121,11 +104,20 @@ impl ProgramTrainer {
         let start = self.state_start();
         let objects_start = stored.len().saturating_sub(stored_len);
         let mut objects = vec![0.0; stored.len() - objects_start];
+        let mut upload = Upload::default();
+        let mut uploaded = Ok(());
+        self.begin_load();
         let progress = restore_flat_params_in_parts(files, &stored, identity, |offset, values| {
             let num_before = objects_start.saturating_sub(offset).min(values.len());
             let (tensors, rest) = values.split_at(num_before);
-            self.write_held(offset.min(objects_start), tensors);
+            if uploaded.is_ok() {
+                uploaded = self.upload(&mut upload, offset.min(objects_start), tensors);
+            }
             objects[offset.saturating_sub(objects_start)..][..rest.len()].copy_from_slice(rest);
+        })?;
+        let uploaded = uploaded.and_then(|()| self.finish_upload(upload));
+        uploaded.map_err(|error| CheckpointError::Rejected {
+            reason: error.to_string(),
         })?;
         let len = self.layout.len().saturating_sub(objects_start);
         if len != stored_len {
@@ -140,6 +132,30 @@ impl ProgramTrainer {
         Ok(progress)
     }
 
+    /// Writes a state that other ranks have sent, as the concatenation of `vectors`.
+    pub(super) fn write_state(&mut self, vectors: Vec<Vec<f32>>) -> Result<(), Error> {
+        self.begin_load();
+        let len: usize = vectors.iter().map(Vec::len).sum();
+        if !self.moves_in_pieces() || self.segments().is_some() || len != self.layout.len() {
+            return self.write_part(None, vectors);
+        }
+        let mut upload = Upload::default();
+        let mut offset = 0;
+        for vector in vectors {
+            self.upload(&mut upload, offset, &vector)?;
+            offset += vector.len();
+        }
+        self.finish_upload(upload)
+    }
+
+    /// Records that the shared memory is about to get a whole state, unless that is uploaded.
+    fn begin_load(&mut self) {
+        self.final_hashes = None;
+        if let Some(resident) = &mut self.resident {
+            resident.is_on_host = true;
+        }
+    }
+
     /// Asks the program to load the new state that has been written to shared memory.
     pub(super) fn adopt_state(&mut self, progress: Progress) -> Result<(), Error> {
         self.progress = progress;
@@ -149,9 +165,6 @@ impl ProgramTrainer {
         self.requested_end = None;
         self.has_requested_stop = false;
         self.vote = None;
-        if let Some(resident) = &mut self.resident {
-            resident.is_on_host = true;
-        }
         match self.exchange(Reply::LoadState(progress.step.0)) {
             Ok(_) => {}
             Err(CallError::Killed | CallError::Left(_)) => self.restart()?,

@@ -22,10 +22,8 @@ use super::audit::Purpose;
 use super::copy_policy::CopyPolicy;
 use super::wire::{Reply, Request};
 use super::{CallError, Position, ProgramTrainer, extra};
+use crate::failure::FailedBatch;
 use crate::order::{SampleOrder, TRAILER_BYTES};
-
-/// The maximum number of samples that an error lists.
-const MAX_LISTED_SAMPLES: usize = 16;
 
 impl ProgramTrainer {
     /// Has the program compute a shard. Returns `None` if it has left its loop or is interrupted.
@@ -60,20 +58,12 @@ impl ProgramTrainer {
         else {
             return error;
         };
-        let rows = self.rows(self.progress.step, shard);
-        let mut listed: Vec<String> = rows.iter().map(ToString::to_string).collect();
-        if listed.len() > MAX_LISTED_SAMPLES {
-            listed.truncate(MAX_LISTED_SAMPLES);
-            listed.push(format!("and {} more", rows.len() - MAX_LISTED_SAMPLES));
-        }
-        let samples = if rows.is_empty() {
-            String::new()
-        } else {
-            format!(" (samples {})", listed.join(", "))
+        let batch = FailedBatch {
+            step: self.progress.step.next().0,
+            shard: shard.0,
+            samples: self.rows(self.progress.step, shard),
         };
-        let shard = shard.0;
-        let step = self.progress.step.next();
-        *message = format!("{message}, while computing shard {shard} of step {step}{samples}");
+        *message = format!("{message}, {batch}");
         error
     }
 }
@@ -135,8 +125,9 @@ impl Training for ProgramTrainer {
         })
     }
 
-    /// Does nothing, because the program has initialized its state when it started.
+    /// Only hashes the state, because the program has initialized it when it started.
     fn begin(&mut self) -> Result<(), Error> {
+        self.initial_hash = self.hash_in_pieces(&self.part_ranges(None))?;
         Ok(())
     }
 
@@ -151,7 +142,7 @@ impl Training for ProgramTrainer {
     }
 
     fn load_state(&mut self, progress: Progress, parts: Vec<Vec<f32>>) -> Result<(), Error> {
-        self.write_part(None, parts)?;
+        self.write_state(parts)?;
         self.adopt_state(progress)
     }
 
@@ -176,11 +167,17 @@ impl Training for ProgramTrainer {
     }
 
     fn parameter_hash(&self) -> Result<String, DeviceError> {
-        Ok(self.hash(0..self.state_start()))
+        Ok(match &self.final_hashes {
+            Some(hashes) => hashes.parameters.clone(),
+            None => self.hash(0..self.state_start()),
+        })
     }
 
     fn optimizer_hash(&self) -> Result<Option<String>, DeviceError> {
-        Ok(Some(self.hash(self.state_start()..self.compared_len())))
+        Ok(Some(match &self.final_hashes {
+            Some(hashes) => hashes.optimizer.clone(),
+            None => self.hash(self.state_start()..self.compared_len()),
+        }))
     }
 
     fn as_sharded(&self) -> Option<&dyn ShardedState> {
@@ -264,7 +261,7 @@ impl Evaluation for ProgramTrainer {
 impl Program for ProgramTrainer {
     fn fingerprint(&self) -> ProgramFingerprint {
         let state = match self.progress.step {
-            Step(0) => self.replicated_hash(),
+            Step(0) => self.initial_hash.clone(),
             _ => String::new(),
         };
         ProgramFingerprint {
@@ -276,11 +273,18 @@ impl Program for ProgramTrainer {
 
     fn on_world_joined(&mut self, rank: u32, size: u32) {
         self.world_size = size;
+        self.rank = rank;
         self.is_rank_zero = rank == 0;
     }
 
     fn finish(&mut self, stopped: bool) -> Result<(), Error> {
-        self.copy_to_host()?;
+        if self.final_hashes.is_none() {
+            if self.drops_state_at_finish(stopped) {
+                self.final_hashes = Some(self.hash_state()?);
+            } else {
+                self.copy_to_host()?;
+            }
+        }
         let has_run_to_end = !self.is_interrupted && (self.was_rank_zero || !self.is_rank_zero);
         match (self.position, stopped) {
             // If this rank has replaced a failed rank 0, the code after the loop must run again,
@@ -295,10 +299,11 @@ impl Program for ProgramTrainer {
             (_, false) => self.prepare_for(Reply::Finish)?,
         }
         // The code after the loop works on copies of the tensors.
-        self.is_state_intact = self.segments().is_none();
+        let has_copy = self.final_hashes.is_none();
+        self.is_state_intact = has_copy && self.segments().is_none();
         self.position = Position::Exited;
         if let Some(resident) = &mut self.resident {
-            resident.on_exit(true);
+            resident.on_exit(has_copy);
         }
         self.was_rank_zero = self.is_rank_zero;
         // If the program has already exited, `wait` below reports why.

@@ -41,6 +41,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::commands::{Command, ResidentSettings};
+use crate::failure::FailedBatch;
 
 /// This limit is large because a hello lists every parameter of the model.
 const MAX_HELLO_BYTES: u32 = 64 << 20;
@@ -105,6 +106,9 @@ pub(super) struct Hello {
     /// The timeout that the script has chosen for collectives, such as `ddp_timeout`; otherwise 0.
     #[serde(default)]
     pub(super) collective_timeout_s: u32,
+    /// Whether the package carries out [`Command::Upload`].
+    #[serde(default)]
+    pub(super) can_upload: bool,
 }
 
 fn outdated_package() -> Option<String> {
@@ -175,6 +179,8 @@ pub(super) struct Status {
     pub(super) evaluate: bool,
     /// Set if the program has left its training loop. It will exit, unless it resumes the loop.
     pub(super) left: Option<LoopExit>,
+    /// The micro-batch that it was computing then.
+    pub(super) failed_batch: Option<FailedBatch>,
     pub(super) learning_rate: Option<f64>,
     /// The factor by which the weights of the shards changed the mean gradient.
     pub(super) gradient_scale: Option<f64>,
@@ -192,6 +198,9 @@ pub(super) struct Status {
     pub(super) pause: Option<u32>,
     /// The reason why an operation of the program's process group failed.
     pub(super) error: Option<String>,
+    /// Whether an abort has failed to end an NCCL call. The program has copied its state to the
+    /// host, and must be restarted.
+    pub(super) is_stuck: bool,
     /// Whether the program has taken the requested snapshot. Older versions ignore the command.
     pub(super) has_snapshot: bool,
     /// The ranges of the state that each segment of a sharded optimizer covers.

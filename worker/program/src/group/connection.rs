@@ -10,6 +10,7 @@ use muster_trainer::spike::{Query, SkipPolicy};
 use rustix::net::sockopt::socket_peercred;
 use rustix::process::{Pid, getuid};
 
+use crate::failure::FailedBatch;
 use crate::keeper::ExitReason;
 
 /// The program enforces lower limits, with better messages.
@@ -20,6 +21,8 @@ const MAX_LINE_BYTES: u64 = 1 << 30;
 pub(super) enum Message {
     Connected(Pid, UnixStream),
     Event(Pid, io::Result<Event>),
+    /// The program has left its loop in the middle of this micro-batch.
+    Failed(Pid, FailedBatch),
     Exited(io::Result<ExitReason>),
 }
 
@@ -73,6 +76,10 @@ fn read_statuses(
             let mut answer = serde_json::to_vec(&policy.answer(&query))?;
             answer.push(b'\n');
             reader.get_mut().write_all(&answer)?;
+            continue;
+        }
+        if let Ok(batch) = serde_json::from_slice(&line) {
+            post(Message::Failed(peer.pid, batch));
             continue;
         }
         let saved = serde_json::from_slice(&line).map(Event::Saved);

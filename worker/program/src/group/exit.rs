@@ -6,7 +6,8 @@ use muster_cluster::device::GpuError;
 use muster_trainer::group::{Exit, ExitKind};
 use muster_trainer::{DeviceError, Error};
 
-use crate::failure::{describe, gpu_error};
+use crate::failure::{FailedBatch, describe_run, gpu_error};
+use crate::jobs::Numerics;
 use crate::keeper::ExitReason;
 
 /// Text in the errors that gloo, NCCL and the store raise when a connection breaks.
@@ -29,6 +30,8 @@ pub(super) fn classify(
     reason: io::Result<ExitReason>,
     log: &str,
     was_frozen: bool,
+    numerics: Numerics,
+    batch: Option<&FailedBatch>,
 ) -> Result<Exit, Error> {
     let reason = reason.map_err(|error| {
         Error::Unavailable(format!(
@@ -52,7 +55,7 @@ pub(super) fn classify(
     let message = if was_frozen {
         "the program was stopped by a signal, so it was killed".to_owned()
     } else {
-        describe(&reason, log)
+        describe_run(&reason, log, numerics, batch)
     };
     let code = reason.exit_code();
     Ok(Exit {
@@ -77,9 +80,16 @@ fn ends_with_connection_error(log: &str) -> bool {
 mod tests {
     use super::*;
 
+    fn exit(log: &str) -> Result<Exit, Error> {
+        let numerics = Numerics {
+            is_deterministic: None,
+            has_master_weights: true,
+        };
+        classify(Ok(ExitReason::Code(1)), log, false, numerics, None)
+    }
+
     #[test]
     fn only_a_fault_of_its_own_gpu_ends_the_rank() {
-        let exit = |log| classify(Ok(ExitReason::Code(1)), log, false);
         let link = exit("RuntimeError: CUDA error: uncorrectable NVLink error detected\n");
         assert_eq!(link.unwrap().kind, ExitKind::DeviceError);
         let memory = exit("RuntimeError: CUDA error: uncorrectable ECC error encountered\n");
@@ -88,7 +98,7 @@ mod tests {
 
     #[test]
     fn only_connection_errors_count_as_a_lost_peer() {
-        let kind = |log| classify(Ok(ExitReason::Code(1)), log, false).unwrap().kind;
+        let kind = |log| exit(log).unwrap().kind;
         let lost =
             "[rank0]: RuntimeError: [gloo/transport/tcp/pair.cc:544] Connection closed by peer\n";
         let wrapped = format!("{lost}RuntimeError: stage 1 failed to run forward\n");

@@ -3,6 +3,7 @@
 use muster_cluster::job::spec::MAX_SHARDS;
 use muster_cluster::job::{Affects, GroupSpec, Key, Kind, Resolved};
 
+use super::numerics::MASTER_WEIGHTS_PATH;
 use super::{AUTO_SHARDS_PATH, DEFAULT_SHARDS, LOCATION_PATH, SHARDS_KEY, SHARDS_PATH, is_adapted};
 
 pub(super) const KEYS: [Key; 4] = [
@@ -37,7 +38,12 @@ pub(super) const KEYS: [Key; 4] = [
 ];
 
 /// The settings that replica groups do not support: the key, its values, and the reason.
-const CONFLICTS: [(&str, &[&str], &str); 5] = [
+const CONFLICTS: [(&str, &[&str], &str); 6] = [
+    (
+        MASTER_WEIGHTS_PATH,
+        &["true"],
+        "the program chooses the precision of its shards",
+    ),
     (
         AUTO_SHARDS_PATH,
         &["true"],

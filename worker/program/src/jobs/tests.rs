@@ -44,6 +44,10 @@ fn command_reaches_the_ranks_unchanged() {
         preload: None,
         num_shards: None,
         is_adapted: false,
+        numerics: Numerics {
+            is_deterministic: None,
+            has_master_weights: true,
+        },
         shutdown_timeout: Duration::from_secs(30),
         hang_policy: HangPolicy::Warn,
     };
@@ -218,4 +222,40 @@ fn image_needs_the_runtime_and_is_part_of_the_identity() {
         let error = format!("{:?}", job(keys).unwrap_err());
         assert!(error.contains(expected), "{keys}: {error}");
     }
+}
+
+#[test]
+fn only_a_new_adapted_job_drops_master_weights_by_default() {
+    let spec = |keys: &str| parse_and_check(&format!("program.command = ['a']\n{keys}")).unwrap();
+    let has_master_weights = |spec: &JobSpec| {
+        let program = ProgramSpec::from_table(spec.table()).unwrap().unwrap();
+        program.numerics.has_master_weights
+    };
+    let new = |keys: &str| with_precision_of_new_job(spec(keys));
+    let adapt = "program.adapt = true\n";
+    let shards = "train.logical_shards = 2\n";
+    assert!(!has_master_weights(&new(adapt)));
+    assert!(has_master_weights(&new(shards)));
+    assert!(has_master_weights(&new(&format!(
+        "{adapt}train.master_weights = true"
+    ))));
+    assert!(!has_master_weights(&new(&format!(
+        "{shards}train.master_weights = false"
+    ))));
+
+    // A submission continues the precision of its job, or of the checkpoints that it imports.
+    let earlier = spec(adapt);
+    assert!(has_master_weights(&new(adapt).continuing(earlier.table())));
+    assert!(!has_master_weights(&earlier.continuing(new(adapt).table())));
+}
+
+#[test]
+fn job_can_resume_without_determinism_but_not_with_another_precision() {
+    let spec = |key: &str| {
+        let text = format!("program.command = ['a']\ntrain.logical_shards = 2\n{key}");
+        parse_and_check(&text).unwrap()
+    };
+    let can_resume = |key| spec("").table().can_resume_with(spec(key).table());
+    assert!(can_resume("train.deterministic = false"));
+    assert!(!can_resume("train.master_weights = false"));
 }

@@ -4,7 +4,8 @@
 use std::net::{IpAddr, SocketAddr};
 
 use muster_program::environment::{
-    Framework, LaunchSettings, RankPosition, first_rank_variable, gloo_variable, variables,
+    Framework, LaunchSettings, RankPosition, first_rank_variable, gloo_variable, gpu_variables,
+    variables,
 };
 use muster_program::keeper::Launch;
 use muster_program::node::LOCAL_RANK_MACRO;
@@ -140,7 +141,7 @@ impl ProgramRunner<'_> {
         let local_peers = local_peers.filter(|(_, node)| **node == own_node);
         let gpus: Vec<&str> = local_peers.map(|(peer, _)| peer.gpu.as_str()).collect();
         if selects_gpu && gpus.iter().all(|gpu| !gpu.is_empty() && !gpu.contains(',')) {
-            variables.push(("CUDA_VISIBLE_DEVICES".to_owned(), gpus.join(",")));
+            variables.extend(gpu_variables(&gpus));
         }
         let mut launch = self.launch(variables);
         if self.node.is_some() {

@@ -7,7 +7,7 @@ use clap::Args;
 use muster_cluster::job::GroupSpec;
 use muster_program::environment::Framework;
 use muster_program::hang::HangPolicy;
-use muster_program::jobs::{ADAPT_PATH, group_conflict, quoted, string_array};
+use muster_program::jobs::{ADAPT_PATH, DETERMINISTIC_PATH, group_conflict, quoted, string_array};
 use muster_program::prediction::{Prediction, predict};
 
 use super::groups::GroupFlags;
@@ -73,6 +73,10 @@ pub(super) struct ProgramOptions {
     /// result depends on the number of ranks [default: canonical]
     #[arg(long, value_name = "KIND", value_parser = ["canonical", "fast"])]
     reduction: Option<String>,
+    /// For a program that trains with muster.Run or --adapt: do not turn on deterministic
+    /// algorithms on GPUs. Failures still cost no step, but results vary from run to run
+    #[arg(long)]
+    no_deterministic: bool,
     /// For a program that trains with muster.Run: encrypt the TCP connections between ranks. A
     /// script's own connections (NCCL, gloo, TCPStore) stay unencrypted
     #[arg(long)]
@@ -156,14 +160,18 @@ impl ProgramOptions {
 
     /// Returns the keys that are valid only for a program that trains with `muster.Run`.
     pub(super) fn managed_state_keys(&self) -> Vec<(&'static str, String)> {
-        text_keys([
+        let mut keys = text_keys([
             ("program.state_location", self.state_location.as_deref()),
             (
                 "workers.redundancy",
                 self.shard_optimizer.then_some("shadow"),
             ),
             ("train.reduction", self.reduction.as_deref()),
-        ])
+        ]);
+        if self.no_deterministic {
+            keys.push((DETERMINISTIC_PATH, false.to_string()));
+        }
+        keys
     }
 }
 

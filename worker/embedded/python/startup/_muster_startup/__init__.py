@@ -3,6 +3,7 @@
 - ``adapt`` connects the frameworks to the ``muster`` package for ``--adapt``, or suggests that option.
 - ``launchers`` makes a torchrun inside an adapted program start one process.
 - ``exits`` records how the training process ends.
+- ``gpus`` keeps a program that sets ``CUDA_VISIBLE_DEVICES`` on its assigned GPUs.
 - ``output`` keeps ``print`` from failing on a full disk.
 - ``prompts`` makes ``input()`` and ``breakpoint()`` work in a local run.
 - ``imports`` delays a change to a module until the program imports it.
@@ -12,7 +13,7 @@ Every Python that the program starts loads this package, so it avoids slow impor
 
 import os
 
-from . import adapt, exits, output, prompts
+from . import adapt, exits, gpus, output, prompts
 from .imports import when_imported
 
 __all__ = ["exits", "prepare_process", "prompts", "seed_generators", "when_imported"]
@@ -26,6 +27,7 @@ def prepare_process() -> None:
     exits.note_outermost_python()
     output.install()
     prompts.install()
+    gpus.install()
     adapt.install()
 
 

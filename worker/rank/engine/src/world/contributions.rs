@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use muster_cluster::ids::ShardId;
 use muster_cluster::tree::{self, IndexRange};
-use muster_trainer::{ShardMetadata, Vector};
+use muster_trainer::{ShardMetadata, SharedValues, Vector};
 
 use crate::audit;
 use crate::control::ActivityKind;
@@ -124,10 +124,15 @@ impl<P: Process> TrainingLoop<P> {
 
     /// Provides the requested part of the state to the rendezvous task.
     pub(super) fn provide_state(&mut self, range: Range<usize>) -> Result<(), RankError> {
-        if !range.is_empty() {
-            self.copy_state_to_host()?;
-        }
-        let values = self.trainer.values(range).map_err(|error| fatal(&error))?;
+        let values = match self.as_resident() {
+            Some(program) if !range.is_empty() => {
+                let values = program.read_values(range);
+                vec![SharedValues::new(
+                    values.map_err(|error| rank_error(&error))?,
+                )]
+            }
+            _ => self.trainer.values(range).map_err(|error| fatal(&error))?,
+        };
         let progress = self.trainer.progress();
         self.process
             .update(|control| control.provide_state_part(progress, values));

@@ -106,6 +106,8 @@ impl<P: Process> TrainingLoop<P> {
         assigned: &[IndexRange],
         mut overlap: Option<Holdings>,
     ) -> Result<(), RankError> {
+        let canceled = self.resident().cancel_overlap();
+        canceled.map_err(|error| rank_error(&error))?;
         if !self.resident().has_partial_sums() {
             self.drop_contributions();
         }
@@ -126,6 +128,15 @@ impl<P: Process> TrainingLoop<P> {
     pub(crate) fn copy_state_to_host(&mut self) -> Result<(), RankError> {
         let copied = self.as_resident().map(ResidentState::copy_to_host);
         copied.unwrap_or(Ok(())).map_err(|error| rank_error(&error))
+    }
+
+    /// Waits until the checkpoint of the current step is committed.
+    pub(super) async fn wait_for_commit(&self) -> Result<(), RankError> {
+        wait_for(&self.process, |control| {
+            let is_saved = control.machine().is_state_committed();
+            is_saved.then_some(Ok(())).or(control.poll_closed())
+        })
+        .await
     }
 
     /// Extends a world's `revoker`, so that it aborts the program's process group too.
@@ -189,11 +200,7 @@ impl<P: Process> TrainingLoop<P> {
             }
             if !is_in_update && self.trainer.step().0 > 0 {
                 self.checkpoint(links, world, true).await?;
-                wait_for(&self.process, |control| {
-                    let is_saved = control.machine().is_state_committed();
-                    is_saved.then_some(Ok(())).or(control.poll_closed())
-                })
-                .await?;
+                self.wait_for_commit().await?;
             }
             return Err(RankError::Failed(format!(
                 "{problem}, which a sharded optimizer needs; check the network between the ranks \

@@ -1,0 +1,90 @@
+"""The area of a job without master weights, which takes the same memory as the gradients of a plain loop."""
+
+import math
+from bisect import bisect_right
+from collections.abc import Callable, Sequence
+from itertools import accumulate
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from muster._reduction.gradient_area import Area, NamedParameters
+from muster._tensors.memory import like
+
+
+class LazyArea(Area):
+    """One tensor per parameter, which is allocated on first use, and freed with the area.
+
+    The backward pass has freed activations by then. Gradients of bfloat16 parameters stay in bfloat16, also while the
+    micro-batches of a shard are accumulated. Positions are those of the same values in a ``GradientArea``.
+    """
+
+    def __init__(self, named: NamedParameters, buffers: Sequence[torch.Size], device: torch.device) -> None:
+        self._tail = torch.zeros(sum(map(math.prod, buffers)) + 1, dtype=torch.float32, device=device)
+        super().__init__(named, buffers, self._tail)
+        parameters = [parameter for _, parameter in named]
+        self._starts = [0, *accumulate(parameter.numel() for parameter in parameters)]
+        # These functions must not refer to the area, because a cycle would delay freeing it.
+        addresses: set[int] = set()
+        runs = _LazyTensors(len(parameters), lambda index: _allocate(parameters[index], device, addresses))
+        self._run_addresses = addresses
+        self._runs = self._blocks = runs
+        self.views = _LazyTensors(len(parameters), lambda index: like(parameters[index], runs[index]))
+
+    def pieces(self, start: int, end: int) -> list[Tensor]:
+        starts = self._starts
+        pieces = []
+        for number in range(bisect_right(starts, start) - 1, bisect_right(starts, end - 1)):
+            run = self._runs[number] if number < len(self._runs) else self._tail
+            pieces.append(run[max(0, start - starts[number]) : end - starts[number]])
+        return pieces
+
+    def add(self, gradients: Sequence[Tensor | None], factor: float) -> None:
+        self.multiply(self.pending_factor)
+        self.pending_factor = 1.0
+        for gradient, view in zip(gradients, self.views, strict=True):
+            if gradient is not None:
+                values = (gradient.to_dense() if gradient.is_sparse else gradient).to(view.device)
+                # On a CPU, `add_` would round its `alpha` to bfloat16.
+                view.add_(values if factor == 1 else values.to(view.dtype) * factor)
+
+    def gradient(self, index: int) -> Tensor:
+        return super().gradient(index).to(_gradient_dtype(self.named[index][1]))
+
+    def _defers_scaling(self) -> bool:
+        return True
+
+    def _contains(self, tensor: Tensor) -> bool:
+        return tensor.data_ptr() - tensor.storage_offset() * tensor.element_size() in self._run_addresses
+
+
+class _LazyTensors(Sequence[Tensor]):
+    """Tensors that are created when they are first read."""
+
+    def __init__(self, length: int, create: Callable[[int], Tensor]) -> None:
+        self._length = length
+        self._create = create
+        self._created: dict[int, Tensor] = {}
+
+    def __len__(self) -> int:
+        return self._length
+
+    def __getitem__(self, index: Any) -> Any:
+        if not 0 <= index < self._length:
+            raise IndexError(index)
+        if index not in self._created:
+            self._created[index] = self._create(index)
+        return self._created[index]
+
+
+def _gradient_dtype(parameter: Tensor) -> torch.dtype:
+    return getattr(parameter, "grad_dtype", None) or parameter.dtype
+
+
+def _allocate(parameter: Tensor, device: torch.device, addresses: set[int]) -> Tensor:
+    # A float16 gradient could overflow once it is multiplied by its weight, such as its number of tokens.
+    is_bfloat16 = parameter.dtype == _gradient_dtype(parameter) == torch.bfloat16
+    run = torch.empty(parameter.numel(), dtype=torch.bfloat16 if is_bfloat16 else torch.float32, device=device)
+    addresses.add(run.data_ptr())
+    return run

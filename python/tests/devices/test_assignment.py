@@ -1,0 +1,60 @@
+"""Tests that a rank keeps its GPU, whatever its program does with ``CUDA_VISIBLE_DEVICES``."""
+
+import pytest
+from device_case import lines
+from gpu_case import GpuCase
+
+LOOP = """
+    exec(os.environ["SELECTION"])
+    model = torch.nn.Linear(2, 1).cuda()
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    for step in muster.Run(model, optimizer, shards=2).steps(count=1):
+        for _ in step:
+            model.bias.sum().backward()
+        optimizer.step()
+    report("used", gpu=gpu_standin.current_gpu())
+"""
+TORCHRUN_SCRIPT = """
+    exec(os.environ["SELECTION"])
+    report("used", gpu=gpu_standin.current_gpu())
+"""
+NOTE = "note: ignoring the program's CUDA_VISIBLE_DEVICES=0,1"
+
+
+def selecting(value):
+    return f"os.environ['CUDA_VISIBLE_DEVICES'] = {value}"
+
+
+class AssignmentTest(GpuCase):
+    def used_gpus(self, source, selection, *options):
+        outcome = self.run_script(source, 2, *options, SELECTION=selection, CUDA_VISIBLE_DEVICES="5,6")
+        return sorted(line["gpu"] for line in lines(outcome, "used")), outcome.output
+
+    def test_script_that_lists_its_gpus_trains_on_the_assigned_ones(self):
+        gpus, output = self.used_gpus(LOOP, selecting("'0,1'"))
+        self.assertEqual(gpus, [5, 6])
+        self.assertEqual(output.count(NOTE), 1, output)
+        self.assertNotIn("copied to the host", output)
+
+    @pytest.mark.full
+    def test_variable_of_the_job_or_of_a_shell_is_corrected_too(self):
+        gpus, output = self.used_gpus(LOOP, "", '--set=program.variables=["CUDA_VISIBLE_DEVICES=0,1"]')
+        self.assertEqual(gpus, [5, 6])
+        self.assertIn(NOTE, output)
+
+    @pytest.mark.full
+    def test_torchrun_script_selects_among_the_gpus_of_its_job(self):
+        selection = selecting("os.environ['LOCAL_RANK']")
+        gpus, output = self.used_gpus(TORCHRUN_SCRIPT, selection, "--torchrun", "--device=cuda")
+        self.assertEqual(gpus, [5, 6])
+        self.assertNotIn("note: ignoring", output)
+
+    @pytest.mark.full
+    def test_hidden_gpus_stay_hidden(self):
+        gpus, _ = self.used_gpus(TORCHRUN_SCRIPT, selecting("'0,1'"), "--torchrun", "--device=cpu")
+        self.assertEqual(gpus, [-1, -1])
+
+    def test_model_on_another_gpu_is_refused(self):
+        selection = "os.putenv('CUDA_VISIBLE_DEVICES', '0')"
+        outcome = self.run_script(LOOP, 1, code=1, SELECTION=selection, CUDA_VISIBLE_DEVICES="5")
+        self.assertRegex(outcome.output, r"the model is on cuda:0 \(GPU-.*01\), but this rank's GPU is GPU-.*06")
