@@ -1,5 +1,6 @@
-"""Estimate the cost of replica groups on GPUs, with the tests' simulated device. Nothing here uses a GPU.
+"""Estimate the cost of replica groups on GPUs, with the tests' stand-ins. Nothing here uses a GPU.
 
+    export PYTHONPATH=tests/gpu/pytorch
     python benches/group_estimates.py MUSTER memory     the peak bytes per parameter, for each setting
     python benches/group_estimates.py MUSTER step       the time and traffic of a step of an 8B model
 
@@ -14,6 +15,7 @@ from itertools import pairwise
 from statistics import median
 from typing import Any, NamedTuple
 
+import gpu_standin
 from report import ROOT
 from report.tables import format_header, format_row
 
@@ -94,6 +96,7 @@ def main() -> None:
     muster = os.path.abspath(args.muster) if os.sep in args.muster else args.muster
     os.environ.update(MUSTER=muster, PYTHONPATH=os.pathsep.join(FOLDERS), OMP_NUM_THREADS="1")
     sys.path[:0] = FOLDERS
+    gpu_standin.start_machine()
     {"memory": memory, "step": step}[args.part]()
 
 

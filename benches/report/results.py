@@ -69,7 +69,7 @@ def _environment(section: Section) -> dict[str, str]:
     """Return a benchmark's environment, without inherited settings that would change what it measures."""
     settings = ("MUSTER_", "MALLOC_", "MIMALLOC_", "GLIBC_TUNABLES")
     variables = {name: value for name, value in os.environ.items() if not name.startswith(settings)}
-    variables |= {"PYTHON": sys.executable, "PYTHONPATH": str(ROOT / "python")}
+    variables |= {"PYTHON": sys.executable, "PYTHONPATH": f"{ROOT}/python:{ROOT}/tests/gpu/pytorch"}
     variables |= {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
     if section.tunes_allocator:
         variables |= allocator_variables()
