@@ -232,7 +232,7 @@ class Step:
         versions = self._versions()
         PROFILER.enter(DATA)
         data = self._phase.source.read(shard)
-        all_results = []
+        all_results: list[Results] = []
         PROFILER.enter(MUSTER)
         if context.probe:
             context.probe.record_read()

@@ -114,5 +114,10 @@ class LazyAreaPool(AreaPool):
     def take_for_mean(self) -> Area:
         return LazyArea(self._named, self._buffers, self._device)
 
+    def release(self, area: Area) -> None:
+        super().release(area)
+        if isinstance(area, LazyArea):
+            area.free()
+
     def spare_views(self) -> Sequence[Tensor] | None:
         return super().spare_views() or LazyArea(self._named, self._buffers, self._device).views

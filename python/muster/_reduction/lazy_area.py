@@ -25,12 +25,19 @@ class LazyArea(Area):
         super().__init__(named, buffers, self._tail)
         parameters = [parameter for _, parameter in named]
         self._starts = [0, *accumulate(parameter.numel() for parameter in parameters)]
-        # These functions must not refer to the area, because a cycle would delay freeing it.
+        # These functions must not refer to the area, because a cycle would delay collecting it.
         addresses: set[int] = set()
         runs = _LazyTensors(len(parameters), lambda index: _allocate(parameters[index], device, addresses))
+        views = _LazyTensors(len(parameters), lambda index: like(parameters[index], runs[index]))
+        self._tensors = runs, views
         self._run_addresses = addresses
         self._runs = self._blocks = runs
-        self.views = _LazyTensors(len(parameters), lambda index: like(parameters[index], runs[index]))
+        self.views = views
+
+    def free(self) -> None:
+        """Free the memory now, even if the traceback of a failed all-reduce still refers to the area."""
+        for tensors in self._tensors:
+            tensors.free()
 
     def pieces(self, start: int, end: int) -> list[Tensor]:
         starts = self._starts
@@ -65,7 +72,10 @@ class _LazyTensors(Sequence[Tensor]):
     def __init__(self, length: int, create: Callable[[int], Tensor]) -> None:
         self._length = length
         self._create = create
-        self._created: dict[int, Tensor] = {}
+        self._created: dict[int, Tensor] | None = {}
+
+    def free(self) -> None:
+        self._created = None
 
     def __len__(self) -> int:
         return self._length
@@ -73,6 +83,7 @@ class _LazyTensors(Sequence[Tensor]):
     def __getitem__(self, index: Any) -> Any:
         if not 0 <= index < self._length:
             raise IndexError(index)
+        assert self._created is not None, "the area was read after it was freed"
         if index not in self._created:
             self._created[index] = self._create(index)
         return self._created[index]

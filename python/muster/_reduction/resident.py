@@ -130,7 +130,8 @@ class Resident:
         assert group is not None
         slices: dict[int, list[Tensor]] = {}
         for segment, values in self._updated:
-            slices.setdefault(segment, []).append(values)
+            # Without master weights, the parameters can have several dtypes.
+            slices.setdefault(segment, []).append(values.view(torch.uint8))
         for transfers in plan_gather(masks):
             own = [transfer for transfer in transfers if transfer.segment in slices]
             sent = {transfer.segment for transfer in own if transfer.source == group.rank}

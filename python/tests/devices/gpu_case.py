@@ -22,13 +22,17 @@ def kill(point, step, **options):
     return {"point": point, "step": step, "only_first": False, "whole_rank": False, **options}
 
 
+def write_script(folder, source):
+    """Write main.py, which has ``report`` and ``digest`` and their modules."""
+    (folder / "main.py").write_text(_PRELUDE + textwrap.dedent(source))
+
+
 class GpuCase(DeviceCase):
     runner = RUNNER
 
     def run_script(self, source, ranks, *options, folder=None, code=0, kills=(), **variables):
-        """Run a script, which has ``report`` and ``digest`` and their modules."""
         folder = folder or self.folder()
-        (folder / "main.py").write_text(_PRELUDE + textwrap.dedent(source))
+        write_script(folder, source)
         outcome = self.runner.run(folder, ["main.py"], ranks, ["--detect-ms=20000", *options], kills, **variables)
         self.assertEqual(outcome.code, code, outcome.output)
         self.assertEqual(outcome.num_kills, len(kills), outcome.output)

@@ -90,7 +90,7 @@ def bytes_per_parameter(dtype, num_shards, num_micro_batches, **adamw_options):
     def train(depth):
         model = nn.Sequential(*(nn.Linear(WIDTH, WIDTH, bias=False, dtype=dtype) for _ in range(depth))).cuda()
         optimizer = torch.optim.AdamW(model.parameters(), **adamw_options)
-        data = torch.ones(num_shards * num_micro_batches, WIDTH, dtype=dtype)
+        data = torch.rand(num_shards * num_micro_batches, WIDTH, dtype=dtype)
         run = muster.Run(model, optimizer, shards=num_shards, deterministic=False)
         for step in run.steps(data, len(data), count=3, micro_batch_size=1):
             for batch in step:

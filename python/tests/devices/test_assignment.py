@@ -1,8 +1,13 @@
 """Tests that a rank keeps its GPU, whatever its program does with ``CUDA_VISIBLE_DEVICES``."""
 
+import os
+import subprocess
+import sys
+
 import pytest
 from device_case import lines
-from gpu_case import GpuCase
+from gpu_case import GpuCase, write_script
+from launcher import MUSTER
 
 LOOP = """
     exec(os.environ["SELECTION"])
@@ -37,8 +42,14 @@ class AssignmentTest(GpuCase):
         self.assertNotIn("copied to the host", output)
 
     @pytest.mark.full
-    def test_variable_of_the_job_or_of_a_shell_is_corrected_too(self):
-        gpus, output = self.used_gpus(LOOP, "", '--set=program.variables=["CUDA_VISIBLE_DEVICES=0,1"]')
+    def test_variable_of_a_shell_is_corrected_too(self):
+        folder = self.folder()
+        write_script(folder, LOOP)
+        shell = ["sh", "-c", 'CUDA_VISIBLE_DEVICES=0,1 "$0" main.py', sys.executable]
+        variables = os.environ | {"SELECTION": "", "CUDA_VISIBLE_DEVICES": "5,6", "MUSTER_STATE": str(folder / "state")}
+        command = [MUSTER, "run", "--nproc=2", "--shards=2", "--detect-ms=20000", "--", *shell]
+        output = subprocess.check_output(command, cwd=folder, env=variables, stderr=subprocess.STDOUT, text=True)
+        gpus = sorted(line["gpu"] for line in lines(output, "used"))
         self.assertEqual(gpus, [5, 6])
         self.assertIn(NOTE, output)
 
