@@ -92,9 +92,6 @@ pub trait ResidentState {
     fn copy_to_host(&mut self) -> Result<(), Error>;
     /// Returns a range of the state. A large state is not copied to the host whole for that.
     fn read_values(&mut self, range: Range<usize>) -> Result<Vec<f32>, Error>;
-    /// Whether [`Program::finish`](crate::Program::finish) leaves no copy of the state, so that the
-    /// final checkpoint must be committed first.
-    fn drops_state_at_finish(&self, stopped: bool) -> bool;
     /// Makes the program keep a host copy of its state and pass its gradients through the rank from
     /// now on.
     fn use_host_copy(&mut self) -> Result<(), Error>;

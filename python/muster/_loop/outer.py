@@ -209,6 +209,8 @@ class OuterLoop:
         """Prepare for the code between two loops. If that code is being rerun, give it copies of the tensors."""
         if self._schedule.number > number and not self.is_skipping_phases:
             self.is_skipping_phases = True
+            # The run's own phase reloads the state from there.
+            self._state.copy_to_host()
             self.backend.detach()
             logging.getLogger("muster").warning(
                 "warning: this process resumed in phase %s, so the code between earlier loops runs again, and sees the"

@@ -3,7 +3,7 @@
 import re
 
 import pytest
-from device_case import SHARDED, lines
+from device_case import DEVICE, SHARDED, lines
 from gpu_case import GpuCase, kill
 
 NO_MASTER_WEIGHTS = "--set=train.master_weights=false"
@@ -59,6 +59,7 @@ LARGE_LOOP = """
         def measure(*arguments):
             global peak_bytes
             peak_bytes = max(peak_bytes, 512 * os.fstat(run._loop.backend.host.memory_file).st_blocks)
+            kill_point(method.__name__, 0)
             return method(*arguments)
         return measure
 
@@ -70,13 +71,13 @@ LARGE_LOOP = """
     ).to("cuda", memory_format=torch.channels_last)
     optimizer = torch.optim.AdamW(model.parameters(), fused=True)
     run = muster.Run(model, optimizer)
-    for step in run.steps(count=int(os.environ["STEPS"])):
-        for shard in step:
-            kill_point("forward", run.step + 1)
-            sum((weight * (shard + 1)).square().mean() for weight in model.parameters()).backward()
-        optimizer.step()
-        report("step", step=run.step + 1, peak_mib=peak_bytes >> 20)
-    report("end", peak_mib=peak_bytes >> 20)
+    for steps in [run.steps(count=int(count)) for count in os.environ["STEPS"].split()]:
+        for step in steps:
+            for shard in step:
+                kill_point("forward", run.step + 1)
+                sum((weight * (shard + 1)).square().mean() for weight in model.parameters()).backward()
+            optimizer.step()
+            report("step", step=run.step + 1, peak_mib=peak_bytes >> 20)
 """
 
 
@@ -141,11 +142,9 @@ class HostMemoryTest(GpuCase):
             self.assertLess(max(line["peak_mib"] for line in lines(outcome, "step")), 45, outcome.output)
         precision = [option for option in options if option == NO_MASTER_WEIGHTS]
         self.assertEqual(self.state_hashes(outcomes[1]), self.state_hashes(self.train(1, *precision, steps=2)))
-        return outcomes[1]
 
-    def test_start_and_resume_take_no_host_copy_and_the_end_takes_two(self):
-        resumed = self.check_resume()
-        self.assertEqual(sorted(line["peak_mib"] > 45 for line in lines(resumed, "end")), [False, True, True])
+    def test_start_and_resume_take_no_host_copy(self):
+        self.check_resume()
 
     @pytest.mark.full
     def test_sharded_optimizer_without_master_weights(self):
@@ -156,3 +155,10 @@ class HostMemoryTest(GpuCase):
         killed = self.train("3:3", steps=3, kills=[kill("forward", 2)])
         self.assertLess(max(line["peak_mib"] for line in lines(killed, "step")), 45, killed.output)
         self.assertEqual(self.state_hashes(killed), self.state_hashes(self.train(1, steps=3)))
+
+    def test_resume_in_a_later_phase_survives_a_kill_in_its_upload(self):
+        folder = self.folder()
+        self.train(1, *DEVICE, steps="1 1", folder=folder)
+        resumed = self.train(1, *DEVICE, steps="1 2", folder=folder, kills=[kill("upload", 0)])
+        self.assertEqual([line["step"] for line in lines(resumed, "step")], [3])
+        self.assertEqual(self.state_hashes(resumed), self.state_hashes(self.train(1, steps="1 2")))

@@ -53,7 +53,6 @@ use commands::ShardPlan;
 use copy_policy::CopyPolicy;
 pub(crate) use errors::{invalid_message, unavailable};
 use memory::Memory;
-use pieces::StateHashes;
 pub use process::no_step_error;
 use process::{Exit, Process};
 use resident::{Resident, lost_state};
@@ -87,12 +86,8 @@ pub struct ProgramTrainer {
     is_state_intact: bool,
     /// The number of ranks, or 0 until this process has joined a process group.
     world_size: u32,
-    /// This process's rank in its latest world.
-    rank: u32,
     /// The hash of the program's initial state, if the job starts from that.
     initial_hash: String,
-    /// Set once the program has finished without a host copy of its state.
-    final_hashes: Option<StateHashes>,
     /// The minimum number of ranks that the job needs.
     min_ranks: u32,
     is_rank_zero: bool,

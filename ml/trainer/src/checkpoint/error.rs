@@ -83,6 +83,12 @@ pub enum CheckpointError {
         /// The program's error.
         reason: String,
     },
+    /// The user's program was lost while it loaded the state. Another process may succeed.
+    #[error("{reason}")]
+    Interrupted {
+        /// What happened to the program.
+        reason: String,
+    },
     /// The file belongs to a different job, model, optimizer or step.
     #[error(
         "the {file} file does not match the state being restored: {property} is {found}, \

@@ -3,6 +3,7 @@
 use std::io;
 
 use muster_trainer::Error;
+use muster_trainer::checkpoint::CheckpointError;
 
 pub(crate) fn invalid_message(error: &io::Error) -> Error {
     Error::Incompatible(format!("invalid message from the program: {error}"))
@@ -10,4 +11,13 @@ pub(crate) fn invalid_message(error: &io::Error) -> Error {
 
 pub(crate) fn unavailable(reason: impl std::fmt::Display) -> Error {
     Error::Unavailable(reason.to_string())
+}
+
+/// The error for a program that has not loaded a checkpoint.
+pub(super) fn load_error(error: &Error) -> CheckpointError {
+    let reason = error.to_string();
+    match error {
+        Error::Unavailable(_) => CheckpointError::Interrupted { reason },
+        _ => CheckpointError::Rejected { reason },
+    }
 }

@@ -8,17 +8,10 @@ use muster_trainer::resident::ResidentState as _;
 
 use super::commands::Command;
 use super::snapshot_plan::SnapshotPlan;
-use super::{ProgramTrainer, unavailable};
+use super::{Position, ProgramTrainer, unavailable};
 
 /// The number of values in a piece. A state that is no larger moves whole.
 pub(super) const PIECE_LEN: usize = (32 << 20) / size_of::<f32>();
-
-/// The hashes that a rank reports at the end of a job.
-#[derive(Clone, Debug)]
-pub(super) struct StateHashes {
-    pub(super) parameters: String,
-    pub(super) optimizer: String,
-}
 
 /// The ranges that have been written to the shared memory, and not yet moved to the device.
 #[derive(Debug, Default)]
@@ -38,12 +31,18 @@ impl Upload {
 }
 
 impl ProgramTrainer {
-    pub(super) fn moves_in_pieces(&self) -> bool {
+    fn moves_in_pieces(&self) -> bool {
         self.resident.as_ref().is_some_and(|it| it.moves_in_pieces)
     }
 
+    /// Whether the program can take a new state in pieces. At any other position it is restarted,
+    /// which needs the whole state in the shared memory.
+    pub(super) fn accepts_upload(&self) -> bool {
+        self.moves_in_pieces() && self.position == Position::BetweenSteps
+    }
+
     /// Whether the state can be read only in pieces, unless it is copied to the host first.
-    pub(super) fn is_only_on_device(&self) -> bool {
+    fn is_only_on_device(&self) -> bool {
         self.moves_in_pieces() && self.resident.as_ref().is_some_and(|it| !it.is_on_host)
     }
 
@@ -70,7 +69,7 @@ impl ProgramTrainer {
 
     /// Has the program take the remaining values, unless it will load them from the shared memory.
     pub(super) fn finish_upload(&mut self, upload: Upload) -> Result<(), Error> {
-        if !self.moves_in_pieces() {
+        if !self.accepts_upload() {
             return Ok(());
         }
         let ranges = upload.ranges;
@@ -107,15 +106,6 @@ impl ProgramTrainer {
             hasher.update(bytemuck::cast_slice(values));
         })?;
         Ok(hasher.finalize().to_string())
-    }
-
-    pub(super) fn hash_state(&mut self) -> Result<StateHashes, Error> {
-        let parameters = 0..self.state_start();
-        let optimizer = self.state_start()..self.compared_len();
-        Ok(StateHashes {
-            parameters: self.hash_in_pieces(&[parameters])?,
-            optimizer: self.hash_in_pieces(&[optimizer])?,
-        })
     }
 }
 

@@ -343,12 +343,6 @@ impl ResidentState for ProgramTrainer {
         Ok(values)
     }
 
-    fn drops_state_at_finish(&self, stopped: bool) -> bool {
-        // If rank 0 fails in the code after the loop, rank 1 runs that code again.
-        let num_copies = if stopped { 1 } else { 2 };
-        self.is_only_on_device() && self.segments().is_none() && self.rank >= num_copies
-    }
-
     fn use_host_copy(&mut self) -> Result<(), Error> {
         self.allocate_memory()?;
         self.run_command(&Command::UseHostCopy)?;

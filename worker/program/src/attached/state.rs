@@ -7,6 +7,7 @@ use muster_trainer::checkpoint::{
 };
 use muster_trainer::{Error, Progress};
 
+use super::errors::load_error;
 use super::pieces::Upload;
 use super::wire::Reply;
 use super::{CallError, ProgramTrainer, extra, unavailable};
@@ -116,9 +117,7 @@ impl ProgramTrainer {
             objects[offset.saturating_sub(objects_start)..][..rest.len()].copy_from_slice(rest);
         })?;
         let uploaded = uploaded.and_then(|()| self.finish_upload(upload));
-        uploaded.map_err(|error| CheckpointError::Rejected {
-            reason: error.to_string(),
-        })?;
+        uploaded.map_err(|error| load_error(&error))?;
         let len = self.layout.len().saturating_sub(objects_start);
         if len != stored_len {
             objects = extra::resize(objects, len).ok_or_else(|| CheckpointError::Malformed {
@@ -136,7 +135,7 @@ impl ProgramTrainer {
     pub(super) fn write_state(&mut self, vectors: Vec<Vec<f32>>) -> Result<(), Error> {
         self.begin_load();
         let len: usize = vectors.iter().map(Vec::len).sum();
-        if !self.moves_in_pieces() || self.segments().is_some() || len != self.layout.len() {
+        if !self.accepts_upload() || self.segments().is_some() || len != self.layout.len() {
             return self.write_part(None, vectors);
         }
         let mut upload = Upload::default();
@@ -150,7 +149,6 @@ impl ProgramTrainer {
 
     /// Records that the shared memory is about to get a whole state, unless that is uploaded.
     fn begin_load(&mut self) {
-        self.final_hashes = None;
         if let Some(resident) = &mut self.resident {
             resident.is_on_host = true;
         }

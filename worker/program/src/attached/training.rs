@@ -20,6 +20,7 @@ use muster_trainer::{
 
 use super::audit::Purpose;
 use super::copy_policy::CopyPolicy;
+use super::errors::load_error;
 use super::wire::{Reply, Request};
 use super::{CallError, Position, ProgramTrainer, extra};
 use crate::failure::FailedBatch;
@@ -149,9 +150,7 @@ impl Training for ProgramTrainer {
     fn restore(&mut self, files: &Files, identity: &str) -> Result<(), CheckpointError> {
         let progress = self.read_checkpoint(files, identity)?;
         let result = self.adopt_state(progress);
-        result.map_err(|error| CheckpointError::Rejected {
-            reason: error.to_string(),
-        })
+        result.map_err(|error| load_error(&error))
     }
 
     fn snapshot(&self) -> Result<Snapshot, DeviceError> {
@@ -167,17 +166,11 @@ impl Training for ProgramTrainer {
     }
 
     fn parameter_hash(&self) -> Result<String, DeviceError> {
-        Ok(match &self.final_hashes {
-            Some(hashes) => hashes.parameters.clone(),
-            None => self.hash(0..self.state_start()),
-        })
+        Ok(self.hash(0..self.state_start()))
     }
 
     fn optimizer_hash(&self) -> Result<Option<String>, DeviceError> {
-        Ok(Some(match &self.final_hashes {
-            Some(hashes) => hashes.optimizer.clone(),
-            None => self.hash(self.state_start()..self.compared_len()),
-        }))
+        Ok(Some(self.hash(self.state_start()..self.compared_len())))
     }
 
     fn as_sharded(&self) -> Option<&dyn ShardedState> {
@@ -273,18 +266,11 @@ impl Program for ProgramTrainer {
 
     fn on_world_joined(&mut self, rank: u32, size: u32) {
         self.world_size = size;
-        self.rank = rank;
         self.is_rank_zero = rank == 0;
     }
 
     fn finish(&mut self, stopped: bool) -> Result<(), Error> {
-        if self.final_hashes.is_none() {
-            if self.drops_state_at_finish(stopped) {
-                self.final_hashes = Some(self.hash_state()?);
-            } else {
-                self.copy_to_host()?;
-            }
-        }
+        self.copy_to_host()?;
         let has_run_to_end = !self.is_interrupted && (self.was_rank_zero || !self.is_rank_zero);
         match (self.position, stopped) {
             // If this rank has replaced a failed rank 0, the code after the loop must run again,
@@ -299,11 +285,10 @@ impl Program for ProgramTrainer {
             (_, false) => self.prepare_for(Reply::Finish)?,
         }
         // The code after the loop works on copies of the tensors.
-        let has_copy = self.final_hashes.is_none();
-        self.is_state_intact = has_copy && self.segments().is_none();
+        self.is_state_intact = self.segments().is_none();
         self.position = Position::Exited;
         if let Some(resident) = &mut self.resident {
-            resident.on_exit(has_copy);
+            resident.on_exit(true);
         }
         self.was_rank_zero = self.is_rank_zero;
         // If the program has already exited, `wait` below reports why.

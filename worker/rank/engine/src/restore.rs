@@ -9,9 +9,9 @@ use muster_cluster::segments::NUM_SEGMENTS;
 use muster_cluster::state::FileRef;
 use muster_proto::v1;
 use muster_trainer::Training;
-use muster_trainer::checkpoint::{Content, FileKind, Files};
+use muster_trainer::checkpoint::{CheckpointError, Content, FileKind, Files};
 
-use crate::error::{RankError, fatal, not_partitionable};
+use crate::error::{RankError, fatal, not_partitionable, rank_error};
 use crate::process::{LifecyclePoint, Process};
 use crate::segments::SegmentPlan;
 use crate::world::arrangement::report::{min_ranks_report, report_arrangement};
@@ -44,7 +44,7 @@ pub(crate) async fn restore<P: Process>(
     if let Some(source) = &assignment.source {
         load_checkpoint(process, source, is_partitioned, trainer).await?;
     } else if starts_from_initial_values(assignment) {
-        trainer.begin().map_err(|error| fatal(&error))?;
+        trainer.begin().map_err(|error| rank_error(&error))?;
     }
     if has_state && trainer.step().0 != assignment.first_step {
         let step = trainer.step();
@@ -103,7 +103,10 @@ async fn load_checkpoint<P: Process>(
         }
         restored = trainer.restore(&files, &identity);
     }
-    restored.map_err(|error| fatal(&error))
+    restored.map_err(|error| match error {
+        CheckpointError::Interrupted { reason } => RankError::Fault(reason),
+        error => fatal(&error),
+    })
 }
 
 /// Whether the process receives its state from the other ranks.

@@ -207,10 +207,6 @@ impl<P: Process> TrainingLoop<P> {
                     // The code after a user's training loop may run arbitrarily long, so it must
                     // not be reported as a stall.
                     self.begin(ActivityKind::Idle);
-                    let resident = self.as_resident();
-                    if resident.is_some_and(|it| it.drops_state_at_finish(stopped)) {
-                        self.wait_for_commit().await?;
-                    }
                     if let Some(program) = self.trainer.as_program_mut() {
                         program
                             .finish(stopped)

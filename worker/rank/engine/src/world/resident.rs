@@ -130,15 +130,6 @@ impl<P: Process> TrainingLoop<P> {
         copied.unwrap_or(Ok(())).map_err(|error| rank_error(&error))
     }
 
-    /// Waits until the checkpoint of the current step is committed.
-    pub(super) async fn wait_for_commit(&self) -> Result<(), RankError> {
-        wait_for(&self.process, |control| {
-            let is_saved = control.machine().is_state_committed();
-            is_saved.then_some(Ok(())).or(control.poll_closed())
-        })
-        .await
-    }
-
     /// Extends a world's `revoker`, so that it aborts the program's process group too.
     pub(super) fn with_group_abort(&mut self, revoker: Revoker, generation: u64) -> Revoker {
         let Some(program) = self.as_resident() else {
@@ -200,7 +191,11 @@ impl<P: Process> TrainingLoop<P> {
             }
             if !is_in_update && self.trainer.step().0 > 0 {
                 self.checkpoint(links, world, true).await?;
-                self.wait_for_commit().await?;
+                wait_for(&self.process, |control| {
+                    let is_saved = control.machine().is_state_committed();
+                    is_saved.then_some(Ok(())).or(control.poll_closed())
+                })
+                .await?;
             }
             return Err(RankError::Failed(format!(
                 "{problem}, which a sharded optimizer needs; check the network between the ranks \
