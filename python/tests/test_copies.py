@@ -155,7 +155,7 @@ class CopiesTest(unittest.TestCase):
                     model[0].weight.data[3, 1] += 1
                 return {}
 
-            run.evaluate(DATA, measure, every=3, batch_size=4)
+            run.evaluate(DATA, measure, every=3, batch_size=2)
             with mock.patch.object(protection, "tensor_fingerprints", wraps=protection.tensor_fingerprints) as read:
                 for step in run.steps(DATA, 16, 3):
                     for x, y in step:
