@@ -37,6 +37,7 @@ ALWAYS = [_rust("binary(workspace) | test(manual_tests::)"), Part("doctests"), P
 ADAPTERS = [
     Part("adapters"),
     Part("debugging"),
+    Part("devices", "python/tests/devices/test_adapted_script.py"),
     Part("devices", "python/tests/devices/test_trainers.py"),
     Part("groups", "python/tests/groups/test_trainers.py"),
     Part("python", "python/tests/test_attributes.py"),
