@@ -7,7 +7,7 @@ from unittest import mock
 
 import muster
 import torch
-from muster._state import weights
+from muster._state import protection
 from resident_simulation import WIDTH, bytes_per_parameter, reducing_on_device, without_master_weights
 from restart_simulation import flat_weights, run_program
 from torch import nn
@@ -94,10 +94,10 @@ class MemoryTest(unittest.TestCase):
             return {}
 
         run.evaluate(torch.arange(8), measure, 1, batch_size=1)
-        with mock.patch.object(weights, "tensor_fingerprints", wraps=weights.tensor_fingerprints) as fingerprints:
+        with mock.patch.object(protection, "tensor_fingerprints", wraps=protection.tensor_fingerprints) as read:
             for step in run.steps(count=1):
                 for _ in step:
                     model.bias.mean().backward()
         self.assertEqual(seen, seen[:1] * 8)
         # The other two reads are before the first batch, and after the change is undone.
-        self.assertEqual(fingerprints.call_count, 8 + 2)
+        self.assertEqual(sum(bool(call.args[0]) for call in read.call_args_list), 8 + 2)

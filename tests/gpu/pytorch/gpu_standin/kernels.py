@@ -96,6 +96,9 @@ class _Kernel:
                 return self._real.call_boxed(keys, *args, **kwargs)
             if math.inf > _MAX_COMPUTED_BYTES and self._is_too_large([args, [*kwargs.values()]]):
                 return self._run_without_values(keys, args, kwargs)
+            if error := library.load().cudaGetLastError():
+                # PyTorch checks this after each launch, and so reports an error that an earlier call has left.
+                raise RuntimeError(f"CUDA error: code {error}")
             if self._waits:
                 torch.cuda.current_stream().synchronize()
             if self._is_checked:
