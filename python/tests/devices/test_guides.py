@@ -24,7 +24,7 @@ torch.manual_seed(0)
 def Model():
     return torch.nn.Sequential(torch.nn.Linear(4, 64), torch.nn.Dropout(0.1), torch.nn.Linear(64, 3))
 data = torch.utils.data.TensorDataset(torch.randn(16, 4), torch.arange(16) % 3)
-loader = torch.utils.data.DataLoader(data, batch_size=8, shuffle=True, pin_memory=True)
+loader = torch.utils.data.DataLoader(data, batch_size=8, shuffle=True, pin_memory=True, num_workers=1)
 """
 AFTER_LOOP = """
 run.export("model.safetensors")
@@ -68,6 +68,10 @@ class GuideTest(DeviceCase):
         self.assertGreaterEqual(len(results), 6)
         for weights in results:
             torch.testing.assert_close(weights, results[0], atol=0, rtol=0)
+
+    def test_loop_passes_the_check(self):
+        _, output = self.train_on_two_gpus(["check", "train.py"])
+        self.assertNotIn("skipped", output)
 
     def test_cost_of_determinism_is_measured(self):
         (arguments,) = commands(GPUS, "bench")
