@@ -133,9 +133,9 @@ def break_link(group):
     nccl._FREE_TIMEOUT_S = 0.5
 
 
-def connect_with_new_links(group, *arguments, connect=Group.connect):
+def connect_with_new_links(group, *arguments, connect=Group.connect, **options):
     faults.is_link_broken = False
-    connect(group, *arguments)
+    connect(group, *arguments, **options)
 
 
 def totals():
