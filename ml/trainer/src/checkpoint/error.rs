@@ -86,7 +86,7 @@ pub enum CheckpointError {
     /// The user's program was lost while it loaded the state. Another process may succeed.
     #[error("{reason}")]
     Interrupted {
-        /// What happened to the program.
+        /// The cause of the loss.
         reason: String,
     },
     /// The file belongs to a different job, model, optimizer or step.
