@@ -16,6 +16,7 @@
 //! - `scale-kills`: repeated failures in a large world.
 //! - `queue-replay`: a job trace under Muster's queue, FIFO, backfill and kill-based preemption.
 //! - `queue-pass`: the time of one planning pass over 10,000 waiting jobs and 10,000 devices.
+//! - `shards`: the number of shards that the planner gives each rank, for `benches/network`.
 //!
 //! Timings are reported as proportions and ratios. Short runs are interleaved, so that a temporary
 //! slowdown of the machine affects all variants equally.
@@ -44,7 +45,7 @@ const USAGE: &str = "usage: cargo run --release -p muster-bench -- overhead [ROU
 | faults [STEPS=200] [\"0.3 s\" | \"2 s\"] | pause [KILLS=50] \
 | join [STATE_MB=100] | stop [STATE_MB=100] | memory | peers [ROUNDS=3] [reductions | steps | mlp | cnn | gpt | large | hosts | encryption] \
 | scale [ROUNDS=3] | scale-kills [KILLS=100] [RANKS=32] \
-| queue-replay TRACE.csv [GPUS...] | queue-pass [PASSES=21] \
+| queue-replay TRACE.csv [GPUS...] | queue-pass [PASSES=21] | shards SHARDS RANKS_OF_MACHINE... \
 | control [commits | failover | steps | submit | workers | jobs | pages] [NUMBER] \
 | control --secure [commits | failover] [NUMBER]";
 
@@ -83,6 +84,17 @@ fn measure(arguments: &[&str]) -> Option<Result<String, String>> {
         "faults" => {
             let steps = number(200)?;
             muster().and_then(|muster| faults::run(&muster, steps, rest.get(1).copied()))
+        }
+        "shards" => {
+            let num_shards = u32::try_from(number(1)?).ok()?;
+            let sizes = rest.iter().skip(1).map(|text| text.parse().ok());
+            let sizes: Vec<usize> = sizes.collect::<Option<_>>()?;
+            let num_ranks: usize = sizes.iter().sum();
+            if sizes.contains(&0) || !(1..=num_shards as usize).contains(&num_ranks) {
+                return None;
+            }
+            let counts = muster_planner::initial_shard_counts(num_shards, &sizes);
+            Ok(format!("{counts:?}"))
         }
         "pause" => {
             let kills = size(number(50)?)?;

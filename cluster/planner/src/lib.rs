@@ -9,6 +9,7 @@
 //!
 //! Start reading at [`plan()`]. This crate has no clock, randomness or IO (enforced by clippy).
 
+mod alignment;
 mod balance;
 mod candidates;
 mod connectivity;
@@ -41,6 +42,7 @@ mod verdict;
 mod workers;
 mod world_reason;
 
+pub use balance::initial_shard_counts;
 pub use deadline::Deadline;
 pub use full_disks::FullDisks;
 pub use observed::Observed;

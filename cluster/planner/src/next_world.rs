@@ -192,14 +192,11 @@ impl<'a> NextWorld<'a> {
         let mut locations: Vec<(_, (ProcessId, &DeviceLocation))> = locations.collect();
         // `recovery` lists the survivors first, but a torchrun script ignores it.
         rank_order::group_by_machine(&mut locations, job, self.running.state);
-        let processes = locations.iter().map(|(_, (process, _))| *process);
-        let speeds = balance::speeds(self.running, processes);
-        let ranges = balance::assign(job.spec.num_shards, &speeds);
-        let ranks = locations.into_iter().zip(ranges);
-        let ranks = ranks.map(|((_, (process, location)), shards)| Placement {
+        let ranks = locations.into_iter();
+        let ranks = ranks.map(|(_, (process, location))| Placement {
             process,
             location: location.clone(),
-            shards,
+            shards: IndexRange::default(),
         });
         let reports: Vec<&CloseReport> = survivors.iter().map(|survivor| survivor.report).collect();
         let mut recovery = plan_recovery_step(&reports, joining.len(), self.step, &job.spec);
@@ -236,6 +233,8 @@ impl<'a> NextWorld<'a> {
             segments: holders,
         };
         rank_order::regroup(&mut world, job, self.running.state);
+        let speed = self.running.observed_world.map(|observed| &observed.speed);
+        balance::assign(&mut world.ranks, job, self.running.state, speed);
         world
     }
 

@@ -244,6 +244,10 @@ impl ObservedWorld {
             .collect();
         next.speed.step_us = self.speed.step_us;
         let Some(old) = old else { return next };
+        let old_processes = old.ranks.iter().map(|rank| rank.process);
+        if old_processes.eq(new.ranks.iter().map(|rank| rank.process)) {
+            next.speed.reduction_waits_us = self.speed.reduction_waits_us.clone();
+        }
         next.exits = self.exits_in(old, new);
         next.isolations = isolation::for_next_world(self, old, new, now_ms);
         if self.progressed || new.first_step > old.first_step {

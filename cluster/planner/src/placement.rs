@@ -15,8 +15,9 @@ use muster_cluster::ids::{JobName, ProcessId, WorkerName};
 use muster_cluster::job::variables;
 use muster_cluster::segment_assignment;
 use muster_cluster::state::{ClusterState, DeviceLocation, Job, Placement, SuspectShards, World};
-use muster_cluster::tree::{self, IndexRange};
+use muster_cluster::tree::IndexRange;
 
+use super::balance;
 use super::candidates::{Candidate, Drawbacks, FreeWorker, candidates};
 use super::devices::{self, Devices, Kind};
 use super::footprint::{self, Footprint};
@@ -351,25 +352,20 @@ impl<'a> WorldRequest<'a> {
                 .take(size - 1)
                 .collect()
         };
-        let (mut devices, ranges) = match job.spec.groups() {
-            Some(groups) => (
-                packing::pack(devices.collect(), groups.size_in(num_ranks) as usize, state),
-                vec![IndexRange::new(0, job.spec.num_shards); num_ranks as usize],
-            ),
-            None => (
-                devices.take(num_ranks as usize).collect(),
-                tree::split_evenly(job.spec.num_shards, num_ranks)
-                    .expect("workers.max is at most num_shards, and min is at least 1"),
-            ),
+        let mut devices = match job.spec.groups() {
+            Some(groups) => {
+                packing::pack(devices.collect(), groups.size_in(num_ranks) as usize, state)
+            }
+            None => devices.take(num_ranks as usize).collect(),
         };
-        devices.truncate(ranges.len());
+        devices.truncate(num_ranks as usize);
         group_by_machine(&mut devices, job, state);
-        contiguous_order(devices.iter().map(|(worker, _)| *worker), job, state)
+        let order = contiguous_order(devices.iter().map(|(worker, _)| *worker), job, state);
+        let mut ranks: Vec<Placement> = order
             .into_iter()
             .map(|index| devices[index])
-            .zip(ranges)
             .zip(job.newest_process.0 + 1..)
-            .map(|(((worker, device), shards), process)| Placement {
+            .map(|((worker, device), process)| Placement {
                 process: ProcessId(process),
                 location: DeviceLocation {
                     worker: worker.clone(),
@@ -377,9 +373,13 @@ impl<'a> WorldRequest<'a> {
                     device,
                     extra_gpus: extra_gpus(worker, device),
                 },
-                shards,
+                shards: IndexRange::new(0, job.spec.num_shards),
             })
-            .collect()
+            .collect();
+        if job.spec.groups().is_none() {
+            balance::assign(&mut ranks, job, state, None);
+        }
+        ranks
     }
 }
 

@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 
 use muster_cluster::ids::{RankId, WorkerName};
 use muster_cluster::state::{CatchUp, ClusterState, Job, World};
-use muster_cluster::tree::IndexRange;
 
 /// Orders the ranks of a script by machine. Machines are ordered by their lowest worker name. Does
 /// nothing for other kinds of job.
@@ -44,8 +43,8 @@ pub(super) fn contiguous_order<'a>(
     order
 }
 
-/// Renumbers a world's ranks in their [`contiguous_order`]. Each process keeps its number of
-/// shards, its segments and its part in the recovery.
+/// Renumbers a world's ranks in their [`contiguous_order`]. Each process keeps its segments and
+/// its part in the recovery.
 pub(super) fn regroup(world: &mut World, job: &Job, state: &ClusterState) {
     let workers = world.ranks.iter().map(|rank| &rank.location.worker);
     let order = contiguous_order(workers, job, state);
@@ -55,11 +54,6 @@ pub(super) fn regroup(world: &mut World, job: &Job, state: &ClusterState) {
     let numbers: BTreeMap<usize, u32> = order.iter().copied().zip(0..).collect();
     let update = |rank: &mut RankId| rank.0 = numbers[&(rank.0 as usize)];
     world.ranks = order.iter().map(|old| world.ranks[*old].clone()).collect();
-    let mut start = 0;
-    for rank in &mut world.ranks {
-        rank.shards = IndexRange::new(start, start + rank.shards.num_shards());
-        start = rank.shards.end;
-    }
     for holders in &mut world.segments {
         update(&mut holders.owner);
         holders.shadow.iter_mut().for_each(update);

@@ -30,6 +30,9 @@ pub struct WorldTimings {
     pub step_us: u32,
     /// The number of measured steps in this world.
     pub num_steps: u32,
+    /// The median time for which a step's all-reduce outlasts the slowest rank's computation, for
+    /// each assignment that these processes have tried. A key has the number of shards of each rank.
+    pub reduction_waits_us: BTreeMap<Vec<u32>, u32>,
     /// The time since which rebalancing the shards has been worthwhile.
     pub imbalanced_since_ms: Option<u64>,
 }
@@ -197,7 +200,7 @@ mod tests {
             timings: processes.zip(timings).collect(),
             step_us: 10_000,
             num_steps,
-            imbalanced_since_ms: None,
+            ..WorldTimings::default()
         };
         (world, speed)
     }

@@ -23,6 +23,9 @@ const CHECK_INTERVAL_MS: f64 = 5_000.0;
 const NUM_CHECKS: usize = 12;
 const NUM_SLOW_CHECKS: usize = 10;
 
+/// The number of assignments of shards whose waits for the all-reduce are remembered.
+const MAX_ASSIGNMENTS: usize = 8;
+
 /// The values of one measurement over the recent steps, oldest first.
 #[derive(Clone, Debug, Default)]
 struct Window(VecDeque<u32>);
@@ -57,6 +60,8 @@ struct Durations {
 pub struct TimingTracker {
     by_process: BTreeMap<ProcessId, Durations>,
     steps: Window,
+    /// The times for which the all-reduce has outlasted the slowest rank's computation.
+    reduction_waits: Window,
     /// The total step time since the last check.
     since_check_ms: f64,
     /// The results of the recent checks for each process, oldest first. A result names the activity
@@ -102,11 +107,35 @@ impl TimingTracker {
             };
             speed.timings.insert(placement.process, timing);
         }
+        self.record_reduction_wait(world, applied, speed);
         self.since_check_ms += applied.wall_ms.max(0.0);
         if self.since_check_ms >= CHECK_INTERVAL_MS && self.steps.0.len() == WINDOW_STEPS {
             self.since_check_ms = 0.0;
             self.check_stragglers(world, speed);
         }
+    }
+
+    fn record_reduction_wait(
+        &mut self,
+        world: &World,
+        applied: &v1::StepApplied,
+        speed: &mut WorldTimings,
+    ) {
+        let ranks = world.ranks.iter();
+        let counts: Vec<u32> = ranks.map(|rank| rank.shards.num_shards()).collect();
+        let timings = counts.iter().zip(&applied.rank_timings);
+        let compute_us = timings.map(|(count, timing)| count.saturating_mul(timing.shard_us));
+        let reduced_after_us = ms_to_us(applied.contribute_ms + applied.reduce_ms);
+        let wait_us = reduced_after_us.saturating_sub(compute_us.max().unwrap_or_default());
+        self.reduction_waits.push(wait_us);
+        if self.reduction_waits.0.len() < WINDOW_STEPS {
+            return;
+        }
+        let waits_us = &mut speed.reduction_waits_us;
+        if waits_us.len() >= MAX_ASSIGNMENTS && !waits_us.contains_key(&counts) {
+            waits_us.clear();
+        }
+        waits_us.insert(counts, self.reduction_waits.median());
     }
 
     fn check_stragglers(&mut self, world: &World, speed: &WorldTimings) {
@@ -144,6 +173,7 @@ impl TimingTracker {
         Self {
             by_process: self.by_process,
             steps: Window::default(),
+            reduction_waits: Window::default(),
             since_check_ms: 0.0,
             checks: self.checks,
         }
@@ -251,6 +281,22 @@ mod tests {
             );
         }
         assert_eq!(speed.timings[&ProcessId(2)].computing_us, 900);
+    }
+
+    #[test]
+    fn wait_for_the_all_reduce_excludes_the_slowest_computation() {
+        let mut timings = TimingTracker::default();
+        let mut speed = WorldTimings::default();
+        let applied = v1::StepApplied {
+            contribute_ms: 3.0,
+            reduce_ms: 10.0,
+            ..step(&[(1_000, 0, 0), (2_000, 0, 0), (1_000, 0, 0)])
+        };
+        for _ in 0..WINDOW_STEPS {
+            assert!(speed.reduction_waits_us.is_empty());
+            timings.record(&world(&[1, 2, 3]), &applied, &mut speed);
+        }
+        assert_eq!(speed.reduction_waits_us, [(vec![3, 3, 2], 7_000)].into());
     }
 
     /// Records `seconds` of steps in which rank 1 takes `shard_us` per shard.
