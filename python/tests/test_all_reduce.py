@@ -15,11 +15,15 @@ from unittest import mock
 import torch
 from muster._host.tree import children
 from muster._reduction import all_reduce
-from muster._reduction.all_reduce import AllReduce, Term, Worker
+from muster._reduction.all_reduce import AllReduce, Term, create_checksum
+from muster._reduction.compact_area import CompactArea
 from muster._reduction.gradient_area import GradientArea
 from muster._reduction.group import Group
-from muster._reduction.overlap import checksum
+from muster._reduction.lazy_area import LazyArea
+from muster._reduction.overlap import ReadyBuckets, checksum
 from muster._reduction.schedule import plan_additions, plan_stages
+from muster._reduction.worker import Worker
+from muster._tensors.checksum import VectorChecksum
 
 NUM_SEEDS = int(os.environ.get("REDUCE_SEEDS", "30"))
 MAX_RANKS = 9
@@ -27,25 +31,28 @@ MAX_RANKS = 9
 BUCKET_SIZE = 16
 NUM_GRADIENTS = 43
 LENGTH = 45
+CPU = torch.device("cpu")
 
 
-class QueueGroup:
+class QueueGroup(Group):
     """As in NCCL, the calls of all ranks must match, even if they transfer nothing."""
 
     def __init__(self, rank, machines, queues):
-        self.rank = rank
-        self.size = len(machines)
+        super().__init__(CPU, generation=0, rank=rank, size=len(machines))
         self.machines = machines
+        self.bytes_sent = 0
         self._queues = queues
 
     def exchange(self, outputs, inputs):
         peers = set(range(self.size)) - {self.rank}
         assert all(tensor is None or tensor.is_contiguous() for tensor in [*outputs, *inputs])
+        self.bytes_sent += sum(inputs[peer].nbytes for peer in peers if inputs and inputs[peer] is not None)
         for peer in peers:
             self._queues[self.rank][peer].put(inputs[peer].clone() if inputs and inputs[peer] is not None else None)
         for peer in peers:
             values = self._queues[peer][self.rank].get(timeout=60)
             assert getattr(values, "shape", None) == getattr(outputs[peer], "shape", None)
+            assert getattr(values, "dtype", None) == getattr(outputs[peer], "dtype", None)
             if values is not None:
                 outputs[peer].copy_(values)
 
@@ -163,3 +170,84 @@ class AllReduceTest(unittest.TestCase):
         for stage, num_levels in [(within, 3), (between, 5)]:
             nodes = [node for (node,) in stage.sources.values()]
             self.assertEqual(len(plan_additions(nodes, stage.results)), num_levels)
+
+    def test_buckets_get_ready_in_order_once_their_expected_gradients_exist(self):
+        # The buckets have the elements from 8, 4 and 0 on.
+        ready = ReadyBuckets(sizes=[3, 0, 3, 1, 3], expected={0, 1, 2, 4}, bucket_size=4)
+        self.assertEqual([list(ready.on_gradient(index)) for index in (2, 4, 1, 0)], [[], [0, 1], [], [2]])
+
+
+@mock.patch.object(all_reduce, "_BUCKET_SIZE", 4096)
+class HalfPrecisionTest(unittest.TestCase):
+    """Each rank has the gradient of one shard, in the dtypes of its parameters."""
+
+    @classmethod
+    def setUpClass(cls):
+        cls.workers = [Worker(CPU) for _ in range(MAX_RANKS)]
+
+    def reduce(self, dtypes, machines, has_master_weights, float32_rank=None):
+        """Check the mean and its digest. Returns the bytes that rank 0 has sent per element, and the norms."""
+        sizes = [9000, 70, 8500]
+        named = [("", torch.empty(size, dtype=dtype)) for size, dtype in zip(sizes, dtypes, strict=True)]
+        buffers = [torch.Size([3])]
+        length = sum(sizes) + 4
+        torch.manual_seed(0)
+        queues = [[SimpleQueue() for _ in machines] for _ in machines]
+        holdings = [[(rank, rank + 1)] for rank in range(len(machines))]
+        shards = torch.zeros(len(machines), length)
+        attempts = []
+        for rank, shard in enumerate(shards):
+            leaf = CompactArea(named, buffers) if has_master_weights else LazyArea(named, buffers, CPU)
+            leaf.reset()
+            leaf.store(
+                [
+                    (torch.randn(size) * torch.randn(size).exp()).to(it.dtype)
+                    for size, (_, it) in zip(sizes, named, strict=True)
+                ]
+            )
+            leaf.buffer_views[0].normal_()
+            term = Term(leaf, factor=1 + rank / 7)
+            leaf.copy_to(shard, start=0)
+            shard[: sum(sizes)] *= term.factor
+            if rank == float32_rank:
+                term = Term(GradientArea(named, buffers, shard.clone()))
+            result = LazyArea(named, buffers, CPU)
+            if has_master_weights:
+                result = GradientArea(named, buffers, torch.empty(length))
+            group = QueueGroup(rank, machines, queues)
+            digest = create_checksum(sum(sizes), CPU, is_mean_rounded=not has_master_weights)
+            attempts.append(AllReduce(group, self.workers[rank], holdings, [term], result, False, digest))
+        with ThreadPoolExecutor(len(attempts)) as pool:
+            norms = [each.tolist() for each in pool.map(AllReduce.join, attempts)]
+        mean = tree_sum(shards) / torch.tensor(float(len(machines)))
+        expected_digest = VectorChecksum(sum(sizes), CPU)(mean[: sum(sizes)])
+        for attempt in attempts:
+            pieces = attempt.result.pieces(0, length)
+            for piece, expected in zip(pieces, mean.split(list(map(len, pieces))), strict=True):
+                self.assertTrue(torch.equal(piece, expected.to(piece.dtype)))
+            self.assertEqual(attempt.checksum.tolist(), expected_digest.tolist())
+        self.assertEqual(norms, norms[:1] * len(norms))
+        return attempts[0].group.bytes_sent / sum(sizes), norms[0]
+
+    def test_results_are_those_of_float32_for_any_placement_and_dtypes(self):
+        layouts = [[torch.bfloat16] * 3, [torch.bfloat16, torch.float32, torch.float16]]
+        for dtypes, has_master_weights in product(layouts, [True, False]):
+            with self.subTest(dtypes=dtypes, has_master_weights=has_master_weights):
+                placements = ["aaaaa", "abcde", "aabbb", "ababc"]
+                norms = [self.reduce(dtypes, machines, has_master_weights)[1] for machines in placements]
+                norms.append(self.reduce(dtypes, "abcde", has_master_weights, float32_rank=3)[1])
+                self.assertEqual(norms, norms[:1] * len(norms))
+                for machines in ("a", "ab", "aabb"):
+                    self.reduce(dtypes, machines, has_master_weights)
+
+    def test_values_travel_in_16_bits_if_they_have_no_more(self):
+        # Each of two ranks sends half of its gradient, and half of the mean.
+        for has_master_weights, float32_rank, expected in [
+            (True, None, 3),
+            (False, None, 2),
+            (False, 1, 3),
+            (True, 1, 4),
+        ]:
+            found, _ = self.reduce([torch.bfloat16] * 3, "ab", has_master_weights, float32_rank)
+            # A rounded mean is divided into whole rows of 1,024 elements.
+            self.assertAlmostEqual(found, expected, delta=0.1)

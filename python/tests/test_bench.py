@@ -10,6 +10,14 @@ from warm_python import warm_python
 
 TESTS = Path(__file__).resolve().parent
 LOOP = TESTS / "delayed_loop.py"
+# Each layer fills one bucket.
+LAYERS = """
+import muster, torch
+model = torch.nn.Sequential(*(torch.nn.Linear(2048, 2048, bias=False) for _ in range(3)))
+for step in muster.Run(model).steps(torch.zeros(40, 2048), 4, epochs=1, micro_batch_size=1):
+    for batch in step:
+        model(batch).mean().backward()
+"""
 
 
 class BenchTest(LauncherTest):
@@ -34,6 +42,16 @@ class BenchTest(LauncherTest):
         for part, ms in {**expected, "checkpoints": 200 / 4, "evaluation": 100 / 2}.items():
             self.assertGreater(report["parts_ms"][part], 0.8 * ms, (part, report))
         self.assertEqual(list(self.directory.iterdir()), [])
+        # The model is smaller than a bucket.
+        self.assertEqual(report["traffic"]["late_bytes"], report["traffic"]["gradient_bytes"])
+
+    def test_traffic_that_is_not_hidden_is_reported_with_its_remedy(self):
+        (script := self.folder() / "main.py").write_text(LAYERS)
+        text = self.bench("--nproc=2", "--state-location=device", script)
+        # The last bucket gets ready with the last gradient.
+        self.assertIn("gradient: 50.33 MB per rank, of which 16.78 MB are sent after the backward pass", text)
+        self.assertIn("only the last of a shard's 2 micro-batches", text)
+        self.assertNotIn("--shards", text)
 
     def test_short_program_is_measured_without_its_warmup_and_the_code_after_its_loop(self):
         report = json.loads(self.bench("--json", LOOP, "steps=3", "warmup=500"))

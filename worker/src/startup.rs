@@ -112,6 +112,7 @@ pub(crate) async fn prepare(
         program: options.program.clone(),
         rank_listener: folder.rank_listener(),
         host,
+        interface: options.interface.clone(),
         threads: options
             .threads
             .unwrap_or_else(|| cores_per_rank(options.devices)),

@@ -191,6 +191,9 @@ pub enum Command {
     Compute {
         /// The shards, in ascending order.
         shards: Vec<u32>,
+        /// The reduction that is expected to follow. The program may start it during its last
+        /// backward pass, but must keep its partial sums.
+        expected: Option<ExpectedReduction>,
     },
     /// Compute these shards only for [`ProgramStatus::checksums`].
     Recompute {
@@ -241,6 +244,17 @@ pub enum Command {
     End,
     /// Leave the training loop. The program exits instead of answering.
     Finish,
+}
+
+/// The fields of a [`Command::Reduce`] that are known before its shards are computed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct ExpectedReduction {
+    /// The generation whose abort ends it.
+    pub generation: u64,
+    /// The prefix for the store's keys.
+    pub column: String,
+    /// The nodes of the reduction tree that each group will hold.
+    pub holdings: Vec<Vec<(u32, u32)>>,
 }
 
 /// The state of a program that is waiting for a command.

@@ -51,6 +51,8 @@ class AdapterRun(Run):
         self._splitting: Splitting | None = None
         self.warnings = self._warnings
         self.warnings.advice = dict(advice)
+        self.was_loss_mean = False
+        """Whether the last loss ignored the trainer's count of labels. It only predicts the next weight."""
 
     @property
     def has_diverged(self) -> bool:

@@ -7,7 +7,8 @@ the data mesh. Data sources, seeds and results treat a slice as they treat a sha
 - ``membership``: joins the group. ``first_group``: the side effects that only one group performs.
 - ``backend`` and ``connection``: the rank's commands. ``step`` and ``evaluation``: those that run the program's code.
 - ``slices``: the division of the data.
-- ``accumulator``, ``loss_scaling``, ``sums``, ``column``, ``results`` and ``gradients``: computing the mean gradient.
+- ``accumulator``, ``loss_scaling``, ``sums``, ``results`` and ``gradients``: computing the mean gradient.
+- ``column``: the all-reduce between groups, in ``buckets``. ``overlap`` starts it during the backward pass.
 - ``state`` and ``saving``: what is saved. ``layout``, ``files``, ``file_format``, ``hashing`` and ``export``: how.
 - ``shadows`` and ``host_copy``: the copies to the rank's memory, which run beside training.
 - ``support``, ``agreement`` and ``identity``: the checks within a group, and against a saved state.

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from functools import cached_property
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -10,6 +10,7 @@ from torch import Tensor
 
 from muster._data.sources import MicroBatch, ShardData
 from muster._groups.checksum import PartChecksum
+from muster._groups.column import Column
 from muster._groups.loss_scaling import LossScaler
 from muster._groups.members import Members
 from muster._groups.state import GroupState
@@ -43,19 +44,25 @@ class Accumulator:
         # Takes the numbers of shards and of sums so far, and returns whether the sums must leave the device.
         self.needs_offloading: Callable[[int, int], bool] = lambda num_shards, num_sums: False
         self.checksums: list[tuple[int, int]] = []
+        # The backend sets this. It may get the last shard's gradients as soon as they exist.
+        self.column: Column | None = None
+        # The parameters that have ever had a gradient in this process.
+        self._used: set[int] = set()
 
     def compute(self, shards: Sequence[int], step: "GroupStep") -> Iterator[Batch]:
         """Yield this member's micro-batches of ``shards``."""
         for shard in shards:
             if self.needs_offloading(len(self.sums.shards), len(self.sums.by_node)):
                 self.sums.offload()
-            yield from self._compute_shard(shard, step)
+            yield from self._compute_shard(shard, step, is_last=shard == shards[-1])
+        if self.column and not self.is_audited:
+            self.column.end_shards()
 
     def updating(self) -> AbstractContextManager[None]:
         """Return a context for the code between the inner loop and the end of the step."""
         return nullcontext()
 
-    def _compute_shard(self, shard: int, step: "GroupStep") -> Iterator[Batch]:
+    def _compute_shard(self, shard: int, step: "GroupStep", is_last: bool) -> Iterator[Batch]:
         members = self._members
         first = shard * members.data_size
         own = first + members.coordinate
@@ -71,15 +78,25 @@ class Accumulator:
         for number, usual_size in enumerate(longest):
             is_filler = number >= len(data.micro_batches)
             batch = step.slices.example(first + sizes.index(longest)) if is_filler else data.micro_batches[number]
-            results, weight = yield from self._run(step, (own, number), batch, is_filler, usual_size)
+            overlapping: AbstractContextManager[None] = nullcontext()
+            if self.column and is_last and number + 1 == len(longest) and not self.is_audited:
+                current_factor = partial(self._current_factor, step, usual_size)
+                overlapping = self.column.overlapping(shard, self._used, totals, current_factor)
+            with overlapping:
+                results, weight = yield from self._run(step, (own, number), batch, is_filler, usual_size)
             self._take_gradients(totals, factor=weight / step._unit_weight())
             all_results.append(results)
+        self._used.update(totals)
         unused = [index for index in range(len(self._state.parameters)) if index not in totals]
         for index in unused:
             totals[index] = torch.zeros(self._state.local_shapes[index], dtype=torch.float32, device=self._state.device)
         tensors = [totals[index] for index in range(len(totals))]
         step.record(own, data, all_results, tensors, unused)
         self._add((shard, shard + 1), tensors)
+
+    def _current_factor(self, step: "GroupStep", usual_size: int) -> float:
+        """Return the factor of the current micro-batch's gradient, if its weight does not change any more."""
+        return (usual_size if self.scales_losses else step.weight) / step._unit_weight()
 
     def _record_empty(self, step: "GroupStep", number: int, data: ShardData) -> None:
         step.record(number, data, results=[], gradients=[], unused=list(range(len(self._state.parameters))))

@@ -118,7 +118,8 @@ class GroupBackend(Backend):
             sharding.seed_dtensors(context.settings.seed, state.meshes[0])
 
         # Prepare the reductions with other groups, and contact the rank.
-        self._column = Column(settings, state.device)
+        self._column = Column(settings, state, self._accumulator.sums, context.warnings)
+        self._accumulator.column = self._column
         # The program may have built the whole model before sharding it, and the rank checks the free memory next.
         release_freed_memory()
         self._shadow_bytes = saving.estimate_shadow_bytes(state)
@@ -167,6 +168,7 @@ class GroupBackend(Backend):
                 self._begin_program_command(command)
             match command["name"]:
                 case "compute" | "recompute":
+                    self._column.expect(command.get("expected"))
                     return Compute(command["shards"])
                 case "update":
                     self._writer.release_closed()
@@ -269,6 +271,7 @@ class GroupBackend(Backend):
             case "reduce":
                 return self._reduce(command)
             case "discard":
+                self._column.expect(None)
                 self._step.forget_shards()
                 self._step.mean = None
             case "evaluate":
@@ -347,6 +350,7 @@ class GroupBackend(Backend):
     def _load(self, command: Command) -> None:
         context = self._context
         if command["is_first"]:
+            self._column.expect(None)
             self._identity.before_load()
             self._has_state = False
             self._hashes = None
@@ -378,7 +382,7 @@ class GroupBackend(Backend):
             )
         self._step.mean = None
         try:
-            tensors = self._column.reduce(command, self._accumulator.sums)
+            tensors = self._column.reduce(command)
         except GroupError as error:
             return {"error": str(error)}
         slices, digest = merge_reports(unpack(command["results"]), self._accumulator.num_slices, self._state.stage)

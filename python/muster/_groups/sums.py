@@ -5,7 +5,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from muster._host.tree import Node, parent_and_sibling
+from muster._host.tree import Node, merge_path
 from muster._internals import operators
 
 
@@ -33,12 +33,9 @@ class PartialSums:
     def add(self, node: Node, tensors: list[Tensor] | None) -> None:
         """Take over the sum of a node, and merge it with its siblings."""
         _, num_shards = self.root
-        while node != self.root:
-            parent, sibling = parent_and_sibling(node, num_shards)
-            if sibling not in self.by_node:
-                break
+        node, siblings = merge_path(node, self.by_node, num_shards)
+        for sibling in siblings:
             tensors = _add_in_place(self.by_node.pop(sibling), tensors)
-            node = parent
         if node == self.root:
             tensors = self.zeros() if tensors is None else [tensor.to(self.divisor.device) for tensor in tensors]
             if num_shards > 1:

@@ -7,6 +7,7 @@ import json
 import os
 import socket
 import struct
+import threading
 import weakref
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -27,6 +28,8 @@ COMPUTE, UPDATE, LOAD_STATE, FINISH, EVALUATE, EVALUATED, COMBINE, COMMAND, CONT
 _VERSION = 2
 # Takes the place of the shard in a request for an all-gather.
 _ALL_GATHER = (1 << 32) - 2
+# The same in a message with a part of the gradient.
+_GRADIENT_PART = (1 << 32) - 3
 
 _REQUEST_HEADER = struct.Struct("<QII32sI")
 _REPLY_HEADER = struct.Struct("<IIQII")
@@ -66,7 +69,7 @@ class Reply:
     payloads: list[bytes] = field(default_factory=list)
     # The metrics of an evaluation (`EVALUATED`).
     metrics: dict[str, float] = field(default_factory=dict)
-    # The parsed JSON of an action for a program that keeps its state on its device, or in an audited step.
+    # The parsed JSON of an action for a program that keeps its state on its device, or a shard's plan.
     details: Any = None
 
     @property
@@ -110,6 +113,9 @@ class Host(Endpoint, Protocol):
         They include ``message``. After a failure, and on a standby, that is the only one.
         """
 
+    def send_gradient(self, start: int, values: Tensor) -> None:
+        """Send a part of the gradient that is being computed, if the host has asked for that. Any thread may do so."""
+
     def report_loop_exit(self, step: int, status: Status) -> None: ...
 
 
@@ -133,6 +139,7 @@ class Rank:
     def __init__(self, address: str, hello: JsonObject, length: int) -> None:
         self._connection = socket.socket(socket.AF_UNIX)
         self.sockets = [self._connection]
+        self._send_lock = threading.RLock()
         self._connection.connect("\0" + address)
         encoded = json.dumps({**hello, "version": _VERSION, "can_skip": True}).encode()
         self._connection.sendall(struct.pack("<I", len(encoded)) + encoded)
@@ -174,6 +181,13 @@ class Rank:
             return [message]
         return self.request(step=0, result=ShardResult(_ALL_GATHER, payload=message)).payloads
 
+    def send_gradient(self, start: int, values: Tensor) -> None:
+        data = values.numpy().data.cast("B")
+        head = _REQUEST_HEADER.pack(start, _GRADIENT_PART + 1, 0, bytes(32), 0)
+        with self._send_lock:
+            self._connection.sendall(head + _LENGTH.pack(len(data)))
+            self._connection.sendall(data)
+
     def check_step(self, query: JsonObject) -> list[Any]:
         """Return the spike detector's next history, and its verdict."""
         return self.request(query["step"] - 1, Status(fields={"query": query})).details
@@ -194,7 +208,8 @@ class Rank:
         else:
             head = _REQUEST_HEADER.pack(step, result.shard + 1, result.num_samples, result.digest, len(metrics))
             payload = result.payload
-        self._connection.sendall(head + metrics + _LENGTH.pack(len(payload)) + payload)
+        with self._send_lock:
+            self._connection.sendall(head + metrics + _LENGTH.pack(len(payload)) + payload)
 
 
 class InProcessHost:
@@ -247,6 +262,9 @@ class InProcessHost:
 
     def all_gather(self, message: bytes) -> list[bytes]:
         return [message]
+
+    def send_gradient(self, start: int, values: Tensor) -> None:
+        raise AssertionError("only a rank asks for parts of the gradient")
 
     def check_step(self, query: JsonObject) -> list[Any]:
         raise AssertionError("only a rank detects spikes")

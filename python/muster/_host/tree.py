@@ -1,5 +1,7 @@
 """The fixed binary tree in which the gradients of a step's shards are summed. It equals the rank's tree."""
 
+from collections.abc import Container
+
 # A node, as its first shard and its end.
 Node = tuple[int, int]
 
@@ -20,3 +22,15 @@ def parent_and_sibling(node: Node, num_shards: int) -> tuple[Node, Node]:
         if node in (left, right):
             return parent, right if node == left else left
         parent = left if node[1] <= left[1] else right
+
+
+def merge_path(node: Node, held: Container[Node], num_shards: int) -> tuple[Node, list[Node]]:
+    """Return the largest node that ``node`` completes, and the ``held`` nodes that are added to it, in order."""
+    siblings = []
+    while node != (0, num_shards):
+        parent, sibling = parent_and_sibling(node, num_shards)
+        if sibling not in held:
+            break
+        node = parent
+        siblings.append(sibling)
+    return node, siblings

@@ -136,7 +136,8 @@ class HostBackend(Backend):
 
     def _create_exchange(self) -> Exchange:
         exchange_type = LazyHostExchange if self._state.updates_in_half_precision else HostExchange
-        return exchange_type(self._state, self.host.memory, self._context.reads)
+        context = self._context
+        return exchange_type(self._state, self.host.memory, context.reads, context.warnings, self.host.send_gradient)
 
     def _create_baseline(self) -> Baseline:
         return Baseline()

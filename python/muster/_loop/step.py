@@ -206,6 +206,8 @@ class Step:
             self._action = self._request(result)
         assert isinstance(self._action, Update), self._action
         self._enter_training_mode()
+        if PROFILER.is_running:
+            PROFILER.record_traffic(self._exchange.traffic()._asdict())
         self._receive([Results.decode(payload) for payload in self._action.payloads])
         self._is_inner_loop_pending = False
         PROFILER.enter(UPDATING)
@@ -236,18 +238,27 @@ class Step:
         PROFILER.enter(MUSTER)
         if context.probe:
             context.probe.record_read()
-        factor = self._current_factor if len(data.micro_batches) == 1 else None
-        area = self._exchange.begin_shard(shard, plan, factor)
+        area = self._exchange.begin_shard(shard, plan, is_one_micro_batch=len(data.micro_batches) == 1)
+        PROFILER.count_shard(len(data.micro_batches))
         for number, (batch, num_samples) in enumerate(data.micro_batches):
             context.seed(shard, number)
             self._num_earlier_samples = sum(earlier.num_samples for earlier in all_results)
             self._results = results = Results(num_samples, checksum=state.checksum, num_samples=num_samples)
             batch_size = self._batch_position.batch_size or num_samples * self.num_shards
             self._monitor.begin_micro_batch(context.step, num_samples, batch_size)
-            moving_gradients = area.moving_gradients(is_first=number == 0)
+            is_first = number == 0
+            is_last = number + 1 == len(data.micro_batches)
+            overlapping = self._exchange.overlapping(is_first, self._current_factor) if is_last else nullcontext()
+            moving_gradients = area.moving_gradients(is_first)
             probing = context.probe.micro_batch(shard, number, batch, num_samples) if context.probe else nullcontext()
             observing = self._observing(batch, results)
-            with probing, observing, moving_gradients as target, summing_in_place(self._tied_layers, target):
+            with (
+                probing,
+                observing,
+                overlapping,
+                moving_gradients as target,
+                summing_in_place(self._tied_layers, target),
+            ):
                 if REPLAY:
                     REPLAY.begin_micro_batch(context.step, shard, self.num_shards, self._phase.source.rows)
                 PROFILER.enter(COMPUTING)
@@ -256,10 +267,7 @@ class Step:
             self._results = None
             self._require_unchanged(versions)
             self._monitor.check_gradients()
-            is_last = number + 1 == len(data.micro_batches)
-            self._gradients.write_contribution(
-                area, results, self._unit_weight(), is_first=number == 0, is_last=is_last
-            )
+            self._gradients.write_contribution(area, results, self._unit_weight(), is_first, is_last)
             if is_last:
                 state.buffers.write_contribution(before, area.buffer_views, results, context.reads)
             self._monitor.end_micro_batch(results)
@@ -289,7 +297,7 @@ class Step:
         if not (isinstance(self._exchange, HostExchange) and isinstance(self._action, Compute)):
             yield
             return
-        area = self._exchange.begin_shard(self._action.shards[0], plan=None, current_factor=None)
+        area = self._exchange.begin_shard(self._action.shards[0], plan=None, is_one_micro_batch=False)
         with area.moving_gradients(is_first=True), summing_in_place(self._tied_layers, area):
             yield
 
@@ -319,7 +327,7 @@ class Step:
 
     def _current_factor(self) -> float:
         """Return the factor of the current micro-batch's gradient, if its weight does not change any more."""
-        return self._current_results("backward").weight / self._unit_weight() or 1.0
+        return self._current_results("backward").weight / self._unit_weight()
 
     def _unit_weight(self) -> float:
         """Return the weight of an average shard, whose gradient needs no scaling."""

@@ -19,6 +19,8 @@ from muster._types import JsonObject
 
 DATA = "data"
 COMPUTING = "compute"
+# The rest of a micro-batch, once the all-reduce has started. The command adds it to `COMPUTING`.
+_OVERLAP = "overlap"
 REDUCTION = "reduction"
 UPDATING = "update"
 MUSTER = "muster"
@@ -37,6 +39,10 @@ class Profiler:
         self._timeline: _Timeline | None = None
         # The current part. An assignment also applies to the time since the last `enter`.
         self.part = MUSTER
+
+    @property
+    def is_running(self) -> bool:
+        return self._timeline is not None
 
     def start(self, plan: JsonObject, state: State, num_shards: int) -> None:
         """Begin to measure."""
@@ -57,6 +63,22 @@ class Profiler:
             yield
         finally:
             self.enter(outer)
+
+    def begin_overlap(self) -> None:
+        """Record that the backward pass has sent its first gradient."""
+        if self._timeline and self._timeline.measures_overlap:
+            self.enter(_OVERLAP)
+
+    def count_shard(self, num_micro_batches: int) -> None:
+        """Record that this process computes another shard."""
+        if self._timeline:
+            self._timeline.traffic["shards"] += 1
+            self._timeline.traffic["micro_batches"] = num_micro_batches
+
+    def record_traffic(self, fields: JsonObject) -> None:
+        """Describe the step's all-reduce, with the other fields of the Rust type ``Traffic``."""
+        if self._timeline:
+            self._timeline.traffic.update(fields)
 
     def begin_step(self, num_completed: int) -> None:
         """Exit if all steps are measured. One more step runs first, so that every rank has reported them."""
@@ -81,13 +103,16 @@ class _Timeline:
     def __init__(self, plan: JsonObject, state: State, num_shards: int) -> None:
         self.records = Records(plan["folder"])
         self.last_step = plan["last_step"]
+        # The command of version 0.5.0 does not know that part.
+        self.measures_overlap = plan.get("measures_overlap", False)
+        self.traffic: JsonObject = {"shards": 0, "micro_batches": 0}
         self._state = state
         self._device = state.device
         self._num_shards = num_shards
         self._latest = record_timestamp(self._device)
         self._spans: list[_Span] = []
-        # The number, the batch size and the spans of each step that is not yet written.
-        self._steps: deque[tuple[int, int, list[_Span]]] = deque()
+        # The number, the batch size, the traffic and the spans of each step that is not yet written.
+        self._steps: deque[tuple[int, int, JsonObject, list[_Span]]] = deque()
         self._write_program()
 
     def end_span(self, part: str) -> None:
@@ -96,7 +121,8 @@ class _Timeline:
         self._spans.append((part, start, self._latest))
 
     def end_step(self, number: int, num_samples: int) -> None:
-        self._steps.append((number, num_samples, self._spans))
+        self._steps.append((number, num_samples, self.traffic, self._spans))
+        self.traffic = {"shards": 0, "micro_batches": 0}
         self._spans = []
         if number == 1:
             # The ranks may have fallen back to the host copy.
@@ -105,7 +131,7 @@ class _Timeline:
 
     def write_steps(self, may_wait: bool) -> None:
         while self._steps:
-            number, num_samples, spans = self._steps[0]
+            number, num_samples, traffic, spans = self._steps[0]
             if may_wait:
                 for _, _, end in spans:
                     end.synchronize()
@@ -114,7 +140,7 @@ class _Timeline:
             parts_ms: dict[str, float] = {}
             for part, start, end in spans:
                 parts_ms[part] = parts_ms.get(part, 0.0) + start.elapsed_time(end)
-            self.records.write("step", step=number, num_samples=num_samples, parts_ms=parts_ms)
+            self.records.write("step", step=number, num_samples=num_samples, parts_ms=parts_ms, traffic=traffic)
             self._steps.popleft()
 
     def _write_program(self) -> None:

@@ -4,6 +4,8 @@
 - ``exchange``: turns the areas of all shards into their mean, either through the host or among the programs.
 - ``lazy_area``: the area of a job without master weights.
 - ``tied_weights``: saves memory in the backward pass.
+- ``overlap``: the rules for sending gradients during the backward pass, on a ``worker`` thread. ``host_overlap`` sends
+  them to the rank.
 
 The other modules apply only if the state stays on a device, so that the programs reduce among themselves.
 
@@ -12,6 +14,7 @@ The other modules apply only if the state stays on a device, so that the program
 - ``area_pool``: the areas of the partial sums. A ``compact_area`` saves memory with half-precision parameters.
 - ``offloading``: decides when those move to host memory.
 - ``group``: the ``torch.distributed`` group. ``nccl`` makes its NCCL backend safe to abort.
-- ``all_reduce``: the all-reduce in a fixed order. ``overlap`` starts it during the backward pass.
+- ``all_reduce``: the all-reduce in a fixed order. ``device_overlap`` starts it during the backward pass.
+- ``wire_format``: decides which of its buckets travel in 16 bits.
 - ``schedule``: plans its transfers and additions, first within each machine. ``reducer`` carries them out.
 """

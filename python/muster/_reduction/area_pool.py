@@ -46,7 +46,7 @@ class AreaPool:
         self._compact.pop(None, None)
         area = self.take()
         if self._free:
-            # No area is taken before the shard ends, because its all-reduce does not overlap with it.
+            # An overlap unsets this before it takes an area for the mean.
             area.staging = self._compact_in(self._free[-1])
         return area
 

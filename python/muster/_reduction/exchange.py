@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from typing import Any, Protocol
 
@@ -10,26 +10,24 @@ import torch
 from torch import Tensor
 
 from muster._checks.warnings import Warnings
-from muster._host.tree import Node, parent_and_sibling
-from muster._reduction.all_reduce import AllReduce, Term, Worker
+from muster._host.tree import Node, merge_path
+from muster._probe.profiler import PROFILER
+from muster._reduction.all_reduce import AllReduce, Term, create_checksum
 from muster._reduction.area_pool import AreaPool, LazyAreaPool
+from muster._reduction.device_overlap import AccumulatingOverlap, Overlap
 from muster._reduction.gradient_area import HAS_GRADIENT_HOOK, Area, GradientArea
 from muster._reduction.group import Group, GroupError
+from muster._reduction.host_overlap import HostOverlap, SendPart
 from muster._reduction.lazy_area import LazyArea
-from muster._reduction.offloading import Offloading
-from muster._reduction.overlap import CHANGED_BY_LOOP, Overlap
+from muster._reduction.offloading import Offloading, OverlapMemory
+from muster._reduction.overlap import CHANGED_BY_LOOP, Backoff, Obstacle, Traffic
+from muster._reduction.wire_format import HALF_DTYPES
+from muster._reduction.worker import Worker
 from muster._state.state import State
 from muster._tensors.checksum import NOT_FINITE, VectorChecksum, to_integer
 from muster._tensors.host_reads import HostReads
 from muster._tensors.memory import is_on_device, pin
 from muster._tensors.timestamps import ShardTimer
-
-# The number of reductions without overlap after one that had to be repeated.
-_OVERLAP_BACKOFF = 1000
-_OVERLAP_WARNING = (
-    "the inner loop changes gradients or their weight after a backward pass, so communication cannot overlap with it;"
-    " call step.weigh before backward(), and backward() once per micro-batch"
-)
 
 # Serializes the results of a shard, once they have been read from the device.
 Encode = Callable[[], bytes]
@@ -41,8 +39,11 @@ class Exchange(Protocol):
     # The digest of the last mean, or an empty string if the host computes it.
     digest: str
 
-    def begin_shard(self, shard: int, plan: Any, current_factor: Callable[[], float] | None) -> Area:
-        """Return the area for a shard. ``current_factor`` is given if the shard has only one micro-batch."""
+    def begin_shard(self, shard: int, plan: Any, is_one_micro_batch: bool) -> Area:
+        """Return the area for a shard."""
+
+    def overlapping(self, is_first: bool, current_factor: Callable[[], float]) -> AbstractContextManager[None]:
+        """Return a context for the shard's last micro-batch, whose gradients may be sent as soon as they exist."""
 
     def shard_checksum(self) -> int:
         """Return the checksum of the area's gradients and buffers, in an audited step. This waits for the device."""
@@ -56,14 +57,21 @@ class Exchange(Protocol):
     def mean(self) -> tuple[Area, float | None]:
         """Return the mean over all shards, and the norm of its gradients if that is known."""
 
+    def traffic(self) -> Traffic:
+        """Describe the last all-reduce. Call this only while the profiler runs."""
+
 
 class HostExchange:
     """Passes each shard's gradient to the host, through the start of its ``memory``."""
 
     digest = ""
 
-    def __init__(self, state: State, memory: Tensor, reads: HostReads) -> None:
+    def __init__(self, state: State, memory: Tensor, reads: HostReads, warnings: Warnings, send: SendPart) -> None:
         self._shared = memory[: state.num_elements]
+        self._create_overlap = partial(HostOverlap, state.parameters, state.device, send)
+        self._overlap: HostOverlap | None = None
+        self._backoff = Backoff(warnings)
+        self._obstacle: Obstacle | None = None
         self._reads = reads
         # A GPU scales and accumulates its own gradients, so that they are the same as without the host copy.
         self._is_separate = is_on_device(state.device) and not state.updates_in_half_precision
@@ -72,8 +80,19 @@ class HostExchange:
         if state.device.type == "cuda":
             pin(memory, state.device, self)
 
-    def begin_shard(self, shard: int, plan: Any, current_factor: Callable[[], float] | None) -> Area:
+    def begin_shard(self, shard: int, plan: Any, is_one_micro_batch: bool) -> Area:
+        self._obstacle = "shared_memory"
+        if plan and plan.get("sends_parts"):
+            if plan["were_parts_changed"]:
+                self._backoff.begin()
+            self._obstacle = "changed_gradient" if self._backoff.is_active else None
         return self._area
+
+    def overlapping(self, is_first: bool, current_factor: Callable[[], float]) -> AbstractContextManager[None]:
+        if self._obstacle:
+            return nullcontext()
+        self._overlap = self._overlap or self._create_overlap()
+        return self._overlap.sending(self._shard_area(), is_first, current_factor)
 
     def shard_checksum(self) -> int:
         return _audit_checksum(self._area)
@@ -88,20 +107,32 @@ class HostExchange:
         return encode()
 
     def mean(self) -> tuple[Area, float | None]:
+        self._backoff.count_step()
+        return self._read_mean(), None
+
+    def traffic(self) -> Traffic:
+        num_hidden = self._overlap.num_hidden if self._overlap and not self._obstacle else 0
+        return Traffic(4 * self._area.num_gradients, 4 * (self._area.num_gradients - num_hidden), self._obstacle)
+
+    def _shard_area(self) -> Area:
+        return self._area
+
+    def _read_mean(self) -> Area:
         if self._is_separate:
             self._area.flat.copy_(self._shared)
-        return self._area, None
+        return self._area
 
 
 class LazyHostExchange(HostExchange):
     """The same for a job without master weights. Only the host's memory has float32 gradients."""
 
-    def __init__(self, state: State, memory: Tensor, reads: HostReads) -> None:
-        super().__init__(state, memory, reads)
+    def __init__(self, state: State, memory: Tensor, reads: HostReads, warnings: Warnings, send: SendPart) -> None:
+        super().__init__(state, memory, reads, warnings, send)
         self._create_area = partial(LazyArea, state.parameters, state.buffers.shapes, state.device)
         self._leaf: Area | None = None
 
-    def begin_shard(self, shard: int, plan: Any, current_factor: Callable[[], float] | None) -> Area:
+    def begin_shard(self, shard: int, plan: Any, is_one_micro_batch: bool) -> Area:
+        super().begin_shard(shard, plan, is_one_micro_batch)
         self._leaf = self._create_area()
         return self._leaf
 
@@ -113,10 +144,14 @@ class LazyHostExchange(HostExchange):
         self._move_to_host()
         return super().end_shard(encode)
 
-    def mean(self) -> tuple[Area, float | None]:
+    def _shard_area(self) -> Area:
+        assert self._leaf is not None
+        return self._leaf
+
+    def _read_mean(self) -> Area:
         area = self._create_area()
         area.copy_from(self._shared, start=0)
-        return area, None
+        return area
 
     def _move_to_host(self) -> None:
         if self._leaf is not None:
@@ -135,13 +170,14 @@ class GroupExchange:
         self._num_shards = num_shards
         self._is_fast = is_fast
         self._reads = reads
-        self._warnings = warnings
         self._worker = Worker(state.device)
         self.timer = ShardTimer(state.device)
         self.group: Group | None = None
         pool_type = LazyAreaPool if state.updates_in_half_precision else AreaPool
         self._pool = pool_type(state.parameters, state.buffers.shapes, state.device)
         self._offloading = Offloading(state.device, 4 * state.num_elements, warnings)
+        half_bytes = sum(2 * parameter.numel() for _, parameter in state.parameters if parameter.dtype in HALF_DTYPES)
+        self._overlap_memory = OverlapMemory(state.device, half_bytes, sum_bytes=4 * state.num_elements)
         # Only the sum of the newest shard alone may be in half precision.
         self._sums: dict[Node, Area] = {}
         self._encoders: dict[int, Encode] = {}
@@ -149,16 +185,21 @@ class GroupExchange:
         self._leaf: tuple[int, Area] | None = None
         self._running: AllReduce | None = None
         self._overlap: Overlap | None = None
-        self._backoff = 0
+        # The tree nodes of each rank, if the all-reduce may start during the current shard.
+        self._planned_holdings: Sequence[Sequence[Sequence[int]]] | None = None
+        self._backoff = Backoff(warnings)
+        self._lacks_memory = False
+        self._traffic = Traffic(gradient_bytes=0, late_bytes=0, obstacle=None)
         # The parameters that have ever had a gradient in this process.
         self._used: set[int] = set()
         self._result: Area | None = None
         # The norm of the result, if that is valid.
         self._norm: float | None = None
-        self._checksum = VectorChecksum(sum(parameter.numel() for _, parameter in state.parameters), state.device)
+        num_gradients = sum(parameter.numel() for _, parameter in state.parameters)
+        self._checksum = create_checksum(num_gradients, state.device, is_mean_rounded=state.updates_in_half_precision)
         self.digest = ""
 
-    def begin_shard(self, shard: int, plan: Any, current_factor: Callable[[], float] | None) -> Area:
+    def begin_shard(self, shard: int, plan: Any, is_one_micro_batch: bool) -> Area:
         self.cancel()
         self._release_result()
         if plan["is_first"]:
@@ -169,17 +210,40 @@ class GroupExchange:
         convert = self._pool.to_host if is_offloading else self._pool.to_float32
         sums = {node: convert(area) for node, area in self._sums.items()}
         self._sums.update(sums)
-        area = self._pool.take_for_shard(is_one_micro_batch=current_factor is not None)
+        area = self._pool.take_for_shard(is_one_micro_batch)
         self._leaf = shard, area
-        may_overlap = HAS_GRADIENT_HOOK and not self._backoff and self.group is not None and self.group.size > 1
-        may_overlap &= all(other.device == area.device for other in sums.values())
-        if plan["overlap"] and current_factor and self._used and may_overlap and not plan.get("audit"):
-            node, siblings = self._merge_path(shard)
-            term = Term(area, addends=[sums[sibling] for sibling in siblings])
-            self._running = self._all_reduce(plan["overlap"], {node: term})
-            self._overlap = Overlap(self._running, term, current_factor, self._used)
-            area.on_gradient = self._overlap.on_gradient
+        has_peers = self.group is not None and self.group.size > 1
+        # A rank without shards joins the all-reduce only once all others have reported theirs.
+        is_planned = plan["overlap"] and all(plan["overlap"]) and has_peers and not plan.get("audit")
+        self._planned_holdings = plan["overlap"] if is_planned else None
         return area
+
+    def overlapping(self, is_first: bool, current_factor: Callable[[], float]) -> AbstractContextManager[None]:
+        assert self._leaf is not None
+        shard, area = self._leaf
+        is_on_device = all(other.device == area.device for other in self._sums.values())
+        if (
+            not (self._planned_holdings and HAS_GRADIENT_HOOK and self._used and is_on_device)
+            or self._backoff.is_active
+        ):
+            return nullcontext()
+        # Without an overlap, half-precision `.grad` and the mean take turns in the same memory.
+        needs_memory = area.has_half_precision and not is_first
+        has_completed_step = bool(self.digest)
+        self._lacks_memory = needs_memory and not (
+            has_completed_step and self._overlap_memory.has_room(len(self._sums))
+        )
+        if self._lacks_memory:
+            return nullcontext()
+        area.staging = None
+        area.apply_pending_factor()
+        node, siblings = merge_path((shard, shard + 1), self._sums, self._num_shards)
+        term = Term(area, addends=[self._pool.to_float32(self._sums[sibling]) for sibling in siblings])
+        self._running = self._all_reduce(self._planned_holdings, {node: term})
+        overlap_type = Overlap if is_first else AccumulatingOverlap
+        self._overlap = overlap_type(self._running, term, current_factor, self._used)
+        area.on_gradient = self._overlap.on_gradient
+        return nullcontext()
 
     def shard_checksum(self) -> int:
         assert self._leaf is not None
@@ -206,6 +270,10 @@ class GroupExchange:
         else:
             self._overlap.finish(area.pending_factor)
         self.timer.stop()
+        if self._planned_holdings:
+            # Another program may wait for its whole GPU, and so for the buckets that it has started, before it reports.
+            self._running = self._running or self._all_reduce(self._planned_holdings, {})
+            self._running.start_remaining()
         return b""
 
     def reduce(self, holdings: Sequence[Sequence[Sequence[int]]]) -> list[bytes]:
@@ -222,7 +290,7 @@ class GroupExchange:
         if self._leaf is not None and self._norm is not None and not math.isfinite(self._norm):
             _, area = self._leaf
             area.settle()
-        self._backoff = max(0, self._backoff - 1)
+        self._backoff.count_step()
         return [self._encoders[shard]() for start, end in holdings[self.group.rank] for shard in range(start, end)]
 
     def mean(self) -> tuple[Area, float | None]:
@@ -231,6 +299,9 @@ class GroupExchange:
         norm = self._norm
         self._norm = None
         return self._result, norm
+
+    def traffic(self) -> Traffic:
+        return self._traffic
 
     def spare_views(self) -> Sequence[Tensor] | None:
         """Return an unused tensor for each parameter, if there are any. Do not call this during an update."""
@@ -270,31 +341,29 @@ class GroupExchange:
         self._running = all_reduce
         values: list[float] = []
         self._reads.add(torch.cat([all_reduce.join(), all_reduce.result.flag]), values.extend)
-        self._reads.add(self._checksum.finish(), values.extend)
+        self._reads.add(all_reduce.checksum, values.extend)
         self._reads.flush()
         all_reduce.group.check()
+        if PROFILER.is_running:
+            self._traffic = self._measure_traffic(all_reduce)
         self._running = self._overlap = None
         *norms, flag, low, high = values
         # A norm can overflow although all elements are finite.
         is_finite = math.isfinite(sum(norms)) or all_reduce.result.is_finite()
         self.digest = f"{to_integer([low, high]):016x}" if is_finite else NOT_FINITE
         if flag * self._num_shards > CHANGED_BY_LOOP / 2:
-            self._backoff = _OVERLAP_BACKOFF
-            self._warnings.warn("overlap", _OVERLAP_WARNING)
+            self._backoff.begin()
         self._norm = None if flag else math.hypot(*norms)
         return not flag
 
-    def _merge_path(self, shard: int) -> tuple[Node, list[Node]]:
-        """Return the largest node that a shard completes, and the sums that are added to the shard, in order."""
-        node = (shard, shard + 1)
-        siblings: list[Node] = []
-        while node != (0, self._num_shards):
-            parent, sibling = parent_and_sibling(node, self._num_shards)
-            if sibling not in self._sums:
-                break
-            node = parent
-            siblings.append(sibling)
-        return node, siblings
+    def _measure_traffic(self, all_reduce: AllReduce) -> Traffic:
+        obstacle: Obstacle | None = None
+        if self._backoff.is_active:
+            obstacle = "changed_gradient"
+        elif self._lacks_memory:
+            obstacle = "device_memory"
+        late_bytes = all_reduce.gradient_bytes(first_bucket=self._overlap.num_hidden if self._overlap else 0)
+        return Traffic(all_reduce.gradient_bytes(), late_bytes, obstacle)
 
     def _add_leaf(self) -> None:
         if self._leaf is None:
@@ -302,7 +371,7 @@ class GroupExchange:
         shard, area = self._leaf
         self._leaf = None
         area.settle()
-        node, siblings = self._merge_path(shard)
+        node, siblings = merge_path((shard, shard + 1), self._sums, self._num_shards)
         for addend in map(self._sums.pop, siblings):
             assert isinstance(addend, GradientArea)
             area.add_to(addend)

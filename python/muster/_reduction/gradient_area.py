@@ -7,13 +7,14 @@ import math
 import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import contextmanager
 from functools import cached_property, partial
 
 import torch
 from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
+from muster._reduction.wire_format import FLOAT32, HALF_DTYPES, DtypeLayout
 from muster._tensors.checksum import split_into_parts
 from muster._tensors.memory import is_on_device, like
 
@@ -51,33 +52,39 @@ class Area(ABC):
         self.num_gradients = sum(parameter.numel() for _, parameter in named)
         """The number of gradient elements. The buffers and the flag follow them."""
         self.length = self.num_gradients + len(tail)
+        self.has_half_precision = any(parameter.dtype in HALF_DTYPES for _, parameter in named)
+        """Whether any parameter has 16 bits, even if this area keeps its gradient in float32."""
+        self.layout = FLOAT32
         # The parameters whose gradient the backward pass has produced, and those whose `.grad` is now a view.
         self._seen: set[int] = set()
         self._moved: set[int] = set()
         # For each view that was lent to autograd, a weak reference that lives as long as autograd's tensor.
         self._loans: dict[int, Callable[[], object]] = {}
         self.on_gradient: Callable[[int], None] | None = None
-        """If set, this is called when a parameter's gradient is in the area, which is from then on being read."""
+        """If set, this is called with each parameter whose gradient the backward pass has produced.
+
+        That of a first micro-batch is then in the area, and may be read from then on.
+        """
         self.pending_check: Callable[[], None] | None = None
         """A search for non-finite gradients. It is not needed if their mean turns out to be finite."""
         self.staging: Area | None = None
         """If set, this holds each micro-batch's ``.grad`` until it is stored or added here."""
         self.pending_factor = 1.0
         """The factor that has yet to be applied to the gradients."""
-        self.used: list[int] = []
-        """The parameters that had a gradient in the last call of :meth:`store`."""
+        self.used: set[int] = set()
+        """The parameters that have had a gradient since the last call of :meth:`store`."""
 
     @abstractmethod
     def pieces(self, start: int, end: int) -> list[Tensor]:
         """Return the vectors that together hold a range of the area."""
 
     def copy_to(self, target: Tensor, start: int) -> None:
-        """Fill a float32 vector with the values from position ``start`` on, without the pending factor."""
+        """Fill a vector with the values from position ``start`` on, without the pending factor."""
         for piece, part in self._pair_with(target, start):
             part.copy_(piece)
 
     def copy_from(self, source: Tensor, start: int) -> None:
-        """Overwrite the values from position ``start`` on with a float32 vector, which may be rounded."""
+        """Overwrite the values from position ``start`` on with a vector, which may be rounded."""
         for piece, part in self._pair_with(source, start):
             piece.copy_(part)
 
@@ -105,30 +112,30 @@ class Area(ABC):
         self.reset()
         self.scale(factor)
 
-    def moving_gradients(self, is_first: bool) -> AbstractContextManager["Area | None"]:
+    @contextmanager
+    def moving_gradients(self, is_first: bool) -> Iterator["Area | None"]:
         """Move each ``.grad`` of a micro-batch into an area, as soon as the backward pass produces it.
 
         The loop can still read and change ``.grad``, which is then a view of that area. The context gives the area.
         """
-        if self.staging:
-            return self.staging.moving_gradients(is_first=True)
+        target = self.staging or self
         # For later micro-batches, this area holds the sum so far.
-        return self._moving_gradients() if is_first else nullcontext()
-
-    @contextmanager
-    def _moving_gradients(self) -> Iterator["Area"]:
-        self._seen.clear()
-        min_size = 0 if self.on_gradient else _MIN_MOVED_SIZE
-        hooks: list[RemovableHandle] = [
-            parameter.register_post_accumulate_grad_hook(partial(self._move, index))
-            for index, (_, parameter) in enumerate(self.named)
-            if HAS_GRADIENT_HOOK and parameter.requires_grad and parameter.numel() >= min_size
-        ]
+        is_moving = is_first or self.staging is not None
+        hook = target._move if is_moving else self._report
+        min_size = 0 if target.on_gradient else _MIN_MOVED_SIZE
+        target._seen.clear()
+        hooks: list[RemovableHandle] = []
+        if HAS_GRADIENT_HOOK and (is_moving or self.on_gradient):
+            hooks = [
+                parameter.register_post_accumulate_grad_hook(partial(hook, index))
+                for index, (_, parameter) in enumerate(self.named)
+                if parameter.requires_grad and parameter.numel() >= min_size
+            ]
         try:
-            yield self
+            yield target if is_moving else None
         finally:
-            for hook in hooks:
-                hook.remove()
+            for handle in hooks:
+                handle.remove()
 
     def lend(self, parameter: Tensor) -> Tensor | None:
         """Return the memory of a parameter's view, if it is still unused, for autograd to sum the gradient in.
@@ -159,14 +166,27 @@ class Area(ABC):
                 view.copy_(gradient.to_dense())
             elif not (self._moved and _is_alias(gradient, view)):
                 view.copy_(gradient)
-        self.used = [index for index, gradient in enumerate(gradients) if gradient is not None]
+        self.used = {index for index, gradient in enumerate(gradients) if gradient is not None}
         self._moved.clear()
 
     def add(self, gradients: Sequence[Tensor | None], factor: float) -> None:
         """Add ``gradients`` times ``factor`` to the area."""
-        for gradient, view in zip(gradients, self.views, strict=True):
+        self.apply_pending_factor()
+        for index, gradient in enumerate(gradients):
             if gradient is not None:
-                view.add_((gradient.to_dense() if gradient.is_sparse else gradient).to(view.device), alpha=factor)
+                self._add_gradient(self.views[index], gradient, factor)
+                self.used.add(index)
+
+    def preview_sum(self, index: int, gradient: Tensor | None, factor: float, out: Tensor) -> None:
+        """Write the values that :meth:`add` would give a view to ``out``. No factor may be pending."""
+        out.copy_(self.views[index])
+        if gradient is not None:
+            self._add_gradient(out, gradient.detach(), factor)
+
+    def apply_pending_factor(self) -> None:
+        """Multiply the gradients by the pending factor now, in their own dtype."""
+        self.multiply(self.pending_factor)
+        self.pending_factor = 1.0
 
     def scale(self, factor: float) -> None:
         """Multiply the gradients by ``factor``, or else make it the pending factor."""
@@ -246,6 +266,7 @@ class Area(ABC):
         chunks = [chunk for run, parts in zip(runs, sizes, strict=True) for chunk in run.split_with_sizes(parts)]
         self.views = [like(parameter, chunk) for (_, parameter), chunk in zip(self.named, chunks, strict=True)]
         self._runs = runs
+        self.layout = DtypeLayout((len(run), run.dtype) for run in runs)
         self._blocks = runs if self.is_on_device else [block for run in runs for block in run.split(_BLOCK_SIZE)]
         self._addresses = range(memory.data_ptr(), memory.data_ptr() + memory.numel() * memory.element_size())
 
@@ -263,8 +284,16 @@ class Area(ABC):
             is_aligned = len(pieces) == 1 and pieces[0].storage_offset() % 16 == 0
             yield pieces[0] if is_aligned else torch.cat(pieces)
 
+    def _add_gradient(self, total: Tensor, gradient: Tensor, factor: float) -> None:
+        total.add_((gradient.to_dense() if gradient.is_sparse else gradient).to(total.device), alpha=factor)
+
     def _defers_scaling(self) -> bool:
         return self.on_gradient is not None
+
+    def _report(self, index: int, parameter: Tensor) -> None:
+        if index not in self._seen and type(parameter.grad) is Tensor and self.on_gradient:
+            self._seen.add(index)
+            self.on_gradient(index)
 
     def _move(self, index: int, parameter: Tensor) -> None:
         gradient = parameter.grad

@@ -29,6 +29,8 @@ _NO_TIMEOUT = timedelta(days=365)
 _STORE_TIMEOUT = timedelta(seconds=10)
 _CONNECT_TIMEOUT = nccl.CONNECT_TIMEOUT
 
+# Programs whose messages differ must not form a group. Versions up to 0.5.0 have no such key.
+_PROTOCOL_KEY = "protocol/2"
 _DATA_TAG = 0
 _UNUSED_TAG = 1
 _GENERATION = struct.Struct("<Q")
@@ -111,6 +113,12 @@ class Group:
                 received = [receives.get(peer, empty) for peer in range(self.size)]
                 sent = [sends.get(peer, empty) for peer in range(self.size)]
                 self._backend.run("alltoall", received, sent)
+
+    def all_gather(self, values: Tensor) -> Tensor:
+        """Return a matrix with the short vector of each rank."""
+        rows = values.repeat(self.size, 1)
+        self.exchange(rows.unbind(), [values] * self.size)
+        return rows
 
     def all_reduce(self, tensor: Tensor) -> None:
         """Sum a tensor over all ranks in place, in an order that the backend chooses."""
@@ -197,7 +205,10 @@ class Group:
             store = open_store(address)
             if prefix:
                 store = dist.PrefixStore(prefix, store)
+            store.add(_PROTOCOL_KEY, 1)
             self.machines = gather_hosts(store, host, self.rank, self.size)
+            if store.add(_PROTOCOL_KEY, 0) < self.size:
+                raise RuntimeError("the machines have different versions of the muster package; install the same one")
             self._register(self._create_backend(store, host))
             # If this thread is abandoned, the default stream must not be left waiting for a peer.
             is_cuda = self._device.type == "cuda"

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from muster._reduction.gradient_area import Area, NamedParameters
+from muster._reduction.wire_format import DtypeLayout
 from muster._tensors.memory import like
 
 
@@ -27,12 +28,14 @@ class LazyArea(Area):
         self._starts = [0, *accumulate(parameter.numel() for parameter in parameters)]
         # These functions must not refer to the area, because a cycle would delay collecting it.
         addresses: set[int] = set()
-        runs = _LazyTensors(len(parameters), lambda index: _allocate(parameters[index], device, addresses))
+        dtypes = [_stored_dtype(parameter) for parameter in parameters]
+        runs = _LazyTensors(len(dtypes), lambda index: _allocate(parameters[index], dtypes[index], device, addresses))
         views = _LazyTensors(len(parameters), lambda index: like(parameters[index], runs[index]))
         self._tensors = runs, views
         self._run_addresses = addresses
         self._runs = self._blocks = runs
         self.views = views
+        self.layout = DtypeLayout(zip(map(Tensor.numel, parameters), dtypes, strict=True))
 
     def free(self) -> None:
         """Free the memory now, even if the traceback of a failed all-reduce still refers to the area."""
@@ -47,17 +50,13 @@ class LazyArea(Area):
             pieces.append(run[max(0, start - starts[number]) : end - starts[number]])
         return pieces
 
-    def add(self, gradients: Sequence[Tensor | None], factor: float) -> None:
-        self.multiply(self.pending_factor)
-        self.pending_factor = 1.0
-        for gradient, view in zip(gradients, self.views, strict=True):
-            if gradient is not None:
-                values = (gradient.to_dense() if gradient.is_sparse else gradient).to(view.device)
-                # On a CPU, `add_` would round its `alpha` to bfloat16.
-                view.add_(values if factor == 1 else values.to(view.dtype) * factor)
-
     def gradient(self, index: int) -> Tensor:
         return super().gradient(index).to(_gradient_dtype(self.named[index][1]))
+
+    def _add_gradient(self, total: Tensor, gradient: Tensor, factor: float) -> None:
+        values = (gradient.to_dense() if gradient.is_sparse else gradient).to(total.device)
+        # On a CPU, `add_` would round its `alpha` to bfloat16.
+        total.add_(values if factor == 1 else values.to(total.dtype) * factor)
 
     def _defers_scaling(self) -> bool:
         return True
@@ -93,9 +92,13 @@ def _gradient_dtype(parameter: Tensor) -> torch.dtype:
     return getattr(parameter, "grad_dtype", None) or parameter.dtype
 
 
-def _allocate(parameter: Tensor, device: torch.device, addresses: set[int]) -> Tensor:
+def _stored_dtype(parameter: Tensor) -> torch.dtype:
     # A float16 gradient could overflow once it is multiplied by its weight, such as its number of tokens.
     is_bfloat16 = parameter.dtype == _gradient_dtype(parameter) == torch.bfloat16
-    run = torch.empty(parameter.numel(), dtype=torch.bfloat16 if is_bfloat16 else torch.float32, device=device)
+    return torch.bfloat16 if is_bfloat16 else torch.float32
+
+
+def _allocate(parameter: Tensor, dtype: torch.dtype, device: torch.device, addresses: set[int]) -> Tensor:
+    run = torch.empty(parameter.numel(), dtype=dtype, device=device)
     addresses.add(run.data_ptr())
     return run

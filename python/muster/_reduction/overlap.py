@@ -1,91 +1,93 @@
-"""Starts the all-reduce during the backward pass of a rank's last shard.
+"""The parts that every overlap of the all-reduce with a backward pass needs.
 
-A bucket is sent once the backward pass has produced all of its gradients. The inner loop may still change them
-afterwards, with a second backward pass or through ``.grad``, or may change their weight with ``step.weigh``. The last
-bucket therefore carries a flag that tells all ranks whether to repeat the all-reduce.
+Gradients are sent as soon as the last backward pass of a step has produced them. The inner loop may still change them
+afterwards, with a second backward pass or through ``.grad``, or may change their weight with ``step.weigh``. Checksums
+detect that, and the ranks then repeat the all-reduce.
 """
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
+from typing import Literal, NamedTuple
 
 import torch
 from torch import Tensor
 
-from muster._reduction.all_reduce import AllReduce, Term
+from muster._checks.warnings import Warnings
 
-# The values of the flag. The first is for a gradient that was not expected, and the second for any other change. The
-# sum over all ranks shows whether the second occurred.
-_NEW_GRADIENT = 1
+# The values of the flag with which a rank asks for a repetition. The first is for a gradient that was not expected, and
+# the second for any other change. The sum over all ranks shows whether the second occurred.
+NEW_GRADIENT = 1
 CHANGED_BY_LOOP = 1 << 20
 
+# The number of steps without overlap after one whose all-reduce had to be repeated.
+_BACKOFF_STEPS = 1000
 # The number of sums in a checksum. It is prime, so that it does not line up with the rows of a weight matrix.
 _NUM_COLUMNS = 1021
 
+Obstacle = Literal["shared_memory", "changed_gradient", "device_memory"]
 
-class Overlap:
-    """Watches the gradients of ``term``, whose factor is not known before the backward pass."""
 
-    def __init__(
-        self, all_reduce: AllReduce, term: Term, current_factor: Callable[[], float], used: Collection[int]
-    ) -> None:
-        """Only the ``used`` parameters are waited for. Others, such as those of a teacher model, get no gradient."""
-        self._all_reduce = all_reduce
-        self._term = term
-        self._current_factor = current_factor
-        area = term.area
-        buckets = [bucket for bucket in all_reduce.buckets if bucket.has_gradients]
-        # The buckets of each parameter, and the number of gradients that each bucket still waits for.
-        self._buckets_of: list[range] = []
-        self._num_missing = [0] * len(buckets)
-        # The buckets are in reverse order: the last one starts at element 0.
-        size = buckets[-1].end if buckets else 1
+class Traffic(NamedTuple):
+    """The bytes of a rank's gradient in the last all-reduce, and those that no backward pass has hidden."""
+
+    gradient_bytes: int
+    late_bytes: int
+    obstacle: Obstacle | None
+
+
+class Backoff:
+    """Suspends the overlap for a loop that changes its gradients late, because each attempt sends them twice."""
+
+    def __init__(self, warnings: Warnings) -> None:
+        self._warnings = warnings
+        self._num_steps = 0
+
+    @property
+    def is_active(self) -> bool:
+        return self._num_steps > 0
+
+    def begin(self) -> None:
+        self._num_steps = _BACKOFF_STEPS
+        self._warnings.warn(
+            "overlap",
+            "the inner loop changes gradients or their weight after a backward pass, so communication cannot overlap"
+            " with it; call step.weigh before backward(), and backward() once per micro-batch",
+        )
+
+    def count_step(self) -> None:
+        self._num_steps = max(0, self._num_steps - 1)
+
+
+class ReadyBuckets:
+    """Finds the buckets that have all of their gradients. They are numbered from the end, and get ready in order."""
+
+    def __init__(self, sizes: Sequence[int], expected: Collection[int], bucket_size: int) -> None:
+        """Only the ``expected`` parameters are waited for. Others, such as those of a teacher, get no gradient."""
+        num_buckets = -(-sum(sizes) // bucket_size)
+        self._num_missing = [0] * num_buckets
+        self._buckets_of: dict[int, range] = {}
         start = 0
-        for index, (_, parameter) in enumerate(area.named):
-            end = start + parameter.numel()
-            numbers = range(len(buckets) - 1 - (end - 1) // size, len(buckets) - start // size)
-            is_expected = index in used and parameter.requires_grad and parameter.numel()
-            self._buckets_of.append(numbers if is_expected else range(0))
-            if not is_expected:
-                area.views[index].zero_()
-            for number in self._buckets_of[-1]:
-                self._num_missing[number] += 1
+        for index, size in enumerate(sizes):
+            end = start + size
+            if index in expected:
+                first = num_buckets - 1 - (end - 1) // bucket_size
+                self._buckets_of[index] = range(first, num_buckets - start // bucket_size) if size else range(0)
+                for number in self._buckets_of[index]:
+                    self._num_missing[number] += 1
             start = end
-        self._flag_value = CHANGED_BY_LOOP
-        self._checksums: list[Tensor] = []
+        self._num_ready = 0
+        self.flag = CHANGED_BY_LOOP
+        """The value of the flag, if a bucket turns out to have changed."""
 
-    def on_gradient(self, index: int) -> None:
-        """Record that a parameter's gradient is in the area, and send the buckets that are complete."""
-        if not self._buckets_of[index]:
-            self._flag_value = _NEW_GRADIENT
-        for number in self._buckets_of[index]:
+    def on_gradient(self, index: int) -> range:
+        """Record a parameter's gradient. Returns the buckets that have become ready."""
+        if index not in self._buckets_of:
+            self.flag = NEW_GRADIENT
+        for number in self._buckets_of.get(index, ()):
             self._num_missing[number] -= 1
-        # Buckets are sent in order, and each one that was sent has a checksum.
-        for number in range(len(self._checksums), len(self._num_missing)):
-            if self._num_missing[number]:
-                break
-            if number == 0:
-                self._term.factor = self._current_factor()
-            self._checksums.append(self._checksum(number))
-            self._all_reduce.start_next()
-
-    def finish(self, factor: float) -> None:
-        """Set the flag if the final gradients or their ``factor`` differ from what was sent."""
-        flag = self._term.area.flag
-        if not self._checksums:
-            self._term.factor = factor
-        elif factor != self._term.factor:
-            flag.fill_(CHANGED_BY_LOOP)
-        else:
-            before = torch.cat(self._checksums)
-            after = torch.cat([self._checksum(number) for number in range(len(self._checksums))])
-            if len(before) == len(after):
-                # An `if` on this comparison would wait for the device.
-                flag.copy_((before != after).any() * self._flag_value)
-            else:
-                flag.fill_(CHANGED_BY_LOOP)
-
-    def _checksum(self, number: int) -> Tensor:
-        start, end, _ = self._all_reduce.buckets[number]
-        return checksum(self._term.area.pieces(start, end))
+        first = self._num_ready
+        while self._num_ready < len(self._num_missing) and not self._num_missing[self._num_ready]:
+            self._num_ready += 1
+        return range(first, self._num_ready)
 
 
 def checksum(vectors: Sequence[Tensor]) -> Tensor:

@@ -15,8 +15,8 @@ from muster._tensors.memory import is_on_device
 # The digest of a gradient with NaN or infinite values.
 NOT_FINITE = "non-finite"
 
-_ROW_LENGTH = 1024
-# A vector is read in parts of this many rows, which is one bucket of an all-reduce.
+ROW_LENGTH = 1024
+# A vector is read in parts of this many rows, which is also one bucket of an all-reduce.
 _PART_HEIGHT = 4096
 _CPU_BLOCK_WORDS = 1 << 16
 _FACTOR = 0x5851F42D4C957F2D
@@ -71,14 +71,18 @@ class MatrixChecksum:
 class VectorChecksum:
     """The checksum of a vector. Unless it is strict, it equals that of the rank's Rust module ``digest``."""
 
-    def __init__(self, length: int, device: torch.device, is_strict: bool = False) -> None:
-        height, rest = divmod(length, _ROW_LENGTH)
-        first_rows = range(0, height, _PART_HEIGHT)
-        shapes = [(min(_PART_HEIGHT, height - row), _ROW_LENGTH) for row in first_rows]
+    def __init__(
+        self, length: int, device: torch.device, is_strict: bool = False, part_length: int | None = None
+    ) -> None:
+        """Only :meth:`read_part` supports a shorter ``part_length``, which must be a multiple of ``ROW_LENGTH``."""
+        height, rest = divmod(length, ROW_LENGTH)
+        part_height = part_length // ROW_LENGTH if part_length else _PART_HEIGHT
+        first_rows = range(0, height, part_height)
+        shapes = [(min(part_height, height - row), ROW_LENGTH) for row in first_rows]
         origins = [(0, row) for row in first_rows]
-        self._checksum = MatrixChecksum([*shapes, (1, _ROW_LENGTH)], [*origins, (0, height)], device, is_strict)
-        self._last_row = torch.zeros(_ROW_LENGTH, dtype=torch.float32, device=device)
-        self._part_length = _PART_HEIGHT * _ROW_LENGTH
+        self._checksum = MatrixChecksum([*shapes, (1, ROW_LENGTH)], [*origins, (0, height)], device, is_strict)
+        self._last_row = torch.zeros(ROW_LENGTH, dtype=torch.float32, device=device)
+        self._part_length = part_height * ROW_LENGTH
         self._boundary = length - rest
         self._rest = self._last_row[:rest]
 
@@ -110,8 +114,8 @@ class VectorChecksum:
 
 def split_into_parts(vector: Tensor) -> Sequence[Tensor]:
     """Return views of a vector's complete rows, for :meth:`VectorChecksum.read`. It must be aligned to a word."""
-    height = len(vector) // _ROW_LENGTH
-    return vector[: height * _ROW_LENGTH].view(torch.int64).view(height, _ROW_LENGTH // 2).split(_PART_HEIGHT)
+    height = len(vector) // ROW_LENGTH
+    return vector[: height * ROW_LENGTH].view(torch.int64).view(height, ROW_LENGTH // 2).split(_PART_HEIGHT)
 
 
 def to_integer(halves: Sequence[float]) -> int:

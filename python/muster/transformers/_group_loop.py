@@ -88,14 +88,19 @@ class FsdpLoop(Loop):
         batch, count, is_mean_count = self._labels.count(step, batch)
         _update.count_inputs(trainer, step, batch)
         has_labels = count_labels(batch) != 0
+        per_device = self._setup.batching.per_device
         with self._counting_once(step) as sums:
             sums["micro_batches"] = 1
             if count is not None and count == 0:
                 step.weigh(0)
                 return
+            # The all-reduce between groups can overlap with the backward pass only if the weight is known by then.
+            expects_mean = count is None or is_mean_count or self._run.was_loss_mean
+            step.weigh(per_device if expects_mean else count)
             loss, is_mean, is_divided = _update.training_step(trainer, self._setup.model, batch, count)
             sums.update(losses=1, means=int(is_mean), divided=int(is_divided))
-        step.weigh(self._setup.batching.per_device if is_mean or is_mean_count else count)
+        self._run.was_loss_mean = is_mean
+        step.weigh(per_device if is_mean or is_mean_count else count)
         step.add(**trainer._profile.take_counts(trainer))
         metrics = _trl.take_metrics(trainer, "train")
         # A member without labels has to take part in the collectives, but its mean is NaN.

@@ -65,7 +65,9 @@ def backward(
         weight = step.num_samples
     elif count is not None and not is_mean_count:
         weight = float(count)
-    if weight:
+    if run.was_loss_mean and not is_split:
+        step.weigh(batching.per_device)
+    elif weight:
         step.weigh(weight)
     with _trl.counting_tokens(trainer, step.add):
         loss, is_mean, is_divided = training_step(trainer, model, batch, count)
@@ -73,10 +75,11 @@ def backward(
     run.log(loss=loss, **metrics)
     step.add(losses=1, means=int(is_mean), divided=int(is_divided))
     step.add(**trainer._profile.take_counts(trainer))
-    if is_mean and not is_split:
+    run.was_loss_mean = is_mean
+    if not is_mean:
+        step.weigh(weight or 0)
+    elif not is_split:
         step.weigh(batching.per_device)
-    elif not weight and not is_mean:
-        step.weigh(0)
     return metrics
 
 

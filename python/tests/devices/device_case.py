@@ -17,9 +17,9 @@ SHARDED = ["--shard-optimizer"]
 RUNNER = ScriptRunner("torch", "torch.distributed")
 
 
-def launch(folder, ranks=0, options=(), kills=(), **settings):
+def launch(folder, ranks=0, options=(), kills=(), variables=None, **settings):
     options = ["--shards", "6", *options]
-    outcome = RUNNER.run(folder, [LOOP], ranks, options, kills, SETTINGS=json.dumps(settings))
+    outcome = RUNNER.run(folder, [LOOP], ranks, options, kills, SETTINGS=json.dumps(settings), **(variables or {}))
     assert "NCCL violation" not in outcome.output, outcome.output
     return outcome
 

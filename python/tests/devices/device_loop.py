@@ -18,7 +18,7 @@ import torch
 import torch.nn.functional as F
 from kills import kill_point
 from muster._host.rank import Rank
-from muster._reduction import all_reduce, exchange, nccl, reducer
+from muster._reduction import all_reduce, exchange, nccl, overlap, reducer
 from muster._reduction.group import Group
 from muster._reduction.resident import Resident
 from muster._tensors import memory
@@ -30,11 +30,13 @@ DEFAULTS = {
     "device": "cuda",
     "width": 24,
     "steps": 12,
+    # Whether a small layer has bfloat16 parameters. With "all", the largest one has too.
     "half": False,
     "channels_last": False,
     "optimizer": "adamw",
     "micro_batch_size": None,
-    # What the inner loop does after its backward pass: "weigh", "backward", "data", "negate" or "nan".
+    # What the inner loop does after its backward pass: "weigh", "backward", "data", "negate" or "nan". With "cycle",
+    # each step does another of these or nothing, and none suspends the overlap.
     "late": None,
     "overlaps_on_first": True,
     # If set, each simulated machine has this many ranks, and a loopback address of its own.
@@ -55,6 +57,8 @@ if settings.device == "unshared":
     settings.device = "cpu"
     memory._HOST_DEVICE_TYPE = "none"
 all_reduce._BUCKET_SIZE = 40 * settings.width
+if settings.late == "cycle":
+    overlap._BACKOFF_STEPS = 0
 num_exchanges = num_second_stages = 0
 faults = gpu_standin.faults()
 if settings.ranks_per_machine:
@@ -172,24 +176,30 @@ def measure(batch):
 
 
 def backward(step, x, y):
+    late = settings.late
+    if late == "cycle":
+        late = [None, None, "weigh", "backward", None, "data", "negate", "no weight"][run.step % 8]
     loss = F.cross_entropy(model(x.to(device)), y.to(device))
     point("forward")
     if settings.event == "raise" and run.step == 6:
         raise OSError("a sample is unreadable")
-    if settings.late != "weigh":
-        step.weigh(1 + int(y.sum()))
-    is_poisoned = settings.late == "nan" and run.step == 6 and step.shard == 1
-    (loss * float("nan") if is_poisoned else loss).backward(retain_graph=settings.late == "backward")
+    if late != "weigh":
+        step.weigh(0 if late == "no weight" and step.shard % 3 == 2 else 1 + int(y.sum()))
+    is_poisoned = late == "nan" and run.step == 6 and step.shard == 1
+    (loss * float("nan") if is_poisoned else loss).backward(retain_graph=late == "backward")
     if current_resident() and current_resident().exchange._running:
         measurements["early_buckets"] = current_resident().exchange._running.num_started
+    if not current_resident():
+        traffic = step._exchange.traffic()
+        measurements["early_bytes"] = traffic.gradient_bytes - traffic.late_bytes
     point("backward")
-    if settings.late == "weigh":
+    if late == "weigh":
         step.weigh(1 + int(y.sum()))
-    elif settings.late == "backward":
+    elif late == "backward":
         (loss / 2).backward()
-    elif settings.late == "data":
+    elif late == "data":
         model.head.bias.grad.data.mul_(1 + 2**-20)
-    elif settings.late == "negate":
+    elif late == "negate":
         model.head.weight.grad.data.neg_()
     run.log(loss=loss)
 
@@ -208,6 +218,10 @@ data = TensorDataset(torch.randn(90, 2, 3, 3), torch.randint(3, (90,)))
 model = Model(settings.width)
 if settings.half:
     model.hidden.bfloat16()
+if settings.half == "all":
+    model.rare.bfloat16()
+    model.rare.register_forward_pre_hook(lambda _, inputs: inputs[0].bfloat16())
+    model.rare.register_forward_hook(lambda _, inputs, output: output.float())
 model.to(device, memory_format=torch.channels_last if settings.channels_last else torch.preserve_format)
 average = copy.deepcopy(model.head)
 rest = [parameter for name, parameter in model.named_parameters() if not name.startswith("head")]

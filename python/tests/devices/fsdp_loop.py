@@ -15,7 +15,8 @@ from pathlib import Path
 import muster
 import torch
 import torch.distributed as dist
-from muster._groups import column
+from muster._groups import buckets
+from muster._reduction import offloading
 from simulated_runtime import counters, current_stream, stream
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
@@ -101,7 +102,7 @@ def interfere(step):
     if problem is None or not happens_once(f"problem {step}"):
         return
     if problem == "kill in reduction":
-        column._Vector.write = lambda vector, start, values: start and os.kill(os.getpid(), signal.SIGKILL)
+        buckets.Vector.write = lambda vector, start, values: start or os.kill(os.getpid(), signal.SIGKILL)
         return
     gate.wait_for_copy()
     if problem == "raise":
@@ -112,7 +113,7 @@ def interfere(step):
     threading.Event().wait()
 
 
-def update(step, is_first):
+def update(step, is_first, early_buckets=0):
     optimizer.step()
     optimizer.zero_grad()
     if is_first:
@@ -123,6 +124,7 @@ def update(step, is_first):
             "time": stream.completion_time(),
             "traffic": clock.traffic if clock else {},
             "counters": counters,
+            "early_buckets": early_buckets,
         }
         print("step", json.dumps(measurements), flush=True)
 
@@ -131,6 +133,7 @@ def train_in_group():
     run = muster.Run(model, optimizer, data_mesh=mesh["shard"])
     loader = DataLoader(samples.flatten(0, 1), batch_size=2 * NUM_MICRO_BATCHES)
     for step in run.steps(loader, epochs=1, micro_batch_size=1):
+        overlap = None
         if SETTINGS.get("changes_moments_early"):
             for state in optimizer.state.values():
                 state["exp_avg"].data.mul_(0.5)
@@ -140,10 +143,13 @@ def train_in_group():
             interfere(run.step)
             backward(batch)
             gate.is_open.set()
+            if run.step == SETTINGS.get("changes_gradient_in"):
+                model[-1].weight.grad.to_local().data.neg_()
+            overlap = run._loop.backend._column._overlap
         gate.close()
         if SETTINGS.get("uses_last_batch"):
             assert len(batch) == 1
-        update(run.step, run.is_first)
+        update(run.step, run.is_first, early_buckets=overlap._num_started if overlap else 0)
 
 
 def train_without_muster():
@@ -154,7 +160,9 @@ def train_without_muster():
 
 
 # The buckets are as small, relative to the model, as they are for a large one. This size leaves a short last bucket.
-column._BUCKET_SIZE = 10_000
+buckets._BUCKET_SIZE = 10_000
+if SETTINGS.get("is_gpu_full"):
+    offloading._memory_limit = lambda device: 0
 if DEVICE == "cuda":
     torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
 dist.init_process_group("nccl" if DEVICE == "cuda" else "gloo")

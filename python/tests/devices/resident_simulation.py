@@ -11,7 +11,6 @@ from muster._loop.host import HostBackend
 from muster._reduction import all_reduce, overlap
 from muster._reduction.exchange import GroupExchange
 from muster._reduction.group import Group
-from muster._tensors import checksum
 from torch import nn
 
 WIDTH = 256
@@ -24,11 +23,21 @@ class IdlePeer(Group):
         super().__init__(device, generation=0, rank=0, size=2)
         self._divisor = torch.tensor(float(num_shards))
 
+    def all_gather(self, values):
+        return torch.stack([values, torch.zeros_like(values)])
+
     def exchange(self, outputs, inputs):
         if outputs[1] is None:
             self._received = inputs[1].to("cpu", copy=True)
         else:
             outputs[1].copy_(self._received / self._divisor)
+
+
+class IdleNodes(list):
+    """The nodes of that rank. A real one without shards would prevent the overlap."""
+
+    def __bool__(self):
+        return True
 
 
 class LocalExchange(GroupExchange):
@@ -38,11 +47,11 @@ class LocalExchange(GroupExchange):
         context = backend._context
         super().__init__(context.state, backend.host.num_shards, False, context.reads, context.warnings)
         self.group = IdlePeer(context.state.device, self._num_shards)
-        self._holdings = [[(0, self._num_shards)], []]
+        self._holdings = [[(0, self._num_shards)], IdleNodes()]
 
-    def begin_shard(self, shard, _, current_factor):
+    def begin_shard(self, shard, _, is_one_micro_batch):
         plan = {"is_first": shard == 0, "overlap": self._holdings if shard + 1 == self._num_shards else None}
-        return super().begin_shard(shard, plan, current_factor)
+        return super().begin_shard(shard, plan, is_one_micro_batch)
 
     def end_shard(self, encode):
         super().end_shard(encode)
@@ -67,11 +76,7 @@ def reducing_on_device():
 
 @contextmanager
 def without_master_weights():
-    with (
-        mock.patch.dict(os.environ, MUSTER_PROGRAM_MASTER_WEIGHTS="0"),
-        # The checksum of the mean then reads one bucket at a time.
-        mock.patch.object(checksum, "_PART_HEIGHT", WIDTH * WIDTH // 1024),
-    ):
+    with mock.patch.dict(os.environ, MUSTER_PROGRAM_MASTER_WEIGHTS="0"):
         yield
 
 

@@ -11,8 +11,8 @@ SMALL = {"layers": 2, "steps": 6}
 GRADIENT_BYTES = 2 * 128 * 256 * 4
 
 
-def bytes_per_parameter(options, **settings):
-    return lines(train(options, measures_memory=True, steps=2, **settings), "step")[-1]["bytes_per_parameter"]
+def bytes_per_parameter(options, steps=2, **settings):
+    return lines(train(options, measures_memory=True, steps=steps, **settings), "step")[-1]["bytes_per_parameter"]
 
 
 @cache
@@ -42,15 +42,23 @@ class MemoryTest(DeviceCase):
         # Muster has a table of 2 MB in host memory, which is as much as a gradient of the default model.
         self.check(device="cpu", width=2048)
 
-    def test_two_groups_need_the_memory_of_fsdp(self):
-        two_groups = bytes_per_parameter(in_groups(shards=8), ranks=4, micro_batches=2)
+    def test_two_groups_on_full_gpus_need_the_memory_of_fsdp(self):
+        # With room for another gradient, the third step would overlap.
+        two_groups = bytes_per_parameter(in_groups(shards=8), steps=3, ranks=4, micro_batches=2, is_gpu_full=True)
         self.assertLess(two_groups, 1.1 * bytes_per_parameter(STOCK))
 
-    def test_sums_that_an_interrupted_reduction_has_overwritten_are_computed_again(self):
+    def check_kill_in_reduction(self, step):
         options = in_groups(shards=2)
-        outcome = train(options, ranks=4, micro_batches=2, problems={2: "kill in reduction"}, **SMALL)
-        self.assertIn("killed by signal 9; resuming at step 2", outcome.output)
+        outcome = train(options, ranks=4, micro_batches=2, problems={step: "kill in reduction"}, **SMALL)
+        self.assertIn(f"killed by signal 9; resuming at step {step}", outcome.output)
         self.assertEqual(lines(outcome, "result")[:1], lines(train(options, micro_batches=2, **SMALL), "result"))
+
+    def test_sums_that_an_interrupted_reduction_has_overwritten_are_computed_again(self):
+        self.check_kill_in_reduction(step=1)
+
+    @pytest.mark.full
+    def test_kill_in_a_reduction_that_overlaps_with_the_backward_pass(self):
+        self.check_kill_in_reduction(step=3)
 
     def test_empty_shards_give_the_same_gradients_on_two_groups(self):
         outcomes = [train(in_groups("--json", shards=4), ranks=ranks, layers=2) for ranks in (2, 4)]

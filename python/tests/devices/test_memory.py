@@ -7,6 +7,7 @@ from unittest import mock
 
 import muster
 import torch
+from muster._reduction import offloading
 from muster._state import protection
 from resident_simulation import WIDTH, bytes_per_parameter, reducing_on_device, without_master_weights
 from restart_simulation import flat_weights, run_program
@@ -53,12 +54,22 @@ def train_mixed_model(num_shards, micro_batch_size, change):
     return torch.cat([*gradients, flat_weights(model)])
 
 
+on_a_full_gpu = mock.patch.object(offloading, "_memory_limit", lambda device: 0)
+
+
 class MemoryTest(unittest.TestCase):
+    @on_a_full_gpu
     def test_bytes_per_bfloat16_parameter(self):
         for num_micro_batches, expected in [(1, 20), (2, 22)]:
             # Each layer also has activations and a step counter.
             self.assertAlmostEqual(bytes_per_parameter(torch.bfloat16, 1, num_micro_batches, fused=True), expected, 1)
 
+    def test_overlap_with_accumulation_takes_one_more_gradient_if_there_is_room(self):
+        self.assertAlmostEqual(bytes_per_parameter(torch.bfloat16, 1, num_micro_batches=2, fused=True), 22, 1)
+        with without_master_weights():
+            self.assertAlmostEqual(bytes_per_parameter(torch.bfloat16, 1, num_micro_batches=2, fused=True), 12.125, 1)
+
+    @on_a_full_gpu
     def test_bytes_per_parameter_without_master_weights_are_those_of_ddp(self):
         for num_micro_batches in (1, 2):
             with without_master_weights():

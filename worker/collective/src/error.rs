@@ -54,6 +54,12 @@ pub enum Error {
         /// A description of the original failure.
         detail: String,
     },
+    /// A transfer over other connections than the group's failed, and no rank is known to be lost.
+    #[error("a transfer on the fast network failed: {detail}")]
+    Transfer {
+        /// A description of the failure.
+        detail: String,
+    },
     /// The operating system could not provide a resource, such as a thread or a socket.
     #[error("could not {action}: {kind}")]
     System {

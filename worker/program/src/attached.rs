@@ -23,6 +23,7 @@ pub(crate) mod allocator;
 mod audit;
 mod commands;
 mod copy_policy;
+mod early_parts;
 mod errors;
 mod extra;
 mod handshake;
@@ -51,6 +52,7 @@ use muster_trainer::{EarlyEnd, Error, Layout, Progress, StopVote};
 use audit::Audit;
 use commands::ShardPlan;
 use copy_policy::CopyPolicy;
+use early_parts::EarlyParts;
 pub(crate) use errors::{invalid_message, unavailable};
 use memory::Memory;
 pub use process::no_step_error;
@@ -77,6 +79,8 @@ pub struct ProgramTrainer {
     copy_policy: CopyPolicy,
     audit: Audit,
     next_shard: ShardPlan,
+    /// Whether the last shard's gradient differs from the parts of it that were sent early.
+    has_changed_early_parts: bool,
     /// A copy of the state before an update.
     undo: Vec<f32>,
     is_undo_current: bool,
@@ -222,7 +226,8 @@ impl ProgramTrainer {
     /// Writes a reply to the program.
     fn send(&mut self, reply: Reply<'_>) -> io::Result<()> {
         let mut body = Vec::new();
-        let needs_plan = self.resident.is_some() || self.next_shard.audit.is_some();
+        let plan = &self.next_shard;
+        let needs_plan = self.resident.is_some() || plan.audit.is_some() || plan.sends_parts;
         if needs_plan && matches!(reply, Reply::Compute(_)) {
             body = serde_json::to_vec(&self.next_shard)?;
         }
@@ -239,6 +244,15 @@ impl ProgramTrainer {
 
     /// Replies to the program and waits for its next request.
     fn exchange(&mut self, reply: Reply<'_>) -> Result<Request, CallError> {
+        self.exchange_receiving(reply, None)
+    }
+
+    /// Like [`Self::exchange`], for a program that may send `parts` of its gradient meanwhile.
+    fn exchange_receiving(
+        &mut self,
+        reply: Reply<'_>,
+        parts: Option<&mut EarlyParts<'_>>,
+    ) -> Result<Request, CallError> {
         self.prepare_for(reply)?;
         let is_loading = matches!(reply, Reply::LoadState(_));
         if !is_loading && !matches!(reply, Reply::Gathered(_)) {
@@ -257,7 +271,7 @@ impl ProgramTrainer {
             // The copy overlaps with the program's computation.
             self.save_undo_state();
         }
-        let request = match self.next_request(sent, reply.changes_state()) {
+        let request = match self.next_request(sent, reply.changes_state(), parts) {
             Err(CallError::Killed) if self.resident.is_some() && !is_loading => {
                 return Err(lost_state().into());
             }
@@ -287,9 +301,10 @@ impl ProgramTrainer {
         &mut self,
         sent: io::Result<()>,
         changes_state: bool,
+        mut parts: Option<&mut EarlyParts<'_>>,
     ) -> Result<Request, CallError> {
         let mut left = None;
-        let mut next = sent.and_then(|()| self.read_request());
+        let mut next = sent.and_then(|()| self.read_request(parts.as_deref_mut()));
         loop {
             match next {
                 Ok(request) if request.status.left.is_some() => left = Some(request),
@@ -300,7 +315,29 @@ impl ProgramTrainer {
                 }
                 Err(_) => return Err(self.handle_exit(left, changes_state)),
             }
-            next = self.read_request();
+            next = self.read_request(parts.as_deref_mut());
+        }
+    }
+
+    /// Reads the program's next request. Handles the queries and the parts that precede it.
+    fn read_request(&mut self, mut parts: Option<&mut EarlyParts<'_>>) -> io::Result<Request> {
+        let stream = self.process.stream();
+        let version = self.hello.version;
+        loop {
+            if let Some(parts) = &mut parts {
+                parts.advance_until_readable(stream);
+            }
+            let request = Request::read(stream, version)?;
+            if let Some(part) = &request.gradient_part {
+                if let Some(parts) = &mut parts {
+                    parts.receive(part)?;
+                }
+            } else if let Some(query) = &request.status.query {
+                let answer = serde_json::to_vec(&self.skip_policy.answer(query))?;
+                Reply::Continue.write(version, self.is_rank_zero, answer, stream)?;
+            } else {
+                return Ok(request);
+            }
         }
     }
 
@@ -347,9 +384,14 @@ impl ProgramTrainer {
     /// Makes a call that does not change the state, and repeats it if the program is killed.
     /// Returns `None` if the program left its training loop instead and has exited, or if other
     /// ranks may take over the shard.
-    fn compute(&mut self, index: u32, reply: Reply<'_>) -> Result<Option<Request>, Error> {
+    fn compute(
+        &mut self,
+        index: u32,
+        reply: Reply<'_>,
+        mut parts: Option<&mut EarlyParts<'_>>,
+    ) -> Result<Option<Request>, Error> {
         loop {
-            match self.exchange(reply) {
+            match self.exchange_receiving(reply, parts.as_deref_mut()) {
                 Ok(request) if request.computed_shard == Some(index) => return Ok(Some(request)),
                 Ok(request) => {
                     let computed_shard = request.computed_shard;

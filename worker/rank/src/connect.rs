@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use muster_cluster::ids::{Generation, History, RankId};
 use muster_collective::tcp::{self, Token};
-use muster_collective::{DirectPeers, Error, Membership, Revoker, TopologyOptions};
+use muster_collective::{DirectPeers, Error, Group, Membership, Revoker, TopologyOptions};
 use muster_proto::v1;
 use muster_rank_engine::machine::Cause;
 use muster_rank_engine::process;
@@ -17,6 +17,7 @@ use muster_trainer::ProgramFingerprint;
 use crate::devices;
 use crate::environment;
 use crate::failpoints;
+use crate::fast_network::{FastConnector, FastLinks};
 use crate::link_monitor::LinkMonitor;
 use crate::program_fingerprint;
 use crate::shared::Shared;
@@ -35,6 +36,7 @@ pub(crate) struct WorldConnector {
     pub(crate) membership: Membership,
     pub(crate) token: Token,
     pub(crate) revoker: Revoker,
+    pub(crate) fast: FastConnector,
     pub(crate) detect_timeout: Duration,
     pub(crate) timeout: Duration,
     pub(crate) device: devices::Connector,
@@ -68,6 +70,26 @@ pub(crate) fn parse(addresses: &[String]) -> Result<Vec<SocketAddr>, RankError> 
 }
 
 impl WorldConnector {
+    fn connect_fast(
+        &self,
+        control: &mut Group,
+        direct_peers: DirectPeers,
+    ) -> Result<Option<FastLinks>, RankError> {
+        let options = TopologyOptions::new(self.membership, direct_peers);
+        let connected = self.fast.connect(
+            control,
+            options,
+            self.token,
+            self.detect_timeout,
+            self.timeout,
+        );
+        connected.map_err(|error| {
+            let generation = self.membership.generation.0;
+            self.shared
+                .update(|control| control.on_collective_error(generation, &error))
+        })
+    }
+
     /// Closes the world, and names the address of a peer on another machine that does not answer.
     fn on_connect_error(&self, error: &Error, addresses: &[SocketAddr]) -> RankError {
         let generation = self.membership.generation.0;
@@ -92,8 +114,8 @@ impl Connector for WorldConnector {
     type Links = WorldLinks;
 
     fn revoker(&self) -> process::Revoker {
-        let revoker = self.revoker.clone();
-        process::Revoker(Box::new(move || revoker.revoke()))
+        let revokers = [self.revoker.clone(), self.fast.revoker.clone()];
+        process::Revoker(Box::new(move || revokers.iter().for_each(Revoker::revoke)))
     }
 
     async fn connect(
@@ -106,7 +128,7 @@ impl Connector for WorldConnector {
         let addresses = parse(&addresses)?;
         let mut group = tcp::connect(
             &self.listener,
-            TopologyOptions::new(self.membership, direct_peers),
+            TopologyOptions::new(self.membership, direct_peers.clone()),
             &addresses,
             self.token,
             self.detect_timeout,
@@ -140,11 +162,14 @@ impl Connector for WorldConnector {
         let spans_machines = addresses
             .iter()
             .any(|peer| peer.ip() != self.listener.addr().ip());
-        let monitor = self.link_monitor.filter(|_| spans_machines);
-        let program_links =
-            monitor.map(|monitor| monitor.watch(&mut group, &addresses, self.timeout));
-        let program_links = match program_links.transpose() {
-            Ok(program_links) => program_links,
+        let monitor = self.link_monitor.clone().filter(|_| spans_machines);
+        let connected = monitor.map(|monitor| {
+            let program_links = monitor.watch(&mut group, &addresses, self.timeout)?;
+            Ok((program_links, self.connect_fast(&mut group, direct_peers)?))
+        });
+        let (program_links, fast) = match connected.transpose() {
+            Ok(Some((program_links, fast))) => (Some(program_links), fast),
+            Ok(None) => (None, None),
             Err(error) => {
                 group.close_in_background();
                 return Err(error);
@@ -168,6 +193,7 @@ impl Connector for WorldConnector {
                 Some(false) | None => usize::MAX,
             },
             links,
+            fast,
             program_links,
             timeout: self.timeout,
         })

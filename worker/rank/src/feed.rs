@@ -55,6 +55,7 @@ pub(crate) struct FeedServer {
     changed: Condvar,
     acceptor: Acceptor,
     num_connections: AtomicU64,
+    num_accepted: AtomicU64,
     num_refused: AtomicU64,
 }
 
@@ -65,8 +66,6 @@ impl FeedServer {
         identity: FeedIdentity,
         num_elements: usize,
     ) -> io::Result<(Arc<Self>, SocketAddr)> {
-        let listener = muster_collective::ports::listen(host)?;
-        let address = listener.local_addr()?;
         let bytes = num_elements.saturating_mul(size_of::<f32>()).max(1);
         let max_queued = (MAX_QUEUED_BYTES / bytes).clamp(MIN_QUEUED_STEPS, MAX_QUEUED_STEPS);
         let server = Arc::new(Self {
@@ -74,13 +73,26 @@ impl FeedServer {
             changed: Condvar::new(),
             acceptor: Acceptor::new(PROTOCOL, identity.credentials, HELLO_TIMEOUT),
             num_connections: AtomicU64::new(0),
+            num_accepted: AtomicU64::new(0),
             num_refused: AtomicU64::new(0),
         });
-        let thread_server = Arc::clone(&server);
+        let address = server.listen(host, identity)?;
+        Ok((server, address))
+    }
+
+    /// Accepts followers on `host` too, and returns that address.
+    pub(crate) fn listen(
+        self: &Arc<Self>,
+        host: IpAddr,
+        identity: FeedIdentity,
+    ) -> io::Result<SocketAddr> {
+        let listener = muster_collective::ports::listen(host)?;
+        let address = listener.local_addr()?;
+        let server = Arc::clone(self);
         thread::Builder::new()
             .name("feed".to_owned())
-            .spawn(move || thread_server.accept(&listener, identity))?;
-        Ok((server, address))
+            .spawn(move || server.accept(&listener, identity))?;
+        Ok(address)
     }
 
     fn lock(&self) -> MutexGuard<'_, Feed<OutgoingPart, Arc<AppliedStep>>> {
@@ -98,14 +110,13 @@ impl FeedServer {
     }
 
     fn accept(self: &Arc<Self>, listener: &TcpListener, identity: FeedIdentity) {
-        let mut connection = 0;
         loop {
             let Ok((stream, _)) = listener.accept() else {
                 thread::sleep(ACCEPT_RETRY_DELAY);
                 continue;
             };
             let count = self.num_connections.fetch_add(1, Ordering::SeqCst);
-            connection += 1;
+            let connection = self.num_accepted.fetch_add(1, Ordering::SeqCst) + 1;
             let server = Arc::clone(self);
             let is_served = count < MAX_CONNECTIONS as u64
                 && thread::Builder::new()

@@ -2,6 +2,7 @@
 //! runs in a follower, a standby process that has not joined the job yet. A dedicated thread reads
 //! from the connection and reconnects for as long as it is needed.
 
+use std::collections::VecDeque;
 use std::io;
 use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::str::FromStr as _;
@@ -42,7 +43,7 @@ pub(crate) struct FeedClient {
 }
 
 impl FeedClient {
-    /// Spawns the thread and starts connecting.
+    /// Spawns the thread and starts connecting. `address` may list several, separated by commas.
     pub(crate) fn start(
         process: ProcessId,
         address: String,
@@ -96,7 +97,9 @@ impl FeedClient {
         shared: &Shared,
     ) {
         let mut backoff = INITIAL_BACKOFF;
+        let mut addresses: VecDeque<&str> = address.split(',').collect();
         loop {
+            let address = addresses[0];
             let start = Instant::now();
             let mut is_caught_up = false;
             let result = self.connect(address, identity).and_then(|mut stream| {
@@ -108,6 +111,9 @@ impl FeedClient {
                 }
             });
             self.lock().stream = None;
+            if result.as_ref().is_err_and(is_network_failure) {
+                addresses.rotate_left(1);
+            }
             let reason = match result {
                 Ok(()) => "it closed the connection".to_owned(),
                 Err(error) => describe_error(&error),
@@ -243,6 +249,15 @@ impl FeedClient {
         }
         Ok(())
     }
+}
+
+/// Whether another network might work where this one has failed.
+fn is_network_failure(error: &io::Error) -> bool {
+    use io::ErrorKind::{HostUnreachable, NetworkUnreachable, TimedOut, WouldBlock};
+    matches!(
+        error.kind(),
+        TimedOut | WouldBlock | HostUnreachable | NetworkUnreachable
+    )
 }
 
 /// Describes why a connection was lost.

@@ -35,6 +35,7 @@ mod devices;
 mod environment;
 mod exec;
 mod failpoints;
+mod fast_network;
 mod fault_injection;
 mod feed;
 mod feed_client;

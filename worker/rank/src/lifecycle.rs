@@ -13,6 +13,7 @@ use crate::checkpoints::{self, CheckpointStore};
 use crate::code;
 use crate::devices::PreparedDevice;
 use crate::environment;
+use crate::fast_network::{self, FastNetwork};
 use crate::fault_injection::FaultInjector;
 use crate::feed::{FeedIdentity, FeedServer};
 use crate::image;
@@ -70,18 +71,31 @@ pub(crate) fn run_lifecycle(
     let is_encrypted = spec.is_encrypted();
     let is_on_gpu = assignment.cuda.is_some() && !spec.is_program();
     let link_monitor = spec.is_program().then(|| LinkMonitor::new(shared));
+    let fast_host = match &job {
+        Job::Program(program) => fast_network::find_address(host, |name| {
+            let of_job = program.variable(name).map(str::to_owned);
+            of_job.or_else(|| std::env::var(name).ok())
+        }),
+        Job::Model(_) => None,
+    };
     let open_process = |num_elements| {
         let listener = listen(host, is_encrypted)?;
+        let fast_listener = fast_host.and_then(|host| listen(host, is_encrypted).ok());
         let identity = identity(assignment, is_encrypted)?;
         let feed = FeedServer::start(host, identity, num_elements);
         let (feed, feed_address) = feed.map_err(|error| cannot_listen(host, &error))?;
+        let fast_feed_address = fast_host.and_then(|host| feed.listen(host, identity).ok());
         let ready = v1::Ready {
             address: listener.addr().to_string(),
-            replication_address: feed_address.to_string(),
+            replication_address: match fast_feed_address {
+                Some(preferred) => format!("{preferred},{feed_address}"),
+                None => feed_address.to_string(),
+            },
         };
         let process = RankProcess::new(ProcessResources {
             shared: Arc::clone(shared),
             listener: Arc::new(listener),
+            fast_network: Arc::new(FastNetwork::new(fast_listener)),
             source: (assignment.source.as_ref()).map(|it| checkpoints::open_source(shared, it)),
             store,
             device,

@@ -25,7 +25,8 @@ use v1::rank_report::Report;
 
 use crate::shared::Shared;
 use history::History;
-use machines::{Machines, all_gather};
+use machines::Machines;
+pub(crate) use machines::all_gather;
 use sockets::Route;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);

@@ -25,6 +25,7 @@ use crate::checkpoints::CheckpointStore;
 use crate::connect::{WorldConnector, membership, token};
 use crate::devices::PreparedDevice;
 use crate::failpoints;
+use crate::fast_network::{FastConnector, FastNetwork};
 use crate::fault_injection::FaultInjector;
 use crate::feed::{FeedIdentity, FeedServer};
 use crate::feed_client::FeedClient;
@@ -44,6 +45,7 @@ pub(crate) struct RankProcess(Arc<ProcessResources>);
 pub(crate) struct ProcessResources {
     pub(crate) shared: Arc<Shared>,
     pub(crate) listener: Arc<tcp::Listener>,
+    pub(crate) fast_network: Arc<FastNetwork>,
     /// The store that has the checkpoint from which the process starts, if there is one.
     pub(crate) source: Option<Arc<dyn CheckpointStore>>,
     /// The store to which it writes checkpoints.
@@ -149,6 +151,10 @@ impl Process for RankProcess {
             membership: membership(assignment),
             token,
             revoker: Revoker::default(),
+            fast: FastConnector {
+                network: Arc::clone(&inner.fast_network),
+                revoker: Revoker::default(),
+            },
             detect_timeout: Duration::from_millis(assignment.detect_ms.max(1)),
             timeout: Duration::from_millis(assignment.collective_timeout_ms),
             device: inner

@@ -13,12 +13,15 @@ use muster_rank_engine::process::{self, ReducedStep, StepSum};
 use muster_rank_engine::{PartialSums, ReducedVector};
 
 use crate::devices::{self, Links};
+use crate::fast_network::FastLinks;
 use crate::link_monitor::ProgramLinks;
 
 /// The connections of one world.
 #[derive(Debug)]
 pub(crate) struct WorldLinks {
     pub(crate) links: Links,
+    /// The connections for states and gradients, if those have a network of their own.
+    pub(crate) fast: Option<FastLinks>,
     /// The connections of the rank's program, if it has peers on other machines.
     pub(crate) program_links: Option<ProgramLinks>,
     /// Reductions of at least this many elements start during the backward pass.
@@ -31,9 +34,28 @@ impl WorldLinks {
         (self.links.group(), self.timeout)
     }
 
+    /// Returns the group that carries states and gradients.
+    fn data_group(&mut self) -> &mut Group {
+        match &mut self.fast {
+            Some(fast) => &mut fast.group,
+            None => self.links.group(),
+        }
+    }
+
+    /// Runs an operation of that group, given its timeout.
+    fn transfer<T>(
+        &mut self,
+        operation: impl FnOnce(&mut Group, Duration) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        let Some(fast) = &mut self.fast else {
+            return operation(self.links.group(), self.timeout);
+        };
+        let result = operation(&mut fast.group, self.timeout);
+        result.map_err(|error| fast.explain(error, self.links.group()))
+    }
+
     /// Runs the all-reduce in host memory.
     fn reduce_on_host(&mut self, sum: StepSum<'_>) -> Result<ReducedStep, Error> {
-        let (group, timeout) = self.group();
         let unreadable = |error: &dyn std::error::Error| Error::Invalid {
             detail: error.to_string(),
         };
@@ -48,36 +70,32 @@ impl WorldLinks {
                 .map_err(|error| unreadable(&error))?,
             metadata: sum.metadata,
         };
-        group.set_pool(sum.pool.clone());
-        let reduced = match sum.in_place_gradient {
+        self.data_group().set_pool(sum.pool.clone());
+        let reduced = self.transfer(|group, timeout| match sum.in_place_gradient {
             Some((node, values)) => {
-                group.all_reduce_borrowing(operation, node, Values::borrowed(values), timeout)?
+                group.all_reduce_borrowing(operation, node, Values::borrowed(values), timeout)
             }
-            None => group.all_reduce(operation, timeout)?,
-        };
+            None => group.all_reduce(operation, timeout),
+        })?;
         Ok((ReducedVector::Host(reduced.vector), reduced.all_metadata))
     }
 }
 
 impl process::Links for WorldLinks {
     async fn send(&mut self, to: RankId, bytes: Vec<u8>) -> Result<(), Error> {
-        let (group, timeout) = self.group();
-        group.send(to, bytes, timeout)
+        self.transfer(|group, timeout| group.send(to, bytes, timeout))
     }
 
     async fn recv(&mut self, from: RankId) -> Result<Vec<u8>, Error> {
-        let (group, timeout) = self.group();
-        group.recv(from, timeout)
+        self.transfer(|group, timeout| group.recv(from, timeout))
     }
 
     async fn send_vector(&mut self, to: RankId, values: &[f32]) -> Result<(), Error> {
-        let (group, timeout) = self.group();
-        group.send_vector(to, values, timeout)
+        self.transfer(|group, timeout| group.send_vector(to, values, timeout))
     }
 
     async fn recv_vector(&mut self, from: RankId, len: usize) -> Result<Vec<f32>, Error> {
-        let (group, timeout) = self.group();
-        group.recv_vector(from, len, timeout)
+        self.transfer(|group, timeout| group.recv_vector(from, len, timeout))
     }
 
     async fn all_gather(&mut self, local: Vec<u8>) -> Result<Vec<Vec<u8>>, Error> {
@@ -104,12 +122,17 @@ impl process::Links for WorldLinks {
         }
     }
 
+    fn gains_from_overlap(&self, num_elements: usize) -> bool {
+        num_elements > 0 && num_elements >= self.min_overlap_elements
+    }
+
     fn begin_overlap(&mut self, sum: StepSum<'_>, last: ShardId) {
         let num_elements = sum.partial_sums.num_elements();
         let model = sum.trainer.as_partitionable();
+        let is_sequential = model.is_some_and(|model| model.as_sequential().is_ok());
         if matches!(sum.partial_sums, PartialSums::Host(_))
-            && num_elements >= self.min_overlap_elements
-            && model.is_some_and(|model| model.as_sequential().is_ok())
+            && self.gains_from_overlap(num_elements)
+            && (is_sequential || sum.trainer.as_program().is_some())
         {
             let operation = Operation {
                 step: sum.step,
@@ -118,15 +141,14 @@ impl process::Links for WorldLinks {
                 num_elements,
                 ..Operation::default()
             };
-            self.links.group().set_pool(sum.pool.clone());
-            self.links.group().begin_overlap(&operation, last);
+            self.data_group().set_pool(sum.pool.clone());
+            self.data_group().begin_overlap(&operation, last);
         }
     }
 
     fn supply_overlap(&mut self, partial_sums: &PartialSums, offset: usize, values: &[f32]) {
         if let PartialSums::Host(sums) = partial_sums {
-            self.links
-                .group()
+            self.data_group()
                 .supply_overlap(&sums.subtrees(), offset, values);
         }
     }
@@ -148,7 +170,7 @@ impl process::Links for WorldLinks {
     }
 
     fn straggler(&mut self) -> Option<(RankId, Duration)> {
-        self.links.group().straggler()
+        self.data_group().straggler()
     }
 
     fn close_in_background(mut self) {
@@ -164,6 +186,9 @@ impl process::Links for WorldLinks {
                 ?refused,
                 "rejected unexpected frames or connections"
             );
+        }
+        if let Some(fast) = self.fast {
+            fast.group.close_in_background();
         }
         self.links.close_in_background();
     }

@@ -37,6 +37,8 @@ pub(crate) struct LaunchOptions {
     pub(crate) rank_listener: PathBuf,
     /// The address at which other machines reach the ranks.
     pub(crate) host: IpAddr,
+    /// The interface that the user has chosen for the ranks, if any.
+    pub(crate) interface: Option<String>,
     pub(crate) threads: usize,
     /// Whether ranks inherit standard input. If so, closing it terminates the whole process tree.
     pub(crate) inherits_stdin: bool,
@@ -231,6 +233,9 @@ fn rank_command(
         } else {
             Stdio::null()
         });
+    if let Some(interface) = &launch.interface {
+        command.env("MUSTER_INTERFACE", interface);
+    }
     if launch.has_private_checkpoints {
         command.env("MUSTER_RANK_PRIVATE", "1");
     }

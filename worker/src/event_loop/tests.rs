@@ -134,6 +134,7 @@ fn launch_options(folder: &Path) -> LaunchOptions {
         program: fake_program(folder),
         rank_listener: folder.join("rank-listener"),
         host: IpAddr::V4(Ipv4Addr::LOCALHOST),
+        interface: None,
         threads: 1,
         inherits_stdin: false,
         orphan_timeout: Duration::from_secs(30),

@@ -2,10 +2,12 @@
 //! `muster._probe.profiler` times the steps inside the program.
 //!
 //! 1. `profile`: combines the timings of all ranks.
-//! 2. `report`: formats the result.
+//! 2. `traffic`: explains the gradients that are sent after the backward pass.
+//! 3. `report`: formats the result.
 
 mod profile;
 mod report;
+mod traffic;
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -165,6 +167,7 @@ impl Bench {
         let plan = json!({
             "last_step": last_step,
             "deterministic": deterministic,
+            "measures_overlap": true,
             // The `muster` package of version 0.4.0 writes its exports and checkpoints there.
             "outputs": ".",
         });

@@ -6,6 +6,7 @@ use muster_cluster::ShardId;
 use crate::early_end::{EarlyEnd, StopVote};
 use crate::metadata::ShardMetadata;
 use crate::resident::{AllGather, ResidentState};
+use crate::sequential::PartHook;
 use crate::shared_values::SharedValues;
 use crate::snapshot::Snapshot;
 use crate::trainer::{Error, StepReport};
@@ -26,11 +27,18 @@ pub trait Program {
     /// Like [`Training::contribute`](crate::Training::contribute), but borrows the program's memory
     /// instead of copying it, and adds `addend` to the contribution. The next contribution or
     /// update waits until the values are dropped.
+    ///
+    /// `on_gradient` gets parts of the gradient during the backward pass, each at most once and
+    /// without `addend`. While the program computes the next part, it gets empty ones.
     fn contribute_in_place(
         &mut self,
         shard: ShardId,
         addend: Option<&[f32]>,
+        on_gradient: Option<PartHook<'_>>,
     ) -> Result<(SharedValues, ShardMetadata), Error>;
+    /// Whether the latest contribution differs from the parts that `on_gradient` has got. A loop may
+    /// change its gradient after the backward pass.
+    fn has_changed_early_parts(&self) -> bool;
     /// Like [`Training::apply`](crate::Training::apply), but lets the program exchange messages with
     /// the programs that apply the same step.
     fn apply_with_peers(

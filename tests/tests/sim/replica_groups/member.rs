@@ -184,7 +184,7 @@ impl Member {
                 self.save(self.mean.clone().ok_or("has no mean")?, path, channel)?;
             }
             Command::Hash => self.hashes = Some(script::hash_terms(&self.state.values)),
-            Command::Compute { shards } => {
+            Command::Compute { shards, .. } => {
                 self.mean = None;
                 let are_new = shards.iter().all(|shard| self.shards.insert(*shard));
                 require(are_new, "already has one of the shards")?;

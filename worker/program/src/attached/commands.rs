@@ -32,7 +32,7 @@ pub(super) struct ResidentSettings {
     pub(super) moves_in_pieces: bool,
 }
 
-/// The body of a request to compute a shard. Other programs get it only in an audited step.
+/// The body of a request to compute a shard. Other programs get it only if it affects them.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct ShardPlan {
     /// Whether to discard the partial sums first.
@@ -41,6 +41,10 @@ pub(super) struct ShardPlan {
     pub(super) overlap: Option<HoldingPairs>,
     /// Whether the rank stands in for others, so that its partial sums may not fit on its device.
     pub(super) has_extra_shards: bool,
+    /// Whether a program with a host copy should send its gradient during the backward pass.
+    pub(super) sends_parts: bool,
+    /// Whether the last parts that it sent in that way differed from its final gradient.
+    pub(super) were_parts_changed: bool,
     /// Set if the program must return the checksum of the gradient.
     pub(super) audit: Option<Purpose>,
 }

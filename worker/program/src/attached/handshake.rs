@@ -44,6 +44,7 @@ impl ProgramTrainer {
             copy_policy: CopyPolicy::new(setting, layout.len() * size_of::<f32>()),
             audit: Audit::new(spec),
             next_shard: ShardPlan::default(),
+            has_changed_early_parts: false,
             process,
             memory,
             resident: Resident::new(spec, &hello, host)?,

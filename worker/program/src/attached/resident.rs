@@ -192,7 +192,7 @@ impl ProgramTrainer {
     }
 
     fn read_response(&mut self) -> Result<Request, Error> {
-        let response = self.next_request(Ok(()), false);
+        let response = self.next_request(Ok(()), false, None);
         let response = response.map_err(|error| match error {
             CallError::Other(error) => error,
             CallError::Killed | CallError::Left(_) => lost_state(),

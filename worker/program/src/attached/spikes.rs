@@ -1,13 +1,11 @@
-//! Runs the spike detector for an attached program.
-
-use std::io;
+//! The settings of the spike detector for an attached program.
 
 use muster_cluster::job::JobSpec;
 use muster_trainer::Error;
 use muster_trainer::spike::SkipPolicy;
 
 use super::ProgramTrainer;
-use super::wire::{Hello, Reply, Request};
+use super::wire::Hello;
 
 impl ProgramTrainer {
     /// Returns the job's policy, or an error if the program would ignore it.
@@ -20,19 +18,5 @@ impl ProgramTrainer {
             return Err(Error::Incompatible(message.to_owned()));
         }
         Ok(policy)
-    }
-
-    /// Reads the program's next request, and answers any query that precedes it.
-    pub(super) fn read_request(&mut self) -> io::Result<Request> {
-        let stream = self.process.stream();
-        let version = self.hello.version;
-        loop {
-            let request = Request::read(stream, version)?;
-            let Some(query) = &request.status.query else {
-                return Ok(request);
-            };
-            let answer = serde_json::to_vec(&self.skip_policy.answer(query))?;
-            Reply::Continue.write(version, self.is_rank_zero, answer, stream)?;
-        }
     }
 }

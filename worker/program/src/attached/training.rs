@@ -20,6 +20,7 @@ use muster_trainer::{
 
 use super::audit::Purpose;
 use super::copy_policy::CopyPolicy;
+use super::early_parts::EarlyParts;
 use super::errors::load_error;
 use super::wire::{Reply, Request};
 use super::{CallError, Position, ProgramTrainer, extra};
@@ -32,14 +33,16 @@ impl ProgramTrainer {
         &mut self,
         shard: ShardId,
         purpose: Purpose,
+        parts: Option<&mut EarlyParts<'_>>,
     ) -> Result<Option<Request>, Error> {
+        self.next_shard.sends_parts = parts.is_some();
         self.next_shard.audit = self.audit_checksums().map(|_| purpose);
         let start = Instant::now();
         let mut request = if self.requested_end == Some(EarlyEnd::LoopExited) || self.is_interrupted
         {
             None
         } else {
-            self.compute(shard.0, Reply::Compute(shard.0))
+            self.compute(shard.0, Reply::Compute(shard.0), parts)
                 .map_err(|error| self.with_samples(error, shard))?
         };
         self.compute_time += start.elapsed();
@@ -99,7 +102,7 @@ impl Training for ProgramTrainer {
         out: &mut Vector,
         _on_gradient: PartHook<'_>,
     ) -> Result<ShardMetadata, Error> {
-        let (values, metadata) = self.contribute_in_place(shard, None)?;
+        let (values, metadata) = self.contribute_in_place(shard, None, None)?;
         *out = Vector::Host(values.to_vec());
         Ok(metadata)
     }
@@ -201,7 +204,7 @@ impl Evaluation for ProgramTrainer {
     }
 
     fn chunk_metadata(&mut self, chunk: u32) -> Result<ShardMetadata, Error> {
-        let request = self.compute(chunk, Reply::Evaluate(chunk))?;
+        let request = self.compute(chunk, Reply::Evaluate(chunk), None)?;
         Ok(request
             .ok_or_else(left_during_evaluation)?
             .into_metadata(ShardId(chunk)))
@@ -214,7 +217,7 @@ impl Evaluation for ProgramTrainer {
         if self.hello.version == 0 || metadata.is_empty() {
             return Ok(ShardMetadata::means(metadata));
         }
-        let request = self.compute(0, Reply::Combine(metadata))?;
+        let request = self.compute(0, Reply::Combine(metadata), None)?;
         Ok(request.ok_or_else(left_during_evaluation)?.metrics)
     }
 
@@ -307,14 +310,27 @@ impl Program for ProgramTrainer {
         &mut self,
         shard: ShardId,
         addend: Option<&[f32]>,
+        on_gradient: Option<PartHook<'_>>,
     ) -> Result<(SharedValues, ShardMetadata), Error> {
-        let request = self.compute_shard(shard, Purpose::Contribute)?;
+        let num_gradients = self.hello.num_gradients();
+        let mut parts = on_gradient.map(|hook| EarlyParts::new(hook, num_gradients));
+        let request = self.compute_shard(shard, Purpose::Contribute, parts.as_mut())?;
+        self.has_changed_early_parts = false;
+        if let Some(parts) = parts {
+            let gradient = self.memory.borrow_range(0..num_gradients);
+            self.has_changed_early_parts = parts.differ_from(&gradient);
+            self.next_shard.were_parts_changed = self.has_changed_early_parts && request.is_some();
+        }
         let empty = || ShardMetadata::from_metrics(shard, Metrics::default());
         let metadata = request.map_or_else(empty, |request| request.into_metadata(shard));
         if let Some(addend) = addend {
             self.memory.add(0, addend);
         }
         Ok((self.memory.borrow_range(0..self.num_elements()), metadata))
+    }
+
+    fn has_changed_early_parts(&self) -> bool {
+        self.has_changed_early_parts
     }
 
     fn apply_with_peers(
@@ -332,7 +348,8 @@ impl Program for ProgramTrainer {
 
     fn recompute(&mut self, shard: ShardId) -> Result<(), Error> {
         self.next_shard.is_first = false;
-        self.compute_shard(shard, Purpose::Recompute).map(drop)
+        self.compute_shard(shard, Purpose::Recompute, None)
+            .map(drop)
     }
 
     fn last_batch_size(&self) -> f64 {

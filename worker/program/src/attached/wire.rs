@@ -27,6 +27,9 @@
 //! Within an update, a request whose `done` is [`ALL_GATHER`] has a message for the other programs
 //! as its payload. Its reply is a gathered.
 //!
+//! While it computes a shard, a program may be asked for messages whose `done` is [`GRADIENT_PART`].
+//! Their payload has f32 values, and their step the index of the first. They get no reply.
+//!
 //! The Python package of release 2 uses version 0, in which a request ends after the metrics. It
 //! reports metric sums for each shard, and receives their means as the body of an update. Version 1
 //! supports neither requested evaluations nor an unknown number of steps.
@@ -54,6 +57,9 @@ pub(super) const VERSION: u32 = 2;
 
 /// The value of `done` in a request for an all-gather.
 const ALL_GATHER: u32 = u32::MAX;
+
+/// The value of `done` in a message with a part of the gradient.
+const GRADIENT_PART: u32 = u32::MAX - 1;
 
 /// The limits on the metrics that one shard can report.
 const MAX_METRICS: usize = 1000;
@@ -159,7 +165,15 @@ pub(super) struct Request {
     pub(super) payload: Vec<u8>,
     /// The message for the other programs, if this is a request for an all-gather.
     pub(super) message: Option<Vec<u8>>,
+    pub(super) gradient_part: Option<GradientPart>,
     pub(super) status: Status,
+}
+
+/// Consecutive values of the gradient that a program is computing.
+#[derive(Debug, PartialEq)]
+pub(super) struct GradientPart {
+    pub(super) start: usize,
+    pub(super) values: Vec<f32>,
 }
 
 /// The state of a program between shards.
@@ -386,12 +400,19 @@ impl Request {
             },
             payload: Vec::new(),
             message: None,
+            gradient_part: None,
             status: Status::default(),
         };
         if version > 0 {
             match read_sized(stream, MAX_PAYLOAD_BYTES)? {
                 message if request.computed_shard == Some(ALL_GATHER - 1) => {
                     request.message = Some(message);
+                }
+                bytes if request.computed_shard == Some(GRADIENT_PART - 1) => {
+                    request.gradient_part = Some(GradientPart {
+                        start: usize::try_from(request.step).unwrap_or(usize::MAX),
+                        values: bytemuck::pod_collect_to_vec(&bytes),
+                    });
                 }
                 payload if request.computed_shard.is_some() => request.payload = payload,
                 json => request.status = parse_json(&json)?,

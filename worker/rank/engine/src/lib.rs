@@ -38,6 +38,7 @@ pub mod groups;
 mod lifecycle;
 pub mod machine;
 pub mod metadata;
+mod missing_replicas;
 pub mod offer;
 mod outbox;
 mod partial_sums;

@@ -18,6 +18,7 @@ use crate::control::IdleAction;
 use crate::error::RankError;
 use crate::follow::follow;
 use crate::machine::{JobSettings, RankMachine};
+use crate::missing_replicas::MissingReplicas;
 use crate::partial_sums::PartialSums;
 use crate::process::task::{Destination, Purpose};
 use crate::process::{LifecyclePoint, Process, Task, wait_for};
@@ -149,6 +150,7 @@ async fn prepare<P: Process>(
         sums: None,
         measurements: Measurements::default(),
         group_failures: GroupFailures::default(),
+        missing_replicas: MissingReplicas::default(),
         last_gather: None,
         last_step: None,
         leave_announced_step: None,

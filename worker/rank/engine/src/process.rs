@@ -224,6 +224,11 @@ pub trait Links: fmt::Debug {
     /// All-reduces the gradients of a step. Returns the sum, and the step metadata indexed by rank.
     fn reduce(&mut self, sum: StepSum<'_>) -> impl Future<Output = Result<ReducedStep, Error>>;
 
+    /// Whether this rank gains by starting an all-reduce of `num_elements` during the backward pass.
+    fn gains_from_overlap(&self, _num_elements: usize) -> bool {
+        false
+    }
+
     /// Starts the next [`Self::reduce`] early if that is worthwhile. `sum` does not yet include the
     /// metadata or the gradient of the shard `last`.
     fn begin_overlap(&mut self, _sum: StepSum<'_>, _last: ShardId) {}

@@ -17,6 +17,7 @@ use muster_trainer::{ShardMetadata, SharedValues, Training};
 use crate::applied_step::AppliedStep;
 use crate::audit::Hash;
 use crate::machine::JobSettings;
+use crate::missing_replicas::MissingReplicas;
 use crate::partial_sums::PartialSums;
 use crate::process::Process;
 use crate::process::task::Destination;
@@ -42,6 +43,7 @@ pub(crate) struct TrainingLoop<P: Process> {
     pub(crate) sums: Option<SegmentSums>,
     pub(crate) measurements: Measurements,
     pub(crate) group_failures: GroupFailures,
+    pub(crate) missing_replicas: MissingReplicas,
     /// The step and the pause of the last update for which the program gathered its parameters.
     pub(crate) last_gather: Option<(u64, u64)>,
     /// The last applied step, for ranks and standby processes that lag behind.

@@ -9,6 +9,7 @@ mod boundary;
 mod capabilities;
 mod contributions;
 mod mode;
+mod overlap;
 mod parallel_plan;
 mod partitioned;
 mod profiling;

@@ -81,12 +81,12 @@ impl Machines {
 }
 
 /// Returns the values of all ranks, in rank order.
-pub(super) fn all_gather<T: Serialize + DeserializeOwned>(
+pub(crate) fn all_gather<T: Serialize + DeserializeOwned>(
     group: &mut Group,
     own: &T,
     timeout: Duration,
 ) -> Result<Vec<T>, Error> {
-    let own = serde_json::to_vec(own).expect("the monitor's messages contain no maps");
+    let own = serde_json::to_vec(own).expect("the messages contain no maps");
     let decode = |(rank, bytes): (u32, Vec<u8>)| {
         serde_json::from_slice(&bytes).map_err(|error| Error::Protocol {
             rank: RankId(rank),

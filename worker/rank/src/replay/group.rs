@@ -116,6 +116,7 @@ impl Group {
 
     fn step(&mut self, num_shards: u32) -> Result<StepResult, RankError> {
         self.run(|_| Command::Compute {
+            expected: None,
             shards: (0..num_shards).collect(),
         })?;
         let results = self.results();

@@ -6,6 +6,7 @@ use std::ops::RangeInclusive;
 use muster_cluster::text::format_count;
 use serde::{Deserialize, Serialize};
 
+use super::traffic::{Traffic, TrafficReport};
 use crate::commands::train::trial::{NO_TRAINING, Trial};
 
 /// The result of a run, as `--json` prints it. Times are means over the steps and ranks.
@@ -23,6 +24,8 @@ pub(super) struct Profile {
     pub(super) max_parts_ms: BTreeMap<Part, f64>,
     /// The number of steps that paused for a checkpoint.
     pub(super) checkpoints: usize,
+    /// `None` with one rank, or with a Python package of version 0.5.0 or earlier.
+    pub(super) traffic: Option<TrafficReport>,
     pub(super) warnings: BTreeSet<String>,
 }
 
@@ -49,6 +52,8 @@ pub(super) enum Part {
     Evaluation,
     /// The program's wait for its rank. It is reported as `Checkpoints` or `Muster`.
     BetweenSteps,
+    /// The part of a backward pass that the all-reduce overlaps with. It is reported as `Compute`.
+    Overlap,
 }
 
 /// The parts that are reported, and their titles.
@@ -78,6 +83,7 @@ pub(super) struct Step {
     step: u64,
     num_samples: u64,
     parts_ms: BTreeMap<Part, f64>,
+    traffic: Option<Traffic>,
 }
 
 impl Profile {
@@ -121,18 +127,28 @@ impl Profile {
                 format_count(last_step, "step")
             ));
         }
+        let all = || steps.values().flatten();
+        let overlaps_ms: Vec<f64> = all().map(|step| step.time_ms(Part::Overlap)).collect();
+        let traffic = all().filter_map(|step| step.traffic.clone()).collect();
+        let traffic = TrafficReport::new(traffic, num_ranks, mean(overlaps_ms.into_iter()));
         for (number, ranks) in &mut steps {
             let own_ms = max(ranks.iter().map(|step| step.time_ms(Part::Checkpoints)));
             for step in ranks {
                 step.attribute_waits(own_ms + pauses_ms.get(number).unwrap_or(&0.0));
+                step.transfer(Part::Overlap, Part::Compute, f64::INFINITY);
             }
         }
         let steps: Vec<Vec<Step>> = steps.into_values().collect();
-        Ok(Self::summarize(program, &steps, warnings))
+        Ok(Self::summarize(program, &steps, traffic, warnings))
     }
 
     /// Computes the statistics of at least one step. Each has the same ranks, in the same order.
-    fn summarize(program: Program, steps: &[Vec<Step>], warnings: BTreeSet<String>) -> Self {
+    fn summarize(
+        program: Program,
+        steps: &[Vec<Step>],
+        traffic: Option<TrafficReport>,
+        warnings: BTreeSet<String>,
+    ) -> Self {
         let num_ranks = steps[0].len();
         let by_rank = |part: Part| {
             (0..num_ranks)
@@ -158,6 +174,7 @@ impl Profile {
             parts_ms: PARTS.map(|(part, _)| (part, mean(by_rank(part)))).into(),
             max_parts_ms: PARTS.map(|(part, _)| (part, max(by_rank(part)))).into(),
             checkpoints: paused.count(),
+            traffic,
             warnings,
         }
     }

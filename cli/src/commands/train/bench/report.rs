@@ -3,6 +3,7 @@
 use muster_cluster::text::format_count;
 
 use super::profile::{PARTS, Part, Profile};
+use super::traffic::TrafficReport;
 use crate::render::show::table;
 
 /// Formats a run that was meant to measure `requested_steps`.
@@ -24,6 +25,7 @@ pub(super) fn lines(profile: &Profile, requested_steps: u32) -> Vec<String> {
         ),
     ];
     lines.extend(timings(profile));
+    lines.extend(profile.traffic.iter().flat_map(TrafficReport::lines));
     lines.push(match profile.checkpoints {
         0 => "note: no checkpoint was due; --checkpoint-every STEPS includes some".to_owned(),
         count => format!(

@@ -6,7 +6,7 @@ use muster_cluster::state::FileRef;
 use muster_cluster::tree::{self, IndexRange};
 use muster_proto::v1;
 use muster_trainer::checkpoint::FileKind;
-use muster_trainer::group::{Command, Contact};
+use muster_trainer::group::{Command, Contact, ExpectedReduction};
 
 use super::action::{Action, Failure, Occasion, Source, Transfer};
 use super::copies::Copies;
@@ -29,7 +29,8 @@ impl<P: Process> GroupRank<P> {
         let (groups, activity) = match action {
             Action::Compute { shards, .. } => {
                 self.member.set_first_group(shards[0].0);
-                return self.send_share(shards, |shards| Command::Compute { shards });
+                let expected = survey.and_then(|survey| self.expect_reduction(shards, survey));
+                return self.send_share(shards, |shards| Command::Compute { shards, expected });
             }
             Action::Recompute(shards) => {
                 return self.send_share(shards, |shards| Command::Recompute { shards });
@@ -82,12 +83,38 @@ impl<P: Process> GroupRank<P> {
     }
 
     /// Sends the program a command with its group's shards, if it has any.
-    fn send_share(&mut self, shares: &[(LaunchId, Vec<u32>)], command: fn(Vec<u32>) -> Command) {
+    fn send_share(
+        &mut self,
+        shares: &[(LaunchId, Vec<u32>)],
+        command: impl FnOnce(Vec<u32>) -> Command,
+    ) {
         let mut shares = shares.iter();
         if let Some((_, shards)) = shares.find(|(id, _)| self.member.idle_in(*id).is_some()) {
             self.begin(ActivityKind::Computing(shards[0]));
             self.member.send(&command(shards.clone()));
         }
+    }
+
+    /// Returns the reduction that follows once the active groups have computed their `shares`.
+    fn expect_reduction(
+        &self,
+        shares: &[(LaunchId, Vec<u32>)],
+        survey: &Survey<'_>,
+    ) -> Option<ExpectedReduction> {
+        let active = survey.in_phase(Phase::Active);
+        let mut groups = active.iter();
+        let own = groups.find_map(|group| self.member.idle_in(group.launch))?;
+        let nodes = |group: &&Group<'_>| {
+            let share = shares.iter().filter(|(launch, _)| *launch == group.launch);
+            let new = share.flat_map(|(_, shards)| shards);
+            cover(self.num_shards, group.first().shards.iter().chain(new))
+        };
+        let generation = self.machine(|machine| machine.plan().generation);
+        (active.len() > 1).then(|| ExpectedReduction {
+            generation,
+            column: column_name(generation, active.len(), own.position),
+            holdings: active.iter().map(nodes).collect(),
+        })
     }
 
     /// Carries out the rest of an action. If that is interrupted, a later round decides on it again.
@@ -299,24 +326,10 @@ impl<P: Process> GroupRank<P> {
         let Some((own, index)) = own else {
             return;
         };
-        let nodes = |group: &&Group<'_>| {
-            let shards = group.first().shards.iter();
-            let shards: Vec<_> = shards
-                .map(|shard| IndexRange::new(*shard, shard + 1))
-                .collect();
-            let nodes = tree::cover(self.num_shards, &tree::union(&shards)).into_iter();
-            nodes.map(|node| (node.start, node.end)).collect()
-        };
-        // Within one world, groups only join.
-        let column = format!(
-            "muster/{}/{}/{}",
-            world.generation,
-            active.len(),
-            own.position
-        );
+        let nodes = |group: &&Group<'_>| cover(self.num_shards, group.first().shards.iter());
         let reduce = Command::Reduce {
             generation: world.generation,
-            column,
+            column: column_name(world.generation, active.len(), own.position),
             store: active[0].members[own.position as usize]
                 .contact
                 .store
@@ -412,6 +425,19 @@ impl<P: Process> GroupRank<P> {
             was_killed: false,
         })
     }
+}
+
+/// Returns the nodes of the reduction tree whose sums a group forms from `shards`.
+fn cover<'a>(num_shards: u32, shards: impl Iterator<Item = &'a u32>) -> Vec<(u32, u32)> {
+    let leaves = shards.map(|shard| IndexRange::new(*shard, shard + 1));
+    let leaves: Vec<_> = leaves.collect();
+    let nodes = tree::cover(num_shards, &tree::union(&leaves)).into_iter();
+    nodes.map(|node| (node.start, node.end)).collect()
+}
+
+/// Names the members at one position of all groups. Within one world, groups only join.
+fn column_name(generation: u64, num_groups: usize, position: u32) -> String {
+    format!("muster/{generation}/{num_groups}/{position}")
 }
 
 /// Whether training is known to end or be suspended once `step` steps are applied.

@@ -18,6 +18,7 @@ use crate::control::ActivityKind;
 use crate::error::{RankError, rank_error};
 use crate::lifecycle::schedule_first_checkpoint;
 use crate::machine::{Cause, JobSettings, NextAction, RankMachine};
+use crate::missing_replicas::MissingReplicas;
 use crate::process::Process;
 use crate::restore::joins_running_job;
 
@@ -40,6 +41,9 @@ pub(super) struct GroupRank<P> {
     pub(super) recorder: Recorder,
     notices: BTreeSet<Notice>,
     pub(super) num_mixed_updates: u64,
+    pub(super) missing_replicas: MissingReplicas,
+    /// The job's `workers.max`.
+    pub(super) max_ranks: u32,
 }
 
 /// A rank's state in one world.
@@ -104,6 +108,8 @@ impl<P: Process> GroupRank<P> {
             recorder: Recorder::default(),
             notices: BTreeSet::new(),
             num_mixed_updates: 0,
+            missing_replicas: MissingReplicas::default(),
+            max_ranks: spec.workers.max,
         };
         rank.machine(|machine| {
             machine.on_prepared(settings, start_step);

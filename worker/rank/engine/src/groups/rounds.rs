@@ -21,6 +21,7 @@ use super::survey::{Group, Phase, Survey};
 use crate::control::{ActivityKind, Revoker};
 use crate::error::{RankError, fatal};
 use crate::machine::{Cause, RankMachine, RankPlan, WorldStart};
+use crate::missing_replicas::Replicas;
 use crate::process::{Connector as _, FaultSite, LifecyclePoint, Links as _, Process, wait_for};
 use crate::wire::{decode_records, encode_records};
 
@@ -300,6 +301,7 @@ impl<P: Process> GroupRank<P> {
         if let Some(first) = active.first() {
             if let Some(record) = self.recorder.step(first, now) {
                 self.process.on_step_computed(&self.record(record));
+                self.note_missing_groups(world, &active);
             }
             if let Some(metrics) = first.first().evaluation.as_ref().map(records::parse) {
                 self.machine(|machine| machine.on_evaluated(metrics.clone()));
@@ -309,6 +311,20 @@ impl<P: Process> GroupRank<P> {
         }
         if world.rank == 0 && !survey.has_phase(Phase::Busy) && self.summary.is_none() {
             self.report_groups(world, survey);
+        }
+    }
+
+    fn note_missing_groups(&mut self, world: &World<P::Links>, active: &[&Group<'_>]) {
+        let replicas = Replicas {
+            noun: "replica group",
+            shards_setting: "--shards",
+            current: active.len() as u32,
+            max: self.max_ranks / active[0].size(),
+            num_shards: self.num_shards,
+        };
+        let warning = self.missing_replicas.on_step(replicas, self.process.now());
+        if let Some(warning) = warning.filter(|_| world.rank == 0) {
+            tracing::warn!("{warning}");
         }
     }
 

@@ -16,7 +16,7 @@ use crate::control::ActivityKind;
 use crate::error::RankError;
 use crate::feed::Feed;
 use crate::machine::RankMachine;
-use crate::process::{Process, wait_for};
+use crate::process::{Links as _, Process, wait_for};
 use crate::training_loop::TrainingLoop;
 
 /// The outcome of comparing the ranks' views of a stop.
@@ -57,7 +57,8 @@ impl Verdict {
 
 impl<P: Process> TrainingLoop<P> {
     /// Ends training or schedules an evaluation at this step, if the program of any rank has
-    /// requested it. Also finds out whether the programs must form their process group.
+    /// requested it. Also finds out whether the programs must form their process group, and whether
+    /// the ranks' all-reduce overlaps with the backward pass.
     pub(super) async fn agree_on_requests(
         &mut self,
         links: &mut P::Links,
@@ -68,6 +69,7 @@ impl<P: Process> TrainingLoop<P> {
         }
         self.process.update(|control| control.check())?;
         self.begin(ActivityKind::Reducing);
+        let gains_from_overlap = links.gains_from_overlap(self.trainer.num_elements());
         let program = self.program();
         let needs_group = program
             .resident()
@@ -77,9 +79,11 @@ impl<P: Process> TrainingLoop<P> {
             program.is_evaluation_requested().into(),
             encode_vote(program.stop_vote()),
             needs_group.into(),
+            gains_from_overlap.into(),
         ];
         let requests = self.all_gather_after_update(links, &words).await?;
         world.needs_group = requests.iter().any(|words| words.get(3) == Some(&1));
+        world.overlaps_program = requests.iter().any(|words| words.get(4) == Some(&1));
         self.release_last_step();
         let is_evaluation_requested = requests.iter().any(|words| words.get(1) == Some(&1));
         if is_evaluation_requested {
@@ -151,9 +155,22 @@ impl<P: Process> TrainingLoop<P> {
         if self.trainer.as_program().is_none() {
             return Ok(true);
         }
+        let outcome = self.shard_outcome();
+        let outcomes = self.all_gather_words(links, &outcome).await?;
+        self.are_all_shards_computed(&outcomes)
+    }
+
+    /// Returns whether this rank's program has left its loop, and whether it was killed.
+    pub(super) fn shard_outcome(&mut self) -> [u64; 2] {
         let has_left = self.program().requested_end() == Some(EarlyEnd::LoopExited);
-        let words = [has_left.into(), self.program().is_interrupted().into()];
-        let outcomes = self.all_gather_words(links, &words).await?;
+        [has_left.into(), self.program().is_interrupted().into()]
+    }
+
+    /// Acts on the [`Self::shard_outcome`] of every rank.
+    pub(super) fn are_all_shards_computed(
+        &mut self,
+        outcomes: &[Vec<u64>],
+    ) -> Result<bool, RankError> {
         let count = |index: usize| {
             let is_set = |words: &&Vec<u64>| words.get(index) == Some(&1);
             outcomes.iter().filter(is_set).count()

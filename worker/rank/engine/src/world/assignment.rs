@@ -38,6 +38,8 @@ pub(super) struct WorldPlan {
     pub(super) needs_group: bool,
     /// The time limit for an operation of that group.
     pub(super) collective_timeout: Duration,
+    /// Whether some rank would start the all-reduce during its program's backward pass.
+    pub(super) overlaps_program: bool,
     /// The step at which rank 0 last received all segments of a program's optimizer state.
     pub(super) consolidated_step: Option<Step>,
 }
@@ -134,6 +136,7 @@ impl<P: Process> TrainingLoop<P> {
             parallel_plan: None,
             needs_group: mode == StepMode::Resident && segments.is_some(),
             collective_timeout: Duration::from_millis(assignment.collective_timeout_ms),
+            overlaps_program: false,
             consolidated_step: None,
             segments: match mode {
                 StepMode::Partitioned => segments.map(SegmentPlan::into_partitioned),

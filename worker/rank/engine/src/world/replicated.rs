@@ -4,6 +4,7 @@
 use muster_cluster::ids::ShardId;
 use muster_cluster::tree::IndexRange;
 use muster_collective::Subtree;
+use muster_trainer::sequential::PartHook;
 
 use super::assignment::WorldPlan;
 use super::step::{Computed, Reduced};
@@ -20,7 +21,8 @@ impl<P: Process> TrainingLoop<P> {
         world: &WorldPlan,
     ) -> Result<Computed, RankError> {
         let assigned = world.local_shards(self.trainer.step());
-        self.contribute_replicated(assigned, Some((links, world)))
+        let may_overlap = self.trainer.as_program().is_none() || self.overlaps_program(world);
+        self.contribute_replicated(assigned, may_overlap.then_some((links, world)))
             .await?;
         Ok(Computed {
             audit_hashes: self.audit_hashes(world)?,
@@ -75,28 +77,30 @@ impl<P: Process> TrainingLoop<P> {
             self.begin_shard(shard).await?;
             let is_last = last_shard == Some(shard);
             let shard = ShardId(shard);
-            if self.contribute_in_place(shard, is_last)? {
-                continue;
-            }
+            self.store_in_place_gradient()?;
             let links = overlap.take_if(|_| is_last).map(|(links, world)| {
                 links.begin_overlap(self.step_sum(world, Vec::new()), shard);
                 links
             });
-            self.add_contribution(shard, links)?;
+            if self.trainer.as_program().is_none() || self.audited_shard() == Some(shard.0) {
+                self.add_contribution(shard, links)?;
+            } else {
+                self.contribute_in_place(shard, is_last, links)?;
+            }
         }
         self.time_spent.contributing += self.process.now() - start;
         Ok(())
     }
 
-    /// Computes a contribution in a program's own memory, and returns `false` if that is not
-    /// possible. The values stay in the program unless they can be added to a sum, so a rank with
-    /// one shard never copies its gradient. For the last shard, the sum is formed in the program if
-    /// that leaves the rank without other sums.
-    fn contribute_in_place(&mut self, shard: ShardId, is_last: bool) -> Result<bool, RankError> {
-        self.store_in_place_gradient()?;
-        if self.trainer.as_program().is_none() || self.audited_shard() == Some(shard.0) {
-            return Ok(false);
-        }
+    /// Computes a contribution in a program's own memory. The values stay in the program unless
+    /// they can be added to a sum, so a rank with one shard never copies its gradient. For the last
+    /// shard, the sum is formed in the program if that leaves the rank without other sums.
+    fn contribute_in_place(
+        &mut self,
+        shard: ShardId,
+        is_last: bool,
+        overlap: Option<&mut P::Links>,
+    ) -> Result<(), RankError> {
         let leaf = IndexRange::new(shard.0, shard.0 + 1);
         let all = IndexRange::new(0, self.spec.num_shards);
         let with_leaf = |sum: &Subtree| {
@@ -106,7 +110,15 @@ impl<P: Process> TrainingLoop<P> {
         let sibling = self.partial_sums.only_sibling_of(leaf);
         let sibling = sibling.filter(|sum| is_last && with_leaf(sum) != all);
         let addend = sibling.as_ref().map(|sum| sum.values.as_slice());
-        let computed = self.program().contribute_in_place(shard, addend);
+        let partial_sums = &self.partial_sums;
+        let overlap = overlap.filter(|links| links.gains_from_overlap(partial_sums.num_elements()));
+        let mut supply = overlap.map(|links| {
+            move |offset, part: &[f32]| links.supply_overlap(partial_sums, offset, part)
+        });
+        let on_gradient = supply.as_mut().map(|supply| supply as PartHook<'_>);
+        let program = self.trainer.as_program_mut();
+        let program = program.expect("the trainer is a program");
+        let computed = program.contribute_in_place(shard, addend, on_gradient);
         let (values, metadata) = computed.map_err(|error| rank_error(&error))?;
         let node = sibling.map_or(leaf, |sum| with_leaf(&sum));
         if node != leaf {
@@ -119,11 +131,11 @@ impl<P: Process> TrainingLoop<P> {
         }
         self.metadata.push(metadata);
         self.time_spent.num_contributed += 1.0;
-        Ok(true)
+        Ok(())
     }
 
     /// Builds the input to the next step's all-reduce.
-    fn step_sum(&self, world: &WorldPlan, metadata: Vec<u8>) -> StepSum<'_> {
+    pub(super) fn step_sum(&self, world: &WorldPlan, metadata: Vec<u8>) -> StepSum<'_> {
         StepSum {
             step: self.trainer.step(),
             num_shards: self.spec.num_shards,

@@ -13,6 +13,7 @@ use crate::control::ActivityKind;
 use crate::error::{RankError, fatal};
 use crate::machine::LeaveOutcome;
 use crate::metadata::StepMetadata;
+use crate::missing_replicas::Replicas;
 use crate::partial_sums::ReducedVector;
 use crate::process::{LifecyclePoint, Links as _, Process, wait_for};
 use crate::training_loop::TrainingLoop;
@@ -55,25 +56,63 @@ impl<P: Process> TrainingLoop<P> {
 
         self.begin(ActivityKind::Reducing);
         self.process.reach(LifecyclePoint::Reduce).await;
-        if !self.agree_on_shards(links).await? || !self.audit_program(links, world).await? {
+        let Some(reduced) = self.reduce(links, world, &mut computed).await? else {
             return Ok(());
-        }
-        let reduced = match world.mode {
-            StepMode::Replicated => self.reduce_replicated(links, world, &computed).await?,
-            StepMode::Partitioned => self.reduce_partitioned(links, world, &computed).await?,
-            StepMode::Resident => self.reduce_resident(links, world, &mut computed).await?,
         };
-        self.time_spent.straggler = links.straggler();
         if let Some(audit) = self.plan_audit(world) {
             self.check_audit(audit, reduced.metadata.audit, links, world)
                 .await?;
         }
 
         self.apply_reduced(links, world, &computed, reduced).await?;
+        self.note_missing_ranks(world);
         match world.mode {
             StepMode::Replicated => self.finish_replicated(links, world).await,
             StepMode::Partitioned => self.finish_partitioned(links, world).await,
             StepMode::Resident => self.finish_resident(links, world).await,
+        }
+    }
+
+    /// Sums the gradients of all shards. Returns `None` if a program did not compute its shards.
+    async fn reduce(
+        &mut self,
+        links: &mut P::Links,
+        world: &WorldPlan,
+        computed: &mut Computed,
+    ) -> Result<Option<Reduced>, RankError> {
+        if self.overlaps_program(world) {
+            return self.reduce_overlapped(links, world, computed).await;
+        }
+        if !self.agree_on_shards(links).await? || !self.audit_program(links, world).await? {
+            return Ok(None);
+        }
+        let reduced = match world.mode {
+            StepMode::Replicated => self.reduce_replicated(links, world, computed).await?,
+            StepMode::Partitioned => self.reduce_partitioned(links, world, computed).await?,
+            StepMode::Resident => self.reduce_resident(links, world, computed).await?,
+        };
+        self.time_spent.straggler = links.straggler();
+        Ok(Some(reduced))
+    }
+
+    fn note_missing_ranks(&mut self, world: &WorldPlan) {
+        if world.mode == StepMode::Partitioned {
+            return;
+        }
+        let replicas = Replicas {
+            noun: "rank",
+            shards_setting: if self.spec.is_program() {
+                "--shards"
+            } else {
+                "train.logical_shards"
+            },
+            current: world.plan.size,
+            max: self.spec.workers.max,
+            num_shards: self.spec.num_shards,
+        };
+        let warning = self.missing_replicas.on_step(replicas, self.process.now());
+        if let Some(warning) = warning.filter(|_| world.plan.rank == 0) {
+            tracing::warn!("{warning}");
         }
     }
 
