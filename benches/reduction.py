@@ -11,11 +11,12 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
-from muster._host.tree import Node, children
-from muster._reduction.all_reduce import AllReduce, Term, Worker
+from muster._reduction.all_reduce import AllReduce, Term
 from muster._reduction.gradient_area import GradientArea
 from muster._reduction.group import Group
+from muster._reduction.worker import Worker
 from muster._tensors.checksum import VectorChecksum
+from network.traffic import cover_all
 from torch import Tensor, nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
@@ -55,20 +56,9 @@ def new_area() -> GradientArea:
     return GradientArea([("weight", nn.Parameter(flat))], [], flat)
 
 
-def cover(node: Node, start: int, end: int) -> list[Node]:
-    """Return the largest subtrees of ``node`` within a range of shards."""
-    if node[1] <= start or end <= node[0]:
-        return []
-    if start <= node[0] and node[1] <= end:
-        return [node]
-    return [subtree for child in children(node) for subtree in cover(child, start, end)]
-
-
-def count(machines: list[str], num_shards: int, rank: int) -> tuple[float, float]:
+def count(machines: list[str], shard_counts: list[int], rank: int) -> tuple[float, float]:
     """Return a rank's operations per bucket, and the number of gradients that it sends to other machines."""
-    share, rest = divmod(num_shards, len(machines))
-    starts = [peer * share + min(peer, rest) for peer in range(len(machines) + 1)]
-    holdings = [cover((0, num_shards), starts[peer], starts[peer + 1]) for peer in range(len(machines))]
+    holdings = cover_all(shard_counts)
     group = CountingGroup(META, generation=0, rank=rank, size=len(machines))
     group.machines = machines
     worker = InlineWorker(META)
@@ -87,14 +77,14 @@ def count(machines: list[str], num_shards: int, rank: int) -> tuple[float, float
 def main() -> None:
     full = [str(rank // 8) for rank in range(256)]
     print("| placement | operations per bucket | gradients that leave a machine |\n|---|---|---|")
-    for name, machines, num_shards in [
-        ("8 ranks on 1 machine", full[:8], 8),
-        ("256 ranks on 32 machines", full, 256),
-        ("the same, after the last rank fails", full[:-1], 256),
+    for name, machines, shard_counts in [
+        ("8 ranks on 1 machine", full[:8], [1] * 8),
+        ("256 ranks on 32 machines", full, [1] * 256),
+        ("the same, after the last rank fails", full[:-1], [1] * 248 + [2] + [1] * 6),
     ]:
         measured = "1" if "1" in machines else "0"
         ranks = [rank for rank, machine in enumerate(machines) if machine == measured]
-        operations, gradients = zip(*(count(machines, num_shards, rank) for rank in ranks), strict=True)
+        operations, gradients = zip(*(count(machines, shard_counts, rank) for rank in ranks), strict=True)
         print(f"| {name} | {max(operations):.0f} | {sum(gradients):.2f} |", flush=True)
 
 

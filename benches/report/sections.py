@@ -38,6 +38,8 @@ SECTIONS = (
     Section("startup", "python benches/startup.py muster", TORCH),
     Section("frameworks", "python benches/frameworks.py muster", (*TRAINER, "TRL", "Sentence Transformers")),
     Section("small-models", "python benches/small_models.py muster", TORCH),
+    Section("network", "python -m benches.network muster", TRAINER),
+    Section("network-counts", "python -m benches.network.counts muster-bench", TORCH),
     Section("survivors", "python benches/survivors.py muster 3", TORCH),
     Section("restarts", "python benches/restarts.py muster 30 3", TORCH),
     Section("all-reduce", "muster-bench peers 9 reductions", MPI, tunes_allocator=True),
