@@ -45,7 +45,7 @@ class Launch:
     num_micro_batches: int = 1
     # The number of ranks that the last machine lacks.
     num_missing: int = 0
-    # The untimed steps after a change of the links' speed, in which Muster may assign the shards anew.
+    # The untimed steps after a change of the links' speed, in which Muster measures them.
     num_settling_steps: int = 0
 
 
@@ -104,7 +104,10 @@ ROWS = {
         _EIGHT_RANKS,
     ),
     "group": Row(
-        "one group on 2 hosts", Workload(api="fsdp", group_size=2), muster("--group-size=2", "--shards=1"), "FSDP2"
+        "one group on 2 hosts",
+        Workload(api="fsdp", group_size=2),
+        replace(muster("--group-size=2", "--shards=1"), num_settling_steps=1),
+        "FSDP2",
     ),
     "groups": Row(
         "a group on each of 2 hosts",

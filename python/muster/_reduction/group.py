@@ -31,6 +31,8 @@ _CONNECT_TIMEOUT = nccl.CONNECT_TIMEOUT
 
 # Programs whose messages differ must not form a group. Versions up to 0.5.0 have no such key.
 _PROTOCOL_KEY = "protocol/2"
+# For shorter messages, waiting in turns would only add latency.
+_MIN_ELEMENTS_IN_TURNS = 1 << 13
 _DATA_TAG = 0
 _UNUSED_TAG = 1
 _GENERATION = struct.Struct("<Q")
@@ -103,9 +105,7 @@ class Group:
         sends = self._by_peer(inputs)
         with self._operation():
             if self._is_gloo:
-                works = [self._backend.recv([tensor], peer, _DATA_TAG) for peer, tensor in receives.items()]
-                works += [self._backend.send([tensor], peer, _DATA_TAG) for peer, tensor in sends.items()]
-                self._wait(works)
+                self._exchange_over_gloo(receives, sends)
             else:
                 # PyTorch 2.16 also compares the dtypes of empty tensors.
                 dtypes = (tensor.dtype for tensor in (*receives.values(), *sends.values()))
@@ -158,6 +158,22 @@ class Group:
             if is_first and self._backend is not None:
                 self._abort_backend(self._backend)
         self._is_settled.set()
+
+    def _exchange_over_gloo(self, receives: dict[int, Tensor], sends: dict[int, Tensor]) -> None:
+        """Send to one machine at a time, as NCCL does. Simultaneous transfers leave some links idle at the end."""
+        pending = {peer: self._backend.recv([tensor], peer, _DATA_TAG) for peer, tensor in receives.items()}
+        sent = []
+        # The peer that sends to this rank while it sends to the previous target.
+        source = None
+        for distance in sorted((peer - self.rank) % self.size for peer in sends):
+            target = (self.rank + distance) % self.size
+            values = sends[target]
+            if self.machines[target] != self.machines[self.rank] and values.numel() >= _MIN_ELEMENTS_IN_TURNS:
+                if source in pending:
+                    self._wait([pending.pop(source)])
+                source = (self.rank - distance) % self.size
+            sent.append(self._backend.send([values], target, _DATA_TAG))
+        self._wait([*pending.values(), *sent])
 
     def _wait(self, works: Sequence["dist.Work"]) -> None:
         # An abandoned call also keeps the backend alive, whose destructor would wait for the transfer.

@@ -18,6 +18,7 @@ mod decide;
 mod execute;
 mod member;
 mod order;
+mod pacing;
 mod rank;
 mod records;
 mod rescue;

@@ -2,6 +2,7 @@
 //! They serve as shadow copies, as checkpoint files, and as the state for a joining group.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use muster_cluster::ids::RankId;
 use muster_proto::v1;
@@ -9,15 +10,16 @@ use muster_trainer::checkpoint::Bytes;
 use muster_trainer::group::{Buffer, GroupProgram};
 
 use super::action::{Source, Transfer};
+use super::pacing::{Pacing, Urgency};
 use super::status::{CopyInfo, CopyKind, CopySet};
 use crate::error::{RankError, rank_error};
 use crate::process::Links;
 
-/// The size of a message.
-const CHUNK_BYTES: u64 = 1 << 20;
+/// The most bytes of a copy in one message.
+const CHUNK_BYTES: usize = 1 << 20;
 
-/// The number of messages per acknowledgement. It bounds the queue of a slow receiver.
-const WINDOW: u64 = 4;
+/// The last byte of a message that the receiver must acknowledge. That of the others is 0.
+const ENDS_WINDOW: u8 = 1;
 
 #[derive(Debug, Default)]
 pub(super) struct Copies {
@@ -25,6 +27,7 @@ pub(super) struct Copies {
     /// The buffers of dropped copies, with their kind and position. Reusing one for the same
     /// purpose avoids page faults, and lets the program keep it mapped and pinned.
     spare: Vec<((CopyKind, u32), Box<dyn Buffer>)>,
+    pacing: Pacing,
 }
 
 #[derive(Debug)]
@@ -171,10 +174,11 @@ impl Copies {
     /// sends before it receives, so that a cycle of them cannot deadlock.
     pub(super) async fn exchange(
         &mut self,
-        transfers: &[Transfer],
+        (transfers, urgency): (&[Transfer], Urgency),
         rank: usize,
         links: &mut impl Links,
         program: &mut dyn GroupProgram,
+        now: impl Fn() -> Duration,
         on_error: impl Fn(muster_collective::Error) -> RankError,
     ) -> Result<(), RankError> {
         let transfers = self
@@ -183,59 +187,105 @@ impl Copies {
             .map_err(&on_error)?;
         let mut outgoing = Vec::new();
         let mut incoming = Vec::new();
-        for Transfer { from, to, copy, .. } in transfers.iter().copied() {
+        for Transfer { from, to, copy, .. } in transfers {
             if *from == rank {
-                outgoing.push((
-                    RankId(*to as u32),
-                    copy,
-                    self.read(copy.set, copy.position)?,
-                ));
+                outgoing.push(Outgoing {
+                    to: RankId(*to as u32),
+                    bytes: self.read(copy.set, copy.position)?,
+                    num_sent: 0,
+                });
             } else {
-                incoming.push((
-                    RankId(*from as u32),
-                    copy,
-                    self.buffer(copy.set.kind, copy.position, program)?,
-                ));
+                incoming.push(Incoming {
+                    from: RankId(*from as u32),
+                    info: copy.clone(),
+                    buffer: self.buffer(copy.set.kind, copy.position, program)?,
+                    num_received: 0,
+                });
             }
         }
-        let num_chunks = |copy: &CopyInfo| copy.bytes.div_ceil(CHUNK_BYTES);
-        let longest = transfers
-            .iter()
-            .map(|transfer| num_chunks(&transfer.copy))
-            .max();
-        for first in (0..longest.unwrap_or_default()).step_by(WINDOW as usize) {
-            let offsets = |copy: &CopyInfo| {
-                (first..num_chunks(copy).min(first + WINDOW)).map(|chunk| chunk * CHUNK_BYTES)
-            };
-            for (to, copy, bytes) in &outgoing {
-                for offset in offsets(copy) {
-                    let chunk =
-                        &bytes[offset as usize..copy.bytes.min(offset + CHUNK_BYTES) as usize];
-                    links.send(*to, chunk.to_vec()).await.map_err(&on_error)?;
-                }
+        let start = now();
+        let mut num_sent = 0;
+        loop {
+            outgoing.retain(|copy| copy.num_sent < copy.bytes.len());
+            let unfinished = incoming.iter_mut();
+            let unfinished = unfinished.filter(|copy| copy.num_received < copy.info.bytes);
+            let unfinished: Vec<_> = unfinished.collect();
+            if outgoing.is_empty() && unfinished.is_empty() {
+                break;
             }
-            let unfinished = incoming
-                .iter_mut()
-                .filter(|(_, copy, _)| first < num_chunks(copy));
-            for (from, copy, buffer) in unfinished {
-                for offset in offsets(copy) {
-                    let chunk = links.recv(*from).await.map_err(&on_error)?;
-                    buffer
-                        .write(offset, &chunk)
-                        .map_err(|error| rank_error(&error))?;
-                }
-                links.send(*from, vec![1]).await.map_err(&on_error)?;
+            let window_start = now();
+            let window_bytes = self.pacing.window_bytes(urgency, num_sent == 0);
+            for copy in &mut outgoing {
+                num_sent += copy.send(window_bytes, links).await.map_err(&on_error)?;
             }
-            for (to, ..) in outgoing
-                .iter()
-                .filter(|(_, copy, _)| first < num_chunks(copy))
-            {
-                links.recv(*to).await.map_err(&on_error)?;
+            for copy in unfinished {
+                copy.receive(links, &on_error).await?;
+            }
+            for copy in &outgoing {
+                links.recv(copy.to).await.map_err(&on_error)?;
+            }
+            if !outgoing.is_empty() {
+                self.pacing
+                    .record_window(window_bytes, now() - window_start);
             }
         }
-        for (_, copy, buffer) in incoming {
-            self.insert(copy.clone(), buffer);
+        self.pacing
+            .record_transfer(urgency, num_sent, now() - start);
+        for copy in incoming {
+            self.insert(copy.info, copy.buffer);
         }
         Ok(())
+    }
+}
+
+/// A copy that is being sent.
+struct Outgoing {
+    to: RankId,
+    bytes: Bytes,
+    num_sent: usize,
+}
+
+impl Outgoing {
+    /// Sends the next window, and returns its length.
+    async fn send(
+        &mut self,
+        window_bytes: u64,
+        links: &mut impl Links,
+    ) -> Result<u64, muster_collective::Error> {
+        let start = self.num_sent;
+        let end = self.bytes.len().min(start + window_bytes as usize);
+        for chunk in self.bytes[start..end].chunks(CHUNK_BYTES) {
+            self.num_sent += chunk.len();
+            let marker = if self.num_sent == end { ENDS_WINDOW } else { 0 };
+            links.send(self.to, [chunk, &[marker]].concat()).await?;
+        }
+        Ok((end - start) as u64)
+    }
+}
+
+/// A copy that is being received.
+struct Incoming {
+    from: RankId,
+    info: CopyInfo,
+    buffer: Box<dyn Buffer>,
+    num_received: u64,
+}
+
+impl Incoming {
+    /// Receives and acknowledges the next window.
+    async fn receive(
+        &mut self,
+        links: &mut impl Links,
+        on_error: &impl Fn(muster_collective::Error) -> RankError,
+    ) -> Result<(), RankError> {
+        let mut marker = None;
+        while marker != Some(ENDS_WINDOW) {
+            let mut chunk = links.recv(self.from).await.map_err(on_error)?;
+            marker = chunk.pop();
+            let written = self.buffer.write(self.num_received, &chunk);
+            written.map_err(|error| rank_error(&error))?;
+            self.num_received += chunk.len() as u64;
+        }
+        links.send(self.from, vec![1]).await.map_err(on_error)
     }
 }

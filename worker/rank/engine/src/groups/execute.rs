@@ -10,6 +10,7 @@ use muster_trainer::group::{Command, Contact, ExpectedReduction};
 
 use super::action::{Action, Failure, Occasion, Source, Transfer};
 use super::copies::Copies;
+use super::pacing::Urgency;
 use super::rank::{GroupRank, World};
 use super::status::{CopySet, LaunchId, Membership, ProgramState, Summary};
 use super::survey::{Group, Phase, Survey, results};
@@ -148,13 +149,17 @@ impl<P: Process> GroupRank<P> {
                 set,
                 in_background,
             } => self.member.save(*group, *set, *in_background)?,
-            Action::Copy(transfers)
-            | Action::WaitForPrograms(transfers)
+            Action::Copy(transfers) => {
+                self.transfer(world, transfers, Urgency::TrainingWaits)
+                    .await?;
+            }
+            Action::WaitForPrograms(transfers)
             | Action::Compute {
                 shadows: Some(transfers),
                 ..
             } => {
-                self.transfer(world, transfers).await?;
+                self.transfer(world, transfers, Urgency::BesideTraining)
+                    .await?;
             }
             Action::Compute { shadows: None, .. } => self.member.copies = Copies::default(),
             Action::Hash(groups) => self.member.send_in(groups, |_| Command::Hash),
@@ -305,6 +310,7 @@ impl<P: Process> GroupRank<P> {
         &mut self,
         world: &mut World<P::Links>,
         transfers: &[Transfer],
+        urgency: Urgency,
     ) -> Result<(), RankError> {
         let process = &self.process;
         let generation = world.generation;
@@ -313,7 +319,14 @@ impl<P: Process> GroupRank<P> {
         let copies = &mut self.member.copies;
         let program = &mut *self.member.program;
         copies
-            .exchange(transfers, world.rank, &mut world.links, program, on_error)
+            .exchange(
+                (transfers, urgency),
+                world.rank,
+                &mut world.links,
+                program,
+                || process.now(),
+                on_error,
+            )
             .await
     }
 
