@@ -65,7 +65,7 @@ class MemoryTest(unittest.TestCase):
             self.assertAlmostEqual(bytes_per_parameter(torch.bfloat16, 1, num_micro_batches, fused=True), expected, 1)
 
     def test_overlap_with_accumulation_takes_one_more_gradient_if_there_is_room(self):
-        self.assertAlmostEqual(bytes_per_parameter(torch.bfloat16, 1, num_micro_batches=2, fused=True), 22, 1)
+        self.assertAlmostEqual(bytes_per_parameter(torch.bfloat16, 1, num_micro_batches=2, fused=True), 24, 1)
         with without_master_weights():
             self.assertAlmostEqual(bytes_per_parameter(torch.bfloat16, 1, num_micro_batches=2, fused=True), 12.125, 1)
 
