@@ -153,6 +153,7 @@ nav:
           - muster.Run: reference/pytorch.md
           - Frameworks: reference/frameworks.md
           - GPUs and sharded models: reference/replica-groups.md
+          - Traffic between machines: reference/traffic.md
           - Checkpoints: reference/checkpoints.md
           - Failures: reference/failures.md
           - Debugging tools: reference/debugging.md

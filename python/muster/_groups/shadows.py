@@ -113,6 +113,7 @@ class PauseMeter:
             self._warnings.warn(
                 "slow shadows",
                 f"training waits {pause_s:.2f} s to copy the state in each step of {step_s:.2f} s; use a larger batch,"
-                " add a second replica group, which makes this unnecessary, or pass --no-shadows, after which a failure"
-                " falls back to the last checkpoint",
+                " name a faster network in NCCL_SOCKET_IFNAME or MUSTER_INTERFACE, add a second replica group, which"
+                " makes this unnecessary, or pass --no-shadows, after which a failure falls back to the last"
+                " checkpoint",
             )

@@ -160,20 +160,26 @@ class Group:
         self._is_settled.set()
 
     def _exchange_over_gloo(self, receives: dict[int, Tensor], sends: dict[int, Tensor]) -> None:
-        """Send to one machine at a time, as NCCL does. Simultaneous transfers leave some links idle at the end."""
-        pending = {peer: self._backend.recv([tensor], peer, _DATA_TAG) for peer, tensor in receives.items()}
-        sent = []
-        # The peer that sends to this rank while it sends to the previous target.
-        source = None
-        for distance in sorted((peer - self.rank) % self.size for peer in sends):
+        """Exchange with one machine at a time. Simultaneous transfers would leave some links idle at the end."""
+        works: list[dist.Work] = []
+        is_link_busy = False
+        for distance in range(1, self.size):
+            source = (self.rank - distance) % self.size
             target = (self.rank + distance) % self.size
-            values = sends[target]
-            if self.machines[target] != self.machines[self.rank] and values.numel() >= _MIN_ELEMENTS_IN_TURNS:
-                if source in pending:
-                    self._wait([pending.pop(source)])
-                source = (self.rank - distance) % self.size
-            sent.append(self._backend.send([values], target, _DATA_TAG))
-        self._wait([*pending.values(), *sent])
+            if self._needs_turn(source, receives) or self._needs_turn(target, sends):
+                if is_link_busy:
+                    self._wait(works)
+                    works = []
+                is_link_busy = True
+            if source in receives:
+                works.append(self._backend.recv([receives[source]], source, _DATA_TAG))
+            if target in sends:
+                works.append(self._backend.send([sends[target]], target, _DATA_TAG))
+        self._wait(works)
+
+    def _needs_turn(self, peer: int, tensors: dict[int, Tensor]) -> bool:
+        is_remote = self.machines[peer] != self.machines[self.rank]
+        return is_remote and peer in tensors and tensors[peer].numel() >= _MIN_ELEMENTS_IN_TURNS
 
     def _wait(self, works: Sequence["dist.Work"]) -> None:
         # An abandoned call also keeps the backend alive, whose destructor would wait for the transfer.

@@ -156,6 +156,7 @@ class HostMemoryTest(GpuCase):
         self.assertLess(max(line["peak_mib"] for line in lines(killed, "step")), 45, killed.output)
         self.assertEqual(self.state_hashes(killed), self.state_hashes(self.train(1, steps=3)))
 
+    @pytest.mark.full
     def test_resume_in_a_later_phase_survives_a_kill_in_its_upload(self):
         folder = self.folder()
         self.train(1, *DEVICE, steps="1 1", folder=folder)
