@@ -222,17 +222,11 @@ class GroupExchange:
         assert self._leaf is not None
         shard, area = self._leaf
         is_on_device = all(other.device == area.device for other in self._sums.values())
-        if (
-            not (self._planned_holdings and HAS_GRADIENT_HOOK and self._used and is_on_device)
-            or self._backoff.is_active
-        ):
+        may_overlap = HAS_GRADIENT_HOOK and self._used and is_on_device and not self._backoff.is_active
+        if not self._planned_holdings or not may_overlap:
             return nullcontext()
         # Without an overlap, half-precision `.grad` and the mean take turns in the same memory.
-        needs_memory = area.has_half_precision and not is_first
-        has_completed_step = bool(self.digest)
-        self._lacks_memory = needs_memory and not (
-            has_completed_step and self._overlap_memory.has_room(len(self._sums))
-        )
+        self._lacks_memory = area.has_half_precision and not is_first and not self._has_room_for_overlap()
         if self._lacks_memory:
             return nullcontext()
         area.staging = None
@@ -355,6 +349,10 @@ class GroupExchange:
             self._backoff.begin()
         self._norm = None if flag else math.hypot(*norms)
         return not flag
+
+    def _has_room_for_overlap(self) -> bool:
+        has_completed_step = bool(self.digest)
+        return has_completed_step and self._overlap_memory.has_room(len(self._sums))
 
     def _measure_traffic(self, all_reduce: AllReduce) -> Traffic:
         obstacle: Obstacle | None = None

@@ -102,7 +102,9 @@ impl FeedClient {
             let address = addresses[0];
             let start = Instant::now();
             let mut is_caught_up = false;
-            let result = self.connect(address, identity).and_then(|mut stream| {
+            let connected = self.connect(address, identity);
+            let is_connected = connected.is_ok();
+            let result = connected.and_then(|mut stream| {
                 if shared.offer(Event::Reached(self.process)) {
                     let follower = ProcessId(identity.process);
                     self.forward_events(&mut stream, follower, lengths, shared, &mut is_caught_up)
@@ -111,7 +113,8 @@ impl FeedClient {
                 }
             });
             self.lock().stream = None;
-            if result.as_ref().is_err_and(is_network_failure) {
+            // Another network may work where this one has failed.
+            if !is_connected || result.as_ref().is_err_and(is_timeout) {
                 addresses.rotate_left(1);
             }
             let reason = match result {
@@ -251,12 +254,10 @@ impl FeedClient {
     }
 }
 
-/// Whether another network might work where this one has failed.
-fn is_network_failure(error: &io::Error) -> bool {
-    use io::ErrorKind::{HostUnreachable, NetworkUnreachable, TimedOut, WouldBlock};
+fn is_timeout(error: &io::Error) -> bool {
     matches!(
         error.kind(),
-        TimedOut | WouldBlock | HostUnreachable | NetworkUnreachable
+        io::ErrorKind::TimedOut | io::ErrorKind::WouldBlock
     )
 }
 

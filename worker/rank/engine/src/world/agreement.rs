@@ -9,11 +9,12 @@
 //! means that the rank has already reacted to the stop by itself, as a framework's trainer does,
 //! and the job fails.
 
+use muster_trainer::resident::ResidentState;
 use muster_trainer::{EarlyEnd, StopVote};
 
 use super::assignment::WorldPlan;
 use crate::control::ActivityKind;
-use crate::error::RankError;
+use crate::error::{RankError, rank_error};
 use crate::feed::Feed;
 use crate::machine::RankMachine;
 use crate::process::{Links as _, Process, wait_for};
@@ -180,6 +181,9 @@ impl<P: Process> TrainingLoop<P> {
             (0, num_killed) => self.on_interruption(num_killed == outcomes.len())?,
             _ => self.end_early(EarlyEnd::LoopExited),
         }
+        // A device must not keep waiting for an all-reduce that some program will never join.
+        let canceled = self.as_resident().map(ResidentState::cancel_overlap);
+        canceled.transpose().map_err(|error| rank_error(&error))?;
         Ok(false)
     }
 
