@@ -6,6 +6,7 @@ if ``GLOO_SOCKET_IFNAME`` or ``MUSTER_INTERFACE`` names it.
 
 import itertools
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -96,6 +97,11 @@ class Host:
 
     def bytes_sent(self, network):
         return int(run(f"ip netns exec {self.namespace} cat /sys/class/net/eth{network}/statistics/tx_bytes"))
+
+    def worker_name(self):
+        """Return the name of this host's worker, which depends on the order in which the hosts have joined."""
+        pids = ",".join(run(f"ip netns pids {self.namespace}").split())
+        return re.search(r" worker .*--name[ =](\S+)", run(f"ps -ww -o args= -p {pids}"))[1]
 
     def power_off(self):
         """Kill all processes. The peers see no closed connections."""

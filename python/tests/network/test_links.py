@@ -95,9 +95,7 @@ class SlowLinkTest(JobTest):
         job.wait_for_step(3, job.hosts)
         job.wait_until(lambda: "straggler" in job.show())
         (line,) = [line for line in job.show().splitlines() if "straggler" in line]
-        # Nodes are numbered in the order in which they join.
-        (node,) = re.findall(rf"node (\d) \({job.hosts[1].name}\b.* joined", job.hosts[0].log())
-        self.assertRegex(line, rf"node-{node}-\S* is a straggler: reducing")
+        self.assertIn(f"{job.hosts[1].worker_name()} is a straggler: reducing", line)
         self.assertNotIn("resuming at step", job.site.logs())
 
     def test_device_state(self):
