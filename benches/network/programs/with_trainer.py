@@ -8,7 +8,7 @@ from transformers import Trainer, TrainerCallback, TrainingArguments
 from workload import settings
 
 
-class TakeTurns(TrainerCallback):
+class TakeTurns(TrainerCallback):  # type: ignore[misc]
     def on_step_end(self, *args: Any, **kwargs: Any) -> None:
         workload.end_step()
 

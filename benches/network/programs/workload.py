@@ -62,7 +62,7 @@ class Layer(nn.Module):
         self.weight = nn.Parameter(torch.zeros_like(PATTERN).view(-1, 256))
 
     def forward(self, values: Tensor) -> Tensor:
-        result: Tensor = Sleep.apply(values, self.weight)  # type: ignore[no-untyped-call]
+        result: Tensor = Sleep.apply(values, self.weight)
         return result
 
 

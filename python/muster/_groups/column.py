@@ -138,7 +138,8 @@ class Column:
         """Return a sum that the mean can overwrite, or else zeros. A sum may have been moved to host memory."""
         own = (self._sums.by_node[node] for node in nodes)
         on_device = (tensors for tensors in own if tensors and tensors[0].device == self._device)
-        return list(next(on_device, None) or self._sums.zeros())
+        first = next(on_device, None)
+        return self._sums.zeros() if first is None else list(first)
 
     def _reduce_at_once(self, group: Group, holdings: Holdings, keeps_sums: bool) -> list[Tensor]:
         sums = self._sums

@@ -1,3 +1,5 @@
+//! Tests of the numbers of shards that ranks get, on one machine and on several.
+
 use proptest::prelude::*;
 
 use super::*;

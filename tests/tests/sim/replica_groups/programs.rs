@@ -201,7 +201,12 @@ impl Programs {
             _ => {}
         }
         if runs_user_code(command) {
-            let description = format!("{command:?} at step {step} (first: {in_first_group})");
+            // The expected reduction is that of one position, and is no collective of the group.
+            let action = match command {
+                Command::Compute { shards, .. } => format!("Compute {{ shards: {shards:?} }}"),
+                command => format!("{command:?}"),
+            };
+            let description = format!("{action} at step {step} (first: {in_first_group})");
             let communicator = self.communicators.get_mut(&program.group).unwrap();
             communicator.enter(position, size as usize, description)?;
         }

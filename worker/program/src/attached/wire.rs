@@ -34,20 +34,20 @@
 //! reports metric sums for each shard, and receives their means as the body of an update. Version 1
 //! supports neither requested evaluations nor an unknown number of steps.
 
+mod hello;
+
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 
-use muster_trainer::flat_params::{Group, Layout};
-use muster_trainer::spike::{Query, SkipPolicy, Verdict};
+use muster_trainer::spike::{Query, Verdict};
 use muster_trainer::{Metrics, NonFiniteCause, ShardId, ShardMetadata};
+use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
 
-use super::commands::{Command, ResidentSettings};
+use super::commands::Command;
 use crate::failure::FailedBatch;
+pub(super) use hello::{Hello, Welcome};
 
-/// This limit is large because a hello lists every parameter of the model.
-const MAX_HELLO_BYTES: u32 = 64 << 20;
 const MAX_METRICS_BYTES: u32 = 1 << 20;
 /// The program enforces lower limits, with better messages.
 const MAX_PAYLOAD_BYTES: u32 = 512 << 20;
@@ -64,92 +64,6 @@ const GRADIENT_PART: u32 = u32::MAX - 1;
 /// The limits on the metrics that one shard can report.
 const MAX_METRICS: usize = 1000;
 const MAX_NAME_BYTES: usize = 255;
-
-/// The first message from a program.
-#[derive(Clone, Debug, PartialEq, Deserialize)]
-pub(super) struct Hello {
-    #[serde(default)]
-    pub(super) version: u32,
-    /// The name and shape of each state tensor, in order; parameters and buffers come first.
-    pub(super) tensors: Vec<(String, Vec<usize>)>,
-    /// The number of tensors that are parameters or buffers. Each shard produces a gradient or a
-    /// new value for these.
-    pub(super) num_of_model: usize,
-    /// The upper limit on the number of steps, or at least 2^63 if it is unknown.
-    pub(super) total_steps: u64,
-    /// The number of samples in a typical step.
-    pub(super) batch_size: u32,
-    /// The number of model tensors that have a gradient; these come first.
-    #[serde(default)]
-    pub(super) num_with_gradient: usize,
-    /// The number of training samples.
-    #[serde(default)]
-    pub(super) num_samples: u64,
-    /// The compute library, with a fingerprint of its results.
-    #[serde(default)]
-    pub(super) numerics: String,
-    /// The validation settings, or `None` if the program has no validation set.
-    #[serde(default)]
-    pub(super) evaluation: Option<Evaluation>,
-    /// Whether the model is on a GPU.
-    #[serde(default)]
-    pub(super) is_on_device: bool,
-    /// The reason why the program cannot keep its state on its device, if there is one.
-    #[serde(default = "outdated_package")]
-    pub(super) resident_problem: Option<String>,
-    /// Whether the package carries out a [`SkipPolicy`].
-    #[serde(default)]
-    pub(super) can_skip: bool,
-    /// The number of shards that the program would use on its own. Absent before 0.5.0.
-    #[serde(default)]
-    pub(super) num_shards: Option<u32>,
-    /// Whether the user's code specifies that number.
-    #[serde(default)]
-    pub(super) has_explicit_shards: bool,
-    /// The seed of the run, unless it has a `seed` argument.
-    #[serde(default)]
-    pub(super) seed: Option<u32>,
-    /// The timeout that the script has chosen for collectives, such as `ddp_timeout`; otherwise 0.
-    #[serde(default)]
-    pub(super) collective_timeout_s: u32,
-    /// Whether the package carries out [`Command::Upload`].
-    #[serde(default)]
-    pub(super) can_upload: bool,
-}
-
-fn outdated_package() -> Option<String> {
-    Some("the Python package is older than the muster command; install the same version".into())
-}
-
-/// A program's validation set and schedule.
-#[derive(Clone, Copy, Debug, PartialEq, Deserialize)]
-pub(super) struct Evaluation {
-    /// The number of steps between evaluations. The last step is evaluated too. With 0, evaluations
-    /// run only when the program requests them.
-    pub(super) every: u64,
-    pub(super) num_chunks: u32,
-    #[serde(default)]
-    pub(super) num_samples: u64,
-}
-
-/// The reply to a hello.
-#[derive(Debug, Serialize)]
-pub(super) struct Welcome {
-    pub(super) version: u32,
-    /// Whether the rank serves [`ALL_GATHER`]. Absent before 0.5.0.
-    pub(super) can_gather: bool,
-    /// The job's `train.not_finite`, if it is set.
-    pub(super) not_finite: Option<String>,
-    pub(super) skip_policy: SkipPolicy,
-    /// The path of the shared memory.
-    pub(super) memory: String,
-    pub(super) num_shards: u32,
-    /// The step of the state in shared memory, or `None` if the program must write its initial
-    /// state.
-    pub(super) step: Option<u64>,
-    /// Set if the program keeps its state on its device.
-    pub(super) resident: Option<ResidentSettings>,
-}
 
 /// A program's request for its next instruction.
 #[derive(Debug, PartialEq)]
@@ -308,61 +222,6 @@ fn read_bytes(length: u32, stream: &mut impl Read, limit: u32) -> io::Result<Vec
     let mut bytes = vec![0; length as usize];
     stream.read_exact(&mut bytes)?;
     Ok(bytes)
-}
-
-impl Hello {
-    pub(super) fn read(stream: &mut impl Read) -> io::Result<Self> {
-        parse_json(&read_sized(stream, MAX_HELLO_BYTES)?)
-    }
-
-    /// Describes the program's data. The description must be the same on every rank.
-    pub(super) fn samples(&self) -> String {
-        let training_set = format!("{} training samples", self.num_samples);
-        match self.evaluation {
-            None => training_set,
-            Some(Evaluation {
-                every,
-                num_chunks,
-                num_samples,
-            }) => format!(
-                "{training_set} and {num_samples} validation samples, evaluated in {num_chunks} chunks every {every} steps"
-            ),
-        }
-    }
-
-    pub(super) fn layout(&self) -> Layout {
-        let mut layout = Layout::default();
-        for (name, shape) in &self.tensors {
-            layout.push(name.clone(), shape.clone(), Group::Weight);
-        }
-        layout
-    }
-
-    /// Returns the number of values that one shard produces: gradients and new buffer values.
-    pub(super) fn num_elements(&self) -> usize {
-        self.num_values(self.num_of_model)
-    }
-
-    /// Returns the number of gradient values that one shard produces.
-    pub(super) fn num_gradients(&self) -> usize {
-        self.num_values(self.num_with_gradient)
-    }
-
-    /// Returns the number of values in the first `num_tensors` tensors.
-    fn num_values(&self, num_tensors: usize) -> usize {
-        let tensors = self.tensors.iter().take(num_tensors);
-        tensors
-            .map(|(_, shape)| shape.iter().product::<usize>())
-            .sum()
-    }
-}
-
-impl Welcome {
-    pub(super) fn write(&self, stream: &mut impl Write) -> io::Result<()> {
-        let mut bytes = Vec::new();
-        append_sized(&serde_json::to_vec(self)?, &mut bytes)?;
-        stream.write_all(&bytes)
-    }
 }
 
 impl Request {
