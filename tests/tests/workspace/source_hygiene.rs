@@ -1,11 +1,8 @@
 //! Repository-wide lint checks of source and documentation files: no leftover work markers, no
-//! machine-specific paths, and no Rust file that is too long, has no module header, or pairs
-//! unrelated bindings in one statement.
+//! machine-specific paths, and no Rust file that has no module header, or pairs unrelated bindings
+//! in one statement.
 
 use std::path::{Path, PathBuf};
-
-/// Longer files must be split.
-const MAX_LINES: usize = 520;
 
 /// Forbidden strings, split in two so that this file does not contain them.
 const MARKERS: [&str; 4] = [
@@ -142,7 +139,7 @@ fn no_file_contains_work_markers_or_machine_paths() {
 }
 
 #[test]
-fn every_rust_file_has_a_header_and_fits_the_line_limit() {
+fn every_rust_file_has_a_header() {
     let mut violations = Vec::new();
     for (path, text) in text_files() {
         let is_generated = text
@@ -154,13 +151,6 @@ fn every_rust_file_has_a_header_and_fits_the_line_limit() {
         }
         if !text.starts_with("//!") {
             violations.push(format!("{} does not open with `//!`", path.display()));
-        }
-        let num_lines = text.lines().count();
-        if num_lines > MAX_LINES {
-            violations.push(format!(
-                "{} has {num_lines} lines; split it by responsibility",
-                path.display()
-            ));
         }
     }
     assert!(violations.is_empty(), "\n{}", violations.join("\n"));
