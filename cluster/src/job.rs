@@ -19,6 +19,7 @@ pub(crate) mod error;
 mod groups;
 pub(crate) mod inputs;
 pub mod key;
+mod kind;
 pub mod program_settings;
 pub mod queue;
 pub mod resolve;
@@ -38,6 +39,7 @@ pub use groups::GroupSpec;
 pub use key::{Affects, Key, Kind};
 #[expect(deprecated, reason = "keeps the former name available")]
 pub use key::{Decides, Work};
+pub use kind::JobKind;
 pub use program_settings::ProgramSettings;
 pub use resolve::Resolved;
 pub use resources::{Capacity, Resources};

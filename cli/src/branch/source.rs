@@ -37,7 +37,7 @@ impl Source {
         let job = Box::pin(JobRecord::open(name, &locator)).await?;
         let name = job.name.as_str();
         let refuse = |problem: &str| Err(Failure::bad_input(format!("job {name} {problem}")));
-        if job.spec.restarts.is_some() {
+        if job.spec.is_script() {
             return refuse(
                 "is a torchrun script, which manages its own checkpoints; train with muster.Run \
                  or a framework adapter",

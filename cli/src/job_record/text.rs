@@ -3,7 +3,7 @@
 use muster_cluster::command::Submission;
 use muster_cluster::job::key::Default as KeyDefault;
 use muster_cluster::job::spec::{CheckpointInterval, Partition};
-use muster_cluster::job::{Affects, JobSpec, Key, Kind};
+use muster_cluster::job::{Affects, JobKind, JobSpec, Key, Kind};
 use muster_cluster::quantity::format_cpus;
 use muster_program::jobs::{self, quoted};
 
@@ -59,7 +59,7 @@ fn control_keys<'a>(spec: &JobSpec) -> impl Iterator<Item = (&'a str, String)> {
     let exclude: Vec<String> = resources.exclude.iter().map(ToString::to_string).collect();
     let priority = Some(queue.priority).filter(|priority| *priority != 0);
     // Without this, the state of a program on several GPUs would move to the device.
-    let is_on_host = spec.is_program() && spec.groups().is_none() && !spec.has_resident_state();
+    let is_on_host = spec.kind() == JobKind::Run && !spec.has_resident_state();
     let keys = [
         ("name", Some(spec.name.base().to_string())),
         ("program.state_location", is_on_host.then(|| "host".into())),

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use muster_cluster::Timeouts;
+use muster_cluster::job::JobKind;
 use muster_data::{DataSpec, Objective};
 use muster_program::input::SharedInput;
 use muster_program::node::Node;
@@ -171,8 +172,7 @@ impl LocalJob<'_> {
         let num_machines = self.rendezvous.map_or(1, |it| it.num_tasks);
         super::requests::check(request.job.spec.resources(), self.workers, num_machines)
             .map_err(Failure::bad_input)?;
-        // Only a program that manages its own checkpoints has a restart limit.
-        let has_managed_state = request.job.spec.restarts.is_none();
+        let has_managed_state = !request.job.spec.is_script();
         let folder = self.options.runs_dir(has_managed_state)?;
         let folder = folder.join(request.job.spec.name.to_string());
         let checkpoints = request.job.spec.checkpoint.folder.clone();
@@ -292,10 +292,12 @@ impl LocalJob<'_> {
         };
         let data = DataSpec::from_table(self.request.job.spec.table()).ok();
         let data = data.filter(|data| data.objective == Objective::Classification);
-        let mut formatter = match self.request.job.spec.restarts {
-            Some(_) => EventFormatter::for_program(),
-            None if self.request.job.is_program() => EventFormatter::for_attached_program(),
-            None => EventFormatter::with_classes(data.map_or(0, |data| data.num_classes)),
+        let mut formatter = match self.request.job.spec.kind() {
+            JobKind::Script => EventFormatter::for_program(),
+            JobKind::Run | JobKind::Groups => EventFormatter::for_attached_program(),
+            JobKind::BuiltIn => {
+                EventFormatter::with_classes(data.map_or(0, |data| data.num_classes))
+            }
         };
         formatter.resume_advice = self.request.branch.as_ref().map(|it| it.resume_advice());
         let default_state = std::env::var_os("MUSTER_STATE").map(PathBuf::from);
@@ -317,7 +319,7 @@ impl LocalJob<'_> {
     /// Returns the number of coordinators in the last run, and the backup of the previous run, if
     /// any.
     fn load_previous_run(&self, folder: &Path) -> Result<(u32, Option<PreviousRun>), Failure> {
-        if self.request.job.spec.restarts.is_some() {
+        if self.request.job.spec.is_script() {
             let num_coordinators = previous_group_size(folder);
             // The program manages its own checkpoints, so the previous run is not needed.
             PreviousRun::discard(folder)?;

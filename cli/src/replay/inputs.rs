@@ -18,7 +18,7 @@ use crate::local::last_command::hid_gpus;
 pub(super) async fn check_job(job: &JobRecord) -> Result<(), Failure> {
     let name = &job.name;
     let owner = &job.spec.owner;
-    if job.spec.restarts.is_some() {
+    if job.spec.is_script() {
         return Err(Failure::bad_input(format!(
             "job {name} is a torchrun script, whose steps Muster does not record; to replay steps, \
              train with muster.Run or a framework adapter"

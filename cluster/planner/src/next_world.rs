@@ -69,7 +69,7 @@ impl<'a> NextWorld<'a> {
         if restarts.is_some_and(|max| num_without_progress > max) {
             return self.fail(num_without_progress);
         }
-        if restarts.is_none()
+        if !running.job.spec.is_script()
             && let Some(wait) = self.back_off(num_without_progress, 1)
         {
             return wait;
@@ -161,7 +161,7 @@ impl<'a> NextWorld<'a> {
             joined: joined
                 .map(|process| &running.job.standbys[process].worker)
                 .collect(),
-            step: running.job.spec.restarts.is_none().then_some(self.step),
+            step: (!running.job.spec.is_script()).then_some(self.step),
         };
         reason.to_string()
     }

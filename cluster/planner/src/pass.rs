@@ -483,11 +483,12 @@ fn final_outcome(
         .map_or(MAX_WORLDS_WITHOUT_PROGRESS, |max| max.saturating_add(1));
     let is_exhausted = is_failed_attempt && num_without_progress >= max;
     is_exhausted.then(|| {
-        let reason = match job.spec.restarts {
-            Some(_) => last_failure(reason, num_without_progress),
-            None => format!(
+        let reason = if job.spec.is_script() {
+            last_failure(reason, num_without_progress)
+        } else {
+            format!(
                 "{num_without_progress} consecutive attempts completed no step; last failure: {reason}"
-            ),
+            )
         };
         job.failed(reason, observed_world.and_then(|observations| observations.program_failure))
     })

@@ -222,7 +222,7 @@ impl<'a> WorldRequest<'a> {
             })
         };
         // A suspended script may have saved its state on the disks of its last workers.
-        let is_suspended_script = job.spec.restarts.is_some() && job.queue.eviction.is_some();
+        let is_suspended_script = job.spec.is_script() && job.queue.eviction.is_some();
         let previous = job.ledger.last().filter(|_| is_suspended_script);
         let previous_ranks = previous.iter().flat_map(|world| &world.ranks);
         let previous_workers: BTreeSet<_> =

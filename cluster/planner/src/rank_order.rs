@@ -12,7 +12,7 @@ use muster_cluster::state::{CatchUp, ClusterState, Job, World};
 /// Orders the ranks of a script by machine. Machines are ordered by their lowest worker name. Does
 /// nothing for other kinds of job.
 pub(super) fn group_by_machine<T>(ranks: &mut [(&WorkerName, T)], job: &Job, state: &ClusterState) {
-    if job.spec.restarts.is_none() {
+    if !job.spec.is_script() {
         return;
     }
     let host = |worker: &WorkerName| state.nodes.get(worker).map(|node| &node.host);

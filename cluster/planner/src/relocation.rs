@@ -110,7 +110,7 @@ impl<'a> OtherClasses<'a> {
                 "to another machine, because its own has too few devices left",
             );
         }
-        let is_script = self.running.job.spec.restarts.is_some();
+        let is_script = self.running.job.spec.is_script();
         let mut targets = self.targets();
         let target = targets.find(|class| is_script || class.build != self.class.build)?;
         let difference = self.class.difference(target)?;

@@ -24,7 +24,7 @@ pub(super) fn next(
     computed: &[IndexRange],
 ) -> Option<SuspectShards> {
     let job = running.job;
-    if job.spec.restarts.is_some() {
+    if job.spec.is_script() {
         // These ranks restart a program from the beginning and do not compute individual shards.
         return None;
     }

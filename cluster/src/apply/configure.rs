@@ -2,7 +2,7 @@
 
 use super::{CommandResult, Effect, Refusal};
 use crate::ids::{Generation, JobName};
-use crate::job::{ProgramSettings, source};
+use crate::job::{JobKind, ProgramSettings, source};
 use crate::segment_assignment;
 use crate::state::{ClusterState, Job};
 use crate::tree;
@@ -13,7 +13,7 @@ impl Job {
     #[must_use]
     pub fn is_configurable(&self) -> bool {
         let spec = &self.spec;
-        let is_run = spec.is_program() && spec.restarts.is_none() && spec.groups().is_none();
+        let is_run = spec.kind() == JobKind::Run;
         let has_new_ranks = self.world.as_ref().is_some_and(|it| it.recovery.is_none());
         // A fresh start keeps the records of branches, but not their seed.
         let is_fresh = self.previous_checkpoints.is_some()

@@ -125,8 +125,8 @@ impl Coordinator {
 /// Returns a job's useful rank-seconds, and all of its rank-seconds outside the queue. Both are 0
 /// for a torchrun-style script, which reports no steps.
 pub(crate) fn goodput_s(job: &Job, time: RankTime) -> (f64, f64) {
-    match job.spec.restarts {
-        Some(_) => (0.0, 0.0),
-        None => (time.useful_s, time.total_s() - time.queued_s),
+    if job.spec.is_script() {
+        return (0.0, 0.0);
     }
+    (time.useful_s, time.total_s() - time.queued_s)
 }

@@ -279,8 +279,7 @@ impl Coordinator {
             outcome,
             // A program that manages its own state reports no steps, so its time cannot be broken
             // down.
-            rank_time: (job.spec.restarts.is_none())
-                .then(|| self.rank_time(name, job, progress).into()),
+            rank_time: (!job.spec.is_script()).then(|| self.rank_time(name, job, progress).into()),
             distrusted: excluded_worker_views(job),
             standbys: self.standby_views(name, job),
             arrangement: self.arrangement(name, job).cloned(),

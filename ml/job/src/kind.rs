@@ -119,7 +119,7 @@ fn with_earlier_skips(
     let earlier = existing
         .map(JobSpec::table)
         .or(found.map(|it| &it.settings));
-    let is_resumed = !submission.fresh && submission.branch.is_none() && spec.restarts.is_none();
+    let is_resumed = !submission.fresh && submission.branch.is_none() && !spec.is_script();
     let Some(Ok(mut ranges)) = earlier.filter(|_| is_resumed).map(|it| it.strings(KEY)) else {
         return Ok(None);
     };

@@ -42,9 +42,7 @@ pub(crate) fn class_for(
 ) -> io::Result<NumericsClass> {
     let spec = assignment.job_spec.clone().map(convert::job_from_proto);
     match (spec, &assignment.class) {
-        (Some(Ok(spec)), Some(assigned)) if spec.restarts.is_some() => {
-            class(|| assigned.canary.clone())
-        }
+        (Some(Ok(spec)), Some(assigned)) if spec.is_script() => class(|| assigned.canary.clone()),
         _ => class(canary),
     }
 }

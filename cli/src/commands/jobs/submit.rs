@@ -273,7 +273,7 @@ impl Submit {
     fn is_completed_script(&self, request: &JobRequest, job: &v1::JobView) -> bool {
         let spec = &request.job.spec;
         self.array.is_some()
-            && spec.restarts.is_some()
+            && spec.is_script()
             && job.state == JobState::Completed
             && job.identity == spec.work.identity
     }

@@ -204,7 +204,7 @@ impl Reservation {
                 groups: &[],
                 account_limit: allocation.accounts[holder.account].cap,
             };
-            other.job.spec.restarts.is_none() && claim.shrink_cause(allocation, job).is_some()
+            !other.job.spec.is_script() && claim.shrink_cause(allocation, job).is_some()
         };
         times.is_some_and(|(deadline_ms, start_ms)| deadline_ms <= start_ms)
             || (other.priority > holder.priority && !self.is_guaranteed)

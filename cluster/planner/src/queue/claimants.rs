@@ -278,7 +278,7 @@ fn add_running<'a>(
     claimant.may_be_intact =
         claimant.num_held < claimant.min && running.statuses(world).iter().any(is_silent);
     claimant.num_wanted = (max as u32 + job.spec.workers.spares) * size;
-    if job.spec.restarts.is_some() && !claimant.has_stable_size {
+    if job.spec.is_script() && !claimant.has_stable_size {
         // A script restarts whenever it is resized.
         claimant.num_wanted = claimant.num_wanted.min(claimant.num_held);
     }

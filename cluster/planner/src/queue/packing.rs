@@ -286,7 +286,7 @@ impl Claimant<'_> {
 
     fn may_have_state_on(&self, worker: &WorkerName) -> bool {
         let job = self.job;
-        let is_suspended_script = job.spec.restarts.is_some() && job.queue.eviction.is_some();
+        let is_suspended_script = job.spec.is_script() && job.queue.eviction.is_some();
         let world = job.ledger.last().filter(|_| is_suspended_script);
         world.is_some_and(|world| {
             world

@@ -309,7 +309,7 @@ fn shrink_by_one(allocation: &mut Allocation<'_>, claim: Claim<'_>, job: JobId) 
         return false;
     }
     // A torchrun script or a lone replica group restarts whenever it is resized.
-    let restarts = is_rank(index) && (victim.job.spec.restarts.is_some() || victim.is_lone_group());
+    let restarts = is_rank(index) && (victim.job.spec.is_script() || victim.is_lone_group());
     let may_restart = match claim.purpose {
         Purpose::Grow(_) => victim.has_stable_size,
         _ => claim.may_interrupt(victim),

@@ -413,7 +413,7 @@ fn is_terminating_scripts(
 ) -> bool {
     let observed = &tracker.observed;
     let mut ranks = (0u32..).map(RankId).zip(&world.ranks);
-    job.spec.restarts.is_some()
+    job.spec.is_script()
         && tracker.program_failure.is_some()
         && world.recovery.is_none()
         && ranks.any(|(rank, placement)| {
@@ -433,8 +433,8 @@ fn job_outcome(job: &Job, tracker: &WorldTracker, world: &World) -> Option<Outco
         (None, Some(Err(disagreement))) => disagreement,
         (None, Some(Ok(mut done))) => {
             // Scripts exit independently. The job is complete only if none of them was stopped.
-            done.stopped |= job.spec.restarts.is_some()
-                && tracker.final_reports.values().any(|done| done.stopped);
+            done.stopped |=
+                job.spec.is_script() && tracker.final_reports.values().any(|done| done.stopped);
             let outcome = done_outcome(job, done, tracker.peak_memory_bytes(world));
             return Some(outcome);
         }

@@ -49,7 +49,7 @@ impl Coordinator {
         outputs: &mut Vec<Output>,
     ) {
         let now_ms = self.now.monotonic_ms;
-        let is_script = self.state.jobs[name].spec.restarts.is_some();
+        let is_script = self.state.jobs[name].spec.is_script();
         let step = busy.step.saturating_add(1);
         let duration_ms = busy.duration_ms;
         let is_waiting = busy.is_waiting;

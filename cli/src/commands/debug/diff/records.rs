@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use muster_cluster::job::JobKind;
+
 use super::divergence::{Divergence, Kind};
 use crate::failure::Failure;
 use crate::job_record::{JobRecord, StepRecord};
@@ -18,7 +20,7 @@ pub(super) struct Records {
 
 impl Records {
     pub(super) async fn load(job: &JobRecord) -> Result<Self, Failure> {
-        if job.spec.restarts.is_some() {
+        if job.spec.is_script() {
             return Err(Failure::bad_input(format!(
                 "job {} is a torchrun script, whose steps are not recorded; train with muster.Run \
                  or an adapter to compare runs",
@@ -30,8 +32,7 @@ impl Records {
         // The hash of a program's checkpoint also covers its settings and a description of its data.
         // A failed run reports that hash as its own.
         let covers_more = |hash: &str| {
-            job.spec.is_program()
-                && job.spec.groups().is_none()
+            job.spec.kind() == JobKind::Run
                 && job.ledger.manifests.iter().any(|it| it.arena_hash == hash)
         };
         let hashes = saved

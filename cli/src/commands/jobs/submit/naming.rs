@@ -222,7 +222,7 @@ impl Submission<'_> {
             job.is_storing_outputs || JobState::parse(&job.state).is_some_and(JobState::has_ended)
         };
         let have_ended = jobs.iter().all(has_ended);
-        let is_script = request.job.spec.restarts.is_some();
+        let is_script = request.job.spec.is_script();
         Ok(
             if is_same && (have_ended || !is_script || self.array.is_some()) {
                 Fit::Same
