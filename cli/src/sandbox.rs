@@ -3,16 +3,14 @@
 //!
 //! 1. `folders` chooses the folders that stay writable, and those that get an overlay.
 //! 2. `overlays` mounts the kernel's copy-on-write file system on them, if the machine allows that.
-//! 3. `python` is loaded by every Python process. It redirects the writes that no overlay covers,
+//! 3. Every Python process loads the sandbox of `python/boot`. It redirects the writes that no overlay covers,
 //!    and turns off uploads and trackers.
 //! 4. `enter` starts a command in the sandbox. Landlock denies all remaining writes.
 
 pub(crate) mod enter;
 mod folders;
 mod overlays;
-mod python;
 
-use std::ffi::OsStr;
 use std::os::unix::fs::symlink;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
@@ -20,6 +18,8 @@ use std::process::Command;
 use std::sync::Once;
 use std::{fs, io};
 
+use muster_program::launch::plan::SANDBOX_ENV_VAR;
+use muster_program::launch::sandbox_hook;
 use muster_storage::{TemporaryFolder, deletion};
 
 use clap::Args;
@@ -98,7 +98,9 @@ impl Sandbox {
         plan.write(&sandbox.folder)?;
         warn_about_gaps(&plan, program_folder);
         sandbox.covers_temporary = plan.allows_native_writes(&std::env::temp_dir());
-        python::write(&sandbox.folder)?;
+        let hook = sandbox_hook(&sandbox.folder);
+        fs::create_dir_all(hook.parent().unwrap_or(&hook))?;
+        fs::write(hook, "")?;
         sandbox.discard_changes()?;
         Ok(sandbox)
     }
@@ -121,15 +123,13 @@ impl Sandbox {
         let mut wrapped = Command::new(CURRENT_EXE);
         wrapped.arg0("muster").arg("sandbox").arg(&self.folder);
         wrapped.arg("--").args(command.get_args());
-        let mut python_path = std::env::var_os("PYTHONPATH");
         for (name, value) in command.get_envs() {
             match value {
-                _ if name == "PYTHONPATH" => python_path = value.map(OsStr::to_owned),
                 Some(value) => drop(wrapped.env(name, value)),
                 None => drop(wrapped.env_remove(name)),
             }
         }
-        wrapped.envs(python::variables(&self.folder, python_path));
+        wrapped.env(SANDBOX_ENV_VAR, &self.folder);
         if !self.covers_temporary {
             wrapped.env("TMPDIR", self.temporary_folder());
         }

@@ -16,12 +16,13 @@ bitwise-identical results. If any rank is killed, training continues from the sa
 # The layout of this package. `_run` has the public class `Run`, and `_training` prepares the process on import. Each of
 # these subpackages has an overview, and imports only from those after it: `_groups`, `_loop`, `_probe`, `_reduction`,
 # `_checks`, `_state`, `_data`, `_scan`, `_trackers`, `_host`, `_replay`, `_tensors`, `_internals`. The adapters, such
-# as `lightning` and `transformers`, build on `_adapter`. The rest are helpers.
+# as `lightning` and `transformers`, build on `_adapter`. `_plan` tells how the process was started. The rest are
+# helpers.
 
-import os
 from typing import TYPE_CHECKING
 
 from muster._internals import frames as _frames
+from muster._plan import launch_plan as _launch_plan
 
 __all__ = ["Run", "Step", "Stream"]
 
@@ -39,7 +40,7 @@ else:
 
     # A plain `import muster` cannot be lazy, because it must seed before the program creates its model. The ranks of a
     # job need that seed whichever module they import first.
-    if "MUSTER_RANK_JOB" in os.environ or not _frames.is_importing("muster.client"):
+    if _launch_plan().job is not None or not _frames.is_importing("muster.client"):
         try:
             from muster._training import Run, Step, Stream
         except ModuleNotFoundError as error:

@@ -19,7 +19,7 @@ from muster._data.phases import Phase, Steps, create_source
 from muster._data.sources import LoaderSource
 from muster._host import startup
 from muster._host.determinism import choose_determinism
-from muster._host.launcher import expect_run, is_in_group, is_relaunch_expected, require_ranks
+from muster._host.relaunch import expect_run, is_relaunch_expected, require_ranks
 from muster._host.seeds import seed_of_job, seed_of_script
 from muster._internals import frames
 from muster._loop.backend import Backend
@@ -29,6 +29,7 @@ from muster._loop.first_rank import FirstRank
 from muster._loop.handshake import negotiate_backend
 from muster._loop.outer import OuterLoop
 from muster._loop.step import Step
+from muster._plan import launch_plan
 from muster._state.moving_average import protect_from_swaps
 from muster._state.optimizers import reject_wrappers
 from muster._state.state import State, Unfreezable
@@ -90,7 +91,7 @@ class Run:
 
         # The launcher decides whether this is a replica group. If not, the host later chooses one of its two backends.
         self._warnings = Warnings()
-        if is_in_group():
+        if launch_plan().is_in_group:
             # These modules need a recent PyTorch.
             from muster._groups.backend import GroupBackend
             from muster._groups.membership import Membership

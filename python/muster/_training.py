@@ -1,13 +1,12 @@
 """The training API. Importing this module imports PyTorch, and prepares the process for reproducible training."""
 
 import os
-import runpy
 
 from muster._data.stream import Stream
 from muster._host import startup
 from muster._host.console import separate_log_from_progress_bars
-from muster._host.launcher import sandbox_folder, watch_for_stock_trainer
 from muster._host.local_rank import hide_local_rank_from_accelerate
+from muster._host.relaunch import watch_for_stock_trainer
 from muster._host.seeds import seed_unseeded_generators
 from muster._host.signals import install_handlers, is_program_of_rank
 from muster._loop.step import Step
@@ -19,12 +18,9 @@ __all__ = ["Run", "Step", "Stream"]
 
 # cuBLAS reads this once, at initialization. Without it, some reductions are nondeterministic.
 os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
-if _sandbox := sandbox_folder():
-    # Python has already run this file at startup, unless the command replaces or ignores PYTHONPATH.
-    runpy.run_path(os.path.join(_sandbox, "site-packages", "sitecustomize.py"))
+startup.load()
 if REPLAY:
     REPLAY.prepare_process()
-startup.load()
 if is_program_of_rank():
     startup.record_exit("starting")
     watch_for_stock_trainer()

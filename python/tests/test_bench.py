@@ -67,7 +67,10 @@ class BenchTest(LauncherTest):
         for arguments, text in [
             (["true"], "muster.Run"),
             (["--reduction=quick", LOOP], "invalid value 'quick'"),
-            (["env", "-u", "MUSTER_BENCH_PLAN", warm_python(), LOOP, "update=100"], "install the same version"),
+            (
+                ["env", "-u", "MUSTER_PROGRAM_PLAN", "-u", "MUSTER_BENCH_PLAN", warm_python(), LOOP, "update=100"],
+                "install the same version",
+            ),
             ([LOOP, "steps=2"], "ended after 2 steps"),
             ([LOOP, "fails_at=4"], "a sample is unreadable"),
             ([LOOP, "killed_at=4"], "was killed"),

@@ -9,6 +9,7 @@ import numpy as np
 import torch
 from launcher import LauncherTest
 from loops import captured_warnings, loading, resuming
+from muster._plan import LaunchPlan
 from muster._state.fingerprints import fingerprint, matches
 from torch import nn
 from torch.utils.data import DataLoader, IterableDataset, Subset, SubsetRandomSampler, TensorDataset
@@ -67,7 +68,7 @@ def rerun(first, count=2, **options):
         return train(count=count, **options)
 
 
-@mock.patch("muster._loop.handshake.is_on_rank", lambda: True)
+@mock.patch("muster._loop.handshake.launch_plan", lambda: LaunchPlan(kind="run"))
 class IdentityTest(unittest.TestCase):
     def test_another_fold_is_refused_whether_the_run_has_finished_or_not(self):
         folds = {
@@ -132,7 +133,7 @@ class IdentityTest(unittest.TestCase):
         self.assertEqual(rerun(forced, count=3, data=Rows(ROWS + 1)).step, 3)
 
     def test_state_without_an_experiment_resumes_and_gets_one(self):
-        with mock.patch("muster._loop.handshake.is_on_rank", lambda: False):
+        with mock.patch("muster._loop.handshake.launch_plan", LaunchPlan):
             first = train(stop_at=1)
         with self.assertRaisesRegex(SystemExit, "frozen weights"):
             rerun(rerun(first), base_seed=1)

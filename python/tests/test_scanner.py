@@ -9,6 +9,7 @@ import muster
 import torch
 from launcher import LauncherTest
 from loops import DATA, captured_warnings, classify, two_layers
+from muster._plan import LaunchPlan
 from muster._scan import digests, scanner
 from muster._scan.clocks import clock_of
 from torch import nn
@@ -192,7 +193,7 @@ class ScannerTest(unittest.TestCase):
         self.assertEqual(train(model, lambda number: None), [])
         self.assertFalse(torch.equal(model.weight, before))
 
-    @mock.patch("muster._loop.handshake.is_on_rank", lambda: True)
+    @mock.patch("muster._loop.handshake.launch_plan", lambda: LaunchPlan(kind="run"))
     def test_sample_that_cannot_be_fingerprinted_is_reported(self):
         class Sample(tuple):
             def tobytes(self):

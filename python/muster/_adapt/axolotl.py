@@ -13,7 +13,7 @@ from muster._adapter.profile import Profile
 from muster._adapter.refusals import reject, reject_deepspeed
 from muster._adapter.replacements import Replacement
 from muster._checks.versions import warn_if_untested
-from muster._host.launcher import adapted_replicas
+from muster._plan import launch_plan
 from muster._trackers.job import JOB
 
 _TESTED_VERSION = "0.21.0"
@@ -122,13 +122,13 @@ def _with_global_batch(original: Callable[[Any], None]) -> Callable[[Any], None]
     @wraps(original)
     def normalize_config(config: Any) -> None:
         original(config)
-        config.batch_size *= adapted_replicas()
+        config.batch_size *= launch_plan().adapted_replicas
 
     return normalize_config
 
 
 def _counting_all_replicas(original: Callable[[], int]) -> Callable[[], int]:
-    return lambda: original() * (adapted_replicas() or 1)
+    return lambda: original() * (launch_plan().adapted_replicas or 1)
 
 
 def _appending(original: Callable[..., str]) -> Callable[..., str]:

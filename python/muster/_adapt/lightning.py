@@ -7,7 +7,7 @@ from types import ModuleType
 from typing import Any, NoReturn
 
 from muster._adapt import _internals as internals
-from muster._host.launcher import starts_as_first_rank
+from muster._plan import launch_plan
 
 
 def install(module: ModuleType) -> None:
@@ -15,7 +15,7 @@ def install(module: ModuleType) -> None:
     package = module.__name__.partition(".")[0]
     fabric = "lightning.fabric" if package == "lightning" else "lightning_fabric"
     rank_zero_only = import_module(f"{fabric}.utilities").rank_zero_only
-    rank_zero_only.rank = 0 if starts_as_first_rank() else 1
+    rank_zero_only.rank = 0 if launch_plan().is_first else 1
     internals.wrap_on_import(module.__name__, "Trainer.__init__", partial(_adapting, package=package))
     internals.wrap_on_import(fabric, "Fabric.__init__", _refusing)
 

@@ -15,8 +15,9 @@ from muster._adapt.llamafactory import LlamaFactoryProfile
 from muster._adapt.transformers import IS_IN_BATCH
 from muster._adapter.profile import Profile
 from muster._adapter.refusals import reject
-from muster._host.launcher import expect_run, is_in_group
+from muster._host.relaunch import expect_run
 from muster._loop.barrier import BARRIER
+from muster._plan import launch_plan
 from muster.transformers import TrainerMixin
 from muster.transformers._process import in_first_group
 
@@ -41,7 +42,7 @@ class _AdaptedTrainer(TrainerMixin):
             return output
         # Without a process group, every rank would take itself for the one that saves the model. If rank 0 fails, its
         # replacement runs the rest of the program.
-        if not is_in_group():
+        if not launch_plan().is_in_group:
             BARRIER.wait_for_exit()
         raise SystemExit(0)
 

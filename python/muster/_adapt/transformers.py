@@ -11,7 +11,7 @@ from functools import wraps
 from typing import Any
 
 from muster._adapt._internals import wrap_on_import
-from muster._host.launcher import adapted_replicas
+from muster._plan import launch_plan
 
 # Set during a training or prediction step. A loss may be multiplied by `world_size` to undo DDP's averaging, so there
 # `world_size` must be the real number of processes.
@@ -39,7 +39,7 @@ def _loading_adapter(original: Callable[[Any], None]) -> Callable[[Any], None]:
         allow_own_output_files(args)
         # Sentence Transformers does this if it finds a process group.
         is_for_sentences = any(base.__module__.startswith("sentence_transformers.") for base in type(args).__mro__)
-        if is_for_sentences and adapted_replicas() != 1:
+        if is_for_sentences and launch_plan().adapted_replicas != 1:
             args.dataloader_drop_last = True
 
     return post_init
@@ -47,7 +47,9 @@ def _loading_adapter(original: Callable[[Any], None]) -> Callable[[Any], None]:
 
 def _counting_all_replicas(original: property) -> property:
     """Report the processes whose global batch the job has, from which scripts and model cards derive its size."""
-    return property(lambda args: original.__get__(args) * (1 if IS_IN_BATCH.get() else adapted_replicas() or 1))
+    return property(
+        lambda args: original.__get__(args) * (1 if IS_IN_BATCH.get() else launch_plan().adapted_replicas or 1)
+    )
 
 
 def _constructing_adapted_class(original: Callable[[type], object]) -> object:

@@ -4,7 +4,7 @@ import os
 import sys
 from contextlib import suppress
 
-from muster._host.launcher import sandbox_folder
+from muster._plan import launch_plan
 
 _FOLDER_AT_IMPORT = os.getcwd()
 
@@ -20,7 +20,7 @@ def launch_folder() -> str:
 
 def output_path(path: str) -> str:
     """Return the place to write to. In a sandbox, which protects only local files, a folder replaces a bucket."""
-    if "://" in path and (sandbox := sandbox_folder()):
+    if "://" in path and (sandbox := launch_plan().sandbox_folder):
         return os.path.join(sandbox, "changes", "urls", path.replace("://", "/"))
     return path
 

@@ -12,17 +12,10 @@ import torch
 from accelerate import PartialState
 
 from muster._adapter.run import AdapterRun
-from muster._host.launcher import (
-    expect_run,
-    group_setting,
-    has_process_group,
-    is_in_group,
-    is_on_rank,
-    require_ranks,
-    starts_as_first_rank,
-)
+from muster._host.relaunch import expect_run, has_process_group, require_ranks
 from muster._internals import others
 from muster._loop.barrier import BARRIER
+from muster._plan import launch_plan
 
 _run: AdapterRun | None = None
 _has_lock = False
@@ -32,17 +25,19 @@ def is_first() -> bool:
     """Return whether this process is the one that prints and writes files."""
     if _run is not None:
         return _run.is_first
-    return starts_as_first_rank()
+    return launch_plan().is_first
 
 
 def is_in_other_group() -> bool:
     """Return whether this process is a member of a replica group other than the first."""
-    return is_in_group() and not (_run.in_first_group if _run else group_setting("in_first_group"))
+    return launch_plan().is_in_group and not (
+        _run.in_first_group if _run else launch_plan().group_setting("in_first_group")
+    )
 
 
 def in_first_group() -> bool:
     """Return whether this process takes part in saving. Without replica groups, only rank 0 does."""
-    return not is_in_other_group() if is_in_group() else is_first()
+    return not is_in_other_group() if launch_plan().is_in_group else is_first()
 
 
 def set_run(run: AdapterRun) -> None:
@@ -60,9 +55,9 @@ def warn(message: str) -> None:
 def leave_torchrun_mode(num_shards: int, is_default: bool) -> None:
     """If the script was launched in torchrun mode, have ``muster run`` relaunch it, or exit with instructions."""
     expect_run()
-    if not is_on_rank():
+    if not launch_plan().is_on_rank:
         # `TrainingArguments` has created this group from torchrun's variables, which the next launch does not have.
-        if has_process_group() and ("MUSTER_SHARDS_FILE" in os.environ or torch.distributed.get_world_size() > 1):
+        if has_process_group() and (launch_plan().relaunch_file or torch.distributed.get_world_size() > 1):
             torch.distributed.destroy_process_group()
         require_ranks(num_shards, is_default)
 
@@ -89,7 +84,7 @@ def with_lock(original: Callable[..., AbstractContextManager[None]]) -> Callable
 
     @contextmanager
     def locked(*args: Any, **kwargs: Any) -> Iterator[None]:
-        if _has_lock or has_process_group() or "MUSTER_RANK_JOB" not in os.environ:
+        if _has_lock or has_process_group() or launch_plan().job is None:
             with original(*args, **kwargs):
                 yield
         else:

@@ -7,13 +7,13 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import NoReturn
 
-from muster._host.launcher import adapted_replicas
+from muster._plan import launch_plan
 
 
 def reject(name: str | None, adapter: str = "muster.transformers") -> None:
     """Raise an error for an unsupported feature, unless ``name`` is None."""
     if name:
-        _raise(name, adapter, remedy="change that setting" if adapted_replicas() else "remove it")
+        _raise(name, adapter, remedy="change that setting" if launch_plan().adapted_replicas else "remove it")
 
 
 def reject_deepspeed(config: object, name: str = "deepspeed") -> NoReturn:
@@ -29,7 +29,7 @@ def reject_deepspeed(config: object, name: str = "deepspeed") -> NoReturn:
 
 
 def _raise(name: str, adapter: str, remedy: str) -> NoReturn:
-    if adapted_replicas():
+    if launch_plan().adapted_replicas:
         adapter = "--adapt"
         alternative = "use `muster run` without --adapt"
     else:

@@ -9,7 +9,7 @@ from enum import Enum
 import torch
 
 from muster._adapter.split_effect import Backward, SplitEffect
-from muster._host.launcher import is_on_rank
+from muster._plan import launch_plan
 
 _MEASURE_VARIABLE = "MUSTER_MEASURE_SPLIT"
 
@@ -49,7 +49,7 @@ class Splitting:
     @property
     def has_default_shards(self) -> bool:
         """Whether neither the program, the command line nor a job file has set the number of shards."""
-        return self.shards is None and (not is_on_rank() or "MUSTER_DEFAULT_SHARDS" in os.environ)
+        return self.shards is None and (not launch_plan().is_on_rank or launch_plan().has_default_shards)
 
     @property
     def whole_batch_advice(self) -> str:

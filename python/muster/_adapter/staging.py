@@ -9,14 +9,14 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from muster._host.launcher import submission_id
+from muster._plan import launch_plan
 
 
 @contextmanager
 def staging_folder(parent: Path, prefix: str) -> Iterator[Path]:
     """Yield a new folder in ``parent``, and delete it afterwards."""
     parent.mkdir(parents=True, exist_ok=True)
-    folder = Path(tempfile.mkdtemp(prefix=f"{prefix}{submission_id() or ''}-", dir=parent))
+    folder = Path(tempfile.mkdtemp(prefix=f"{prefix}{launch_plan().submission_id or ''}-", dir=parent))
     try:
         with open(folder / ".new-lock", "w") as lock:
             # Without the final name, as on a file system without locks, no other job deletes the folder.
@@ -30,8 +30,9 @@ def staging_folder(parent: Path, prefix: str) -> Iterator[Path]:
 
 def remove_abandoned(parent: Path, prefix: str) -> None:
     """Delete the staging folders of processes that have ended. Only the process that saves for its job calls this."""
+    submission = launch_plan().submission_id
     for folder in list(parent.glob(f"{prefix}*")):
-        is_of_predecessor = submission_id() and folder.name.startswith(f"{prefix}{submission_id()}-")
+        is_of_predecessor = submission and folder.name.startswith(f"{prefix}{submission}-")
         if is_of_predecessor or _is_unlocked(folder):
             shutil.rmtree(folder, ignore_errors=True)
 

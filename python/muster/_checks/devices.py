@@ -8,8 +8,8 @@ from collections.abc import Iterable
 import torch
 
 from muster._checks.warnings import Warnings
-from muster._host.launcher import starts_as_first_rank
 from muster._internals import pytorch
+from muster._plan import launch_plan
 
 _LARGE_BYTES = 1 << 20
 # A failed guard on a static or a symbolic shape. The program's source may follow it, as a comment or on further lines.
@@ -18,7 +18,7 @@ _SHAPE_GUARD = re.compile(r"[^#\n]*(size mismatch|rank mismatch|\.size\(\)\[)")
 
 def require_assigned_gpus(devices: Iterable[torch.device]) -> None:
     """Raise an error if one of ``devices`` is a GPU that Muster has not assigned to this rank."""
-    assigned = os.environ.get("MUSTER_RANK_GPUS")
+    assigned = launch_plan().rank_gpus
     # CUDA may report the UUID of a MIG instance's parent.
     if assigned is None or "MIG-" in assigned:
         return
@@ -38,7 +38,7 @@ def require_assigned_gpus(devices: Iterable[torch.device]) -> None:
 def warn_if_unassigned(device: torch.device) -> None:
     """Warn if a job with several ranks uses the host copy on a GPU that Muster does not know of."""
     # Rank 0 cannot tell whether there are other ranks, so those print the warning.
-    if device.type == "cuda" and "MUSTER_RANK_CUDA" not in os.environ and not starts_as_first_rank():
+    if device.type == "cuda" and not launch_plan().has_gpu and not launch_plan().is_first:
         logging.getLogger("muster").warning(
             "warning: the model is on a GPU that Muster has not assigned, so every step copies its state to the host"
             " and NCCL is not used; if each rank can have its own GPU, pass --device cuda or --state-location device"

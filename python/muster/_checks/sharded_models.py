@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 
 from torch import nn
 
-from muster._host.launcher import is_in_group
+from muster._plan import launch_plan
 from muster._tensors.dtensor import mesh_of
 
 if TYPE_CHECKING:
@@ -24,7 +24,7 @@ def check_sharding(parts: Sequence[object], data_mesh: "DeviceMesh | None") -> N
         raise TypeError(f"muster.Run does not support FullyShardedDataParallel (FSDP1); {_USE_FSDP2}")
     if classes & {"DeepSpeedEngine", "DeepSpeedOptimizer"} or any(hasattr(value, "ds_id") for _, value in parameters):
         raise TypeError(f"muster.Run does not support DeepSpeed; {_USE_FSDP2}")
-    if is_in_group():
+    if launch_plan().is_in_group:
         return
     name = next((name for name, parameter in parameters if mesh_of(parameter) is not None), None)
     if name or data_mesh is not None:

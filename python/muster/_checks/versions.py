@@ -6,7 +6,8 @@ import re
 
 import torch
 
-from muster._host.launcher import is_in_group, is_relaunch_expected, starts_as_first_rank
+from muster._host.relaunch import is_relaunch_expected
+from muster._plan import launch_plan
 
 _OLDEST_TORCH = "1.13"
 _OLDEST_TORCH_FOR_GROUPS = "2.13"
@@ -16,9 +17,9 @@ _NEWEST_TORCH = "2.16"
 @functools.cache
 def warn_if_torch_is_untested() -> None:
     """Warn once on rank 0 if PyTorch is outside the tested range."""
-    if not starts_as_first_rank() or is_relaunch_expected():
+    if not launch_plan().is_first or is_relaunch_expected():
         return
-    if is_in_group():
+    if launch_plan().is_in_group:
         subject = "Muster's replica groups were"
         oldest = _OLDEST_TORCH_FOR_GROUPS
     else:
@@ -33,7 +34,7 @@ def warn_if_torch_is_untested() -> None:
 
 def warn_if_untested(package: str, installed: str, oldest: str, newest: str) -> None:
     """Warn on rank 0 if ``installed`` is outside the tested range."""
-    if not _is_in_range(installed, oldest, newest) and starts_as_first_rank():
+    if not _is_in_range(installed, oldest, newest) and launch_plan().is_first:
         tested = oldest if oldest == newest else f"{oldest} and {newest}"
         logging.getLogger("muster").warning(
             f"warning: {package} {installed} is installed, but Muster's adapter uses its private APIs and was tested"

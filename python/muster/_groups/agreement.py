@@ -8,7 +8,7 @@ import torch
 from muster._checks.warnings import Warnings
 from muster._groups.members import Members
 from muster._groups.state import GroupState, checksums
-from muster._host.launcher import has_master_weights
+from muster._plan import launch_plan
 from muster._serialize import dumps
 from muster._tensors.dtensor import local
 
@@ -65,7 +65,7 @@ class Agreement:
                     )
                 seen.add((name, checksum))
         name = next((name for name, parameter in parameters if parameter.dtype != torch.float32), "")
-        if name and has_master_weights():
+        if name and launch_plan().has_master_weights:
             warnings.warn(
                 "master weights",
                 f"a replica group keeps no float32 master weights for 16-bit parameters such as {name}, so small"

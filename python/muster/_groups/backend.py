@@ -26,7 +26,6 @@ from muster._groups.slices import Slices
 from muster._groups.stage_seeds import StageSeeds
 from muster._groups.step import GroupStep
 from muster._groups.stock_clipping import refuse_clipping
-from muster._host.launcher import check_plan
 from muster._host.rank import (
     COMPUTE,
     EVALUATE,
@@ -39,6 +38,7 @@ from muster._internals import sharding
 from muster._loop.actions import Action, Compute, Finish, Seek, Update
 from muster._loop.backend import Backend, ExitPoint
 from muster._loop.context import RunContext
+from muster._plan import launch_plan
 from muster._reduction.group import GroupError
 from muster._reduction.offloading import Offloading
 from muster._state.protection import Baseline
@@ -126,7 +126,7 @@ class GroupBackend(Backend):
         self._connection = Connection(num_slices, settings)
         self._writer = CopyWriter(state.device, self._connection)
         self._pauses = PauseMeter(context.warnings, self._shadow_bytes)
-        if plan := check_plan():
+        if plan := launch_plan().check:
             from muster._groups.probe import MemberProbe
 
             context.probe = MemberProbe(plan, context, settings.num_shards, members)
@@ -342,7 +342,7 @@ class GroupBackend(Backend):
     def _save_state(self, command: Command) -> dict[str, object]:
         contents = saving.encode_state(self._state, self._identity.origin)
         # A check must know from which step a killed or stopped group continues.
-        if command.get("in_background") and not check_plan():
+        if command.get("in_background") and not launch_plan().check:
             self._writer.write_in_background(command["path"], contents)
             return {}
         return {"saved_bytes": self._writer.write(command["path"], contents)}

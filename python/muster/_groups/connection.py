@@ -13,6 +13,7 @@ from dataclasses import dataclass, fields
 from typing import Any
 
 from muster._host.rank import Rank
+from muster._plan import launch_plan
 from muster._serialize import dumps, loads
 from muster._types import JsonObject
 
@@ -21,7 +22,7 @@ Command = dict[str, Any]
 
 @dataclass(frozen=True)
 class Settings:
-    """The contents of the variable ``MUSTER_GROUP``."""
+    """The field ``group`` of the launch plan."""
 
     num_shards: int
     # The most shards that a group computes while the job has all of its groups.
@@ -49,8 +50,8 @@ class Settings:
         return (self.protocol_version or 0) >= 3
 
     @staticmethod
-    def from_environment() -> "Settings":
-        values = json.loads(os.environ["MUSTER_GROUP"])
+    def from_plan() -> "Settings":
+        values = launch_plan().group or {}
         return Settings(**{field.name: values.get(field.name) for field in fields(Settings)})
 
 
@@ -66,7 +67,7 @@ class Connection:
         self.skip_policy = settings.skip_policy
         self._socket = socket.socket(socket.AF_UNIX)
         self._socket.settimeout(None)
-        self._socket.connect("\0" + os.environ["MUSTER_PROGRAM"])
+        self._socket.connect(f"\0{launch_plan().socket}")
         self.sockets = [self._socket]
         self._pid = os.getpid()
         self._send_lock = threading.Lock()

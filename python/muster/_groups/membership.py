@@ -27,7 +27,7 @@ class Membership:
         if data_mesh is not None and not hasattr(data_mesh, "get_coordinate"):
             raise TypeError(f'data_mesh must be a DeviceMesh, such as mesh["dp"], got {type(data_mesh).__name__}')
         self.state = GroupState(parts, reserve_bytes, unfreeze)
-        self.settings = Settings.from_environment()
+        self.settings = Settings.from_plan()
         self.members = Members(self.settings.host, data_mesh)
         check_support(self.state, self.members, data_mesh, self.settings.is_elastic)
         self.first_group = FirstGroup(self.state, warnings, self.members, in_first_group=self.settings.in_first_group)

@@ -9,8 +9,8 @@ from torch.optim import Optimizer
 from muster._groups.elastic_support import elastic_problems
 from muster._groups.members import Members, positions_in
 from muster._groups.state import GroupState
-from muster._host.launcher import bench_plan
 from muster._internals import pytorch
+from muster._plan import launch_plan
 from muster._reduction.resident import resident_problem
 from muster._state.bitsandbytes import is_from_bitsandbytes
 from muster._state.optimizer_modes import find_modes
@@ -56,7 +56,7 @@ def _mesh_problems(state: GroupState, members: Members, data_mesh: "DeviceMesh |
 
 
 def _part_problems(state: GroupState) -> Iterator[str]:
-    if bench_plan():
+    if launch_plan().bench_settings:
         yield "`muster bench` does not support replica groups; use `muster run`"
     if problem := resident_problem(state):
         yield f"a replica group cannot be used, because {problem}"

@@ -6,10 +6,11 @@ Muster rank process that started the program. Under plain ``python``, an in-proc
 - ``rank``: the protocol, and both kinds of host.
 - ``tree``: the order in which every host sums gradients.
 - ``numerics``: the fingerprint with which ranks check that they compute alike.
-- ``launcher``: how this process was started, and the relaunch of a loop that was started like a torchrun script.
+- ``relaunch``: asks for a new start if this process was started as the wrong kind of program.
+- ``state_folder``: the user's state directory.
 - ``console``: keeps Muster's messages and progress apart from the program's progress bars.
 - ``libraries``: which modules are the user's own.
-- ``startup``: the hook that a rank loads before the script, which handles exits and prompts.
+- ``startup``: the package that a rank loads before the script, which handles exits and prompts.
 - ``seeds``: the seeds that the script has set.
 - ``signals`` and ``local_rank``: changes to the process that ``import muster`` makes under a rank.
 """

@@ -1,12 +1,12 @@
 """Keeps Muster's output apart from a program's own progress display."""
 
 import logging
-import os
 import sys
 from contextlib import suppress
 from typing import Any
 
 from muster._internals import others
+from muster._plan import launch_plan
 
 
 def print_line(text: str) -> None:
@@ -32,7 +32,7 @@ def has_progress_bar() -> bool:
 
 def claim_progress_display(shows_validation: bool = False) -> None:
     """Tell ``muster run`` that this program shows its own progress, so that it prints no progress lines."""
-    if path := os.environ.get("MUSTER_PROGRESS_FILE"):
+    if path := launch_plan().progress_file:
         with suppress(OSError), open(path, "a") as file:
             file.write("validation\n" if shows_validation else "")
 

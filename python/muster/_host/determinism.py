@@ -5,22 +5,22 @@ import os
 import torch
 
 from muster._host.console import print_line
-from muster._host.launcher import bench_plan, is_on_rank, is_trial, job_determinism, starts_as_first_rank
+from muster._plan import launch_plan
 
 
 def choose_determinism(*, by_argument: bool, computes_on_device: bool) -> bool:
     """Apply the job's setting, or else the program's. Returns whether results are meant to be reproducible."""
-    by_job = job_determinism()
+    by_job = launch_plan().is_deterministic
     is_deterministic = by_argument if by_job is None else by_job
     # `muster bench` measures both ways.
-    override = bench_plan().get("deterministic")
+    override = launch_plan().bench_settings.get("deterministic")
     if override is False:
         torch.use_deterministic_algorithms(False)
         torch.backends.cudnn.deterministic = False
     elif override or (is_deterministic and computes_on_device):
         _turn_on()
-        if starts_as_first_rank() and not is_trial():
-            option = "--no-deterministic" if is_on_rank() else "deterministic=False"
+        if launch_plan().is_first and not launch_plan().is_trial:
+            option = "--no-deterministic" if launch_plan().is_on_rank else "deterministic=False"
             print_line(
                 "note: deterministic algorithms are on for bitwise-identical results; they can slow down attention,"
                 f" and {option} turns them off"

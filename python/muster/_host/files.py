@@ -8,6 +8,8 @@ import struct
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from muster._plan import launch_plan
+
 
 @contextmanager
 def accessible_path(path: str) -> Iterator[str]:
@@ -34,7 +36,7 @@ def is_same_file(path: str, status: os.stat_result) -> bool:
 def _receive(path: str) -> int | None:
     """Ask the rank for a file that this process cannot reach through ``/proc``."""
     parts = re.fullmatch(r"/proc/\d+/fd/(\d+)", os.fspath(path))
-    address = os.environ.get("MUSTER_PROGRAM")
+    address = launch_plan().socket
     if not parts or not address or os.path.exists(path):
         return None
     with socket.socket(socket.AF_UNIX) as connection:

@@ -17,8 +17,9 @@ import torch
 from torch import Tensor
 
 from muster._host.files import accessible_path
-from muster._host.launcher import require_ranks
+from muster._host.relaunch import require_ranks
 from muster._host.tree import parent_and_sibling
+from muster._plan import launch_plan
 from muster._tensors.memory import create_file, map_file
 from muster._types import JsonObject
 
@@ -305,7 +306,7 @@ class InProcessHost:
 
 def create_host(hello: JsonObject, num_shards: int, num_elements: int, length: int) -> Host:
     """Connect to the rank that started this program, or return an in-process host if there is none."""
-    address = os.environ.get("MUSTER_PROGRAM")
+    address = launch_plan().socket
     if address:
         if Rank.is_connected:
             raise RuntimeError("a program on a rank can have only one training loop: pass all models to one muster.Run")

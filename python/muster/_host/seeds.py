@@ -1,14 +1,13 @@
 """The seeds that a script has set, and the defaults for the generators that it has not seeded."""
 
-import os
 import random
 
 import numpy
 import torch
 
 from muster import _random
-from muster._host.launcher import is_on_rank
 from muster._internals import others
+from muster._plan import SEED_OF_SCRIPT, launch_plan
 
 _MAX_SEED = (1 << 32) - 1
 # The number of 32-bit words in the state of a Mersenne Twister.
@@ -43,12 +42,12 @@ def seed_of_script() -> int:
 
 def seed_of_job(own: int) -> int:
     """Return the seed that the job has recorded, or ``own`` if the program may choose."""
-    return own if follows_script_seed() else int(os.environ.get("MUSTER_PROGRAM_SEED", "0"))
+    return own if follows_script_seed() else int(launch_plan().seed)
 
 
 def follows_script_seed() -> bool:
     """Return whether the program chooses the seed, because no job has fixed one."""
-    return not is_on_rank() or os.environ.get("MUSTER_PROGRAM_SEED") == "script"
+    return launch_plan().seed == SEED_OF_SCRIPT
 
 
 def seed_in_loop(key: int) -> None:

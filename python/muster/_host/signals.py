@@ -15,11 +15,11 @@ import threading
 from collections.abc import Iterable
 from types import FrameType
 
-from muster._host.launcher import is_on_rank
+from muster._plan import launch_plan
 
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 
-# Set for the program's children, which inherit MUSTER_PROGRAM and may import this package too.
+# Set for the program's children, which inherit its launch plan and may import this package too.
 _CHILD_VARIABLE = "MUSTER_PROGRAM_CHILD"
 
 _MFD_CLOEXEC = 1
@@ -30,7 +30,7 @@ _masks: dict[int, Iterable[int]] = {}
 
 def is_program_of_rank() -> bool:
     """Return whether a rank has started this process, and not its program. Call this before installing the handlers."""
-    return is_on_rank() and _CHILD_VARIABLE not in os.environ
+    return launch_plan().is_on_rank and _CHILD_VARIABLE not in os.environ
 
 
 def install_handlers() -> None:

@@ -1,6 +1,6 @@
 """Calls the package ``_muster_startup``, which a rank loads into every Python process of its program.
 
-Its source is in ``worker/embedded/python/startup``. Under plain ``python``, these functions do nothing.
+Its source is in ``python/boot``. Under plain ``python``, these functions do nothing.
 """
 
 import os
@@ -9,14 +9,26 @@ import sys
 from collections.abc import Callable
 from types import ModuleType
 
+from muster._plan import launch_plan
+
 _PACKAGE = "_muster_startup"
 
 
 def load() -> None:
     """Load the package if the command has replaced or ignored PYTHONPATH."""
-    path = os.environ.get("MUSTER_PROGRAM_STARTUP", "")
-    if _PACKAGE not in sys.modules and os.path.isfile(path):
-        runpy.run_path(path, run_name=__name__)
+    if is_loaded():
+        return
+    plan = launch_plan()
+    if plan.sandbox_folder:
+        # The commands of Muster 0.5.0 have a separate hook for their sandbox. In later ones, this file is empty.
+        runpy.run_path(os.path.join(plan.sandbox_folder, "site-packages", "sitecustomize.py"))
+    if plan.boot_file and os.path.isfile(plan.boot_file):
+        runpy.run_path(plan.boot_file, run_name=__name__)
+
+
+def is_loaded() -> bool:
+    """Return whether this process has the package."""
+    return _PACKAGE in sys.modules
 
 
 def record_exit(role: str) -> None:

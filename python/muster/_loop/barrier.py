@@ -14,8 +14,9 @@ from functools import cached_property
 from pathlib import Path
 from typing import NamedTuple
 
-from muster._host.launcher import is_on_rank, starts_as_first_rank, state_folder, submission_id
 from muster._host.rank import COMBINE, COMPUTE, EVALUATE, EVALUATED, FINISH, LOAD_STATE, UPDATE
+from muster._host.state_folder import state_folder
+from muster._plan import launch_plan
 
 # The host's actions, in the order in which they occur between two updates.
 _STAGES = (LOAD_STATE, EVALUATE, COMBINE, EVALUATED, COMPUTE, UPDATE, FINISH)
@@ -62,12 +63,12 @@ class Barrier:
 
     def open(self) -> bool:
         """Join the other processes of this launch. Returns False if Muster has not started this one."""
-        if is_on_rank():
-            launch = submission_id()
-            is_first = starts_as_first_rank()
+        if launch_plan().is_on_rank:
+            launch = launch_plan().submission_id
+            is_first = launch_plan().is_first
         else:
             # The launch that finds the number of shards runs the code before the loop too.
-            launch = Path(os.environ.get("MUSTER_SHARDS_FILE", "")).stem
+            launch = Path(launch_plan().relaunch_file or "").stem
             is_first = os.environ.get("RANK", "0") == "0"
         if self._path or not launch:
             return bool(launch)

@@ -8,10 +8,10 @@ from collections.abc import Callable
 
 from muster._checks.warnings import Warnings
 from muster._host import startup
-from muster._host.launcher import starts_as_first_rank
 from muster._host.rank import FINISH, LOAD_STATE, UPDATE
 from muster._internals import pytorch
 from muster._loop.barrier import BARRIER
+from muster._plan import launch_plan
 from muster._probe.profiler import CHECKPOINTS, PROFILER
 from muster._state.export import write
 from muster._state.state import State
@@ -25,7 +25,7 @@ class FirstRank:
         self._state = state
         self._warnings = warnings
         self._step = 0
-        self.is_first = warnings.is_printing = starts_as_first_rank()
+        self.is_first = warnings.is_printing = launch_plan().is_first
         self.callbacks: list[Callable[[], None]] = []
         self._has_run_callbacks = False
         # The files that rank 0 exported since the last update, with the parameters' version counters at that time.

@@ -4,13 +4,13 @@ import torch
 
 from muster._checks.hash_order import note_hash_order
 from muster._host import hang_limit
-from muster._host.launcher import is_on_rank
 from muster._host.numerics import numerics
 from muster._host.rank import create_host
 from muster._loop.context import RunContext
 from muster._loop.host import HostBackend
 from muster._loop.identity import Identity
 from muster._loop.resident import ResidentBackend
+from muster._plan import launch_plan
 from muster._reduction.resident import resident_problem
 from muster._tensors.memory import is_on_device
 
@@ -20,7 +20,7 @@ def negotiate_backend(context: RunContext) -> HostBackend:
     state = context.state
     schedule = context.schedule
     settings = context.settings
-    if is_on_rank():
+    if launch_plan().is_on_rank:
         context.identity = Identity(state, schedule, context.warnings, settings.seed, context.hooks.settings)
         context.identity.follows_script_seed = not settings.has_explicit_seed
     else:

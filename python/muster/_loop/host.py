@@ -6,7 +6,6 @@ from contextlib import AbstractContextManager
 from torch import Tensor
 
 from muster._checks.devices import warn_about_large_objects, warn_if_unassigned
-from muster._host.launcher import bench_plan, check_plan
 from muster._host.rank import (
     COMBINE,
     COMPUTE,
@@ -24,6 +23,7 @@ from muster._loop.actions import Action, Compute, Finish, Seek, Update
 from muster._loop.backend import Backend, ExitPoint
 from muster._loop.context import RunContext
 from muster._loop.step import Step
+from muster._plan import launch_plan
 from muster._probe.profiler import BETWEEN_STEPS, EVALUATION, PROFILER
 from muster._reduction.exchange import Exchange, HostExchange, LazyHostExchange
 from muster._state.protection import Baseline
@@ -63,12 +63,12 @@ class HostBackend(Backend):
             context.identity.check_restart(context.step)
 
         # Start the measurements of `muster check` or `muster bench`.
-        if plan := check_plan():
+        if plan := launch_plan().check:
             from muster._probe.probe import Probe
 
             has_evaluation = context.evaluation is not None
             context.probe = Probe(plan, state, context.schedule, host.num_shards, has_evaluation=has_evaluation)
-        if bench := bench_plan():
+        if bench := launch_plan().bench_settings:
             PROFILER.start(bench, state, host.num_shards)
         return host
 

@@ -12,6 +12,7 @@ from typing import Any
 
 from muster._checks.warnings import Warnings
 from muster._data.phases import PhaseSchedule
+from muster._plan import launch_plan
 from muster._replay.session import REPLAY
 from muster._serialize import dumps, loads
 from muster._state.experiment import (
@@ -45,7 +46,7 @@ class Identity:
         self._own = describe(state, self._source, seed, schedule.total_steps, settings, self._warn_about_sample)
         self._is_forced = os.environ.get(FORCE_VARIABLE) == "1"
         # Whether the saved state may come from another command.
-        self._may_be_resumed = os.environ.get("MUSTER_LOADS_CHECKPOINT") != "0"
+        self._may_be_resumed = launch_plan().loads_checkpoint
         self._changes: list[str] = []
         # Whether the next step must save this program's experiment.
         self._is_pending = True

@@ -9,12 +9,12 @@ from types import FrameType
 from muster._checks.variables import LoopVariables
 from muster._data.sources import DatasetSource
 from muster._host.console import claim_progress_display, has_progress_bar
-from muster._host.launcher import diff_plan
 from muster._loop.actions import Action, Finish, Seek
 from muster._loop.backend import Backend
 from muster._loop.context import BEFORE_INNER_LOOP, BETWEEN_PHASES, RunContext
 from muster._loop.evaluation import ON_REQUEST, Evaluation, Evaluator
 from muster._loop.step import Step
+from muster._plan import launch_plan
 from muster._probe.profiler import BETWEEN_STEPS, MUSTER, PROFILER, UPDATING
 from muster._tensors.dtensor import local
 
@@ -152,7 +152,7 @@ class OuterLoop:
         self._plan_state()
         self._backend = self._create_backend(self._context)
         self._endpoint = self._backend.connect()
-        if plan := diff_plan():
+        if plan := launch_plan().diff:
             from muster._probe import recorder
 
             self._context.probe = recorder.Recorder(plan, self._state)

@@ -13,6 +13,7 @@ from typing import Any, NoReturn
 from muster._data.phases import PhaseSchedule
 from muster._data.sources import IndexedSource, IterableSource
 from muster._internals import pytorch
+from muster._plan import launch_plan
 from muster._probe.recorder import Recorder
 from muster._probe.split import SplitMeasurement, has_drawn_since_seeding
 from muster._probe.variables import describe_variables
@@ -42,7 +43,7 @@ class Probe(Recorder):
         self._records.write(
             "program",
             num_shards=num_shards,
-            has_default_shards="MUSTER_DEFAULT_SHARDS" in os.environ,
+            has_default_shards=launch_plan().has_default_shards,
             num_phases=len(sources),
             has_evaluation=has_evaluation,
             has_batches=isinstance(sources[0], IndexedSource | IterableSource) and not sources[0].is_per_shard,

@@ -15,8 +15,8 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
-from muster._host.launcher import adapted_replicas
 from muster._internals import pytorch
+from muster._plan import launch_plan
 from muster._reduction.gradient_area import Area
 from muster._results import Results
 from muster._state.state import State
@@ -60,7 +60,7 @@ class NotFinite:
     def to_error(self, step: int) -> FloatingPointError:
         """Return the error that stops a run at ``step``."""
         last_resort = 'pass your GradScaler to muster.Run, or skip such updates with muster.Run(..., not_finite="skip")'
-        if adapted_replicas():
+        if launch_plan().adapted_replicas:
             last_resort = "or skip such updates with --set train.not_finite=skip"
         return FloatingPointError(
             f"step {step + 1} was not applied: {self.cause()}; lower the learning rate, fix the data, {last_resort}"

@@ -6,6 +6,8 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import NoReturn
 
+from muster._plan import launch_plan
+
 
 class Replay:
     """This process's part in a replay. It reports to the command through files in the plan's folder."""
@@ -14,12 +16,12 @@ class Replay:
         self._plan = json.loads(plan)
         self._folder = Path(self._plan["folder"])
         self._breakpoint = self._plan["breakpoint"]
-        self._position = int(os.environ["RANK"]) if "MUSTER_GROUP" in os.environ else 0
+        self._position = int(os.environ["RANK"]) if launch_plan().is_in_group else 0
         self._lists_samples = self._position == 0
 
     def prepare_process(self) -> None:
         """Let a replica group wait for the debugger. Call this before the program creates its process group."""
-        if self._breakpoint and "MUSTER_GROUP" in os.environ:
+        if self._breakpoint and launch_plan().is_in_group:
             from muster._replay import debugger
 
             debugger.disable_collective_timeouts()
@@ -54,4 +56,5 @@ class Replay:
             debugger.stop_in_user_code(self._folder, f"stopped in shard {number // width} of step {step + 1}")
 
 
-REPLAY = Replay(os.environ["MUSTER_REPLAY"]) if "MUSTER_REPLAY" in os.environ else None
+_instructions = launch_plan().replay
+REPLAY = Replay(_instructions) if _instructions else None

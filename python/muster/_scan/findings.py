@@ -8,8 +8,8 @@ from typing import NamedTuple
 
 from torch import nn
 
-from muster._host.launcher import adapted_replicas
 from muster._host.libraries import is_installed
+from muster._plan import launch_plan
 from muster._scan.exclusions import LOCAL_DECLARATION
 from muster._scan.owners import CONTENTS, Attribute
 from muster._scan.scanner import Scanner
@@ -54,7 +54,7 @@ class Findings:
         if self._is_reported(name) or name in self._pending or self._scanner.is_local(attribute):
             return
         finding = (name, problem.description, problem.remedy, self._declaration(attribute))
-        if adapted_replicas() and _is_from_library(type(self._scanner.owners[attribute[0]].value)):
+        if launch_plan().adapted_replicas and _is_from_library(type(self._scanner.owners[attribute[0]].value)):
             finding = (name, problem.description, _LIBRARY_REMEDY, "")
         self._pending[name] = finding
         self.unsent.append(finding)

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn, optim
 
-from muster._host.launcher import has_master_weights
+from muster._plan import launch_plan
 from muster._serialize import dumps, require_serializable
 from muster._state.optimizer_copy import copy_optimizer
 from muster._state.optimizer_modes import find_modes
@@ -194,4 +194,4 @@ def _create_proxy(parameter: Tensor, is_trained: bool, is_tiny: bool) -> Tensor:
 
 
 def _trial_dtype(parameter: Tensor) -> torch.dtype:
-    return torch.float32 if has_master_weights() else parameter.dtype
+    return torch.float32 if launch_plan().has_master_weights else parameter.dtype

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 import torch
 from torch import Tensor, nn
 
-from muster._host.launcher import has_master_weights
+from muster._plan import launch_plan
 from muster._tensors.memory import as_integers, is_on_device, release_pages
 
 HALF_DTYPES = (torch.bfloat16, torch.float16)
@@ -249,7 +249,7 @@ def create_weight(name: str, parameter: nn.Parameter) -> Weight:
         raise TypeError(f"{name} is on {parameter.device}; muster.Run supports only CPU and CUDA devices")
     if parameter.dtype not in HALF_DTYPES:
         return Weight(name, parameter)
-    return HalfWeight(name, parameter) if has_master_weights() else PlainHalfWeight(name, parameter)
+    return HalfWeight(name, parameter) if launch_plan().has_master_weights else PlainHalfWeight(name, parameter)
 
 
 def set_gradient(parameter: Tensor, gradient: Tensor) -> None:

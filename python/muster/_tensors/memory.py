@@ -12,6 +12,8 @@ from contextlib import suppress
 import torch
 from torch import Tensor
 
+from muster._plan import launch_plan
+
 _HOST_DEVICE_TYPE = "cpu"
 
 _LIBC = ctypes.CDLL(None)
@@ -172,5 +174,5 @@ def _has_malloc_variables() -> bool:
 
 def _has_default_malloc() -> bool:
     """Return whether the rank's allocator settings are in effect. A wrapper script may have replaced them."""
-    defaults = os.environ.get("MUSTER_PROGRAM_TUNABLES")
+    defaults = launch_plan().allocator_defaults
     return defaults is not None and defaults == os.environ.get("GLIBC_TUNABLES") and not _has_malloc_variables()

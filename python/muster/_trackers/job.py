@@ -1,11 +1,10 @@
 """The job on whose behalf this process opens a tracker."""
 
-import os
 import re
 import sys
 from pathlib import Path
 
-from muster._host.launcher import starts_as_first_rank
+from muster._plan import launch_plan
 
 
 class Job:
@@ -17,12 +16,12 @@ class Job:
     @property
     def name(self) -> str:
         """The job's name with a random id. A fork, a rewind and ``--fresh`` change that id. Empty outside a job."""
-        return os.environ.get("MUSTER_PROGRAM_RUN_ID", "")
+        return launch_plan().run_id or ""
 
     @property
     def is_first(self) -> bool:
         """Whether this process writes to the job's run. Two processes must not do so at once."""
-        return starts_as_first_rank() if self._is_first is None else self._is_first
+        return launch_plan().is_first if self._is_first is None else self._is_first
 
     @is_first.setter
     def is_first(self, is_first: bool) -> None:

@@ -9,8 +9,8 @@ from contextlib import suppress
 from functools import wraps
 from typing import Any
 
-from muster._host.launcher import starts_as_first_rank
 from muster._internals import others
+from muster._plan import launch_plan
 from muster._trackers.job import JOB
 
 _JOB_TAG = "muster.job"
@@ -118,7 +118,7 @@ class _Delivery:
 
 def _find_run(client: Any, experiment: str, key: str) -> Any:
     experiments = [experiment]
-    if experiment == _DEFAULT_EXPERIMENT and not starts_as_first_rank():
+    if experiment == _DEFAULT_EXPERIMENT and not launch_plan().is_first:
         # Only the rank that was first at the start may have called `set_experiment`.
         experiments = [each.experiment_id for each in client.search_experiments()]
     runs = client.search_runs(experiments, f"tags.`{_JOB_TAG}` = '{key}'", max_results=1)

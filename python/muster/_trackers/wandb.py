@@ -10,8 +10,9 @@ from functools import partial, wraps
 from pathlib import Path
 from typing import Any
 
-from muster._host.launcher import starts_as_first_rank, state_folder
+from muster._host.state_folder import state_folder
 from muster._internals import others
+from muster._plan import launch_plan
 from muster._trackers.job import JOB
 
 # The arguments, settings and variables with which the user chooses the run.
@@ -102,7 +103,7 @@ class _Runs:
 
     def _continue_offline(self, init: Callable[..., Any], error: Exception) -> Any:
         """Keep an outage from failing a recovery. At the job's first start, the error is more likely a mistake."""
-        was_opened = os.path.exists(self._location_file) or not starts_as_first_rank()
+        was_opened = os.path.exists(self._location_file) or not launch_plan().is_first
         if not was_opened or isinstance(error, self._wandb.errors.AuthenticationError):
             raise error
         # W&B's service keeps the id of a failed `init` in use, so this run gets a random one.

@@ -12,7 +12,7 @@ from accelerate import Accelerator
 
 from muster._adapter.main_process import is_first, warn
 from muster._adapter.staging import remove_abandoned, staging_folder
-from muster._host.launcher import submission_id
+from muster._plan import launch_plan
 from muster._types import StrPath
 from muster.accelerate import _internals as internals
 from muster.accelerate._run import Position
@@ -113,7 +113,11 @@ class Checkpoints:
                 self._stock.save_state(str(written), **options)
             finally:
                 accelerator.project_configuration = project
-            origin = {"shards": accelerator.state.num_processes, "launch": submission_id(), "offsets": self._offsets()}
+            origin = {
+                "shards": accelerator.state.num_processes,
+                "launch": launch_plan().submission_id,
+                "offsets": self._offsets(),
+            }
             (written / _POSITION_FILE).write_text(json.dumps(self._progress()._asdict() | origin))
             _move(written, folder)
         if project.total_limit:

@@ -10,7 +10,7 @@ from typing import Any
 
 from muster._adapter.main_process import warn
 from muster._host.console import print_line
-from muster._host.launcher import is_on_rank, starts_as_first_rank
+from muster._plan import launch_plan
 from muster._types import Batch
 from muster.accelerate._batches import Batches
 from muster.accelerate._monitor import Monitor
@@ -44,7 +44,7 @@ class Epochs:
         self._unclaimed: Generator[Batch, None, None] | None = None
         self._has_read_all = False
         self._error: Exception | None = None
-        if is_on_rank():
+        if launch_plan().is_on_rank:
             atexit.register(self._on_exit, os.getpid())
             # A preloaded interpreter calls this hook, but does not set `sys.last_value`.
             sys.excepthook = partial(self._on_uncaught, sys.excepthook)
@@ -191,7 +191,7 @@ class Epochs:
         """Report the script's own exception instead of the improper end that it has caused."""
         self.end()
         self._error = None
-        if issubclass(kind, NameError | AttributeError) and not starts_as_first_rank():
+        if issubclass(kind, NameError | AttributeError) and not launch_plan().is_first:
             warn(_HAS_TAKEN_OVER)
         original(kind, *details)
 

@@ -5,7 +5,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from muster._adapter.replacements import find_replacements
-from muster._host.launcher import is_in_group
+from muster._plan import launch_plan
 from muster.accelerate import _internals as internals
 
 _SHARDING_ADVICE = "remove it, or use accelerate.Accelerator, whose ranks `muster run` restarts after a failure"
@@ -45,7 +45,7 @@ def unsupported(option: str, advice: str) -> ValueError:
 
 
 def _unsupported(arguments: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
-    if is_in_group():
+    if launch_plan().is_in_group:
         yield "--group-size", "remove it, or shard the model with muster.Run or muster.transformers"
     for name, keys, variable in _PARALLELISM:
         yield from ((f"{name} ({key})", _SHARDING_ADVICE) for key in keys if arguments.get(key) is not None)

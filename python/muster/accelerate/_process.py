@@ -1,6 +1,5 @@
 """The number of shards, and Accelerate's view of the processes that they stand for."""
 
-import os
 from collections.abc import Callable
 from functools import wraps
 from typing import Any
@@ -8,27 +7,26 @@ from typing import Any
 from accelerate.state import PartialState
 
 from muster._adapter.main_process import is_first, leave_torchrun_mode, patch_partial_state
-from muster._host.launcher import check_plan, has_process_group, is_in_group, is_on_rank, max_ranks
+from muster._host.relaunch import has_process_group, torchrun_world_size
+from muster._plan import launch_plan
 from muster._run import require_at_least
 from muster.accelerate import _internals as internals
-
-SHARDS_VARIABLE = "MUSTER_NUM_SHARDS"
 
 
 def choose_shards(requested: int | None) -> int:
     """Return the job's number of shards, or choose one if it has none yet."""
     require_at_least(1, shards=requested)
     # `muster check` begins with one rank, but needs work for two.
-    default = 2 if check_plan() else max_ranks()
+    default = 2 if launch_plan().check else launch_plan().max_ranks or torchrun_world_size()
     leave_torchrun_mode(requested or default, is_default=requested is None)
-    if is_on_rank():
-        return int(os.environ.get(SHARDS_VARIABLE) or requested or default)
+    if launch_plan().is_on_rank:
+        return launch_plan().num_shards or requested or default
     return requested or 1
 
 
 def follow_first_rank() -> None:
     """Patch Accelerate's global state. A stock ``Accelerator`` outside Muster is not affected."""
-    if is_in_group():
+    if launch_plan().is_in_group:
         return
     patch_partial_state()
     for patch in internals.PROCESS_DECORATORS:

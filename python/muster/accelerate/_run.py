@@ -16,7 +16,6 @@ from muster._data.sources import Source
 from muster._loop.barrier import BARRIER
 from muster._loop.host import HostBackend
 from muster._loop.step import Step
-from muster.accelerate._process import SHARDS_VARIABLE
 from muster.accelerate._state import Notes, ScriptState
 
 _ADVICE = {
@@ -163,8 +162,7 @@ class ScriptRun(AdapterRun):
         if step.num_shards != num_shards:
             raise SystemExit(
                 f"the job has {step.num_shards} shards, but the script was prepared for {num_shards}; install the"
-                f" same version of the muster command and its Python package, or set"
-                f" {SHARDS_VARIABLE}={step.num_shards}"
+                " same version of the muster command and its Python package"
             )
         BARRIER.join_gather = lambda: self.all_gather(b"")
         # Each shard sees the same batches as a stock process.

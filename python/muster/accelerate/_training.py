@@ -14,10 +14,10 @@ from torch.utils.data import DataLoader
 
 from muster._adapter.main_process import set_run, warn
 from muster._host.console import print_line
-from muster._host.launcher import submission_id
 from muster._host.libraries import is_installed
 from muster._internals import frames
 from muster._loop.step import Step
+from muster._plan import launch_plan
 from muster._types import Batch
 from muster.accelerate import _internals as internals
 from muster.accelerate._batches import Batches, Stage
@@ -133,7 +133,9 @@ class Training:
         run = self.start()
         record = read_record(folder)
         if not run.step:
-            if not (record and record.launch and record.launch == submission_id() and record.offsets is not None):
+            if not (
+                record and record.launch and record.launch == launch_plan().submission_id and record.offsets is not None
+            ):
                 raise RuntimeError(f"a new job cannot start from {folder} once its step was read; {_LOAD_FIRST}")
             # All ranks failed before the job's first checkpoint, so it repeats the steps that led to this folder.
             run.notes.values["offsets"] = record.offsets

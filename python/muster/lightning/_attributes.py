@@ -18,8 +18,8 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset
 from torchmetrics import Metric
 
-from muster._host.launcher import adapted_replicas
 from muster._internals import pytorch
+from muster._plan import launch_plan
 from muster._scan.clocks import clock_of
 from muster._scan.exclusions import local_keys
 from muster._scan.graph import SCALARS
@@ -199,7 +199,7 @@ class Attributes:
         counts = [len(items) for items in lists]
         if len(lists) == 1 or not any(counts):
             return lists[0]
-        if adapted_replicas():
+        if launch_plan().adapted_replicas:
             # Each list is from a whole batch.
             return [item for items in lists for item in items]
         matches_samples = counts == merger.sizes

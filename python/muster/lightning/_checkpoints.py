@@ -18,7 +18,7 @@ from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger
 
 from muster._adapter.folders import output_path, portable
 from muster._adapter.staging import remove_abandoned, staging_folder
-from muster._host.launcher import is_branch_start, is_on_rank
+from muster._plan import launch_plan
 from muster._probe.profiler import CHECKPOINTS, PROFILER
 from muster._types import StateDict, StrPath
 from muster.lightning import _internals as internals
@@ -49,7 +49,7 @@ class Checkpoints:
 
     def choose_folders(self) -> None:
         """Give all ranks the same directory for each ``ModelCheckpoint``, even if its name contains a timestamp."""
-        if not is_on_rank():
+        if not launch_plan().is_on_rank:
             return
         trainer = self._trainer
         root = self._trainer.default_root_dir
@@ -102,12 +102,12 @@ class Checkpoints:
         for label, kind, path, arguments in self._pending:
             if (label, kind, path) not in self._inherited:
                 self._run_once(f"checkpoint {label} {path}", partial(self._execute, kind, path, arguments))
-        if not self.is_training or not is_on_rank():
+        if not self.is_training or not launch_plan().is_on_rank:
             self._pending = []
 
     def ignore_inherited(self, step: int) -> None:
         """Keep a fork from repeating its parent's operations, which would overwrite the parent's later files."""
-        if is_branch_start(step):
+        if launch_plan().branch_step == step:
             self._inherited = self._loaded
 
     def pending_keys(self) -> list[tuple[str, str, str]]:

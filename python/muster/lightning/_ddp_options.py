@@ -9,20 +9,20 @@ from lightning.pytorch.strategies import DDPStrategy, DeepSpeedStrategy, Strateg
 
 from muster._adapter.replacements import find_replacements
 from muster._host import hang_limit
-from muster._host.launcher import is_in_group, starts_as_first_rank
+from muster._plan import launch_plan
 from muster.lightning import _internals as internals
 from muster.lightning._support import LIGHTNING_PACKAGES, refuse
 
 
 def remove_placement(options: dict[str, Any], num_replicas: int) -> bool:
     """Reduce a trainer's arguments to those of one replica. Returns whether Lightning would distribute the data."""
-    group_size = int(os.environ["WORLD_SIZE"]) if is_in_group() else 1
+    group_size = int(os.environ["WORLD_SIZE"]) if launch_plan().is_in_group else 1
     num_devices = _count_devices(options.pop("devices", "auto"))
     num_nodes = options.pop("num_nodes", 1)
     num_requested = num_devices * num_nodes if num_devices else None
-    if num_requested and num_requested != num_replicas * group_size and starts_as_first_rank():
+    if num_requested and num_requested != num_replicas * group_size and launch_plan().is_first:
         _warn_about_devices(num_requested, num_replicas, group_size)
-    if is_in_group():
+    if launch_plan().is_in_group:
         # `ModelParallelStrategy` derives the sizes that are "auto" from the number of nodes.
         options["num_nodes"] = max(1, group_size // num_devices if num_devices else num_nodes // num_replicas)
         return True

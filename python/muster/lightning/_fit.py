@@ -18,8 +18,8 @@ from torch.utils.data import DataLoader, IterableDataset
 from muster._adapter.run import AdapterRun
 from muster._data.phases import UNKNOWN_STEPS, Steps
 from muster._host.console import claim_progress_display
-from muster._host.launcher import adapted_replicas, job_determinism
 from muster._loop.step import Step
+from muster._plan import launch_plan
 from muster._scan.digests import tensor_digests
 from muster._state.experiment import numeric_settings
 from muster._state.optimizer_modes import NUM_SWITCHES
@@ -154,7 +154,7 @@ class Fit:
             deterministic=trainer._deterministic,
         )
         if is_on_device(trainer.lightning_module.device):
-            if not trainer._deterministic and job_determinism() is None:
+            if not trainer._deterministic and launch_plan().is_deterministic is None:
                 message = "with deterministic=False, results vary from run to run; remove it for identical results"
                 run.warnings.warn("deterministic", message)
             elif wants_benchmark and not torch.backends.cudnn.benchmark:
@@ -225,7 +225,7 @@ class Fit:
             )
         self._run.prepare_inner_loop(self._training.splitting(step))
         if not self._has_printed_batch_size:
-            if adapted_replicas():
+            if launch_plan().adapted_replicas:
                 self._print_adapted_batch_size()
             else:
                 self._print_batch_size(step)

@@ -9,7 +9,7 @@ from typing import Any
 
 from muster._adapter.groups import broadcast, saving_optimizers
 from muster._groups.fsdp import FsdpModules
-from muster._host.launcher import group_setting
+from muster._plan import launch_plan
 from muster.lightning import _internals as internals
 from muster.lightning._checkpoints import Checkpoints, replacing
 from muster.lightning._support import refuse
@@ -21,7 +21,7 @@ class GroupCheckpoints(Checkpoints):
     def begin_training(self) -> None:
         for callback in self._callbacks():
             _require_local(str(callback.dirpath))
-        self.in_first_group: bool = group_setting("in_first_group")
+        self.in_first_group: bool = launch_plan().group_setting("in_first_group")
         super().begin_training()
 
     def _is_writer(self) -> bool:

@@ -14,7 +14,7 @@ from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Itera
 
 from muster._adapter.groups import rounds_of, with_sampling
 from muster._data.samples import unwrap_all
-from muster._host.launcher import is_in_group
+from muster._plan import launch_plan
 from muster._types import Batch
 from muster.lightning import _internals as internals
 from muster.lightning._data import Layout
@@ -39,7 +39,7 @@ def undivided_loader(loader: Any) -> Any:
 
 def group_loader(loader: Any, width: int) -> DataLoader[Any]:
     """Return a loader of whole rounds, given a member's loader. Member ``i`` takes the rows ``i::width`` of each."""
-    where = "in a replica group" if is_in_group() else "unless the job has --shards 1"
+    where = "in a replica group" if launch_plan().is_in_group else "unless the job has --shards 1"
     advice = "all processes need equally many batches, from a DataLoader with a map-style dataset and a batch_size"
     if not isinstance(loader, DataLoader):
         refuse(f"a {type(loader).__name__} as a loader {where}", advice)

@@ -10,7 +10,7 @@ from lightning.pytorch.strategies import ModelParallelStrategy
 from lightning.pytorch.utilities import rank_zero_only
 from torch import Tensor
 
-from muster._host.launcher import adapted_replicas, starts_as_first_rank
+from muster._plan import launch_plan
 from muster._types import StrPath
 from muster.lightning import _internals as internals
 
@@ -32,7 +32,7 @@ def place_in_group(options: dict[str, Any]) -> None:
         internals.tensor_parallel_size.set(strategy, size // num_nodes)
     data_size = internals.data_parallel_size(strategy)
     tensor_size = internals.tensor_parallel_size(strategy)
-    if data_size * tensor_size == size * (adapted_replicas() or 1) and size % tensor_size == 0:
+    if data_size * tensor_size == size * (launch_plan().adapted_replicas or 1) and size % tensor_size == 0:
         # An unchanged script has the sizes of all groups together.
         internals.data_parallel_size.set(strategy, size // tensor_size)
     elif data_size * tensor_size != size:
@@ -64,7 +64,7 @@ class GroupStrategy(ModelParallelStrategy):
 
     @property
     def is_global_zero(self) -> bool:
-        return starts_as_first_rank() if self._is_first is None else self._is_first
+        return launch_plan().is_first if self._is_first is None else self._is_first
 
     def set_first(self, is_first: bool) -> None:
         """Gain or lose the role of the process that writes logs."""

@@ -8,15 +8,15 @@ from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger
 from lightning.pytorch.loggers.csv_logs import ExperimentWriter
 from lightning.pytorch.utilities import rank_zero_only
 
-from muster._host.launcher import is_on_rank, starts_as_first_rank
+from muster._plan import launch_plan
 from muster.lightning import _internals as internals
 from muster.lightning._record import JobRecord
 
 
 def adopt_initial_rank() -> None:
     """Make ``rank_zero_only`` use Muster's rank 0, rather than the job scheduler's environment variables."""
-    if is_on_rank():
-        rank_zero_only.rank = 0 if starts_as_first_rank() else 1
+    if launch_plan().is_on_rank:
+        rank_zero_only.rank = 0 if launch_plan().is_first else 1
 
 
 class _AppendingWriter(ExperimentWriter):
@@ -42,7 +42,7 @@ class Outputs:
 
     def choose_folders(self) -> None:
         """Give every process of the run the same log directories, and append to the logs in them."""
-        if not is_on_rank():
+        if not launch_plan().is_on_rank:
             return
         for number, logger in enumerate(self._trainer.loggers):
             if isinstance(logger, CSVLogger | TensorBoardLogger):

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from muster._adapter.folders import adopt, launch_folder, output_path, portable
-from muster._host.launcher import is_on_rank, submission_id
+from muster._plan import launch_plan
 from muster._types import JsonObject
 
 Value = TypeVar("Value")
@@ -41,11 +41,11 @@ class JobRecord:
     def shared_folder(self, key: str, own: str) -> str:
         """Return the folder that the first process of this submission has named, as it may contain a timestamp."""
         own = output_path(own)
-        if not is_on_rank() or os.path.abspath(own) == launch_folder():
+        if not launch_plan().is_on_rank or os.path.abspath(own) == launch_folder():
             return own
         try:
             with _open_json(Path(launch_folder(), ".muster"), f"{self.job}.folders") as submissions:
-                folders = submissions.setdefault(str(submission_id()), {})
+                folders = submissions.setdefault(str(launch_plan().submission_id), {})
                 shared = folders.setdefault(f"trainer {self._number}: {key}", portable(own))
                 for expired in list(submissions)[:-_MAX_SUBMISSIONS]:
                     del submissions[expired]
@@ -56,7 +56,7 @@ class JobRecord:
 
     def get_or_choose(self, key: str, choose: Callable[[], Value], is_kept: bool = True) -> Value:
         """Return the value for ``key``, calling ``choose`` if there is none. With ``is_kept``, resuming keeps it."""
-        if not is_on_rank():
+        if not launch_plan().is_on_rank:
             return choose()
         key = f"trainer {self._number}: {key}"
         with self._open() as record:
@@ -72,7 +72,7 @@ class JobRecord:
 
     def run_once(self, key: str, action: Callable[[], object]) -> None:
         """Run an action once per job submission, across all processes. Concurrent callers wait for it to finish."""
-        if not is_on_rank():
+        if not launch_plan().is_on_rank:
             action()
             return
         with self._open() as record:
@@ -85,10 +85,10 @@ class JobRecord:
     @contextmanager
     def _open(self) -> Iterator[JsonObject]:
         with _open_json(self._folder, self.job) as record:
-            if not record or record["submission"] != submission_id():
-                is_resumed = os.environ.get("MUSTER_HAS_CHECKPOINT") == "1"
+            if not record or record["submission"] != launch_plan().submission_id:
+                is_resumed = launch_plan().has_checkpoint
                 choices = record.get("choices", {}) if is_resumed else {}
-                record.update(submission=submission_id(), choices=choices, temporary={}, actions=[])
+                record.update(submission=launch_plan().submission_id, choices=choices, temporary={}, actions=[])
             yield record
 
 
@@ -96,7 +96,7 @@ class JobRecord:
 def lock_folder_choices() -> Iterator[None]:
     """Exclude the job's other processes, so that one process names all folders, with the same timestamp."""
     with ExitStack() as stack:
-        if is_on_rank():
+        if launch_plan().is_on_rank:
             # The program's folder may be read-only.
             with suppress(OSError):
                 stack.enter_context(_lock(Path(launch_folder(), ".muster"), f"{_job_name()}.choices"))
@@ -104,7 +104,7 @@ def lock_folder_choices() -> Iterator[None]:
 
 
 def _job_name() -> str:
-    return os.environ.get("MUSTER_RANK_JOB", "job")
+    return launch_plan().job or "job"
 
 
 @contextmanager

@@ -8,7 +8,7 @@ from typing import Any
 
 from lightning.fabric import Fabric
 
-from muster._host.launcher import adapted_replicas
+from muster._plan import launch_plan
 from muster.lightning import _internals as internals
 from muster.lightning._packages import PACKAGE
 from muster.lightning._trainer import Trainer
@@ -17,7 +17,7 @@ from muster.lightning._trainer import Trainer
 def reexport(package: ModuleType, name: str) -> Any:
     """Return one of Lightning's names. A subpackage leads to the stock trainers, but also to harmless classes."""
     value = getattr(package, name)
-    if (value is Fabric or isinstance(value, ModuleType)) and not adapted_replicas():
+    if (value is Fabric or isinstance(value, ModuleType)) and not launch_plan().adapted_replicas:
         _watch_stock_classes()
     return value
 

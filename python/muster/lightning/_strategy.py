@@ -7,9 +7,9 @@ from lightning.pytorch.trainer.states import TrainerFn
 from lightning.pytorch.utilities import rank_zero_only
 from torch import Tensor
 
-from muster._host.launcher import adapted_replicas
 from muster._internals import frames
 from muster._loop.barrier import BARRIER
+from muster._plan import launch_plan
 from muster._types import StrPath
 from muster.lightning import _internals as internals
 from muster.lightning._attributes import Attributes
@@ -60,7 +60,7 @@ class AdaptedDdpStrategy(RankStrategy):
 
     def __init__(self, original: SingleDeviceStrategy, checkpoints: Checkpoints) -> None:
         super().__init__(original, checkpoints)
-        self.world_size = adapted_replicas() or 1
+        self.world_size = launch_plan().adapted_replicas or 1
 
     @property
     def is_distributed(self) -> bool:

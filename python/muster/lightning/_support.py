@@ -8,7 +8,7 @@ from lightning.pytorch import Trainer
 from lightning.pytorch.callbacks import ModelCheckpoint, OnExceptionCheckpoint
 
 from muster._adapter.replacements import Replacement, find_replacements
-from muster._host.launcher import adapted_replicas, group_setting, is_in_group
+from muster._plan import launch_plan
 from muster.lightning import _internals as internals
 from muster.lightning._packages import PACKAGE
 
@@ -44,7 +44,7 @@ _REFUSED_CLASSES = {
 
 def refuse(feature: str, reason: str) -> NoReturn:
     """Raise the error for an unsupported feature."""
-    if adapted_replicas():
+    if launch_plan().adapted_replicas:
         raise NotImplementedError(f"--adapt does not support {feature}: {reason}. To keep it, run without --adapt")
     raise NotImplementedError(f"muster.lightning does not support {feature}: {reason}. Remove it, {_TORCHRUN_MODE}")
 
@@ -60,7 +60,7 @@ def check_placement(options: Mapping[str, Any]) -> None:
         refuse("ModelParallelStrategy without replica groups", "it needs `muster run --group-size K`")
     if strategy not in ("auto", "single_device"):
         name = _name_of(strategy)
-        is_ddp = "ddp" in name.lower() and not adapted_replicas()
+        is_ddp = "ddp" in name.lower() and not launch_plan().adapted_replicas
         refuse(f"strategy={name}", batch_size_advice if is_ddp else _sharding_advice(strategy))
     if devices not in ("auto", 1, "1", [0], "0,"):
         refuse(f"devices={devices!r}", f"Muster gives each rank one device; {batch_size_advice}")
@@ -77,7 +77,7 @@ def check_group(options: Mapping[str, Any]) -> None:
             f"strategy={_name_of(strategy)} in a replica group",
             f"--group-size needs FSDP2 or tensor parallelism; {_sharding_advice(strategy)}",
         )
-    if group_setting("is_elastic"):
+    if launch_plan().group_setting("is_elastic"):
         refuse("--elastic-group", "the batches and the gradient's norm would depend on the size of the group")
     if options.get("sync_batchnorm"):
         refuse("sync_batchnorm=True", "replica groups exchange nothing during the forward pass")
@@ -107,7 +107,9 @@ def check_fit(trainer: Trainer) -> None:
                 refuse(type(part).__name__, _REFUSED_CLASSES[base.__name__])
         if isinstance(part, ModelCheckpoint) and internals.checkpoint_time_interval(part) is not None:
             refuse("ModelCheckpoint(train_time_interval=...)", f"{_CLOCK_REASON}; use every_n_train_steps")
-        if is_in_group() and (isinstance(part, OnExceptionCheckpoint) or getattr(part, "save_on_exception", False)):
+        if launch_plan().is_in_group and (
+            isinstance(part, OnExceptionCheckpoint) or getattr(part, "save_on_exception", False)
+        ):
             refuse("OnExceptionCheckpoint or save_on_exception in a replica group", "saving needs all members")
 
 

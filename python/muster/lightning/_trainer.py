@@ -15,8 +15,9 @@ from lightning.pytorch.utilities.combined_loader import CombinedLoader
 from lightning.pytorch.utilities.model_helpers import is_overridden
 
 from muster._checks.versions import warn_if_untested
-from muster._host.launcher import adapted_replicas, expect_run, is_in_group, is_on_rank, is_trial, require_ranks
+from muster._host.relaunch import expect_run, require_ranks
 from muster._loop.barrier import BARRIER
+from muster._plan import launch_plan
 from muster._run import require_at_least
 from muster._types import StateDict
 from muster.lightning import _internals as internals
@@ -71,7 +72,7 @@ class Trainer(StockTrainer, metaclass=_TrainerType):
         # Lightning derives the PL_TRAINER_* variable names from the constructor's signature, which `**kwargs` hides.
         kwargs = {**vars(internals.options_from_environment(StockTrainer)), **kwargs}
         strategy_type = RankStrategy
-        if num_replicas := adapted_replicas():
+        if num_replicas := launch_plan().adapted_replicas:
             expect_run()
             shards = num_replicas
             if remove_placement(kwargs, num_replicas):
@@ -86,20 +87,20 @@ class Trainer(StockTrainer, metaclass=_TrainerType):
             self._record = JobRecord(self.default_root_dir)
             internals.root_folder.set(self, self._record.root)
             self._checkpoints = checkpoints_type(self, self._record)
-            if not is_in_group():
+            if not launch_plan().is_in_group:
                 internals.accelerator_connector(self).strategy = strategy_type(self.strategy, self._checkpoints)
             self._outputs = Outputs(self, self._record)
             self._outputs.choose_folders()
             self._checkpoints.choose_folders()
         internals.replace_prepare_data(self, self._prepare)
         self.fit_loop: internals.FitLoop = _Loop(self.fit_loop)
-        if is_on_rank():
+        if launch_plan().is_on_rank:
             # The rank handles stop signals: it finishes the step, and saves a checkpoint.
             internals.disable_signal_handlers(self)
 
     @wraps(StockTrainer.fit)
     def fit(self, model: Any, *args: Any, **kwargs: Any) -> None:
-        if (package := package_of(model)) not in (None, PACKAGE) and not adapted_replicas():
+        if (package := package_of(model)) not in (None, PACKAGE) and not launch_plan().adapted_replicas:
             raise TypeError(
                 f"{type(model).__name__} is a module of {package}, but this trainer is for {PACKAGE}; import Trainer"
                 f" from muster.{package}, and all callbacks and loggers from {package}"
@@ -115,19 +116,19 @@ class Trainer(StockTrainer, metaclass=_TrainerType):
     @property
     def world_size(self) -> int:
         """The number of processes whose batches make up a step. Scripts scale batch sizes and learning rates by it."""
-        num_groups = (adapted_replicas() or 1) if is_in_group() else 1
+        num_groups = (launch_plan().adapted_replicas or 1) if launch_plan().is_in_group else 1
         return super().world_size * num_groups
 
     @property
     def num_devices(self) -> int:
         """The number of devices per node. With ``--adapt``, its product with ``num_nodes`` is ``world_size``."""
-        return self.world_size // self.num_nodes if adapted_replicas() else super().num_devices
+        return self.world_size // self.num_nodes if launch_plan().adapted_replicas else super().num_devices
 
     @property
     def distributed_sampler_kwargs(self) -> dict[str, Any] | None:
         """The arguments of ``DistributedSampler``. With ``--adapt``, ``fit`` divides the data among all shards."""
         options = super().distributed_sampler_kwargs
-        if num_replicas := adapted_replicas():
+        if num_replicas := launch_plan().adapted_replicas:
             options = dict(options or {"num_replicas": 1, "rank": 0})
             if self.state.fn == TrainerFn.FITTING:
                 options["num_replicas"] *= num_replicas
@@ -140,7 +141,7 @@ class Trainer(StockTrainer, metaclass=_TrainerType):
 
     def _run(self, model: LightningModule, ckpt_path: Any = None, **kwargs: Any) -> Any:
         if self.state.fn == TrainerFn.FITTING:
-            if is_trial():
+            if launch_plan().is_trial:
                 ckpt_path = None
             # Store the initial `ckpt_path`, so that a restart does not pick up a checkpoint that this run has written.
             ckpt_path = self._record.get_or_choose("ckpt_path", lambda: ckpt_path and str(ckpt_path))
@@ -155,7 +156,7 @@ class Trainer(StockTrainer, metaclass=_TrainerType):
         """Replace Lightning's ``prepare_data``, which is the first call after the module's callbacks are added."""
         if self.state.fn == TrainerFn.FITTING:
             check_fit(self)
-            if not is_on_rank():
+            if not launch_plan().is_on_rank:
                 # If launched in torchrun mode, the process exits here, before it downloads data or creates a log
                 # directory.
                 require_ranks(self._num_shards, is_default=self._shards is None)
@@ -170,10 +171,10 @@ class Trainer(StockTrainer, metaclass=_TrainerType):
 
 def _place(options: dict[str, Any]) -> tuple[type[Fit], type[Checkpoints]]:
     """Set the strategy and the devices in a trainer's arguments. Returns the classes that train and save with them."""
-    if not is_in_group():
+    if not launch_plan().is_in_group:
         check_placement(options)
         options.update(devices=1, strategy="auto")
-        fit_type = Fit if adapted_replicas() in (None, 1) else DdpFit
+        fit_type = Fit if launch_plan().adapted_replicas in (None, 1) else DdpFit
         return fit_type, Checkpoints
     check_group(options)
     from muster.lightning._group_checkpoints import GroupCheckpoints

@@ -15,8 +15,8 @@ from torch import Tensor
 
 from muster._adapter.run import AdapterRun
 from muster._adapter.splitting import SplitMode, Splitting
-from muster._host.launcher import adapted_replicas
 from muster._loop.step import Step
+from muster._plan import launch_plan
 from muster._serialize import dumps, loads
 from muster._tensors.dtensor import whole
 from muster._types import Batch
@@ -206,7 +206,7 @@ class TrainingStep:
             loss = with_loss[0]["loss"].new_tensor(losses[0]) / trainer.accumulate_grad_batches
             output["loss"] = loss.to(trainer.lightning_module.device)
         weights = [record["weight"] if with_loss else record["size"] for record in records]
-        is_split = len(records) > 1 and not adapted_replicas()
+        is_split = len(records) > 1 and not launch_plan().adapted_replicas
         self._report(self._effects.replay(records, weights, merger), is_split=is_split)
         output.update(self._extra_outputs(records, merger))
         if not internals.should_accumulate(loop):

@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader
 from transformers import TrainingArguments
 
 from muster._adapter.splitting import SplitMode
-from muster._host.launcher import adapted_replicas, is_in_group
+from muster._plan import launch_plan
 from muster._types import Batch
 
 BATCH_VARIABLE = "MUSTER_GLOBAL_BATCH_SIZE"
@@ -39,14 +39,14 @@ class Batching:
     def choose(cls, args: TrainingArguments, global_batch_size: int | None, keeps_whole: bool = False) -> "Batching":
         """Use ``global_batch_size``, or else the environment variable, or else the stock trainer's own size."""
         per_device = args.per_device_train_batch_size
-        width = int(os.environ["WORLD_SIZE"]) if is_in_group() else 1
+        width = int(os.environ["WORLD_SIZE"]) if launch_plan().is_in_group else 1
         stock_size = width * per_device * args.gradient_accumulation_steps
         name = "global_batch_size"
         text = str(global_batch_size)
         if global_batch_size is None:
             name = BATCH_VARIABLE
             text = os.environ.get(BATCH_VARIABLE) or str(stock_size)
-        if num_replicas := adapted_replicas():
+        if num_replicas := launch_plan().adapted_replicas:
             size = num_replicas * stock_size
             if (global_batch_size or os.environ.get(BATCH_VARIABLE)) and text != str(size):
                 raise ValueError(
@@ -87,7 +87,7 @@ class Batching:
         """Return the batch size message that is printed at the start of training."""
         shards = "1 shard" if num_shards == 1 else f"{num_shards} shards"
         text = f"global batch size {self.size} for any number of ranks, in {shards}"
-        num_processes = adapted_replicas() or num_processes
+        num_processes = launch_plan().adapted_replicas or num_processes
         if num_processes is None:
             match = f"N processes, set {BATCH_VARIABLE} or global_batch_size to N x {self.stock_size}"
         elif num_processes * self.stock_size == self.size:

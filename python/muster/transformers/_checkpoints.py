@@ -17,7 +17,7 @@ from transformers.trainer_callback import ExportableState
 from transformers.trainer_utils import get_last_checkpoint
 
 from muster._adapter.staging import remove_abandoned, staging_folder
-from muster._host.launcher import sandbox_folder, submission_id
+from muster._plan import launch_plan
 from muster._probe.profiler import CHECKPOINTS, PROFILER
 from muster._serialize import dumps, loads
 from muster.transformers import _internals as internals
@@ -98,7 +98,7 @@ class Checkpoints:
             self._progress.counters.position = divmod(loaded.global_step, steps_per_epoch)
         elif not extra_state:
             self._progress.counters.position = int(loaded.epoch), round(loaded.epoch % 1 * loaded.max_steps)
-        return submission_id() is not None and extra_state.get("submission") == submission_id()
+        return launch_plan().submission_id is not None and extra_state.get("submission") == launch_plan().submission_id
 
     def finish(self) -> None:
         """After training, load the best model if that is requested, and apply ``save_total_limit=1``."""
@@ -156,7 +156,7 @@ class Checkpoints:
             written = own / path.name
             if saved_best != best:
                 trainer.state.save_to_json(str(written / _TRAINER_STATE_FILE))
-            extra_state = {**self._progress.extra_state(), "submission": submission_id()}
+            extra_state = {**self._progress.extra_state(), "submission": launch_plan().submission_id}
             (written / PROGRESS_FILE).write_bytes(dumps(extra_state))
             if path.exists():
                 _discard(path, own)
@@ -210,7 +210,7 @@ class Checkpoints:
 
 def _discard(checkpoint: Path, staging: Path) -> None:
     """Remove a checkpoint from its folder atomically. It is deleted with ``staging``."""
-    if sandbox_folder() and not checkpoint.is_symlink():
+    if launch_plan().sandbox_folder and not checkpoint.is_symlink():
         # To rename a checkpoint of the real run, the sandbox would have to copy it.
         shutil.rmtree(checkpoint)
     else:

@@ -4,7 +4,6 @@ Rank 0 prints and writes files, and another process takes over that role if it f
 """
 
 import math
-import os
 import time
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -19,8 +18,8 @@ from muster._adapter.splitting import Splitting
 from muster._data.phases import create_source
 from muster._data.sources import Source
 from muster._host.console import claim_progress_display, print_line
-from muster._host.launcher import adapted_replicas, is_in_group
 from muster._loop.step import Step
+from muster._plan import launch_plan
 from muster._types import Batch
 from muster.transformers import _history, _trl, _update
 from muster.transformers import _internals as internals
@@ -130,7 +129,7 @@ class Loop:
 
     def _create_source(self) -> Source:
         setup = self._setup
-        if setup.batching.num_processes > 1 or is_in_group():
+        if setup.batching.num_processes > 1 or launch_plan().is_in_group:
             return rounds_source(
                 setup.loader, self._args.seed, setup.batching.num_batches, setup.batching.num_processes
             )
@@ -148,7 +147,7 @@ class Loop:
         try:
             for batch in self._progress.micro_batches(step):
                 if run.step == 0:
-                    step.gather(ranks=[os.environ.get("MUSTER_RANK_PROCESS")], resume=[resume] if resume else [])
+                    step.gather(ranks=[launch_plan().process_id], resume=[resume] if resume else [])
                 if not resume:
                     self._backward(step, batch)
                     if not self._ends_step(step) and self._args.gradient_accumulation_steps > 1:
@@ -356,7 +355,7 @@ class Loop:
         trainer = self._trainer
         trainer.control = getattr(trainer.callback_handler, event)(self._args, trainer.state, trainer.control, *values)
         if name := self._run.find_undeclared_parameter():
-            if adapted_replicas():
+            if launch_plan().adapted_replicas:
                 reject(f"a callback that unfreezes {name} during training")
             raise RuntimeError(
                 f"{name} was frozen when training began, but is now trainable; pass it or its module to the trainer as"

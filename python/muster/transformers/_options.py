@@ -8,7 +8,7 @@ import transformers
 from torch import nn
 
 from muster._adapter.refusals import reject, reject_deepspeed
-from muster._host.launcher import adapted_replicas, group_setting, is_in_group
+from muster._plan import launch_plan
 
 if TYPE_CHECKING:
     from muster.transformers._trainer import TrainerMixin
@@ -33,7 +33,7 @@ def check_arguments(args: transformers.TrainingArguments) -> None:
     check_deepspeed(args.deepspeed)
     reject(next(_argument_problems(args), None))
     has_variable = _is_set("ACCELERATE_USE_FSDP")
-    if is_in_group():
+    if launch_plan().is_in_group:
         if not (args.fsdp or has_variable):
             raise ValueError("--group-size needs a sharded model; set fsdp=True, or run without --group-size")
         reject_in_group(next(_group_argument_problems(args), None))
@@ -64,7 +64,7 @@ def check_training(trainer: "TrainerMixin", trial: object) -> None:
     """Raise an error for an unsupported model, device or search."""
     check_arguments(trainer.args)
     reject(next(trainer._profile.unsupported_options(trainer), None))
-    if adapted_replicas() and not is_in_group() and trainer.accelerator.num_processes > 1:
+    if launch_plan().adapted_replicas and not launch_plan().is_in_group and trainer.accelerator.num_processes > 1:
         reject("a launcher that starts several processes on each rank, such as mpirun or deepspeed")
     if trial is not None:
         reject("hyperparameter_search")
@@ -77,7 +77,7 @@ def check_training(trainer: "TrainerMixin", trial: object) -> None:
             f"this process sees {trainer.args.n_gpu} GPUs, and muster.transformers does not support DataParallel; start"
             f" one rank for each with `muster run --nproc {trainer.args.n_gpu}`, or set CUDA_VISIBLE_DEVICES"
         )
-    if is_in_group():
+    if launch_plan().is_in_group:
         if not trainer.is_fsdp_enabled:
             raise ValueError(
                 f"Accelerate has not enabled FSDP on the device {trainer.args.device}; run on GPUs, or remove fsdp and"
@@ -96,13 +96,13 @@ def _group_argument_problems(args: transformers.TrainingArguments) -> Iterator[s
         yield f"Transformers {transformers.__version__} (only version 5)"
     if int((args.fsdp_config or {}).get("version", 2)) != 2:
         yield "FSDP1 (only version 2)"
-    if group_setting("is_elastic"):
+    if launch_plan().group_setting("is_elastic"):
         yield "--elastic-group"
     if args.fp16:
         yield "fp16 (only bf16)"
     if (optimizer := getattr(args.optim, "value", args.optim)) not in _GROUP_OPTIMIZERS:
         yield f"optim={optimizer!r} (only {', '.join(_GROUP_OPTIMIZERS)})"
-    if not args.average_tokens_across_devices and args.world_size > 1 and not adapted_replicas():
+    if not args.average_tokens_across_devices and args.world_size > 1 and not launch_plan().adapted_replicas:
         yield "average_tokens_across_devices=False"
     if not args.accelerator_config.even_batches:
         yield "even_batches=False"

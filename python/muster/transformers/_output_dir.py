@@ -6,8 +6,8 @@ from pathlib import Path
 from transformers import TrainingArguments
 
 from muster._adapter.folders import launch_folder
-from muster._host.launcher import submission_id
 from muster._loop.step import Step
+from muster._plan import launch_plan
 
 
 class OutputDir:
@@ -20,7 +20,7 @@ class OutputDir:
 
     def propose(self, step: Step) -> None:
         """Send this rank's folder, unless one has been chosen. Call this in the inner loop."""
-        if self.choice is None and (submission := submission_id()):
+        if self.choice is None and (submission := launch_plan().submission_id):
             folder = os.fspath(self._args.output_dir)
             step.gather(output_dirs=[(submission, launch_folder(), os.getcwd(), folder)])
 
@@ -31,7 +31,7 @@ class OutputDir:
 
     def load(self, choice: tuple[str, ...] | None) -> None:
         """Use a saved choice, if this submission has made it."""
-        self.choice = choice if choice and choice[0] == submission_id() else None
+        self.choice = choice if choice and choice[0] == launch_plan().submission_id else None
         if self.choice:
             _, launched_in, current, folder = self.choice
             if current != launched_in:

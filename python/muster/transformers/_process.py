@@ -23,7 +23,7 @@ from muster._adapter.main_process import (
     warn,
     with_lock,
 )
-from muster._host.launcher import is_in_group, is_on_rank
+from muster._plan import launch_plan
 from muster.transformers import _internals as internals
 
 __all__ = ["in_first_group", "is_first", "is_in_other_group", "leave_torchrun_mode", "set_run", "warn"]
@@ -35,15 +35,15 @@ _JOB_FILE = ".muster-job"
 def claim_output_dir(args: TrainingArguments) -> None:
     """Record that the files in ``output_dir`` belong to this job, for scripts that require an empty directory."""
     output_dir = args.output_dir
-    if is_on_rank() and hasattr(args, "overwrite_output_dir"):
+    if launch_plan().is_on_rank and hasattr(args, "overwrite_output_dir"):
         os.makedirs(output_dir, exist_ok=True)
         if not _is_claimed(output_dir):
-            Path(output_dir, _JOB_FILE).write_text(os.environ["MUSTER_RANK_JOB"])
+            Path(output_dir, _JOB_FILE).write_text(launch_plan().job or "")
 
 
 def allow_own_output_files(args: TrainingArguments) -> None:
     """Allow this job's files in ``output_dir``. Some programs fail if it has files but no checkpoint."""
-    if "MUSTER_RANK_JOB" not in os.environ or not hasattr(args, "overwrite_output_dir"):
+    if launch_plan().job is None or not hasattr(args, "overwrite_output_dir"):
         return
     folder = args.output_dir
     # Rank 0 may write to an empty directory before this rank's script checks it.
@@ -54,7 +54,7 @@ def allow_own_output_files(args: TrainingArguments) -> None:
 
 def follow_first_rank() -> None:
     """Patch ``TrainingArguments`` and ``PartialState``. This has no effect in torchrun mode or outside Muster."""
-    if is_in_group():
+    if launch_plan().is_in_group:
         for patch in internals.OUTPUT_CONDITIONS:
             patch.wrap(_only_in_first_group)
         return
@@ -81,4 +81,4 @@ def _allowing_own_files(original: Callable[[TrainingArguments], None]) -> Callab
 
 def _is_claimed(output_dir: str) -> bool:
     file = Path(output_dir, _JOB_FILE)
-    return file.is_file() and file.read_text() == os.environ["MUSTER_RANK_JOB"]
+    return file.is_file() and file.read_text() == launch_plan().job

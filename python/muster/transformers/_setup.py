@@ -9,7 +9,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from transformers import Trainer, TrainerControl, TrainerState
 from transformers.trainer_utils import has_length
 
-from muster._host.launcher import adapted_replicas
+from muster._plan import launch_plan
 from muster.transformers import _internals as internals
 from muster.transformers._batches import Batching, plain_loader
 from muster.transformers._methods import replaced
@@ -84,7 +84,7 @@ def prepare(
     loader = in_rounds(preparation.loader(prepared), batching.num_processes, trainer.accelerator.even_batches)
     size = loader.batch_size or getattr(loader.batch_sampler, "batch_size", None) or batching.per_device
     # With `--adapt`, a step has the stock number of batches, whatever their size. Packing changes that size.
-    if size != batching.per_device and not adapted_replicas():
+    if size != batching.per_device and not launch_plan().adapted_replicas:
         raise ValueError(
             f"get_train_dataloader returned batches of {size} samples, but the global batch is derived from"
             f" per_device_train_batch_size={batching.per_device}; set it to {size}"

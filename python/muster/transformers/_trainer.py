@@ -13,8 +13,8 @@ from transformers.trainer_utils import TrainOutput
 from muster._adapter.overrides import overriding
 from muster._adapter.profile import Profile
 from muster._host import hang_limit
-from muster._host.launcher import is_branch_start, is_in_group, is_trial
 from muster._host.rank import Rank
+from muster._plan import launch_plan
 from muster._replay.session import REPLAY
 from muster._run import require_at_least
 from muster._state.state import Unfreezable
@@ -64,7 +64,7 @@ class TrainerMixin(transformers.Trainer):
     ) -> None:
         check_class(type(self), self._known_classes)
         check_loop_methods(self)
-        if is_in_group() and not self._supports_groups:
+        if launch_plan().is_in_group and not self._supports_groups:
             reject_in_group(type(self).__name__)
         require_at_least(1, shards=shards)
         self._global_batch_size = global_batch_size
@@ -95,7 +95,7 @@ class TrainerMixin(transformers.Trainer):
         # The stock method would load the checkpoint immediately, even on a restarted rank that already has the job's
         # state.
         self._resume_from_checkpoint = resume_from_checkpoint
-        if is_trial():
+        if launch_plan().is_trial:
             # The sandbox does not know every tracker that `report_to` can name.
             self.callback_handler.remove_integrations()
         if resume_from_checkpoint is None and not args and _can_call(super().train, kwargs):
@@ -141,12 +141,14 @@ class TrainerMixin(transformers.Trainer):
         leave_torchrun_mode(num_shards, is_default=self._shards is None)
         # Samplers, trackers and model cards derive the global batch from this.
         self.args.gradient_accumulation_steps = batching.num_batches // batching.num_processes
-        loop_type = _group_loop_type() if is_in_group() else self._loop_type
+        loop_type = _group_loop_type() if launch_plan().is_in_group else self._loop_type
         setup = prepare(self, loop_type.preparation_type(self), batching, num_shards, self._not_finite, self._unfreeze)
         initial_seed = torch.initial_seed()
         # A subclass's `train` may have chosen a checkpoint itself.
         resume = resume_from_checkpoint or self._resume_from_checkpoint
-        if is_trial() or ((REPLAY or is_branch_start(0)) and _is_own_checkpoint(resume, self.args.output_dir)):
+        if launch_plan().is_trial or (
+            (REPLAY or launch_plan().branch_step == 0) and _is_own_checkpoint(resume, self.args.output_dir)
+        ):
             resume = None
         self._loop = loop_type(self, setup, resume, ignore_keys_for_eval)
         if isinstance(self.model, transformers.PreTrainedModel):

@@ -76,7 +76,7 @@ def reducing_on_device():
 
 @contextmanager
 def without_master_weights():
-    with mock.patch.dict(os.environ, MUSTER_PROGRAM_MASTER_WEIGHTS="0"):
+    with mock.patch.dict(os.environ, MUSTER_PROGRAM_PLAN='{"has_master_weights": false}'):
         yield
 
 

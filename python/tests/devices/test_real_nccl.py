@@ -8,14 +8,16 @@ from pathlib import Path
 
 import torch
 
-PROBE = Path(__file__).parents[3] / "worker/embedded/python/hang/_muster_probe.py"
+BOOT = Path(__file__).parents[2] / "boot"
 
 SCRIPT = """
-import json, os, runpy, sys
+import json, os, sys
 from datetime import timedelta
 import torch
 import torch.distributed as dist
 from muster._reduction import nccl
+sys.path.append(sys.argv[1])
+from _muster_startup import watchdog
 
 real = nccl.create_backend(torch.device("cuda", 2), dist.HashStore(), rank=0, size=2, timeout=timedelta(days=1))
 report = {"device": str(real.bound_device_id), "timeouts": [real.options._timeout.total_seconds()]}
@@ -30,7 +32,7 @@ class Stuck(torch._C._distributed_c10d.Backend):
     name = getBackendName
 
     def allreduce(self, tensors, options):
-        report["pending"] = runpy.run_path(sys.argv[1])["pending_collective"](is_in_collective=False)
+        report["pending"] = watchdog.pending_collective(is_in_collective=False)
         print(json.dumps(report), flush=True)
         # The real backend's destructor needs a GPU.
         os._exit(0)
@@ -46,7 +48,7 @@ dist.all_reduce(torch.ones(3))
 class RealNccl2Test(unittest.TestCase):
     @classmethod
     def setUpClass(cls) -> None:
-        cls.report = json.loads(subprocess.check_output([sys.executable, "-c", SCRIPT, PROBE], timeout=120))
+        cls.report = json.loads(subprocess.check_output([sys.executable, "-c", SCRIPT, BOOT], timeout=120))
 
     def test_backend_is_bound_to_the_given_gpu(self) -> None:
         self.assertEqual(self.report["device"], "cuda:2")

@@ -51,7 +51,8 @@ def main(descriptor, modules):
         if not isinstance(error.code, int | None):
             raise
         exit_quickly(error.code or 0)
-    except Exception:
+    except Exception as error:
+        sys.last_value = error
         sys.excepthook(*sys.exc_info())
         exit_quickly(1)
     exit_quickly(0)

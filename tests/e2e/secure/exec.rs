@@ -253,7 +253,7 @@ fn command_of_an_admin_has_the_account_and_environment_of_the_job() {
     let script = r#"
         echo $(id -u) $(id -G) $ROLE_RANK ${API_KEY%%-*} "[$WORKER_PASSWORD$MUSTER_TOKEN$MASTER_PORT]"
         grep NoNewPrivs /proc/self/status; ls idle.toml
-        IFS=:; for folder in $PYTHONPATH; do ls $folder | grep _muster_probe; done; true"#;
+        IFS=:; for folder in $PYTHONPATH; do ls $folder | grep _muster_startup; done; true"#;
     assert_eq!(
         cluster.run_ok(&["exec", "idle", "--", "sh", "-c", script]),
         "42001 42001 42100 0 first []\nNoNewPrivs:\t1\nidle.toml\n"

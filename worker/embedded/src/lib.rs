@@ -15,16 +15,8 @@ use source_files::Files;
 
 /// The `muster` package. Its folder is a symbolic link, because an sdist moves `python/muster`.
 pub static PACKAGE: Folder = Folder::new("package");
-/// The hook that records a program's exit, forwards its prompts, and applies `--adapt`.
-pub static STARTUP_HOOK: Folder = Folder::new("startup");
-/// The hook that makes Python load a job's submitted code.
-pub static SNAPSHOT_HOOK: Folder = Folder::new("snapshot");
-/// The hook that samples a torchrun script for the hang watchdog.
-pub static HANG_HOOK: Folder = Folder::new("hang");
-/// The hook that keeps a trial run from changing the user's files.
-pub static SANDBOX_HOOK: Folder = Folder::new("sandbox");
-/// The script of a preloaded interpreter.
-pub static FORK_SERVER: Folder = Folder::new("fork_server");
+/// The package that each Python process of a program loads at its start. It is a link too.
+pub static BOOT: Folder = Folder::new("boot");
 
 /// The path and text of each file at the time of the build.
 static EMBEDDED_FILES: &[(&str, &str)] = include!(concat!(env!("OUT_DIR"), "/files.rs"));
@@ -111,21 +103,21 @@ mod tests {
     #[test]
     fn checkout_replaces_the_embedded_files_without_its_clutter() {
         let sources = tempfile::tempdir().unwrap();
-        let folder = sources.path().join("hang");
+        let folder = sources.path().join("boot");
         fs::create_dir(&folder).unwrap();
         for name in ["new.py", "new.py~", "new.pyc"] {
             fs::write(folder.join(name), "edited").unwrap();
         }
         std::os::unix::fs::symlink("user@host.1", folder.join(".#new.py")).unwrap();
         let expected = Files::from([("new.py".to_owned(), "edited".to_owned())]);
-        assert_eq!(HANG_HOOK.current_files(sources.path()), expected);
+        assert_eq!(BOOT.current_files(sources.path()), expected);
     }
 
     #[test]
     fn embedded_files_replace_a_missing_or_empty_folder() {
         let sources = tempfile::tempdir().unwrap();
-        fs::create_dir(sources.path().join("hang")).unwrap();
-        for (folder, name) in [(&PACKAGE, "__init__.py"), (&HANG_HOOK, "sitecustomize.py")] {
+        fs::create_dir(sources.path().join("boot")).unwrap();
+        for (folder, name) in [(&PACKAGE, "__init__.py"), (&BOOT, "sitecustomize.py")] {
             assert!(folder.current_files(sources.path())[name].contains("import"));
         }
     }

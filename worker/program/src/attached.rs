@@ -31,6 +31,7 @@ mod memory;
 mod pieces;
 pub(crate) mod process;
 mod resident;
+pub(crate) mod run_launch;
 mod segments;
 mod slices;
 mod snapshot_plan;
@@ -58,7 +59,7 @@ use memory::Memory;
 pub use process::no_step_error;
 use process::{Exit, Process};
 use resident::{Resident, lost_state};
-pub use start::{DEFAULT_SHARDS_ENV_VAR, StartOptions, StartedProgram};
+pub use start::{StartOptions, StartedProgram};
 use wire::{Hello, LoopExit, Reply, Request};
 
 /// A rank's program, together with the job's state.

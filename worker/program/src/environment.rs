@@ -6,9 +6,11 @@
 mod gloo;
 
 use std::net::SocketAddr;
-use std::path::Path;
 
 pub use gloo::gloo_variable;
+
+/// The variable that selects a process's GPUs.
+pub const VISIBLE_GPUS_ENV_VAR: &str = "CUDA_VISIBLE_DEVICES";
 
 /// The position of one rank in a world, as passed to its program.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -115,30 +117,6 @@ pub fn variables(position: &RankPosition, settings: &LaunchSettings<'_>) -> Vec<
     pairs
         .map(|(name, value)| (name.to_owned(), value))
         .collect()
-}
-
-/// Returns the variable that tells a program whether it starts as the first rank.
-#[must_use]
-pub fn first_rank_variable(is_first: bool) -> (String, String) {
-    ("MUSTER_IS_FIRST".to_owned(), u8::from(is_first).to_string())
-}
-
-/// Returns the variables that give a program these GPUs, in place of its rank's own. Its startup
-/// hook reads the second one if the program overwrites the first.
-#[must_use]
-pub fn gpu_variables(uuids: &[&str]) -> [(String, String); 2] {
-    ["CUDA_VISIBLE_DEVICES", "MUSTER_PROGRAM_GPUS"].map(|name| (name.to_owned(), uuids.join(",")))
-}
-
-/// Puts a directory first in the `PYTHONPATH` that a program gets from `variables` or inherits.
-pub(crate) fn prepend_python_path(variables: &mut Vec<(String, String)>, folder: &Path) {
-    let own = variables.iter().rfind(|(name, _)| name == "PYTHONPATH");
-    let inherited = || std::env::var("PYTHONPATH").ok();
-    let path = match own.map(|(_, value)| value.clone()).or_else(inherited) {
-        Some(rest) if !rest.is_empty() => format!("{}:{rest}", folder.display()),
-        _ => folder.display().to_string(),
-    };
-    variables.push(("PYTHONPATH".to_owned(), path));
 }
 
 /// A framework that needs additional variables.

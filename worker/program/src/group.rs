@@ -22,21 +22,18 @@ use serde::Serialize;
 
 use crate::attached::abort::AbortPipe;
 use crate::attached::allocator::HeapUse;
-use crate::attached::process::{launch_settings, listen, seed_variable};
+use crate::attached::process::listen;
+use crate::attached::run_launch::RunLaunch;
 use crate::attached::{invalid_message, unavailable};
-use crate::environment::{
-    LaunchSettings, RankPosition, first_rank_variable, gloo_variable, gpu_variables, variables,
-};
+use crate::environment::{LaunchSettings, RankPosition, gloo_variable, variables};
 use crate::failure::{FailedBatch, log_length, log_since};
 use crate::jobs::{Numerics, ProgramSpec};
-use crate::keeper::{Launch, Program};
+use crate::keeper::Program;
+use crate::launch::Launch;
 use crate::store::Store;
 use buffer::MemoryFile;
 use connection::Message;
 use freeze::FreezeDetector;
-
-/// The variable that holds the [`Settings`].
-const SETTINGS_ENV_VAR: &str = "MUSTER_GROUP";
 
 /// Version 2 adds [`Command::Discard`] and [`Command::AcceptOrder`]. Version 3 accepts a
 /// [`FailedBatch`].
@@ -62,7 +59,7 @@ pub struct MemberOptions<'a> {
 #[derive(Debug)]
 pub struct GroupMember {
     program: Program,
-    launch: Launch,
+    launch: RunLaunch,
     job: String,
     settings: Settings,
     has_gpu: bool,
@@ -132,18 +129,14 @@ impl GroupMember {
         } else {
             HeapUse::ShardedModel
         };
-        let mut launch = launch_settings(program_spec, &name, heap);
-        launch.variables.push(seed_variable(spec.program_seed()));
+        let mut program_spec = program_spec.clone();
         if std::env::var_os("NCCL_NVLS_ENABLE").is_none() {
             // The sums of NVLink switches can vary between calls. The job's variables come later.
-            launch
-                .variables
-                .insert(0, ("NCCL_NVLS_ENABLE".to_owned(), "0".to_owned()));
+            let variable = ("NCCL_NVLS_ENABLE".to_owned(), "0".to_owned());
+            program_spec.variables.insert(0, variable);
         }
-        let mut preload = launch.clone();
-        preload
-            .variables
-            .push((SETTINGS_ENV_VAR.to_owned(), "{}".to_owned()));
+        let launch = RunLaunch::new(spec, &program_spec, &name, heap);
+        let preload = launch.of_member(serde_json::json!({}), true);
         program.prepare(&preload, program_spec.preload.as_deref())?;
         let abort = AbortPipe::new()?;
         let group_size = spec.groups().map_or(1, |groups| groups.size);
@@ -178,12 +171,13 @@ impl GroupMember {
         })
     }
 
-    /// Returns the variables that torchrun would set for `position` in a world of `members`.
-    fn torchrun_variables(
+    /// Adds the variables and the GPUs that torchrun would give to `position` in a world of `members`.
+    fn place_in_group(
         &self,
+        launch: &mut Launch,
         position: u32,
         members: &[Contact],
-    ) -> Result<Vec<(String, String)>, Error> {
+    ) -> Result<(), Error> {
         // Members that cannot open each other's GPUs count as separate nodes.
         let nodes: Vec<_> = members
             .iter()
@@ -205,15 +199,18 @@ impl GroupMember {
             self.settings.host,
             &hosts.collect::<Vec<_>>(),
         ));
+        // The job's own variables take precedence.
+        variables.append(&mut launch.variables);
+        launch.variables = variables;
         let local = members
             .iter()
             .zip(&nodes)
             .filter(|(_, node)| **node == nodes[position as usize]);
         let gpus: Vec<&str> = local.map(|(member, _)| member.gpu.as_str()).collect();
         if gpus.iter().all(|gpu| !gpu.is_empty()) {
-            variables.extend(gpu_variables(&gpus));
+            launch.set_gpus(&gpus);
         }
-        Ok(variables)
+        Ok(())
     }
 
     fn connected_pid(&self) -> Option<Pid> {
@@ -253,19 +250,14 @@ impl GroupProgram for GroupMember {
     ) -> Result<(), Error> {
         self.settings.in_first_group = in_first_group;
         self.settings.aborted = self.abort.generation();
-        let settings = serde_json::to_string(&self.settings).map_err(unavailable)?;
-        let mut variables = self.torchrun_variables(position, members)?;
-        variables.extend(self.launch.variables.iter().cloned());
-        variables.push((SETTINGS_ENV_VAR.to_owned(), settings));
-        variables.push(first_rank_variable(in_first_group && position == 0));
+        let settings = serde_json::to_value(&self.settings).map_err(unavailable)?;
+        let is_first = in_first_group && position == 0;
+        let mut launch = self.launch.of_member(settings, is_first);
+        self.place_in_group(&mut launch, position, members)?;
         self.connection = None;
         self.log_start = log_length();
         self.failed_batch = None;
         self.freeze.reset();
-        let launch = Launch {
-            variables,
-            ..self.launch.clone()
-        };
         self.program.run(launch).map_err(unavailable)
     }
 
@@ -316,9 +308,14 @@ impl GroupProgram for GroupMember {
                 Message::Exited(reason) => {
                     self.connection = None;
                     let log = log_since(self.log_start).unwrap_or_default();
+                    let exception = self.program.uncaught_exception();
+                    let output = exit::Output {
+                        log: &log,
+                        exception: exception.as_deref(),
+                    };
                     let was_frozen = self.freeze.is_frozen();
                     let batch = self.failed_batch.as_ref();
-                    let exit = exit::classify(reason, &log, was_frozen, self.numerics, batch);
+                    let exit = exit::classify(reason, output, was_frozen, self.numerics, batch);
                     return Some(exit.map(Event::Exited));
                 }
             }

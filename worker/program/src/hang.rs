@@ -1,7 +1,6 @@
 //! The hang watchdog for torchrun scripts, whose steps Muster cannot see.
 //!
-//! 1. `_muster_probe.py` samples the collectives and the stack inside the script.
-//!    `sitecustomize.py` loads it. Both are in [`muster_embedded::HANG_HOOK`].
+//! 1. `watchdog.py` in `python/boot` samples the collectives and the stack inside the script.
 //! 2. The rank's [`Observer`] turns the samples into a [`RankStatus`].
 //! 3. [`diagnose`] finds a hang in the statuses of all ranks.
 //! 4. An [`Alarm`] decides when to warn and when to restart.

@@ -20,10 +20,10 @@ use crate::shared_files::descriptor_path;
 pub const PROMPT_END: &str = "\x1b]133;B\x07";
 
 /// The path of the launcher's standard input.
-const INPUT_ENV_VAR: &str = "MUSTER_RANK_INPUT";
+pub(crate) const INPUT_ENV_VAR: &str = "MUSTER_RANK_INPUT";
 
 /// The path of a file that is locked while a program is at a prompt, and modified afterwards.
-const PROMPTS_ENV_VAR: &str = "MUSTER_RANK_PROMPTS";
+pub(crate) const PROMPTS_ENV_VAR: &str = "MUSTER_RANK_PROMPTS";
 
 /// The launcher's side. Ranks can read for as long as this value exists.
 #[derive(Debug)]

@@ -25,6 +25,7 @@ use muster_trainer::spike;
 use crate::container::{Container, RUNTIME, RUNTIME_LABEL};
 use crate::environment::Framework;
 use crate::hang::HangPolicy;
+use crate::launch::plan::LaunchPlan;
 pub use adapt::{ADAPT_PATH, is_adapted};
 pub use groups::group_conflict;
 pub use image::{IMAGE_PATH, ImageSpec, MOUNTS_PATH, Mount};
@@ -44,6 +45,8 @@ pub struct ProgramSpec {
     pub image: Option<ImageSpec>,
     /// The container of that image, once the rank has started it.
     pub container: Option<Container>,
+    /// The parts of the launch plan that the rank has decided so far.
+    pub plan: LaunchPlan,
     /// Environment variables, in addition to the worker's.
     pub variables: Vec<(String, String)>,
     /// The framework whose variables must be set, if it is not PyTorch.
@@ -456,6 +459,7 @@ impl ProgramSpec {
             requirements: table.get("program.requirements").map(PathBuf::from),
             image: ImageSpec::from_table(table)?,
             container: None,
+            plan: LaunchPlan::default(),
             variables: pairs.ok_or_else(|| table.unknown("program.variables", "NAME=value"))?,
             framework: framework.transpose()?,
             threads: table.value("program.threads")?,

@@ -11,44 +11,42 @@
 //! If a Python program has slow imports, it is forked from an interpreter that has already imported
 //! them. A start then takes a tenth of a second instead of several seconds (see `fork_server`).
 
+mod boot;
+mod exit;
 mod fork_server;
 mod handle;
-pub(crate) mod imports;
 mod processes;
 mod published;
-mod startup;
 
 use std::ffi::OsString;
 use std::io::{self, BufRead as _, Write as _};
 use std::os::fd::AsFd as _;
-use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode, ExitStatus, Stdio};
+use std::process::{Command, ExitCode, Stdio};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use muster_trainer::vector::CpuFeatures;
 use rustix::process::{
     Pid, Signal, WaitId, WaitIdOptions, WaitOptions, getpid, kill_process_group,
     set_child_subreaper, waitid, waitpid,
 };
 use serde::{Deserialize, Serialize};
 
-use fork_server::Interpreter;
+use boot::{Boot, Role};
+pub use exit::ExitReason;
+pub(crate) use exit::UNKNOWN_SIGNAL;
+use fork_server::{Interpreter, Preload};
 pub use handle::Program;
 use processes::group_handles;
 pub use processes::{children, is_python, kill_children_except};
 pub use published::PublishedLaunch;
-use startup::StartupHook;
 
-use crate::environment::first_rank_variable;
 use crate::input;
+use crate::launch::Launch;
 use crate::signals::{catch_stop_signals, is_stop_signal};
 use crate::snapshot::SharedSnapshot;
-
-/// The number in [`ExitReason::Signal`] if the signal is not known.
-pub(crate) const UNKNOWN_SIGNAL: i32 = 0;
 
 /// The grace period after a stop signal kills a wrapper such as a shell script. It applies to the
 /// wrapped processes that handle the signal. The rank normally terminates them much earlier.
@@ -60,34 +58,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The interval for reaping the orphans of a running program.
 const REAP_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The variables that limit PyTorch and its libraries to AVX2. A worker that is limited to AVX2
-/// shares a numerics class with machines that lack AVX-512, so its programs must not use it either.
-const AVX2_VARIABLES: &[(&str, &str)] = &[
-    ("ATEN_CPU_CAPABILITY", "avx2"),
-    ("MKL_ENABLE_INSTRUCTIONS", "AVX2"),
-    // Makes MKL's blocking independent of the cache sizes.
-    ("MKL_CBWR", "AVX2"),
-    ("ONEDNN_MAX_CPU_ISA", "AVX2"),
-];
-
-/// Whether this process is limited to AVX2 on a CPU that has it. PyTorch does not check the CPU
-/// before it follows `ATEN_CPU_CAPABILITY`.
-fn is_limited_to_avx2() -> bool {
-    #[cfg(target_arch = "x86_64")]
-    let has_avx2 = is_x86_feature_detected!("avx2");
-    #[cfg(not(target_arch = "x86_64"))]
-    let has_avx2 = false;
-    has_avx2 && matches!(CpuFeatures::from_env(), Ok(CpuFeatures::Avx2))
-}
-
 /// A request from a rank to its keeper, sent as one line of JSON.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 enum Request {
-    /// Start an interpreter and import these modules in it.
-    Prepare {
-        launch: Launch,
-        modules: Vec<String>,
-    },
+    /// Start an interpreter and import modules in it.
+    Prepare { launch: Launch, preload: Preload },
     /// Start the program. The previous one must have exited.
     Run(Launch),
     /// Send a signal to the program's process group.
@@ -103,69 +78,9 @@ enum Request {
 enum Report {
     /// The program is running, as the leader of this process group.
     Started(i32),
+    /// This exception has ended the training process. The exit is reported next.
+    Raised(String),
     Exited(ExitReason),
-}
-
-/// The command, directory and environment for starting a program.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Launch {
-    /// The program and its arguments; not empty.
-    pub command: Vec<String>,
-    /// The working directory.
-    pub folder: PathBuf,
-    /// Environment variables, in addition to the keeper's.
-    pub variables: Vec<(String, String)>,
-}
-
-impl Launch {
-    /// Returns the variables that the program gets in addition to the keeper's.
-    pub fn environment(&self) -> impl Iterator<Item = (&str, &str)> {
-        let variables = self.variables.iter();
-        let limits = if is_limited_to_avx2() {
-            AVX2_VARIABLES
-        } else {
-            &[]
-        };
-        // Makes Python print its stack when it crashes.
-        std::iter::once(("PYTHONFAULTHANDLER", "1"))
-            .chain(variables.map(|(name, value)| (name.as_str(), value.as_str())))
-            // These come last, because the numerics class promises them whatever the job sets.
-            .chain(limits.iter().copied())
-    }
-}
-
-/// The exit status of a program.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ExitReason {
-    /// The program exited with this code.
-    Code(i32),
-    /// The program was killed by this signal.
-    Signal(i32),
-    /// The program could not be started, for this reason.
-    NotStarted(String),
-}
-
-impl ExitReason {
-    /// Returns the exit code as a shell reports it: 128 plus the number for a signal. Returns 0 if
-    /// the program did not start.
-    #[must_use]
-    pub fn exit_code(&self) -> u8 {
-        let code = match self {
-            ExitReason::Code(code) => *code,
-            ExitReason::Signal(signal) => signal.saturating_add(128),
-            ExitReason::NotStarted(_) => 0,
-        };
-        u8::try_from(code).unwrap_or(1)
-    }
-}
-
-impl From<ExitStatus> for ExitReason {
-    fn from(status: ExitStatus) -> Self {
-        match status.code() {
-            Some(code) => ExitReason::Code(code),
-            None => ExitReason::Signal(status.signal().unwrap_or_default()),
-        }
-    }
 }
 
 /// The keeper's state, shared between its threads.
@@ -180,14 +95,13 @@ struct State {
     folder: PathBuf,
     interpreter: Option<Interpreter>,
     /// The launch and modules that the interpreter was prepared for.
-    prepared: Option<(Launch, Vec<String>)>,
+    prepared: Option<(Launch, Preload)>,
     interpreter_id: u64,
     /// Whether the interpreter has started a program.
     has_forked: bool,
     /// A launch that was sent to the interpreter but has not started yet.
     pending_launch: Option<Launch>,
-    /// The hook of the running program.
-    hook: Option<StartupHook>,
+    boot: Boot,
 }
 
 /// Runs the keeper until its rank exits.
@@ -223,11 +137,8 @@ pub fn keep() -> ExitCode {
     for line in io::stdin().lock().lines() {
         let request = line.ok().and_then(|line| serde_json::from_str(&line).ok());
         match request {
-            Some(Request::Prepare { launch, modules }) => keeper.prepare(launch, modules),
-            Some(Request::Run(mut launch)) => {
-                keeper.lock().hook = StartupHook::install(&mut launch);
-                keeper.run(launch);
-            }
+            Some(Request::Prepare { launch, preload }) => keeper.prepare(launch, preload),
+            Some(Request::Run(launch)) => keeper.run(launch),
             Some(Request::Signal(signal)) => keeper.signal(signal),
             Some(Request::RemoveAtExit(folder)) => temporary_folder = Some(folder),
             Some(Request::Exit) | None => break,
@@ -239,7 +150,7 @@ pub fn keep() -> ExitCode {
     state.interpreter_id += 1;
     state.interpreter = None;
     kill_children_except(&[]);
-    state.hook = None;
+    state.boot = Boot::default();
     if let Some(folder) = temporary_folder {
         // The rank has usually removed it already.
         muster_storage::deletion::delete_or_warn(folder.as_ref());
@@ -281,8 +192,14 @@ impl State {
     fn on_program_exit(&mut self, exit_reason: &ExitReason) {
         let interpreter = self.interpreter.as_ref().map(Interpreter::pid);
         kill_children_except(interpreter.as_slice());
-        let exit_reason = match self.hook.take().zip(self.program.take()) {
-            Some((hook, program)) => hook.exit_of_training(program, exit_reason),
+        let exit_reason = match self.program.take() {
+            Some(program) => {
+                let exit = self.boot.exit_of_training(program, exit_reason);
+                if let Some(exception) = exit.exception {
+                    report(&Report::Raised(exception));
+                }
+                exit.reason
+            }
             None => exit_reason.clone(),
         };
         report(&Report::Exited(match exit_reason {
@@ -312,20 +229,24 @@ impl Keeper {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn prepare(self: &Arc<Self>, launch: Launch, modules: Vec<String>) {
+    fn prepare(self: &Arc<Self>, launch: Launch, preload: Preload) {
         let mut state = self.lock();
         state.interpreter_id += 1;
         let keeper = Arc::clone(self);
         let interpreter_id = state.interpreter_id;
-        let result = Interpreter::start(&launch, &modules, move |event| {
-            keeper.on_event(interpreter_id, event);
+        let complete = state.boot.complete(&launch, Role::PreloadedInterpreter);
+        let result = complete.map_err(io::Error::other).and_then(|complete| {
+            let boot = state.boot.modules_folder().ok_or(io::ErrorKind::NotFound)?;
+            Interpreter::start(&complete, &boot, &preload, move |event| {
+                keeper.on_event(interpreter_id, event);
+            })
         });
         match result {
             Ok(interpreter) => state.interpreter = Some(interpreter),
             // Starting the program directly will report the problem.
             Err(error) => tracing::debug!(%error, "cannot start an interpreter to preload modules"),
         }
-        state.prepared = Some((launch, modules));
+        state.prepared = Some((launch, preload));
     }
 
     /// Handles an interpreter's event about a program, or the interpreter's own exit (`None`).
@@ -353,8 +274,8 @@ impl Keeper {
                 let has_forked = std::mem::take(&mut state.has_forked);
                 let to_prepare = state.prepared.take().filter(|_| has_forked);
                 drop(state);
-                if let Some((launch, modules)) = to_prepare {
-                    self.prepare(launch, modules);
+                if let Some((launch, preload)) = to_prepare {
+                    self.prepare(launch, preload);
                 }
                 if let Some(launch) = pending_launch {
                     self.run(launch);
@@ -363,20 +284,18 @@ impl Keeper {
         }
     }
 
-    fn run(self: &Arc<Self>, mut launch: Launch) {
-        // The folder may have been edited since the last start.
-        if let Some(snapshot) = SharedSnapshot::from_variables(&launch.variables, &launch.folder) {
-            match snapshot.and_then(|snapshot| snapshot.command(&launch.command)) {
-                Ok(command) => launch.command = command,
-                Err(reason) => return report(&Report::Exited(ExitReason::NotStarted(reason))),
-            }
-        }
+    fn run(self: &Arc<Self>, requested: Launch) {
+        let launch = with_submitted_command(&requested);
         let mut state = self.lock();
+        let launch = match launch.and_then(|launch| state.boot.complete(&launch, Role::Program)) {
+            Ok(launch) => launch,
+            Err(reason) => return report(&Report::Exited(ExitReason::NotStarted(reason))),
+        };
         state.folder.clone_from(&launch.folder);
         if let Some(interpreter) = &mut state.interpreter {
             // If the interpreter has just exited, `on_event` starts the program.
             let _ = interpreter.run(&launch);
-            state.pending_launch = Some(launch);
+            state.pending_launch = Some(requested);
             return;
         }
         if let Err(error) = self.spawn(&mut state, &launch) {
@@ -402,7 +321,7 @@ impl Keeper {
         } else {
             program.into()
         };
-        let is_first = launch.variables.contains(&first_rank_variable(true));
+        let is_first = launch.plan.as_ref().is_some_and(|plan| plan.is_first);
         let input = input::open_shared().filter(|_| is_first);
         let mut child = Command::new(program)
             .args(arguments)
@@ -455,10 +374,20 @@ impl Keeper {
         state.on_program_exit(&ExitReason::Signal(number));
         let prepared = state.prepared.take();
         drop(state);
-        if let Some((launch, modules)) = prepared {
-            self.prepare(launch, modules);
+        if let Some((launch, preload)) = prepared {
+            self.prepare(launch, preload);
         }
     }
+}
+
+/// Returns a launch whose command runs the submitted code. The folder may have been edited since the
+/// last start.
+fn with_submitted_command(launch: &Launch) -> Result<Launch, String> {
+    let mut launch = launch.clone();
+    if let Some(snapshot) = launch.plan.as_ref().and_then(|it| it.snapshot.as_ref()) {
+        launch.command = SharedSnapshot::from_plan(snapshot)?.command(&launch.command)?;
+    }
+    Ok(launch)
 }
 
 /// Returns the log, for use as a child's output. The keeper's own stdout carries its reports.

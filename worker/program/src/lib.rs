@@ -19,7 +19,7 @@
 //! 14. [`snapshot`]: makes a program in a shared folder run the code that was submitted.
 //! 15. [`hang`]: finds the rank that blocks a torchrun script.
 //! 16. [`input`]: connects the first rank of a local run to its launcher's standard input.
-//! 17. [`prediction`]: tells from a command's code whether it trains with `muster.Run`.
+//! 17. [`launch`]: the job that a command line asks for, and the plan with which its program starts.
 //! 18. [`container`]: moves a keeper into the container of its job's image.
 //! 19. `shared_files`: passes a rank's anonymous files to a program in a container.
 //!
@@ -41,12 +41,12 @@ pub mod idle;
 pub mod input;
 pub mod jobs;
 pub mod keeper;
+pub mod launch;
 pub mod log_files;
 pub mod node;
 pub mod order;
 pub mod pmi;
 pub mod port;
-pub mod prediction;
 pub mod requirements;
 mod shared_files;
 pub mod signals;

@@ -2,20 +2,18 @@
 //! because nodes may differ in their paths and options. A rank inherits them from its worker, in an
 //! environment variable.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-use crate::environment::gpu_variables;
+use crate::environment::VISIBLE_GPUS_ENV_VAR;
 use crate::jobs::ProgramSpec;
+use crate::launch::plan::SnapshotPlan;
 use crate::log_files::LogFiles;
-use crate::snapshot::{SharedSnapshot, read_index};
+use crate::snapshot::read_index;
 
 /// The environment variable that holds a [`Node`], as JSON.
 const NODE_ENV_VAR: &str = "MUSTER_NODE";
-
-/// The environment variable that holds [`Node::shards_file`] for the program.
-const SHARDS_FILE_ENV_VAR: &str = "MUSTER_SHARDS_FILE";
 
 /// The text in a program's arguments that is replaced by its local rank.
 pub const LOCAL_RANK_MACRO: &str = "${local_rank}";
@@ -38,7 +36,7 @@ pub struct Node {
     pub role: Option<String>,
     /// The files that a torchrun script's output is written to.
     pub log_files: Option<LogFiles>,
-    /// The file to which a script writes its [`ShardsReport`] or [`Relaunch`].
+    /// The file to which a program writes its [`crate::launch::relaunch::KindReport`].
     pub shards_file: Option<PathBuf>,
     /// Whether the program must see no GPU.
     #[serde(default)]
@@ -46,35 +44,6 @@ pub struct Node {
     /// The snapshot with the code of a local run, on the machines that share the job's directory.
     #[serde(default)]
     pub snapshot: Option<PathBuf>,
-}
-
-/// The report of a program that was started as a torchrun script but trains with `muster.Run`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
-pub struct ShardsReport {
-    /// The `shards` argument of its `muster.Run`.
-    pub num_shards: u32,
-    /// Whether it has also called `init_process_group`.
-    pub has_process_group: bool,
-    /// Whether the number is a trainer adapter's default, rather than the user's choice.
-    #[serde(default)]
-    pub is_default: bool,
-}
-
-/// The request of a program that was started for `muster.Run`, but needs torchrun's variables.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Relaunch {
-    /// The cause, as a clause for the user.
-    pub reason: String,
-}
-
-impl Relaunch {
-    /// Writes the request to [`Node::shards_file`].
-    ///
-    /// # Errors
-    /// Returns an error if the file cannot be written.
-    pub fn write(&self, file: &Path) -> std::io::Result<()> {
-        std::fs::write(file, serde_json::to_vec(self)?)
-    }
 }
 
 impl Node {
@@ -105,22 +74,20 @@ impl Node {
         // Any job that the program itself launches must not inherit the settings.
         let cleared = (NODE_ENV_VAR.to_owned(), String::new());
         program.variables.push(cleared);
-        if let Some(file) = &self.shards_file {
-            let variable = (SHARDS_FILE_ENV_VAR.to_owned(), file.display().to_string());
-            program.variables.push(variable);
-        }
+        program.plan.relaunch_file.clone_from(&self.shards_file);
         if let Some(root) = &self.snapshot
-            && let Ok(index) = read_index(root)
+            && read_index(root).is_ok()
         {
-            let snapshot = SharedSnapshot {
+            program.plan.snapshot = Some(SnapshotPlan {
                 root: root.clone(),
                 folder: self.folder.clone(),
-                index,
-            };
-            snapshot.add_variables(&mut program.variables);
+                edited_configs: Vec::new(),
+            });
         }
         if self.hides_gpus {
-            program.variables.extend(gpu_variables(&[]));
+            let no_gpus = (VISIBLE_GPUS_ENV_VAR.to_owned(), String::new());
+            program.variables.push(no_gpus);
+            program.plan.gpus = Some(String::new());
         }
     }
 }

@@ -3,7 +3,7 @@
 //! A machine that has the folder runs the program there, so that its relative paths and `__file__`
 //! lead to the user's data. Only the code comes from the snapshot:
 //!
-//! - Python loads the submitted version of each script and module (`sitecustomize.py`).
+//! - Python loads the submitted version of each script and module (`python/boot`).
 //! - An edited script or configuration file that the command names is replaced by its copy.
 //! - If neither is possible, the edited file is named and the program does not start.
 //!
@@ -18,6 +18,8 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use crate::launch::hint::shell;
+use crate::launch::plan::SnapshotPlan;
 pub use index::{FileKind, Index, hash_file, name_some};
 pub use origin::{Origin, is_trusted};
 
@@ -34,15 +36,8 @@ pub const FRESH_INPUT: &str = "program.fresh";
 pub const FILES_DIR: &str = "files";
 
 const INDEX_FILE: &str = "index.json";
-const HOOK_DIR: &str = "python";
 /// The subdirectory with the copies of configuration files that programs get, and may overwrite.
 const CONFIGS_DIR: &str = "configs";
-const SNAPSHOT_ENV_VAR: &str = "MUSTER_PROGRAM_SNAPSHOT";
-const CONFIGS_ENV_VAR: &str = "MUSTER_PROGRAM_CONFIGS";
-const FOLDER_ENV_VAR: &str = "MUSTER_PROGRAM_FOLDER";
-
-/// The texts with which a shell script finds its own directory.
-const OWN_PATH_WORDS: [&str; 3] = ["$0", "${0", "BASH_SOURCE"];
 
 /// The words that mark a file as a setting, in the singular.
 const CONFIG_WORDS: [&str; 9] = [
@@ -62,8 +57,7 @@ const CONFIG_WORDS: [&str; 9] = [
 /// # Errors
 /// Returns an error if a file cannot be written.
 pub fn install(root: &Path, index: &Index) -> io::Result<()> {
-    fs::write(root.join(INDEX_FILE), serde_json::to_vec(index)?)?;
-    muster_embedded::SNAPSHOT_HOOK.write(&root.join(HOOK_DIR))
+    fs::write(root.join(INDEX_FILE), serde_json::to_vec(index)?)
 }
 
 /// Replaces the index of a snapshot that may be in use.
@@ -96,38 +90,39 @@ pub struct SharedSnapshot {
 }
 
 impl SharedSnapshot {
-    /// Returns the snapshot of a program whose variables [`Self::add_variables`] has extended.
-    pub(crate) fn from_variables(
-        variables: &[(String, String)],
-        folder: &Path,
-    ) -> Option<Result<Self, String>> {
-        let (_, root) = variables
-            .iter()
-            .rfind(|(name, _)| name == SNAPSHOT_ENV_VAR)?;
-        let snapshot = read_index(root.as_ref()).map(|index| Self {
-            root: root.into(),
-            folder: folder.to_owned(),
+    /// Opens the snapshot that a launch plan names.
+    pub(crate) fn from_plan(plan: &SnapshotPlan) -> Result<Self, String> {
+        let index = read_index(&plan.root).map_err(|error| {
+            let root = plan.root.display();
+            format!("cannot read the submitted code in {root}: {error}")
+        })?;
+        Ok(Self {
+            root: plan.root.clone(),
+            folder: plan.folder.clone(),
             index,
-        });
-        Some(snapshot.map_err(|error| format!("cannot read the submitted code in {root}: {error}")))
+        })
     }
 
-    /// Adds the variables that make the keeper and Python use this snapshot.
-    pub fn add_variables(&self, variables: &mut Vec<(String, String)>) {
-        crate::environment::prepend_python_path(variables, &self.root.join(HOOK_DIR));
-        variables.extend([
-            (SNAPSHOT_ENV_VAR.to_owned(), self.root.display().to_string()),
-            (FOLDER_ENV_VAR.to_owned(), self.folder.display().to_string()),
-        ]);
-    }
-
-    /// Adds the variable that makes Python also open the submitted version of each edited
-    /// configuration file. A job itself must not get it, because it may have made the edit.
-    pub fn redirect_configs(&self, variables: &mut Vec<(String, String)>) {
-        let names = self.edited(&[FileKind::Config]);
-        if self.index.over_limit.is_none() && !names.is_empty() {
-            variables.push((CONFIGS_ENV_VAR.to_owned(), names.join("\n")));
+    /// Returns the part of a launch plan that makes the keeper and Python use this snapshot.
+    #[must_use]
+    pub fn plan(&self) -> SnapshotPlan {
+        SnapshotPlan {
+            root: self.root.clone(),
+            folder: self.folder.clone(),
+            edited_configs: Vec::new(),
         }
+    }
+
+    /// Like [`Self::plan`], but Python also opens the submitted version of each edited
+    /// configuration file. A job itself must not do so, because it may have made the edit.
+    #[must_use]
+    pub fn plan_with_configs(&self) -> SnapshotPlan {
+        let mut plan = self.plan();
+        if self.index.over_limit.is_none() {
+            let names = self.edited(&[FileKind::Config]).into_iter();
+            plan.edited_configs = names.map(str::to_owned).collect();
+        }
+        plan
     }
 
     /// Returns the files of these kinds that differ from their submitted version, or are missing.
@@ -191,7 +186,7 @@ impl SharedSnapshot {
             return Err(self.refusal(&[name], "the folder was too large to be sent"));
         }
         // Such a script would look for its data, and write its outputs, next to the copy.
-        if OWN_PATH_WORDS.iter().any(|word| text.contains(word)) {
+        if shell::uses_own_path(text) {
             return Err(self.refusal(&[name], "it uses its own path"));
         }
         if FileKind::of(name) != FileKind::Config {
@@ -232,13 +227,10 @@ impl SharedSnapshot {
             .filter_map(|word| self.name_of(word))
             .collect();
         others.retain(|name| FileKind::of(name) == FileKind::Script && !named.contains(name));
-        let mut skips_hook = disables_hook(&command.join(" "));
+        let mut skips_hook = shell::ignores_python_path(&command.join(" "));
         while let Some(text) = scripts.pop() {
-            skips_hook |= disables_hook(&text);
-            let lines = text.lines().filter(|line| !line.trim().starts_with('#'));
-            let words: Vec<&str> = lines
-                .flat_map(|line| line.split(|c: char| !c.is_alphanumeric() && !"._-".contains(c)))
-                .collect();
+            skips_hook |= shell::ignores_python_path(&text);
+            let words = Vec::from_iter(shell::file_names(&text));
             let is_named = |name: &mut &str| {
                 name.rsplit('/')
                     .next()
@@ -300,16 +292,4 @@ pub fn is_output(text: &str) -> bool {
     let text = text.to_lowercase();
     let mut words = text.split(|c: char| !c.is_alphabetic());
     words.any(|word| word.starts_with("out") || word.starts_with("save"))
-}
-
-/// Whether a shell text starts Python without the `PYTHONPATH` that it has inherited.
-fn disables_hook(text: &str) -> bool {
-    let words: Vec<&str> = text.split_whitespace().collect();
-    let is_isolated = |pair: &[&str]| {
-        let flags = pair[1].strip_prefix('-').unwrap_or_default();
-        pair[0].contains("python") && flags.len() <= 3 && flags.contains(['I', 'E', 'S'])
-    };
-    let replaces =
-        |word: &&str| word.starts_with("PYTHONPATH=") && word.matches("PYTHONPATH").count() == 1;
-    words.windows(2).any(is_isolated) || words.iter().any(replaces)
 }

@@ -74,7 +74,7 @@ pub(crate) fn prepare(
             index,
         };
         check_edits(&snapshot, &program.command).map_err(RankError::HostUnusable)?;
-        snapshot.add_variables(&mut program.variables);
+        program.plan.snapshot = Some(snapshot.plan());
     } else if let Some(reason) = &index.over_limit {
         return Err(RankError::HostUnusable(format!(
             "this machine does not have the program's folder {shown} ({finding}), which was not \

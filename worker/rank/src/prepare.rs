@@ -13,6 +13,7 @@ use muster_cluster::{Device, error_chain};
 use muster_program::attached::{ProgramTrainer, StartOptions, StartedProgram, no_step_error};
 use muster_program::group::{GroupMember, MemberOptions};
 use muster_program::jobs::ProgramSpec;
+use muster_program::launch::plan::SubmissionPlan;
 use muster_program::node::Node;
 use muster_proto::{convert, v1};
 use muster_rank_engine::{RankError, rank_error, starts_from_initial_values};
@@ -121,7 +122,7 @@ pub(crate) fn start_program(
     spec: &JobSpec,
     mut program: ProgramSpec,
 ) -> Result<Option<StartedProgram>, RankError> {
-    program.variables.extend(submission_variables(assignment));
+    program.plan.submission = submission_plan(assignment);
     if assignment.cuda.is_some() {
         // The program sees only its own GPU, whatever rank it has in a later world.
         program
@@ -161,7 +162,7 @@ pub(crate) fn build_member(
     host: IpAddr,
     wake: impl Fn() + Send + Sync + 'static,
 ) -> Result<GroupMember, RankError> {
-    program.variables.extend(submission_variables(assignment));
+    program.plan.submission = submission_plan(assignment);
     let options = MemberOptions {
         binary: Path::new(CURRENT_EXE),
         host,
@@ -172,33 +173,15 @@ pub(crate) fn build_member(
         .map_err(|error| RankError::Fault(format!("cannot prepare its program: {error}")))
 }
 
-/// Returns the environment variables that tell a program whether it belongs to a new run. They are
-/// needed because Lightning picks its log directory before the program connects, and because only
-/// a checkpoint can hold the state of another experiment.
-fn submission_variables(assignment: &v1::Assignment) -> [(String, String); 5] {
-    let branch_step = assignment.branch_step.map(|step| step.to_string());
+fn submission_plan(assignment: &v1::Assignment) -> SubmissionPlan {
     let digits = assignment.trace.iter().map(|byte| format!("{byte:02x}"));
-    let has_checkpoint = assignment.source.is_some() || assignment.committed_step > 0;
-    [
-        ("MUSTER_SUBMISSION".to_owned(), digits.collect()),
-        // This stays the same when the job resumes, and names its run in experiment trackers.
-        (
-            "MUSTER_PROGRAM_RUN_ID".to_owned(),
-            folder_name(&assignment.checkpoint_folder).to_owned(),
-        ),
-        (
-            "MUSTER_BRANCH_STEP".to_owned(),
-            branch_step.unwrap_or_default(),
-        ),
-        (
-            "MUSTER_HAS_CHECKPOINT".to_owned(),
-            u8::from(has_checkpoint).to_string(),
-        ),
-        (
-            "MUSTER_LOADS_CHECKPOINT".to_owned(),
-            u8::from(assignment.source.is_some()).to_string(),
-        ),
-    ]
+    SubmissionPlan {
+        submission_id: Some(digits.collect()),
+        run_id: Some(folder_name(&assignment.checkpoint_folder).to_owned()),
+        branch_step: assignment.branch_step,
+        has_checkpoint: assignment.source.is_some() || assignment.committed_step > 0,
+        loads_checkpoint: assignment.source.is_some(),
+    }
 }
 
 /// Returns the training settings that ranks need for a program.

@@ -20,7 +20,9 @@ use std::time::Instant;
 use muster_cluster::job::JobSpec;
 use muster_collective::tcp;
 use muster_program::jobs::ProgramSpec;
-use muster_program::keeper::{ExitReason, Launch, Program};
+use muster_program::keeper::{ExitReason, Program};
+use muster_program::launch::Launch;
+use muster_program::launch::plan::LaunchPlan;
 use muster_program::log_files::{LogFiles, RankLogs};
 use muster_program::node::Node;
 use muster_program::signals::catch_stop_signals;
@@ -60,11 +62,11 @@ struct ProgramRunner<'a> {
     /// Set when this process receives a stop signal. The program has probably received the signal
     /// too.
     was_signaled: Arc<AtomicBool>,
-    /// The settings of this node's launcher, under `muster range`.
+    /// The settings of this node's launcher, under `muster run`.
     node: Option<Node>,
     /// The log files of the running program.
     logs: Option<RankLogs>,
-    /// The folder for the running program's hang probe, and its error file if it has no log files.
+    /// The folder for the running program's hang samples, and its error file if it has no log files.
     error_folder: Option<muster_storage::TemporaryFolder>,
     /// The number of worlds that ended in a failure; `None` until this rank joins a world.
     num_failures: Option<u64>,
@@ -143,7 +145,7 @@ pub(crate) fn run_lifecycle(
         num_failures: None,
     };
     // Python reads this variable at its start, which is before the fork.
-    let launch = runner.launch(vec![("PYTHONUNBUFFERED".to_owned(), "1".to_owned())]);
+    let launch = runner.launch(vec![("PYTHONUNBUFFERED".to_owned(), "1".to_owned())], true);
     let log_files = runner
         .node
         .as_ref()
@@ -204,7 +206,7 @@ impl ProgramRunner<'_> {
         Ok(next)
     }
 
-    fn launch(&self, variables: Vec<(String, String)>) -> Launch {
+    fn launch(&self, variables: Vec<(String, String)>, is_first: bool) -> Launch {
         let node = self.node.as_ref();
         let threads = node.map_or(Some(self.program_spec.threads), |node| node.threads);
         // Libraries read this variable when they are imported, so preloading needs it too.
@@ -218,6 +220,10 @@ impl ProgramRunner<'_> {
                 .chain(threads)
                 .chain(self.program_spec.variables.clone())
                 .collect(),
+            plan: Some(LaunchPlan {
+                is_first,
+                ..self.program_spec.plan.clone()
+            }),
         }
     }
 }

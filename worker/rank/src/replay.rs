@@ -161,8 +161,7 @@ fn prepare_program(
                 folder: program.folder.clone(),
                 index: read_index(root).map_err(failed)?,
             };
-            snapshot.add_variables(&mut program.variables);
-            snapshot.redirect_configs(&mut program.variables);
+            program.plan.snapshot = Some(snapshot.plan_with_configs());
         }
         Some(root) if root.join(FILES_DIR).is_dir() => code::move_to(program, root.join(FILES_DIR)),
         _ => {}

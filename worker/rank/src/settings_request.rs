@@ -2,7 +2,8 @@
 
 use muster_cluster::job::JobSpec;
 use muster_program::attached::StartedProgram;
-use muster_program::node::{Node, Relaunch};
+use muster_program::launch::relaunch::KindReport;
+use muster_program::node::Node;
 use muster_proto::v1;
 use muster_rank_engine::RankError;
 use v1::rank_report::Report;
@@ -62,6 +63,6 @@ fn relaunch_outdated_package() -> Result<(), RankError> {
     };
     let reason = "the Python package is older than the muster command".to_owned();
     // The folder exists only on the first node, whose ranks write the same request.
-    let _ = Relaunch { reason }.write(&file);
+    let _ = KindReport::Script { reason }.write(&file);
     Ok(())
 }

@@ -6,7 +6,8 @@ use std::path::Path;
 use std::sync::mpsc::channel;
 
 use muster_program::failure::{log_length, log_since};
-use muster_program::keeper::{ExitReason, Launch, Program};
+use muster_program::keeper::{ExitReason, Program};
+use muster_program::launch::Launch;
 use muster_proto::v1;
 use muster_rank_engine::RankError;
 

@@ -240,9 +240,7 @@ fn rank_command(
         command.env("MUSTER_RANK_PRIVATE", "1");
     }
     // A program may overwrite `CUDA_VISIBLE_DEVICES`, so a private variable repeats its value.
-    command
-        .env_remove("MUSTER_RANK_GPUS")
-        .env_remove("MUSTER_PROGRAM_GPUS");
+    command.env_remove("MUSTER_RANK_GPUS");
     if request.hides_gpus {
         command
             .env("CUDA_VISIBLE_DEVICES", "")

@@ -10,7 +10,7 @@ from types import ModuleType
 from . import library
 
 _REPOSITORY = os.path.abspath(os.path.join(__file__, "../../../../.."))
-_IMPORT_HOOKS = os.path.join(_REPOSITORY, "worker/embedded/python/startup/_muster_startup/imports.py")
+_IMPORT_HOOKS = os.path.join(_REPOSITORY, "python/boot/_muster_startup/imports.py")
 
 when_imported = runpy.run_path(_IMPORT_HOOKS)["when_imported"]
 

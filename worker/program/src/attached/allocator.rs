@@ -3,7 +3,7 @@
 //! Each training step frees and allocates the same large tensors. By default, glibc returns them to
 //! the system, and the next step faults them in again, 4 KiB at a time.
 
-const VARIABLE: &str = "GLIBC_TUNABLES";
+pub(super) const VARIABLE: &str = "GLIBC_TUNABLES";
 
 /// Requests transparent huge pages (glibc 2.35 and later), allocates blocks of up to 32 MiB from
 /// the heap, and keeps up to 256 MiB of free memory at the top of the heap. Larger blocks are still
@@ -16,10 +16,6 @@ const TUNABLES: &str = "glibc.malloc.hugetlb=1:glibc.malloc.mmap_threshold=33554
 /// so each layer that FSDP gathers would take new memory, and the heap would outgrow the whole model.
 const SHARDED_TUNABLES: &str = "glibc.malloc.tcache_count=0:glibc.malloc.mxfast=0";
 
-/// A copy of the defaults. If they are still in effect, the Python package reserves heap memory
-/// for the model's larger gradients.
-const DEFAULTS_VARIABLE: &str = "MUSTER_PROGRAM_TUNABLES";
-
 /// The main use of a program's heap.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum HeapUse {
@@ -29,25 +25,21 @@ pub(crate) enum HeapUse {
     ShardedModel,
 }
 
-/// Returns the environment variables with the default settings, unless the user has configured the
-/// allocator. `names` lists the program's other environment variables.
-pub(super) fn default_variables(
+/// Returns the default value of [`VARIABLE`], unless the user has configured the allocator.
+/// `names` lists the program's other environment variables.
+pub(super) fn default_tunables(
     heap: HeapUse,
     mut names: impl Iterator<Item = String>,
-) -> Vec<(String, String)> {
+) -> Option<String> {
     // Many platforms limit the number of arenas, which the defaults do not affect.
     let is_setting = |name: &str| name.starts_with("MALLOC_") && !name.starts_with("MALLOC_ARENA_");
     if names.any(|name| name == VARIABLE || is_setting(&name)) {
-        return Vec::new();
+        return None;
     }
-    let tunables = match heap {
+    Some(match heap {
         HeapUse::General => TUNABLES.to_owned(),
         HeapUse::ShardedModel => format!("{TUNABLES}:{SHARDED_TUNABLES}"),
-    };
-    vec![
-        (VARIABLE.to_owned(), tunables.clone()),
-        (DEFAULTS_VARIABLE.to_owned(), tunables),
-    ]
+    })
 }
 
 #[cfg(test)]
@@ -63,8 +55,8 @@ mod tests {
             ("MALLOC_TRIM_THRESHOLD_", false),
         ] {
             let names = ["PATH", name].map(str::to_owned).into_iter();
-            let variables = default_variables(HeapUse::General, names);
-            assert_eq!(!variables.is_empty(), applies, "{name}");
+            let tunables = default_tunables(HeapUse::General, names);
+            assert_eq!(tunables.is_some(), applies, "{name}");
         }
     }
 }

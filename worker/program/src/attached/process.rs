@@ -10,17 +10,18 @@ use std::thread;
 use std::time::Duration;
 
 use muster_cluster::device::GpuError;
+use muster_cluster::job::JobSpec;
 use muster_trainer::{DeviceError, Error};
 use rustix::net::sockopt::socket_peercred;
 use rustix::process::{Signal, getuid};
 
-use super::allocator::{self, HeapUse};
+use super::allocator::HeapUse;
 use super::errors::unavailable;
+use super::run_launch::RunLaunch;
 use super::wire::Hello;
-use crate::environment::first_rank_variable;
 use crate::failure::{FailedBatch, describe_run, gpu_error, is_crash, log_length, log_since};
 use crate::jobs::{Numerics, ProgramSpec};
-use crate::keeper::{ExitReason, Launch, Program};
+use crate::keeper::{ExitReason, Program};
 
 /// A program that is killed this many times without responding in between is not restarted.
 const MAX_KILLS: u32 = 5;
@@ -52,9 +53,8 @@ pub(super) enum Exit {
 
 #[derive(Debug)]
 pub(super) struct Process {
-    launch: Launch,
-    /// The variables with the job's settings, which may change after the first launch.
-    pub(super) settings: Vec<(String, String)>,
+    /// The job's settings in it may change after the first launch.
+    pub(super) launch: RunLaunch,
     program: Program,
     events: Receiver<Event>,
     stream: UnixStream,
@@ -82,48 +82,6 @@ pub(crate) fn listen() -> io::Result<(UnixListener, String)> {
     Ok((UnixListener::bind_addr(&address)?, name))
 }
 
-/// Returns the command and the environment of a program that connects to `socket`.
-pub(crate) fn launch_settings(spec: &ProgramSpec, socket: &str, heap: HeapUse) -> Launch {
-    let threads = spec.threads.to_string();
-    let extra_variables = [
-        ("MUSTER_PROGRAM", socket),
-        ("OMP_NUM_THREADS", &threads),
-        ("MKL_NUM_THREADS", &threads),
-        ("PYTHONUNBUFFERED", "1"),
-        // Otherwise sets would iterate in a different order on each rank.
-        ("PYTHONHASHSEED", "0"),
-    ];
-    let inherited = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
-    let names = spec.variables.iter().map(|(name, _)| name.clone());
-    let extra_variables = extra_variables
-        .into_iter()
-        .map(|(name, value)| (name.to_owned(), value.to_owned()))
-        .chain(adapt_variable(spec))
-        .chain(spec.numerics.variables())
-        .chain(allocator::default_variables(heap, names.chain(inherited)));
-    Launch {
-        command: spec.command.clone(),
-        folder: spec.folder.clone(),
-        variables: spec
-            .variables
-            .iter()
-            .cloned()
-            .chain(extra_variables)
-            .collect(),
-    }
-}
-
-/// Returns the variable that turns on the import hook of `--adapt`. Its value is the number of shards.
-fn adapt_variable(spec: &ProgramSpec) -> Option<(String, String)> {
-    let num_shards = spec.num_shards.filter(|_| spec.is_adapted)?;
-    Some(("MUSTER_PROGRAM_ADAPT".to_owned(), num_shards.to_string()))
-}
-
-/// Returns the variable with the seed of a run that has no `seed` argument.
-pub(crate) fn seed_variable(seed: &str) -> (String, String) {
-    ("MUSTER_PROGRAM_SEED".to_owned(), seed.to_owned())
-}
-
 /// Returns the error for a program that has exited successfully before its training loop.
 #[must_use]
 pub fn no_step_error() -> Error {
@@ -136,7 +94,7 @@ pub fn no_step_error() -> Error {
 
 impl Process {
     /// Starts the keeper, and preloads the program's modules.
-    pub(super) fn new(spec: &ProgramSpec, binary: &Path) -> Result<Self, Error> {
+    pub(super) fn new(job: &JobSpec, spec: &ProgramSpec, binary: &Path) -> Result<Self, Error> {
         let (events, receiver) = channel();
         let (listener, name) = listen().map_err(unavailable)?;
         let thread_events = events.clone();
@@ -158,14 +116,13 @@ impl Process {
             let _ = events.send(Event::Exited(exit_reason));
         })
         .map_err(unavailable)?;
-        let launch = launch_settings(spec, &name, HeapUse::General);
+        let launch = RunLaunch::new(job, spec, &name, HeapUse::General);
         program
-            .prepare(&launch, spec.preload.as_deref())
+            .prepare(&launch.of_replica(true), spec.preload.as_deref())
             .map_err(unavailable)?;
         let (stream, _) = UnixStream::pair().map_err(unavailable)?;
         Ok(Self {
             launch,
-            settings: Vec::new(),
             program,
             events: receiver,
             stream,
@@ -191,9 +148,7 @@ impl Process {
         &mut self,
         is_rank_zero: bool,
     ) -> Result<Option<Hello>, Error> {
-        let mut launch = self.launch.clone();
-        launch.variables.extend(self.settings.iter().cloned());
-        launch.variables.push(first_rank_variable(is_rank_zero));
+        let launch = self.launch.of_replica(is_rank_zero);
         loop {
             self.log_start = log_length();
             self.last_signal = None;

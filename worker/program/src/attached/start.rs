@@ -3,17 +3,14 @@
 use std::path::Path;
 use std::time::Duration;
 
-use muster_cluster::job::program_settings::SEED_OF_SCRIPT;
 use muster_cluster::job::spec::MAX_SHARDS;
 use muster_cluster::job::{JobSpec, ProgramSettings};
 use muster_trainer::Error;
 
-use super::process::{Process, seed_variable};
+use super::process::Process;
+use super::run_launch::chooses_shards;
 use super::wire::Hello;
-use crate::jobs::{ProgramSpec, is_adapted};
-
-/// The variable that tells a program that the user has not passed `--shards`.
-pub const DEFAULT_SHARDS_ENV_VAR: &str = "MUSTER_DEFAULT_SHARDS";
+use crate::jobs::ProgramSpec;
 
 /// The error for an adapted program that has exited successfully before training.
 const NO_TRAINER_MESSAGE: &str = "the program exited without training with a trainer \
@@ -49,8 +46,10 @@ impl StartedProgram {
         program: &ProgramSpec,
         options: StartOptions<'_>,
     ) -> Result<Option<Self>, Error> {
-        let mut process = Process::new(program, options.binary)?;
-        process.settings = variables(spec, options.is_configurable);
+        let mut process = Process::new(spec, program, options.binary)?;
+        if options.is_configurable {
+            process.launch.let_program_choose(spec);
+        }
         let is_rank_zero = options.is_rank_zero;
         let hello = process.launch_and_wait_for_hello(is_rank_zero)?;
         if hello.is_none() && program.is_adapted {
@@ -98,7 +97,7 @@ impl StartedProgram {
                 own.num_shards, recorded.num_shards
             )));
         }
-        self.process.settings = variables(spec, false);
+        self.process.launch.use_settings_of(spec);
         if own.seed != recorded.seed {
             tracing::warn!(
                 "this rank's script has the seed {}; starting it again to train with the first \
@@ -111,29 +110,4 @@ impl StartedProgram {
         }
         Ok(self)
     }
-}
-
-/// Whether the program chooses the number of shards. That of an adapted job follows from its ranks.
-fn chooses_shards(spec: &JobSpec) -> bool {
-    spec.has_auto_shards() && !is_adapted(spec.table())
-}
-
-/// Returns the variables with the job's settings. A program needs them before it connects: the seed
-/// orders its samples, and an Accelerate script derives its schedule from the number of shards.
-fn variables(spec: &JobSpec, is_configurable: bool) -> Vec<(String, String)> {
-    let seed = if is_configurable {
-        SEED_OF_SCRIPT
-    } else {
-        spec.program_seed()
-    };
-    let (name, number) = if is_configurable && chooses_shards(spec) {
-        ("MUSTER_PROGRAM_MAX_RANKS", spec.workers.max)
-    } else {
-        ("MUSTER_NUM_SHARDS", spec.num_shards)
-    };
-    let mut variables = vec![seed_variable(seed), (name.to_owned(), number.to_string())];
-    if chooses_shards(spec) {
-        variables.push((DEFAULT_SHARDS_ENV_VAR.to_owned(), "1".to_owned()));
-    }
-    variables
 }

@@ -25,10 +25,18 @@ const CONNECTION_ERRORS: [&str; 10] = [
     "NCCL Async Error",
 ];
 
+/// The evidence that a program has left behind.
+#[derive(Clone, Copy)]
+pub(super) struct Output<'a> {
+    pub(super) log: &'a str,
+    /// The exception that has ended the program, and those that led to it.
+    pub(super) exception: Option<&'a str>,
+}
+
 /// Describes a program's exit. Returns an error if the rank cannot start another program.
 pub(super) fn classify(
     reason: io::Result<ExitReason>,
-    log: &str,
+    output: Output<'_>,
     was_frozen: bool,
     numerics: Numerics,
     batch: Option<&FailedBatch>,
@@ -38,6 +46,7 @@ pub(super) fn classify(
             "the process that supervises its program has exited: {error}"
         ))
     })?;
+    let log = output.log;
     let kind = match (&reason, gpu_error(&reason, log)) {
         (_, Some((GpuError::Hardware, line))) => {
             return Err(Error::Device(DeviceError(line)));
@@ -48,8 +57,7 @@ pub(super) fn classify(
         (_, Some((GpuError::OutOfMemory, _))) => ExitKind::Failed,
         (ExitReason::Code(0), _) => ExitKind::Succeeded,
         (ExitReason::Signal(_), _) => ExitKind::Killed,
-        // Libraries wrap such errors in their own, so the last line is not enough.
-        _ if ends_with_connection_error(log) => ExitKind::LostPeer,
+        _ if has_lost_connection(output) => ExitKind::LostPeer,
         _ => ExitKind::Failed,
     };
     let message = if was_frozen {
@@ -65,15 +73,19 @@ pub(super) fn classify(
     })
 }
 
-/// Whether an exception near the end of the log is about a connection.
-fn ends_with_connection_error(log: &str) -> bool {
+/// Whether a broken connection has ended the program.
+fn has_lost_connection(output: Output<'_>) -> bool {
     const NUM_LINES: usize = 200;
-    let mut errors = log
-        .lines()
-        .rev()
-        .take(NUM_LINES)
-        .filter(|line| line.contains("Error: "));
-    errors.any(|line| CONNECTION_ERRORS.iter().any(|text| line.contains(text)))
+    let is_about_connection = |text: &str| CONNECTION_ERRORS.iter().any(|it| text.contains(it));
+    if let Some(exception) = output.exception {
+        return is_about_connection(exception);
+    }
+    // The program has caught its error and then exited, as Hydra does. Failing the job because of a
+    // lost peer would be worse than a needless restart.
+    let lines = output.log.lines().rev().take(NUM_LINES);
+    lines
+        .filter(|line| line.contains("Error: "))
+        .any(is_about_connection)
 }
 
 #[cfg(test)]
@@ -81,11 +93,18 @@ mod tests {
     use super::*;
 
     fn exit(log: &str) -> Result<Exit, Error> {
+        exit_with(Output {
+            log,
+            exception: None,
+        })
+    }
+
+    fn exit_with(output: Output<'_>) -> Result<Exit, Error> {
         let numerics = Numerics {
             is_deterministic: None,
             has_master_weights: true,
         };
-        classify(Ok(ExitReason::Code(1)), log, false, numerics, None)
+        classify(Ok(ExitReason::Code(1)), output, false, numerics, None)
     }
 
     #[test]
@@ -94,6 +113,15 @@ mod tests {
         assert_eq!(link.unwrap().kind, ExitKind::DeviceError);
         let memory = exit("RuntimeError: CUDA error: uncorrectable ECC error encountered\n");
         assert!(matches!(memory, Err(Error::Device(_))));
+    }
+
+    #[test]
+    fn recorded_exception_takes_precedence_over_the_log() {
+        let kind = |log, exception| exit_with(Output { log, exception }).unwrap().kind;
+        let lost = "DistNetworkError: Connection closed by peer\n";
+        let own = "ValueError: bad label\n";
+        assert_eq!(kind(lost, Some(own)), ExitKind::Failed);
+        assert_eq!(kind(own, Some(lost)), ExitKind::LostPeer);
     }
 
     #[test]

@@ -11,11 +11,8 @@ use serde::Deserialize;
 
 use super::stack::Stack;
 use super::status::{Activity, RankStatus, Wait};
-use crate::environment::prepend_python_path;
-use crate::keeper::Launch;
-
-/// The variable that names the file which a preloaded interpreter runs before the script.
-const HOOK_ENV_VAR: &str = "MUSTER_PROGRAM_WATCHDOG";
+use crate::launch::Launch;
+use crate::launch::plan::KindPlan;
 
 /// The time without a sample after which the probe's thread is considered blocked.
 const SILENCE_MS: u64 = 5000;
@@ -60,33 +57,19 @@ pub struct Observer {
 }
 
 impl Observer {
-    /// Writes the probe into `folder`, a new private directory, and makes `launch` load it.
-    ///
-    /// # Errors
-    /// Returns an error if a file cannot be written. `launch` is then unchanged.
-    pub fn install(folder: &Path, launch: &mut Launch, world_size: u32) -> io::Result<Self> {
-        let hook = folder.join("sitecustomize.py");
-        muster_embedded::HANG_HOOK.write(folder)?;
-        prepend_python_path(&mut launch.variables, folder);
-        let variable = (HOOK_ENV_VAR.to_owned(), hook.display().to_string());
-        launch.variables.push(variable);
-        Ok(Self {
-            sample_file: folder.join("sample"),
+    /// Makes `launch` start the probe, which writes its samples into the private directory `folder`.
+    #[must_use]
+    pub fn install(folder: &Path, launch: &mut Launch, world_size: u32) -> Self {
+        let sample_file = folder.join("sample");
+        if let Some(plan) = &mut launch.plan {
+            let hang_sample_file = Some(sample_file.clone());
+            plan.kind = KindPlan::Script { hang_sample_file };
+        }
+        Self {
+            sample_file,
             program_folder: launch.folder.clone(),
             world_size,
             ..Self::default()
-        })
-    }
-
-    /// Removes the probe from `launch`, for a process whose samples are not the script's.
-    pub fn uninstall(launch: &mut Launch) {
-        let hook = launch
-            .variables
-            .iter()
-            .rposition(|(name, _)| name == HOOK_ENV_VAR);
-        // `install` has added the search path just before the hook.
-        if let Some(hook @ 1..) = hook {
-            launch.variables.drain(hook - 1..=hook);
         }
     }
 

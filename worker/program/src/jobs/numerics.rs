@@ -44,19 +44,6 @@ impl Numerics {
             has_master_weights: table.optional(MASTER_WEIGHTS_PATH)?.unwrap_or(by_default),
         })
     }
-
-    /// Returns the variables that pass these settings to the program. They replace inherited ones.
-    pub(crate) fn variables(self) -> [(String, String); 2] {
-        let digit = |flag: bool| u8::from(flag).to_string();
-        let deterministic = self.is_deterministic.map(digit).unwrap_or_default();
-        [
-            ("MUSTER_PROGRAM_DETERMINISTIC".to_owned(), deterministic),
-            (
-                "MUSTER_PROGRAM_MASTER_WEIGHTS".to_owned(),
-                digit(self.has_master_weights),
-            ),
-        ]
-    }
 }
 
 /// Records that an adapted job keeps the precision of its trainer. Jobs from before this default

@@ -38,6 +38,7 @@ fn command_reaches_the_ranks_unchanged() {
         requirements: None,
         image: None,
         container: None,
+        plan: LaunchPlan::default(),
         variables: vec![pair("A", "b=c"), pair("D", "")],
         framework: Some(Framework::Jax),
         threads: 1,

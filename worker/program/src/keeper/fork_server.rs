@@ -1,5 +1,6 @@
 //! A Python interpreter that imports a program's modules in advance and forks for each start.
 
+use std::collections::BTreeMap;
 use std::io::{self, BufRead as _, BufReader, Write as _};
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
@@ -7,16 +8,26 @@ use std::process::{Child, ChildStdin, Command, Stdio};
 use std::thread;
 
 use rustix::process::Pid;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
-use super::imports::{can_preload_torch, module_sources};
+use super::exit::ExitReason;
+use super::log_output;
 use super::processes::is_python;
-use super::{ExitReason, Launch, log_output};
+use crate::launch::{Launch, hint};
 use crate::signals::with_stop_signals_blocked;
 
-/// Runs the interpreter's script, which is sent as the first line of input to keep it out of
-/// process listings.
-const BOOTSTRAP_CODE: &str = "import json; exec(json.loads(open(0, 'rb', 0, closefd=False).readline()), {'__name__': 'muster'})";
+/// Runs `_muster_startup/fork_server.py`, whose folder is the next argument. It defines no name,
+/// because the program later runs in the same main module.
+const BOOTSTRAP_CODE: &str = "__import__('sys').path.insert(0, __import__('sys').argv[1]); \
+     __import__('_muster_startup.fork_server').fork_server.main()";
+
+/// The modules that an interpreter imports in advance.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Preload {
+    modules: Vec<String>,
+    /// Whether Muster has chosen them, so that the program must check that this was harmless.
+    is_guess: bool,
+}
 
 /// An event from the interpreter about the program that it forked.
 #[derive(Debug, Deserialize)]
@@ -50,36 +61,29 @@ impl Launch {
         (is_python(Path::new(program)) && is_script).then_some(rest)
     }
 
-    /// Returns the modules to preload. The list contains `torch`, which takes seconds to import, if
-    /// the script imports it and importing it early does not change the script's behavior.
-    /// Otherwise it is empty.
-    pub(super) fn slow_modules(&self) -> Vec<String> {
-        let (source, root) = match self.script() {
-            Some([option, module, ..]) if option == "-m" => {
-                let sources = module_sources(&self.folder, module);
-                (sources.join("\n"), self.folder.clone())
-            }
-            Some([script, ..]) => {
-                let file = self.folder.join(script);
-                let root = file.parent().unwrap_or(&self.folder).to_owned();
-                (std::fs::read_to_string(file).unwrap_or_default(), root)
-            }
-            _ => return Vec::new(),
+    /// Returns the modules to preload, if any. The default is `torch`, which takes seconds to import.
+    pub(super) fn preload(&self, requested: Option<&[String]>) -> Option<Preload> {
+        let script = self.script()?;
+        let modules = match requested {
+            Some([]) => return None,
+            Some(modules) => modules.to_vec(),
+            None if hint::can_preload_torch(script, &self.folder) => vec!["torch".to_owned()],
+            None => return None,
         };
-        if can_preload_torch(&source, &root) {
-            vec!["torch".to_owned()]
-        } else {
-            Vec::new()
-        }
+        Some(Preload {
+            modules,
+            is_guess: requested.is_none(),
+        })
     }
 }
 
 impl Interpreter {
-    /// Starts the interpreter for a program. `on_event` is called with each event, and with `None`
-    /// when the interpreter exits.
+    /// Starts the interpreter for a program, with the boot package in the folder `boot`. `on_event`
+    /// is called with each event, and with `None` when the interpreter exits.
     pub(super) fn start(
         launch: &Launch,
-        modules: &[String],
+        boot: &Path,
+        preload: &Preload,
         on_event: impl Fn(Option<Event>) + Send + 'static,
     ) -> io::Result<Self> {
         let python = launch.command.first().ok_or(io::ErrorKind::NotFound)?;
@@ -87,6 +91,7 @@ impl Interpreter {
         let mut command = Command::new(python);
         command
             .args(["-c", BOOTSTRAP_CODE])
+            .arg(boot)
             // Lets users find the program by name in a process listing.
             .args(script)
             .current_dir(&launch.folder)
@@ -101,11 +106,7 @@ impl Interpreter {
         let requests = child.stdin.take();
         let events = child.stdout.take();
         let (mut requests, events) = requests.zip(events).ok_or(io::ErrorKind::BrokenPipe)?;
-        let preamble = [
-            serde_json::to_string(&muster_embedded::FORK_SERVER.files()["fork_server.py"])?,
-            serde_json::to_string(modules)?,
-        ];
-        writeln!(requests, "{}", preamble.join("\n"))?;
+        writeln!(requests, "{}", serde_json::to_string(preload)?)?;
         thread::Builder::new()
             .name("interpreter".to_owned())
             .spawn(move || {
@@ -126,9 +127,10 @@ impl Interpreter {
     /// Asks the interpreter to fork a program.
     pub(super) fn run(&mut self, launch: &Launch) -> io::Result<()> {
         let request = serde_json::json!({
+            "command": launch.command,
             "arguments": launch.script(),
             "folder": launch.folder,
-            "variables": launch.variables.iter().cloned().collect::<std::collections::BTreeMap<_, _>>(),
+            "variables": BTreeMap::from_iter(launch.environment()),
         });
         writeln!(self.requests, "{request}")
     }
@@ -151,6 +153,7 @@ mod tests {
             command: command.iter().map(|&word| word.to_owned()).collect(),
             folder: ".".into(),
             variables: Vec::new(),
+            plan: None,
         };
         for command in [
             ["python", "train.py", "--x"],

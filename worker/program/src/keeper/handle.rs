@@ -7,15 +7,16 @@ use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{ChildStdin, Command, Stdio};
 use std::sync::atomic::{AtomicI32, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, getpid, set_child_subreaper};
 
 use super::processes::{group_handles, kill_children_except};
-use super::{ExitReason, Launch, PublishedLaunch, Report, Request};
+use super::{ExitReason, PublishedLaunch, Report, Request};
 use crate::container::{self, Container};
+use crate::launch::Launch;
 use crate::signals::with_stop_signals_blocked;
 
 /// A rank's program. Dropping it kills the program and all of its descendants.
@@ -29,6 +30,8 @@ pub struct Program {
     group: Arc<AtomicI32>,
     /// The time at which the last program started.
     started_at: Arc<Mutex<Option<Instant>>>,
+    /// The exception that has ended the last program.
+    exception: Arc<Mutex<Option<String>>>,
     /// The file in which `muster exec` finds the last launch.
     published: Option<File>,
     container: Option<Container>,
@@ -69,6 +72,8 @@ impl Program {
         let thread_group = Arc::clone(&group);
         let started_at = Arc::new(Mutex::new(None));
         let thread_started_at = Arc::clone(&started_at);
+        let exception = Arc::new(Mutex::new(None));
+        let thread_exception = Arc::clone(&exception);
         let keeper_pid = Pid::from_child(&keeper);
         let reader = thread::Builder::new()
             .name("keeper".to_owned())
@@ -76,11 +81,11 @@ impl Program {
                 for line in BufReader::new(events).lines() {
                     match line.and_then(|line| Ok(serde_json::from_str(&line)?)) {
                         Ok(Report::Started(pid)) => {
-                            *thread_started_at
-                                .lock()
-                                .unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+                            *lock(&thread_started_at) = Some(Instant::now());
+                            *lock(&thread_exception) = None;
                             thread_group.store(pid, Ordering::SeqCst);
                         }
+                        Ok(Report::Raised(text)) => *lock(&thread_exception) = Some(text),
                         Ok(Report::Exited(exit_reason)) => {
                             thread_group.store(0, Ordering::SeqCst);
                             on_exit(Ok(exit_reason));
@@ -99,6 +104,7 @@ impl Program {
             requests,
             group,
             started_at,
+            exception,
             published: None,
             container: container.cloned(),
         })
@@ -115,12 +121,11 @@ impl Program {
     /// # Errors
     /// Returns an error if the keeper has exited.
     pub fn prepare(&mut self, launch: &Launch, modules: Option<&[String]>) -> io::Result<()> {
-        let modules = modules.map_or_else(|| launch.slow_modules(), <[_]>::to_vec);
-        if modules.is_empty() || launch.script().is_none() {
+        let Some(preload) = launch.preload(modules) else {
             return Ok(());
-        }
+        };
         let launch = launch.clone();
-        self.send(&Request::Prepare { launch, modules })
+        self.send(&Request::Prepare { launch, preload })
     }
 
     /// Starts the program. The previous one must have exited.
@@ -157,11 +162,12 @@ impl Program {
     /// modules.
     #[must_use]
     pub fn age(&self) -> Duration {
-        let started_at = *self
-            .started_at
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        started_at.map_or(Duration::ZERO, |time| time.elapsed())
+        lock(&self.started_at).map_or(Duration::ZERO, |time| time.elapsed())
+    }
+
+    /// Returns the exception that has ended the last program, followed by those that led to it.
+    pub(crate) fn uncaught_exception(&self) -> Option<String> {
+        lock(&self.exception).clone()
     }
 
     /// Returns the running program's process, which leads its process group.
@@ -190,4 +196,8 @@ impl Program {
         let _ = self.send(&Request::Exit);
         let _ = self.reader.join();
     }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

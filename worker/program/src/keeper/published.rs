@@ -9,8 +9,8 @@ use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::process::Pid;
 use serde::{Deserialize, Serialize};
 
-use super::Launch;
 use crate::container::Container;
+use crate::launch::Launch;
 
 const FILE_NAME: &str = "muster-launch";
 

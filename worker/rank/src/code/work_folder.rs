@@ -31,10 +31,9 @@ const BYTECODE_DIR: &str = "__pycache__";
 /// The kind of the cache entries from which working directories are filled.
 pub(super) const CACHE_KIND: &str = "code";
 
-/// Returns the key of a snapshot's cache entry. Another release may share the cache.
+/// Returns the key of a snapshot's cache entry.
 pub(super) fn cache_key(digest: &str, is_archive: bool) -> String {
-    let hook = &muster_embedded::SNAPSHOT_HOOK.files()["sitecustomize.py"];
-    blake3::hash(format!("{digest} {is_archive} {hook}").as_bytes()).to_string()
+    blake3::hash(format!("{digest} {is_archive}").as_bytes()).to_string()
 }
 
 /// The directory that contains a working directory and its bookkeeping.

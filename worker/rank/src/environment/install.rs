@@ -5,7 +5,8 @@ use std::path::Path;
 use std::time::Instant;
 
 use muster_program::jobs::ProgramSpec;
-use muster_program::keeper::{ExitReason, Launch, is_python};
+use muster_program::keeper::{ExitReason, is_python};
+use muster_program::launch::Launch;
 use muster_program::requirements::{MUSTER_DISTRIBUTION, Requirements};
 use muster_rank_engine::RankError;
 
@@ -39,6 +40,7 @@ pub(super) fn run(
             command: [words(&["uv", "--color=never"]), arguments].concat(),
             folder: requirements.folder.clone(),
             variables: variables.clone(),
+            plan: None,
         })
     };
     let python = requested_python(program).map(|python| format!("--python={python}"));

@@ -9,7 +9,6 @@ use std::{fs, io};
 
 use anyhow::{Context as _, ensure};
 use muster_program::container::Container;
-use muster_program::hang::Observer;
 use muster_program::keeper::PublishedLaunch;
 use rustix::process::Pid;
 
@@ -62,8 +61,7 @@ pub(super) fn prepare(
     if let Some(container) = &container {
         variables = Vec::from_iter(container.environment(variables));
     }
-    if let Some(PublishedLaunch { mut launch, .. }) = published {
-        Observer::uninstall(&mut launch);
+    if let Some(PublishedLaunch { launch, .. }) = published {
         variables.extend(
             launch
                 .environment()

@@ -8,16 +8,13 @@ use std::{env, io};
 
 use muster_program::container::path_below;
 use muster_program::jobs::{Mount, ProgramSpec};
+use muster_program::launch::plan::{PROGRESS_FILE_ENV_VAR, SANDBOX_ENV_VAR};
 use muster_program::node::Node;
 use muster_storage::cache::Cache;
 use serde::Deserialize;
 
 /// The paths that Apptainer mounts by default.
 const SYSTEM_PATHS: [&str; 4] = ["/tmp", "/var/tmp", "/etc/hosts", "/etc/localtime"];
-
-/// The variables with the folders and the files that a program shares with Muster.
-const FOLDER_VARIABLES: [&str; 2] = ["MUSTER_PROGRAM_SNAPSHOT", "MUSTER_SANDBOX"];
-const FILE_VARIABLES: [&str; 2] = ["MUSTER_SHARDS_FILE", "MUSTER_PROGRESS_FILE"];
 
 /// The variables with the caches of downloaded models.
 const CACHE_VARIABLES: [&str; 3] = ["XDG_CACHE_HOME", "HF_HOME", "TORCH_HOME"];
@@ -137,8 +134,11 @@ fn required_folders(program: &ProgramSpec, cache: &Cache) -> Vec<PathBuf> {
         env::temp_dir(),
     ];
     let path = |name| path_variable(program, name);
-    folders.extend(FOLDER_VARIABLES.into_iter().filter_map(path));
-    let files = FILE_VARIABLES.into_iter().filter_map(path);
+    let plan = &program.plan;
+    folders.extend(plan.snapshot.as_ref().map(|it| it.root.clone()));
+    folders.extend(path(SANDBOX_ENV_VAR));
+    let files = [plan.relaunch_file.clone(), path(PROGRESS_FILE_ENV_VAR)];
+    let files = files.into_iter().flatten();
     folders.extend(files.filter_map(|file| file.parent().map(Path::to_owned)));
     let node = Node::from_env().ok().flatten();
     folders.extend(
@@ -185,7 +185,7 @@ fn has_folders(folder: &Path) -> bool {
 
 impl Sandbox {
     fn current() -> io::Result<Option<Self>> {
-        let Some(folder) = env::var_os("MUSTER_SANDBOX") else {
+        let Some(folder) = env::var_os(SANDBOX_ENV_VAR) else {
             return Ok(None);
         };
         let plan = fs::read(Path::new(&folder).join("plan.json"))?;

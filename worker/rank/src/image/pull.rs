@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 
 use muster_cluster::partition::format_bytes;
 use muster_program::container::RUNTIME;
-use muster_program::keeper::{ExitReason, Launch};
+use muster_program::keeper::ExitReason;
+use muster_program::launch::Launch;
 use muster_proto::v1;
 use muster_rank_engine::RankError;
 use muster_storage::cache::{Cache, Entry, used_bytes};
@@ -158,6 +159,7 @@ fn launch(image: &ImageReference, folder: &Path, cache: &Cache) -> Launch {
         command,
         folder: folder.to_owned(),
         variables,
+        plan: None,
     }
 }
 

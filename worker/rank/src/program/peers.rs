@@ -4,10 +4,9 @@
 use std::net::{IpAddr, SocketAddr};
 
 use muster_program::environment::{
-    Framework, LaunchSettings, RankPosition, first_rank_variable, gloo_variable, gpu_variables,
-    variables,
+    Framework, LaunchSettings, RankPosition, gloo_variable, variables,
 };
-use muster_program::keeper::Launch;
+use muster_program::launch::Launch;
 use muster_program::node::LOCAL_RANK_MACRO;
 use muster_proto::v1;
 use muster_rank_engine::RankError;
@@ -126,7 +125,6 @@ impl ProgramRunner<'_> {
                 nccl_error_handling: nccl_error_handling.as_deref(),
             },
         );
-        variables.push(first_rank_variable(assignment.rank == 0));
         variables.extend(gloo_variable(self.host, hosts));
         if let Some(framework) = self.program_spec.framework {
             let addresses: Vec<SocketAddr> = peers.iter().map(|peer| peer.free_address).collect();
@@ -140,10 +138,10 @@ impl ProgramRunner<'_> {
         let local_peers = peers.iter().zip(&nodes);
         let local_peers = local_peers.filter(|(_, node)| **node == own_node);
         let gpus: Vec<&str> = local_peers.map(|(peer, _)| peer.gpu.as_str()).collect();
+        let mut launch = self.launch(variables, assignment.rank == 0);
         if selects_gpu && gpus.iter().all(|gpu| !gpu.is_empty() && !gpu.contains(',')) {
-            variables.extend(gpu_variables(&gpus));
+            launch.set_gpus(&gpus);
         }
-        let mut launch = self.launch(variables);
         if self.node.is_some() {
             for argument in launch.command.iter_mut().skip(1) {
                 *argument = argument.replace(LOCAL_RANK_MACRO, &position.local_rank.to_string());

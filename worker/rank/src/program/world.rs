@@ -13,7 +13,8 @@ use muster_collective::{ports, tcp};
 use muster_program::environment::Framework;
 use muster_program::failure::{describe, gpu_error, log_length, log_since};
 use muster_program::hang::{HangPolicy, Observer};
-use muster_program::keeper::{ExitReason, Launch};
+use muster_program::keeper::ExitReason;
+use muster_program::launch::Launch;
 use muster_program::log_files::RankLogs;
 use muster_program::pmi::Pmi;
 use muster_program::store::Store;
@@ -139,9 +140,8 @@ impl ProgramRunner<'_> {
             return None;
         }
         let folder = self.error_folder.as_ref();
-        let observer = folder.and_then(|folder| {
-            Observer::install(folder.path(), launch, assignment.num_ranks()).ok()
-        });
+        let observer =
+            folder.map(|it| Observer::install(it.path(), launch, assignment.num_ranks()));
         if observer.is_none() {
             tracing::warn!("cannot watch for hangs: the temporary directory is not writable");
         }

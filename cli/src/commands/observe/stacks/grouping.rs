@@ -47,7 +47,10 @@ pub(super) fn group(dumps: &BTreeMap<u32, Vec<String>>) -> Vec<String> {
 /// Splits a dump into blocks, and omits the thread of the hang watchdog.
 fn blocks(dump: &[String]) -> Vec<Block<'_>> {
     let blocks = dump.chunk_by(|_, next| !is_process(next) && !is_thread(next));
-    let is_watchdog = |block: Block<'_>| block.iter().any(|line| line.contains("_muster_probe.py"));
+    // The second file is that of a worker of Muster 0.5.0.
+    let files = ["_muster_startup/watchdog.py", "_muster_probe.py"];
+    let is_in_watchdog = |line: &String| files.iter().any(|file| line.contains(file));
+    let is_watchdog = |block: Block<'_>| block.iter().any(is_in_watchdog);
     blocks.filter(|block| !is_watchdog(block)).collect()
 }
 
@@ -92,7 +95,7 @@ mod tests {
     fn identical_stacks_are_printed_once_after_the_outliers() {
         let dumps = BTreeMap::from([
             dump(0, &["logger", "barrier"]),
-            dump(1, &["_muster_probe.py", "barrier"]),
+            dump(1, &["_muster_startup/watchdog.py", "barrier"]),
             dump(2, &["load"]),
             dump(3, &["barrier"]),
         ]);

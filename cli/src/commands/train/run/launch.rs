@@ -7,8 +7,8 @@ use std::path::Path;
 
 use muster_cluster::job::GroupSpec;
 use muster_cluster::job::program_settings::{AUTO_SHARDS_PATH, SHARDS_PATH};
-use muster_program::attached::DEFAULT_SHARDS_ENV_VAR;
 use muster_program::jobs::{draft, quoted};
+use muster_program::launch::DEFAULT_SHARDS_ENV_VAR;
 use muster_program::node::Node;
 
 use self::kind::Kind;

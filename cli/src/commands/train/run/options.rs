@@ -8,7 +8,7 @@ use muster_cluster::job::GroupSpec;
 use muster_program::environment::Framework;
 use muster_program::hang::HangPolicy;
 use muster_program::jobs::{ADAPT_PATH, DETERMINISTIC_PATH, group_conflict, quoted, string_array};
-use muster_program::prediction::{Prediction, predict};
+use muster_program::launch::hint::{Prediction, predict};
 
 use super::groups::GroupFlags;
 use super::program::{Environment, ProgramKind, derive_job_name, recipe_name};

@@ -6,7 +6,7 @@ use clap::Args;
 use muster_cluster::job::Override;
 use muster_cluster::job::program_settings::{AUTO_SHARDS_PATH, SHARDS_PATH};
 use muster_program::jobs::{draft, quoted};
-use muster_program::prediction::Prediction;
+use muster_program::launch::hint::Prediction;
 
 use super::devices::DeviceChoice;
 use super::groups;

@@ -4,12 +4,11 @@
 //! kind, its job is discarded, and it starts again with a notice. See ADR 59.
 
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use muster_cluster::job::variables;
-use muster_program::node::{LOCAL_RANK_MACRO, Relaunch, ShardsReport};
-use muster_program::prediction::Prediction;
-use serde::de::DeserializeOwned;
+use muster_program::launch::hint::Prediction;
+use muster_program::launch::relaunch::{KindReport, POLL_INTERVAL, RunReport};
+use muster_program::node::LOCAL_RANK_MACRO;
 
 use super::super::devices::{GpuDemand, find_gpus};
 use super::super::groups;
@@ -24,9 +23,6 @@ use crate::local::tasks::Rendezvous;
 use crate::render::output::eprint_line;
 use crate::startup::secret;
 
-/// The interval for checking whether the program has written a report.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
-
 /// The way in which a job starts its program.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
@@ -38,9 +34,9 @@ pub(super) enum Kind {
 }
 
 /// The end of a job whose program may turn out to be of the other kind.
-enum Attempt<Report> {
+enum Attempt {
     Ended(Outcome),
-    Reported(Report),
+    Reported(KindReport),
 }
 
 impl Launch<'_> {
@@ -73,21 +69,27 @@ impl Launch<'_> {
         let name = is_run.then(|| self.name(true)).transpose()?;
         // While the job is training, its script may still be used for something else.
         let name = name.filter(|name| !is_in_use(&runs_dir.join(name)));
-        if let Some(name) = &name {
-            match Box::pin(self.start_as_run(name, rendezvous)).await? {
+        let mut attempt = match &name {
+            Some(name) => Box::pin(self.start_as_run(name, rendezvous)).await?,
+            None => Box::pin(self.start_as_script(rendezvous)).await?,
+        };
+        loop {
+            match attempt {
                 Attempt::Ended(outcome) => return outcome,
-                Attempt::Reported(Relaunch { reason }) => eprint_line(&format!(
-                    "{reason}; starting the program again as a torchrun script, as --torchrun does"
-                )),
+                Attempt::Reported(KindReport::Script { reason }) => {
+                    eprint_line(&format!(
+                        "{reason}; starting the program again as a torchrun script, as --torchrun does"
+                    ));
+                    let next = Box::pin(self.start_as_script(rendezvous)).await;
+                    if let Some(name) = &name {
+                        discard_if_untrained(&runs_dir.join(name));
+                    }
+                    attempt = next?;
+                }
+                Attempt::Reported(KindReport::Run(report)) => {
+                    return Box::pin(self.start_again(report, rendezvous)).await;
+                }
             }
-        }
-        let attempt = Box::pin(self.start_as_script(rendezvous)).await;
-        if let Some(name) = &name {
-            discard_if_untrained(&runs_dir.join(name));
-        }
-        match attempt? {
-            Attempt::Ended(outcome) => outcome,
-            Attempt::Reported(report) => Box::pin(self.start_again(report, rendezvous)).await,
         }
     }
 
@@ -118,7 +120,7 @@ impl Launch<'_> {
         &mut self,
         name: &str,
         rendezvous: Option<&Rendezvous>,
-    ) -> Result<Attempt<Relaunch>, Failure> {
+    ) -> Result<Attempt, Failure> {
         let runs_dir = self.options.local.runs_dir(true)?;
         let file = self.expect_report(&runs_dir.join(name))?;
         // A job that was first started as a torchrun script has `MUSTER_DEFAULT_SHARDS` among its
@@ -133,7 +135,7 @@ impl Launch<'_> {
     async fn start_as_script(
         &mut self,
         rendezvous: Option<&Rendezvous>,
-    ) -> Result<Attempt<ShardsReport>, Failure> {
+    ) -> Result<Attempt, Failure> {
         if self.options.checkpoint_every.is_some() {
             eprint_line(
                 "warning: unless the program trains with muster.Run, --checkpoint-every has no \
@@ -168,11 +170,7 @@ impl Launch<'_> {
     }
 
     /// Runs a program that was started as a torchrun script, but trains with `muster.Run`.
-    async fn start_again(
-        &mut self,
-        report: ShardsReport,
-        rendezvous: Option<&Rendezvous>,
-    ) -> Outcome {
+    async fn start_again(&mut self, report: RunReport, rendezvous: Option<&Rendezvous>) -> Outcome {
         self.node.shards_file = None;
         if report.has_process_group {
             return Err(Failure::bad_input(
@@ -264,14 +262,13 @@ impl Launch<'_> {
 }
 
 /// Runs a job until it ends or a rank reports in `file`. Dropping the job kills its processes.
-async fn attempt<Report: DeserializeOwned>(job: LocalJob<'_>, file: &Path) -> Attempt<Report> {
+async fn attempt(job: LocalJob<'_>, file: &Path) -> Attempt {
     let mut job = Box::pin(job.run());
     loop {
-        // The file may be written on another machine, so it is polled.
         if let Ok(outcome) = tokio::time::timeout(POLL_INTERVAL, &mut job).await {
             return Attempt::Ended(outcome);
         }
-        if let Ok(report) = serde_json::from_slice(&std::fs::read(file).unwrap_or_default()) {
+        if let Some(report) = KindReport::read(file) {
             let _ = std::fs::remove_file(file);
             return Attempt::Reported(report);
         }

@@ -1,0 +1,81 @@
+"""The import hook of ``--adapt``. It imports nothing before the program does, because tools set variables first."""
+
+import os
+import sys
+
+from . import exits, launchers
+from .imports import when_imported
+from .plan import LaunchPlan
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from types import ModuleType
+    from typing import Any
+
+# Each framework, and the module that defines its `Trainer`.
+_FRAMEWORKS = {
+    "transformers": "transformers.trainer",
+    "lightning": "lightning.pytorch.trainer.trainer",
+    "pytorch_lightning": "pytorch_lightning.trainer.trainer",
+}
+_TOOLS = ("axolotl", "llamafactory")
+
+_HINT = (
+    "note: with `muster run --adapt`, this trainer loses no step in a failure and gives the same results on any number"
+    " of ranks, without changes to the code (see docs/guides/adapt.md)"
+)
+# Set once the hint is printed.
+_HINT_VARIABLE = "MUSTER_PROGRAM_HINTED"
+
+
+def install(plan: LaunchPlan) -> None:
+    """Adapts the trainers that the program imports. Without ``--adapt``, suggests it when one is constructed."""
+    if plan.adapted_replicas:
+        _take_over_from_launcher()
+        launchers.install(plan)
+        for package in (*_FRAMEWORKS, *_TOOLS):
+            when_imported(package, _adapt)
+    elif plan.is_first and (plan.relaunch_file or plan.kind != "script"):
+        for module in _FRAMEWORKS.values():
+            when_imported(module, _add_hint)
+
+
+def _take_over_from_launcher() -> None:
+    """Makes this process count as the program. A tool's launcher often imports the framework too."""
+    is_helper = any("from multiprocess" in word for word in getattr(sys, "orig_argv", ()))
+    if not is_helper and not exits.has_training_ancestor():
+        for name in ("MUSTER_PROGRAM_CHILD", "MUSTER_PROGRAM_SEEDED"):
+            os.environ.pop(name, None)
+
+
+def _adapt(library: "ModuleType") -> None:
+    try:
+        package = __import__("muster._adapt", fromlist=["install"])
+    except ModuleNotFoundError as error:
+        if error.name not in ("muster", "muster._adapt"):
+            raise
+        # A tool could catch an ImportError, and train without the adapter.
+        raise SystemExit(
+            f"--adapt needs Muster's Python package in {sys.executable}; install the version of the muster command"
+        ) from None
+    package.install(library.__name__)
+
+
+def _add_hint(module: "Any") -> None:
+    is_first = os.environ.get("RANK", "0") == "0"
+    if not is_first or "muster" in sys.modules or os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0":
+        return
+    from functools import wraps
+
+    construct = module.Trainer.__init__
+
+    @wraps(construct)
+    def construct_with_hint(self: object, *args: object, **kwargs: object) -> None:
+        construct(self, *args, **kwargs)
+        if not (
+            "muster" in sys.modules or _HINT_VARIABLE in os.environ or getattr(self, "is_deepspeed_enabled", False)
+        ):
+            os.environ[_HINT_VARIABLE] = "1"
+            print(_HINT, file=sys.stderr, flush=True)
+
+    module.Trainer.__init__ = construct_with_hint

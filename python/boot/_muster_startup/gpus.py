@@ -1,0 +1,57 @@
+"""Keeps a program on the GPUs that Muster has assigned, although it sets ``CUDA_VISIBLE_DEVICES`` itself.
+
+The program's value selects among the assigned GPUs, as it would on a machine with only those. If it names any other,
+the program gets all assigned GPUs.
+"""
+
+import os
+import sys
+
+from . import exits
+from .plan import LaunchPlan
+
+_VARIABLE = "CUDA_VISIBLE_DEVICES"
+# Set once the note is printed.
+_NOTE_VARIABLE = "MUSTER_PROGRAM_GPUS_NOTED"
+
+
+def install(plan: LaunchPlan) -> None:
+    """Corrects the value that a shell has set, and each that this process assigns to ``os.environ``."""
+    text = plan.gpus
+    # The training process chooses the GPUs of its own children.
+    if text is None or exits.has_training_ancestor():
+        return
+    assigned = text.split(",") if text else []
+
+    class Environment(type(os.environ)):  # type: ignore[misc]
+        def __setitem__(self, name: str, value: str) -> None:
+            is_selection = name == _VARIABLE and isinstance(value, str)
+            super().__setitem__(name, _select(value, assigned, plan) if is_selection else value)
+
+    os.environ.__class__ = Environment
+    os.environ[_VARIABLE] = os.environ.get(_VARIABLE, text)
+
+
+def _select(value: str, assigned: "list[str]", plan: LaunchPlan) -> str:
+    if value.strip() in ("", "-1"):
+        return value
+    selected = []
+    for entry in value.replace(" ", "").strip(",").split(","):
+        matches = [uuid for index, uuid in enumerate(assigned) if entry == str(index) or uuid.startswith(entry)]
+        if not matches:
+            if plan.is_first:
+                _print_note(value)
+            return ",".join(assigned)
+        selected.append(matches[0])
+    return ",".join(selected)
+
+
+def _print_note(value: str) -> None:
+    if _NOTE_VARIABLE not in os.environ:
+        os.environ[_NOTE_VARIABLE] = "1"
+        print(
+            f"note: ignoring the program's {_VARIABLE}={value}, because Muster assigns the GPUs of each rank; to choose"
+            " the job's GPUs, set that variable for `muster run`, or pass --device unmanaged",
+            file=sys.stderr,
+            flush=True,
+        )

@@ -1,0 +1,96 @@
+"""Makes a launcher inside an adapted program start one process, because Muster has already started the other ranks.
+
+``torchrun``, ``python -m torch.distributed.run`` and ``accelerate launch`` on several GPUs all call ``launch_agent``.
+"""
+
+import os
+import sys
+from functools import partial
+
+from . import exits
+from .imports import when_imported
+from .plan import LaunchPlan
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
+
+# The variables with which Muster places a process, and which `accelerate launch` overwrites.
+_PLACEMENT = ("CUDA_VISIBLE_DEVICES", "MASTER_ADDR", "MASTER_PORT", "OMP_NUM_THREADS")
+
+_initial_values: "dict[str, str]" = {}
+
+
+def install(plan: LaunchPlan) -> None:
+    """Patches the launchers when they are imported."""
+    _initial_values.update({name: os.environ[name] for name in _PLACEMENT if name in os.environ})
+    launch_once = partial(_launch_once, plan)
+    when_imported("torch.distributed.launcher.api", lambda module: vars(module).update(launch_agent=launch_once))
+    when_imported("accelerate.utils.launch", partial(_keep_placement, plan))
+    when_imported("axolotl.cli.cloud", lambda module: vars(module).update(do_cli_train=_refuse_cloud))
+    _hide_launcher_errors()
+
+
+def _hide_launcher_errors() -> None:
+    """Keeps a launcher's traceback from following that of its child, and from being reported as the job's error."""
+    show = sys.excepthook
+
+    def show_own_error(kind: "Any", error: "Any", traceback: "Any") -> None:
+        if kind.__name__ == "CalledProcessError" and exits.is_launcher():
+            print(error, file=sys.stderr)
+        else:
+            show(kind, error, traceback)
+
+    sys.excepthook = show_own_error
+
+
+def _launch_once(
+    plan: LaunchPlan, config: "Any", entrypoint: "Any", args: "list[Any]", *_: object, **__: object
+) -> "dict[int, Any]":
+    import subprocess
+
+    _check_size(plan, num_nodes=config.max_nodes, num_processes=config.nproc_per_node)
+    os.environ.update(_initial_values)
+    if callable(entrypoint):
+        return {0: entrypoint(*args)}
+    local_rank = os.environ.get("LOCAL_RANK", "0")
+    code = subprocess.call([entrypoint, *(str(word).replace("${local_rank}", local_rank) for word in args)])
+    if code:
+        # A shell reports a signal as 128 plus its number.
+        raise SystemExit(128 - code if code < 0 else code)
+    return {0: None}
+
+
+def _keep_placement(plan: LaunchPlan, module: "Any") -> None:
+    """Patches the launcher that Accelerate uses on one GPU or on CPUs."""
+    prepare = getattr(module, "prepare_simple_launcher_cmd_env", None)
+    if prepare is None:
+        return
+
+    def prepare_in_place(args: "Any") -> "tuple[list[str], dict[str, str]]":
+        _check_size(plan, num_nodes=args.num_machines or 1, num_processes=1)
+        command, variables = prepare(args)
+        return command, {**variables, **_initial_values}
+
+    module.prepare_simple_launcher_cmd_env = prepare_in_place
+
+
+def _refuse_cloud(*_: object, **__: object) -> None:
+    raise SystemExit("--adapt does not support Axolotl's --cloud, which each rank would start; use `muster submit`")
+
+
+def _check_size(plan: LaunchPlan, num_nodes: int, num_processes: int) -> None:
+    if num_nodes > 1:
+        raise SystemExit(
+            f"--adapt does not support a launcher with {num_nodes} nodes inside the command; remove its --nnodes,"
+            " --num_machines or NNODES, and pass --nnodes or --hosts to `muster run`"
+        )
+    num_shards = plan.adapted_replicas
+    is_different = num_processes not in (1, num_shards) and plan.kind != "groups"
+    if is_different and plan.is_first:
+        print(
+            f"warning: the command's launcher asks for {num_processes} processes, but the job has the global batch of"
+            f" {num_shards}; to match the launcher, start over with --fresh --shards {num_processes}",
+            file=sys.stderr,
+            flush=True,
+        )

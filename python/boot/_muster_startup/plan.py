@@ -1,0 +1,45 @@
+"""The parts of the launch plan that this package needs. ``worker/program/src/launch/plan.rs`` describes each."""
+
+import json
+import os
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
+
+_VARIABLE = "MUSTER_PROGRAM_PLAN"
+
+
+class SnapshotPlan:
+    """The place of a job's submitted code."""
+
+    def __init__(self, values: "dict[str, Any]") -> None:
+        self.root: str = values["root"]
+        self.folder: str = values["folder"]
+        self.edited_configs: list[str] = values["edited_configs"]
+
+
+class LaunchPlan:
+    """The way in which a rank starts its program. It is not a dataclass, because that module is slow to import."""
+
+    def __init__(self, values: "dict[str, Any]") -> None:
+        # One of "script", "run" and "groups".
+        self.kind: str = values["kind"]
+        self.is_first: bool = values["is_first"]
+        self.is_preloading: bool = values["is_preloading"]
+        self.adapted_replicas: int | None = values.get("adapted_replicas")
+        self.snapshot = SnapshotPlan(values["snapshot"]) if values["snapshot"] else None
+        self.sandbox_folder: str | None = values["sandbox_folder"]
+        self.exits_folder: str | None = values["exits_folder"]
+        self.relaunch_file: str | None = values["relaunch_file"]
+        self.hang_sample_file: str | None = values.get("hang_sample_file")
+        self.input_file: str | None = values["input_file"]
+        self.answers_file: str | None = values["answers_file"]
+        # The value of CUDA_VISIBLE_DEVICES that Muster has chosen, if any.
+        self.gpus: str | None = values["rank_gpus"] if values["gpus"] is None else values["gpus"]
+
+
+def read_plan() -> "LaunchPlan | None":
+    """Returns the plan, or None if the process that started this one has removed it."""
+    text = os.environ.get(_VARIABLE)
+    return LaunchPlan(json.loads(text)) if text else None

@@ -1,0 +1,126 @@
+"""Detects a program that was started as the wrong kind, such as a loop that each torchrun process would run alone.
+
+Muster guesses from a program's code whether it is a torchrun script. If the program finds that this was wrong, it asks
+to be started again.
+"""
+
+import json
+import logging
+import os
+import sys
+import time
+from functools import cache
+from typing import NoReturn
+
+import torch
+
+from muster._internals import frames
+from muster._plan import launch_plan
+from muster._types import JsonObject
+
+# The maximum time to wait for the restart. A local run reads only the reports of the ranks on its first node.
+_RELAUNCH_TIMEOUT_S = 3600
+
+# The frameworks whose own trainers become distributed if they find torchrun's variables.
+_DISTRIBUTED_FRAMEWORKS = ("accelerate", "deepspeed", "ignite", "lightning", "lightning_fabric", "pytorch_lightning")
+
+_stock_trainer_hooks: list["torch.utils.hooks.RemovableHandle"] = []
+
+
+def has_process_group() -> bool:
+    """Return whether the program has called ``init_process_group``."""
+    return torch.distributed.is_available() and torch.distributed.is_initialized()
+
+
+def is_relaunch_expected() -> bool:
+    """Return whether Muster will start this program again, once it has learned the number of shards."""
+    if launch_plan().is_on_rank or not launch_plan().relaunch_file:
+        return False
+    # A program with a process group cannot start without torchrun's variables, so it trains in this process.
+    return torchrun_world_size() > 1 or not has_process_group()
+
+
+def require_ranks(num_shards: int, is_default: bool = False) -> None:
+    """Ensure that this process is not one of several that would each run the whole loop.
+
+    Returns in a plain single process. In a program that Muster has taken for a torchrun script, asks to be started
+    again with ``num_shards``, and does not return. Under any other launcher of several processes, exits with advice.
+    ``is_default`` means that the user has not chosen the number.
+    """
+    if is_relaunch_expected():
+        report = {"num_shards": num_shards, "is_default": is_default, "has_process_group": has_process_group()}
+        _request_relaunch(report, advice=f"pass --shards {num_shards}")
+    world_size = torchrun_world_size()
+    if world_size <= 1:
+        if launch_plan().job is not None:
+            _warn_about_unmanaged_state(num_shards)
+        return
+    if launch_plan().job is not None:
+        advice = f"set train.logical_shards = {num_shards} in the job file, or submit with --shards {num_shards}"
+    else:
+        advice = "start the program with `muster run` instead of torchrun, or unset WORLD_SIZE for a single process"
+    if has_process_group():
+        advice += ", and remove init_process_group and DistributedDataParallel"
+    raise SystemExit(f"each of the {world_size} processes (WORLD_SIZE) would train its muster.Run alone; {advice}")
+
+
+def watch_for_stock_trainer() -> None:
+    """Have the program started as a torchrun script if a framework trains before it has created a run.
+
+    Each rank would otherwise train a model of its own.
+    """
+    register = getattr(sys.modules["torch.optim.optimizer"], "register_optimizer_step_pre_hook", None)
+    has_several_ranks = (launch_plan().max_ranks or 1) > 1
+    if register and launch_plan().is_on_rank and (has_several_ranks or launch_plan().adapted_replicas):
+        _stock_trainer_hooks.append(register(_on_update_without_run))
+
+
+def expect_run() -> None:
+    """End :func:`watch_for_stock_trainer`, because the program is creating its run."""
+    while _stock_trainer_hooks:
+        _stock_trainer_hooks.pop().remove()
+
+
+def _on_update_without_run(*_: object) -> None:
+    callers = frames.calling_packages()
+    if framework := next((name for name in _DISTRIBUTED_FRAMEWORKS if name in callers), None):
+        if launch_plan().adapted_replicas:
+            raise SystemExit(
+                f"--adapt does not support a training loop with {framework}, only trainers; run it without --adapt, or"
+                " see docs/guides/adapt.md for the adapters of loops"
+            )
+        reason = f"the program imports Muster, but trains with the original classes of {framework}"
+        if not launch_plan().relaunch_file:
+            raise SystemExit(f"{reason}; submit it with --torchrun")
+        _request_relaunch({"reason": reason}, advice="pass --torchrun")
+
+
+@cache
+def _warn_about_unmanaged_state(num_shards: int) -> None:
+    logging.getLogger("muster").warning(
+        "warning: this job runs as a torchrun script, so Muster does not save the state of its muster.Run; remove any"
+        f" init_process_group, and pass --shards {num_shards} or set train.auto_shards = true"
+    )
+
+
+def torchrun_world_size() -> int:
+    """Return the number of processes in torchrun's variables."""
+    text = os.environ.get("WORLD_SIZE", "")
+    return int(text) if text.isdecimal() else 1
+
+
+def _request_relaunch(report: JsonObject, *, advice: str) -> NoReturn:
+    """Write the report that Muster polls for, and wait to be killed."""
+    path = launch_plan().relaunch_file
+    assert path is not None
+    reason = "no rank on the first node has asked for it"
+    partial = f"{path}.{launch_plan().process_id}"
+    try:
+        with open(partial, "w") as file:
+            json.dump(report, file)
+        os.replace(partial, path)
+    except OSError as error:
+        # The directory exists only on the first node, whose ranks write the same report.
+        reason = str(error)
+    time.sleep(_RELAUNCH_TIMEOUT_S)
+    raise SystemExit(f"Muster did not start the program again ({reason}); {advice}")

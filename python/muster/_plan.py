@@ -1,0 +1,157 @@
+"""The launch plan: how Muster has started this process. No other module reads the launcher's variables.
+
+``worker/program/src/launch/plan.rs`` writes the plan, and describes each field. The commands of Muster 0.5.0 and
+earlier set separate variables instead, from which this module derives the same plan.
+"""
+
+import json
+import os
+from dataclasses import dataclass, fields
+from functools import lru_cache
+from typing import Any, Literal
+
+from muster._types import JsonObject
+
+_VARIABLE = "MUSTER_PROGRAM_PLAN"
+
+# The value of `seed` that lets the program choose.
+SEED_OF_SCRIPT = "script"
+
+Kind = Literal["script", "run", "groups"]
+
+
+@dataclass(frozen=True)
+class LaunchPlan:
+    """The settings of one launch. The defaults describe a program that was started without Muster."""
+
+    # A process without Muster counts as a script, because it too manages its own state.
+    kind: Kind = "script"
+    # The job's name, or None without Muster.
+    job: str | None = None
+    process_id: str | None = None
+    # Whether this process starts as rank 0. `Run.is_first` follows later changes.
+    is_first: bool = True
+    # The file through which a program that was started as the wrong kind asks for a new start.
+    relaunch_file: str | None = None
+    progress_file: str | None = None
+    # The file that loads `_muster_startup`.
+    boot_file: str | None = None
+    # The value of CUDA_VISIBLE_DEVICES that Muster has given to this rank, if any.
+    rank_gpus: str | None = None
+    has_gpu: bool = False
+
+    # The rank's socket. This and the following fields apply only to the kinds "run" and "groups".
+    socket: str | None = None
+    # The job's number of shards, or None while the program may choose it.
+    num_shards: int | None = None
+    # The number of ranks that the user has asked for, while the program may choose the number of shards.
+    max_ranks: int | None = None
+    has_default_shards: bool = False
+    seed: str = SEED_OF_SCRIPT
+    # With `--adapt`, the number of processes or replica groups whose global batch the job has.
+    adapted_replicas: int | None = None
+    # The job's `train.deterministic`, if it is set.
+    is_deterministic: bool | None = None
+    has_master_weights: bool = True
+    # The value of GLIBC_TUNABLES, if Muster has chosen it.
+    allocator_defaults: str | None = None
+    # The settings of a member of a replica group. They are empty in a preloaded interpreter.
+    group: JsonObject | None = None
+
+    # A value that is unique to each `muster run` or `muster submit`.
+    submission_id: str | None = None
+    # The job's name with a random id, which a fork, a rewind and `--fresh` change.
+    run_id: str | None = None
+    # The step after which the job's last rewind or fork started.
+    branch_step: int | None = None
+    has_checkpoint: bool = False
+    # Whether this process starts from a checkpoint. If that is unknown, it may.
+    loads_checkpoint: bool = True
+
+    # The folder of the sandbox in which the following four commands run a program.
+    sandbox_folder: str | None = None
+    # The instructions of `muster check`, `bench`, `diff` and `replay`, each as JSON.
+    check: str | None = None
+    bench: str | None = None
+    diff: str | None = None
+    replay: str | None = None
+
+    @property
+    def is_on_rank(self) -> bool:
+        """Whether a rank holds this program's training state."""
+        return self.kind != "script"
+
+    @property
+    def is_in_group(self) -> bool:
+        """Whether this process is a member of a replica group."""
+        return self.kind == "groups"
+
+    @property
+    def is_trial(self) -> bool:
+        """Whether this is a run of ``muster check`` or ``muster bench``, which must start from the first step."""
+        return bool(self.check or self.bench)
+
+    @property
+    def bench_settings(self) -> JsonObject:
+        """The instructions of ``muster bench``. They are empty in any other run."""
+        return json.loads(self.bench or "{}")
+
+    def group_setting(self, name: str) -> Any:
+        """Return a setting with which a member of a replica group was started, or None if there is none yet."""
+        return (self.group or {}).get(name)
+
+
+def launch_plan() -> LaunchPlan:
+    """Return this process's plan. It changes once if the process is forked from a preloaded interpreter."""
+    text = os.environ.get(_VARIABLE)
+    return _parse(text) if text else _from_separate_variables()
+
+
+@lru_cache(maxsize=1)
+def _parse(text: str) -> LaunchPlan:
+    values = json.loads(text)
+    # A newer command may have further fields.
+    return LaunchPlan(**{field.name: values[field.name] for field in fields(LaunchPlan) if field.name in values})
+
+
+def _from_separate_variables() -> LaunchPlan:
+    get = os.environ.get
+
+    def number(name: str) -> int | None:
+        text = get(name)
+        return int(text) if text else None
+
+    socket = get("MUSTER_PROGRAM")
+    group = get("MUSTER_GROUP")
+    kind: Kind = "script"
+    if socket is not None:
+        kind = "run" if group is None else "groups"
+    return LaunchPlan(
+        kind=kind,
+        job=get("MUSTER_RANK_JOB"),
+        process_id=get("MUSTER_RANK_PROCESS"),
+        is_first=get("MUSTER_IS_FIRST") != "0",
+        relaunch_file=get("MUSTER_SHARDS_FILE") or None,
+        progress_file=get("MUSTER_PROGRESS_FILE"),
+        boot_file=get("MUSTER_PROGRAM_STARTUP"),
+        rank_gpus=get("MUSTER_RANK_GPUS"),
+        has_gpu=get("MUSTER_RANK_CUDA") is not None,
+        socket=socket,
+        num_shards=number("MUSTER_NUM_SHARDS"),
+        max_ranks=number("MUSTER_PROGRAM_MAX_RANKS"),
+        has_default_shards=get("MUSTER_DEFAULT_SHARDS") is not None,
+        seed=SEED_OF_SCRIPT if socket is None else get("MUSTER_PROGRAM_SEED", "0"),
+        adapted_replicas=number("MUSTER_PROGRAM_ADAPT"),
+        allocator_defaults=get("MUSTER_PROGRAM_TUNABLES"),
+        group=None if group is None else json.loads(group),
+        submission_id=get("MUSTER_SUBMISSION"),
+        run_id=get("MUSTER_PROGRAM_RUN_ID"),
+        branch_step=number("MUSTER_BRANCH_STEP"),
+        has_checkpoint=get("MUSTER_HAS_CHECKPOINT") == "1",
+        loads_checkpoint=get("MUSTER_LOADS_CHECKPOINT") != "0",
+        sandbox_folder=get("MUSTER_SANDBOX"),
+        check=get("MUSTER_CHECK"),
+        bench=get("MUSTER_BENCH_PLAN"),
+        diff=get("MUSTER_DIFF_PLAN"),
+        replay=get("MUSTER_REPLAY"),
+    )

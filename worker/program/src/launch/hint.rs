@@ -1,0 +1,15 @@
+//! Guesses from a program's source code. Nothing else in Muster parses a user's code.
+//!
+//! - `kind`: whether a command trains with `muster.Run`. A program that was started as the wrong
+//!   kind reports that, and is started again.
+//! - `preload`: whether PyTorch can be imported before a script starts. A script that turns out to
+//!   change the environment first starts again without preloading.
+//! - `python` and `shell`: the two scanners.
+
+mod kind;
+mod preload;
+mod python;
+pub(crate) mod shell;
+
+pub use kind::{Prediction, predict};
+pub(crate) use preload::can_preload_torch;
