@@ -231,6 +231,11 @@ impl ClusterState {
                 generation,
                 settings,
             } => self.configure_program(&job, generation, settings),
+            Command::CorrectKind {
+                job,
+                generation,
+                reason,
+            } => self.correct_kind(job, generation, reason),
             Command::RecordHolders { job, holders } => {
                 self.job_mut(&job)?.record_holders(&holders);
                 Ok(Effect::Registered)

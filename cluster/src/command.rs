@@ -198,6 +198,16 @@ pub enum Command {
         /// The settings of the first rank's program.
         settings: ProgramSettings,
     },
+    /// Queues a job again as the other kind, because its program has reported a wrong guess.
+    CorrectKind {
+        /// The job. The command is refused unless its
+        /// [kind can be corrected](crate::state::Job::can_correct_kind).
+        job: JobName,
+        /// The generation whose program has reported this. The command is refused for another one.
+        generation: Generation,
+        /// The cause, for the user.
+        reason: String,
+    },
     /// Ends a job, or has it store its outputs first.
     Finish {
         /// A job that has a world.
@@ -356,6 +366,7 @@ impl Command {
             | Command::RecordOutputs { job, .. }
             | Command::EndBeforeStoring { job, .. }
             | Command::ConfigureProgram { job, .. }
+            | Command::CorrectKind { job, .. }
             | Command::Finish { job, .. }
             | Command::Recovery(
                 RecoveryCommand::AdoptCheckpoints { job, .. }

@@ -20,6 +20,7 @@ mod groups;
 pub(crate) mod inputs;
 pub mod key;
 mod kind;
+mod kind_guess;
 pub mod program_settings;
 pub mod queue;
 pub mod resolve;
@@ -40,6 +41,7 @@ pub use key::{Affects, Key, Kind};
 #[expect(deprecated, reason = "keeps the former name available")]
 pub use key::{Decides, Work};
 pub use kind::JobKind;
+pub use kind_guess::KindGuess;
 pub use program_settings::ProgramSettings;
 pub use resolve::Resolved;
 pub use resources::{Capacity, Resources};

@@ -190,6 +190,11 @@ fn command_to_proto(stamped: &StampedCommand) -> v1::StampedCommand {
             generation,
             settings,
         } => Wire::ConfigureProgram(program::to_proto(job, *generation, *settings)),
+        Command::CorrectKind {
+            job,
+            generation,
+            reason,
+        } => Wire::CorrectKind(program::correction_to_proto(job, *generation, reason)),
         Command::EndBeforeStoring { job, generation } => {
             Wire::EndBeforeStoring(outputs::end_to_proto(job, *generation))
         }
@@ -335,6 +340,7 @@ fn command_from_proto(message: v1::StampedCommand) -> Result<StampedCommand, Bad
         },
         Wire::RecordOutputs(record) => outputs::from_proto(record)?,
         Wire::ConfigureProgram(message) => program::from_proto(&message)?,
+        Wire::CorrectKind(message) => program::correction_from_proto(message)?,
         Wire::EndBeforeStoring(end) => outputs::end_from_proto(&end)?,
         Wire::Finish(finish) => Command::Finish {
             job: job_name(&finish.job)?,

@@ -19,6 +19,15 @@ class PreloadTest(LauncherTest):
         self.assertEqual(launcher.wait(), 0, launcher.read())
         self.assertIn("setting on", launcher.read())
 
+    def test_variables_that_the_source_does_not_show_reach_the_import_of_torch(self):
+        torch = "import os\nsetting = os.environ.get('SETTING')"
+        installed = self.folder(configure="import os\nos.environ['SETTING'] = 'on'")
+        script = "__import__('config' + 'ure')\nimport torch\nprint('setting', torch.setting)"
+        launcher = self.launch(self.folder(main=script, torch=torch), PYTHONPATH=str(installed))
+        self.assertEqual(launcher.wait(), 0, launcher.read())
+        self.assertIn("sets SETTING before it imports torch", launcher.read())
+        self.assertIn("setting on", launcher.read())
+
     def test_module_that_initializes_cuda_is_not_preloaded(self):
         script = "import sys, engine\nprint('bad fork', sys.modules['torch.cuda']._is_in_bad_fork())"
         launcher = self.launch(self.folder(main=script, engine=INITIALIZES_CUDA), "--preload", "engine")

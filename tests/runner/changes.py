@@ -83,6 +83,7 @@ RULES: dict[str, list[Part]] = {
     "python/muster/sentence_transformers/*": ADAPTERS,
     "python/muster/transformers/*": ADAPTERS,
     "python/muster/trl/*": ADAPTERS,
+    "python/boot/*": [*PACKAGE, _rust("rdeps(muster-embedded)")],
     "python/muster/*": [*PACKAGE, _rust("package(muster-embedded)"), _end_to_end("recovery")],
     "python/tests/adapters/test_*": [Part("adapters")],
     "python/tests/debugging/test_*": [Part("debugging")],

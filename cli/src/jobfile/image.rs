@@ -3,7 +3,8 @@
 use clap::Args;
 use muster_cluster::job::JobSpec;
 use muster_program::container::{RUNTIME, has_runtime};
-use muster_program::jobs::{IMAGE_PATH, MOUNTS_PATH, Mount, quoted, string_array};
+use muster_program::jobs::{IMAGE_PATH, Mount};
+use muster_program::launch::request::EnvironmentRequest;
 use muster_storage::registry::ImageReference;
 
 use crate::failure::Failure;
@@ -24,17 +25,13 @@ impl ImageOptions {
         self.image.is_some()
     }
 
-    /// Returns the job's keys, with their values in TOML syntax.
-    pub(crate) fn keys(&self) -> Vec<(&'static str, String)> {
-        let mut keys = Vec::new();
-        if let Some(image) = &self.image {
-            keys.push((IMAGE_PATH, quoted(&image.to_string())));
+    /// Returns an environment that consists of the image, if there is one.
+    pub(crate) fn to_environment(&self) -> EnvironmentRequest {
+        EnvironmentRequest {
+            image: self.image.as_ref().map(ImageReference::to_string),
+            mounts: self.mount.clone(),
+            ..EnvironmentRequest::default()
         }
-        if !self.mount.is_empty() {
-            let mounts = Vec::from_iter(self.mount.iter().map(Mount::to_string));
-            keys.push((MOUNTS_PATH, string_array(&mounts)));
-        }
-        keys
     }
 }
 

@@ -136,6 +136,7 @@ fn describe(command: &Command) -> (String, String) {
         | Command::RecordOutputs { .. }
         | Command::EndBeforeStoring { .. }
         | Command::ConfigureProgram { .. }
+        | Command::CorrectKind { .. }
         | Command::Queue(_)
         | Command::Recovery(_)
         | Command::Finish { .. } => ("internal", job),

@@ -1,10 +1,11 @@
-//! Applies the settings that a program has chosen, without starting it again. See ADR 59.
+//! Applies what a program reports before its first step: the settings that it has chosen (ADR 59),
+//! or that it is of another kind than was guessed (ADR 73).
 
 use super::{CommandResult, Effect, Refusal};
 use crate::ids::{Generation, JobName};
 use crate::job::{JobKind, ProgramSettings, source};
 use crate::segment_assignment;
-use crate::state::{ClusterState, Job};
+use crate::state::{ClusterState, Eviction, Job, Phase};
 use crate::tree;
 
 impl Job {
@@ -21,9 +22,42 @@ impl Job {
         let is_branch = !self.branches.is_empty() && !is_fresh;
         is_run && has_new_ranks && self.manifests.is_empty() && !is_branch
     }
+
+    /// Whether the job's kind is a guess, and no state would be lost by changing it.
+    #[must_use]
+    pub fn can_correct_kind(&self) -> bool {
+        self.spec.has_guessed_kind() && (self.spec.is_script() || self.is_configurable())
+    }
 }
 
 impl ClusterState {
+    pub(super) fn correct_kind(
+        &mut self,
+        name: JobName,
+        generation: Generation,
+        reason: String,
+    ) -> CommandResult {
+        let stamp_ms = self.stamp_ms;
+        let job = self.job_mut(&name)?;
+        let is_current = job.generation == generation && job.phase == Phase::Running;
+        if !is_current || !job.can_correct_kind() {
+            return Err(Refusal::Stale {
+                command: "a program's kind",
+                actual: generation,
+                current: job.generation,
+                job: name,
+            });
+        }
+        job.spec = job.spec.clone().with_corrected_kind();
+        job.requeue(stamp_ms);
+        // As after a suspension, the job keeps its place in the queue.
+        job.queue.eviction = Some(Eviction {
+            requeues: true,
+            reason,
+        });
+        Ok(Effect::Suspended { job: name })
+    }
+
     pub(super) fn configure_program(
         &mut self,
         name: &JobName,

@@ -34,6 +34,8 @@ pub struct WorldTracker {
     pub addresses: BTreeMap<ProcessId, v1::Ready>,
     /// The requests of the ranks whose programs do not have the job's settings.
     pub settings_requests: BTreeMap<ProcessId, v1::SettingsRequest>,
+    /// The first report that the program is of another kind than the job.
+    pub wrong_kind_reason: Option<String>,
     /// The progress that each standby last reported.
     pub standby_progress: BTreeMap<ProcessId, v1::Following>,
     /// The durable files of incomplete checkpoints, by step and number of files.

@@ -1,10 +1,11 @@
-//! The two kinds of job: a built-in model or a user's program. Each has its own schema.
+//! The two kinds of job file: that of a built-in model and that of a user's program. Each has its own
+//! schema.
 
 use std::path::Path;
 use std::sync::Arc;
 
 use muster_cluster::command::{ResolveJob, Submission};
-use muster_cluster::job::{self, JobDraft, JobSpec, Override, Schema};
+use muster_cluster::job::{self, JobDraft, JobSpec, Override, Schema, Table};
 use muster_program::jobs as programs;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -74,7 +75,27 @@ fn resolve(submission: &Submission, existing: Option<&JobSpec>) -> Result<JobSpe
     };
     let spec = spec.with_inputs(&submission.inputs)?;
     let spec = spec.with_source(&submission.source)?;
+    let spec = match earlier_table(submission, &spec, existing) {
+        Some(earlier) => spec.continuing_kind(&earlier.source()),
+        None => spec,
+    };
     Ok(with_program_settings(spec, submission, existing))
+}
+
+/// Returns the settings of the job or the checkpoints that a submission resumes, if any.
+fn earlier_table<'a>(
+    submission: &'a Submission,
+    spec: &JobSpec,
+    existing: Option<&'a JobSpec>,
+) -> Option<&'a Table> {
+    if submission.fresh || submission.branch.is_some() {
+        return None;
+    }
+    let found = submission.found.as_ref();
+    let found = found.filter(|it| it.provenance.is_available_to(spec, &spec.owner));
+    existing
+        .map(JobSpec::table)
+        .or(found.map(|it| &it.settings))
 }
 
 /// Gives a resumed program the number of shards, the seed and the precision that its job has
@@ -114,13 +135,8 @@ fn with_earlier_skips(
     existing: Option<&JobSpec>,
 ) -> Result<Option<Submission>, job::Error> {
     const KEY: &str = "train.skip_steps";
-    let found = submission.found.as_ref();
-    let found = found.filter(|it| it.provenance.is_available_to(spec, &spec.owner));
-    let earlier = existing
-        .map(JobSpec::table)
-        .or(found.map(|it| &it.settings));
-    let is_resumed = !submission.fresh && submission.branch.is_none() && !spec.is_script();
-    let Some(Ok(mut ranges)) = earlier.filter(|_| is_resumed).map(|it| it.strings(KEY)) else {
+    let earlier = earlier_table(submission, spec, existing).filter(|_| !spec.is_script());
+    let Some(Ok(mut ranges)) = earlier.map(|it| it.strings(KEY)) else {
         return Ok(None);
     };
     let mut added = spec.table().strings(KEY).unwrap_or_default();

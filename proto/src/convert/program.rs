@@ -1,4 +1,4 @@
-//! Protobuf conversions of the settings that a program chooses.
+//! Protobuf conversions of the settings that a program chooses, and of a correction of its kind.
 
 use muster_cluster::command::Command;
 use muster_cluster::ids::{Generation, JobName};
@@ -37,5 +37,25 @@ pub(super) fn from_proto(message: &v1::ConfigureProgram) -> Result<Command, BadM
         job: job_name(&message.job)?,
         generation: Generation(message.generation),
         settings: message.settings.unwrap_or_default().into(),
+    })
+}
+
+pub(super) fn correction_to_proto(
+    job: &JobName,
+    generation: Generation,
+    reason: &str,
+) -> v1::CorrectKind {
+    v1::CorrectKind {
+        job: job.to_string(),
+        generation: generation.0,
+        reason: reason.to_owned(),
+    }
+}
+
+pub(super) fn correction_from_proto(message: v1::CorrectKind) -> Result<Command, BadMessage> {
+    Ok(Command::CorrectKind {
+        job: job_name(&message.job)?,
+        generation: Generation(message.generation),
+        reason: message.reason,
     })
 }

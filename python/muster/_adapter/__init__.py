@@ -3,7 +3,7 @@
 An adapter is a subpackage such as ``muster.lightning``. It does the following.
 
 1. On import, it calls ``_checks.versions.warn_if_untested``.
-2. Before any costly setup, it calls ``require_ranks`` from ``muster._host.launcher``.
+2. Before any costly setup, it calls ``require_ranks`` from ``muster._host.relaunch``.
 3. It wraps the trainer's counters and callbacks in an object with a ``state_dict``, which must be equal on all ranks.
    An ``attributes.AttributeTracker`` saves the plain attributes of the model, the callbacks and the data.
 4. It passes that object, the model and the optimizer to a ``run.AdapterRun``, and calls the trainer's hooks in a loop

@@ -264,18 +264,6 @@ pub fn is_program(text: &str) -> bool {
     document.is_ok_and(|document| document.contains_key("program"))
 }
 
-/// Returns the text of a job file that runs `command`. `keys` are additional settings, with their
-/// values in TOML syntax.
-#[must_use]
-pub fn draft(command: &[String], keys: &[(&str, String)]) -> String {
-    let command: toml_edit::Array = command.iter().collect();
-    let mut text = format!("program.command = {command}\n");
-    for (key, value) in keys {
-        text.push_str(&format!("{key} = {value}\n"));
-    }
-    text
-}
-
 /// Returns an array of strings in TOML syntax.
 #[must_use]
 pub fn string_array(strings: &[String]) -> String {

@@ -10,6 +10,7 @@ pub mod hint;
 mod legacy;
 pub mod plan;
 pub mod relaunch;
+pub mod request;
 
 use std::path::PathBuf;
 
@@ -17,6 +18,7 @@ use muster_trainer::vector::CpuFeatures;
 use serde::{Deserialize, Serialize};
 
 use crate::environment::VISIBLE_GPUS_ENV_VAR;
+pub(crate) use legacy::relaunch_variable;
 pub use legacy::{DEFAULT_SHARDS_ENV_VAR, sandbox_hook};
 use plan::LaunchPlan;
 

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::environment::VISIBLE_GPUS_ENV_VAR;
 use crate::jobs::ProgramSpec;
 use crate::launch::plan::SnapshotPlan;
+use crate::launch::relaunch_variable;
 use crate::log_files::LogFiles;
 use crate::snapshot::read_index;
 
@@ -74,7 +75,10 @@ impl Node {
         // Any job that the program itself launches must not inherit the settings.
         let cleared = (NODE_ENV_VAR.to_owned(), String::new());
         program.variables.push(cleared);
-        program.plan.relaunch_file.clone_from(&self.shards_file);
+        if let Some(file) = &self.shards_file {
+            program.variables.push(relaunch_variable(file));
+            program.plan.relaunch_file = Some(file.clone());
+        }
         if let Some(root) = &self.snapshot
             && read_index(root).is_ok()
         {

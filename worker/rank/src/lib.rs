@@ -62,6 +62,7 @@ mod telemetry;
 mod transport;
 mod verify;
 mod world_links;
+mod wrong_kind;
 
 /// The NCCL self-test, for binaries that start ranks on GPUs.
 #[cfg(feature = "cuda")]

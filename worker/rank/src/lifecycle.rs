@@ -29,6 +29,7 @@ use crate::settings_request;
 use crate::shared::Shared;
 use crate::telemetry;
 use crate::transport::{cannot_listen, listen};
+use crate::wrong_kind::KindWatcher;
 
 /// Runs a rank until the coordinator orders it to exit.
 pub(crate) fn run_lifecycle(
@@ -52,7 +53,8 @@ pub(crate) fn run_lifecycle(
         Job::Model(_) => None,
     };
     let mut job = match job {
-        Job::Program(program) if program.num_shards.is_none() => {
+        Job::Program(mut program) if spec.is_script() => {
+            let _watcher = KindWatcher::start(shared, assignment, &mut program);
             return program::run_lifecycle(shared, assignment, spec, program, host);
         }
         job => job,
@@ -123,9 +125,11 @@ pub(crate) fn run_lifecycle(
                 process, spec, member, assignment, ready,
             ));
         }
-        Job::Program(program) => {
+        Job::Program(mut program) => {
             let mut hang_limit = program.hang_policy.hang_limit();
+            let watcher = KindWatcher::start(shared, assignment, &mut program);
             let started = start_program(assignment, &spec, program)?;
+            drop(watcher);
             if let Some(started) = &started {
                 hang_limit = hang_limit.max(started.collective_timeout());
             }

@@ -7,7 +7,7 @@ use clap::Args;
 use muster_client::{Client, Error};
 use muster_cluster::job::source;
 use muster_cluster::quantity::format_duration_ms;
-use muster_program::jobs::{draft, quoted};
+use muster_program::launch::request::{EnvironmentRequest, ProgramRequest};
 use muster_proto::{JobState, v1};
 
 use super::attach::{self, describe_state};
@@ -96,21 +96,24 @@ impl Shell {
 
     fn job(&self, default_time_limit_ms: u64) -> Result<JobRequest, Failure> {
         let time_limit = format_duration_ms(default_time_limit_ms);
-        let mut keys = vec![
-            ("name", quoted(&format!("shell-{}", &secret()?[..8]))),
-            ("program.restarts", "0".to_owned()),
-            ("program.hang_timeout", quoted("off")),
-            ("queue.time_limit", quoted(&time_limit)),
-        ];
-        if let Some(path) = &self.requirements {
-            keys.push(("program.requirements", quoted(path)));
-        }
-        keys.extend(self.image.keys());
+        let program = ProgramRequest {
+            name: Some(format!("shell-{}", &secret()?[..8])),
+            command: PLACEHOLDER.map(str::to_owned).to_vec(),
+            max_ranks: 1,
+            environment: EnvironmentRequest {
+                requirements: self.requirements.clone(),
+                ..self.image.to_environment()
+            },
+            max_restarts: Some(0),
+            hang_timeout: Some("off".to_owned()),
+            time_limit: Some(time_limit),
+            ..ProgramRequest::default()
+        };
         let mut arguments = JobArguments {
             flags: [self.resources.overrides(), self.queue.overrides()].concat(),
             ..JobArguments::default()
         };
-        arguments.use_generated(draft(&PLACEHOLDER.map(str::to_owned), &keys));
+        arguments.use_generated(program.to_draft());
         let mut request = prepare(&arguments, |_| Ok(None))?;
         request.snapshot = Some(if self.no_snapshot {
             self.snapshot.without_files()

@@ -15,6 +15,7 @@ use std::time::Duration;
 use clap::Args;
 use clap::builder::ArgPredicate;
 use muster_client::Client;
+use muster_cluster::job::source::Source;
 use muster_proto::{JobState, v1};
 
 use self::array::Array;
@@ -86,6 +87,9 @@ pub(crate) struct Submit {
     queue: QueueFlags,
     #[command(flatten)]
     command_options: CommandOptions,
+    /// The values that each job's source has if its kind is a guess.
+    #[arg(skip)]
+    kind_guess: Source,
 }
 
 /// A job that is ready to be submitted.
@@ -171,7 +175,7 @@ impl Submit {
             // `--` may also precede a job file.
             [file] if file.ends_with(".toml") => self.job.file = file.into(),
             command => {
-                self.command_options.apply(command, &mut self.job)?;
+                self.kind_guess = self.command_options.apply(command, &mut self.job)?;
                 self.snapshot = self.snapshot.for_current_directory();
                 return Ok(());
             }
@@ -211,6 +215,7 @@ impl Submit {
             .filter(|_| self.array.is_some());
         Submission {
             naming,
+            kind_guess: &self.kind_guess,
             name: array.unwrap_or(&first.job.spec.name).to_string(),
             array: self.array.as_ref().map(|_| &self.job),
             name_option: if is_command {

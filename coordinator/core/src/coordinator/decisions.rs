@@ -297,6 +297,10 @@ impl Coordinator {
                 proposals.push((ProposalKind::Recover(name.clone()), command));
                 continue;
             }
+            if let Some(correction) = settings_requests::correct_kind(job, tracker) {
+                proposals.push(correction);
+                continue;
+            }
             let progress = self.progress.get(name).map(AsRef::as_ref);
             proposals.extend(settings_requests::answer(job, tracker, world, progress));
             let committed = job.latest_manifest().map(|manifest| manifest.step);

@@ -98,6 +98,9 @@ impl Coordinator {
             Report::SettingsRequest(request) => {
                 tracker.settings_requests.insert(process, request);
             }
+            Report::WrongKind(wrong) => {
+                tracker.wrong_kind_reason.get_or_insert(wrong.reason);
+            }
             Report::Arrangement(arrangement) => {
                 if tracker.record_arrangement(&arrangement) {
                     self.observe_arrangement(key, arrangement);

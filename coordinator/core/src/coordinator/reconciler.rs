@@ -410,6 +410,7 @@ impl Reconciler<'_> {
             source: source.filter(|_| is_rank),
             committed_step: job.committed_step().0,
             is_configurable: is_rank && job.is_configurable(),
+            can_correct_kind: job.can_correct_kind(),
             branch_step: job.branches.last().map(|it| it.branch.from_step.0),
             job_spec: Some(convert::job_to_proto(&job.spec)),
             class: class.map(Into::into),

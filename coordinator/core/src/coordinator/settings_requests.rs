@@ -1,4 +1,5 @@
-//! The leader's answer to ranks whose programs do not have the job's settings. See ADR 59.
+//! The leader's answer to ranks whose programs do not have the job's settings (ADR 59), or are of
+//! another kind than the job (ADR 73).
 
 use muster_cluster::command::{Command, OutcomeKind};
 use muster_cluster::job::ProgramSettings;
@@ -16,6 +17,22 @@ enum Started {
     Ready,
     Requesting(ProgramSettings),
     ExitedWithoutTraining,
+}
+
+/// Returns the proposal that corrects the job's kind. One rank's report is enough, because the others
+/// may be waiting for that rank.
+pub(super) fn correct_kind(job: &Job, tracker: &WorldTracker) -> Option<(ProposalKind, Command)> {
+    let reason = tracker.wrong_kind_reason.clone()?;
+    if job.phase != Phase::Running || !job.can_correct_kind() {
+        return None;
+    }
+    let name = job.spec.name.clone();
+    let command = Command::CorrectKind {
+        job: name.clone(),
+        generation: job.generation,
+        reason,
+    };
+    Some((ProposalKind::Plan(name), command))
 }
 
 /// Returns the proposal that answers the requests of a world, once all of its programs have started.

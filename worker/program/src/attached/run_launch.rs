@@ -21,7 +21,9 @@ impl RunLaunch {
         let inherited = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
         let names = program.variables.iter().map(|(name, _)| name.clone());
         let allocator_defaults = allocator::default_tunables(heap, names.chain(inherited));
-        let is_marked_as_default = program.variable(DEFAULT_SHARDS_ENV_VAR).is_some();
+        // `muster check` sets the variable for the command that it runs.
+        let is_marked_as_default = program.variable(DEFAULT_SHARDS_ENV_VAR).is_some()
+            || std::env::var_os(DEFAULT_SHARDS_ENV_VAR).is_some();
         let run = RunPlan {
             socket: socket.to_owned(),
             num_shards: Some(spec.num_shards),

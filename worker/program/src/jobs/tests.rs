@@ -1,6 +1,7 @@
 //! Tests of parsing and validating the job files of programs.
 
 use super::*;
+use crate::launch::request::{EnvironmentRequest, ProgramRequest};
 
 fn parse_and_check(text: &str) -> Result<JobSpec, String> {
     let draft = JobDraft::parse(schema(), text, "job.toml", "folder", &[]);
@@ -10,18 +11,19 @@ fn parse_and_check(text: &str) -> Result<JobSpec, String> {
 
 #[test]
 fn command_reaches_the_ranks_unchanged() {
-    let text = draft(
-        &[
-            "python".to_owned(),
-            "a \"b\".py".to_owned(),
-            "--x=1 2".to_owned(),
-        ],
-        &[
-            ("workers.min", "2".to_owned()),
-            ("program.env", quoted("jax")),
-            ("program.variables", r#"["A=b=c", "D="]"#.to_owned()),
-        ],
-    );
+    let request = ProgramRequest {
+        command: ["python", "a \"b\".py", "--x=1 2"]
+            .map(str::to_owned)
+            .to_vec(),
+        max_ranks: 2,
+        environment: EnvironmentRequest {
+            framework: Some("jax".to_owned()),
+            variables: vec!["A=b=c".to_owned(), "D=".to_owned()],
+            ..EnvironmentRequest::default()
+        },
+        ..ProgramRequest::default()
+    };
+    let text = request.to_draft();
     assert!(is_program(&text));
     let spec = parse_and_check(&text).unwrap();
     assert_eq!(

@@ -15,14 +15,17 @@ pub fn sandbox_hook(sandbox: &Path) -> PathBuf {
     sandbox.join("site-packages/sitecustomize.py")
 }
 
+/// Returns the variable with the file in which a program reports its kind to a local run. On a
+/// cluster, these packages exit with advice instead.
+pub(crate) fn relaunch_variable(file: &Path) -> (String, String) {
+    ("MUSTER_SHARDS_FILE".to_owned(), file.display().to_string())
+}
+
 pub(super) fn variables(plan: &LaunchPlan, files: &BootFiles) -> Vec<(String, String)> {
     let digit = |flag: bool| Some(u8::from(flag).to_string());
     let number = |number: Option<u32>| number.map(|number| number.to_string());
-    let relaunch_file = plan.relaunch_file.as_ref();
-    let relaunch_file = relaunch_file.map(|file| file.display().to_string());
     let mut values = vec![
         ("MUSTER_IS_FIRST", digit(plan.is_first)),
-        ("MUSTER_SHARDS_FILE", relaunch_file),
         ("MUSTER_PROGRAM_STARTUP", files.boot_file.clone()),
     ];
     if let Some(run) = plan.run() {

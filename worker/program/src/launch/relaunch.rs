@@ -36,10 +36,27 @@ pub struct RunReport {
 }
 
 impl KindReport {
-    /// Returns the report in `file`, if there is a complete one.
+    /// Returns the report in `file` and removes the file, if it has a complete one.
     #[must_use]
-    pub fn read(file: &Path) -> Option<Self> {
-        serde_json::from_slice(&std::fs::read(file).ok()?).ok()
+    pub fn take(file: &Path) -> Option<Self> {
+        let report = serde_json::from_slice(&std::fs::read(file).ok()?).ok()?;
+        // A file that stays would only repeat the report.
+        let _ = std::fs::remove_file(file);
+        Some(report)
+    }
+
+    /// Tells the user why the program starts again, and how to avoid that.
+    #[must_use]
+    pub fn notice(&self) -> String {
+        match self {
+            Self::Run(RunReport { num_shards, .. }) => format!(
+                "the program was started as a torchrun script, but trains with muster.Run; starting \
+                 it again with --shards {num_shards}. Pass that option to start it only once"
+            ),
+            Self::Script { reason } => format!(
+                "{reason}; starting the program again as a torchrun script, as --torchrun does"
+            ),
+        }
     }
 
     /// Writes the report in place of a program.

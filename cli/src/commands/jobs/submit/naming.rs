@@ -7,7 +7,8 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use muster_client::Client;
 use muster_cluster::ids::JobName;
-use muster_cluster::job::Override;
+use muster_cluster::job::source::Source;
+use muster_cluster::job::{JobSpec, Override};
 use muster_program::jobs::quoted;
 use muster_proto::{JobState, v1};
 
@@ -36,6 +37,8 @@ pub(super) type Existing = BTreeMap<String, v1::JobView>;
 /// One job, or all jobs of an array or a sweep.
 pub(super) struct Submission<'a> {
     pub(super) naming: Naming,
+    /// The values that each job's source has if its kind is a guess.
+    pub(super) kind_guess: &'a Source,
     /// The name of the job or the array before any renaming.
     pub(super) name: String,
     /// The arguments from which the jobs of an array are built.
@@ -111,6 +114,9 @@ impl Submission<'_> {
                 return Err(other.refusal(&job.job, self.name_option));
             }
             request.claim.alias = job.source.get(ALIAS).cloned();
+            if !request.is_fresh {
+                request.job.spec = self.continuing(request.job.spec.clone(), job);
+            }
         }
         let first = &requests[0].job.spec;
         Ok(v1::Precondition {
@@ -216,13 +222,14 @@ impl Submission<'_> {
             Some((arguments, index)) => Array::spec_at(arguments, index)?,
             None => Some(request.job.spec.clone()),
         };
+        let spec = spec.map(|spec| self.continuing(spec, jobs[0]));
+        let is_script = spec.as_ref().unwrap_or(&request.job.spec).is_script();
         let spec = spec.map(|spec| spec.with_program_shards(jobs[0].num_shards));
         let is_same = spec.is_some_and(|spec| spec.work.identity == jobs[0].identity);
         let has_ended = |job: &&v1::JobView| {
             job.is_storing_outputs || JobState::parse(&job.state).is_some_and(JobState::has_ended)
         };
         let have_ended = jobs.iter().all(has_ended);
-        let is_script = request.job.spec.is_script();
         Ok(
             if is_same && (have_ended || !is_script || self.array.is_some()) {
                 Fit::Same
@@ -232,6 +239,14 @@ impl Submission<'_> {
                 Fit::Unusable
             },
         )
+    }
+
+    /// Returns a spec with the kind that the coordinator gives it when it continues `job`.
+    fn continuing(&self, mut spec: JobSpec, job: &v1::JobView) -> JobSpec {
+        for (key, value) in self.kind_guess {
+            spec = spec.with_source_value(key, Some(value));
+        }
+        spec.continuing_kind(&job.source)
     }
 
     /// Whether a new job or array can have this name.

@@ -135,6 +135,7 @@ impl<'a> Sender<'a> {
         let submit = submit.await?;
         let mut source = request.claim.to_source();
         source.extend(item.changes.code.clone());
+        source.extend(self.command.kind_guess.clone());
         Ok(v1::Submit {
             inputs: inputs::upload(self.client, request).await?,
             source,

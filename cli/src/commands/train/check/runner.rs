@@ -1,6 +1,6 @@
 //! Runs the program under `muster run`, with a plan that tells its probe what to do.
 
-use muster_program::attached::DEFAULT_SHARDS_ENV_VAR;
+use muster_program::launch::DEFAULT_SHARDS_ENV_VAR;
 use serde::Serialize;
 
 use super::recording::{Program, Recording};

@@ -95,20 +95,6 @@ pub(super) fn choose_shards(
     Ok(shards)
 }
 
-/// Returns the job file keys for `groups`.
-pub(super) fn keys(groups: GroupSpec) -> Vec<(&'static str, String)> {
-    let mut keys = vec![
-        ("program.group_size", groups.size.to_string()),
-        ("program.shadows", groups.has_shadows.to_string()),
-        ("program.elastic_group", groups.is_elastic.to_string()),
-    ];
-    // Older coordinators refuse this key.
-    if groups.has_strict_order {
-        keys.push(("program.strict_reduction_order", true.to_string()));
-    }
-    keys
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -5,15 +5,13 @@ mod kind;
 use std::num::NonZero;
 use std::path::Path;
 
+use muster_cluster::device::DeviceSpec;
 use muster_cluster::job::GroupSpec;
-use muster_cluster::job::program_settings::{AUTO_SHARDS_PATH, SHARDS_PATH};
-use muster_program::jobs::{draft, quoted};
 use muster_program::launch::DEFAULT_SHARDS_ENV_VAR;
+use muster_program::launch::request::{ProgramRequest, RequestedKind};
 use muster_program::node::Node;
 
-use self::kind::Kind;
 use super::devices::{DeviceChoice, GpuDemand, GpuSelection, find_gpus};
-use super::groups;
 use super::options::ProgramOptions;
 use super::program::{resolve_command, sanitize_name};
 use super::ranks::{NumRanks, Ranks};
@@ -184,45 +182,17 @@ impl<'a> Launch<'a> {
         &self,
         name: &str,
         ranks: Ranks,
-        kind: Kind,
+        kind: RequestedKind,
         rendezvous: Option<&'r Rendezvous>,
     ) -> Result<LocalJob<'r>, Failure> {
         let options = self.options;
         let threads = self.node.threads.unwrap_or(1);
-        let mut keys = vec![
-            ("workers.min", ranks.min.to_string()),
-            ("workers.max", ranks.max.to_string()),
-            ("program.threads", threads.to_string()),
-            ("program.restarts", self.torchrun.max_restarts.to_string()),
-        ];
-        match kind {
-            Kind::Script => {}
-            Kind::Run => keys.push((AUTO_SHARDS_PATH, true.to_string())),
-            Kind::RunWithShards(shards) => keys.push((SHARDS_PATH, shards.to_string())),
-        }
-        let has_managed_state = kind != Kind::Script;
-        if has_managed_state {
-            keys.extend(options.program.managed_state_keys());
-            if let Some(interval) = &options.checkpoint_every {
-                keys.push(("checkpoint.every", quoted(interval)));
-            }
-        }
-        keys.extend(options.groups.into_iter().flat_map(groups::keys));
-        if self.has_default_shards {
-            let variable = quoted(&format!("{DEFAULT_SHARDS_ENV_VAR}=1"));
-            keys.push(("program.variables", format!("[{variable}]")));
-        }
+        let has_managed_state = kind != RequestedKind::Script;
         if options.program.encrypt && !has_managed_state {
             eprint_line(
                 "warning: unless the program trains with muster.Run, its connections (NCCL, \
                  gloo, TCPStore) stay unencrypted despite --encrypt",
             );
-        }
-        if let Some(timeout) = &options.program.hang_timeout {
-            keys.push(("program.hang_timeout", quoted(timeout)));
-        }
-        if let Some(seconds) = self.torchrun.shutdown_timeout_s {
-            keys.push(("program.shutdown_timeout_s", seconds.to_string()));
         }
         let (mut task_gpus, warning) = self.assign_gpus(ranks, has_managed_state, rendezvous);
         let gpus = task_gpus.get(&0).cloned().unwrap_or_default();
@@ -230,11 +200,10 @@ impl<'a> Launch<'a> {
             // Each launcher chooses its own GPUs.
             task_gpus.clear();
         }
-        if !gpus.is_empty() {
-            keys.push(("workers.device", quoted("cuda")));
-        }
-        keys.extend(options.program.keys());
-        let text = draft(&self.node.command, &keys);
+        let mut program = self.program_request(ranks, kind);
+        program.environment.threads = Some(threads);
+        program.device = (!gpus.is_empty()).then_some(DeviceSpec::Cuda(None));
+        let text = program.to_draft();
         let set = if has_managed_state {
             &options.set[..]
         } else {
@@ -269,6 +238,24 @@ impl<'a> Launch<'a> {
             warnings: warning.into_iter().collect(),
             rendezvous,
         })
+    }
+
+    fn program_request(&self, ranks: Ranks, kind: RequestedKind) -> ProgramRequest {
+        let mut request = self.options.program.to_request(&self.node.command);
+        request.kind = kind;
+        let is_range = matches!(self.request, NumRanks::Range(..));
+        if is_range || kind == RequestedKind::Script {
+            request.min_ranks = Some(ranks.min);
+        }
+        request.max_ranks = ranks.max;
+        request.max_restarts = Some(self.torchrun.max_restarts);
+        request.shutdown_timeout_s = self.torchrun.shutdown_timeout_s;
+        request.run.checkpoint_every = self.options.checkpoint_every.clone();
+        if self.has_default_shards {
+            let variable = format!("{DEFAULT_SHARDS_ENV_VAR}=1");
+            request.environment.variables.push(variable);
+        }
+        request
     }
 
     /// Returns the ranks' GPUs, or none if the program chooses its own. Also returns a warning if

@@ -1,4 +1,4 @@
-//! The options that `muster run` and `muster submit -- COMMAND` share, and the job keys they set.
+//! The options that `muster run` and `muster submit -- COMMAND` share.
 
 use std::num::NonZero;
 use std::path::Path;
@@ -7,8 +7,11 @@ use clap::Args;
 use muster_cluster::job::GroupSpec;
 use muster_program::environment::Framework;
 use muster_program::hang::HangPolicy;
-use muster_program::jobs::{ADAPT_PATH, DETERMINISTIC_PATH, group_conflict, quoted, string_array};
+use muster_program::jobs::group_conflict;
 use muster_program::launch::hint::{Prediction, predict};
+use muster_program::launch::request::{
+    EnvironmentRequest, ProgramRequest, RequestedKind, RunOptions,
+};
 
 use super::groups::GroupFlags;
 use super::program::{Environment, ProgramKind, derive_job_name, recipe_name};
@@ -103,9 +106,14 @@ impl ProgramOptions {
         recipe.unwrap_or_else(|| derive_job_name(command, kind))
     }
 
+    /// Whether an option makes the program a torchrun script, whatever its code is.
+    pub(super) fn requests_script(&self) -> bool {
+        self.torchrun || self.env.is_some()
+    }
+
     /// Predicts whether a command without `--shards` trains with `muster.Run`.
     pub(super) fn predict(&self, command: &[String], folder: &Path) -> Prediction {
-        if self.torchrun || self.env.is_some() {
+        if self.requests_script() {
             return Prediction::Script;
         }
         let python_path = std::env::var_os("PYTHONPATH").unwrap_or_default();
@@ -138,47 +146,47 @@ impl ProgramOptions {
         Ok(groups)
     }
 
-    /// Returns the keys that are valid for every program, with their values in TOML syntax.
-    pub(super) fn keys(&self) -> Vec<(&'static str, String)> {
-        let mut keys = text_keys([
-            ("program.requirements", self.requirements.as_deref()),
-            ("program.env", self.env.as_deref()),
-            ("program.copy_state", self.copy_state.as_deref()),
-        ]);
-        keys.extend(self.image.keys());
-        if self.adapt {
-            keys.push((ADAPT_PATH, true.to_string()));
+    /// Returns the request for a script with these options. The caller sets its kind and its ranks.
+    pub(super) fn to_request(&self, command: &[String]) -> ProgramRequest {
+        ProgramRequest {
+            command: command.to_vec(),
+            is_encrypted: self.encrypt,
+            environment: EnvironmentRequest {
+                requirements: self.requirements.clone(),
+                framework: self.env.clone(),
+                preload: self.preload.clone(),
+                ..self.image.to_environment()
+            },
+            hang_timeout: self.hang_timeout.clone(),
+            copy_state: self.copy_state.clone(),
+            run: RunOptions {
+                state_location: self.state_location.clone(),
+                shards_optimizer: self.shard_optimizer,
+                reduction: self.reduction.clone(),
+                is_nondeterministic: self.no_deterministic,
+                checkpoint_every: None,
+            },
+            ..ProgramRequest::default()
         }
-        if self.encrypt {
-            keys.push(("workers.encrypt", true.to_string()));
-        }
-        if let Some(modules) = &self.preload {
-            keys.push(("program.preload", string_array(modules)));
-        }
-        keys
     }
 
-    /// Returns the keys that are valid only for a program that trains with `muster.Run`.
-    pub(super) fn managed_state_keys(&self) -> Vec<(&'static str, String)> {
-        let mut keys = text_keys([
-            ("program.state_location", self.state_location.as_deref()),
-            (
-                "workers.redundancy",
-                self.shard_optimizer.then_some("shadow"),
-            ),
-            ("train.reduction", self.reduction.as_deref()),
-        ]);
-        if self.no_deterministic {
-            keys.push((DETERMINISTIC_PATH, false.to_string()));
+    /// Returns the kind of a job that has a number of shards.
+    pub(super) fn kind_with_shards(
+        &self,
+        groups: Option<GroupSpec>,
+        num_shards: u32,
+    ) -> RequestedKind {
+        match groups {
+            _ if self.adapt => RequestedKind::Adapted {
+                groups,
+                num_shards: Some(num_shards),
+            },
+            Some(groups) => RequestedKind::Groups { groups, num_shards },
+            None => RequestedKind::Run {
+                num_shards: Some(num_shards),
+            },
         }
-        keys
     }
-}
-
-fn text_keys(settings: [(&'static str, Option<&str>); 3]) -> Vec<(&'static str, String)> {
-    (settings.into_iter())
-        .filter_map(|(key, value)| Some((key, quoted(value?))))
-        .collect()
 }
 
 fn parse_hang_timeout(text: &str) -> Result<String, &'static str> {

@@ -3,10 +3,13 @@
 use std::path::Path;
 
 use clap::Args;
-use muster_cluster::job::Override;
+use muster_cluster::device::DeviceSpec;
 use muster_cluster::job::program_settings::{AUTO_SHARDS_PATH, SHARDS_PATH};
-use muster_program::jobs::{draft, quoted};
+use muster_cluster::job::source::Source;
+use muster_cluster::job::{KindGuess, Override};
+use muster_program::jobs::{ADAPT_PATH, quoted};
 use muster_program::launch::hint::Prediction;
+use muster_program::launch::request::{RequestedKind, RunOptions};
 
 use super::devices::DeviceChoice;
 use super::groups;
@@ -15,6 +18,14 @@ use super::program::{ProgramKind, resolve_command};
 use super::ranks::{NumRanks, Ranks};
 use crate::failure::Failure;
 use crate::jobfile::JobArguments;
+
+/// The keys with which `--set` decides the kind of a job.
+const KIND_KEYS: [&str; 4] = [
+    SHARDS_PATH,
+    AUTO_SHARDS_PATH,
+    ADAPT_PATH,
+    "program.group_size",
+];
 
 /// The options of `muster run` that apply on a cluster.
 #[derive(Debug, Default, PartialEq, Args)]
@@ -50,77 +61,94 @@ impl CommandOptions {
         self.program.name.is_none()
     }
 
-    /// Makes `job` run `command_line`, which is not empty.
+    /// Makes `job` run `command_line`, which is not empty. Returns the values that the job's source
+    /// must have, if its kind is a guess.
     pub(crate) fn apply(
         &self,
         command_line: &[String],
         job: &mut JobArguments,
-    ) -> Result<(), Failure> {
-        let kind = if self.module {
+    ) -> Result<Source, Failure> {
+        let program_kind = if self.module {
             ProgramKind::Module
         } else {
             ProgramKind::Detect
         };
         let environment = self.program.environment();
         let command = if self.module || is_local(&command_line[0]) {
-            resolve_command(command_line, kind, Path::new("."), environment)?
+            resolve_command(command_line, program_kind, Path::new("."), environment)?
         } else {
             command_line.to_vec()
         };
-        let name = self.program.name.clone();
-        let name = name.unwrap_or_else(|| self.program.default_name(command_line, kind));
-        let mut keys = vec![("name", quoted(&name))];
+        let mut request = self.program.to_request(&command);
+        let default_name = || self.program.default_name(command_line, program_kind);
+        request.name = Some(self.program.name.clone().unwrap_or_else(default_name));
+        match self.device {
+            Some(DeviceChoice::Auto) => request.device = Some(DeviceSpec::Auto),
+            Some(DeviceChoice::Cuda) => request.device = Some(DeviceSpec::Cuda(None)),
+            Some(DeviceChoice::Unmanaged) => request.device = Some(DeviceSpec::Cpu),
+            Some(DeviceChoice::Cpu) => request.hides_gpus = true,
+            None => {}
+        }
+
         let mut ranks = self.nproc.unwrap_or(NumRanks::Exact(1)).resolve(0);
-        let mut shards = self.program.shards;
-        if let Some(spec) = self.program.resolve_groups()? {
-            if shards.is_some() || !self.program.adapt {
-                shards = Some(groups::choose_shards(spec, &mut ranks, shards, None)?);
-            }
-            keys.extend(groups::keys(spec));
+        let chosen = self.chosen_kind(&mut ranks, &request.run, &job.set)?;
+        request.max_ranks = ranks.max;
+        if matches!(self.nproc, Some(NumRanks::Range(..))) {
+            request.min_ranks = Some(ranks.min);
         }
-        let shards_key = match shards {
-            Some(shards) => Some((SHARDS_PATH, shards.to_string())),
-            None => self
-                .has_auto_shards(&command, job)
-                .then(|| (AUTO_SHARDS_PATH, true.to_string())),
+        request.kind = chosen.unwrap_or_else(|| self.predict_kind(&command));
+        let source = match chosen {
+            Some(_) => Source::new(),
+            None => guess_with_settings(request.to_guess(), &job.set).to_source(),
         };
-        let has_managed_state = shards_key.is_some() || self.program.adapt;
-        if has_managed_state && !matches!(self.nproc, Some(NumRanks::Range(..))) {
-            ranks.min = 1;
-        }
-        keys.extend(shards_key);
-        let Ranks { min, max } = ranks;
-        keys.extend([
-            ("workers.min", min.to_string()),
-            ("workers.max", max.to_string()),
-        ]);
-        keys.extend(self.program.keys());
-        keys.extend(self.program.managed_state_keys());
-        keys.extend(self.device.map(|device| match device {
-            DeviceChoice::Auto => ("workers.device", quoted("auto")),
-            DeviceChoice::Cuda => ("workers.device", quoted("cuda")),
-            DeviceChoice::Cpu => ("workers.gpus", "0".to_owned()),
-            DeviceChoice::Unmanaged => ("workers.device", quoted("cpu")),
-        }));
-        job.use_generated(draft(&command, &keys));
+        job.use_generated(request.to_draft());
         job.flags.extend(self.overrides());
-        Ok(())
+        Ok(source)
     }
 
-    /// Whether the command trains with `muster.Run`, and no option decides how it starts.
-    fn has_auto_shards(&self, command: &[String], job: &JobArguments) -> bool {
-        let deciding_keys = [
-            SHARDS_PATH,
-            AUTO_SHARDS_PATH,
-            "program.group_size",
-            "program.hang_timeout",
-        ];
-        let mut keys = job.set.iter().filter_map(|it| it.split('=').next());
-        !keys.any(|key| deciding_keys.contains(&key.trim()))
-            && self.program.hang_timeout.is_none()
-            && self.program.predict(command, Path::new(".")) == Prediction::Run
+    /// Returns the job's kind, if an option decides it. Leaves out the ranks that it cannot use.
+    fn chosen_kind(
+        &self,
+        ranks: &mut Ranks,
+        run: &RunOptions,
+        set: &[String],
+    ) -> Result<Option<RequestedKind>, Failure> {
+        let program = &self.program;
+        let groups = program.resolve_groups()?;
+        if program.adapt && program.shards.is_none() {
+            return Ok(Some(RequestedKind::Adapted {
+                groups,
+                num_shards: None,
+            }));
+        }
+        let num_shards = match groups {
+            Some(spec) => Some(groups::choose_shards(spec, ranks, program.shards, None)?),
+            None => program.shards,
+        };
+        if let Some(num_shards) = num_shards {
+            return Ok(Some(program.kind_with_shards(groups, num_shards)));
+        }
+        if KIND_KEYS.iter().any(|key| setting(set, key).is_some()) {
+            return Ok(Some(RequestedKind::FromSettings));
+        }
+        let needs_run = run.need_run() || set.iter().any(|setting| is_only_for_run(setting));
+        match (program.requests_script(), needs_run) {
+            (true, false) => Ok(Some(RequestedKind::Script)),
+            // The job's validation names the option that a script cannot have.
+            (true, true) => Ok(Some(RequestedKind::FromSettings)),
+            (false, true) => Ok(Some(RequestedKind::Run { num_shards: None })),
+            (false, false) => Ok(None),
+        }
     }
 
+    fn predict_kind(&self, command: &[String]) -> RequestedKind {
+        match self.program.predict(command, Path::new(".")) {
+            Prediction::Run => RequestedKind::Run { num_shards: None },
+            Prediction::Script => RequestedKind::Script,
+        }
+    }
+
+    /// Returns the options that take precedence over `--set`.
     fn overrides(&self) -> Vec<Override> {
         let number = |number: Option<u32>| number.map(|number| number.to_string());
         let threads = number(self.program.threads.map(u32::from));
@@ -140,6 +168,35 @@ impl CommandOptions {
             .filter_map(|(flag, key, value)| Some(Override::for_flag(flag, key, &value?)))
             .collect()
     }
+}
+
+/// Returns the last value that `--set` gives to a key.
+fn setting<'a>(set: &'a [String], key: &str) -> Option<&'a str> {
+    let mut pairs = set.iter().filter_map(|setting| setting.split_once('='));
+    let (_, value) = pairs.rfind(|(name, _)| name.trim() == key)?;
+    Some(value.trim().trim_matches(['"', '\'']))
+}
+
+/// Whether a script's job refuses a `--set` value that a `muster.Run` program's accepts.
+fn is_only_for_run(setting: &str) -> bool {
+    let (key, value) = setting.split_once('=').unwrap_or_default();
+    match key.trim() {
+        "train.not_finite" => false,
+        "train.reduction" => !value.contains("canonical"),
+        "workers.redundancy" => !value.contains("full"),
+        key => key.starts_with("train."),
+    }
+}
+
+/// Returns a guess in which `--set` replaces the options.
+fn guess_with_settings(mut guess: KindGuess, set: &[String]) -> KindGuess {
+    if setting(set, "workers.min").is_some() {
+        guess.script_min_ranks = None;
+    }
+    if let Some(location) = setting(set, "program.state_location") {
+        guess.run_state_location = Some(location.to_owned());
+    }
+    guess
 }
 
 /// Whether a program must exist on this machine. Any other may be installed on the workers only.

@@ -483,7 +483,7 @@ pub(super) fn resolve_job(
         queue: Default::default(),
         work: TrainingSettings {
             identity: submission.data_digest.clone(),
-            table,
+            table: table.with_source(&submission.source),
         },
     })
 }

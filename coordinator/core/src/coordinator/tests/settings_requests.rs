@@ -1,13 +1,21 @@
-//! Programs that choose their job's number of shards and its seed.
+//! Programs that choose their job's number of shards and its seed, or report its kind.
+
+use muster_cluster::job::KindGuess;
+use muster_cluster::job::source::Source;
 
 use super::*;
 
 /// Starts a program on two workers. Neither rank is ready yet.
 fn start_program() -> (Harness, [(Session, v1::RankKey); 2]) {
+    start_program_with(Source::new())
+}
+
+fn start_program_with(source: Source) -> (Harness, [(Session, v1::RankKey); 2]) {
     let mut harness = Harness::new();
     let sessions = ["a", "b"].map(|name| harness.hello(name, 1, Vec::new()));
     let mut submission = submission();
     submission.draft += "[train]\nauto_shards = true\n[program]\ncommand = train\n";
+    submission.source = source;
     harness.request(1, Command::submit(submission));
     harness.advance(3_000, &sessions);
     let ranks = sessions.map(|session| {
@@ -74,4 +82,37 @@ fn job_completes_only_if_every_program_exits_without_training() {
         harness.report(b, &second, other);
         assert_eq!(harness.coordinator.job_view(JOB).unwrap().state, expected);
     }
+}
+
+fn wrong_kind() -> Report {
+    let reason = "the program needs RANK".to_owned();
+    Report::WrongKind(v1::WrongKind { reason })
+}
+
+#[test]
+fn report_of_the_wrong_kind_does_not_change_a_chosen_kind() {
+    let (mut harness, [(a, first), _]) = start_program();
+    harness.report(a, &first, wrong_kind());
+    let job = harness.coordinator.state().jobs.values().next().unwrap();
+    assert!(job.has_world() && !job.spec.is_script());
+}
+
+#[test]
+fn one_report_of_the_wrong_kind_restarts_the_job_once_and_the_log_keeps_its_kind() {
+    let (mut harness, [(a, first), (b, _)]) = start_program_with(KindGuess::default().to_source());
+    harness.report(a, &first, wrong_kind());
+    let spec = |harness: &Harness| {
+        let job = harness.coordinator.state().jobs.values().next().unwrap();
+        job.spec.clone()
+    };
+    let corrected = spec(&harness);
+    assert!(corrected.is_script());
+
+    harness.advance(3_000, &[a, b]);
+    let assignment = harness.take_assignment(a).unwrap();
+    assert_ne!(assignment.process, first.process);
+    assert!(!assignment.can_correct_kind);
+    harness.report(a, &assignment.key(), wrong_kind());
+    assert_eq!(spec(&harness), corrected);
+    assert_eq!(spec(&harness.restart()), corrected);
 }

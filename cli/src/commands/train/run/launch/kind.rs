@@ -1,13 +1,14 @@
 //! Starts the program of `muster run` as a `muster.Run` program or as a torchrun script.
 //!
 //! Without `--shards`, its code decides. If the running program then reports that it is of the other
-//! kind, its job is discarded, and it starts again with a notice. See ADR 59.
+//! kind, its job is discarded, and it starts again with a notice. See ADR 73.
 
 use std::path::{Path, PathBuf};
 
 use muster_cluster::job::variables;
 use muster_program::launch::hint::Prediction;
 use muster_program::launch::relaunch::{KindReport, POLL_INTERVAL, RunReport};
+use muster_program::launch::request::RequestedKind;
 use muster_program::node::LOCAL_RANK_MACRO;
 
 use super::super::devices::{GpuDemand, find_gpus};
@@ -22,16 +23,6 @@ use crate::local::past_runs::{saved_settings, saved_shards};
 use crate::local::tasks::Rendezvous;
 use crate::render::output::eprint_line;
 use crate::startup::secret;
-
-/// The way in which a job starts its program.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
-    /// The program gets torchrun's variables, and manages its own state.
-    Script,
-    /// The program trains with `muster.Run`, and chooses the number of shards.
-    Run,
-    RunWithShards(u32),
-}
 
 /// The end of a job whose program may turn out to be of the other kind.
 enum Attempt {
@@ -48,18 +39,18 @@ impl Launch<'_> {
             let name = self.name(true)?;
             let saved = saved_shards(&runs_dir, &name).filter(|_| !options.is_fresh);
             let shards = self.choose_adapted_shards(saved)?;
-            return self.run_with_shards(&name, shards, rendezvous).await;
+            return self.job_with_shards(&name, shards, rendezvous)?.run().await;
         }
         if let Some(spec) = options.groups {
             let name = self.name(true)?;
             let saved = saved_shards(&runs_dir, &name).filter(|_| !options.is_fresh);
             let shards =
                 groups::choose_shards(spec, &mut self.ranks, options.program.shards, saved)?;
-            return self.run_with_shards(&name, shards, rendezvous).await;
+            return self.job_with_shards(&name, shards, rendezvous)?.run().await;
         }
         if let Some(shards) = options.program.shards {
             let name = self.name(true)?;
-            return self.run_with_shards(&name, shards, rendezvous).await;
+            return self.job_with_shards(&name, shards, rendezvous)?.run().await;
         }
 
         let prediction = options
@@ -76,10 +67,8 @@ impl Launch<'_> {
         loop {
             match attempt {
                 Attempt::Ended(outcome) => return outcome,
-                Attempt::Reported(KindReport::Script { reason }) => {
-                    eprint_line(&format!(
-                        "{reason}; starting the program again as a torchrun script, as --torchrun does"
-                    ));
+                Attempt::Reported(report @ KindReport::Script { .. }) => {
+                    eprint_line(&report.notice());
                     let next = Box::pin(self.start_as_script(rendezvous)).await;
                     if let Some(name) = &name {
                         discard_if_untrained(&runs_dir.join(name));
@@ -127,7 +116,8 @@ impl Launch<'_> {
         // variables. Leaving it out would count as a changed setting.
         let saved = saved_settings(&runs_dir, name).filter(|_| !self.options.is_fresh);
         self.has_default_shards = saved.is_some_and(|it| it.contains_key(variables::KEY));
-        let job = self.managed_job(name, self.ranks, Kind::Run, rendezvous)?;
+        let kind = RequestedKind::Run { num_shards: None };
+        let job = self.managed_job(name, self.ranks, kind, rendezvous)?;
         self.has_default_shards = false;
         Ok(attempt(job, &file).await)
     }
@@ -153,7 +143,7 @@ impl Launch<'_> {
             // The user asked for no particular size, so the script continues without a faulty GPU.
             ranks.min = 1;
         }
-        let job = self.job(&name, ranks, Kind::Script, rendezvous)?;
+        let job = self.job(&name, ranks, RequestedKind::Script, rendezvous)?;
         // Other runs may have the GPUs while the script chooses its own.
         let releases_gpus = job.gpus.is_empty() && rendezvous.is_none();
         if releases_gpus {
@@ -171,34 +161,46 @@ impl Launch<'_> {
 
     /// Runs a program that was started as a torchrun script, but trains with `muster.Run`.
     async fn start_again(&mut self, report: RunReport, rendezvous: Option<&Rendezvous>) -> Outcome {
-        self.node.shards_file = None;
-        if report.has_process_group {
-            return Err(Failure::bad_input(
-                "the program calls both init_process_group and muster.Run; Muster averages \
-                 the gradients itself, so remove init_process_group and DistributedDataParallel, \
-                 or pass --group-size if the program shards its model",
-            ));
-        }
         let name = self.name(true)?;
-        let mut shards = report.num_shards;
+        let runs_dir = self.options.local.runs_dir(true)?;
+        let mut num_shards = report.num_shards;
         // The default follows the batch size, which may change when a job resumes.
         if report.is_default && !self.options.is_fresh {
-            shards = saved_shards(&self.options.local.runs_dir(true)?, &name).unwrap_or(shards);
+            num_shards = saved_shards(&runs_dir, &name).unwrap_or(num_shards);
         }
         self.has_default_shards = report.is_default;
-        eprint_line(&format!(
-            "the program was started as a torchrun script, but trains with muster.Run; starting it \
-             again with --shards {shards}. Pass that option to start it only once"
-        ));
-        self.run_with_shards(&name, shards, rendezvous).await
+        let corrected = RunReport {
+            num_shards,
+            ..report
+        };
+        eprint_line(&KindReport::Run(corrected).notice());
+        if !report.has_process_group {
+            self.node.shards_file = None;
+            let job = self.job_with_shards(&name, num_shards, rendezvous)?;
+            return job.run().await;
+        }
+        // The program may create its process group only if it finds torchrun's variables.
+        let file = self.expect_report(&runs_dir.join(&name))?;
+        let job = self.job_with_shards(&name, num_shards, rendezvous)?;
+        match attempt(job, &file).await {
+            Attempt::Ended(outcome) => outcome,
+            Attempt::Reported(_) => {
+                discard_if_untrained(&runs_dir.join(&name));
+                Err(Failure::bad_input(
+                    "the program calls both init_process_group and muster.Run; Muster averages \
+                     the gradients itself, so remove init_process_group and \
+                     DistributedDataParallel, or pass --group-size if the program shards its model",
+                ))
+            }
+        }
     }
 
-    async fn run_with_shards(
+    fn job_with_shards<'r>(
         &self,
         name: &str,
         shards: u32,
-        rendezvous: Option<&Rendezvous>,
-    ) -> Outcome {
+        rendezvous: Option<&'r Rendezvous>,
+    ) -> Result<LocalJob<'r>, Failure> {
         if self.has_local_rank_macro() {
             return Err(Failure::bad_input(format!(
                 "{LOCAL_RANK_MACRO} is not available with muster.Run, whose ranks are renumbered \
@@ -223,25 +225,20 @@ impl Launch<'_> {
             )));
         }
         ranks.max = ranks.max.min(max_ranks);
-        self.managed_job(name, ranks, Kind::RunWithShards(shards), rendezvous)?
-            .run()
-            .await
+        let program = &self.options.program;
+        let kind = program.kind_with_shards(self.options.groups, shards);
+        self.managed_job(name, ranks, kind, rendezvous)
     }
 
     fn managed_job<'r>(
         &self,
         name: &str,
-        mut ranks: Ranks,
-        kind: Kind,
+        ranks: Ranks,
+        kind: RequestedKind,
         rendezvous: Option<&'r Rendezvous>,
     ) -> Result<LocalJob<'r>, Failure> {
         if self.node.log_files.is_some() {
             eprint_line("note: --log-dir, --redirects and --tee have no effect with muster.Run");
-        }
-        // Any rank can compute any part of a step. The surviving ranks can therefore continue
-        // without waiting for a replacement. The minimum is rounded up to a whole replica group.
-        if !matches!(self.request, NumRanks::Range(..)) {
-            ranks.min = 1;
         }
         self.job(name, ranks, kind, rendezvous)
     }
@@ -268,8 +265,7 @@ async fn attempt(job: LocalJob<'_>, file: &Path) -> Attempt {
         if let Ok(outcome) = tokio::time::timeout(POLL_INTERVAL, &mut job).await {
             return Attempt::Ended(outcome);
         }
-        if let Some(report) = KindReport::read(file) {
-            let _ = std::fs::remove_file(file);
+        if let Some(report) = KindReport::take(file) {
             return Attempt::Reported(report);
         }
     }
