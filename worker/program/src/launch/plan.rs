@@ -106,7 +106,7 @@ pub struct SnapshotPlan {
 
 /// The facts from which a program tells whether it belongs to a new run. Lightning picks its log
 /// directory before the program connects, and only a checkpoint can hold another experiment's state.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SubmissionPlan {
     /// A value that is unique to each `muster run` or `muster submit`.
     pub submission_id: Option<String>,
@@ -118,6 +118,20 @@ pub struct SubmissionPlan {
     pub has_checkpoint: bool,
     /// Whether this process starts from one.
     pub loads_checkpoint: bool,
+}
+
+impl Default for SubmissionPlan {
+    /// Describes a launch whose submission is unknown, as in a replay.
+    fn default() -> Self {
+        Self {
+            submission_id: None,
+            run_id: None,
+            branch_step: None,
+            has_checkpoint: false,
+            // The program must be ready to check a state that it is given.
+            loads_checkpoint: true,
+        }
+    }
 }
 
 /// The settings that a keeper inherits in its environment, from its worker and from the command
