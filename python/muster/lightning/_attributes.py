@@ -19,7 +19,6 @@ from torch.utils.data import Dataset
 from torchmetrics import Metric
 
 from muster._internals import pytorch
-from muster._plan import launch_plan
 from muster._scan.clocks import clock_of
 from muster._scan.exclusions import local_keys
 from muster._scan.graph import SCALARS
@@ -197,10 +196,7 @@ class Attributes:
         """Return the items that the whole batch would have appended."""
         name = _describe(path)
         counts = [len(items) for items in lists]
-        if len(lists) == 1 or not any(counts):
-            return lists[0]
-        if launch_plan().adapted_replicas:
-            # Each list is from a whole batch.
+        if not merger.is_split or not any(counts):
             return [item for items in lists for item in items]
         matches_samples = counts == merger.sizes
         # In a later batch the counts may match by coincidence, so keep the decision made for the first batch.

@@ -1,9 +1,11 @@
 """``Trainer.fit`` with ``--adapt``. Each shard computes the batches of one DDP process."""
 
+import logging
 from typing import Any
 
 from torch.utils.data import DataLoader
 
+from muster._loop.step import Step
 from muster._types import Batch
 from muster.lightning._data import IndexedData
 from muster.lightning._effects import Record
@@ -25,7 +27,20 @@ class _DdpStep(TrainingStep):
         return super()._extra_outputs(records[:1], Merger(merger.sizes[:1]))
 
 
-class DdpFit(Fit):
+class AdaptedFit(Fit):
+    """One call of ``Trainer.fit`` in an unchanged script. This base class has the batches of a single process."""
+
+    def _print_batch_size(self, step: Step) -> None:
+        per_step = self._trainer.accumulate_grad_batches
+        size = self._data.layout.batch_size or self._data.sizes()[0]
+        if self._run.is_first:
+            logging.getLogger("muster").warning(
+                f"global batch size: {size * per_step} on any number of ranks, as in Lightning with"
+                f" world_size={self._trainer.world_size} and accumulate_grad_batches={per_step}"
+            )
+
+
+class DdpFit(AdaptedFit):
     """One call of ``Trainer.fit`` with the batches of several DDP processes."""
 
     _training_type = _DdpStep
@@ -33,6 +48,6 @@ class DdpFit(Fit):
 
     def _create_data(self, loader: DataLoader[Any], limit: int | None) -> IndexedData:
         width = round_width(self._trainer)
-        loader = group_loader(loader, width)
+        loader = group_loader(self._trainer, loader)
         layout = GroupLayout(self._trainer.accumulate_grad_batches, loader.batch_size, min_size=1, width=width)
         return _DdpData(loader, layout, self._seed, limit)

@@ -14,20 +14,19 @@ from muster.lightning import _internals as internals
 from muster.lightning._support import LIGHTNING_PACKAGES, refuse
 
 
-def remove_placement(options: dict[str, Any], num_replicas: int) -> bool:
-    """Reduce a trainer's arguments to those of one replica. Returns whether Lightning would distribute the data."""
-    group_size = int(os.environ["WORLD_SIZE"]) if launch_plan().is_in_group else 1
-    num_devices = _count_devices(options.pop("devices", "auto"))
-    num_nodes = options.pop("num_nodes", 1)
-    num_requested = num_devices * num_nodes if num_devices else None
-    if num_requested and num_requested != num_replicas * group_size and launch_plan().is_first:
-        _warn_about_devices(num_requested, num_replicas, group_size)
-    if launch_plan().is_in_group:
-        # `ModelParallelStrategy` derives the sizes that are "auto" from the number of nodes.
-        options["num_nodes"] = max(1, group_size // num_devices if num_devices else num_nodes // num_replicas)
-        return True
+def reduce_to_one_group(options: dict[str, Any], num_replicas: int) -> None:
+    """Reduce a trainer's arguments to those of one replica group."""
+    group_size = int(os.environ["WORLD_SIZE"])
+    num_devices, num_nodes = _take_devices(options, num_replicas, group_size)
+    # `ModelParallelStrategy` derives the sizes that are "auto" from the number of nodes.
+    options["num_nodes"] = max(1, group_size // num_devices if num_devices else num_nodes // num_replicas)
+
+
+def reduce_to_one_process(options: dict[str, Any], num_replicas: int) -> bool:
+    """Reduce a trainer's arguments to those of one process. Returns whether Lightning would distribute the data."""
+    num_devices, num_nodes = _take_devices(options, num_replicas, group_size=1)
     strategy = options.get("strategy", "auto")
-    is_distributed = max(num_replicas, num_requested or num_nodes) > 1
+    is_distributed = max(num_replicas, (num_devices or 1) * num_nodes) > 1
     if strategy == "auto" and is_distributed:
         strategy = "ddp"
     if isinstance(strategy, str) and strategy.startswith("ddp") and strategy in StrategyRegistry:
@@ -36,6 +35,16 @@ def remove_placement(options: dict[str, Any], num_replicas: int) -> bool:
         _remove_ddp(options, strategy)
         return True
     return is_distributed
+
+
+def _take_devices(options: dict[str, Any], num_replicas: int, group_size: int) -> tuple[int | None, int]:
+    """Remove and return the numbers of devices per node and of nodes. Warns if the job has another global batch."""
+    num_devices = _count_devices(options.pop("devices", "auto"))
+    num_nodes = options.pop("num_nodes", 1)
+    num_requested = num_devices * num_nodes if num_devices else None
+    if num_requested and num_requested != num_replicas * group_size and launch_plan().is_first:
+        _warn_about_devices(num_requested, num_replicas, group_size)
+    return num_devices, num_nodes
 
 
 def _remove_ddp(options: dict[str, Any], strategy: DDPStrategy) -> None:

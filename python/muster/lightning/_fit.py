@@ -225,10 +225,7 @@ class Fit:
             )
         self._run.prepare_inner_loop(self._training.splitting(step))
         if not self._has_printed_batch_size:
-            if launch_plan().adapted_replicas:
-                self._print_adapted_batch_size()
-            else:
-                self._print_batch_size(step)
+            self._print_batch_size(step)
             self._warn_about_steps()
             self._has_printed_batch_size = True
         self._training.compute(step)
@@ -316,15 +313,6 @@ class Fit:
                 f" accumulate_grad_batches={per_step}) on any number of ranks; with {step.num_shards} shards,"
                 f" {split_note}. DDP on N devices would use {size * per_step} x N; to match it, set"
                 f" accumulate_grad_batches={per_step} x N"
-            )
-
-    def _print_adapted_batch_size(self) -> None:
-        per_step = self._trainer.accumulate_grad_batches
-        size = self._data.layout.batch_size or self._data.sizes()[0]
-        if self._run.is_first:
-            logging.getLogger("muster").warning(
-                f"global batch size: {size * per_step} on any number of ranks, as in Lightning with"
-                f" world_size={self._trainer.world_size} and accumulate_grad_batches={per_step}"
             )
 
     def _warn_about_steps(self) -> None:

@@ -14,7 +14,6 @@ from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Itera
 
 from muster._adapter.groups import rounds_of, with_sampling
 from muster._data.samples import unwrap_all
-from muster._plan import launch_plan
 from muster._types import Batch
 from muster.lightning import _internals as internals
 from muster.lightning._data import Layout
@@ -37,9 +36,10 @@ def undivided_loader(loader: Any) -> Any:
     return loader
 
 
-def group_loader(loader: Any, width: int) -> DataLoader[Any]:
+def group_loader(trainer: Trainer, loader: Any) -> DataLoader[Any]:
     """Return a loader of whole rounds, given a member's loader. Member ``i`` takes the rows ``i::width`` of each."""
-    where = "in a replica group" if launch_plan().is_in_group else "unless the job has --shards 1"
+    width = round_width(trainer)
+    where = trainer._launch_mode.rounds_clause
     advice = "all processes need equally many batches, from a DataLoader with a map-style dataset and a batch_size"
     if not isinstance(loader, DataLoader):
         refuse(f"a {type(loader).__name__} as a loader {where}", advice)
@@ -82,7 +82,7 @@ class RoundValidation(Validation):
         self.num_chunks = len(self._chunks)
 
     def _find_loaders(self) -> list[Any]:
-        return [group_loader(loader, self._width) for loader in super()._find_loaders()]
+        return [group_loader(self._trainer, loader) for loader in super()._find_loaders()]
 
     def _read(self, chunk: int) -> Iterator[Batch]:
         number, batch = self._chunks[chunk]

@@ -14,6 +14,7 @@ from muster._groups.fsdp import FsdpModules
 from muster._loop.step import Step
 from muster._types import Batch
 from muster.lightning._data import IndexedData
+from muster.lightning._ddp_fit import AdaptedFit
 from muster.lightning._fit import Fit
 from muster.lightning._group_checkpoints import GroupCheckpoints
 from muster.lightning._group_collectives import refuse_collectives_in_hooks
@@ -65,7 +66,7 @@ class GroupFit(Fit):
 
     def _create_data(self, loader: DataLoader[Any], limit: int | None) -> IndexedData:
         width = round_width(self._trainer)
-        loader = group_loader(loader, width)
+        loader = group_loader(self._trainer, loader)
         layout = GroupLayout(self._trainer.accumulate_grad_batches, loader.batch_size, min_size=1, width=width)
         return IndexedData(loader, layout, self._seed, limit)
 
@@ -87,6 +88,10 @@ class GroupFit(Fit):
         num_rounds = self._data.layout.batches_per_step
         if self._run.is_first:
             logging.getLogger("muster").warning(self._run.describe_batches(size, num_rounds, "accumulate_grad_batches"))
+
+
+class AdaptedGroupFit(AdaptedFit, GroupFit):
+    """One call of ``Trainer.fit`` with ``ModelParallelStrategy`` and ``--adapt``."""
 
 
 def _data_mesh(trainer: Trainer) -> Any:

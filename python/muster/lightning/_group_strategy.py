@@ -15,8 +15,11 @@ from muster._types import StrPath
 from muster.lightning import _internals as internals
 
 
-def place_in_group(options: dict[str, Any]) -> None:
-    """Change a trainer's arguments, so that the layout does not depend on the machines that the group spans."""
+def place_in_group(options: dict[str, Any], num_groups: int) -> None:
+    """Change a trainer's arguments, so that the layout does not depend on the machines that the group spans.
+
+    The strategy may have the sizes of one group, or of ``num_groups`` together.
+    """
     strategy = options["strategy"]
     size = int(os.environ["WORLD_SIZE"])
     devices = options.get("devices", "auto")
@@ -32,7 +35,7 @@ def place_in_group(options: dict[str, Any]) -> None:
         internals.tensor_parallel_size.set(strategy, size // num_nodes)
     data_size = internals.data_parallel_size(strategy)
     tensor_size = internals.tensor_parallel_size(strategy)
-    if data_size * tensor_size == size * (launch_plan().adapted_replicas or 1) and size % tensor_size == 0:
+    if data_size * tensor_size == size * num_groups and size % tensor_size == 0:
         # An unchanged script has the sizes of all groups together.
         internals.data_parallel_size.set(strategy, size // tensor_size)
     elif data_size * tensor_size != size:

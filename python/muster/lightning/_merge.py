@@ -16,10 +16,12 @@ class UnmergeableError(ValueError):
 class Merger:
     """Merges the values of one batch's micro-batches. ``sizes`` has the number of samples in each."""
 
-    def __init__(self, sizes: Sequence[int], full_size: int | None = None) -> None:
-        """``full_size`` is the loader's ``batch_size``."""
+    def __init__(self, sizes: Sequence[int], full_size: int | None = None, has_whole_batches: bool = False) -> None:
+        """``full_size`` is the loader's ``batch_size``. With ``has_whole_batches``, each micro-batch is a batch."""
         self.sizes = list(sizes)
         self.full_size = full_size
+        # Whether the micro-batches are parts of what the script takes for one batch.
+        self.is_split = len(self.sizes) > 1 and not has_whole_batches
         self._scalars: dict[tuple[float, ...], float] = {}
 
     def remember(self, values: Sequence[float], merged: float) -> None:

@@ -9,7 +9,6 @@ from torch import Tensor
 
 from muster._internals import frames
 from muster._loop.barrier import BARRIER
-from muster._plan import launch_plan
 from muster._types import StrPath
 from muster.lightning import _internals as internals
 from muster.lightning._attributes import Attributes
@@ -58,9 +57,9 @@ class RankStrategy(SingleDeviceStrategy):
 class AdaptedDdpStrategy(RankStrategy):
     """The replacement of DDP with ``--adapt``. In ``fit``, Lightning adds its samplers, and counts batches as usual."""
 
-    def __init__(self, original: SingleDeviceStrategy, checkpoints: Checkpoints) -> None:
+    def __init__(self, original: SingleDeviceStrategy, checkpoints: Checkpoints, world_size: int) -> None:
         super().__init__(original, checkpoints)
-        self.world_size = launch_plan().adapted_replicas or 1
+        self.world_size = world_size
 
     @property
     def is_distributed(self) -> bool:

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from typing import Any, NoReturn
 
 from lightning.pytorch import Trainer
-from lightning.pytorch.callbacks import ModelCheckpoint, OnExceptionCheckpoint
+from lightning.pytorch.callbacks import ModelCheckpoint
 
 from muster._adapter.replacements import Replacement, find_replacements
 from muster._plan import launch_plan
@@ -49,8 +49,11 @@ def refuse(feature: str, reason: str) -> NoReturn:
     raise NotImplementedError(f"muster.lightning does not support {feature}: {reason}. Remove it, {_TORCHRUN_MODE}")
 
 
-def check_placement(options: Mapping[str, Any]) -> None:
-    """Reject the arguments that would make Lightning launch or connect processes itself."""
+def check_placement(options: Mapping[str, Any], advises_on_ddp: bool) -> None:
+    """Reject the arguments that would make Lightning launch or connect processes itself.
+
+    With ``advises_on_ddp``, the error for a DDP strategy tells how to keep its global batch.
+    """
     strategy = options.get("strategy", "auto")
     devices = options.get("devices", "auto")
     batch_size_advice = (
@@ -60,7 +63,7 @@ def check_placement(options: Mapping[str, Any]) -> None:
         refuse("ModelParallelStrategy without replica groups", "it needs `muster run --group-size K`")
     if strategy not in ("auto", "single_device"):
         name = _name_of(strategy)
-        is_ddp = "ddp" in name.lower() and not launch_plan().adapted_replicas
+        is_ddp = "ddp" in name.lower() and advises_on_ddp
         refuse(f"strategy={name}", batch_size_advice if is_ddp else _sharding_advice(strategy))
     if devices not in ("auto", 1, "1", [0], "0,"):
         refuse(f"devices={devices!r}", f"Muster gives each rank one device; {batch_size_advice}")
@@ -107,10 +110,7 @@ def check_fit(trainer: Trainer) -> None:
                 refuse(type(part).__name__, _REFUSED_CLASSES[base.__name__])
         if isinstance(part, ModelCheckpoint) and internals.checkpoint_time_interval(part) is not None:
             refuse("ModelCheckpoint(train_time_interval=...)", f"{_CLOCK_REASON}; use every_n_train_steps")
-        if launch_plan().is_in_group and (
-            isinstance(part, OnExceptionCheckpoint) or getattr(part, "save_on_exception", False)
-        ):
-            refuse("OnExceptionCheckpoint or save_on_exception in a replica group", "saving needs all members")
+        trainer._launch_mode.check_callback(part)
 
 
 def check_replacements(trainer: Trainer) -> None:

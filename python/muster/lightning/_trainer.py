@@ -15,21 +15,17 @@ from lightning.pytorch.utilities.combined_loader import CombinedLoader
 from lightning.pytorch.utilities.model_helpers import is_overridden
 
 from muster._checks.versions import warn_if_untested
-from muster._host.relaunch import expect_run, require_ranks
+from muster._host.relaunch import require_ranks
 from muster._loop.barrier import BARRIER
 from muster._plan import launch_plan
 from muster._run import require_at_least
 from muster._types import StateDict
 from muster.lightning import _internals as internals
-from muster.lightning._checkpoints import Checkpoints
-from muster.lightning._ddp_fit import DdpFit
-from muster.lightning._ddp_options import remove_placement
-from muster.lightning._fit import Fit
+from muster.lightning._mode import choose_launch_mode
 from muster.lightning._outputs import Outputs, adopt_initial_rank
-from muster.lightning._packages import PACKAGE, needs_standalone_trainer, package_of
+from muster.lightning._packages import PACKAGE, needs_standalone_trainer
 from muster.lightning._record import JobRecord, lock_folder_choices
-from muster.lightning._strategy import AdaptedDdpStrategy, RankStrategy
-from muster.lightning._support import check_fit, check_group, check_placement, check_replacements
+from muster.lightning._support import check_fit, check_replacements
 
 _DEFAULT_SHARDS = 8
 _MAX_DEFAULT_SHARDS = 64
@@ -71,13 +67,11 @@ class Trainer(StockTrainer, metaclass=_TrainerType):
         """Enclose Lightning's constructor, and yield its arguments. ``--adapt`` uses this too."""
         # Lightning derives the PL_TRAINER_* variable names from the constructor's signature, which `**kwargs` hides.
         kwargs = {**vars(internals.options_from_environment(StockTrainer)), **kwargs}
-        strategy_type = RankStrategy
-        if num_replicas := launch_plan().adapted_replicas:
-            expect_run()
-            shards = num_replicas
-            if remove_placement(kwargs, num_replicas):
-                strategy_type = AdaptedDdpStrategy
-        self._fit_type, checkpoints_type = _place(kwargs)
+        self._launch_mode = mode = choose_launch_mode()
+        shards = mode.choose_shards(shards)
+        mode.place(kwargs)
+        self._fit_type = mode.fit_type()
+        checkpoints_type = mode.checkpoints_type()
         require_at_least(1, shards=shards)
         yield kwargs
         self._shards = shards
@@ -87,8 +81,7 @@ class Trainer(StockTrainer, metaclass=_TrainerType):
             self._record = JobRecord(self.default_root_dir)
             internals.root_folder.set(self, self._record.root)
             self._checkpoints = checkpoints_type(self, self._record)
-            if not launch_plan().is_in_group:
-                internals.accelerator_connector(self).strategy = strategy_type(self.strategy, self._checkpoints)
+            mode.replace_strategy(self, self._checkpoints)
             self._outputs = Outputs(self, self._record)
             self._outputs.choose_folders()
             self._checkpoints.choose_folders()
@@ -100,11 +93,7 @@ class Trainer(StockTrainer, metaclass=_TrainerType):
 
     @wraps(StockTrainer.fit)
     def fit(self, model: Any, *args: Any, **kwargs: Any) -> None:
-        if (package := package_of(model)) not in (None, PACKAGE) and not launch_plan().adapted_replicas:
-            raise TypeError(
-                f"{type(model).__name__} is a module of {package}, but this trainer is for {PACKAGE}; import Trainer"
-                f" from muster.{package}, and all callbacks and loggers from {package}"
-            )
+        self._launch_mode.check_module(model)
         super().fit(model, *args, **kwargs)
 
     def save_checkpoint(self, filepath: Any, weights_only: bool | None = None, storage_options: Any = None) -> None:
@@ -116,23 +105,17 @@ class Trainer(StockTrainer, metaclass=_TrainerType):
     @property
     def world_size(self) -> int:
         """The number of processes whose batches make up a step. Scripts scale batch sizes and learning rates by it."""
-        num_groups = (launch_plan().adapted_replicas or 1) if launch_plan().is_in_group else 1
-        return super().world_size * num_groups
+        return super().world_size * self._launch_mode.num_groups
 
     @property
     def num_devices(self) -> int:
         """The number of devices per node. With ``--adapt``, its product with ``num_nodes`` is ``world_size``."""
-        return self.world_size // self.num_nodes if launch_plan().adapted_replicas else super().num_devices
+        return self._launch_mode.num_devices(self, stock=super().num_devices)
 
     @property
     def distributed_sampler_kwargs(self) -> dict[str, Any] | None:
         """The arguments of ``DistributedSampler``. With ``--adapt``, ``fit`` divides the data among all shards."""
-        options = super().distributed_sampler_kwargs
-        if num_replicas := launch_plan().adapted_replicas:
-            options = dict(options or {"num_replicas": 1, "rank": 0})
-            if self.state.fn == TrainerFn.FITTING:
-                options["num_replicas"] *= num_replicas
-        return options
+        return self._launch_mode.sampler_options(self, stock=super().distributed_sampler_kwargs)
 
     @property
     def _num_shards(self) -> int:
@@ -167,22 +150,6 @@ class Trainer(StockTrainer, metaclass=_TrainerType):
                 machine = socket.gethostname() if owner.prepare_data_per_node else "any machine"
                 key = f"prepare_data of {type(owner).__name__} on {machine}"
                 self._record.run_once(key, partial(call_hook, self, "prepare_data"))
-
-
-def _place(options: dict[str, Any]) -> tuple[type[Fit], type[Checkpoints]]:
-    """Set the strategy and the devices in a trainer's arguments. Returns the classes that train and save with them."""
-    if not launch_plan().is_in_group:
-        check_placement(options)
-        options.update(devices=1, strategy="auto")
-        fit_type = Fit if launch_plan().adapted_replicas in (None, 1) else DdpFit
-        return fit_type, Checkpoints
-    check_group(options)
-    from muster.lightning._group_checkpoints import GroupCheckpoints
-    from muster.lightning._group_fit import GroupFit
-    from muster.lightning._group_strategy import place_in_group
-
-    place_in_group(options)
-    return GroupFit, GroupCheckpoints
 
 
 class _NoOpFetcher:

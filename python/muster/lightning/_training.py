@@ -16,7 +16,6 @@ from torch import Tensor
 from muster._adapter.run import AdapterRun
 from muster._adapter.splitting import SplitMode, Splitting
 from muster._loop.step import Step
-from muster._plan import launch_plan
 from muster._serialize import dumps, loads
 from muster._tensors.dtensor import whole
 from muster._types import Batch
@@ -195,7 +194,8 @@ class TrainingStep:
         trainer = self._trainer
         loop = self._loop
         connector = internals.logger_connector(self._trainer)
-        merger = Merger([record["size"] for record in records], self._data.layout.batch_size)
+        sizes = [record["size"] for record in records]
+        merger = Merger(sizes, self._data.layout.batch_size, trainer._launch_mode.has_whole_batches)
         with_loss = [record for record in records if record["loss"] is not None]
         output = {}
         losses = []
@@ -206,8 +206,7 @@ class TrainingStep:
             loss = with_loss[0]["loss"].new_tensor(losses[0]) / trainer.accumulate_grad_batches
             output["loss"] = loss.to(trainer.lightning_module.device)
         weights = [record["weight"] if with_loss else record["size"] for record in records]
-        is_split = len(records) > 1 and not launch_plan().adapted_replicas
-        self._report(self._effects.replay(records, weights, merger), is_split=is_split)
+        self._report(self._effects.replay(records, weights, merger), is_split=merger.is_split)
         output.update(self._extra_outputs(records, merger))
         if not internals.should_accumulate(loop):
             self._step_optimizer(output.get("loss"))

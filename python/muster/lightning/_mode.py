@@ -1,0 +1,175 @@
+"""The behaviour of a trainer that depends on how Muster has launched it: with ``--adapt``, ``--group-size``, or both.
+
+A replica group needs a recent Lightning, so its modules are imported only after its strategy has been checked.
+"""
+
+from typing import Any
+
+from lightning.pytorch import Trainer
+from lightning.pytorch.callbacks import OnExceptionCheckpoint
+from lightning.pytorch.trainer.states import TrainerFn
+
+from muster._host.relaunch import expect_run
+from muster._plan import launch_plan
+from muster.lightning import _internals as internals
+from muster.lightning._checkpoints import Checkpoints
+from muster.lightning._ddp_fit import AdaptedFit, DdpFit
+from muster.lightning._ddp_options import reduce_to_one_group, reduce_to_one_process
+from muster.lightning._fit import Fit
+from muster.lightning._packages import PACKAGE, package_of
+from muster.lightning._strategy import AdaptedDdpStrategy, RankStrategy
+from muster.lightning._support import check_group, check_placement, refuse
+
+# The arguments of `DistributedSampler`, if Lightning adds one.
+SamplerOptions = dict[str, Any] | None
+
+
+class LaunchMode:
+    """The default: the script is written for Muster, and each rank has the whole model."""
+
+    # The number of replica groups that `world_size` counts.
+    num_groups = 1
+    # Whether each micro-batch is a batch of its own, rather than a part of one.
+    has_whole_batches = False
+    # The clause that tells why a loader has to be divided into rounds. The default mode has no rounds.
+    rounds_clause: str
+
+    def choose_shards(self, requested: int | None) -> int | None:
+        """Return the trainer's number of shards, given its ``shards`` argument."""
+        return requested
+
+    def place(self, options: dict[str, Any]) -> None:
+        """Check and set the strategy and the devices in the arguments of Lightning's constructor."""
+        check_placement(options, advises_on_ddp=True)
+        options.update(devices=1, strategy="auto")
+
+    def fit_type(self) -> type[Fit]:
+        """Return the class that trains."""
+        return Fit
+
+    def checkpoints_type(self) -> type[Checkpoints]:
+        """Return the class that writes Lightning's checkpoints."""
+        return Checkpoints
+
+    def replace_strategy(self, trainer: Trainer, checkpoints: Checkpoints) -> None:
+        """Replace the strategy that Lightning's constructor has created."""
+        internals.accelerator_connector(trainer).strategy = self._create_strategy(trainer, checkpoints)
+
+    def check_module(self, module: object) -> None:
+        """Reject a module of the other one of Lightning's two packages."""
+        if (package := package_of(module)) not in (None, PACKAGE):
+            raise TypeError(
+                f"{type(module).__name__} is a module of {package}, but this trainer is for {PACKAGE}; import Trainer"
+                f" from muster.{package}, and all callbacks and loggers from {package}"
+            )
+
+    def check_callback(self, callback: object) -> None:
+        """Reject a callback or a plugin that only other modes support."""
+
+    def num_devices(self, trainer: Trainer, stock: int) -> int:
+        """Return ``trainer.num_devices``, given Lightning's value."""
+        return stock
+
+    def sampler_options(self, trainer: Trainer, stock: SamplerOptions) -> SamplerOptions:
+        """Return ``trainer.distributed_sampler_kwargs``, given Lightning's value."""
+        return stock
+
+    def _create_strategy(self, trainer: Trainer, checkpoints: Checkpoints) -> RankStrategy:
+        return RankStrategy(trainer.strategy, checkpoints)
+
+
+class AdaptedMode(LaunchMode):
+    """``--adapt``: each shard stands for one of the ``num_replicas`` DDP processes of an unchanged script."""
+
+    has_whole_batches = True
+    rounds_clause = "unless the job has --shards 1"
+
+    def __init__(self, num_replicas: int) -> None:
+        self._num_replicas = num_replicas
+        # Whether Lightning would distribute the data. `place` finds that out.
+        self._is_distributed = False
+
+    def choose_shards(self, requested: int | None) -> int | None:
+        return self._num_replicas
+
+    def place(self, options: dict[str, Any]) -> None:
+        expect_run()
+        self._is_distributed = reduce_to_one_process(options, self._num_replicas)
+        check_placement(options, advises_on_ddp=False)
+        options.update(devices=1, strategy="auto")
+
+    def fit_type(self) -> type[Fit]:
+        return DdpFit if self._num_replicas > 1 else AdaptedFit
+
+    def check_module(self, module: object) -> None:
+        """Leave the check to Lightning, because the script imports no trainer from Muster."""
+
+    def num_devices(self, trainer: Trainer, stock: int) -> int:
+        return trainer.world_size // trainer.num_nodes
+
+    def sampler_options(self, trainer: Trainer, stock: SamplerOptions) -> SamplerOptions:
+        options = dict(stock or {"num_replicas": 1, "rank": 0})
+        if trainer.state.fn == TrainerFn.FITTING:
+            options["num_replicas"] *= self._num_replicas
+        return options
+
+    def _create_strategy(self, trainer: Trainer, checkpoints: Checkpoints) -> RankStrategy:
+        if self._is_distributed:
+            return AdaptedDdpStrategy(trainer.strategy, checkpoints, world_size=self._num_replicas)
+        return super()._create_strategy(trainer, checkpoints)
+
+
+class GroupMode(LaunchMode):
+    """``--group-size``: the script's ``ModelParallelStrategy`` shards the model across a replica group."""
+
+    rounds_clause = "in a replica group"
+
+    def place(self, options: dict[str, Any]) -> None:
+        check_group(options)
+        from muster.lightning._group_strategy import place_in_group
+
+        place_in_group(options, self.num_groups)
+
+    def fit_type(self) -> type[Fit]:
+        from muster.lightning._group_fit import GroupFit
+
+        return GroupFit
+
+    def checkpoints_type(self) -> type[Checkpoints]:
+        from muster.lightning._group_checkpoints import GroupCheckpoints
+
+        return GroupCheckpoints
+
+    def replace_strategy(self, trainer: Trainer, checkpoints: Checkpoints) -> None:
+        """Keep the script's strategy, which :meth:`place` has extended."""
+
+    def check_callback(self, callback: object) -> None:
+        if isinstance(callback, OnExceptionCheckpoint) or getattr(callback, "save_on_exception", False):
+            refuse("OnExceptionCheckpoint or save_on_exception in a replica group", "saving needs all members")
+
+
+class AdaptedGroupMode(GroupMode, AdaptedMode):
+    """Both options: an unchanged script takes the members of ``num_replicas`` groups for one mesh."""
+
+    def __init__(self, num_replicas: int) -> None:
+        super().__init__(num_replicas)
+        self.num_groups = num_replicas
+
+    def place(self, options: dict[str, Any]) -> None:
+        expect_run()
+        reduce_to_one_group(options, self._num_replicas)
+        super().place(options)
+
+    def fit_type(self) -> type[Fit]:
+        from muster.lightning._group_fit import AdaptedGroupFit
+
+        return AdaptedGroupFit
+
+
+def choose_launch_mode() -> LaunchMode:
+    """Return the mode of a new trainer."""
+    plan = launch_plan()
+    num_replicas = plan.adapted_replicas
+    if plan.is_in_group:
+        return AdaptedGroupMode(num_replicas) if num_replicas else GroupMode()
+    return AdaptedMode(num_replicas) if num_replicas else LaunchMode()
