@@ -69,7 +69,8 @@ class AttributeTracker:
         self.appendix = Appendix(self._collect, reserve_bytes + _MARGIN_BYTES, has_attributes=True)
         # The attributes for which a lack of space is an error.
         self.required: set[Attribute] = set()
-        self._notes = notes
+        # An adapter may also set this later, before it creates its run.
+        self.notes = notes
         self._exported = exported
         self._has_workers = roots.has_workers
         streams = [part for part in roots.data if isinstance(part, IterableDataset)]
@@ -227,7 +228,7 @@ class AttributeTracker:
         self._update_entries()
         differing = self._ranks.differing
         records = {key: dumps((key, (tuple(entry), key in differing))) for key, entry in self._entries.items()}
-        notes = dumps((None, self._notes()))
+        notes = dumps((None, self.notes()))
         free_bytes -= _MARGIN_BYTES + len(notes) + RECORD_OVERHEAD_BYTES * (1 + len(records))
         while records and sum(map(len, records.values())) > free_bytes:
             largest = max(records, key=lambda attribute: len(records[attribute]))

@@ -32,8 +32,8 @@ _RESERVE_BYTES = 16 << 20
 class StepEffects:
     """Records and replays the effects of steps."""
 
-    def __init__(self, trainer: Trainer, warn: Callable[[str, str], None], notes: Callable[[], dict[str, Any]]) -> None:
-        """``warn`` and ``notes`` are the arguments of :class:`AttributeTracker`."""
+    def __init__(self, trainer: Trainer, warn: Callable[[str, str], None]) -> None:
+        """``warn`` prints a message once for its topic."""
         self._trainer = trainer
         self._warn = warn
         module = trainer.lightning_module
@@ -55,7 +55,7 @@ class StepEffects:
             has_workers=trainer.train_dataloader.num_workers > 0,
         )
         self.tracker = AttributeTracker(
-            roots, warn, reserve_bytes, notes, exported=lambda: [part.state_dict() for part in others.values()]
+            roots, warn, reserve_bytes, exported=lambda: [part.state_dict() for part in others.values()]
         )
         self.tracker.required = self.attributes.collections
         # The names of the values that hooks have logged. They may differ between ranks, as timings do.

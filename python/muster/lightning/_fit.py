@@ -46,6 +46,14 @@ class Fit:
     _training_type = TrainingStep
     _validation_type: type[Validation] = Validation
 
+    # `_start` creates these, because they must see what the `on_train_start` hooks have done.
+    _stops_at_start: bool
+    _effects: StepEffects
+    _validation: Validation | None
+    _progress: Progress
+    _run: AdapterRun
+    _training: TrainingStep
+
     def __init__(self, trainer: "Trainer", checkpoints: Checkpoints, outputs: Outputs) -> None:
         self._trainer = trainer
         self._checkpoints = checkpoints
@@ -106,7 +114,21 @@ class Fit:
         return steps
 
     def _start(self) -> None:
-        """Run the hooks before training, and create the run."""
+        """Run the hooks before training, and then create the run and its parts, each from those before it."""
+        trainer = self._trainer
+        self._run_start_hooks()
+        # The initial state must be identical on all ranks. Defer `should_stop` to the first step, which checks that the
+        # ranks agree on it.
+        self._stops_at_start = trainer.should_stop
+        trainer.should_stop = False
+        self._effects = StepEffects(trainer, self._warn)
+        self._validation = self._create_validation(self._effects)
+        self._progress = Progress(trainer, self._effects, self._checkpoints, self._validation)
+        self._run = self._set_up_run(self._progress, self._validation)
+        self._training = self._training_type(trainer, self._run, self._data, self._effects)
+
+    def _run_start_hooks(self) -> None:
+        """Prepare Lightning's loops, and run the hooks up to ``on_train_start``."""
         trainer = self._trainer
         val_loop = self._epoch_loop.val_loop
         # Lightning's own logic for resuming would repeat or skip hooks.
@@ -124,25 +146,22 @@ class Fit:
         self._loop.on_run_start()
         # The `on_train_start` hooks may have added patches.
         check_replacements(trainer)
-        # The initial state must be identical on all ranks. Defer `should_stop` to the first step, which checks that the
-        # ranks agree on it.
-        self._stops_at_start = trainer.should_stop
-        trainer.should_stop = False
-        self._effects = effects = StepEffects(
-            trainer, lambda topic, message: self._run.warnings.warn(topic, message), lambda: self._progress.notes()
-        )
-        self._validation = None
-        if trainer.enable_validation and not val_loop.skip:
-            self._validation = self._validation_type(
-                trainer, effects, self._seed, self._validate_locally, self._end_step
-            )
-        self._progress: Progress = Progress(trainer, effects, self._checkpoints, self._validation)
-        parts = [trainer.lightning_module, *trainer.optimizers, self._progress]
+
+    def _create_validation(self, effects: StepEffects) -> Validation | None:
+        trainer = self._trainer
+        if not trainer.enable_validation or self._epoch_loop.val_loop.skip:
+            return None
+        return self._validation_type(trainer, effects, self._seed, self._validate_locally, self._end_step)
+
+    def _set_up_run(self, progress: Progress, validation: Validation | None) -> AdapterRun:
+        """Return a run that saves the trainer's state, with its evaluator and callbacks."""
+        trainer = self._trainer
+        parts = [trainer.lightning_module, *trainer.optimizers, progress]
         parts += [config.scheduler for config in trainer.lr_scheduler_configs]
         if trainer.scaler:
             parts.append(trainer.scaler)
         wants_benchmark = torch.backends.cudnn.benchmark
-        self._run = run = self._create_run(
+        run = self._create_run(
             *parts,
             advice=ADVICE,
             settings=_settings_of(trainer),
@@ -162,10 +181,14 @@ class Fit:
                 run.warnings.warn("deterministic", message)
         # The modes of all submodules are saved.
         run.warnings.topics.add("mode")
-        if self._validation:
-            run.set_evaluator(self._validation)
+        if validation:
+            run.set_evaluator(validation)
         run.on_first(self._become_first)
-        self._training = self._training_type(trainer, run, self._data, effects)
+        return run
+
+    def _warn(self, topic: str, message: str) -> None:
+        """Print a warning once for its topic. The run's parts call this only during training, when the run exists."""
+        self._run.warnings.warn(topic, message)
 
     def _parameters_to_unfreeze(self) -> list[torch.nn.Parameter]:
         """Return the frozen parameters that may change. Returning all frozen ones would waste memory with LoRA."""

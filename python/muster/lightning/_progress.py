@@ -35,6 +35,7 @@ class Progress:
         self._validation = validation
         self._checkpoints = checkpoints
         self.appendix = effects.tracker.appendix
+        effects.tracker.notes = self._notes
         self._parts: dict[str, Any] = {
             "attributes": effects.attributes,
             "metrics": effects.metrics,
@@ -92,7 +93,7 @@ class Progress:
             },
         }
 
-    def notes(self) -> dict[str, Any]:
+    def _notes(self) -> dict[str, Any]:
         """Return the values that may differ between ranks."""
         return {
             **self._logged(lambda name: not self._is_shared(name)),
