@@ -10,20 +10,23 @@ from types import ModuleType
 
 from muster._adapt import axolotl, llamafactory, transformers
 from muster._host.startup import when_imported
+from muster._plan import launch_plan
 
 
 @cache
 def install(package: str) -> None:
     """Adapt a library. The rank's import hook calls this once the program has imported its top-level package."""
+    num_replicas = launch_plan().adapted_replicas
+    assert num_replicas, "the hook is installed only with --adapt"
     match package:
         case "transformers":
-            transformers.install()
+            transformers.install(num_replicas)
         case "lightning":
             when_imported("lightning.pytorch.trainer.trainer", _install_lightning)
         case "pytorch_lightning":
             when_imported("pytorch_lightning.trainer.trainer", _install_lightning)
         case "axolotl":
-            axolotl.install()
+            axolotl.install(num_replicas)
         case "llamafactory":
             llamafactory.install()
 

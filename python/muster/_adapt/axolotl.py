@@ -2,7 +2,7 @@
 
 import sys
 from collections.abc import Callable, Iterator
-from functools import wraps
+from functools import partial, wraps
 from typing import Any
 
 import torch
@@ -13,7 +13,6 @@ from muster._adapter.profile import Profile
 from muster._adapter.refusals import reject, reject_deepspeed
 from muster._adapter.replacements import Replacement
 from muster._checks.versions import warn_if_untested
-from muster._plan import launch_plan
 from muster._trackers.job import JOB
 
 _TESTED_VERSION = "0.21.0"
@@ -74,11 +73,12 @@ class AxolotlProfile(Profile):
         trainer.state.tokens = {name: torch.tensor(count) for name, count in totals.items()}
 
 
-def install() -> None:
-    """Patch the tool's modules as they are imported."""
+def install(num_replicas: int) -> None:
+    """Patch the tool's modules as they are imported, for the batch of ``num_replicas`` processes or groups."""
     wrap_on_import("axolotl.utils.config", "validate_config", _checking_options)
-    wrap_on_import("axolotl.utils.config", "normalize_config", _with_global_batch)
-    wrap_on_import("axolotl.core.trainers.base", "get_world_size", _counting_all_replicas)
+    wrap_on_import("axolotl.utils.config", "normalize_config", partial(_with_global_batch, num_replicas=num_replicas))
+    counting_all_replicas = partial(_counting_all_replicas, num_replicas=num_replicas)
+    wrap_on_import("axolotl.core.trainers.base", "get_world_size", counting_all_replicas)
     wrap_on_import("axolotl.utils.tee", "prepare_debug_log", _appending)
     wrap_on_import("axolotl.utils.logging", "is_main_process", _only_on_first_rank)
     wrap_on_import("axolotl.train", "save_initial_configs", _only_on_first_rank)
@@ -116,19 +116,19 @@ def _option_problems(config: Any) -> Iterator[str]:
         yield "dynamic_checkpoint"
 
 
-def _with_global_batch(original: Callable[[Any], None]) -> Callable[[Any], None]:
+def _with_global_batch(original: Callable[[Any], None], num_replicas: int) -> Callable[[Any], None]:
     """Make the number of steps and the warm-up follow from the batch of all replicas."""
 
     @wraps(original)
     def normalize_config(config: Any) -> None:
         original(config)
-        config.batch_size *= launch_plan().adapted_replicas
+        config.batch_size *= num_replicas
 
     return normalize_config
 
 
-def _counting_all_replicas(original: Callable[[], int]) -> Callable[[], int]:
-    return lambda: original() * (launch_plan().adapted_replicas or 1)
+def _counting_all_replicas(original: Callable[[], int], num_replicas: int) -> Callable[[], int]:
+    return lambda: original() * num_replicas
 
 
 def _appending(original: Callable[..., str]) -> Callable[..., str]:

@@ -16,10 +16,8 @@ from muster._adapt.transformers import IS_IN_BATCH
 from muster._adapter.profile import Profile
 from muster._adapter.refusals import reject
 from muster._host.relaunch import expect_run
-from muster._loop.barrier import BARRIER
-from muster._plan import launch_plan
 from muster.transformers import TrainerMixin
-from muster.transformers._process import in_first_group
+from muster.transformers._process import takes_part_in_saving
 
 _PROFILES = {"axolotl": AxolotlProfile, "llamafactory": LlamaFactoryProfile}
 _TRL_TRAINERS = ("DPOTrainer", "GRPOTrainer", "KTOTrainer", "RewardTrainer", "SFTTrainer")
@@ -38,12 +36,10 @@ class _AdaptedTrainer(TrainerMixin):
 
     def _inner_training_loop(self, *args: Any, **kwargs: Any) -> TrainOutput:
         output = super()._inner_training_loop(*args, **kwargs)
-        if in_first_group():
+        if takes_part_in_saving():
             return output
-        # Without a process group, every rank would take itself for the one that saves the model. If rank 0 fails, its
-        # replacement runs the rest of the program.
-        if not launch_plan().is_in_group:
-            BARRIER.wait_for_exit()
+        # Without a process group, every rank would take itself for the one that saves the model.
+        self._launch_mode.wait_for_first_rank()
         raise SystemExit(0)
 
 

@@ -7,25 +7,25 @@ imported on first use, since it imports the modules that this one patches.
 import sys
 from collections.abc import Callable
 from contextvars import ContextVar
-from functools import wraps
+from functools import partial, wraps
 from typing import Any
 
 from muster._adapt._internals import wrap_on_import
-from muster._plan import launch_plan
 
 # Set during a training or prediction step. A loss may be multiplied by `world_size` to undo DDP's averaging, so there
 # `world_size` must be the real number of processes.
 IS_IN_BATCH = ContextVar("is_in_batch", default=False)
 
 
-def install() -> None:
-    """Patch the modules of Transformers as they are imported."""
-    wrap_on_import("transformers.training_args", "TrainingArguments.__post_init__", _loading_adapter)
-    wrap_on_import("transformers.training_args", "TrainingArguments.world_size", _counting_all_replicas)
+def install(num_replicas: int) -> None:
+    """Patch the modules of Transformers as they are imported, for the batch of ``num_replicas`` processes or groups."""
+    wrap_arguments = partial(wrap_on_import, "transformers.training_args")
+    wrap_arguments("TrainingArguments.__post_init__", partial(_loading_adapter, num_replicas=num_replicas))
+    wrap_arguments("TrainingArguments.world_size", partial(_counting_all_replicas, num_replicas=num_replicas))
     wrap_on_import("transformers.trainer", "Trainer.__new__", _constructing_adapted_class)
 
 
-def _loading_adapter(original: Callable[[Any], None]) -> Callable[[Any], None]:
+def _loading_adapter(original: Callable[[Any], None], num_replicas: int) -> Callable[[Any], None]:
     """Load the adapter with the first arguments, which must know whether this process is rank 0."""
 
     @wraps(original)
@@ -39,17 +39,15 @@ def _loading_adapter(original: Callable[[Any], None]) -> Callable[[Any], None]:
         allow_own_output_files(args)
         # Sentence Transformers does this if it finds a process group.
         is_for_sentences = any(base.__module__.startswith("sentence_transformers.") for base in type(args).__mro__)
-        if is_for_sentences and launch_plan().adapted_replicas != 1:
+        if is_for_sentences and num_replicas > 1:
             args.dataloader_drop_last = True
 
     return post_init
 
 
-def _counting_all_replicas(original: property) -> property:
+def _counting_all_replicas(original: property, num_replicas: int) -> property:
     """Report the processes whose global batch the job has, from which scripts and model cards derive its size."""
-    return property(
-        lambda args: original.__get__(args) * (1 if IS_IN_BATCH.get() else launch_plan().adapted_replicas or 1)
-    )
+    return property(lambda args: original.__get__(args) * (1 if IS_IN_BATCH.get() else num_replicas))
 
 
 def _constructing_adapted_class(original: Callable[[type], object]) -> object:

@@ -13,7 +13,10 @@ An adapter is a subpackage such as ``muster.lightning``. It does the following.
 
 An adapter's run changes the loop through ``muster._loop.hooks``, and overrides none of its methods.
 
-In a replica group, its ``_group_*`` modules subclass those parts, with the help of ``groups``. They need a recent
+A trainer chooses a ``LaunchMode`` when it is constructed. That class, in the adapter's ``_mode`` module, has all that
+``--adapt`` and ``--group-size`` change, so the other modules do not ask the launch plan for those options.
+
+In a replica group, the ``_group_*`` modules subclass those parts, with the help of ``groups``. They need a recent
 PyTorch, so they are imported only there.
 """
 

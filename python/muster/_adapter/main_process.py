@@ -1,4 +1,14 @@
-"""Makes Accelerate treat Muster's rank 0 as its main process. Without a process group, every rank would act as one."""
+"""Makes Accelerate treat Muster's rank 0 as its main process. Without a process group, every rank would act as one.
+
+A process can have two roles, and gains them when it replaces a rank 0 that has failed:
+
+=========================  ======================  ==============================
+Role                       Without replica groups  With replica groups
+=========================  ======================  ==============================
+``is_first``               rank 0                  position 0 of the first group
+``takes_part_in_saving``   rank 0                  all members of the first group
+=========================  ======================  ==============================
+"""
 
 import fcntl
 import logging
@@ -28,20 +38,16 @@ def is_first() -> bool:
     return launch_plan().is_first
 
 
-def is_in_other_group() -> bool:
-    """Return whether this process is a member of a replica group other than the first."""
-    return launch_plan().is_in_group and not (
-        _run.in_first_group if _run else launch_plan().group_setting("in_first_group")
-    )
-
-
-def in_first_group() -> bool:
-    """Return whether this process takes part in saving. Without replica groups, only rank 0 does."""
-    return not is_in_other_group() if launch_plan().is_in_group else is_first()
+def takes_part_in_saving() -> bool:
+    """Return whether this process has to run the code that saves the model, which uses collectives in a group."""
+    if _run is not None:
+        return _run.in_first_group
+    plan = launch_plan()
+    return bool(plan.group_setting("in_first_group")) if plan.is_in_group else plan.is_first
 
 
 def set_run(run: AdapterRun) -> None:
-    """Use ``run`` from now on to determine whether this process is rank 0."""
+    """Use ``run`` from now on to determine this process's roles."""
     global _run
     _run = run
 

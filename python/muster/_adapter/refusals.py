@@ -13,7 +13,7 @@ from muster._plan import launch_plan
 def reject(name: str | None, adapter: str = "muster.transformers") -> None:
     """Raise an error for an unsupported feature, unless ``name`` is None."""
     if name:
-        _raise(name, adapter, remedy="change that setting" if launch_plan().adapted_replicas else "remove it")
+        _raise(name, adapter)
 
 
 def reject_deepspeed(config: object, name: str = "deepspeed") -> NoReturn:
@@ -28,11 +28,13 @@ def reject_deepspeed(config: object, name: str = "deepspeed") -> NoReturn:
     _raise(name, "muster.transformers", remedy)
 
 
-def _raise(name: str, adapter: str, remedy: str) -> NoReturn:
+def _raise(name: str, adapter: str, remedy: str | None = None) -> NoReturn:
     if launch_plan().adapted_replicas:
         adapter = "--adapt"
+        remedy = remedy or "change that setting"
         alternative = "use `muster run` without --adapt"
     else:
+        remedy = remedy or "remove it"
         alternative = "import the trainer from its own package and use `muster run`"
     raise ValueError(
         f"{adapter} does not support {name}; {remedy}, or {alternative} as a replacement for torchrun, which restarts"

@@ -10,7 +10,6 @@ from torch.utils.data import DataLoader
 from transformers import TrainingArguments
 
 from muster._adapter.splitting import SplitMode
-from muster._plan import launch_plan
 from muster._types import Batch
 
 BATCH_VARIABLE = "MUSTER_GLOBAL_BATCH_SIZE"
@@ -36,24 +35,13 @@ class Batching:
     num_replicas: int = 1
 
     @classmethod
-    def choose(cls, args: TrainingArguments, global_batch_size: int | None, keeps_whole: bool = False) -> "Batching":
+    def choose(
+        cls, args: TrainingArguments, global_batch_size: int | None, width: int, keeps_whole: bool
+    ) -> "Batching":
         """Use ``global_batch_size``, or else the environment variable, or else the stock trainer's own size."""
         per_device = args.per_device_train_batch_size
-        width = int(os.environ["WORLD_SIZE"]) if launch_plan().is_in_group else 1
         stock_size = width * per_device * args.gradient_accumulation_steps
-        name = "global_batch_size"
-        text = str(global_batch_size)
-        if global_batch_size is None:
-            name = BATCH_VARIABLE
-            text = os.environ.get(BATCH_VARIABLE) or str(stock_size)
-        if num_replicas := launch_plan().adapted_replicas:
-            size = num_replicas * stock_size
-            if (global_batch_size or os.environ.get(BATCH_VARIABLE)) and text != str(size):
-                raise ValueError(
-                    f"{name}={text} conflicts with --adapt, whose global batch size is {stock_size} x --shards"
-                    f" ({num_replicas}); remove it"
-                )
-            return cls(per_device, size // per_device, stock_size, width, keeps_whole=True, num_replicas=num_replicas)
+        name, text = _requested_size(global_batch_size, default=stock_size)
         if not text.isdecimal() or not int(text) or int(text) % (per_device * width):
             factor = f" x --group-size ({width})" if width > 1 else ""
             raise ValueError(
@@ -61,6 +49,22 @@ class Batching:
                 f" {text!r}"
             )
         return cls(per_device, int(text) // per_device, stock_size, width, keeps_whole)
+
+    @classmethod
+    def of_replicas(
+        cls, args: TrainingArguments, global_batch_size: int | None, width: int, num_replicas: int
+    ) -> "Batching":
+        """Use the whole batches of ``num_replicas`` stock processes or groups. No other size may be requested."""
+        per_device = args.per_device_train_batch_size
+        stock_size = width * per_device * args.gradient_accumulation_steps
+        size = num_replicas * stock_size
+        name, text = _requested_size(global_batch_size, default=stock_size)
+        if (global_batch_size or os.environ.get(BATCH_VARIABLE)) and text != str(size):
+            raise ValueError(
+                f"{name}={text} conflicts with --adapt, whose global batch size is {stock_size} x --shards"
+                f" ({num_replicas}); remove it"
+            )
+        return cls(per_device, size // per_device, stock_size, width, keeps_whole=True, num_replicas=num_replicas)
 
     @property
     def size(self) -> int:
@@ -87,7 +91,6 @@ class Batching:
         """Return the batch size message that is printed at the start of training."""
         shards = "1 shard" if num_shards == 1 else f"{num_shards} shards"
         text = f"global batch size {self.size} for any number of ranks, in {shards}"
-        num_processes = launch_plan().adapted_replicas or num_processes
         if num_processes is None:
             match = f"N processes, set {BATCH_VARIABLE} or global_batch_size to N x {self.stock_size}"
         elif num_processes * self.stock_size == self.size:
@@ -97,6 +100,13 @@ class Batching:
             size = num_processes * self.stock_size
             match = f"{num_processes} processes, set {BATCH_VARIABLE}={size} or pass global_batch_size={size}"
         return f"{text}; to match torchrun with {match}"
+
+
+def _requested_size(global_batch_size: int | None, default: int) -> tuple[str, str]:
+    """Return the name and the unchecked value of the setting that gives the global batch size."""
+    if global_batch_size is None:
+        return BATCH_VARIABLE, os.environ.get(BATCH_VARIABLE) or str(default)
+    return "global_batch_size", str(global_batch_size)
 
 
 def plain_loader(loader: Any) -> DataLoader[Any]:

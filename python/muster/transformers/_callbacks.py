@@ -24,7 +24,7 @@ from muster._adapter.overrides import overriding
 from muster._adapter.profile import Profile
 from muster._serialize import loads
 from muster.transformers._history import checked_dumps
-from muster.transformers._process import in_first_group, is_first
+from muster.transformers._process import takes_part_in_saving, is_first
 
 
 class Callbacks(CallbackHandler):
@@ -51,7 +51,7 @@ class Callbacks(CallbackHandler):
         """Send ``on_train_begin`` to all callbacks except trackers, before any saved state is loaded."""
         self._is_training = True
         self._are_trackers_open = False
-        self._started_as_first_rank = in_first_group()
+        self._started_as_first_rank = takes_part_in_saving()
         return self.on_train_begin(args, state, control)
 
     def become_first(self, args: TrainingArguments, state: TrainerState) -> None:

@@ -21,7 +21,7 @@ from muster._plan import launch_plan
 from muster._probe.profiler import CHECKPOINTS, PROFILER
 from muster._serialize import dumps, loads
 from muster.transformers import _internals as internals
-from muster.transformers._process import in_first_group, is_first, warn
+from muster.transformers._process import takes_part_in_saving, is_first, warn
 from muster.transformers._progress import Progress
 
 _NAME = re.compile(r"checkpoint-(\d+)")
@@ -49,7 +49,7 @@ class Checkpoints:
         self._progress.counters.saved_step = state.global_step
         if state.best_global_step == state.global_step:
             state.best_model_checkpoint = self._path(state.global_step)
-        if in_first_group():
+        if takes_part_in_saving():
             self._write()
 
     def repair(self) -> None:

@@ -10,6 +10,7 @@ from torch.distributed.fsdp import register_fsdp_forward_method
 from torch.utils.data import DataLoader
 
 from muster._adapter.groups import GroupAdapterRun, broadcast, saving_optimizers
+from muster._data.sources import Source
 from muster._groups.fsdp import FsdpModules
 from muster._host.console import print_line
 from muster._internals import operators
@@ -81,6 +82,10 @@ class FsdpLoop(Loop):
 
     def _create_run(self, *parts: Any, **options: Any) -> GroupAdapterRun:
         return GroupAdapterRun(*parts, data_mesh=FsdpModules(parts).meshes()[0], **options)
+
+    def _create_source(self) -> Source:
+        # Even a group with one member reads in rounds.
+        return self._rounds_source()
 
     def _backward(self, step: Step, batch: Batch) -> None:
         trainer = self._trainer

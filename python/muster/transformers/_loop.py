@@ -12,7 +12,6 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 from transformers import TrainerControl
 from transformers.trainer_utils import TrainOutput, speed_metrics
 
-from muster._adapter.refusals import reject
 from muster._adapter.run import AdapterRun
 from muster._adapter.splitting import Splitting
 from muster._data.phases import create_source
@@ -129,11 +128,13 @@ class Loop:
 
     def _create_source(self) -> Source:
         setup = self._setup
-        if setup.batching.num_processes > 1 or launch_plan().is_in_group:
-            return rounds_source(
-                setup.loader, self._args.seed, setup.batching.num_batches, setup.batching.num_processes
-            )
+        if setup.batching.num_processes > 1:
+            return self._rounds_source()
         return create_source(setup.loader, self._args.seed, accumulate=setup.batching.num_batches, keep_whole=True)
+
+    def _rounds_source(self) -> Source:
+        batching = self._setup.batching
+        return rounds_source(self._setup.loader, self._args.seed, batching.num_batches, batching.num_processes)
 
     def _compute(self, step: Step) -> None:
         """Run the inner loop. A step that ends by loading a checkpoint computes nothing."""
@@ -331,7 +332,8 @@ class Loop:
 
     def _print_batch_size(self, step: Step) -> None:
         ranks = set(step.gathered.get("ranks", [None]))
-        text = self._setup.batching.describe(step.num_shards, None if None in ranks else len(ranks))
+        num_processes = self._trainer._launch_mode.num_stock_processes(None if None in ranks else len(ranks))
+        text = self._setup.batching.describe(step.num_shards, num_processes)
         print_line(text + self._resume_note())
 
     def _resume_note(self) -> str:
@@ -355,12 +357,7 @@ class Loop:
         trainer = self._trainer
         trainer.control = getattr(trainer.callback_handler, event)(self._args, trainer.state, trainer.control, *values)
         if name := self._run.find_undeclared_parameter():
-            if launch_plan().adapted_replicas:
-                reject(f"a callback that unfreezes {name} during training")
-            raise RuntimeError(
-                f"{name} was frozen when training began, but is now trainable; pass it or its module to the trainer as"
-                " unfreeze=[...], so that memory is reserved for it"
-            )
+            trainer._launch_mode.reject_unfreezing(name)
 
 
 class BatchMetricsLoop(Loop):

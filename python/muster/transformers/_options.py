@@ -29,17 +29,23 @@ _GROUP_OPTIMIZERS = ("adamw_torch", "adamw_torch_fused", "rmsprop", "sgd")
 
 
 def check_arguments(args: transformers.TrainingArguments) -> None:
-    """Raise an error for unsupported ``TrainingArguments``."""
+    """Raise an error for ``TrainingArguments`` that no mode supports."""
     check_deepspeed(args.deepspeed)
     reject(next(_argument_problems(args), None))
-    has_variable = _is_set("ACCELERATE_USE_FSDP")
-    if launch_plan().is_in_group:
-        if not (args.fsdp or has_variable):
-            raise ValueError("--group-size needs a sharded model; set fsdp=True, or run without --group-size")
-        reject_in_group(next(_group_argument_problems(args), None))
-    elif args.fsdp or has_variable:
+
+
+def check_without_group(args: transformers.TrainingArguments) -> None:
+    """Raise an error for ``TrainingArguments`` that need a replica group."""
+    if args.fsdp or _is_set("ACCELERATE_USE_FSDP"):
         name = "fsdp" if args.fsdp else "ACCELERATE_USE_FSDP"
         reject(f"{name} without replica groups (`muster run --group-size K`)")
+
+
+def check_group_arguments(args: transformers.TrainingArguments, allows_own_label_counts: bool) -> None:
+    """Raise an error for ``TrainingArguments`` that a replica group does not support."""
+    if not (args.fsdp or _is_set("ACCELERATE_USE_FSDP")):
+        raise ValueError("--group-size needs a sharded model; set fsdp=True, or run without --group-size")
+    reject_in_group(next(_group_argument_problems(args, allows_own_label_counts), None))
 
 
 def check_deepspeed(config: object) -> None:
@@ -62,10 +68,6 @@ def check_class(trainer_class: type, known_classes: tuple[type, ...]) -> None:
 
 def check_training(trainer: "TrainerMixin", trial: object) -> None:
     """Raise an error for an unsupported model, device or search."""
-    check_arguments(trainer.args)
-    reject(next(trainer._profile.unsupported_options(trainer), None))
-    if launch_plan().adapted_replicas and not launch_plan().is_in_group and trainer.accelerator.num_processes > 1:
-        reject("a launcher that starts several processes on each rank, such as mpirun or deepspeed")
     if trial is not None:
         reject("hyperparameter_search")
     if trainer.is_model_parallel:
@@ -77,13 +79,16 @@ def check_training(trainer: "TrainerMixin", trial: object) -> None:
             f"this process sees {trainer.args.n_gpu} GPUs, and muster.transformers does not support DataParallel; start"
             f" one rank for each with `muster run --nproc {trainer.args.n_gpu}`, or set CUDA_VISIBLE_DEVICES"
         )
-    if launch_plan().is_in_group:
-        if not trainer.is_fsdp_enabled:
-            raise ValueError(
-                f"Accelerate has not enabled FSDP on the device {trainer.args.device}; run on GPUs, or remove fsdp and"
-                " --group-size"
-            )
-        reject_in_group(next(_group_training_problems(trainer), None))
+
+
+def check_group_training(trainer: "TrainerMixin") -> None:
+    """Raise an error unless Accelerate shards the model in a way that a replica group supports."""
+    if not trainer.is_fsdp_enabled:
+        raise ValueError(
+            f"Accelerate has not enabled FSDP on the device {trainer.args.device}; run on GPUs, or remove fsdp and"
+            " --group-size"
+        )
+    reject_in_group(next(_group_training_problems(trainer), None))
 
 
 def reject_in_group(name: str | None) -> None:
@@ -91,7 +96,7 @@ def reject_in_group(name: str | None) -> None:
     reject(name and f"{name} in a replica group")
 
 
-def _group_argument_problems(args: transformers.TrainingArguments) -> Iterator[str]:
+def _group_argument_problems(args: transformers.TrainingArguments, allows_own_label_counts: bool) -> Iterator[str]:
     if transformers.__version__.startswith("4."):
         yield f"Transformers {transformers.__version__} (only version 5)"
     if int((args.fsdp_config or {}).get("version", 2)) != 2:
@@ -102,7 +107,7 @@ def _group_argument_problems(args: transformers.TrainingArguments) -> Iterator[s
         yield "fp16 (only bf16)"
     if (optimizer := getattr(args.optim, "value", args.optim)) not in _GROUP_OPTIMIZERS:
         yield f"optim={optimizer!r} (only {', '.join(_GROUP_OPTIMIZERS)})"
-    if not args.average_tokens_across_devices and args.world_size > 1 and not launch_plan().adapted_replicas:
+    if not args.average_tokens_across_devices and args.world_size > 1 and not allows_own_label_counts:
         yield "average_tokens_across_devices=False"
     if not args.accelerator_config.even_batches:
         yield "even_batches=False"

@@ -13,20 +13,19 @@ from transformers import TrainingArguments
 from transformers.trainer_utils import get_last_checkpoint
 
 from muster._adapter.main_process import (
-    in_first_group,
     is_first,
-    is_in_other_group,
     leave_torchrun_mode,
     override_on_other_ranks,
     patch_partial_state,
     set_run,
+    takes_part_in_saving,
     warn,
     with_lock,
 )
 from muster._plan import launch_plan
 from muster.transformers import _internals as internals
 
-__all__ = ["in_first_group", "is_first", "is_in_other_group", "leave_torchrun_mode", "set_run", "warn"]
+__all__ = ["is_first", "leave_torchrun_mode", "set_run", "takes_part_in_saving", "warn"]
 
 # A file in `output_dir` with the name of the job that writes there.
 _JOB_FILE = ".muster-job"
@@ -67,7 +66,7 @@ def follow_first_rank() -> None:
 
 
 def _only_in_first_group(original: property) -> property:
-    return property(lambda self: original.__get__(self) and not is_in_other_group())
+    return property(lambda self: original.__get__(self) and takes_part_in_saving())
 
 
 def _allowing_own_files(original: Callable[[TrainingArguments], None]) -> Callable[[TrainingArguments], None]:

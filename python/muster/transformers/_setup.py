@@ -9,7 +9,6 @@ from torch.utils.data import DataLoader, IterableDataset
 from transformers import Trainer, TrainerControl, TrainerState
 from transformers.trainer_utils import has_length
 
-from muster._plan import launch_plan
 from muster.transformers import _internals as internals
 from muster.transformers._batches import Batching, plain_loader
 from muster.transformers._methods import replaced
@@ -83,12 +82,7 @@ def prepare(
     prepared = trainer.get_train_dataloader()
     loader = in_rounds(preparation.loader(prepared), batching.num_processes, trainer.accelerator.even_batches)
     size = loader.batch_size or getattr(loader.batch_sampler, "batch_size", None) or batching.per_device
-    # With `--adapt`, a step has the stock number of batches, whatever their size. Packing changes that size.
-    if size != batching.per_device and not launch_plan().adapted_replicas:
-        raise ValueError(
-            f"get_train_dataloader returned batches of {size} samples, but the global batch is derived from"
-            f" per_device_train_batch_size={batching.per_device}; set it to {size}"
-        )
+    trainer._launch_mode.check_loader(size, batching)
     steps_per_epoch = math.ceil(len(loader) / batching.num_batches) if has_length(loader) else None
     if steps_per_epoch == 0:
         raise ValueError("the training set has no batches; check that it found its files, and dataloader_drop_last")

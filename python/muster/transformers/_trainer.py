@@ -23,8 +23,9 @@ from muster.transformers._batches import Batching
 from muster.transformers._callbacks import Callbacks
 from muster.transformers._loop import Loop
 from muster.transformers._methods import check_loop_methods, warn_about_unused_methods
-from muster.transformers._options import check_arguments, check_class, check_training, reject_in_group
-from muster.transformers._process import is_in_other_group, leave_torchrun_mode
+from muster.transformers._mode import choose_launch_mode
+from muster.transformers._options import check_class
+from muster.transformers._process import leave_torchrun_mode
 from muster.transformers._setup import prepare
 
 
@@ -62,10 +63,10 @@ class TrainerMixin(transformers.Trainer):
         deterministic: bool = True,
         **kwargs: Any,
     ) -> None:
+        self._launch_mode = choose_launch_mode()
         check_class(type(self), self._known_classes)
         check_loop_methods(self)
-        if launch_plan().is_in_group and not self._supports_groups:
-            reject_in_group(type(self).__name__)
+        self._launch_mode.check_trainer(self)
         require_at_least(1, shards=shards)
         self._global_batch_size = global_batch_size
         self._shards = shards
@@ -79,7 +80,7 @@ class TrainerMixin(transformers.Trainer):
         self._cached_num_parameters: Callable[..., int] | None = None
         arguments = {**inspect.signature(super().__init__).bind_partial(*args, **kwargs).arguments, **kwargs}
         if isinstance(arguments.get("args"), transformers.TrainingArguments):
-            check_arguments(arguments["args"])
+            self._launch_mode.check_arguments(arguments["args"])
             batching = self._choose_batching(arguments["args"])
             # Relaunch now rather than in `train`, so that a subclass does not load its model and tokenize twice.
             if arguments.get("train_dataset") is not None:
@@ -105,11 +106,11 @@ class TrainerMixin(transformers.Trainer):
 
     def is_world_process_zero(self) -> bool:
         """Return whether this process is the one that prints and writes files."""
-        return super().is_world_process_zero() and not is_in_other_group()
+        return super().is_world_process_zero() and self._launch_mode.may_be_process_zero()
 
     def is_local_process_zero(self) -> bool:
         """Return whether this process acts for its machine. With replica groups, only those of the first do."""
-        return super().is_local_process_zero() and not is_in_other_group()
+        return super().is_local_process_zero() and self._launch_mode.may_be_process_zero()
 
     def floating_point_ops(self, inputs: dict[str, Any]) -> int:
         """Return the original trainer's estimate. During training, the parameters are counted only once."""
@@ -120,7 +121,7 @@ class TrainerMixin(transformers.Trainer):
 
     def _choose_batching(self, args: transformers.TrainingArguments) -> Batching:
         """Return the batches of a step. This runs before the stock constructor, and again in ``train``."""
-        return Batching.choose(args, self._global_batch_size, self._keeps_batches_whole)
+        return self._launch_mode.batching(args, self._global_batch_size, self._keeps_batches_whole)
 
     def _inner_training_loop(
         self,
@@ -130,7 +131,7 @@ class TrainerMixin(transformers.Trainer):
         ignore_keys_for_eval: list[str] | None = None,
         **__: object,
     ) -> TrainOutput:
-        check_training(self, trial)
+        self._launch_mode.check_training(self, trial)
         if Rank.is_connected:
             raise RuntimeError(
                 "train() can be called only once under `muster run`; run each stage or fold as a job of its own, and"
@@ -141,7 +142,7 @@ class TrainerMixin(transformers.Trainer):
         leave_torchrun_mode(num_shards, is_default=self._shards is None)
         # Samplers, trackers and model cards derive the global batch from this.
         self.args.gradient_accumulation_steps = batching.num_batches // batching.num_processes
-        loop_type = _group_loop_type() if launch_plan().is_in_group else self._loop_type
+        loop_type = self._launch_mode.loop_type(self)
         setup = prepare(self, loop_type.preparation_type(self), batching, num_shards, self._not_finite, self._unfreeze)
         initial_seed = torch.initial_seed()
         # A subclass's `train` may have chosen a checkpoint itself.
@@ -180,12 +181,6 @@ class Trainer(TrainerMixin):
 
 class Seq2SeqTrainer(TrainerMixin, transformers.Seq2SeqTrainer):
     """A fault-tolerant ``transformers.Seq2SeqTrainer``. See :class:`TrainerMixin` for its additional arguments."""
-
-
-def _group_loop_type() -> type[Loop]:
-    from muster.transformers._group_loop import FsdpLoop
-
-    return FsdpLoop
 
 
 def _can_call(function: Callable[..., object], kwargs: dict[str, Any]) -> bool:

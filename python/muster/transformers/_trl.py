@@ -10,7 +10,6 @@ from transformers import Trainer
 
 from muster._adapter.overrides import overriding
 from muster._adapter.refusals import reject
-from muster._plan import launch_plan
 from muster._scan.exclusions import declare_local
 from muster.transformers import _internals as internals
 
@@ -26,7 +25,7 @@ def has_metrics(trainer: Trainer) -> bool:
 def take_metrics(trainer: Trainer, mode: str) -> dict[str, float]:
     """Remove the metrics of the ``"train"`` or ``"eval"`` batches since the last call, and return their means."""
     if not has_metrics(trainer):
-        return _take_stored_metrics(trainer, mode) if launch_plan().adapted_replicas else {}
+        return trainer._launch_mode.take_tool_metrics(trainer, mode)
     means = {name: fmean(values) for name, values in internals.trl_metrics(trainer)[mode].items() if values}
     internals.trl_metrics(trainer)[mode].clear()
     if mode == "train":
@@ -34,7 +33,8 @@ def take_metrics(trainer: Trainer, mode: str) -> dict[str, float]:
     return means
 
 
-def _take_stored_metrics(trainer: Trainer, mode: str) -> dict[str, float]:
+def take_stored_metrics(trainer: Trainer, mode: str) -> dict[str, float]:
+    """Like :func:`take_metrics`, for the attribute in which TRL 0.x and the fine-tuning tools store metrics."""
     stored = internals.stored_metrics.get(trainer, {}).get(mode, {})
     means = {}
     for name, entry in stored.items():

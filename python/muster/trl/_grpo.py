@@ -11,7 +11,6 @@ import trl
 
 from muster._adapter.overrides import overriding
 from muster._adapter.refusals import reject
-from muster._plan import launch_plan
 from muster.transformers._batches import Batching
 from muster.trl import _internals as internals
 from muster.trl._grpo_data import EpochSampler, GroupBatching, sampling_by_prompt
@@ -77,10 +76,9 @@ class GRPOTrainer(TrlMixin, trl.GRPOTrainer):
         batching = super()._choose_batching(args)
         reject(next(_option_problems(args, batching), None), "muster.trl")
         if batching.size % args.num_generations:
-            option = "--shards" if launch_plan().adapted_replicas else "global_batch_size"
             raise ValueError(
                 f"the global batch size ({batching.size}) must be a multiple of num_generations"
-                f" ({args.num_generations}); change {option} or gradient_accumulation_steps"
+                f" ({args.num_generations}); change {self._launch_mode.batch_option} or gradient_accumulation_steps"
             )
         args.generation_batch_size = batching.size
         args.steps_per_generation = batching.num_batches
