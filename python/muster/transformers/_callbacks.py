@@ -24,7 +24,7 @@ from muster._adapter.overrides import overriding
 from muster._adapter.profile import Profile
 from muster._serialize import loads
 from muster.transformers._history import checked_dumps
-from muster.transformers._process import takes_part_in_saving, is_first
+from muster.transformers._process import is_first, takes_part_in_saving
 
 
 class Callbacks(CallbackHandler):

@@ -21,7 +21,7 @@ from muster._plan import launch_plan
 from muster._probe.profiler import CHECKPOINTS, PROFILER
 from muster._serialize import dumps, loads
 from muster.transformers import _internals as internals
-from muster.transformers._process import takes_part_in_saving, is_first, warn
+from muster.transformers._process import is_first, takes_part_in_saving, warn
 from muster.transformers._progress import Progress
 
 _NAME = re.compile(r"checkpoint-(\d+)")
