@@ -42,7 +42,7 @@ def check_at_import_of_torch(command: list[str], *, is_first: bool) -> None:
             os.execvpe(command[0], command, variables)
         return original(name, *args, **kwargs)
 
-    builtins.__import__ = import_and_check  # type: ignore[assignment]
+    builtins.__import__ = import_and_check
 
 
 def _changed_names(initial: dict[str, str]) -> list[str]:

@@ -51,7 +51,7 @@ class Settings:
 
     @staticmethod
     def from_plan() -> "Settings":
-        values = launch_plan().group or {}
+        values: Any = launch_plan().group or {}
         return Settings(**{field.name: values.get(field.name) for field in fields(Settings)})
 
 
