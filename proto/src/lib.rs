@@ -2,7 +2,7 @@
 //!
 //! `proto/generate` generates the messages from `proto/muster/*.proto`. [`convert`] converts the
 //! replicated ones to and from the types of `muster-cluster`. Frames between ranks are defined in
-//! `muster-collective`, and checkpoint files in `muster-trainer`.
+//! `muster-collective`, and checkpoint files in `muster-training`.
 //!
 //! Guarantees:
 //!

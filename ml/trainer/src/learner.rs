@@ -1,10 +1,8 @@
 //! The trait that a model implements to be trained by Muster. The model's parameters are passed in
 //! as one flat buffer.
 
-use std::collections::BTreeMap;
-
-use muster_cluster::job::TableError;
-use muster_tensor::{Device, HostCopyError, Tensor};
+use muster_tensor::{Device, Tensor};
+pub use muster_training::{LearnerError, Metrics};
 
 use crate::flat_params::{FlatParams, Layout};
 use crate::sequential::SequentialModel;
@@ -85,31 +83,6 @@ pub trait Learner: Send + Sync {
     ) -> Result<Metrics, LearnerError>;
 }
 
-/// An error for invalid learner input. The message states what was found and what was expected.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct LearnerError(pub String);
-
-impl LearnerError {
-    /// Creates the error for an empty shard.
-    #[must_use]
-    pub fn no_samples() -> Self {
-        Self("cannot compute the mean loss of a shard without samples".to_owned())
-    }
-}
-
-impl From<HostCopyError> for LearnerError {
-    fn from(error: HostCopyError) -> Self {
-        Self(error.to_string())
-    }
-}
-
-impl From<TableError> for LearnerError {
-    fn from(error: TableError) -> Self {
-        Self(error.to_string())
-    }
-}
-
 /// A batch of samples, in the step's shuffled order.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Batch {
@@ -174,58 +147,5 @@ impl Inputs {
             Inputs::Features(values) => values,
             Inputs::Tokens(_) => &[],
         }
-    }
-}
-
-/// Named metrics, summed over a set of predictions.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct Metrics {
-    /// The number of predictions summed: one per sample, or one per token for token inputs. The
-    /// mean loss of a token model is therefore per token, and its exponential is the perplexity.
-    pub num_samples: u64,
-    /// The sums by name: `loss` (total loss) and, for a classifier, `accuracy` (number of correct
-    /// predictions). See also [`crate::regression`].
-    pub sums: BTreeMap<String, f64>,
-}
-
-impl Metrics {
-    /// Returns zero loss and accuracy over zero predictions.
-    #[must_use]
-    pub fn none() -> Self {
-        let names = ["loss", "accuracy"].into_iter();
-        Self {
-            num_samples: 0,
-            sums: names.map(|name| (name.to_owned(), 0.0)).collect(),
-        }
-    }
-
-    /// Adds each sum in `other` to the sum of the same name.
-    pub fn add(&mut self, other: &Metrics) {
-        self.num_samples += other.num_samples;
-        for (name, sum) in &other.sums {
-            *self.sums.entry(name.clone()).or_default() += sum;
-        }
-    }
-
-    /// Returns the mean of each metric, or an empty map if there were no predictions.
-    #[must_use]
-    pub fn means(&self) -> BTreeMap<String, f64> {
-        if self.num_samples == 0 {
-            return BTreeMap::new();
-        }
-        let count = self.num_samples as f64;
-        self.sums
-            .iter()
-            .map(|(name, sum)| (name.clone(), sum / count))
-            .collect()
-    }
-
-    /// Returns the metrics to report: the [`Self::means`], with RMSE and R² in place of the sums
-    /// that they are derived from.
-    #[must_use]
-    pub fn summary(&self) -> BTreeMap<String, f64> {
-        let mut means = self.means();
-        crate::regression::derive_metrics(&mut means);
-        means
     }
 }

@@ -23,8 +23,9 @@
 //! 10. [`checkpoint`]: checkpoint files and saved models. [`best`]: best-model selection and early
 //!     stopping. [`inputs`]: local copies of data and models that are stored elsewhere.
 //!
-//! The `muster-cluster` types used in this API, such as the job specification, are re-exported, so
-//! model authors need only this crate.
+//! The `muster-cluster` types used in this API, such as the job specification, are re-exported, and
+//! so are the modules of `muster-training`, which programs share. Model authors need only this
+//! crate.
 //!
 //! Guarantees:
 //!
@@ -32,22 +33,14 @@
 //! - A gradient with NaN or infinite values never changes the parameters or the optimizer state.
 //!   Every rank learns from the metadata which shard produced it (`finite`).
 
-pub mod best;
 #[doc(hidden)]
 pub mod chain;
 pub mod checkpoint;
-pub mod clip;
 pub mod data;
 #[cfg(feature = "cube")]
 pub mod device;
-pub mod digest;
-mod early_end;
-pub mod finite;
-pub mod flat_params;
-pub mod group;
 pub mod inputs;
 pub mod learner;
-pub mod metadata;
 pub mod optimizer;
 pub mod optimizers;
 pub mod parameter_hash;
@@ -55,15 +48,10 @@ pub mod recipe;
 pub mod regression;
 #[cfg(test)]
 mod released_api;
-pub mod resident;
 pub mod rng;
 pub mod schedule;
-pub mod segments;
 pub mod sequential;
 pub mod shard_pass;
-mod shared_values;
-mod snapshot;
-pub mod spike;
 pub mod sums;
 pub mod trace;
 pub mod trainer;
@@ -75,19 +63,21 @@ pub use muster_cluster::job;
 pub use muster_cluster::{Device, History, JobName, ShardId, Step, tree};
 pub use muster_data::{Objective, permutation};
 pub use muster_tensor::{num_threads, use_threads};
+pub use muster_training::{
+    EarlyEnd, SharedValues, StopVote, best, clip, digest, finite, flat_params, group, metadata,
+    resident, segments, spike,
+};
 
 pub use data::{DataError, Dataset};
-pub use early_end::{EarlyEnd, StopVote};
 pub use finite::{NonFiniteCause, NonFiniteKind, NotFinite};
 pub use flat_params::{Entry, FlatParams, Group, Layout};
 pub use learner::{Batch, Inputs, Learner, LearnerError, Metrics};
 pub use metadata::{MetadataError, ShardMetadata};
 pub use optimizer::Optimizer;
-pub use shared_values::SharedValues;
 pub use trace::{DuplicateSample, Replay};
 pub use trainer::{Error, Progress, SectionProfile, Snapshot, StepReport, Trainer};
 pub use training::{
-    Evaluation, Partitionable, Program, ProgramFingerprint, ShardedState, Training,
+    Evaluation, Partitionable, Program, ProgramFingerprint, ShardedState, Training, TrainingState,
 };
 pub use vector::{DeviceError, Vector, View};
 

@@ -4,13 +4,9 @@
 use std::collections::BTreeMap;
 
 use muster_data::{BaselineErrors, Samples};
+use muster_training::metrics::{SQUARED_ERROR, SQUARED_TARGET, TARGET};
 
 use crate::learner::Metrics;
-
-/// The prefixes of the per-target sums, which are followed by the target's index.
-const SQUARED_ERROR: &str = "squared_error.";
-const TARGET: &str = "target.";
-const SQUARED_TARGET: &str = "squared_target.";
 
 /// Sums the errors of `predictions` in f64 and in sample order. Both slices have the shape
 /// `[samples, targets]` and the units of the data.
@@ -78,29 +74,6 @@ pub(crate) fn summarize_forecasts(mut total: Metrics, samples: &Samples) -> BTre
     let mut summary = total.summary();
     summary.extend(BaselineErrors::metrics(&errors));
     summary
-}
-
-/// Replaces the means of the per-target sums with `rmse` and `r2`, each averaged over the targets.
-/// R² is omitted if a target is constant.
-pub(crate) fn derive_metrics(means: &mut BTreeMap<String, f64>) {
-    let mut rmse = 0.0;
-    let mut r2 = Some(0.0);
-    let mut num_targets = 0_u32;
-    while let Some(mse) = means.remove(&format!("{SQUARED_ERROR}{num_targets}")) {
-        let [mean, mean_square] = [TARGET, SQUARED_TARGET]
-            .map(|prefix| means.remove(&format!("{prefix}{num_targets}")))
-            .map(Option::unwrap_or_default);
-        let variance = mean_square - mean * mean;
-        // The variance of a constant is rounding error, not necessarily zero.
-        let varies = variance > 1e-12 * mean_square;
-        r2 = r2.filter(|_| varies).map(|sum| sum + 1.0 - mse / variance);
-        rmse += mse.sqrt();
-        num_targets += 1;
-    }
-    if num_targets > 0 {
-        means.insert("rmse".to_owned(), rmse / f64::from(num_targets));
-        means.extend(r2.map(|sum| ("r2".to_owned(), sum / f64::from(num_targets))));
-    }
 }
 
 #[cfg(test)]

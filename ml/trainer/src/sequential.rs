@@ -15,6 +15,7 @@ use std::fmt;
 use std::ops::Range;
 
 use muster_tensor::{Device, Indices, Tensor};
+pub use muster_training::PartHook;
 
 use crate::flat_params::{Entry, FlatParams, Layout};
 use crate::learner::{Batch, Learner, LearnerError, Metrics};
@@ -107,10 +108,6 @@ pub trait SequentialModel: Send + Sync {
 /// A gradient hook that receives an entry's index and complete contribution during the backward
 /// pass. It is called at most once per entry, and may skip entries.
 pub type GradientHook<'a> = &'a mut dyn FnMut(usize, &Tensor<1>);
-
-/// Like [`GradientHook`], but receives an offset into the flat parameter buffer instead of an entry
-/// index.
-pub type PartHook<'a> = &'a mut dyn FnMut(usize, &[f32]);
 
 /// A function that overwrites an entry's initial values with those of a pretrained model, if that
 /// model has the entry.

@@ -1,25 +1,16 @@
-//! The trace: a running hash of the samples that a job has read. [`Replay`] recomputes it without
+//! The [trace](muster_training::trace) of a built-in model. [`Replay`] recomputes it without
 //! training.
 //!
-//! ```text
-//! shard(step, s) = BLAKE3(row numbers of its samples, in order)    sent in its metadata
-//! trace(0)       = BLAKE3("muster trace 1")
-//! trace(step+1)  = BLAKE3(trace(step), step, shard(step, 0), shard(step, 1), ...)
-//! ```
-//! All numbers are little-endian u64. The trainer takes the shard digests from the metadata that is
-//! sent with each gradient. A [`Replay`] computes the digests from the samples that the ranks
-//! should have read, and counts those samples.
+//! The trainer takes the shard digests from the metadata that is sent with each gradient. A
+//! [`Replay`] computes the digests from the samples that the ranks should have read, and counts
+//! those samples.
 
 use muster_cluster::{ShardId, Step};
+pub(crate) use muster_training::trace::{after_step, start};
 
 use crate::data::Dataset;
 use crate::permutation::SampleOrder;
 use crate::recipe::Recipe;
-
-/// Returns the initial trace, before the first step.
-pub(crate) fn start() -> [u8; 32] {
-    blake3::hash(b"muster trace 1").into()
-}
 
 /// Hashes the row numbers of a shard's samples.
 pub(crate) fn shard_digest(dataset: &Dataset, ids: &[u64]) -> [u8; 32] {
@@ -28,18 +19,6 @@ pub(crate) fn shard_digest(dataset: &Dataset, ids: &[u64]) -> [u8; 32] {
         digest.update(&dataset.row(id).to_le_bytes());
     }
     digest.finalize().into()
-}
-
-/// Returns the trace after a step, given the previous trace and the step's digests in shard order.
-pub(crate) fn after_step(
-    trace: [u8; 32],
-    step: Step,
-    shards: impl IntoIterator<Item = [u8; 32]>,
-) -> [u8; 32] {
-    // BLAKE3 hashes several chunks in parallel only if it gets them in one call.
-    let digests: Vec<[u8; 32]> = shards.into_iter().collect();
-    let parts: [&[u8]; 3] = [&trace, &step.0.to_le_bytes(), digests.as_flattened()];
-    blake3::hash(&parts.concat()).into()
 }
 
 /// An error for a sample that is read twice in one epoch.

@@ -14,7 +14,6 @@
 
 mod contribution;
 mod costs;
-mod error;
 mod evaluations;
 mod optimizer_segments;
 mod parameters;
@@ -29,15 +28,15 @@ use std::time::Duration;
 
 use muster_cluster::{ShardId, Step};
 use muster_data::formats::images::Augmentation;
+pub use muster_training::{Error, ExtremeInput, Progress, Snapshot, StepReport};
 
 pub use self::costs::SectionProfile;
-pub use self::error::{Error, ExtremeInput};
 use self::evaluations::Evaluations;
 use self::parameters::{Storage, init_state};
 use crate::checkpoint::ModelCard;
 use crate::data::Dataset;
 use crate::digest;
-use crate::finite::{NonFiniteCause, NotFinite, VectorStats};
+use crate::finite::{NotFinite, VectorStats};
 use crate::flat_params::Layout;
 use crate::learner::{Batch, Learner, Metrics};
 use crate::metadata::ShardMetadata;
@@ -47,9 +46,7 @@ use crate::permutation::{self, SampleOrder};
 use crate::recipe::{NotFinitePolicy, Recipe, StopSpec};
 use crate::schedule::{self, ScheduleSpec};
 use crate::segments::SegmentLayout;
-use crate::snapshot::hex;
-pub use crate::snapshot::{Progress, Snapshot};
-use crate::spike::{SkipPolicy, SkipState, Verdict};
+use crate::spike::{SkipPolicy, SkipState};
 use crate::trace;
 use crate::vector::{DeviceError, Vector, View};
 
@@ -86,27 +83,6 @@ pub struct Trainer {
     evaluations: Evaluations,
     /// The description of the model's architecture and inputs, which is written to checkpoints.
     card: Option<ModelCard>,
-}
-
-/// The result of a step.
-#[derive(Clone, Debug, PartialEq)]
-pub struct StepReport {
-    /// The number of completed steps, including this one and any skipped steps.
-    pub step: Step,
-    /// The reason the update was skipped, if the job skips non-finite steps.
-    pub skipped: Option<NonFiniteCause>,
-    /// The step's loss spike, and any other reason for skipping the update.
-    pub verdict: Verdict,
-    /// The mean of each metric over the global batch.
-    pub means: BTreeMap<String, f64>,
-    /// The global gradient norm before clipping; NaN for a skipped step.
-    pub grad_norm: f64,
-    /// The digest of the reduced gradient; empty if a program's package is too old to compute it.
-    pub grad_digest: String,
-    /// The digest of the step's samples.
-    pub sample_digest: String,
-    /// The learning rate that was used.
-    pub learning_rate: f64,
 }
 
 impl std::fmt::Debug for Trainer {
@@ -413,7 +389,8 @@ impl Trainer {
     /// # Errors
     /// Returns an error if the device cannot be read.
     pub fn parameter_hash(&self) -> Result<String, DeviceError> {
-        Ok(self.flat_params.full()?.hash()?.to_hex().to_string())
+        let hash = crate::vector::hash(self.flat_params.full()?)?;
+        Ok(hash.to_hex().to_string())
     }
 
     /// Returns the BLAKE3 hash of the optimizer state in hex, or `None` if this rank holds only
@@ -428,7 +405,7 @@ impl Trainer {
     /// Returns the running hash of the samples read (per shard, in shard order), in hex.
     #[must_use]
     pub fn sample_hash(&self) -> String {
-        hex(self.trace)
+        self.progress().sample_hash()
     }
 
     /// Returns the fingerprint of the settings that affect results, in hex.

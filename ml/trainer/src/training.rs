@@ -1,82 +1,29 @@
-//! The [`Training`] trait: a rank's interface to its training state. It is implemented by built-in
-//! models ([`Trainer`](crate::Trainer)) and by programs that run in a separate process.
+//! The [`Training`] trait, through which a rank holds either a built-in model or a program.
 //!
-//! Every trainer also implements [`Evaluation`]. The other traits are optional capabilities:
-//!
-//! | trait | implemented by |
-//! |---|---|
-//! | [`ShardedState`] | built-in models, and programs with a sharded optimizer |
-//! | [`Partitionable`] | built-in models |
-//! | [`Program`] | programs |
-//! | [`ResidentState`](crate::resident::ResidentState) | programs whose state is on their device |
+//! [`TrainingState`] has everything that the two have in common. This module adds the capabilities
+//! of built-in models, whose types a program does not need.
 
 mod built_in;
-mod program;
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Range;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
+use muster_cluster::ShardId;
 use muster_cluster::partition::Model;
-use muster_cluster::{ShardId, Step};
+pub use muster_training::{Evaluation, Program, ProgramFingerprint, ShardedState, TrainingState};
 
-pub use self::program::{Program, ProgramFingerprint};
-use crate::best::BestStatus;
-use crate::checkpoint::{CheckpointError, Files};
 use crate::learner::Batch;
 use crate::metadata::ShardMetadata;
-use crate::sequential::{PartHook, SequentialModel};
+use crate::sequential::SequentialModel;
 use crate::shard_pass::ShardSamples;
-use crate::shared_values::SharedValues;
 use crate::sums::SegmentSums;
 use crate::trainer::{Error, Progress, SectionProfile, Snapshot, StepReport};
-use crate::vector::{DeviceError, Vector, View};
+use crate::vector::DeviceError;
 
-/// A job's training state on one rank, and the training step. See the methods of
-/// [`Trainer`](crate::Trainer) for the contract of each method in this module.
-pub trait Training: Evaluation + std::fmt::Debug {
-    fn step(&self) -> Step;
-    /// The number of steps, or at least 2^63 if training runs until the data is exhausted.
-    fn total_steps(&self) -> u64;
-    fn identity(&self) -> &str;
-    fn progress(&self) -> Progress;
-    /// The device that holds the state and the contributions, or `None` for the rank's own memory.
-    fn tensor_device(&self) -> Option<muster_tensor::Device> {
-        None
-    }
-
-    /// The length of a contribution (one shard's gradient).
-    fn num_elements(&self) -> usize;
-    /// Computes a contribution. The trainer may pass completed parts of it to `on_gradient`.
-    fn contribute(
-        &mut self,
-        shard: ShardId,
-        out: &mut Vector,
-        on_gradient: PartHook<'_>,
-    ) -> Result<ShardMetadata, Error>;
-    fn apply(&mut self, reduced: View<'_>, metadata: &[ShardMetadata])
-    -> Result<StepReport, Error>;
-    fn take_data_loading_time(&mut self) -> Duration;
-    fn rows(&self, step: Step, shard: ShardId) -> Vec<u64>;
-
-    /// Initializes a job that has no checkpoint.
-    fn begin(&mut self) -> Result<(), Error>;
-    fn num_state_values(&self) -> usize;
-    fn values(&self, range: Range<usize>) -> Result<Vec<SharedValues>, DeviceError>;
-    fn load_state(&mut self, progress: Progress, parts: Vec<Vec<f32>>) -> Result<(), Error>;
-    fn restore(&mut self, files: &Files, identity: &str) -> Result<(), CheckpointError>;
-    fn snapshot(&self) -> Result<Snapshot, DeviceError>;
-    fn parameter_hash(&self) -> Result<String, DeviceError>;
-    fn optimizer_hash(&self) -> Result<Option<String>, DeviceError>;
-
+/// A [`TrainingState`] that may be a built-in model.
+pub trait Training: TrainingState {
     fn as_built_in(&mut self) -> Option<&mut crate::Trainer> {
-        None
-    }
-    fn as_sharded(&self) -> Option<&dyn ShardedState> {
-        None
-    }
-    fn as_sharded_mut(&mut self) -> Option<&mut dyn ShardedState> {
         None
     }
     fn as_partitionable(&self) -> Option<&dyn Partitionable> {
@@ -85,40 +32,10 @@ pub trait Training: Evaluation + std::fmt::Debug {
     fn as_partitionable_mut(&mut self) -> Option<&mut dyn Partitionable> {
         None
     }
-    fn as_program(&self) -> Option<&dyn Program> {
-        None
-    }
-    fn as_program_mut(&mut self) -> Option<&mut dyn Program> {
-        None
-    }
 }
 
-/// Evaluation on the validation set, whose chunks are distributed across ranks.
-pub trait Evaluation {
-    fn num_eval_chunks(&self) -> u32;
-    /// Evaluates a chunk, and returns the result in the form that ranks exchange.
-    fn chunk_metadata(&mut self, chunk: u32) -> Result<ShardMetadata, Error>;
-    /// Returns an evaluation's metrics, given the metadata of all chunks in order.
-    fn combine_chunks(
-        &mut self,
-        metadata: &[ShardMetadata],
-    ) -> Result<BTreeMap<String, f64>, Error>;
-    /// Records an evaluation's mean metrics over all chunks.
-    fn on_evaluation(&mut self, means: &BTreeMap<String, f64>) -> Result<(), Error>;
-    /// Whether evaluation results are part of the state. If so, a job that resumes right after an
-    /// evaluation repeats the evaluation for the ranks that missed it.
-    fn tracks_best(&self) -> bool;
-    fn best_status(&self) -> BestStatus;
-}
-
-/// An optimizer state whose [segments](crate::segments) can be stored on different ranks.
-pub trait ShardedState {
-    fn held_segments(&self) -> Vec<u32>;
-    fn retain_segments(&mut self, retained: &BTreeSet<u32>);
-    fn num_segment_values(&self, segment: u32) -> usize;
-    fn segment(&self, segment: u32) -> Result<Option<Cow<'_, [f32]>>, DeviceError>;
-    fn insert_segment(&mut self, segment: u32, values: Vec<f32>) -> Result<(), Error>;
-}
+/// A program has none of the capabilities of a built-in model.
+impl<P: Program + TrainingState> Training for P {}
 
 /// A model that the ranks can divide among themselves: its parameters by segment, and its
 /// computation by section.

@@ -1,4 +1,4 @@
-"""The connection between a member of a replica group and its rank. The Rust module ``muster_trainer::group`` has the
+"""The connection between a member of a replica group and its rank. The Rust module ``muster_training::group`` has the
 protocol.
 """
 

@@ -1,6 +1,6 @@
 """Asks the rank whether a step has a loss spike, and whether to skip its update.
 
-The rank has the detector (``muster_trainer::spike``). The program keeps the detector's history, so that it can be part
+The rank has the detector (``muster_training::spike``). The program keeps the detector's history, so that it can be part
 of the training state.
 """
 

@@ -20,7 +20,7 @@ use muster_trainer::sums::SegmentSums;
 use muster_trainer::{
     Batch, Dataset, DeviceError, Error, Evaluation, Partitionable, Progress, SectionProfile,
     ShardId, ShardMetadata, ShardedState, SharedValues, Snapshot, Step, StepReport, Trainer,
-    Training, Vector, View, schedule,
+    Training, TrainingState, Vector, View, schedule,
 };
 
 use super::hash_model::{HashModel, NUM_ELEMENTS};
@@ -295,7 +295,7 @@ macro_rules! delegate {
     };
 }
 
-impl<T: Fn(u64, Change)> Training for CheckedTrainer<T> {
+impl<T: Fn(u64, Change)> TrainingState for CheckedTrainer<T> {
     delegate! {
         fn step() -> Step;
         fn total_steps() -> u64;
@@ -371,7 +371,9 @@ impl<T: Fn(u64, Change)> Training for CheckedTrainer<T> {
     fn as_sharded_mut(&mut self) -> Option<&mut dyn ShardedState> {
         Some(self)
     }
+}
 
+impl<T: Fn(u64, Change)> Training for CheckedTrainer<T> {
     fn as_partitionable(&self) -> Option<&dyn Partitionable> {
         Some(self)
     }

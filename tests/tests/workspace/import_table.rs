@@ -16,6 +16,18 @@ const IO_FREE_CRATES: [&str; 7] = [
     "rank-engine",
 ];
 
+/// The decoders of tables and images, and the workspace crates that wrap them.
+const DATA_DECODERS: [&str; 8] = [
+    "muster-data",
+    "muster-tables",
+    "calamine",
+    "image-webp",
+    "jpeg-decoder",
+    "parquet",
+    "png",
+    "zune-jpeg",
+];
+
 /// Returns the rows of the import table whose first column is named `first`.
 fn table(text: &str, first: &str) -> BTreeMap<String, BTreeSet<String>> {
     let (_, section) = text
@@ -144,4 +156,35 @@ fn isolated_dependencies_are_imported_only_where_allowed() {
             .unwrap_or_default();
         assert_eq!(&found, allowed, "the importers of {dependency}");
     }
+}
+
+/// A program reads its own data, so the crate that runs it must not wait for the decoders to build.
+#[test]
+fn programs_depend_on_no_data_decoder() {
+    let packages = packages();
+    let mut reached = BTreeSet::new();
+    let mut unvisited = vec!["muster-program"];
+    while let Some(name) = unvisited.pop() {
+        // Only workspace crates are listed, so the search ends at each third-party crate.
+        let Some(package) = packages
+            .iter()
+            .find(|package| package.name.as_str() == name)
+        else {
+            continue;
+        };
+        for dependency in package.dependencies.iter().filter(|it| is_linked(it)) {
+            let imported = dependency.name.as_str();
+            assert!(
+                !DATA_DECODERS.contains(&imported),
+                "muster-program depends on {imported}, which {name} imports"
+            );
+            if reached.insert(imported) {
+                unvisited.push(imported);
+            }
+        }
+    }
+    assert!(
+        reached.contains("safetensors"),
+        "the search follows indirect dependencies"
+    );
 }

@@ -46,9 +46,9 @@ use std::io;
 use std::ops::Range;
 use std::time::Duration;
 
-use muster_trainer::resident::ResidentState as _;
-use muster_trainer::spike::SkipPolicy;
-use muster_trainer::{EarlyEnd, Error, Layout, Progress, StopVote};
+use muster_training::resident::ResidentState as _;
+use muster_training::spike::SkipPolicy;
+use muster_training::{EarlyEnd, Error, Layout, Progress, StopVote};
 
 use audit::Audit;
 use commands::ShardPlan;

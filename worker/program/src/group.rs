@@ -14,9 +14,9 @@ use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
 use muster_cluster::job::JobSpec;
-use muster_trainer::Error;
-use muster_trainer::group::{Buffer, Command, Contact, Event, GroupProgram};
-use muster_trainer::spike::SkipPolicy;
+use muster_training::Error;
+use muster_training::group::{Buffer, Command, Contact, Event, GroupProgram};
+use muster_training::spike::SkipPolicy;
 use rustix::process::{Pid, Signal, test_kill_process};
 use serde::Serialize;
 

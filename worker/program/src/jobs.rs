@@ -20,7 +20,7 @@ use muster_cluster::job::spec::{MAX_SHARDS, MAX_STEPS, StopSpec, sections, top_l
 use muster_cluster::job::{
     Affects, Error, JobDraft, JobSpec, Key, Kind, Resolved, Schema, Section, Table, TableError,
 };
-use muster_trainer::spike;
+use muster_training::spike;
 
 use crate::container::{Container, RUNTIME, RUNTIME_LABEL};
 use crate::environment::Framework;
@@ -29,7 +29,7 @@ use crate::launch::plan::LaunchPlan;
 pub use adapt::{ADAPT_PATH, is_adapted};
 pub use groups::group_conflict;
 pub use image::{IMAGE_PATH, ImageSpec, MOUNTS_PATH, Mount};
-pub use muster_trainer::spike::parse_range;
+pub use muster_training::spike::parse_range;
 pub use numerics::{DETERMINISTIC_PATH, Numerics, with_precision_of_new_job};
 
 /// The program that a job's ranks run.

@@ -14,7 +14,7 @@ pub mod request;
 
 use std::path::PathBuf;
 
-use muster_trainer::vector::CpuFeatures;
+use muster_training::vector::CpuFeatures;
 use serde::{Deserialize, Serialize};
 
 use crate::environment::VISIBLE_GPUS_ENV_VAR;

@@ -2,7 +2,7 @@
 //! that a job's trace (the running hash of the samples read) can be recomputed without running the
 //! program.
 
-use muster_trainer::Progress;
+use muster_training::Progress;
 use rand_mt::Mt;
 use sha2::{Digest as _, Sha256};
 

@@ -86,7 +86,7 @@ impl PreparedDevice {
         assignment: &v1::Assignment,
         token: Token,
     ) -> Result<Connector, RankError> {
-        let device = trainer.and_then(Training::tensor_device);
+        let device = trainer.and_then(muster_trainer::TrainingState::tensor_device);
         // A failed GPU looks like a failed link to NCCL. If this rank joined the world, its peers
         // would stop using NCCL for good.
         if let Some(device) = &device {

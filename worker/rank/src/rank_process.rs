@@ -162,7 +162,7 @@ impl Process for RankProcess {
                 .connector(&inner.shared, trainer, assignment, token)?,
             link_monitor: inner.link_monitor.clone(),
             fingerprint: trainer
-                .and_then(Training::as_program)
+                .and_then(muster_trainer::TrainingState::as_program)
                 .map(Program::fingerprint),
         })
     }

@@ -52,7 +52,7 @@ pub struct ModelCard {
 
 impl ModelCard {
     /// The card's key in the safetensors metadata.
-    pub(super) const KEY: &str = "model";
+    pub(super) const KEY: &str = muster_training::checkpoint::raw::CARD_KEY;
     /// Version 2 adds regression, unsupervised models, time series and images. Versions 3 and 4 add
     /// the preprocessing of those parser versions. A model is written with the lowest version that
     /// describes it, so that earlier builds can read it.
@@ -150,7 +150,7 @@ impl ModelCard {
         csv::open_samples(path, inputs, &self.classes).map(Some)
     }
 
-    pub(super) fn to_json(&self) -> String {
+    pub(crate) fn to_json(&self) -> String {
         serde_json::to_string(self).expect("numbers and strings always serialize to JSON")
     }
 

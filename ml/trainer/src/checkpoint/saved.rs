@@ -11,11 +11,8 @@ use muster_cluster::state::Manifest;
 use muster_cluster::{Step, error_chain};
 use safetensors::tensor::{Dtype, SafeTensors};
 
-use super::format::{BEST_VECTOR, Header, METADATA_KEY};
-use super::sliced::{self, FoundSlices, Shapes};
-use super::{
-    Bytes, CheckpointError, FileKind, ModelCard, NamedTensor, description, files, tensors,
-};
+use super::raw::{self, BEST_VECTOR, FoundSlices, Header, METADATA_KEY, Shapes};
+use super::{Bytes, CheckpointError, FileKind, ModelCard, NamedTensor, file_ref, map_verified};
 
 /// The metadata key in an exported file for the BLAKE3 hash of its card and tensors.
 const HASH_KEY: &str = "muster.blake3";
@@ -154,7 +151,7 @@ impl SavedModel {
             return Err("this is a pipe or a device; expected a model file".to_owned());
         }
         let bytes = fs::File::open(path)
-            .and_then(|file| files::map_file(file, file_info.len()))
+            .and_then(|file| raw::map_file(file, file_info.len()))
             .map_err(unreadable)?;
         let (metadata, tensors) = parse(&bytes)?;
         let is_checkpoint = metadata.contains_key(METADATA_KEY);
@@ -171,12 +168,12 @@ impl SavedModel {
             position_files: Vec::new(),
         };
         let name = path.file_name().unwrap_or_default().to_string_lossy();
-        let is_unchanged = match (recorded_hash, files::parse(&name)) {
+        let is_unchanged = match (recorded_hash, raw::parse_file_name(&name)) {
             (Some(recorded_hash), _) => {
                 *recorded_hash == model.hash_with_card(text.map_or("", String::as_str))
             }
             (None, Some((step, FileKind::Params))) => {
-                files::file_ref(Step(step), FileKind::Params, &bytes[..].into()).name == name
+                file_ref(Step(step), FileKind::Params, &bytes[..].into()).name == name
             }
             (None, Some(_)) => {
                 return Err(
@@ -204,7 +201,7 @@ impl SavedModel {
 
     fn from_folder(folder: &Path, choice: ParameterChoice) -> Result<Self, String> {
         let newest = || {
-            description::descriptions(&folder.to_string_lossy())
+            super::descriptions(&folder.to_string_lossy())
                 .map(|mut all| all.pop().map(|description| description.manifest))
                 .map_err(|error| error_chain(&error))
         };
@@ -231,7 +228,7 @@ impl SavedModel {
                 .files
                 .iter()
                 .filter(|file| FileKind::from_file_name(&file.name).is_some_and(is_wanted));
-            let read = wanted.map(|file| files::map_verified(folder, file, &manifest.files));
+            let read = wanted.map(|file| map_verified(folder, file, &manifest.files));
             read.map(|bytes| bytes.map_err(|error| error_chain(&error)))
                 .collect()
         };
@@ -240,7 +237,7 @@ impl SavedModel {
         };
         let is_primary = |content| matches!(content, FileKind::Params | FileKind::Head);
         let (metadata, mut tensors) = read(&is_primary)?.pop().unwrap_or_default();
-        if let Some(shapes) = sliced::stored_shapes(&metadata) {
+        if let Some(shapes) = raw::stored_shapes(&metadata) {
             tensors.extend(join_slices(read(&|content| !is_primary(content))?, shapes)?);
         }
         let mut card = metadata
@@ -417,9 +414,9 @@ pub fn export(
         let bytes: Vec<&[u8]> = slices.map(|slice| bytemuck::cast_slice(slice)).collect();
         hasher.add(&tensor.name, &tensor.shape, &bytes);
     }
-    files::replace(
+    raw::replace_file(
         path,
-        &tensors::file(
+        &raw::encode_tensors(
             &[(ModelCard::KEY, card), (HASH_KEY, hasher.hex())].into(),
             tensors,
         ),

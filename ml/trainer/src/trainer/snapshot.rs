@@ -4,13 +4,15 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
+use muster_data::table::TableStats;
+
 use super::Trainer;
 use super::parameters::Storage;
-use crate::checkpoint::{self, CheckpointError, Files, ModelCard, Reader};
+use crate::SharedValues;
+use crate::Snapshot;
+use crate::checkpoint::{self, CheckpointError, Files, ModelCard, Reader, StoredTableStats};
 use crate::optimizer::State;
 use crate::segments;
-use crate::shared_values::SharedValues;
-use crate::snapshot::Snapshot;
 use crate::vector::DeviceError;
 
 impl Trainer {
@@ -57,14 +59,21 @@ impl Trainer {
             .iter()
             .filter(|(segment, _)| requested.contains(segment));
         let best = best.map(|(segment, values)| (*segment, values.clone()));
+        let card = self.card.clone().map(|card| ModelCard {
+            step: self.step.0,
+            metrics: self.score(),
+            best: self.best_status().best,
+            ..card
+        });
+        let TableStats {
+            classes,
+            targets,
+            means,
+            deviations,
+        } = self.dataset.table_stats().clone();
         Ok(Snapshot {
             best: self.evaluations.best.map(|score| (score, best.collect())),
-            card: self.card.clone().map(|card| ModelCard {
-                step: self.step.0,
-                metrics: self.score(),
-                best: self.best_status().best,
-                ..card
-            }),
+            card: card.as_ref().map(ModelCard::to_json),
             step: self.step,
             trace: self.trace,
             skips: self.saved_skips(),
@@ -78,7 +87,12 @@ impl Trainer {
                 vector_names: self.optimizer.vector_names(),
                 segments,
             },
-            table_stats: self.dataset.table_stats().clone(),
+            table_stats: StoredTableStats {
+                classes,
+                targets,
+                means,
+                deviations,
+            },
         })
     }
 

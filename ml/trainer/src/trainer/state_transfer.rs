@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::ops::Range;
 
 use super::{Error, Progress, Trainer};
-use crate::shared_values::SharedValues;
+use crate::SharedValues;
 use crate::vector::DeviceError;
 
 impl Trainer {

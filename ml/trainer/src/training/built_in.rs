@@ -8,14 +8,14 @@ use std::time::Duration;
 use muster_cluster::partition::Model;
 use muster_cluster::{ShardId, Step};
 
-use super::{Evaluation, Partitionable, ShardedState, Training};
+use super::{Evaluation, Partitionable, ShardedState, Training, TrainingState};
+use crate::SharedValues;
 use crate::best::BestStatus;
 use crate::checkpoint::{CheckpointError, Files};
 use crate::learner::Batch;
 use crate::metadata::ShardMetadata;
 use crate::sequential::{PartHook, SequentialModel};
 use crate::shard_pass::ShardSamples;
-use crate::shared_values::SharedValues;
 use crate::sums::SegmentSums;
 use crate::trainer::{Error, Progress, SectionProfile, Snapshot, StepReport, Trainer};
 use crate::vector::{DeviceError, Vector, View};
@@ -33,7 +33,7 @@ macro_rules! forward_methods {
     };
 }
 
-impl Training for Trainer {
+impl TrainingState for Trainer {
     forward_methods! {
         reads {
             fn step() -> Step;
@@ -67,15 +67,17 @@ impl Training for Trainer {
         self.contribute_with_hook(shard, out, on_gradient)
     }
 
-    fn as_built_in(&mut self) -> Option<&mut Trainer> {
-        Some(self)
-    }
-
     fn as_sharded(&self) -> Option<&dyn ShardedState> {
         Some(self)
     }
 
     fn as_sharded_mut(&mut self) -> Option<&mut dyn ShardedState> {
+        Some(self)
+    }
+}
+
+impl Training for Trainer {
+    fn as_built_in(&mut self) -> Option<&mut Trainer> {
         Some(self)
     }
 

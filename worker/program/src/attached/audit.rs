@@ -1,7 +1,7 @@
 //! Collects the checksums of the shards that a program computes in an audited step.
 
 use muster_cluster::job::JobSpec;
-use muster_trainer::{Error, Step};
+use muster_training::{Error, Step};
 use serde::Serialize;
 
 use super::wire::Request;

@@ -7,7 +7,7 @@
 use std::io;
 use std::ops::Range;
 
-use muster_trainer::resident::Holdings;
+use muster_training::resident::Holdings;
 use serde::Serialize;
 
 use super::audit::Purpose;

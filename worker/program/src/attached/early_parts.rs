@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::os::unix::net::UnixStream;
 
-use muster_trainer::sequential::PartHook;
+use muster_training::PartHook;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::wire::GradientPart;

@@ -2,8 +2,8 @@
 
 use std::io;
 
-use muster_trainer::Error;
-use muster_trainer::checkpoint::CheckpointError;
+use muster_training::Error;
+use muster_training::checkpoint::CheckpointError;
 
 pub(crate) fn invalid_message(error: &io::Error) -> Error {
     Error::Incompatible(format!("invalid message from the program: {error}"))

@@ -12,7 +12,7 @@
 //! program converts version 1 when loading, and writes the trailers itself. The appendix has
 //! values that may differ between ranks, such as the timings of a callback.
 
-use muster_trainer::EarlyEnd;
+use muster_training::EarlyEnd;
 
 /// The name of the tensor.
 pub(super) const NAME: &str = "rest";

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use muster_cluster::job::JobSpec;
-use muster_trainer::{Error, Progress, Step};
+use muster_training::{Error, Progress, Step};
 
 use super::audit::Audit;
 use super::commands::ShardPlan;

@@ -3,8 +3,8 @@
 
 use std::ops::Range;
 
-use muster_trainer::Error;
-use muster_trainer::resident::ResidentState as _;
+use muster_training::Error;
+use muster_training::resident::ResidentState as _;
 
 use super::commands::Command;
 use super::snapshot_plan::SnapshotPlan;
@@ -99,7 +99,7 @@ impl ProgramTrainer {
         Ok(())
     }
 
-    /// Returns the same hash as [`muster_trainer::SharedValues::hash`] of the joined ranges.
+    /// Returns the same hash as [`muster_training::SharedValues::hash`] of the joined ranges.
     pub(super) fn hash_in_pieces(&mut self, ranges: &[Range<usize>]) -> Result<String, Error> {
         let mut hasher = blake3::Hasher::new();
         self.read_in_pieces(ranges, |values| {

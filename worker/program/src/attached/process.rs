@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use muster_cluster::device::GpuError;
 use muster_cluster::job::JobSpec;
-use muster_trainer::{DeviceError, Error};
+use muster_training::{DeviceError, Error};
 use rustix::net::sockopt::socket_peercred;
 use rustix::process::{Signal, getuid};
 

@@ -9,8 +9,8 @@ use std::ops::Range;
 use std::time::Duration;
 
 use muster_cluster::job::JobSpec;
-use muster_trainer::resident::{AllGather, GroupOperation, GroupOutcome, Holdings, ResidentState};
-use muster_trainer::{Error, SharedValues};
+use muster_training::resident::{AllGather, GroupOperation, GroupOutcome, Holdings, ResidentState};
+use muster_training::{Error, SharedValues};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::abort::AbortPipe;

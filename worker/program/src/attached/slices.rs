@@ -6,9 +6,9 @@
 use std::ops::Range;
 
 use muster_cluster::segments::NUM_SEGMENTS;
-use muster_trainer::checkpoint::{FileKind, StateSlice};
-use muster_trainer::resident::ResidentState as _;
-use muster_trainer::{Error, SharedValues, Snapshot};
+use muster_training::checkpoint::{FileKind, StateSlice};
+use muster_training::resident::ResidentState as _;
+use muster_training::{Error, SharedValues, Snapshot};
 
 use super::ProgramTrainer;
 use super::snapshot_plan::SnapshotPlan;

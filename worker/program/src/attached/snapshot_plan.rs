@@ -5,8 +5,8 @@ use std::io;
 use std::ops::Range;
 
 use memmap2::{Advice, MmapMut};
-use muster_trainer::checkpoint::{num_checksums, sum_and_copy};
-use muster_trainer::{DeviceError, Error, SharedValues};
+use muster_training::checkpoint::{num_checksums, sum_and_copy};
+use muster_training::{DeviceError, Error, SharedValues};
 use serde::Serialize;
 
 /// The ranges of the state that a snapshot reads.

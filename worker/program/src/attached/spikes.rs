@@ -1,8 +1,8 @@
 //! The settings of the spike detector for an attached program.
 
 use muster_cluster::job::JobSpec;
-use muster_trainer::Error;
-use muster_trainer::spike::SkipPolicy;
+use muster_training::Error;
+use muster_training::spike::SkipPolicy;
 
 use super::ProgramTrainer;
 use super::wire::Hello;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use muster_cluster::job::spec::MAX_SHARDS;
 use muster_cluster::job::{JobSpec, ProgramSettings};
-use muster_trainer::Error;
+use muster_training::Error;
 
 use super::process::Process;
 use super::run_launch::chooses_shards;

@@ -2,10 +2,10 @@
 
 use std::ops::Range;
 
-use muster_trainer::checkpoint::{
+use muster_training::checkpoint::{
     self, CheckpointError, FileKind, Files, restore_flat_params_in_parts,
 };
-use muster_trainer::{Error, Progress};
+use muster_training::{Error, Progress};
 
 use super::errors::load_error;
 use super::pieces::Upload;

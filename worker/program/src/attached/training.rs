@@ -1,4 +1,4 @@
-//! The [`Training`] interface of an attached program (a user's training script in a separate
+//! The [`TrainingState`] interface of an attached program (a user's training script in a separate
 //! process): each operation of a rank becomes a call to the program, or an access to the shared
 //! memory.
 
@@ -8,14 +8,14 @@ use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use muster_cluster::segments::NUM_SEGMENTS;
-use muster_trainer::best::BestStatus;
-use muster_trainer::checkpoint::{CheckpointError, Files};
-use muster_trainer::resident::{AllGather, ResidentState};
-use muster_trainer::sequential::PartHook;
-use muster_trainer::{
+use muster_training::PartHook;
+use muster_training::best::BestStatus;
+use muster_training::checkpoint::{CheckpointError, Files};
+use muster_training::resident::{AllGather, ResidentState};
+use muster_training::{
     DeviceError, EarlyEnd, Error, Evaluation, Metrics, Program, ProgramFingerprint, Progress,
     ShardId, ShardMetadata, ShardedState, SharedValues, Snapshot, Step, StepReport, StopVote,
-    Training, Vector, View,
+    TrainingState, Vector, View,
 };
 
 use super::audit::Purpose;
@@ -72,7 +72,7 @@ impl ProgramTrainer {
     }
 }
 
-impl Training for ProgramTrainer {
+impl TrainingState for ProgramTrainer {
     fn step(&self) -> Step {
         self.progress.step
     }

@@ -1,8 +1,8 @@
 //! The update of an attached program: gives it the mean gradient, and serves it until it has
 //! applied the step.
 
-use muster_trainer::resident::AllGather;
-use muster_trainer::{EarlyEnd, Error, ShardMetadata, Step, StepReport, View, clip, digest};
+use muster_training::resident::AllGather;
+use muster_training::{EarlyEnd, Error, ShardMetadata, Step, StepReport, View, clip, digest};
 
 use super::wire::{LoopExit, Reply, Request};
 use super::{CallError, Position, ProgramTrainer, unavailable};

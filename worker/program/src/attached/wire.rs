@@ -39,8 +39,8 @@ mod hello;
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 
-use muster_trainer::spike::{Query, Verdict};
-use muster_trainer::{Metrics, NonFiniteCause, ShardId, ShardMetadata};
+use muster_training::spike::{Query, Verdict};
+use muster_training::{Metrics, NonFiniteCause, ShardId, ShardMetadata};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 

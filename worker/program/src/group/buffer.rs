@@ -6,9 +6,9 @@ use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::sync::Arc;
 
 use memmap2::{Mmap, MmapOptions};
-use muster_trainer::Error;
-use muster_trainer::checkpoint::Bytes;
-use muster_trainer::group::Buffer;
+use muster_training::Error;
+use muster_training::checkpoint::Bytes;
+use muster_training::group::Buffer;
 use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
 
 /// An anonymous file, which the program opens through this process's `/proc` entry. Another rank

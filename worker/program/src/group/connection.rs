@@ -5,8 +5,8 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::sync::Arc;
 use std::thread;
 
-use muster_trainer::group::Event;
-use muster_trainer::spike::{Query, SkipPolicy};
+use muster_training::group::Event;
+use muster_training::spike::{Query, SkipPolicy};
 use rustix::net::sockopt::socket_peercred;
 use rustix::process::{Pid, getuid};
 

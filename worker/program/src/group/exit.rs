@@ -3,8 +3,8 @@
 use std::io;
 
 use muster_cluster::device::GpuError;
-use muster_trainer::group::{Exit, ExitKind};
-use muster_trainer::{DeviceError, Error};
+use muster_training::group::{Exit, ExitKind};
+use muster_training::{DeviceError, Error};
 
 use crate::failure::{FailedBatch, describe_run, gpu_error};
 use crate::jobs::Numerics;

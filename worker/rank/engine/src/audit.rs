@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 
 use muster_cluster::splitmix::SplitMix64;
 use muster_cluster::tree::IndexRange;
+use muster_trainer::vector;
 use muster_trainer::{DeviceError, ShardMetadata, Vector};
 
 /// The BLAKE3 hash of a shard's gradient and metadata.
@@ -19,7 +20,7 @@ pub type Hash = [u8; 32];
 /// # Errors
 /// Returns an error if the device cannot be read.
 pub fn hash(values: &Vector, metadata: &ShardMetadata) -> Result<Hash, DeviceError> {
-    let mut bytes = values.hash()?.as_bytes().to_vec();
+    let mut bytes = vector::hash(values)?.as_bytes().to_vec();
     metadata.encode(&mut bytes);
     Ok(blake3::hash(&bytes).into())
 }

@@ -2,8 +2,8 @@
 
 use std::io::{self, Read, Write};
 
-use muster_trainer::flat_params::{Group, Layout};
-use muster_trainer::spike::SkipPolicy;
+use muster_training::flat_params::{Group, Layout};
+use muster_training::spike::SkipPolicy;
 use serde::{Deserialize, Serialize};
 
 use super::{append_sized, parse_json, read_sized};

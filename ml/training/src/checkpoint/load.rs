@@ -32,7 +32,7 @@ impl From<Vec<u8>> for Content {
 
 /// The locations of a vector's values. Values that no file stores are zero.
 #[derive(Debug)]
-pub(crate) struct Located {
+pub struct Located {
     pub(super) len: usize,
     /// Ordered by their place in the vector, and not overlapping.
     pub(super) extents: Vec<Extent>,
@@ -49,7 +49,10 @@ pub(super) struct Extent {
 }
 
 /// Returns the values of each vector.
-pub(crate) fn load(files: &Files, vectors: &[Located]) -> Result<Vec<Vec<f32>>, CheckpointError> {
+///
+/// # Errors
+/// Returns an error if a file cannot be read or is corrupt.
+pub fn load(files: &Files, vectors: &[Located]) -> Result<Vec<Vec<f32>>, CheckpointError> {
     let mut loaded: Vec<Vec<f32>> = vectors.iter().map(|vector| vec![0.0; vector.len]).collect();
     let mut targets: Vec<(&Extent, &mut [u8])> = Vec::new();
     for (vector, values) in vectors.iter().zip(&mut loaded) {

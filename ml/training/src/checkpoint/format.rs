@@ -21,26 +21,29 @@
 //!
 //! If the job keeps its best parameters, the object has the key `best`. Those parameters, including
 //! buffers, are stored as an additional vector named `best`. The metadata of `params` and `head`
-//! also contains the [`ModelCard`], which describes the model's architecture and inputs.
+//! also contains the model card, which describes the model's architecture and inputs.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
 use muster_cluster::ids::{History, JobName};
-use muster_data::table::TableStats;
 use serde::{Deserialize, Serialize};
 
-use super::{File, FileKind, ModelCard, NamedTensor, sliced, tensors};
+use super::{File, FileKind, NamedTensor, sliced, tensors};
 use crate::best::Score;
 use crate::flat_params::{Entry, Group, Layout};
 use crate::segments::SegmentLayout;
-use crate::snapshot::Snapshot;
+use crate::snapshot::{Snapshot, StoredTableStats};
 use crate::spike::SkipState;
 
 pub(super) const VERSION: u32 = 1;
-pub(super) const METADATA_KEY: &str = "muster";
-pub(super) const BEST_VECTOR: &str = "best";
+/// The key of the [`Header`] in the safetensors metadata.
+pub const METADATA_KEY: &str = "muster";
+/// The key of the model card in the safetensors metadata.
+pub const CARD_KEY: &str = "model";
+/// The name of the vector that holds the best parameters.
+pub const BEST_VECTOR: &str = "best";
 
 /// The metadata that ties a checkpoint to its job.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -56,15 +59,16 @@ pub struct Meta {
 /// The value of the `muster` metadata key. Fields are written in this order.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Header {
+pub struct Header {
     version: u32,
     pub(super) job: String,
     pub(super) identity: String,
     pub(super) history: u64,
-    pub(super) step: u64,
+    /// The number of completed steps.
+    pub step: u64,
     pub(super) trace: String,
-    #[serde(default, skip_serializing_if = "TableStats::is_empty")]
-    data: TableStats,
+    #[serde(default, skip_serializing_if = "StoredTableStats::is_empty")]
+    data: StoredTableStats,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) best: Option<Score>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -125,14 +129,14 @@ pub fn encode<'a>(snapshot: &'a Snapshot, kind: FileKind, meta: &Meta) -> File<'
         trace: snapshot.sample_hash(),
         data: match kind {
             FileKind::Params | FileKind::Head => snapshot.table_stats.clone(),
-            _ => TableStats::default(),
+            _ => StoredTableStats::default(),
         },
     };
     let header =
         serde_json::to_string(&header).expect("numbers and strings always serialize to JSON");
     let mut metadata = BTreeMap::from([(METADATA_KEY, header)]);
     if let (Some(card), FileKind::Params | FileKind::Head) = (&snapshot.card, kind) {
-        metadata.insert(ModelCard::KEY, card.to_json());
+        metadata.insert(CARD_KEY, card.clone());
     }
     if snapshot.is_sliced() && kind == FileKind::Head {
         let shapes = serde_json::json!(sliced::shapes(layout));

@@ -1,5 +1,5 @@
 //! Detects NaN and infinite values, and builds the messages that explain why an update was not
-//! applied. [`crate::trainer`] decides whether the job stops or skips such a step.
+//! applied. The trainer decides whether the job stops or skips such a step.
 
 use std::fmt;
 
@@ -24,11 +24,11 @@ pub struct NotFinite {
 
 /// The norm and the first non-finite value of a vector. Both are needed before an update.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) struct VectorStats {
+pub struct VectorStats {
     /// The L2 norm excluding buffers, as computed by [`crate::clip::global_norm`].
-    pub(crate) norm: f64,
+    pub norm: f64,
     /// The first non-finite value.
-    pub(crate) not_finite: Option<NotFinite>,
+    pub not_finite: Option<NotFinite>,
 }
 
 /// The kind of a non-finite value.
@@ -86,11 +86,8 @@ impl NotFinite {
 
     /// Searches `values`, a slice that begins at offset `start` of a larger vector. `previous` is
     /// the result from other slices. Returns whichever result has the lower index.
-    pub(crate) fn find_in_part(
-        previous: Option<Self>,
-        start: usize,
-        values: &[f32],
-    ) -> Option<Self> {
+    #[must_use]
+    pub fn find_in_part(previous: Option<Self>, start: usize, values: &[f32]) -> Option<Self> {
         let found = Self::find(values).map(|found| Self {
             index: found.index + start as u64,
             ..found
@@ -99,7 +96,8 @@ impl NotFinite {
     }
 
     /// Returns the value with the lower index.
-    pub(crate) fn first(candidates: [Option<Self>; 2]) -> Option<Self> {
+    #[must_use]
+    pub fn first(candidates: [Option<Self>; 2]) -> Option<Self> {
         candidates
             .into_iter()
             .flatten()
@@ -107,7 +105,8 @@ impl NotFinite {
     }
 
     /// Describes the value and the tensor it is in, for example `NaN in conv1.weight, element 12`.
-    pub(crate) fn describe(self, layout: &Layout) -> String {
+    #[must_use]
+    pub fn describe(self, layout: &Layout) -> String {
         let index = self.index;
         let entry = layout.entries().iter().find(|entry| {
             let range = entry.range();

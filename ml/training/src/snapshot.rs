@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use muster_cluster::Step;
-use muster_data::table::TableStats;
+use serde::{Deserialize, Serialize};
 
 use crate::best::Score;
-use crate::checkpoint::{ModelCard, StateSlice};
+use crate::checkpoint::StateSlice;
 use crate::flat_params::Layout;
-use crate::optimizer::State;
+use crate::optimizer_state::State;
 use crate::shared_values::SharedValues;
 use crate::spike::SkipState;
 use crate::{segments, trace};
@@ -23,27 +23,28 @@ const _: () = assert!(
 /// All or part of the parameters, buffers and optimizer state after `step()` updates.
 #[derive(Debug, PartialEq)]
 pub struct Snapshot {
-    pub(crate) step: Step,
-    pub(crate) trace: [u8; 32],
-    pub(crate) layout: Layout,
+    pub step: Step,
+    pub trace: [u8; 32],
+    pub layout: Layout,
     /// The parameters; `None` if only optimizer state was copied.
-    pub(crate) flat_params: Option<SharedValues>,
+    pub flat_params: Option<SharedValues>,
     /// For a sliced checkpoint: the ranges of the state that `flat_params` has, in order.
-    pub(crate) slices: Vec<StateSlice>,
+    pub slices: Vec<StateSlice>,
     /// For a partitioned model: the parameters of the copied segments. In that case,
     /// `parameter_hash` holds the hash of the whole model's parameters.
-    pub(crate) partitioned: BTreeMap<u32, Vec<f32>>,
-    pub(crate) parameter_hash: Option<String>,
+    pub partitioned: BTreeMap<u32, Vec<f32>>,
+    pub parameter_hash: Option<String>,
     /// The number of values of `flat_params` that their hash covers, if not all.
-    pub(crate) hashed_len: Option<usize>,
-    pub(crate) optimizer: State,
+    pub hashed_len: Option<usize>,
+    pub optimizer: State,
     /// The class names and the feature means and deviations, needed to preprocess new samples for
     /// the model.
-    pub(crate) table_stats: TableStats,
-    pub(crate) card: Option<ModelCard>,
+    pub table_stats: StoredTableStats,
+    /// The model card of a built-in model, as JSON.
+    pub card: Option<String>,
     /// The best evaluation before this step, with its parameters for the copied segments.
-    pub(crate) best: Option<(Score, BTreeMap<u32, Vec<f32>>)>,
-    pub(crate) skips: Option<SkipState>,
+    pub best: Option<(Score, BTreeMap<u32, Vec<f32>>)>,
+    pub skips: Option<SkipState>,
 }
 
 impl Snapshot {
@@ -79,7 +80,7 @@ impl Snapshot {
                 vector_names: &[],
                 segments: segments.collect(),
             },
-            table_stats: TableStats::default(),
+            table_stats: StoredTableStats::default(),
             card: None,
             best: None,
             skips: None,
@@ -154,6 +155,30 @@ impl Snapshot {
     }
 }
 
+/// The class names and feature statistics of a table, as a checkpoint stores them. The fields
+/// are those of `muster_data::table::TableStats`, and each is omitted if it is empty.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct StoredTableStats {
+    /// The class names.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub classes: Vec<String>,
+    /// The names of the regression targets.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub targets: Vec<String>,
+    /// The mean subtracted from each feature.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub means: Vec<f64>,
+    /// The standard deviation that each feature was divided by.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub deviations: Vec<f64>,
+}
+
+impl StoredTableStats {
+    pub(crate) fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
 /// The progress of a training run: its step and the samples read so far, without any tensors.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Progress {
@@ -199,12 +224,12 @@ impl Progress {
 }
 
 /// Formats 32 bytes as hex.
-pub(crate) fn hex(bytes: [u8; 32]) -> String {
+fn hex(bytes: [u8; 32]) -> String {
     blake3::Hash::from(bytes).to_hex().to_string()
 }
 
 /// Returns the BLAKE3 hash of a parameter buffer's little-endian values, in hex.
-pub(crate) fn parameter_hash(values: &[f32]) -> String {
+fn parameter_hash(values: &[f32]) -> String {
     blake3::hash(bytemuck::cast_slice(values))
         .to_hex()
         .to_string()

@@ -2,7 +2,7 @@
 //! [`SkipPolicy::check`] themselves, and a program sends its rank a [`Query`].
 
 mod detector;
-pub(crate) mod squares;
+pub mod squares;
 
 use std::ops::RangeInclusive;
 
@@ -39,7 +39,7 @@ pub const KEYS: [Key; 2] = [
 /// The updates that a job leaves out, apart from non-finite ones.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct SkipPolicy {
-    pub(crate) skips_spikes: bool,
+    pub skips_spikes: bool,
     steps: Vec<RangeInclusive<u64>>,
 }
 
@@ -57,8 +57,8 @@ pub struct Verdict {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SkipState {
     /// The number of updates that the policy has skipped, which the optimizer does not count.
-    pub(crate) num_skipped: u64,
-    pub(crate) history: SpikeHistory,
+    pub num_skipped: u64,
+    pub history: SpikeHistory,
 }
 
 /// A program's arguments for [`SkipPolicy::check`].

@@ -17,7 +17,8 @@ impl SharedValues {
     }
 
     /// Wraps `range` of a copy-on-write vector without copying it.
-    pub(crate) fn slice(values: Arc<Vec<f32>>, range: Range<usize>) -> Self {
+    #[must_use]
+    pub fn slice(values: Arc<Vec<f32>>, range: Range<usize>) -> Self {
         struct Slice(Arc<Vec<f32>>, Range<usize>);
         impl AsRef<[f32]> for Slice {
             fn as_ref(&self) -> &[f32] {

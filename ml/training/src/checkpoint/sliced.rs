@@ -15,7 +15,7 @@ use crate::snapshot::Snapshot;
 pub(super) const SHAPES_KEY: &str = "shapes";
 
 /// The shapes of tensors, by name.
-pub(super) type Shapes = BTreeMap<String, Vec<usize>>;
+pub type Shapes = BTreeMap<String, Vec<usize>>;
 
 /// A range of the state that a snapshot holds.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,7 +35,8 @@ pub(super) fn shapes(layout: &Layout) -> Shapes {
 }
 
 /// Returns the shapes in a file's metadata, or `None` unless it is the head of a sliced checkpoint.
-pub(super) fn stored_shapes(metadata: &HashMap<String, String>) -> Option<Shapes> {
+#[must_use]
+pub fn stored_shapes(metadata: &HashMap<String, String>) -> Option<Shapes> {
     serde_json::from_str(metadata.get(SHAPES_KEY)?).ok()
 }
 
@@ -64,11 +65,12 @@ pub(super) fn tensors(snapshot: &Snapshot, kind: FileKind) -> Vec<NamedTensor<'_
 }
 
 /// The slices that a reader has found, by the name of their tensor.
-pub(super) struct FoundSlices<T>(BTreeMap<String, Vec<(Range<usize>, T)>>);
+#[derive(Debug)]
+pub struct FoundSlices<T>(BTreeMap<String, Vec<(Range<usize>, T)>>);
 
 impl<T> FoundSlices<T> {
     /// Groups values by the names of their slices. Other names are ignored.
-    pub(super) fn new(named: impl IntoIterator<Item = (String, T)>) -> Self {
+    pub fn new(named: impl IntoIterator<Item = (String, T)>) -> Self {
         let mut found = Self(BTreeMap::new());
         for (name, value) in named {
             if let Some((tensor, range)) = parse_name(&name) {
@@ -86,11 +88,7 @@ impl<T> FoundSlices<T> {
     ///
     /// # Errors
     /// Returns an error unless they have each of the tensor's values exactly once.
-    pub(super) fn take(
-        &mut self,
-        name: &str,
-        shape: &[usize],
-    ) -> Result<Vec<(Range<usize>, T)>, String> {
+    pub fn take(&mut self, name: &str, shape: &[usize]) -> Result<Vec<(Range<usize>, T)>, String> {
         let mut slices = self.0.remove(name).unwrap_or_default();
         slices.sort_by_key(|(range, _)| range.start);
         let end = slices.iter().try_fold(0, |end, (range, _)| {

@@ -16,12 +16,11 @@ use std::sync::Arc;
 
 use muster_cluster::Step;
 use muster_cluster::ids::{History, JobName};
-use muster_data::table::TableStats;
 
 use super::*;
 use crate::SharedValues;
 use crate::flat_params::{Group, Layout};
-use crate::optimizer::State;
+use crate::optimizer_state::State;
 use crate::segments::{self, SegmentLayout};
 use crate::snapshot::Snapshot;
 
@@ -57,7 +56,7 @@ fn snapshot() -> Snapshot {
         flat_params: Some(SharedValues::new(numbers(0.25))),
         optimizer: build_state(&layout, numbers),
         layout,
-        table_stats: TableStats::default(),
+        table_stats: StoredTableStats::default(),
         // No model card, the metadata that describes the model's architecture and inputs.
         card: None,
         best: None,
@@ -427,7 +426,7 @@ fn wrong_tensor_names_and_shapes_are_rejected() {
 #[test]
 fn classes_means_and_deviations_are_stored_with_the_parameters() {
     let mut tabular = snapshot();
-    tabular.table_stats = TableStats {
+    tabular.table_stats = StoredTableStats {
         targets: Vec::new(),
         classes: vec!["setosa".to_owned(), "virginica".to_owned()],
         means: vec![5.5],

@@ -1,9 +1,10 @@
-//! The trainer's error type.
+//! The errors of training: [`Error`], and the [`LearnerError`] that a built-in model returns.
 
+use muster_cluster::job::TableError;
 use muster_cluster::{ShardId, Step};
+use muster_tensor::HostCopyError;
 
 use crate::finite::NonFiniteCause;
-use crate::learner::LearnerError;
 use crate::vector::DeviceError;
 
 /// An error from a trainer call. The trainer's state is unchanged.
@@ -105,6 +106,31 @@ pub enum Error {
         /// The extreme input value that caused the overflow, if any.
         extreme_input: Option<ExtremeInput>,
     },
+}
+
+/// An error for invalid learner input. The message states what was found and what was expected.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct LearnerError(pub String);
+
+impl LearnerError {
+    /// Creates the error for an empty shard.
+    #[must_use]
+    pub fn no_samples() -> Self {
+        Self("cannot compute the mean loss of a shard without samples".to_owned())
+    }
+}
+
+impl From<HostCopyError> for LearnerError {
+    fn from(error: HostCopyError) -> Self {
+        Self(error.to_string())
+    }
+}
+
+impl From<TableError> for LearnerError {
+    fn from(error: TableError) -> Self {
+        Self(error.to_string())
+    }
 }
 
 /// An input value so large in magnitude that products with it overflow.

@@ -114,7 +114,10 @@ pub(super) fn publish_as(
 
 /// Durably and atomically replaces the file at `path`: readers see either the old file or the new
 /// one.
-pub(super) fn replace(path: &Path, content: &File<'_>) -> Result<(), CheckpointError> {
+///
+/// # Errors
+/// Returns an error if a file system operation fails.
+pub fn replace(path: &Path, content: &File<'_>) -> Result<(), CheckpointError> {
     Ok(Folder::replace(path, &content.parts())?)
 }
 
@@ -200,13 +203,16 @@ fn read_to_memory(file: fs::File, len: u64) -> io::Result<Bytes> {
     Ok(bytes.into())
 }
 
-/// Memory-maps a file, falling back to [`read_to_memory`] if the file system does not support
+/// Memory-maps a file, or reads it into memory if the file system does not support
 /// mapping.
+///
+/// # Errors
+/// Returns an error if the file can be neither mapped nor read.
 #[expect(
     unsafe_code,
     reason = "the compiler cannot check who else accesses a memory-mapped file"
 )]
-pub(super) fn map_file(file: fs::File, len: u64) -> io::Result<Bytes> {
+pub fn map_file(file: fs::File, len: u64) -> io::Result<Bytes> {
     // SAFETY: checkpoint and model files are never modified once published, only unlinked or
     // replaced.
     let map = unsafe { memmap2::Mmap::map(&file) };
@@ -308,7 +314,8 @@ pub(super) fn parse_step(name: &str) -> Option<u64> {
 }
 
 /// Parses the step and file kind from a name produced by [`publish`].
-pub(super) fn parse(name: &str) -> Option<(u64, FileKind)> {
+#[must_use]
+pub fn parse(name: &str) -> Option<(u64, FileKind)> {
     let (step, logical) = split_name(name, SUFFIX)?;
     Some((step, FileKind::from_logical_name(logical)?))
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use muster_cluster::tree::IndexRange;
 
-use crate::trainer::Error;
+use crate::error::Error;
 
 /// The nodes of the reduction tree whose sums each rank contributes to a step, indexed by rank.
 pub type Holdings = Vec<Vec<IndexRange>>;
@@ -88,7 +88,7 @@ pub trait ResidentState {
         None
     }
 
-    /// Copies the state to the host, where [`Training`](crate::Training) reads it.
+    /// Copies the state to the host, where [`TrainingState`](crate::TrainingState) reads it.
     fn copy_to_host(&mut self) -> Result<(), Error>;
     /// Returns a range of the state. A large state is not copied to the host whole for that.
     fn read_values(&mut self, range: Range<usize>) -> Result<Vec<f32>, Error>;
@@ -104,6 +104,6 @@ pub trait ResidentState {
     /// Returns the number of state values that belong to no segment.
     fn num_replicated_values(&self) -> usize;
     /// Returns those values. With a sharded optimizer, they are the input of
-    /// [`Training::load_state`](crate::Training::load_state).
+    /// [`TrainingState::load_state`](crate::TrainingState::load_state).
     fn replicated_values(&mut self) -> Result<Vec<f32>, Error>;
 }

@@ -13,15 +13,17 @@ const ROWS: usize = 256;
 /// A sum of squares in fixed point. Pipeline stages add their tensors in an order that depends on
 /// the number of ranks, which must not change the result.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Squares(u128);
+pub struct Squares(u128);
 
 impl Squares {
-    pub(crate) fn new(squares: f64) -> Self {
+    /// Converts a sum of squares to fixed point.
+    #[must_use]
+    pub fn new(squares: f64) -> Self {
         Self((squares * ONE) as u128)
     }
 
     /// Adds the gradient of one tensor, and returns its first non-finite value.
-    pub(crate) fn scan(&mut self, entry: &Entry, values: &[f32]) -> Option<NotFinite> {
+    pub fn scan(&mut self, entry: &Entry, values: &[f32]) -> Option<NotFinite> {
         let squares: f64 = values.chunks(LANES * ROWS).map(block_squares).sum();
         if entry.group != Group::Buffer {
             *self = self.plus(Self::new(squares));
@@ -33,20 +35,27 @@ impl Squares {
         }
     }
 
-    pub(crate) fn plus(self, other: Self) -> Self {
+    /// Returns the sum of both.
+    #[must_use]
+    pub fn plus(self, other: Self) -> Self {
         Self(self.0.saturating_add(other.0))
     }
 
-    pub(crate) fn norm(self) -> f64 {
+    /// Returns the square root of the sum.
+    #[must_use]
+    pub fn norm(self) -> f64 {
         (self.0 as f64 / ONE).sqrt()
     }
 
     /// Encodes the sum as the payload of a shard's metadata.
-    pub(crate) fn encode(self) -> Vec<u8> {
+    #[must_use]
+    pub fn encode(self) -> Vec<u8> {
         self.0.to_le_bytes().to_vec()
     }
 
-    pub(crate) fn decode(payload: &[u8]) -> Self {
+    /// Decodes the output of [`Self::encode`]. Any other payload reads as zero.
+    #[must_use]
+    pub fn decode(payload: &[u8]) -> Self {
         Self(payload.try_into().map_or(0, u128::from_le_bytes))
     }
 }

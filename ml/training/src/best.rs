@@ -76,7 +76,10 @@ pub struct Selection {
 
 impl Selection {
     /// Returns `None` if best-model selection is disabled.
-    pub(crate) fn from_table(table: &Table) -> Result<Option<Self>, TableError> {
+    ///
+    /// # Errors
+    /// Returns an error if a setting has an invalid value.
+    pub fn from_table(table: &Table) -> Result<Option<Self>, TableError> {
         let patience = table.optional("train.patience")?;
         let name = match table.get("train.best") {
             None if patience.is_none() => return Ok(None),
@@ -89,7 +92,8 @@ impl Selection {
     }
 
     /// Returns the better score. Ties are broken by lower loss, then by earlier step.
-    pub(crate) fn better(self, earlier: Option<Score>, later: Option<Score>) -> Option<Score> {
+    #[must_use]
+    pub fn better(self, earlier: Option<Score>, later: Option<Score>) -> Option<Score> {
         let sort_key = |score: Score| {
             let value = score.metrics().remove(self.metric);
             let quality = value.map(|value| Score::quality(self.metric, value));
@@ -104,7 +108,8 @@ impl Selection {
 
     /// Returns the reason to stop early, if the number of evaluations without improvement has
     /// reached the patience.
-    pub(crate) fn reason_to_stop(self, num_evaluations: u64) -> Option<String> {
+    #[must_use]
+    pub fn reason_to_stop(self, num_evaluations: u64) -> Option<String> {
         let patience = self
             .patience
             .filter(|patience| num_evaluations >= *patience)?;

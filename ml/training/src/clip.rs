@@ -35,7 +35,8 @@ pub fn global_norm(layout: &Layout, sum: &[f32], divisor: f32) -> f64 {
 }
 
 /// Returns the sum of squares of `block / divisor`. `start` is the block's offset in the gradient.
-pub(crate) fn block_squares(layout: &Layout, start: usize, block: &[f32], divisor: f32) -> f64 {
+#[must_use]
+pub fn block_squares(layout: &Layout, start: usize, block: &[f32], divisor: f32) -> f64 {
     let mut lanes = [0.0_f64; LANES];
     let entries = layout.entries_in(start..start + block.len());
     for (_, overlap) in entries.filter(|(entry, _)| entry.group != Group::Buffer) {

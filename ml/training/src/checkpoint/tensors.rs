@@ -11,10 +11,12 @@ use super::File;
 /// A named tensor to be written to a file.
 #[derive(Debug)]
 pub struct NamedTensor<'a> {
-    pub(super) name: String,
-    pub(super) shape: Vec<usize>,
+    /// The name in the file.
+    pub name: String,
+    /// The size of each dimension.
+    pub shape: Vec<usize>,
     /// The values, as consecutive slices.
-    pub(super) slices: Vec<Cow<'a, [f32]>>,
+    pub slices: Vec<Cow<'a, [f32]>>,
 }
 
 impl<'a> NamedTensor<'a> {
@@ -43,10 +45,8 @@ impl<'a> NamedTensor<'a> {
 }
 
 /// Encodes a safetensors file, with the tensors sorted by name.
-pub(super) fn file<'a>(
-    metadata: &BTreeMap<&str, String>,
-    mut tensors: Vec<NamedTensor<'a>>,
-) -> File<'a> {
+#[must_use]
+pub fn file<'a>(metadata: &BTreeMap<&str, String>, mut tensors: Vec<NamedTensor<'a>>) -> File<'a> {
     tensors.sort_by(|a, b| a.name.cmp(&b.name));
     let mut members = vec![format!(r#""__metadata__":{}"#, json!(metadata))];
     let mut start = 0;

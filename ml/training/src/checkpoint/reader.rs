@@ -21,7 +21,7 @@ use crate::snapshot::Progress;
 const MAX_STEP: u64 = 1 << 62;
 
 /// A reader for one checkpoint. Errors name the file that is missing, malformed or mismatched.
-pub(crate) struct Reader<'a> {
+pub struct Reader<'a> {
     files: &'a Files,
     layout: &'a Layout,
     /// The `params` or `head` file.
@@ -30,10 +30,22 @@ pub(crate) struct Reader<'a> {
     trace: [u8; 32],
 }
 
+impl std::fmt::Debug for Reader<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Reader")
+            .field("progress", &self.progress())
+            .finish_non_exhaustive()
+    }
+}
+
 impl<'a> Reader<'a> {
     /// Opens a checkpoint. Its stored identity (the fingerprint of the settings that affect
     /// results) must equal `identity`.
-    pub(crate) fn new(
+    ///
+    /// # Errors
+    /// Returns an error if the `params` or `head` file is missing or invalid, or belongs to another
+    /// job.
+    pub fn new(
         files: &'a Files,
         layout: &'a Layout,
         identity: &str,
@@ -58,7 +70,9 @@ impl<'a> Reader<'a> {
         })
     }
 
-    pub(crate) fn progress(&self) -> Progress {
+    /// Returns the progress that the checkpoint records.
+    #[must_use]
+    pub fn progress(&self) -> Progress {
         Progress {
             step: Step(self.primary.header.step),
             trace: self.trace,
@@ -108,7 +122,10 @@ impl<'a> Reader<'a> {
     }
 
     /// Locates the `requested` range of the parameter buffer.
-    pub(crate) fn parameters(&self, requested: Range<usize>) -> Result<Located, CheckpointError> {
+    ///
+    /// # Errors
+    /// Returns an error if a file is missing or invalid, or its tensors do not match the layout.
+    pub fn parameters(&self, requested: Range<usize>) -> Result<Located, CheckpointError> {
         let layout = self.layout;
         let mut extents = Vec::new();
         if self.primary.file == FileKind::Params {
@@ -132,7 +149,10 @@ impl<'a> Reader<'a> {
     }
 
     /// Locates the segments in `indices` of an optimizer state whose vectors are named `vectors`.
-    pub(crate) fn segments(
+    ///
+    /// # Errors
+    /// Returns an error if a file is missing or invalid, or its tensors do not match the layout.
+    pub fn segments(
         &self,
         vectors: &[&str],
         indices: &[u32],
@@ -142,11 +162,10 @@ impl<'a> Reader<'a> {
 
     /// Locates the best model's parameters for the segments in `indices`. They are stored with the
     /// optimizer state, whose vectors are named `vectors`.
-    pub(crate) fn best(
-        &self,
-        vectors: &[&str],
-        indices: &[u32],
-    ) -> Result<Vec<Located>, CheckpointError> {
+    ///
+    /// # Errors
+    /// Returns an error if a file is missing or invalid, or its tensors do not match the layout.
+    pub fn best(&self, vectors: &[&str], indices: &[u32]) -> Result<Vec<Located>, CheckpointError> {
         self.locate_vectors(vectors, &[BEST_VECTOR], indices)
     }
 

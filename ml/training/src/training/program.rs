@@ -4,13 +4,13 @@
 use muster_cluster::ShardId;
 
 use crate::early_end::{EarlyEnd, StopVote};
+use crate::error::Error;
 use crate::metadata::ShardMetadata;
 use crate::resident::{AllGather, ResidentState};
-use crate::sequential::PartHook;
 use crate::shared_values::SharedValues;
 use crate::snapshot::Snapshot;
-use crate::trainer::{Error, StepReport};
-use crate::vector::View;
+use crate::step_report::StepReport;
+use crate::vector::{PartHook, View};
 
 /// A trainer that is a user's program in a separate process.
 pub trait Program {
@@ -24,7 +24,7 @@ pub trait Program {
     /// contributions of such a program are empty.
     fn resident(&mut self) -> Option<&mut dyn ResidentState>;
 
-    /// Like [`Training::contribute`](crate::Training::contribute), but borrows the program's memory
+    /// Like [`TrainingState::contribute`](crate::TrainingState::contribute), but borrows the program's memory
     /// instead of copying it, and adds `addend` to the contribution. The next contribution or
     /// update waits until the values are dropped.
     ///
@@ -39,7 +39,7 @@ pub trait Program {
     /// Whether the latest contribution differs from the parts that `on_gradient` has got. A loop may
     /// change its gradient after the backward pass.
     fn has_changed_early_parts(&self) -> bool;
-    /// Like [`Training::apply`](crate::Training::apply), but lets the program exchange messages with
+    /// Like [`TrainingState::apply`](crate::TrainingState::apply), but lets the program exchange messages with
     /// the programs that apply the same step.
     fn apply_with_peers(
         &mut self,

@@ -46,7 +46,8 @@ impl Method {
     }
 
     /// Returns the term of the [block](crate::clip::BLOCK) at offset `start`.
-    pub(crate) fn block_term(self, start: usize, block: &[f32]) -> u64 {
+    #[must_use]
+    pub fn block_term(self, start: usize, block: &[f32]) -> u64 {
         match self {
             Self::WeightedSums => checksum(start, block),
             Self::Blake3 => {

@@ -16,7 +16,7 @@ use std::fmt;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::Error;
+use crate::error::Error;
 use crate::spike::Verdict;
 
 /// Metrics by name. The numbers are strings, because JSON has no NaN.

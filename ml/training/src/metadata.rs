@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use muster_cluster::ShardId;
 
 use crate::finite::{NonFiniteKind, NotFinite};
-use crate::learner::Metrics;
+use crate::metrics::Metrics;
 
 const PAYLOAD_FLAG: u8 = 16;
 
@@ -240,7 +240,8 @@ impl From<Metrics> for EncodedMetrics {
 
 impl EncodedMetrics {
     /// Returns the mean of one metric, if it is present.
-    pub(crate) fn mean(&self, name: &str) -> Option<f64> {
+    #[must_use]
+    pub fn mean(&self, name: &str) -> Option<f64> {
         let mut bytes = &self.entries[..];
         while let Ok((found, sum)) = read_metric(&mut bytes) {
             if found == name.as_bytes() {
