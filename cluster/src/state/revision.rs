@@ -89,30 +89,14 @@ impl Job {
         let Some(newest) = found.manifests.iter().max_by_key(|it| it.step) else {
             return;
         };
-        let code = found.settings.source_value(source::CODE);
-        let has_code = |spec: &JobSpec| {
-            code.is_none_or(|code| spec.table().source_value(source::CODE) == Some(code))
-        };
-        let is_known = self
-            .revision_at(newest.step)
-            .is_some_and(|it| it.spec.work.identity == newest.identity && has_code(&it.spec));
+        let is_known = self.revision_at(newest.step).is_some_and(|it| {
+            it.spec.work.identity == newest.identity
+                && may_have_same_code(&it.spec, &found.settings)
+        });
         if is_known {
             return;
         }
-        // A checkpoint does not record the keys without effect, such as paths and uploaded files.
-        let keeps_inputs = has_code(&self.spec);
-        let hints = self.spec.table().iter().filter(|(key, entry)| {
-            entry.affects == Affects::Nothing
-                && !key.starts_with(source::PREFIX)
-                && (keeps_inputs || !key.starts_with(inputs::PREFIX))
-        });
-        let entries = hints.chain(found.settings.iter());
-        let mut spec = self.spec.clone();
-        spec.work.table = entries
-            .map(|(key, entry)| (key.to_owned(), entry.clone()))
-            .collect();
-        spec.work.identity.clone_from(&newest.identity);
-        spec.stop = StopSpec::from_table(spec.table()).unwrap_or(spec.stop);
+        let spec = reconstruct_spec(&self.spec, &found.settings, &newest.identity);
         self.revisions.retain(|it| it.from_step < from_step);
         self.revisions.push(Revision {
             spec,
@@ -121,6 +105,36 @@ impl Job {
             is_imported: true,
         });
     }
+}
+
+/// Reconstructs the spec that trained a checkpoint, as far as possible.
+///
+/// The checkpoint stores only its `identity` and its `settings`: the keys that have an effect, and
+/// the description of its code. The rest, such as paths and the number of workers, is taken from
+/// the `current` submission.
+fn reconstruct_spec(current: &JobSpec, settings: &Table, identity: &str) -> JobSpec {
+    let has_same_code = may_have_same_code(current, settings);
+    let borrowed = current.table().iter().filter(|(key, entry)| {
+        let is_stored = entry.affects != Affects::Nothing || key.starts_with(source::PREFIX);
+        // The current uploads must not be attributed to a checkpoint that other code trained.
+        let is_upload_of_other_code = key.starts_with(inputs::PREFIX) && !has_same_code;
+        !is_stored && !is_upload_of_other_code
+    });
+    let entries = borrowed.chain(settings.iter());
+    let mut spec = current.clone();
+    spec.work.table = entries
+        .map(|(key, entry)| (key.to_owned(), entry.clone()))
+        .collect();
+    identity.clone_into(&mut spec.work.identity);
+    spec.stop = StopSpec::from_table(spec.table()).unwrap_or(spec.stop);
+    spec
+}
+
+/// Whether `spec` has the code that a checkpoint's `settings` record. If they record none, any code
+/// matches.
+fn may_have_same_code(spec: &JobSpec, settings: &Table) -> bool {
+    let recorded = settings.source_value(source::CODE);
+    recorded.is_none_or(|code| spec.table().source_value(source::CODE) == Some(code))
 }
 
 /// Whether two submissions have the same settings and code.

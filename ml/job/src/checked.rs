@@ -62,7 +62,8 @@ impl JobFile {
             self.merge(&inherited)?;
             self.merge(data::format(&self.draft, &source).as_slice())?;
             chosen.clone_from(&self.draft);
-            self.merge(objective::from_keys(&self.draft).as_slice())?;
+            let setting = objective::Candidates::of(&self.draft).setting_if_decided();
+            self.merge(setting.as_slice())?;
             self.merge(&defaults::for_family(&self.draft))?;
             hints = Some(muster_data::spec::hints(&self.draft)?);
         }

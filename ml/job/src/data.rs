@@ -50,7 +50,7 @@ pub(crate) fn placeholders(draft: &JobDraft, hints: &DataHints) -> Vec<Override>
         };
         placeholders.push(Override::inferred("data.shape", shape));
     }
-    let objective = objective::placeholder(draft);
+    let objective = objective::Candidates::of(draft).placeholder();
     if draft.value("data.objective").is_none() {
         placeholders.push(objective::setting(objective));
     }

@@ -1,5 +1,9 @@
-//! Determines a job's objective from its family, its keys and its table, and infers the
-//! preprocessing that goes with it.
+//! Determines a job's objective, and infers the preprocessing that goes with it.
+//!
+//! There are two steps:
+//!
+//! 1. The job's keys and its model family narrow the objective down to some [`Candidates`].
+//! 2. [`infer`] reads the table, and chooses one of them.
 
 use std::path::Path;
 
@@ -32,8 +36,69 @@ pub(crate) fn family(draft: &JobDraft) -> Option<&'static dyn Family> {
     families.find(|family| Some(family.name()) == draft.text("model.family"))
 }
 
-/// Returns the objective that the job's other keys require, if any.
-pub(crate) fn implied(draft: &JobDraft) -> Option<Objective> {
+/// The objectives that a job can have, as far as is known before its data is read.
+pub(crate) struct Candidates<'a> {
+    draft: &'a JobDraft,
+    /// Most preferred first. There is at least one.
+    objectives: Vec<Objective>,
+}
+
+impl<'a> Candidates<'a> {
+    /// Narrows the objective down: to `data.objective` if it is set, and otherwise to those that
+    /// both the family and the other data keys allow.
+    pub(crate) fn of(draft: &'a JobDraft) -> Self {
+        let objectives = if let Some(name) = draft.text("data.objective") {
+            // An unknown objective is reported elsewhere.
+            vec![Objective::named(name).unwrap_or_default()]
+        } else {
+            let supported = family(draft).map_or(&Objective::ALL[..], Family::objectives);
+            match required_by_data_keys(draft) {
+                Some(objective) if supported.contains(&objective) => vec![objective],
+                // The error then names the key that does not fit the family.
+                Some(_) => supported[..1].to_vec(),
+                None => supported.to_vec(),
+            }
+        };
+        Self { draft, objectives }
+    }
+
+    /// Returns all candidates, most preferred first.
+    pub(crate) fn into_vec(self) -> Vec<Objective> {
+        self.objectives
+    }
+
+    /// Returns the `data.objective` to add to a job that lacks it, if only one candidate is left.
+    /// Classification is the default, so it is added only if a data key asks for regression.
+    pub(crate) fn setting_if_decided(&self) -> Option<Override> {
+        let [objective] = self.objectives[..] else {
+            return None;
+        };
+        let is_set = self.draft.value("data.objective").is_some();
+        let is_default = objective == Objective::Classification
+            && required_by_data_keys(self.draft) != Some(Objective::Regression);
+        (!is_set && !is_default).then(|| setting(objective))
+    }
+
+    /// Returns a stand-in with which the job's other keys can be validated before the data decides:
+    /// the first candidate that allows the job's `train.best` and `data.holdout`.
+    pub(crate) fn placeholder(&self) -> Objective {
+        let best_metric = self.draft.text("train.best");
+        let holdout = self.draft.value("data.holdout");
+        let has_validation_set = ![Value::Integer(0), Value::Number(0.0)]
+            .iter()
+            .any(|zero| holdout == Some(zero));
+        let fits = |objective: &Objective| {
+            best_metric.is_none_or(|metric| objective.metrics().contains(&metric))
+                && (has_validation_set || *objective == Objective::Unsupervised)
+        };
+        let mut objectives = self.objectives.iter().copied();
+        objectives.find(fits).unwrap_or(self.objectives[0])
+    }
+}
+
+/// Returns the objective that a key such as `data.targets` or `data.num_classes` belongs to, if the
+/// job sets one.
+fn required_by_data_keys(draft: &JobDraft) -> Option<Objective> {
     let is_set = |key| {
         draft
             .value(key)
@@ -52,49 +117,7 @@ pub(crate) fn implied(draft: &JobDraft) -> Option<Objective> {
     }
 }
 
-/// Returns the objectives that the job can have, most preferred first. There is at least one.
-pub(crate) fn candidates(draft: &JobDraft) -> Vec<Objective> {
-    if let Some(name) = draft.text("data.objective") {
-        // An unknown objective is reported elsewhere.
-        return vec![Objective::named(name).unwrap_or_default()];
-    }
-    let supported = family(draft).map_or(&Objective::ALL[..], Family::objectives);
-    match implied(draft) {
-        Some(objective) if supported.contains(&objective) => vec![objective],
-        // The error then names the key that does not fit the family.
-        Some(_) => supported[..1].to_vec(),
-        None => supported.to_vec(),
-    }
-}
-
-/// Returns the value of `data.objective`, if it is unset but does not depend on the data.
-pub(crate) fn from_keys(draft: &JobDraft) -> Option<Override> {
-    let [objective] = candidates(draft)[..] else {
-        return None;
-    };
-    let is_default =
-        objective == Objective::Classification && implied(draft) != Some(Objective::Regression);
-    (draft.value("data.objective").is_none() && !is_default).then(|| setting(objective))
-}
-
-/// Returns an objective with which the job's other keys can be checked before its file is read.
-pub(crate) fn placeholder(draft: &JobDraft) -> Objective {
-    let candidates = candidates(draft);
-    let holdout = draft.value("data.holdout");
-    let has_validation_set = ![Value::Integer(0), Value::Number(0.0)]
-        .iter()
-        .any(|zero| holdout == Some(zero));
-    let fits = |objective: &Objective| {
-        (draft.text("train.best")).is_none_or(|metric| objective.metrics().contains(&metric))
-            && (has_validation_set || *objective == Objective::Unsupervised)
-    };
-    candidates
-        .iter()
-        .copied()
-        .find(fits)
-        .unwrap_or(candidates[0])
-}
-
+/// Returns the override that sets `data.objective`.
 pub(crate) fn setting(objective: Objective) -> Override {
     Override::inferred("data.objective", objective.name())
 }
@@ -111,7 +134,7 @@ pub(crate) fn infer(
     let mut inferred = Inferred::default();
     let always_scales = family(draft).is_some_and(Family::scales_inputs_by_default);
     let mut hints = DataHints {
-        objectives: candidates(draft),
+        objectives: Candidates::of(draft).into_vec(),
         ..hints.clone()
     };
     let may_classify = hints.objectives.contains(&Objective::Classification);

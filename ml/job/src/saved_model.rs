@@ -182,7 +182,7 @@ fn inherit_settings(
 /// Whether the job's own keys are compatible with the saved model's objective.
 fn keeps_objective(draft: &JobDraft, saved: Objective) -> bool {
     // A pretrained model is fine-tuned on the labels that the job names, if its family can use them.
-    let candidates = objective::candidates(draft);
+    let candidates = objective::Candidates::of(draft).into_vec();
     let adds_labels = saved == Objective::Unsupervised
         && candidates.len() > 1
         && draft.value("data.label").is_some();

@@ -1,5 +1,9 @@
-//! Assembles the windows of a time series from cached rows, and the references of all regression
-//! labels.
+//! Assembles the windows of a time series from cached rows, and finds the [`Reference`] of each
+//! regression label.
+//!
+//! A label is the difference between a target and an origin, such as the last value of a window. A
+//! *reference* holds that origin, which turns a prediction back into the units of the data. It also
+//! holds the baseline forecasts that the model is compared with.
 
 use super::Samples;
 use crate::forecast::{Forecast, Reference};
@@ -39,7 +43,8 @@ impl Samples {
         window.row(window.last)
     }
 
-    /// Returns the reference of each regression target of a sample.
+    /// Returns the [`Reference`] of each regression target of a sample: the origin of its label,
+    /// and its baseline forecasts.
     pub fn references(&self, sample: u64) -> impl Iterator<Item = Reference> {
         let window = self.locate(sample);
         let forecast = self.forecast();
@@ -65,7 +70,12 @@ impl Samples {
 
     /// Indexes the windows, if the table has several series.
     pub(super) fn index_series(&self, holdout: f64) -> Option<SeriesIndex> {
-        self.forecast()?.series_columns.first()?;
+        let has_several_series = self
+            .forecast()
+            .is_some_and(|forecast| !forecast.series_columns.is_empty());
+        if !has_several_series {
+            return None;
+        }
         let ids = (0..self.metadata.count).map(|row| row_tail::series(self.stored_row(row).1));
         Some(SeriesIndex::new(self.metadata.series?, ids, holdout))
     }

@@ -1,7 +1,7 @@
 //! The tables of an evaluation report, which the terminal and the HTML page share.
 
 use muster_inference::Objective;
-use muster_inference::evaluate::{ClassMetrics, Misclassification, Outlier};
+use muster_inference::evaluate::ClassMetrics;
 
 use super::report::{Report, format_metric, label, number, percent};
 
@@ -103,58 +103,81 @@ pub(super) fn targets(report: &Report<'_>) -> Table {
 
 /// Returns the table of the worst rows, unless there are none.
 pub(super) fn worst(report: &Report<'_>) -> Option<Table> {
-    let card = report.model.card();
-    let evaluation = &report.evaluation;
-    let start = |row: u64| {
-        let file = (!report.files.is_empty()).then(|| report.files.get(&row).cloned());
-        let file = file.map(Option::unwrap_or_default);
-        [row.to_string()].into_iter().chain(file)
+    let table = match report.model.objective() {
+        Objective::Classification => worst_mistakes(report),
+        Objective::Regression => largest_errors(report),
+        Objective::Unsupervised => highest_scores(report),
     };
-    let mistake_row = |mistake: &Misclassification| {
-        let cells = [
-            card.classes[mistake.class].clone(),
-            card.classes[mistake.predicted].clone(),
+    (!table.rows.is_empty()).then_some(table)
+}
+
+fn worst_mistakes(report: &Report<'_>) -> Table {
+    let classes = &report.model.card().classes;
+    let mut header = location_header(report);
+    header.extend(["CLASS", "PREDICTED", "PROBABILITY", "LOSS"]);
+    let rows = report.evaluation.worst.iter().map(|mistake| {
+        let mut cells = location_cells(report, mistake.row);
+        cells.extend([
+            classes[mistake.class].clone(),
+            classes[mistake.predicted].clone(),
             percent(mistake.probability.into()),
             format!("{:.4}", mistake.loss),
-        ];
-        start(mistake.row).chain(cells).collect()
-    };
-    // With several targets, a row shows the one with the largest error in standard deviations.
-    let has_several_targets = card.targets.len() > 1;
-    let error_row = |outlier: &Outlier| {
-        let name = has_several_targets.then(|| card.targets[outlier.worst_target].clone());
-        let [actual, predicted] =
-            [&outlier.actual, &outlier.predicted].map(|all| all[outlier.worst_target]);
-        let cells = [actual, predicted, predicted - actual].map(number);
-        start(outlier.row).chain(name).chain(cells).collect()
-    };
-    let score_row = |outlier: &Outlier| {
-        let scores = outlier.predicted.iter();
-        let scores = scores.map(|score| number(*score));
-        start(outlier.row).chain(scores).collect()
-    };
-    let mut header = vec!["ROW"];
-    header.extend((!report.files.is_empty()).then_some("FILE"));
-    let outliers = evaluation.outliers.iter();
-    let table = match report.model.objective() {
-        Objective::Classification => {
-            header.extend(["CLASS", "PREDICTED", "PROBABILITY", "LOSS"]);
-            let rows = evaluation.worst.iter().map(mistake_row);
-            Table::new("worst errors", &header, rows)
+        ]);
+        cells
+    });
+    Table::new("worst errors", &header, rows)
+}
+
+/// With several targets, a row shows the one with the largest error in standard deviations.
+fn largest_errors(report: &Report<'_>) -> Table {
+    let targets = &report.model.card().targets;
+    let has_several_targets = targets.len() > 1;
+    let mut header = location_header(report);
+    if has_several_targets {
+        header.push("TARGET");
+    }
+    header.extend(["ACTUAL", "PREDICTED", "ERROR"]);
+    let rows = report.evaluation.outliers.iter().map(|outlier| {
+        let mut cells = location_cells(report, outlier.row);
+        if has_several_targets {
+            cells.push(targets[outlier.worst_target].clone());
         }
-        Objective::Regression => {
-            header.extend(has_several_targets.then_some("TARGET"));
-            header.extend(["ACTUAL", "PREDICTED", "ERROR"]);
-            Table::new("largest errors", &header, outliers.map(error_row))
-        }
-        Objective::Unsupervised => {
-            let mut table = Table::new("highest scores", &header, outliers.map(score_row));
-            let names = report.score_names().into_iter();
-            table.header.extend(names.map(str::to_uppercase));
-            table
-        }
-    };
-    Some(table).filter(|table| !table.rows.is_empty())
+        let actual = outlier.actual[outlier.worst_target];
+        let predicted = outlier.predicted[outlier.worst_target];
+        cells.extend([actual, predicted, predicted - actual].map(number));
+        cells
+    });
+    Table::new("largest errors", &header, rows)
+}
+
+fn highest_scores(report: &Report<'_>) -> Table {
+    let rows = report.evaluation.outliers.iter().map(|outlier| {
+        let mut cells = location_cells(report, outlier.row);
+        cells.extend(outlier.predicted.iter().copied().map(number));
+        cells
+    });
+    let mut table = Table::new("highest scores", &location_header(report), rows);
+    let names = report.score_names().into_iter();
+    table.header.extend(names.map(str::to_uppercase));
+    table
+}
+
+/// Returns the names of the columns that locate a sample: its row, and its file if it has one.
+fn location_header(report: &Report<'_>) -> Vec<&'static str> {
+    if report.files.is_empty() {
+        vec!["ROW"]
+    } else {
+        vec!["ROW", "FILE"]
+    }
+}
+
+/// Returns the cells under [`location_header`].
+fn location_cells(report: &Report<'_>, row: u64) -> Vec<String> {
+    let mut cells = vec![row.to_string()];
+    if !report.files.is_empty() {
+        cells.push(report.files.get(&row).cloned().unwrap_or_default());
+    }
+    cells
 }
 
 pub(super) fn groups(report: &Report<'_>) -> Option<Table> {
