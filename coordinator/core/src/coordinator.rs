@@ -9,23 +9,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 
 use muster_cluster::Timeouts;
-use muster_cluster::ids::{Generation, JobName, ProcessId, WorkerName};
+use muster_cluster::ids::{JobName, WorkerName};
 use muster_cluster::state::{ClusterState, Job, World};
 use muster_consensus::{Recovered, Replica, ReplicaId};
 use muster_planner::queue::JobDemand;
-use muster_planner::{CloseDirective, Observed, QueueStatus, StartFailures, Wait};
 use muster_proto::event::RankTime;
 use muster_proto::v1;
 
 use crate::archive::{Archive, JobAndProgress};
 use crate::goodput::LiveStatus;
 use crate::job_progress::JobProgress;
-use crate::links::{Link, Links, Session};
 use crate::members::Members;
-use crate::ranks::WorldTracker;
 use crate::snapshot::Snapshot;
 use crate::steady_clock::SteadyClock;
-use crate::stranded::StrandedWorkers;
 
 mod activity;
 mod admission;
@@ -39,6 +35,7 @@ mod group;
 mod idle_gpus;
 mod io;
 mod job_events;
+mod leader_state;
 mod names;
 mod options;
 mod output_counts;
@@ -64,10 +61,10 @@ pub use admission::AdmissionError;
 use compaction::Snapshots;
 pub use compaction::Thresholds;
 pub use io::{Input, Now, Output, Reply, ReplyTo};
+use leader_state::LeaderState;
 pub use options::{GENESIS_INDEX, Options};
 use pacing::Pacing;
-use pending::{PendingObservations, PendingReply, ProposalKind};
-use proposals::CommandBatches;
+use pending::{PendingReply, ProposalKind};
 use send_budget::SendBudget;
 
 /// The tick interval in milliseconds.
@@ -87,49 +84,29 @@ pub struct Coordinator {
     options: Options,
     replica: Replica,
     snapshots: Snapshots,
-    leader: Option<ReplicaId>,
+    leader_id: Option<ReplicaId>,
     is_leader: bool,
     /// Whether an entry applied since the last decision requires the leader to decide again.
     needs_decision: bool,
     pacing: Pacing,
     clock: SteadyClock,
-    // Leader state. Observations are discarded when leadership changes.
+    /// The state that is discarded when this member becomes the leader or steps down.
+    pub(crate) leader: LeaderState,
+    // Used only by the leader, but kept when leadership changes.
     timeouts: Timeouts,
     last_tick_ms: Option<u64>,
     /// The time of the last input.
     pub(crate) now: Now,
-    observed: Observed,
-    links: Links,
-    stranded: StrandedWorkers,
-    start_failures: StartFailures,
     /// The workers that get no jobs because those of several users have failed there.
     failing_workers: BTreeSet<WorkerName>,
     /// The remaining budget for large messages in the current tick.
     send_budget: SendBudget,
-    worlds: BTreeMap<JobName, WorldTracker>,
-    waits: BTreeMap<JobName, Wait>,
-    queue: BTreeMap<JobName, QueueStatus>,
     /// The demands of all open jobs, if a view has needed them since the last change.
     demands: OnceLock<BTreeMap<JobName, JobDemand>>,
     next_gpu_check_ms: u64,
-    /// For each job, the generation of the world whose ranks must stop training, and whether they
-    /// stop immediately or after the current step.
-    closing: BTreeMap<JobName, (Generation, CloseDirective)>,
-    /// Unresponsive processes that must be killed.
-    unresponsive: BTreeMap<JobName, BTreeSet<ProcessId>>,
-    observations: PendingObservations,
     /// Whether a decision is waiting for earlier observations to reach the log.
     is_deferred: bool,
-    /// Clients waiting for a reply, keyed by proposal or read ID.
-    pending_replies: BTreeMap<u64, PendingReply>,
     next_proposal: u64,
-    batches: CommandBatches,
-    /// The proposal ID of the latest drain that a client has requested.
-    last_drain: Option<u64>,
-    /// The proposal ID and the owner of each new job that may not have been applied yet.
-    proposed_jobs: BTreeMap<JobName, (u64, String)>,
-    /// The proposal IDs of the leader's own proposals that have not been applied yet.
-    in_flight: BTreeMap<ProposalKind, u64>,
     num_stale_reports: u64,
 }
 
@@ -170,7 +147,8 @@ impl Coordinator {
             announcements: options.initial_announcements(),
             replica,
             snapshots: Snapshots::new(start.clone(), snapshot.num_bytes),
-            leader: None,
+            leader_id: None,
+            leader: LeaderState::default(),
             is_leader: false,
             needs_decision: false,
             pacing: Pacing::default(),
@@ -178,27 +156,12 @@ impl Coordinator {
             timeouts: Timeouts::default(),
             last_tick_ms: None,
             now: Now::default(),
-            observed: Observed::default(),
-            links: Links::default(),
-            stranded: StrandedWorkers::default(),
-            start_failures: StartFailures::default(),
             failing_workers: BTreeSet::new(),
             send_budget: SendBudget::default(),
-            worlds: BTreeMap::new(),
-            waits: BTreeMap::new(),
-            queue: BTreeMap::new(),
             demands: OnceLock::new(),
             next_gpu_check_ms: 0,
-            closing: BTreeMap::new(),
-            unresponsive: BTreeMap::new(),
-            observations: PendingObservations::default(),
             is_deferred: false,
-            pending_replies: BTreeMap::new(),
             next_proposal: 1,
-            batches: CommandBatches::default(),
-            last_drain: None,
-            proposed_jobs: BTreeMap::new(),
-            in_flight: BTreeMap::new(),
             num_stale_reports: 0,
             options,
         };
@@ -253,34 +216,8 @@ impl Coordinator {
         self.is_leader
     }
 
-    pub(crate) fn worker_link(&self, worker: &WorkerName) -> Option<&Link> {
-        self.links.get_by_worker(worker).map(|(_, link)| link)
-    }
-
     pub(crate) fn detect_ms(&self) -> u64 {
         self.timeouts.detect_ms
-    }
-
-    pub(crate) fn silent_since_ms(&self, worker: &WorkerName) -> Option<u64> {
-        self.observed.silent_since_ms.get(worker).copied()
-    }
-
-    pub(crate) fn world_tracker(&self, job: &JobName) -> Option<&WorldTracker> {
-        self.worlds.get(job)
-    }
-
-    /// Returns a worker's stream, unless the worker is disconnected or has missed its heartbeats.
-    pub(crate) fn worker_session(&self, worker: &WorkerName) -> Option<Session> {
-        let (session, _) = self.links.get_by_worker(worker)?;
-        self.silent_since_ms(worker).is_none().then_some(session)
-    }
-
-    pub(crate) fn wait_reason(&self, job: &JobName) -> Option<String> {
-        self.waits.get(job).map(|wait| wait.reason.clone())
-    }
-
-    pub(crate) fn queue_status(&self, job: &JobName) -> Option<&QueueStatus> {
-        self.queue.get(job)
     }
 
     /// Returns the progress of an open job.
@@ -291,7 +228,7 @@ impl Coordinator {
     /// Returns how a job's ranks have spent their time so far.
     pub(crate) fn rank_time(&self, name: &JobName, job: &Job, progress: &JobProgress) -> RankTime {
         let now_s = ms_to_seconds(self.wall_ms(self.now));
-        let tracker = self.worlds.get(name).map(|world| &world.observed);
+        let tracker = self.leader.worlds.get(name).map(|world| &world.observed);
         let closed_ms = tracker
             .filter(|tracker| tracker.generation == job.generation)
             .and_then(|tracker| tracker.closing_since_ms);
@@ -306,7 +243,7 @@ impl Coordinator {
     /// Whether any worker is shutting down and still waiting for its ranks to leave.
     #[must_use]
     pub fn has_leaving_workers(&self) -> bool {
-        self.links.iter().any(|(_, link)| link.is_leaving)
+        self.leader.links.iter().any(|(_, link)| link.is_leaving)
     }
 
     /// Returns the number of reports received from ranks of earlier worlds.
@@ -347,12 +284,13 @@ impl Coordinator {
             // Messages that exceeded the previous tick's budget are sent on this tick.
             let mut must_send = is_tick && self.send_budget.has_backlog;
             if must_decide || is_due {
-                let closing = self.closing.clone();
-                let unresponsive = self.unresponsive.clone();
+                let closing = self.leader.closing.clone();
+                let unresponsive = self.leader.unresponsive.clone();
                 self.decide(now, outputs);
                 // A periodic decision triggers directives only if its result changed.
-                must_send |=
-                    must_decide || closing != self.closing || unresponsive != self.unresponsive;
+                must_send |= must_decide
+                    || closing != self.leader.closing
+                    || unresponsive != self.leader.unresponsive;
             }
             if must_send {
                 self.send_missing_directives(outputs);
@@ -381,7 +319,7 @@ impl Coordinator {
                 if !self.is_leader =>
             {
                 let reply =
-                    Reply::NotLeader(self.leader.filter(|leader| *leader != self.options.id));
+                    Reply::NotLeader(self.leader_id.filter(|leader| *leader != self.options.id));
                 outputs.push(Output::Reply { reply_to, reply });
             }
             Input::Request {
@@ -403,10 +341,10 @@ impl Coordinator {
             Input::FromWorker { session, message } if self.is_leader => {
                 return self.handle_worker_message(session, message, now, outputs);
             }
-            Input::WorkerGone { session } => return self.links.remove(session).is_some(),
+            Input::WorkerGone { session } => return self.leader.links.remove(session).is_some(),
             Input::WorkerCalled { worker, member } => self.on_worker_call(worker, member),
             Input::Record(record) if self.is_leader => self.handle_record(record, outputs),
-            Input::Printed(count) if self.is_leader => self.observe_output(count),
+            Input::Printed(count) if self.is_leader => self.leader.observe_output(count),
             Input::Hello { .. }
             | Input::FromWorker { .. }
             | Input::Record(_)
@@ -439,8 +377,9 @@ impl Coordinator {
     /// still valid.
     fn track_next_world(&mut self, job: &JobName, previous: Option<&World>, world: &World) {
         let now_ms = self.last_tick_ms.unwrap_or_default();
-        let tracker = self.worlds.remove(job).unwrap_or_default();
-        self.worlds
+        let tracker = self.leader.worlds.remove(job).unwrap_or_default();
+        self.leader
+            .worlds
             .insert(job.clone(), tracker.for_next_world(previous, world, now_ms));
     }
 }

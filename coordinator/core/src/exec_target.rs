@@ -36,7 +36,7 @@ impl Coordinator {
             format!("job {name} has no rank {rank}; its highest rank is {last}")
         })?;
         let worker = &placement.location.worker;
-        let session = self.worker_session(worker).ok_or_else(|| {
+        let session = self.leader.worker_session(worker).ok_or_else(|| {
             format!("rank {rank} is on worker {worker}, which is offline; see `muster nodes`")
         })?;
         Ok(ExecTarget {

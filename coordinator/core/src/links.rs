@@ -120,10 +120,6 @@ impl Links {
         Some(link)
     }
 
-    pub(crate) fn clear(&mut self) {
-        *self = Self::default();
-    }
-
     pub(crate) fn get(&self, session: Session) -> Option<&Link> {
         self.by_session.get(&session)
     }

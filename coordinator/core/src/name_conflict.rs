@@ -43,7 +43,7 @@ impl Coordinator {
         let name = WorkerName::new(&hello.worker).ok()?;
         let is_other =
             |node: &Node| (node.incarnation.0, &node.host) != (hello.incarnation, &hello.host);
-        let link = self.worker_link(&name);
+        let link = self.leader.worker_link(&name);
         let (host, last_seen_ms) = if let Some(link) = link {
             is_other(&link.node).then(|| (link.node.host.clone(), link.last_seen_ms))?
         } else {
@@ -54,7 +54,7 @@ impl Coordinator {
                 .nodes
                 .get(&name)
                 .filter(|node| is_other(node))?;
-            let since = self.silent_since_ms(&name)?;
+            let since = self.leader.silent_since_ms(&name)?;
             (node.host != hello.host).then(|| (node.host.clone(), since))?
         };
         self.may_reconnect(last_seen_ms, now)
@@ -73,7 +73,7 @@ impl Coordinator {
         node: &Node,
         now: Now,
     ) -> Option<NameConflict> {
-        let link = self.worker_link(name);
+        let link = self.leader.worker_link(name);
         let link = link.filter(|link| link.node.host != node.host)?;
         self.may_reconnect(link.last_seen_ms, now)
             .then(|| NameConflict {

@@ -16,7 +16,7 @@ const OTHER_USERS: &str = "(other users)";
 
 impl Coordinator {
     pub(crate) fn queue_view(&self, name: &JobName, job: &Job) -> v1::QueueView {
-        let status = self.queue_status(name).filter(|_| !job.has_ended());
+        let status = self.leader.queue_status(name).filter(|_| !job.has_ended());
         let waiting = status.filter(|_| !job.has_world());
         let limit = status.and_then(|status| status.limit.clone());
         let spec = &job.spec.queue;

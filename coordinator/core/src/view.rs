@@ -129,14 +129,14 @@ impl Coordinator {
         let allocated = self.state().allocated();
         nodes
             .map(|(worker, node)| {
-                let link: Option<&Link> = self.worker_link(worker);
+                let link: Option<&Link> = self.leader.worker_link(worker);
                 let last_seen_ms = link
                     .map(|link| link.last_seen_ms)
-                    .or_else(|| self.silent_since_ms(worker));
+                    .or_else(|| self.leader.silent_since_ms(worker));
                 v1::NodeView {
                     unknown_files: BTreeMap::new(),
                     worker: worker.to_string(),
-                    connected: link.is_some() && self.silent_since_ms(worker).is_none(),
+                    connected: link.is_some() && self.leader.silent_since_ms(worker).is_none(),
                     num_devices: node.num_devices,
                     capacity: node.capacity.map(Into::into),
                     allocated: allocated.get(worker).copied().map(Into::into),
@@ -175,7 +175,7 @@ impl Coordinator {
         let mut sessions = BTreeSet::new();
         let mut reply = v1::DumpStacksReply::default();
         for (rank, placement) in (0u32..).zip(&world.ranks) {
-            match self.worker_session(&placement.location.worker) {
+            match self.leader.worker_session(&placement.location.worker) {
                 Some(session) => {
                     sessions.insert(session);
                     reply.ranks.push(rank);
@@ -202,7 +202,7 @@ impl Coordinator {
     /// Whether a worker is connected and sending heartbeats.
     #[must_use]
     pub fn is_online(&self, worker: &WorkerName) -> bool {
-        self.worker_session(worker).is_some()
+        self.leader.worker_session(worker).is_some()
     }
 
     /// Whether a worker runs a process of a job, or has run one of its ranks.
@@ -241,8 +241,8 @@ impl Coordinator {
                 let stall = || self.stall_reason(name, job, progress);
                 let eviction = job.queue.eviction.iter();
                 let reasons = eviction.map(|eviction| eviction.reason.clone());
-                let waiting = self.wait_reason(name);
-                let health = waiting.as_ref().and_then(|_| self.health_note());
+                let waiting = self.leader.wait_reason(name);
+                let health = waiting.as_ref().and_then(|_| self.leader.health_note());
                 let failing = waiting.as_ref().and_then(|_| self.failing_worker_note());
                 let cause = waiting.or_else(stall).or_else(|| self.offline_note(job));
                 let reasons = reasons.chain(cause).chain(health).chain(failing);
@@ -308,7 +308,8 @@ impl Coordinator {
 
     /// Returns the leader's observations of a job's current world.
     fn current_tracker(&self, name: &JobName, job: &Job) -> Option<&WorldTracker> {
-        self.world_tracker(name)
+        self.leader
+            .world_tracker(name)
             .filter(|tracker| tracker.observed.generation == job.generation)
     }
 

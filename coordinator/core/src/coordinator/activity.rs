@@ -15,10 +15,10 @@ impl Coordinator {
     pub(crate) fn inactive_status(&self, name: &JobName, job: &Job) -> &'static str {
         // Such a world trains until its next step boundary.
         let is_resizing = matches!(
-            self.closing.get(name),
+            self.leader.closing.get(name),
             Some((_, CloseDirective::AfterStep(_)))
         );
-        let is_waiting = self.waits.contains_key(name) && !is_resizing;
+        let is_waiting = self.leader.waits.contains_key(name) && !is_resizing;
         let is_unreachable = || placements(job).all(|rank| self.is_lost(&rank.location.worker));
         match job.phase {
             Phase::Storing(_) if job.phase.as_str() == Phase::Running.as_str() => "storing",
@@ -30,7 +30,11 @@ impl Coordinator {
 
     /// Returns the number of a job's ranks that have exited, or whose workers are offline.
     pub(crate) fn num_lost_ranks(&self, name: &JobName, job: &Job) -> usize {
-        let world = self.worlds.get(name).map(|tracker| &tracker.observed);
+        let world = self
+            .leader
+            .worlds
+            .get(name)
+            .map(|tracker| &tracker.observed);
         let world = world.filter(|world| world.generation == job.generation);
         let is_lost = |(rank, placement): &(RankId, &Placement)| {
             job.queue.idle_since_ms.is_some()
@@ -57,7 +61,7 @@ impl Coordinator {
 
     /// Whether a worker has been silent for longer than a reconnection to a new leader takes.
     fn is_lost(&self, worker: &WorkerName) -> bool {
-        self.silent_since_ms(worker).is_some_and(|since_ms| {
+        self.leader.silent_since_ms(worker).is_some_and(|since_ms| {
             self.now.monotonic_ms.saturating_sub(since_ms) > self.timeouts.detect_ms
         })
     }
@@ -68,7 +72,7 @@ impl Coordinator {
         let mut changes = Vec::new();
         for (name, job) in self.state.open_jobs() {
             let was_idle = job.queue.idle_since_ms.is_some();
-            let is_idle = idle.contains(name) || was_idle && !self.has_live_rank(name, job);
+            let is_idle = idle.contains(name) || was_idle && !self.leader.has_live_rank(name, job);
             if is_idle != was_idle {
                 changes.push((name.clone(), is_idle));
             }
@@ -78,25 +82,6 @@ impl Coordinator {
             let command = Command::Queue(QueueCommand::SetIdle { job, is_idle });
             self.propose_once(kind, command, outputs);
         }
-    }
-
-    fn has_live_rank(&self, name: &JobName, job: &Job) -> bool {
-        let Some(tracker) = self.worlds.get(name) else {
-            return false;
-        };
-        let mut ranks = (0..).map(RankId).zip(placements(job));
-        ranks.any(
-            |(
-                rank,
-                Placement {
-                    location, process, ..
-                },
-            )| {
-                self.observed.connected.get(&location.worker) == Some(&location.incarnation)
-                    && tracker.pids.contains_key(process)
-                    && !tracker.observed.exits.contains_key(&rank)
-            },
-        )
     }
 }
 

@@ -33,7 +33,7 @@ impl Coordinator {
     /// Returns the time for which this leader has missed a worker's heartbeats; 0 if it is online.
     #[must_use]
     pub fn silence_ms(&self, worker: &WorkerName) -> u64 {
-        let since_ms = self.silent_since_ms(worker);
+        let since_ms = self.leader.silent_since_ms(worker);
         since_ms.map_or(0, |since_ms| self.now.monotonic_ms.saturating_sub(since_ms))
     }
 

@@ -25,9 +25,11 @@ impl Coordinator {
 
     /// Updates the clock. The leader also commits a jump, or a timestamp if the log has been idle.
     pub(super) fn keep_time(&mut self, outputs: &mut Vec<Output>) {
-        let is_following = self.leader.is_some_and(|leader| leader != self.options.id);
+        let is_following = self
+            .leader_id
+            .is_some_and(|leader| leader != self.options.id);
         (self.clock).follow_log(self.state.stamp_ms, is_following, self.now);
-        if !self.is_leader || self.in_flight.contains_key(&ProposalKind::SetClock) {
+        if !self.is_leader || self.leader.in_flight.contains_key(&ProposalKind::SetClock) {
             return;
         }
         if let Some(step) = self.clock.lead(&self.state.wall_clock, self.now) {
@@ -36,9 +38,9 @@ impl Coordinator {
         let stamp_ms = self.stamp_ms(self.now);
         let is_due = !self.state.wall_clock.has_regular_stamps
             || stamp_ms.saturating_sub(self.state.stamp_ms) >= STAMP_INTERVAL_MS;
-        if is_due && !self.in_flight.contains_key(&ProposalKind::Stamp) {
+        if is_due && !self.leader.in_flight.contains_key(&ProposalKind::Stamp) {
             let proposal = self.next_proposal();
-            self.in_flight.insert(ProposalKind::Stamp, proposal);
+            self.leader.in_flight.insert(ProposalKind::Stamp, proposal);
             let records = v1::Records {
                 stamp_ms,
                 observed: Vec::new(),
@@ -49,7 +51,8 @@ impl Coordinator {
 
     /// Applies an entry without observations, which only carries a timestamp.
     pub(super) fn apply_stamp(&mut self, stamp_ms: u64, request: Option<u64>) {
-        self.in_flight
+        self.leader
+            .in_flight
             .retain(|_, proposal| Some(*proposal) != request);
         self.state.advance_clock(stamp_ms);
         self.state.wall_clock.has_regular_stamps = true;

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use muster_cluster::access::{Actor, Role};
-use muster_cluster::apply::{CommandResult, Refusal};
+use muster_cluster::apply::Refusal;
 use muster_cluster::command::{Command, Outcome, OutcomeKind, StampedCommand, StopReason};
 use muster_cluster::ids::{Incarnation, RankId, Step, WorkerName};
 use muster_cluster::state::{Job, Manifest, Phase, World};
@@ -36,17 +36,21 @@ impl Coordinator {
         self.propose_from_reports(outputs);
         // The two steps above add to the observations of a world.
         self.observe_worlds();
-        let is_plan_in_flight = self.in_flight.keys().any(|kind| {
+        let is_plan_in_flight = self.leader.in_flight.keys().any(|kind| {
             matches!(
                 kind,
                 ProposalKind::Plan(_) | ProposalKind::Finish(_) | ProposalKind::Recover(_)
             )
         });
-        if is_plan_in_flight || self.is_drain_in_flight() || !self.may_plan() {
+        if is_plan_in_flight || self.leader.is_drain_in_flight() || !self.may_plan() {
             return self.pacing.note_change();
         }
-        let plan =
-            muster_planner::plan(&self.state, &self.observed, self.timeouts, now.monotonic_ms);
+        let plan = muster_planner::plan(
+            &self.state,
+            &self.leader.observed,
+            self.timeouts,
+            now.monotonic_ms,
+        );
         // A job's event stream must list an observation before any decision that followed it. If a
         // job has pending events, its decisions are deferred and recomputed once those events are
         // in the log.
@@ -55,12 +59,12 @@ impl Coordinator {
                 self.observe_missing_ranks(job, world);
             }
         }
-        let mut deferred = self.jobs_with_pending_events();
+        let mut deferred = self.leader.jobs_with_pending_events();
         deferred.extend(awaiting_health_checks);
         for command in &plan.commands {
             if let Command::Finish { job, .. } | Command::StartWorld { job, .. } = command
                 && !matches!(command, Command::StartWorld { world, .. } if world.recovery.is_some())
-                && self.has_pending_observations(job)
+                && self.leader.has_pending_observations(job)
             {
                 deferred.insert(job.clone());
                 self.is_deferred = true;
@@ -73,19 +77,20 @@ impl Coordinator {
                 .waits
                 .get(name)
                 .is_some_and(|wait| wait.waits_for_more_ranks);
-            if is_waiting_for_workers || self.worlds.contains_key(name) {
-                let world = self.worlds.entry(name.clone()).or_default();
+            if is_waiting_for_workers || self.leader.worlds.contains_key(name) {
+                let world = self.leader.worlds.entry(name.clone()).or_default();
                 plan.record_in(&mut world.observed, name, now.monotonic_ms);
             }
         }
         self.update_idle_jobs(&plan.idle, outputs);
-        self.waits = plan.waits;
-        self.queue = plan.queue;
-        self.unresponsive = plan.unresponsive;
-        self.closing.clear();
+        self.leader.waits = plan.waits;
+        self.leader.queue = plan.queue;
+        self.leader.unresponsive = plan.unresponsive;
+        self.leader.closing.clear();
         for (name, closing) in plan.closing {
-            if let Some(world) = self.worlds.get(&name) {
-                self.closing
+            if let Some(world) = self.leader.worlds.get(&name) {
+                self.leader
+                    .closing
                     .insert(name, (world.observed.generation, closing));
             }
         }
@@ -130,7 +135,7 @@ impl Coordinator {
                             (submission.found).take_if(|it| self.has_committed(&resolved.name, it));
                         }
                         let spec = spec.insert(resolved);
-                        let num_proposed = self.num_proposed_jobs(spec);
+                        let num_proposed = self.leader.num_proposed_jobs(spec);
                         self.state.check_job_limit(actor, spec, num_proposed).err()
                     }
                     Err(error) => Some(Refusal::BadJob(error.to_string())),
@@ -142,43 +147,16 @@ impl Coordinator {
         let target_job = new_state.jobs.get_mut(job).map(Arc::make_mut)?;
         target_job.abandoned = Some(target_job.generation);
         self.observe(now);
-        let plan =
-            |state| muster_planner::plan(state, &self.observed, self.timeouts, now.monotonic_ms);
+        let plan = |state| {
+            muster_planner::plan(
+                state,
+                &self.leader.observed,
+                self.timeouts,
+                now.monotonic_ms,
+            )
+        };
         let is_plan_unchanged = plan(&self.state) == plan(&new_state);
         is_plan_unchanged.then(|| Refusal::NothingToAbandon(job.clone()))
-    }
-
-    /// Marks one of the leader's own proposals as applied, so that the command can be proposed
-    /// again if needed.
-    pub(super) fn complete_leader_proposal(
-        &mut self,
-        proposal: u64,
-        response: &CommandResult,
-        outputs: &mut Vec<Output>,
-    ) {
-        let kind = self
-            .in_flight
-            .iter()
-            .find(|(_, id)| **id == proposal)
-            .map(|(kind, _)| kind.clone());
-        let Some(kind) = kind else { return };
-        self.in_flight.remove(&kind);
-        let Err(refusal) = response else { return };
-        match kind {
-            ProposalKind::Register(session) => self.refuse(session, refusal.to_string(), outputs),
-            // Forget the files of a refused checkpoint, or it would be proposed forever.
-            ProposalKind::Commit(job) => {
-                if let Some(world) = self.worlds.get_mut(&job) {
-                    world.checkpoint_parts.clear();
-                }
-            }
-            ProposalKind::Recover(job) => {
-                if let Some(world) = self.worlds.get_mut(&job) {
-                    world.lost_checkpoints = None;
-                }
-            }
-            _ => {}
-        }
     }
 
     /// Restarts all timeouts if this tick is late. A late tick means that this process was stalled,
@@ -189,13 +167,13 @@ impl Coordinator {
         if elapsed_ms <= self.timeouts.detect_ms / 2 {
             return;
         }
-        for (_, link) in self.links.iter_mut() {
+        for (_, link) in self.leader.links.iter_mut() {
             link.last_seen_ms = now.monotonic_ms;
         }
-        for since in self.observed.silent_since_ms.values_mut() {
+        for since in self.leader.observed.silent_since_ms.values_mut() {
             *since = now.monotonic_ms;
         }
-        for world in self.worlds.values_mut() {
+        for world in self.leader.worlds.values_mut() {
             if let Some(since) = &mut world.observed.closing_since_ms {
                 *since = now.monotonic_ms;
             }
@@ -208,7 +186,7 @@ impl Coordinator {
         let is_responsive = |last_seen_ms: u64| {
             now.monotonic_ms.saturating_sub(last_seen_ms) <= self.timeouts.detect_ms
         };
-        let links = self.links.iter().map(|(_, link)| link);
+        let links = self.leader.links.iter().map(|(_, link)| link);
         let responsive = links.filter(|link| {
             is_responsive(link.last_seen_ms)
                 && !self.state.access.is_worker_revoked(link.worker.as_str())
@@ -218,27 +196,32 @@ impl Coordinator {
             .collect();
         for worker in self.state.nodes.keys() {
             if connected.contains_key(worker) {
-                self.observed.silent_since_ms.remove(worker);
+                self.leader.observed.silent_since_ms.remove(worker);
             } else {
-                let link = self.links.get_by_worker(worker).map(|(_, link)| link);
+                let link = self
+                    .leader
+                    .links
+                    .get_by_worker(worker)
+                    .map(|(_, link)| link);
                 let since = link.map_or(now.monotonic_ms, |link| link.last_seen_ms);
-                self.observed
+                self.leader
+                    .observed
                     .silent_since_ms
                     .entry(worker.clone())
                     .or_insert(since);
             }
         }
-        self.observed.connected = connected;
-        self.observe_health();
-        self.observed.wall_ms = self.clock.stamp_ms(now);
+        self.leader.observed.connected = connected;
+        self.leader.observe_health();
+        self.leader.observed.wall_ms = self.clock.stamp_ms(now);
         // A worker whose new registration has not been applied yet may offer fewer devices than the
         // state shows.
         let is_registered = |link: &Link| self.state.nodes.get(&link.worker) == Some(&link.node);
-        let links = self.links.iter().map(|(_, link)| link);
+        let links = self.leader.links.iter().map(|(_, link)| link);
         let is_unavailable =
             |link: &&Link| link.is_leaving || !link.supports_job_spec || !is_registered(link);
         let leaving = links.filter(is_unavailable);
-        self.observed.leaving = leaving.map(|link| link.worker.clone()).collect();
+        self.leader.observed.leaving = leaving.map(|link| link.worker.clone()).collect();
         self.observe_worlds();
     }
 
@@ -250,13 +233,14 @@ impl Coordinator {
                 .get(name)
                 .is_some_and(|job| !job.has_ended())
         };
-        let tracked = self.worlds.iter().filter(|(name, _)| is_open(*name));
+        let tracked = self.leader.worlds.iter().filter(|(name, _)| is_open(*name));
         let tracked = tracked.map(|(job, world)| (job.clone(), world.observed.clone()));
-        self.observed.worlds = tracked.collect();
+        self.leader.observed.worlds = tracked.collect();
     }
 
     fn register_workers(&mut self, outputs: &mut Vec<Output>) {
         let registrations: Vec<(Session, Command)> = self
+            .leader
             .links
             .iter()
             .filter(|(_, link)| self.state.nodes.get(&link.worker) != Some(&link.node))
@@ -278,7 +262,7 @@ impl Coordinator {
     /// Proposes the commands implied by rank reports: committing or rejecting a checkpoint, or
     /// ending a job.
     fn propose_from_reports(&mut self, outputs: &mut Vec<Output>) {
-        let connected = self.observed.connected.keys();
+        let connected = self.leader.observed.connected.keys();
         let nodes = connected.filter_map(|worker| self.state.nodes.get(worker));
         let hosts: BTreeSet<&str> = nodes.map(|node| node.host.as_str()).collect();
         let mut proposals = Vec::new();
@@ -287,6 +271,7 @@ impl Coordinator {
                 continue;
             };
             let Some(tracker) = self
+                .leader
                 .worlds
                 .get_mut(name)
                 .filter(|tracker| tracker.observed.generation == job.generation)
@@ -337,7 +322,7 @@ impl Coordinator {
             {
                 tracker.failure_reason.get_or_insert(reason);
             }
-            if is_terminating_scripts(job, tracker, world, &self.observed.connected) {
+            if is_terminating_scripts(job, tracker, world, &self.leader.observed.connected) {
                 continue;
             }
             if let Some(outcome) = job_outcome(job, tracker, world) {
@@ -353,7 +338,7 @@ impl Coordinator {
         let num_proposals = proposals.len();
         proposals.retain(|(kind, _)| match kind {
             ProposalKind::Finish(job) | ProposalKind::Plan(job) => {
-                !self.has_pending_observations(job)
+                !self.leader.has_pending_observations(job)
             }
             _ => true,
         });
@@ -369,11 +354,11 @@ impl Coordinator {
         command: Command,
         outputs: &mut Vec<Output>,
     ) {
-        if self.in_flight.contains_key(&kind) {
+        if self.leader.in_flight.contains_key(&kind) {
             return;
         }
         let proposal = self.next_proposal();
-        self.in_flight.insert(kind, proposal);
+        self.leader.in_flight.insert(kind, proposal);
         let stamped = StampedCommand {
             stamp_ms: self.stamp_ms(self.now),
             request: None,

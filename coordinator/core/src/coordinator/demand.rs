@@ -14,12 +14,12 @@ impl Coordinator {
         let job = self.state.jobs.get(name).filter(|job| !job.has_ended())?;
         let clock = (self.timeouts, self.now.monotonic_ms);
         if !queue::shares_a_limit(&self.state.policy, job) {
-            let demands = queue::demands(&self.state, &self.observed, &[(name, job)], clock);
+            let demands = queue::demands(&self.state, &self.leader.observed, &[(name, job)], clock);
             return Some(view(job, demands.get(name)?));
         }
         let demands = self.demands.get_or_init(|| {
             let jobs: Vec<_> = self.state.open_jobs().collect();
-            queue::demands(&self.state, &self.observed, &jobs, clock)
+            queue::demands(&self.state, &self.leader.observed, &jobs, clock)
         });
         Some(view(job, demands.get(name)?))
     }

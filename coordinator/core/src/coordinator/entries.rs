@@ -7,9 +7,8 @@ use std::sync::Arc;
 
 use muster_cluster::apply::{CommandResult, Effect};
 use muster_cluster::command::{Command, QueueCommand, RecoveryCommand, StampedCommand};
-use muster_cluster::ids::{JobName, WorkerName};
+use muster_cluster::ids::JobName;
 use muster_proto::convert::{BadMessage, LogEntry};
-use muster_proto::v1;
 
 use super::{Coordinator, Output, PendingReply, Reply, ReplyTo};
 
@@ -25,7 +24,7 @@ impl Coordinator {
         match LogEntry::decode(data) {
             Ok(LogEntry::Command(stamped)) => self.apply_command(stamped, request, outputs),
             Ok(LogEntry::Commands(commands)) => {
-                let proposals = request.map(|first| self.batches.complete(first));
+                let proposals = request.map(|first| self.leader.batches.complete(first));
                 let mut proposals = proposals.into_iter().flatten();
                 for stamped in commands {
                     self.apply_command(stamped, proposals.next(), outputs);
@@ -36,7 +35,8 @@ impl Coordinator {
             }
             Ok(LogEntry::Records(records)) => self.apply_records(records, request, outputs),
             Ok(LogEntry::MemberAnnounced(member)) => {
-                self.in_flight
+                self.leader
+                    .in_flight
                     .retain(|_, proposal| Some(*proposal) != request);
                 self.members.apply_announcement(member);
                 self.output_members(outputs);
@@ -175,10 +175,15 @@ impl Coordinator {
         if self.is_leader && response.is_ok() {
             match &command {
                 Some(Command::Recovery(RecoveryCommand::IdentifyCluster(_))) => {
-                    outputs.extend(self.links.iter().map(|(session, _)| self.welcome(session)));
+                    outputs.extend(
+                        self.leader
+                            .links
+                            .iter()
+                            .map(|(session, _)| self.welcome(session)),
+                    );
                 }
                 Some(Command::EndStandby { job, process, .. }) => {
-                    if let Some(world) = self.worlds.get_mut(job) {
+                    if let Some(world) = self.leader.worlds.get_mut(job) {
                         world.remove_process(*process);
                     }
                 }
@@ -187,21 +192,21 @@ impl Coordinator {
                     is_draining: false,
                     ..
                 }) => {
-                    self.start_failures.reset(worker);
-                    self.clear_gpu_faults(worker, outputs);
+                    self.leader.start_failures.reset(worker);
+                    self.leader.clear_gpu_faults(worker, outputs);
                 }
                 Some(Command::AutoDrain {
                     worker,
                     drain: None,
-                }) => self.start_failures.reset(worker),
+                }) => self.leader.start_failures.reset(worker),
                 Some(Command::Finish { job, outcome, .. }) => {
                     if let Some(ending_job) = ending_job {
                         self.record_job_end(job, &ending_job, outcome);
                     }
                 }
                 Some(Command::Queue(QueueCommand::SetPolicy(_))) => {
-                    self.restart_idle_times();
-                    let sessions = self.links.iter().map(|(session, _)| session);
+                    self.leader.restart_idle_times();
+                    let sessions = self.leader.links.iter().map(|(session, _)| session);
                     outputs.extend(sessions.map(|session| self.log_retention_message(session)));
                 }
                 _ => {}
@@ -219,16 +224,6 @@ impl Coordinator {
         self.finish_proposal(request, response, outputs);
     }
 
-    /// Asks a worker to return its faulty GPUs to service, if it has any.
-    fn clear_gpu_faults(&self, worker: &WorkerName, outputs: &mut Vec<Output>) {
-        if let Some((session, link)) = self.links.get_by_worker(worker)
-            && link.node.gpus.iter().any(|gpu| gpu.fault.is_some())
-        {
-            let message = v1::to_worker::Message::ClearGpuFaults(v1::ClearGpuFaults {});
-            outputs.push(Output::ToWorker { session, message });
-        }
-    }
-
     /// Delivers the result of an applied proposal to the client or leader task that made it.
     fn finish_proposal(
         &mut self,
@@ -237,8 +232,10 @@ impl Coordinator {
         outputs: &mut Vec<Output>,
     ) {
         let Some(proposal) = request else { return };
-        self.complete_leader_proposal(proposal, &response, outputs);
-        if let Some(PendingReply::Command(reply_to)) = self.pending_replies.remove(&proposal) {
+        self.leader
+            .complete_leader_proposal(proposal, &response, outputs);
+        if let Some(PendingReply::Command(reply_to)) = self.leader.pending_replies.remove(&proposal)
+        {
             self.send_response(reply_to, response, outputs);
         }
     }

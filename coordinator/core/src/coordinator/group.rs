@@ -4,21 +4,15 @@
 //! The `admission` module decides which peers are accepted, and the `snapshots` module handles
 //! snapshots.
 
-use std::sync::Arc;
-
-use muster_cluster::ids::JobName;
-use muster_cluster::state::Job;
 use muster_consensus::{Change, Membership, ReplicaId, Status};
 use muster_proto::convert::LogEntry;
 use muster_proto::{convert, v1};
 
 use super::{
-    CommandBatches, Coordinator, Options, Output, PendingReply, ProposalKind, Reply, ReplyTo,
+    Coordinator, LeaderState, Options, Output, PendingReply, ProposalKind, Reply, ReplyTo,
 };
 use crate::members::{Members, is_wildcard_address};
-use crate::ranks::WorldTracker;
 use crate::snapshot::Snapshot;
-use crate::stranded::StrandedWorkers;
 
 /// The maximum gap between the highest member ID so far and a new one. IDs only increase, so a
 /// mistyped large ID could exhaust the IDs available to later members.
@@ -52,7 +46,7 @@ impl Coordinator {
     /// Returns the current leader, if known.
     #[must_use]
     pub fn leader(&self) -> Option<ReplicaId> {
-        self.leader
+        self.leader_id
     }
 
     /// Records the address and disk ID that a member announces when it connects. Replies go to the
@@ -87,7 +81,8 @@ impl Coordinator {
 
     pub(super) fn handle_read(&mut self, reply_to: ReplyTo, outputs: &mut Vec<Output>) {
         let request = self.next_proposal();
-        self.pending_replies
+        self.leader
+            .pending_replies
             .insert(request, PendingReply::Read(reply_to));
         self.step_replica(muster_consensus::Input::Read { request }, outputs);
     }
@@ -116,7 +111,8 @@ impl Coordinator {
             return;
         }
         let request = self.next_proposal();
-        self.pending_replies
+        self.leader
+            .pending_replies
             .insert(request, PendingReply::Change(reply_to));
         self.propose_change(request, change, address, outputs);
     }
@@ -204,14 +200,14 @@ impl Coordinator {
             .collect();
         for announcement in updates {
             let kind = ProposalKind::RecordMember(ReplicaId(announcement.id));
-            if !self.in_flight.contains_key(&kind) {
+            if !self.leader.in_flight.contains_key(&kind) {
                 let proposal = self.next_proposal();
-                self.in_flight.insert(kind, proposal);
+                self.leader.in_flight.insert(kind, proposal);
                 self.propose_entry(proposal, LogEntry::MemberAnnounced(announcement), outputs);
             }
         }
         if self.replica.snapshot_meta().membership.learners.is_empty()
-            || self.in_flight.contains_key(&ProposalKind::Promote)
+            || self.leader.in_flight.contains_key(&ProposalKind::Promote)
         {
             return;
         }
@@ -223,7 +219,7 @@ impl Coordinator {
         });
         if let Some(peer) = caught_up.map(|peer| peer.id) {
             let request = self.next_proposal();
-            self.in_flight.insert(ProposalKind::Promote, request);
+            self.leader.in_flight.insert(ProposalKind::Promote, request);
             self.propose_change(request, Change::Promote(peer), String::new(), outputs);
         }
     }
@@ -312,14 +308,15 @@ impl Coordinator {
                     ..
                 } => self.on_membership_changed(change, membership, &data, request, outputs),
                 ReplicaOutput::Readable { request } => {
-                    if let Some(pending) = self.pending_replies.remove(&request) {
+                    if let Some(pending) = self.leader.pending_replies.remove(&request) {
                         let reply_to = pending.reply_to();
                         outputs.push(Output::Readable { reply_to });
                     }
                 }
                 ReplicaOutput::Dropped { request, reason } => {
-                    for proposal in self.batches.complete(request) {
-                        self.on_proposal_dropped(proposal, reason.clone(), outputs);
+                    for proposal in self.leader.batches.complete(request) {
+                        self.leader
+                            .on_proposal_dropped(proposal, reason.clone(), outputs);
                     }
                 }
                 ReplicaOutput::Leader {
@@ -331,20 +328,6 @@ impl Coordinator {
                 }
                 ReplicaOutput::Broken { reason } => outputs.push(Output::Broken { reason }),
             }
-        }
-    }
-
-    fn on_proposal_dropped(&mut self, request: u64, reason: String, outputs: &mut Vec<Output>) {
-        self.in_flight.retain(|_, proposal| *proposal != request);
-        self.observations.requeue(request);
-        if let Some(pending) = self.pending_replies.remove(&request) {
-            let reply_to = pending.reply_to();
-            let reply = match pending {
-                // A retry would not help: the operator has to decide.
-                PendingReply::Change(_) => Reply::Refused(reason),
-                PendingReply::Command(_) | PendingReply::Read(_) => Reply::Unavailable(reason),
-            };
-            outputs.push(Output::Reply { reply_to, reply });
         }
     }
 
@@ -371,8 +354,10 @@ impl Coordinator {
             outputs.push(Output::Removed);
         }
         if let Some(request) = request {
-            self.in_flight.retain(|_, proposal| *proposal != request);
-            if let Some(pending) = self.pending_replies.remove(&request) {
+            self.leader
+                .in_flight
+                .retain(|_, proposal| *proposal != request);
+            if let Some(pending) = self.leader.pending_replies.remove(&request) {
                 let reply_to = pending.reply_to();
                 let reply = Reply::Changed(membership);
                 outputs.push(Output::Reply { reply_to, reply });
@@ -388,37 +373,23 @@ impl Coordinator {
         is_ready_leader: bool,
         outputs: &mut Vec<Output>,
     ) {
-        self.leader = leader;
+        self.leader_id = leader;
         if self.is_leader == is_ready_leader {
             return;
         }
         self.is_leader = is_ready_leader;
         self.needs_decision = true;
-        self.observed = muster_planner::Observed::default();
-        self.links.clear();
-        self.stranded = StrandedWorkers::default();
-        self.start_failures = muster_planner::StartFailures::default();
-        self.worlds.clear();
-        self.waits.clear();
-        self.queue.clear();
-        self.closing.clear();
-        self.unresponsive.clear();
-        self.in_flight.clear();
-        self.batches = CommandBatches::default();
-        self.observations.clear();
-        for pending in std::mem::take(&mut self.pending_replies).into_values() {
+        let next = if is_ready_leader {
+            LeaderState::take_over(&self.state)
+        } else {
+            LeaderState::default()
+        };
+        let previous = std::mem::replace(&mut self.leader, next);
+        for pending in previous.pending_replies.into_values() {
             let reply_to = pending.reply_to();
             let reply = Reply::NotLeader(leader);
             outputs.push(Output::Reply { reply_to, reply });
         }
         outputs.push(Output::LeadershipChanged(is_ready_leader));
-        if is_ready_leader {
-            // A new leader knows nothing about the ranks of running jobs, so start tracking them.
-            let running = self.state.open_jobs().filter(|(_, job)| job.has_world());
-            let tracker = |(name, job): (&JobName, &Arc<Job>)| {
-                (name.clone(), WorldTracker::new(job.generation))
-            };
-            self.worlds = running.map(tracker).collect();
-        }
     }
 }

@@ -17,13 +17,17 @@ impl Coordinator {
     pub(crate) fn gpu_use(&self, name: &JobName, job: &Job) -> Option<v1::JobGpuUse> {
         let mut samples = Vec::new();
         for rank in &job.world.as_ref()?.ranks {
-            let link = self.worker_link(&rank.location.worker);
+            let link = self.leader.worker_link(&rank.location.worker);
             let link = link.filter(|it| it.node.incarnation == rank.location.incarnation)?;
             for device in rank.location.devices() {
                 samples.push(link.gpus.recent(device.cuda()?, self.now.monotonic_ms)?);
             }
         }
-        let ready_since_ms = self.worlds.get(name).and_then(|it| it.ready_since_ms);
+        let ready_since_ms = self
+            .leader
+            .worlds
+            .get(name)
+            .and_then(|it| it.ready_since_ms);
         gpu_use::summarize(&samples, ready_since_ms)
     }
 
@@ -34,7 +38,7 @@ impl Coordinator {
             return;
         }
         self.next_gpu_check_ms = now_ms + CHECK_INTERVAL_MS;
-        for (name, tracker) in &mut self.worlds {
+        for (name, tracker) in &mut self.leader.worlds {
             let is_ready = self
                 .state
                 .jobs
@@ -45,20 +49,13 @@ impl Coordinator {
         let Some(limit) = self.state.policy.idle_gpus else {
             return;
         };
-        let commands = self.worlds.keys().filter_map(|name| {
+        let commands = self.leader.worlds.keys().filter_map(|name| {
             let job = self.state.jobs.get(name)?;
             let command = gpu_use::enforce(limit, job, self.gpu_use(name, job)?)?;
             Some((name.clone(), command))
         });
         for (name, command) in commands.collect::<Vec<_>>() {
             self.propose_once(ProposalKind::Plan(name), Command::Queue(command), outputs);
-        }
-    }
-
-    /// Restarts the idle time of all jobs, because a new policy may define it differently.
-    pub(super) fn restart_idle_times(&mut self) {
-        for tracker in self.worlds.values_mut() {
-            tracker.ready_since_ms = None;
         }
     }
 }

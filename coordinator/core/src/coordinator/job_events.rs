@@ -51,7 +51,7 @@ impl Coordinator {
         let mut imported = Vec::new();
         let payload = match (effect, command) {
             (Effect::Queued { from, .. }, _) => {
-                self.worlds.remove(name);
+                self.leader.worlds.remove(name);
                 imported =
                     self.unpublished_checkpoints(name, job, |it| it.generation == Generation(0));
                 EventKind::Submitted {

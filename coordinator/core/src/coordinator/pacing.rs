@@ -103,7 +103,7 @@ impl Coordinator {
     /// Whether a pass may run before the next tick. The recovery of a world never waits for one.
     pub(super) fn may_plan(&self) -> bool {
         let is_recovering = || {
-            let mut worlds = self.observed.worlds.iter();
+            let mut worlds = self.leader.observed.worlds.iter();
             worlds.any(|(name, world)| {
                 let has_closed = !world.exits.is_empty() || !world.close_reports.is_empty();
                 has_closed && self.state.jobs[name].has_world()
@@ -115,14 +115,18 @@ impl Coordinator {
     /// Schedules the next pass. It runs on the next tick if a short timeout is involved: a world
     /// that is closing or gathering ranks, or a proposal that has not been applied.
     pub(super) fn record_plan(&mut self, deadline: Deadline) {
-        let is_gathering = self.waits.values().any(|wait| wait.waits_for_more_ranks);
-        let is_stable = self.in_flight.is_empty()
+        let is_gathering = self
+            .leader
+            .waits
+            .values()
+            .any(|wait| wait.waits_for_more_ranks);
+        let is_stable = self.leader.in_flight.is_empty()
             && !self.is_deferred
-            && self.closing.is_empty()
+            && self.leader.closing.is_empty()
             && !is_gathering;
         // The duties that the planner does not know about.
-        let has_timer = self.start_failures.has_suspects()
-            || !self.stranded.is_empty()
+        let has_timer = self.leader.start_failures.has_suspects()
+            || !self.leader.stranded.is_empty()
             || !self.replica.snapshot_meta().membership.learners.is_empty();
         // A pass may change its own inputs, so the first one after a change is never the last.
         let follows_change = self.pacing.stable_until.is_none();
@@ -144,10 +148,10 @@ impl Coordinator {
 
     /// Whether a worker has missed its heartbeats, or sends them again, since the last decision.
     fn has_changed_connectivity(&self) -> bool {
-        self.links.iter().any(|(_, link)| {
+        self.leader.links.iter().any(|(_, link)| {
             let silent_ms = self.now.monotonic_ms.saturating_sub(link.last_seen_ms);
             let is_responsive = silent_ms <= self.timeouts.detect_ms;
-            is_responsive != self.observed.connected.contains_key(&link.worker)
+            is_responsive != self.leader.observed.connected.contains_key(&link.worker)
         })
     }
 }

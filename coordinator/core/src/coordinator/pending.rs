@@ -79,10 +79,6 @@ pub(super) struct PendingObservations {
 }
 
 impl PendingObservations {
-    pub(super) fn clear(&mut self) {
-        *self = Self::default();
-    }
-
     /// Requeues the observations of a dropped proposal.
     pub(super) fn requeue(&mut self, proposal: u64) {
         let has_id = |(id, _): &mut (u64, _)| *id == proposal;

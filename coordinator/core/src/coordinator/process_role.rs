@@ -3,7 +3,8 @@
 use muster_cluster::ids::{JobName, ProcessId, RankId, WorkerName};
 use muster_proto::{convert, v1};
 
-use super::{Coordinator, Session};
+use super::Coordinator;
+use crate::links::Session;
 
 /// The role of a process in its job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,7 +39,7 @@ impl Coordinator {
         let name = convert::job_name(&key.job).ok()?;
         let job = self.state.jobs.get(&name)?;
         let world = job.world.as_ref()?;
-        let link = self.links.get(session)?;
+        let link = self.leader.links.get(session)?;
         let process = ProcessId(key.process);
         let ranks = (0u32..).map(RankId).zip(&world.ranks);
         let mut ranks = ranks.filter(|(_, placement)| placement.process == process);

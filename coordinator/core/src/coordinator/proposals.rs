@@ -47,11 +47,12 @@ impl Coordinator {
             return;
         }
         let proposal = self.next_proposal();
-        self.pending_replies
+        self.leader
+            .pending_replies
             .insert(proposal, PendingReply::Command(reply_to));
         self.track_submission(proposal, &command);
         if matches!(command, Command::Drain { .. } | Command::DrainIfIdle { .. }) {
-            self.last_drain = Some(proposal);
+            self.leader.last_drain = Some(proposal);
         }
         let stamped = StampedCommand {
             stamp_ms: self.stamp_ms(self.now),
@@ -59,28 +60,21 @@ impl Coordinator {
             actor,
             command,
         };
-        self.batches.queued.push((proposal, stamped));
-    }
-
-    /// Whether a drain has yet to be applied. A plan would follow it in the log without knowing of
-    /// it, and could place a rank on a machine that is about to be destroyed.
-    pub(super) fn is_drain_in_flight(&self) -> bool {
-        self.last_drain
-            .is_some_and(|id| self.pending_replies.contains_key(&id))
+        self.leader.batches.queued.push((proposal, stamped));
     }
 
     /// Passes the clients' queued commands to the replica. Call this before it gets anything else.
     pub(super) fn propose_queued_commands(&mut self, outputs: &mut Vec<Output>) {
-        if self.batches.queued.is_empty() {
+        if self.leader.batches.queued.is_empty() {
             return;
         }
-        let (proposals, commands): (Vec<_>, Vec<_>) = self.batches.queued.drain(..).unzip();
+        let (proposals, commands): (Vec<_>, Vec<_>) = self.leader.batches.queued.drain(..).unzip();
         let mut start = 0;
         while start < commands.len() {
             let (count, data) = LogEntry::encode_commands(&commands[start..], MAX_BATCH_BYTES);
             let ids = &proposals[start..start + count];
             if count > 1 {
-                self.batches.proposed.insert(ids[0], ids.to_vec());
+                self.leader.batches.proposed.insert(ids[0], ids.to_vec());
             }
             self.propose_bytes(ids[0], data, outputs);
             start += count;

@@ -12,7 +12,7 @@ use crate::ranks::RankFailure;
 impl Coordinator {
     /// Fails the job, unless the worker's health check has yet to show whether the job is at fault.
     pub(super) fn on_rank_failed(&mut self, job: &JobName, failure: RankFailure) {
-        let link = self.worker_link(&failure.worker);
+        let link = self.leader.worker_link(&failure.worker);
         let health = link.and_then(|link| link.health.clone());
         let health = health.unwrap_or_default();
         let tracker = self.tracker_mut(job);
@@ -41,7 +41,7 @@ impl Coordinator {
     /// Handles the failures whose health checks have ended. Returns the jobs that still wait for one.
     pub(super) fn review_rank_failures(&mut self) -> BTreeSet<JobName> {
         let mut failures = Vec::new();
-        for (job, tracker) in &mut self.worlds {
+        for (job, tracker) in &mut self.leader.worlds {
             let unchecked = tracker.unchecked_failures.drain(..);
             failures.extend(unchecked.map(|failure| (job.clone(), failure)));
         }

@@ -8,7 +8,8 @@ use v1::rank_report::Report;
 
 use super::process_role::ProcessRole;
 use super::reports::with_worker;
-use super::{Coordinator, Now, Output, Session};
+use super::{Coordinator, Now, Output};
+use crate::links::Session;
 use crate::ranks::RankFailure;
 
 impl Coordinator {

@@ -20,9 +20,9 @@ use v1::to_worker::Message;
 
 use super::checkpoints::{checkpoint_folder, committed_directive, folder_now, with_metadata};
 use super::recovery::storage_ids;
-use super::{Coordinator, Output, ProposalKind, SendBudget, Session};
+use super::{Coordinator, Output, ProposalKind, SendBudget};
 use crate::job_progress::JobProgress;
-use crate::links::SentDirectives;
+use crate::links::{SentDirectives, Session};
 use crate::ranks::WorldTracker;
 
 impl Coordinator {
@@ -35,10 +35,12 @@ impl Coordinator {
         for (name, job) in self.state.open_jobs() {
             let Some(world) = &job.world else { continue };
             let tracker = self
+                .leader
                 .worlds
                 .get(name)
                 .filter(|tracker| tracker.observed.generation == world.generation);
-            let is_ending = (self.in_flight).contains_key(&ProposalKind::Finish(name.clone()));
+            let is_ending =
+                (self.leader.in_flight).contains_key(&ProposalKind::Finish(name.clone()));
             // If the proposal is dropped, the next tick sends the addresses that were withheld.
             send_budget.has_backlog |= is_ending;
             let progress = self.progress.get(name).map(Arc::as_ref);
@@ -52,11 +54,17 @@ impl Coordinator {
                 peers: OnceCell::new(),
                 assignment: OnceCell::new(),
                 closing: self
+                    .leader
                     .closing
                     .get(name)
                     .filter(|(generation, _)| *generation == world.generation)
                     .map(|(_, closing)| closing),
-                unresponsive: self.unresponsive.get(name).cloned().unwrap_or_default(),
+                unresponsive: self
+                    .leader
+                    .unresponsive
+                    .get(name)
+                    .cloned()
+                    .unwrap_or_default(),
                 exited_ranks: tracker
                     .map(|tracker| tracker.observed.exits.keys().copied().collect())
                     .unwrap_or_default(),
@@ -72,6 +80,7 @@ impl Coordinator {
             for (rank, placement) in (0u32..).zip(&world.ranks) {
                 let location = &placement.location;
                 let link = self
+                    .leader
                     .links
                     .get_for_incarnation(&location.worker, location.incarnation);
                 if let Some((session, link)) = link {
@@ -89,6 +98,7 @@ impl Coordinator {
             }
             for (process, location) in &job.standbys {
                 let link = self
+                    .leader
                     .links
                     .get_for_incarnation(&location.worker, location.incarnation);
                 if let Some((session, link)) = link {
@@ -112,7 +122,7 @@ impl Coordinator {
         // the cache avoids decoding a job twice.
         let mut finished_keys: BTreeMap<JobName, BTreeMap<ProcessId, v1::RankKey>> =
             BTreeMap::new();
-        for (session, link) in self.links.iter_mut() {
+        for (session, link) in self.leader.links.iter_mut() {
             link.sent.retain(|(name, process), _| {
                 let job = self.state.jobs.get(name);
                 if !processes.contains_key(name) {
@@ -123,6 +133,7 @@ impl Coordinator {
                     return true;
                 }
                 let is_done = self
+                    .leader
                     .worlds
                     .get(name)
                     .is_some_and(|tracker| tracker.final_reports.contains_key(process));
@@ -157,12 +168,17 @@ impl Coordinator {
                 .get(name)
                 .is_some_and(|job| !job.has_ended())
         };
-        if self.worlds.keys().all(is_open) {
+        if self.leader.worlds.keys().all(is_open) {
             return;
         }
-        let sent = self.links.iter().flat_map(|(_, link)| link.sent.keys());
+        let sent = self
+            .leader
+            .links
+            .iter()
+            .flat_map(|(_, link)| link.sent.keys());
         let with_directives: BTreeSet<&JobName> = sent.map(|(job, _)| job).collect();
-        self.worlds
+        self.leader
+            .worlds
             .retain(|name, _| with_directives.contains(name) || is_open(name));
     }
 }

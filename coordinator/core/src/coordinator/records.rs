@@ -8,7 +8,6 @@
 //!
 //! Each observation carries the generation number of the world that it comes from.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use muster_cluster::ids::{JobName, RankId, Step};
@@ -25,10 +24,11 @@ use crate::spikes;
 impl Coordinator {
     /// Proposes the next batch of observations, unless a batch is still in flight.
     pub(super) fn propose_observations(&mut self, outputs: &mut Vec<Output>) {
-        if self.observations.proposed.is_none() && !self.observations.queue.is_empty() {
-            let batch = self.observations.take_batch();
+        if self.leader.observations.proposed.is_none() && !self.leader.observations.queue.is_empty()
+        {
+            let batch = self.leader.observations.take_batch();
             let proposal = self.next_proposal();
-            self.observations.proposed = Some((proposal, batch.clone()));
+            self.leader.observations.proposed = Some((proposal, batch.clone()));
             let records = v1::Records {
                 stamp_ms: self.stamp_ms(self.now),
                 observed: batch,
@@ -40,19 +40,7 @@ impl Coordinator {
     /// Whether observations are waiting for the batch in flight to be committed.
     #[must_use]
     pub fn has_queued_observations(&self) -> bool {
-        !self.observations.queue.is_empty()
-    }
-
-    /// Returns the jobs with observed but unpublished events, ignoring step records.
-    pub(super) fn jobs_with_pending_events(&self) -> BTreeSet<JobName> {
-        let jobs = self.observations.jobs(false).into_iter();
-        jobs.filter_map(|job| JobName::new(job).ok()).collect()
-    }
-
-    /// Whether a job has any observation that is not in the log yet, including step records. Such
-    /// an observation would be lost if the job ended or rolled back first.
-    pub(super) fn has_pending_observations(&self, job: &JobName) -> bool {
-        self.observations.jobs(true).contains(job.as_str())
+        !self.leader.observations.queue.is_empty()
     }
 
     /// Records that a process has become a rank.
@@ -63,7 +51,7 @@ impl Coordinator {
             worker,
             pid,
         };
-        self.observations.push(Observed::Running(running));
+        self.leader.observations.push(Observed::Running(running));
     }
 
     pub(super) fn observe_loss(&mut self, key: v1::RankKey, worker: String, reason: String) {
@@ -73,12 +61,13 @@ impl Coordinator {
             worker,
             reason,
         };
-        self.observations.push(Observed::Lost(lost));
+        self.leader.observations.push(Observed::Lost(lost));
     }
 
     /// Records the parallel layout that the ranks of a partitioned model chose.
     pub(super) fn observe_arrangement(&mut self, key: v1::RankKey, arrangement: v1::Arrangement) {
-        self.observations
+        self.leader
+            .observations
             .push(Observed::Arrangement(v1::ArrangementChosen {
                 time: wall_seconds(self.now),
                 key: Some(key),
@@ -100,18 +89,19 @@ impl Coordinator {
             reason: write_failure.reason,
             out_of_space: write_failure.out_of_space,
         };
-        self.observations
+        self.leader
+            .observations
             .push(Observed::WriteFailure(write_failure));
-    }
-
-    pub(super) fn observe_output(&mut self, count: v1::OutputCount) {
-        self.observations.push(Observed::Output(count));
     }
 
     /// Records the ranks of a new world whose processes are already running. This happens when the
     /// new world reuses processes from the previous one.
     pub(super) fn observe_ranks(&mut self, job: &JobName, world: &World) {
-        let pids = self.worlds.get(job).map(|tracker| tracker.pids.clone());
+        let pids = self
+            .leader
+            .worlds
+            .get(job)
+            .map(|tracker| tracker.pids.clone());
         let pids = pids.unwrap_or_default();
         for (rank, placement) in (0u32..).zip(&world.ranks) {
             if let Some(pid) = pids.get(&placement.process) {
@@ -126,13 +116,13 @@ impl Coordinator {
     /// process produces no event.
     pub(super) fn observe_missing_ranks(&mut self, job: &JobName, next: &World) {
         let world = self.state.jobs.get(job).and_then(|job| job.world.clone());
-        let observed = self.worlds.get(job).map(|world| &world.observed);
+        let observed = self.leader.worlds.get(job).map(|world| &world.observed);
         let (Some(previous), Some(observed)) = (world, observed) else {
             return;
         };
         let progress = self.job_progress(job);
         if observed.generation != previous.generation
-            || self.jobs_with_pending_events().contains(job)
+            || self.leader.jobs_with_pending_events().contains(job)
         {
             return;
         }
@@ -165,7 +155,7 @@ impl Coordinator {
     ) {
         self.state.advance_clock(records.stamp_ms);
         if let Some(proposal) = request {
-            self.observations.mark_applied(proposal);
+            self.leader.observations.mark_applied(proposal);
             // Decisions that were waiting for these observations can proceed.
             let is_routine = |observation: &v1::Observation| {
                 matches!(
@@ -229,7 +219,7 @@ impl Coordinator {
         if let Some(v1::step_record::Record::Applied(applied)) = &mut record.record {
             applied.rank_timings.clear();
         }
-        self.observations.push(Observed::Record(record));
+        self.leader.observations.push(Observed::Record(record));
     }
 
     fn apply_record(&mut self, record: &v1::StepRecord, outputs: &mut Vec<Output>) {

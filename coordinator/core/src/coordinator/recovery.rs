@@ -49,7 +49,7 @@ impl Coordinator {
     /// Whether [`Self::cluster_id`] is about to change.
     #[must_use]
     pub fn is_id_pending(&self) -> bool {
-        self.needs_random_id() || self.in_flight.contains_key(&ProposalKind::Identify)
+        self.needs_random_id() || self.leader.in_flight.contains_key(&ProposalKind::Identify)
     }
 
     fn needs_random_id(&self) -> bool {

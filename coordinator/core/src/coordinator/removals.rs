@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use muster_cluster::command::{Command, QueueCommand, RemovalCommand};
-use muster_cluster::ids::{JobName, ProcessId, WorkerName};
+use muster_cluster::ids::{JobName, ProcessId};
 use muster_cluster::policy::Retention;
 use muster_cluster::state::{ClusterState, Job};
 use muster_proto::v1;
@@ -100,24 +100,8 @@ impl Coordinator {
                 }
                 self.forget_removed_arrays();
             }
-            RemovalCommand::Worker(worker) => self.forget_worker(worker, outputs),
+            RemovalCommand::Worker(worker) => self.leader.forget_worker(worker, outputs),
             RemovalCommand::Deleted { .. } | RemovalCommand::Holder { .. } => {}
-        }
-    }
-
-    fn forget_worker(&mut self, worker: &WorkerName, outputs: &mut Vec<Output>) {
-        self.start_failures.reset(worker);
-        self.observed.silent_since_ms.remove(worker);
-        // The stream of a destroyed machine stays open for a while, and would register it again.
-        if let Some((session, _)) = self.links.get_by_worker(worker) {
-            self.links.remove(session);
-            let message = v1::to_worker::Message::Refused(v1::Refused {
-                reason: format!("worker {worker} was removed"),
-                // A worker that is still alive reconnects.
-                superseded: true,
-                ..v1::Refused::default()
-            });
-            outputs.push(Output::ToWorker { session, message });
         }
     }
 

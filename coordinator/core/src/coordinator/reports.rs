@@ -16,8 +16,8 @@ use v1::to_worker::Message as ToWorker;
 
 use super::process_role::ProcessRole;
 use super::reconciler::terminate_directive;
-use super::{Coordinator, Now, Output, Session};
-use crate::links::Link;
+use super::{Coordinator, Now, Output};
+use crate::links::{Link, Session};
 use crate::ranks::WorldTracker;
 
 /// The maximum length of a stored exit reason. The reason ends with a line of the rank's log, which
@@ -57,7 +57,7 @@ impl Coordinator {
             outputs.push(Output::ToWorker { session, message });
             return;
         }
-        let previous_stream = self.links.get_by_worker(&worker);
+        let previous_stream = self.leader.links.get_by_worker(&worker);
         let connected_incarnation = previous_stream.map(|(_, link)| link.node.incarnation);
         let previous_stream = previous_stream.map(|(session, _)| session);
         let registered = self.state.nodes.get(&worker).map(|node| node.incarnation);
@@ -83,7 +83,7 @@ impl Coordinator {
             return;
         }
         if let Some(previous_stream) = previous_stream {
-            self.links.remove(previous_stream);
+            self.leader.links.remove(previous_stream);
             // The hellos of two streams can arrive in either order, so the stream closed here may
             // be the newer one.
             let message = ToWorker::Refused(v1::Refused {
@@ -97,7 +97,7 @@ impl Coordinator {
             });
         }
         if registered.is_none_or(|registered| registered < node.incarnation) {
-            for world in self.worlds.values_mut() {
+            for world in self.leader.worlds.values_mut() {
                 world.clear_host_failures(&node.host);
             }
         }
@@ -109,7 +109,7 @@ impl Coordinator {
             now.monotonic_ms,
         );
         link.health = hello.health;
-        self.links.insert(session, link);
+        self.leader.links.insert(session, link);
         // The worker stores the cluster's ID, so its welcome waits until that ID is committed.
         if !self.is_id_pending() {
             outputs.push(self.welcome(session));
@@ -133,14 +133,6 @@ impl Coordinator {
         Output::ToWorker { session, message }
     }
 
-    /// Closes a stream with a reason.
-    pub(super) fn refuse(&mut self, session: Session, reason: String, outputs: &mut Vec<Output>) {
-        if self.links.remove(session).is_some() {
-            let message = refusal_message(reason);
-            outputs.push(Output::ToWorker { session, message });
-        }
-    }
-
     /// Handles a worker's message. Returns whether it requires a new leader decision.
     pub(super) fn handle_worker_message(
         &mut self,
@@ -149,7 +141,7 @@ impl Coordinator {
         now: Now,
         outputs: &mut Vec<Output>,
     ) -> bool {
-        let Some(link) = self.links.get_mut(session) else {
+        let Some(link) = self.leader.links.get_mut(session) else {
             return false;
         };
         link.last_seen_ms = now.monotonic_ms;
@@ -196,7 +188,7 @@ impl Coordinator {
             return;
         };
         let process = ProcessId(key.process);
-        if let Some(link) = self.links.get_mut(session) {
+        if let Some(link) = self.leader.links.get_mut(session) {
             link.sent_directives(&job, process).assigned = Some(Generation(key.generation));
         }
         let Some((job, worker, role)) = self.resolve_role(session, &key) else {
@@ -393,7 +385,7 @@ impl Coordinator {
             Some(WorldTracker {
                 observed, timings, ..
             }),
-        ) = (world, self.worlds.get_mut(job))
+        ) = (world, self.leader.worlds.get_mut(job))
         else {
             return;
         };
@@ -417,6 +409,7 @@ impl Coordinator {
             .map(|job| job.generation)
             .unwrap_or_default();
         let tracker = self
+            .leader
             .worlds
             .entry(job.clone())
             .or_insert_with(|| WorldTracker::new(generation));
@@ -433,7 +426,7 @@ pub(super) fn with_worker(reason: &str, worker: &WorkerName) -> String {
 }
 
 /// Builds the message that closes a worker's stream with a reason.
-fn refusal_message(reason: String) -> ToWorker {
+pub(super) fn refusal_message(reason: String) -> ToWorker {
     ToWorker::Refused(v1::Refused {
         reason,
         ..v1::Refused::default()

@@ -8,7 +8,8 @@ use muster_proto::v1;
 use v1::observation::Kind as Observed;
 use v1::to_worker::Message as ToWorker;
 
-use super::{Coordinator, Output, Session, wall_seconds};
+use super::{Coordinator, Output, wall_seconds};
+use crate::links::Session;
 
 /// A stall is published only if it is this many times as long as the last published stall of the
 /// same world. A hang is thus reported at growing intervals, but a recurring slow evaluation is
@@ -28,13 +29,15 @@ impl Coordinator {
         hang: v1::ScriptHang,
     ) {
         if hang.should_publish {
-            self.observations.push(Observed::Stalled(v1::StepStalled {
-                key: Some(key),
-                time: wall_seconds(self.now),
-                step: 0,
-                duration_ms: hang.duration_ms,
-                reason: hang.reason.clone(),
-            }));
+            self.leader
+                .observations
+                .push(Observed::Stalled(v1::StepStalled {
+                    key: Some(key),
+                    time: wall_seconds(self.now),
+                    step: 0,
+                    duration_ms: hang.duration_ms,
+                    reason: hang.reason.clone(),
+                }));
         }
         self.tracker_mut(name).script_hang = Some((hang, self.now.monotonic_ms));
     }
@@ -77,13 +80,15 @@ impl Coordinator {
             return;
         };
         self.tracker_mut(name).published_stall_ms = duration_ms;
-        self.observations.push(Observed::Stalled(v1::StepStalled {
-            key: Some(key),
-            time: wall_seconds(self.now),
-            step,
-            duration_ms,
-            reason,
-        }));
+        self.leader
+            .observations
+            .push(Observed::Stalled(v1::StepStalled {
+                key: Some(key),
+                time: wall_seconds(self.now),
+                step,
+                duration_ms,
+                reason,
+            }));
         if !is_waiting {
             let job = name.to_string();
             let message = ToWorker::Stacks(v1::DumpStacks { job });

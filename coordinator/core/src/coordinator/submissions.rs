@@ -22,16 +22,8 @@ impl Coordinator {
                 .is_none_or(|job| job.has_ended())
         {
             let job = (proposal, spec.owner.clone());
-            self.proposed_jobs.insert(spec.name.clone(), job);
+            self.leader.proposed_jobs.insert(spec.name.clone(), job);
         }
-    }
-
-    /// Returns the number of other jobs that the owner of `spec` is about to have.
-    pub(super) fn num_proposed_jobs(&mut self, spec: &JobSpec) -> u64 {
-        (self.proposed_jobs).retain(|_, (proposal, _)| self.pending_replies.contains_key(proposal));
-        let jobs = self.proposed_jobs.iter();
-        let others = jobs.filter(|(name, (_, owner))| **name != spec.name && *owner == spec.owner);
-        others.count() as u64
     }
 
     /// Returns the `JobSpec` for a submission. Pass `spec` if the submission is already resolved.

@@ -11,7 +11,11 @@ impl Coordinator {
     /// Returns the workers that reach other members but not this leader.
     #[must_use]
     pub fn stranded_workers(&self) -> Vec<String> {
-        self.stranded.names().map(ToString::to_string).collect()
+        self.leader
+            .stranded
+            .names()
+            .map(ToString::to_string)
+            .collect()
     }
 
     /// Returns the reason why the leader drained a worker; empty unless it did.
@@ -26,37 +30,6 @@ impl Coordinator {
         reason.cloned().unwrap_or_default()
     }
 
-    /// Passes the results of the workers' health checks to the planner.
-    pub(super) fn observe_health(&mut self) {
-        self.observed.unhealthy.clear();
-        self.observed.checking.clear();
-        for (_, link) in self.links.iter() {
-            let workers = match &link.health {
-                Some(health) if !health.failure.is_empty() => &mut self.observed.unhealthy,
-                Some(health) if health.is_checking => &mut self.observed.checking,
-                _ => continue,
-            };
-            workers.insert(link.worker.clone());
-        }
-    }
-
-    /// Returns a clause about the workers that a waiting job cannot use because of their checks.
-    pub(crate) fn health_note(&self) -> Option<String> {
-        let (workers, state) = if self.observed.unhealthy.is_empty() {
-            (&self.observed.checking, "is running")
-        } else {
-            (&self.observed.unhealthy, "has failed")
-        };
-        let first = workers.first()?;
-        let others = match workers.len() - 1 {
-            0 => String::new(),
-            count => format!(" and {count} more"),
-        };
-        Some(format!(
-            "the health check {state} on {first}{others} (see `muster nodes`)"
-        ))
-    }
-
     /// Returns a clause about a worker that a waiting job cannot use because other jobs fail there.
     pub(crate) fn failing_worker_note(&self) -> Option<String> {
         let worker = self.failing_workers.first()?;
@@ -67,23 +40,23 @@ impl Coordinator {
 
     pub(super) fn on_worker_call(&mut self, worker: WorkerName, member: ReplicaId) {
         if member == self.options.id {
-            self.stranded.record_arrival(&worker);
+            self.leader.stranded.record_arrival(&worker);
         } else if self.is_leader {
-            (self.stranded).record_redirect(worker, member, self.now.monotonic_ms);
+            (self.leader.stranded).record_redirect(worker, member, self.now.monotonic_ms);
         }
     }
 
     /// Transfers leadership if more workers reach another member than this one.
     pub(super) fn yield_to_reachable_member(&mut self, outputs: &mut Vec<Output>) {
-        let connected = &self.observed.connected;
+        let connected = &self.leader.observed.connected;
         let now_ms = self.now.monotonic_ms;
-        (self.stranded).expire(|worker| connected.contains_key(worker), now_ms);
+        (self.leader.stranded).expire(|worker| connected.contains_key(worker), now_ms);
         let can_lead = |member: ReplicaId| {
             let status = self.replica.status();
             status.membership.voters.contains(&member)
                 && (status.peers.iter()).any(|peer| peer.id == member && peer.is_active)
         };
-        if let Some(to) = (self.stranded).choose_leader(connected.len(), can_lead, now_ms) {
+        if let Some(to) = (self.leader.stranded).choose_leader(connected.len(), can_lead, now_ms) {
             self.transfer_leadership(Some(to), outputs);
         }
     }
@@ -91,14 +64,15 @@ impl Coordinator {
     /// Records the end of a job. `job` is its state before the end.
     pub(super) fn record_job_end(&mut self, name: &JobName, job: &Job, outcome: &Outcome) {
         let has_steps = (self.job_progress(name)).is_some_and(|progress| progress.steps_run > 0);
-        (self.start_failures).record_end(job, outcome, has_steps, self.state.stamp_ms);
+        (self.leader.start_failures).record_end(job, outcome, has_steps, self.state.stamp_ms);
     }
 
     /// Keeps new processes off the workers on which jobs fail at their start, and drains them.
     pub(super) fn avoid_failing_workers(&mut self, outputs: &mut Vec<Output>) {
         let now_ms = self.stamp_ms(self.now);
-        let suspects = (self.start_failures).decide(&self.state, &self.observed, now_ms);
-        self.observed.leaving.extend(suspects.avoided);
+        let suspects =
+            (self.leader.start_failures).decide(&self.state, &self.leader.observed, now_ms);
+        self.leader.observed.leaving.extend(suspects.avoided);
         self.failing_workers = suspects.failing_for_several_users;
         if let Some(command) = suspects.command {
             self.propose_once(ProposalKind::AutoDrain, command, outputs);

@@ -73,7 +73,7 @@ fn stable_leader_plans_rarely_but_notices_a_silent_worker_within_a_tick() {
     let mut decision_times = BTreeSet::new();
     for _ in 0..2_000 / TICK_MS {
         harness.advance(TICK_MS, &sessions);
-        decision_times.insert(harness.coordinator.observed.wall_ms);
+        decision_times.insert(harness.coordinator.leader.observed.wall_ms);
     }
     assert!(decision_times.len() <= 6, "{decision_times:?}");
 
