@@ -99,6 +99,12 @@ pub(crate) fn state_folder(explicit: Option<&Path>) -> Result<PathBuf, Failure> 
     })
 }
 
+/// Whether a file name has this extension, in any case.
+pub(crate) fn has_extension(path: &Path, extension: &str) -> bool {
+    path.extension()
+        .is_some_and(|actual| actual.eq_ignore_ascii_case(extension))
+}
+
 /// Parses a size such as `16GB`, `1.5 GiB` or `10Gbit/s` into bytes.
 pub(crate) fn parse_size(text: &str) -> Result<u64, String> {
     let text = text.trim().trim_end_matches("/s");

@@ -28,7 +28,7 @@ use serde_json::json;
 use crate::failure::Failure;
 use crate::render::output::{eprint_line, print_lines};
 pub(crate) use launch::Options;
-pub(crate) use source::Source;
+pub(crate) use source::{Source, Start};
 
 /// A rewind or a fork that is ready to be submitted.
 #[derive(Clone, Debug)]

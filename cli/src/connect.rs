@@ -1,7 +1,5 @@
 //! Options that select the coordinators to connect to, and construction of the client.
 
-use std::collections::BTreeSet;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use clap::Args;
@@ -11,7 +9,7 @@ use muster_security::logins;
 
 use crate::arguments::DEFAULT_PORT;
 use crate::failure::Failure;
-use crate::render::output::eprint_line;
+use crate::render::output::eprint_once;
 
 pub(crate) const DEFAULT_TIMEOUT_S: u64 = 10;
 
@@ -74,11 +72,6 @@ impl ClusterArguments {
         self.client_for(Purpose::Any, false)
     }
 
-    /// Like [`Self::client`], but prefers the local cluster that runs `job`.
-    pub(crate) fn client_for_job(&self, job: &str) -> Result<Client, Failure> {
-        self.client_for(Purpose::Job(job), false)
-    }
-
     /// Like [`Self::client`], but skips temporary local clusters, which exit when their job
     /// finishes.
     pub(crate) fn client_for_persistent_cluster(&self) -> Result<Client, Failure> {
@@ -136,17 +129,10 @@ impl ClusterArguments {
                 login.map_or_else(|| vec![default_address()], |login| login.coordinators());
             return Ok(Client::new(addresses, options)?);
         };
-        // Print to stderr, because scripts read stdout. Print each line once, even if the command
-        // covers several jobs.
-        static PRINTED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
-        let printed = || PRINTED.lock().unwrap_or_else(PoisonError::into_inner);
-        let others = others.iter();
-        let others =
-            others.map(|other| format!("also found {other}; select it with --coordinator"));
-        for line in [format!("using {first}")].into_iter().chain(others) {
-            if printed().insert(line.clone()) {
-                eprint_line(&line);
-            }
+        // Print to stderr, because scripts read stdout.
+        eprint_once(&format!("using {first}"));
+        for other in others {
+            eprint_once(&format!("also found {other}; select it with --coordinator"));
         }
         Ok(first.client(first.coordinators.clone(), options)?)
     }
@@ -186,8 +172,28 @@ impl ReadArguments {
         self.cluster.client_for(Purpose::Any, self.stale)
     }
 
-    /// Like [`Self::client`], but prefers the local cluster that runs `job`.
-    pub(crate) fn client_for_job(&self, job: &str) -> Result<Client, Failure> {
-        self.cluster.client_for(Purpose::Job(job), self.stale)
+    /// Like [`Self::client`], but prefers a long-running cluster to that of a local run.
+    pub(crate) fn client_for_cluster_job(&self, job: &str) -> Result<Client, Failure> {
+        match self.persistent_client()? {
+            Some(client) => Ok(client),
+            None => self.cluster.client_for(Purpose::Job(job), self.stale),
+        }
+    }
+
+    /// Returns a client for the temporary cluster of a local run, whichever cluster is specified.
+    pub(crate) fn client_for_local_run(&self, job: &str) -> Result<Client, Failure> {
+        let mut cluster = self.cluster.clone();
+        if !self.is_local_run(job) {
+            cluster.coordinator.clear();
+        }
+        cluster.client_for(Purpose::Job(job), self.stale)
+    }
+
+    /// Whether the specified coordinators are those of a local run of `job`.
+    pub(crate) fn is_local_run(&self, job: &str) -> bool {
+        let specified = &self.cluster.coordinator;
+        let clusters = local_clusters::find(Purpose::Job(job));
+        let mut runs = clusters.iter().filter(|it| it.is_running_job(job));
+        runs.any(|run| specified.iter().any(|it| run.coordinators.contains(it)))
     }
 }

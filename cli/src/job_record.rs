@@ -1,4 +1,4 @@
-//! Opens a job by name without changing it, on a cluster or as a local run that has ended.
+//! Opens a job without changing it, on a cluster or as a local run that has ended.
 //!
 //! `steps` collects the job's step records, `revisions` finds what computed each step, `code`
 //! unpacks its program, and `text` rebuilds its job file.
@@ -11,7 +11,7 @@ mod text;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use muster_client::{Client, Error, json};
+use muster_client::{Client, json};
 use muster_cluster::job::JobSpec;
 use muster_cluster::state::Revision;
 use muster_coordinator::StoredJob;
@@ -20,9 +20,6 @@ use muster_proto::{convert, v1};
 
 use crate::failure::Failure;
 use crate::local::stored_run::StoredRun;
-use crate::local::{is_in_use, past_runs};
-use crate::render::output::eprint_line;
-use crate::run_locator::RunLocator;
 pub(crate) use code::Code;
 pub(crate) use revisions::{SKIPS_KEY, Span};
 pub(crate) use steps::StepRecord;
@@ -49,70 +46,11 @@ pub(crate) enum Place {
     Local(PathBuf),
 }
 
-impl Place {
-    /// Finds a job. A cluster's job takes precedence over a local run with the same name.
-    pub(crate) async fn find(name: &str, locator: &RunLocator) -> Result<Self, Failure> {
-        let cluster = &locator.cluster;
-        let local = local_folder(name, locator);
-        if cluster.has_no_cluster() {
-            return (local.map(Self::Local)).ok_or_else(|| past_runs::unknown_job_error(name));
-        }
-        let client = cluster.client_for_job(name)?;
-        let Some(folder) = local else {
-            return Ok(Self::Cluster(client));
-        };
-        match client.job(name).await {
-            Ok(_) => return Ok(Self::Cluster(client)),
-            Err(Error::Refused {
-                code: muster_client::Code::NotFound,
-                ..
-            }) => {}
-            Err(error) if cluster.has_explicit_coordinator() => return Err(error.into()),
-            Err(error) => eprint_line(&format!("warning: the cluster's job is not shown: {error}")),
-        }
-        eprint_line(&format!(
-            "{name}: using the local run in {}",
-            folder.display()
-        ));
-        Ok(Self::Local(folder))
-    }
-
-    pub(crate) async fn view(&self, name: &str) -> Result<v1::JobView, Failure> {
-        match self {
-            Self::Cluster(client) => Ok(client.job(name).await?),
-            Self::Local(folder) => match read_local(name, folder) {
-                Ok(job) => Ok(job.view),
-                Err(failure) => {
-                    eprint_line(&format!("warning: {}", failure.text));
-                    past_runs::summarize(folder).ok_or(failure)
-                }
-            },
-        }
-    }
-
-    pub(crate) async fn ledger(&self, name: &str) -> Result<v1::LedgerReply, Failure> {
-        match self {
-            Self::Cluster(client) => Ok(client.ledger(name).await?),
-            Self::Local(folder) => Ok(read_local(name, folder)?.ledger),
-        }
-    }
-}
-
 impl JobRecord {
-    pub(crate) async fn open(name: &str, locator: &RunLocator) -> Result<Self, Failure> {
-        let name = &Box::pin(locator.resolve_name(name)).await?;
-        let place = Place::find(name, locator).await?;
-        let (job, folder) = match &place {
-            Place::Local(folder) => (read_local(name, folder)?, Some(folder.clone())),
-            Place::Cluster(client) => {
-                let running = local_folder(name, locator).filter(|folder| is_in_use(folder));
-                let job = fetch(name, client).await?;
-                // A job that was submitted with its code may only share the name of that run.
-                let has_inputs = job.spec.inputs().next().is_some();
-                (job, running.filter(|_| !has_inputs))
-            }
-        };
-        Ok(Self::new(job, place, folder))
+    /// Opens a local run from its files.
+    pub(crate) fn read(run: &StoredRun) -> Result<Self, Failure> {
+        let place = Place::Local(run.folder.clone());
+        Ok(Self::new(run.read()?, place, Some(run.folder.clone())))
     }
 
     /// Opens a cluster's job. `folder` is its directory if the cluster is that of a local run.
@@ -226,13 +164,4 @@ async fn fetch(name: &str, client: &Client) -> Result<StoredJob, Failure> {
         ledger,
         files: None,
     })
-}
-
-/// Returns the directory of the local run with this name, or else of the torchrun script.
-fn local_folder(name: &str, locator: &RunLocator) -> Option<PathBuf> {
-    StoredRun::find(name, locator.state.as_deref()).map(|run| run.folder)
-}
-
-fn read_local(name: &str, folder: &Path) -> Result<StoredJob, Failure> {
-    StoredRun::new(name, folder).read()
 }

@@ -22,9 +22,9 @@ use muster_program::jobs::ProgramSpec;
 use crate::arguments::{parse_checkpoint_interval, parse_size};
 use crate::branch::Branch;
 use crate::failure::Failure;
+use crate::job_handle::{JobLookup, locate_model};
 use crate::project::claim::Claim;
 use crate::render::output::eprint_line;
-use crate::run_locator::RunLocator;
 use crate::sources::Sources;
 use snapshot::SnapshotOptions;
 
@@ -52,9 +52,12 @@ pub(crate) struct JobArguments {
     /// one must already exist on them [default: 1GB]
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     pub(crate) max_data_size: Option<u64>,
+    /// Take model.from from a local run, even if a cluster has a job with the same name
+    #[arg(long)]
+    pub(crate) local: bool,
     /// The locations searched for the job named in `model.from`.
     #[arg(skip)]
-    pub(crate) locator: RunLocator,
+    pub(crate) lookup: JobLookup,
     /// The keys that other options set. They take precedence over `--set`.
     #[arg(skip)]
     pub(crate) flags: Vec<Override>,
@@ -207,12 +210,12 @@ pub(crate) fn prepare_text(
         .is_ok_and(|unnamed| !unnamed.name().is_empty());
     let name_owner = default.taken_by.filter(|_| !is_named);
     claim.alias = (!is_named && name != preferred).then_some(preferred);
-    let locator = &arguments.locator;
-    let mut checked = file.check(|name, path| {
-        locator
-            .locate_model(name, path)
-            .map_err(|failure| failure.text)
-    })?;
+    let lookup = JobLookup {
+        local: arguments.local,
+        ..arguments.lookup.clone()
+    };
+    let mut checked =
+        file.check(|name, path| locate_model(&lookup, name, path).map_err(|failure| failure.text))?;
     if let Some(max) = workers(checked.workers())? {
         checked.set_max_ranks(max)?;
     }

@@ -3,15 +3,14 @@
 
 use std::fs::File;
 use std::io::{BufRead as _, BufReader};
-use std::path::Path;
 
 use muster_client::json;
 use muster_proto::event::{Event, EventKind};
 
-use crate::connect::ReadArguments;
 use crate::failure::Failure;
+use crate::job_handle::{Intent, JobHandle, JobLookup, Location};
 use crate::local::past_runs;
-use crate::render::output::eprint_line;
+use crate::local::stored_run::StoredRun;
 
 /// The columns that every exported table has. A user-defined metric with one of these names gets
 /// the prefix `own_`.
@@ -56,38 +55,44 @@ impl Steps {
         }
     }
 
-    /// Loads the steps of a job.
-    pub(crate) async fn load(
-        job: &str,
-        cluster: &ReadArguments,
-        state: Option<&Path>,
-    ) -> Result<Self, Failure> {
-        let local_events = past_runs::event_file(job, state);
-        if cluster.has_no_cluster() {
-            let path = local_events.ok_or_else(|| past_runs::unknown_job_error(job))?;
-            return Self::read(job, &path);
+    /// Loads the steps of the jobs with these names.
+    pub(crate) async fn load_all(
+        lookup: &JobLookup,
+        names: &[String],
+    ) -> Result<Vec<Self>, Failure> {
+        let mut steps = Vec::new();
+        for name in names {
+            steps.push(Self::load(&lookup.resolve(name, Intent::Read).await?).await?);
         }
-        let mut steps = Self::new(job);
-        let mut events = cluster.client_for_job(job)?.events(job, 0, false);
+        Ok(steps)
+    }
+
+    /// Loads the steps of a job.
+    pub(crate) async fn load(job: &JobHandle) -> Result<Self, Failure> {
+        if let Location::Stored(run) = &job.location {
+            return Self::read(run);
+        }
+        let mut steps = Self::new(&job.name);
+        let mut events = job.client()?.events(&job.name, 0, false);
         loop {
-            match (events.next().await, &local_events) {
+            match (events.next().await, job.local_run()) {
                 (Ok(Some(record)), _) => {
                     if let Some(event) = json::event(&record) {
                         steps.record(&event);
                     }
                 }
                 (Ok(None), _) => return Ok(steps),
-                // The cluster does not have this job, or has exited.
-                (Err(_), Some(path)) => {
-                    eprint_line(&format!("{job}: using the local run"));
-                    return Self::read(job, path);
-                }
+                // The run's coordinator has exited meanwhile.
+                (Err(_), Some(run)) => return Self::read(run),
                 (Err(error), None) => return Err(error.into()),
             }
         }
     }
 
-    fn read(job: &str, path: &Path) -> Result<Self, Failure> {
+    fn read(run: &StoredRun) -> Result<Self, Failure> {
+        let job = &run.name;
+        let path = past_runs::events_in(&run.folder, job);
+        let path = &path.ok_or_else(|| past_runs::unknown_job_error(job))?;
         let read_error =
             |error| Failure::failed(format!("cannot read {}: {error}", path.display()));
         let mut steps = Self::new(job);

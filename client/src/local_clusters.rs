@@ -73,7 +73,9 @@ impl LocalCluster {
         !self.what.starts_with(TRAIN_PREFIX)
     }
 
-    fn is_running_job(&self, job: &str) -> bool {
+    /// Whether this is the temporary cluster of a local run of `job`.
+    #[must_use]
+    pub fn is_running_job(&self, job: &str) -> bool {
         self.what.strip_prefix(TRAIN_PREFIX) == Some(job)
     }
 }

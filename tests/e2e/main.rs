@@ -32,6 +32,7 @@ mod image_folders;
 mod inputs; // data and models that are uploaded, or in a bucket
 mod interactive; // `muster exec`, `shell` and `port-forward`
 mod isolation; // Unix accounts and secrets on secure clusters
+mod job_names; // a local run and a cluster's job with one name
 mod kills;
 mod ledger; // `muster ledger --verify`
 mod limits;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::num::NonZero;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::ExitCode;
 
 use clap::Args;
@@ -15,9 +15,10 @@ use muster_program::node::Node;
 use muster_proto::v1;
 use muster_worker::devices::Inventory;
 
-use super::{Branch, Source};
+use super::{Branch, Source, Start};
 use crate::connect::ClusterArguments;
 use crate::failure::{Failure, Outcome};
+use crate::job_handle::{Intent, JobLookup};
 use crate::jobfile::snapshot::SnapshotOptions;
 use crate::jobfile::{JobRequest, inputs, read_secrets};
 use crate::local::allocation::{RankOptions, allocate};
@@ -26,7 +27,6 @@ use crate::local::last_command;
 use crate::local::local_job::{LocalJob, LocalOptions, MAX_DETECT_MS};
 use crate::local::output::RankFilter;
 use crate::project::ALIAS;
-use crate::run_locator::RunLocator;
 use crate::startup::raise_open_file_limit;
 
 /// The options of both `rewind` and `fork`.
@@ -42,7 +42,7 @@ pub(crate) struct Options {
     pub(crate) allow_changes: bool,
     /// Recompute from step 1 if the checkpoints up to the step have been deleted
     #[arg(long)]
-    pub(super) from_start: bool,
+    from_start: bool,
     /// Maximum number of ranks [default: the job's, and for a local run one per core or GPU]
     #[arg(long = "nproc", alias = "workers", value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     workers: Option<u32>,
@@ -54,26 +54,36 @@ pub(crate) struct Options {
     secret: Vec<String>,
     #[command(flatten)]
     snapshot: SnapshotOptions,
-    /// State directory of local runs [default: muster in the XDG state directory]
-    #[arg(long, value_name = "FOLDER", env = "MUSTER_STATE")]
-    state: Option<PathBuf>,
     #[command(flatten)]
-    cluster: ClusterArguments,
+    lookup: JobLookup<ClusterArguments>,
     /// Print the result as one JSON object, followed by the events of a local run
     #[arg(long)]
     json: bool,
 }
 
 impl Options {
-    pub(super) fn locator(&self) -> RunLocator {
-        RunLocator {
-            state: self.state.clone(),
-            cluster: self.cluster.clone().into(),
-        }
+    /// Opens the job called `name`, which continues after `step`.
+    pub(crate) async fn open(
+        &self,
+        name: &str,
+        step: u64,
+        intent: Intent,
+    ) -> Result<Source, Failure> {
+        let job = self.lookup.resolve(name, intent).await?;
+        let start = Start {
+            step,
+            is_local: job.is_local(),
+            runs_dir: std::path::absolute(self.lookup.runs_dir()?)?,
+            allows_changes: self.allow_changes,
+            allows_start: self.from_start,
+        };
+        let record = job.record().await?;
+        self.check_place(job.is_local())?;
+        Box::pin(Source::open(record, start)).await
     }
 
     /// Rejects the options that do not apply where the job runs.
-    pub(super) fn check_place(&self, is_local: bool) -> Result<(), Failure> {
+    fn check_place(&self, is_local: bool) -> Result<(), Failure> {
         if is_local && !self.secret.is_empty() {
             return Err(Failure::bad_input(
                 "a local run inherits your environment; remove --secret",
@@ -214,7 +224,7 @@ impl Options {
             warnings: request.job.notices.clone(),
             request,
             options: LocalOptions::for_this_machine(
-                self.state.clone(),
+                self.lookup.state.clone(),
                 self.detect_ms,
                 self.snapshot,
                 self.json,

@@ -10,7 +10,6 @@ use muster_job::{JobFile, PreparedJob};
 use muster_program::jobs::string_array;
 use muster_proto::v1;
 
-use super::Options;
 use super::revision::Continuation;
 use crate::failure::Failure;
 use crate::job_record::{JobRecord, Place, SKIPS_KEY, StepRecord};
@@ -31,10 +30,30 @@ pub(crate) struct Source {
     allows_start: bool,
 }
 
+/// The step after which a job continues, and the means that the user allows for that.
+#[derive(Debug)]
+pub(crate) struct Start {
+    pub(crate) step: u64,
+    /// Whether the job is a local run, even if its coordinator is running.
+    pub(crate) is_local: bool,
+    /// The parent of the directories of local runs.
+    pub(crate) runs_dir: PathBuf,
+    /// Whether the job may continue with the program's current code and data.
+    pub(crate) allows_changes: bool,
+    /// Whether the job may be recomputed from its first step.
+    pub(crate) allows_start: bool,
+}
+
 impl Source {
-    pub(crate) async fn open(name: &str, step: u64, options: &Options) -> Result<Self, Failure> {
-        let locator = options.locator();
-        let job = Box::pin(JobRecord::open(name, &locator)).await?;
+    /// Checks that the user may continue `job`, and chooses the code with which it does.
+    pub(crate) async fn open(job: JobRecord, start: Start) -> Result<Self, Failure> {
+        let Start {
+            step,
+            is_local,
+            runs_dir,
+            allows_changes,
+            allows_start,
+        } = start;
         let name = job.name.as_str();
         let refuse = |problem: &str| Err(Failure::bad_input(format!("job {name} {problem}")));
         if job.spec.is_script() {
@@ -46,8 +65,6 @@ impl Source {
         if !job.ledger.accepts_branches {
             return refuse("is on a cluster that runs an older release; upgrade its coordinators");
         }
-        let is_local = matches!(job.place, Place::Local(_))
-            || locator.is_running_locally(name) && !locator.cluster.has_explicit_coordinator();
         if let (Place::Cluster(client), false) = (&job.place, is_local) {
             let login = client.who_am_i().await?.actor;
             let user = login.map_or_else(muster_client::user_name, |actor| actor.name);
@@ -59,20 +76,19 @@ impl Source {
                 ));
             }
         }
-        options.check_place(is_local)?;
         let records = Box::pin(job.steps()).await?;
-        let continuation = Continuation::choose(&job, &records, step, options.allow_changes);
+        let continuation = Continuation::choose(&job, &records, step, allows_changes);
         let mut continuation = Box::pin(continuation).await?;
         unmask_variables(&mut continuation.spec)?;
         Ok(Self {
             continuation,
             records,
-            runs_dir: std::path::absolute(locator.runs_dir()?)?,
+            runs_dir,
             job,
             step,
             is_local,
-            allows_changes: options.allow_changes,
-            allows_start: options.from_start,
+            allows_changes,
+            allows_start,
         })
     }
 

@@ -7,7 +7,6 @@ pub(crate) mod job;
 pub(crate) mod ledger;
 mod local_files;
 pub(crate) mod names;
-pub(crate) mod place;
 pub(crate) mod ps;
 pub(crate) mod rm;
 pub(crate) mod scale;

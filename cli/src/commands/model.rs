@@ -20,12 +20,12 @@ use muster_inference::{
 pub(crate) use self::evaluate::Evaluate;
 pub(crate) use self::predict::Predict;
 pub(crate) use self::sample::Sample;
-use crate::arguments::parse_nonzero;
+use crate::arguments::{has_extension, parse_nonzero};
 use crate::failure::{Failure, Outcome};
+use crate::job_handle::{JobLookup, locate_job, locate_model};
 use crate::jobfile;
 use crate::render::output::{eprint_line, escape_control_chars, print_lines};
 use crate::render::report::format_metrics;
-use crate::run_locator::{RunLocator, has_extension};
 
 /// The options that select a model.
 #[derive(Debug, Args)]
@@ -41,7 +41,7 @@ struct ModelArguments {
     #[arg(long, value_name = "N", value_parser = parse_nonzero::<NonZero<u8>>)]
     threads: Option<NonZero<u8>>,
     #[command(flatten)]
-    locator: RunLocator,
+    lookup: JobLookup,
 }
 
 impl ModelArguments {
@@ -55,8 +55,8 @@ impl ModelArguments {
             muster_inference::use_threads(threads.get().into());
         }
         let location = match self.job_of_file()? {
-            Some(job) => self.locator.locate_job(&job)?,
-            None => (self.locator).locate_model(&self.model.to_string_lossy(), &self.model)?,
+            Some(job) => locate_job(&self.lookup, &job)?,
+            None => locate_model(&self.lookup, &self.model.to_string_lossy(), &self.model)?,
         };
         let choice = if self.newest {
             ParameterChoice::Newest
@@ -68,7 +68,7 @@ impl ModelArguments {
 
     /// Returns the job's name if the argument is a job file.
     fn job_of_file(&self) -> Result<Option<String>, Failure> {
-        let name = || jobfile::job_name_from_file(&self.model, &[], &self.locator.runs_dir()?);
+        let name = || jobfile::job_name_from_file(&self.model, &[], &self.lookup.runs_dir()?);
         has_extension(&self.model, "toml").then(name).transpose()
     }
 

@@ -73,7 +73,7 @@ impl Train {
             )));
         }
         raise_open_file_limit();
-        self.job.locator.state = self.local.state().map(Path::to_owned);
+        self.job.lookup.state = self.local.state().map(Path::to_owned);
         self.job.is_standalone = true;
         run_on_all_tasks(&self.local.task_options(), async |rendezvous| {
             Box::pin(self.run_locally(rendezvous)).await

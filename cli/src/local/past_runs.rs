@@ -63,14 +63,8 @@ pub(crate) fn unknown_job_error(job: &str) -> Failure {
     ))
 }
 
-/// Returns the event file of the past run with this name, if any.
-pub(crate) fn event_file(job: &str, state: Option<&Path>) -> Option<PathBuf> {
-    let folder = state_folder(state).ok()?.join("train").join(job);
-    events_in(&folder, job)
-}
-
 /// Returns the event file in a job's directory, if it has one.
-pub(super) fn events_in(folder: &Path, job: &str) -> Option<PathBuf> {
+pub(crate) fn events_in(folder: &Path, job: &str) -> Option<PathBuf> {
     newest_events(folder, job).map(|(_, path)| path)
 }
 

@@ -77,10 +77,6 @@ impl Candidates {
         Ok(candidates)
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
-        self.holder.is_none() && self.aliased.is_empty()
-    }
-
     /// Whether one of the jobs belongs to the project in the current directory.
     pub(crate) fn has_own_job(&self) -> bool {
         self.own_job().is_some() || self.holder.as_ref().and_then(distance).is_some()
@@ -100,23 +96,10 @@ impl Candidates {
         self.own_job().unwrap_or(name)
     }
 
-    /// Like [`Self::stored_name`], and tells the user if the names differ.
-    pub(crate) fn choose(&self, name: &str) -> String {
-        let stored = self.stored_name(name);
-        report_alias(name, stored);
-        stored.to_owned()
-    }
-
-    /// Like [`Self::choose`], and names the folder of another project's job.
-    pub(crate) fn choose_and_explain(&self, name: &str) -> String {
-        if let Some(project) = &self.holder
-            && self.own_job().is_none()
-            && distance(project).is_none()
-        {
-            let folder = project.describe();
-            eprint_line(&format!("job {name} belongs to the project in {folder}"));
-        }
-        self.choose(name)
+    /// Describes the project of the job that the name means, unless it is the current directory's.
+    pub(crate) fn other_project(&self) -> Option<String> {
+        let holder = self.holder.as_ref().filter(|_| !self.has_own_job());
+        holder.map(Project::describe)
     }
 
     /// Returns the aliased job whose project is nearer than that of the name's holder.
@@ -126,15 +109,6 @@ impl Candidates {
         let near = aliased.filter_map(|(name, project)| Some((distance(project)?, name)));
         let (distance, name) = near.min()?;
         limit.is_none_or(|limit| distance < limit).then_some(name)
-    }
-}
-
-/// Tells the user if `name` means a job that is stored under another name.
-pub(crate) fn report_alias(name: &str, stored: &str) {
-    if stored != name {
-        eprint_line(&format!(
-            "using job {stored}, which is this project's {name}"
-        ));
     }
 }
 
@@ -150,14 +124,14 @@ fn distance(project: &Project) -> Option<usize> {
 /// another project's job.
 pub(crate) async fn resolve(name: &str, client: &Client) -> Result<String, muster_client::Error> {
     let candidates = Box::pin(Candidates::of_cluster(name, client)).await?;
-    Ok(candidates.choose_and_explain(name))
-}
-
-/// Like [`resolve`], for a command that shows a job's own output. It names no folder.
-pub(crate) async fn resolve_quietly(
-    name: &str,
-    client: &Client,
-) -> Result<String, muster_client::Error> {
-    let candidates = Box::pin(Candidates::of_cluster(name, client)).await?;
-    Ok(candidates.choose(name))
+    if let Some(folder) = candidates.other_project() {
+        eprint_line(&format!("job {name} belongs to the project in {folder}"));
+    }
+    let stored = candidates.stored_name(name);
+    if stored != name {
+        eprint_line(&format!(
+            "using job {stored}, which is this project's {name}"
+        ));
+    }
+    Ok(stored.to_owned())
 }

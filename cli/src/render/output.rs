@@ -1,8 +1,10 @@
 //! Printing helpers. Results go to stdout and diagnostics to stderr. No helper panics on a closed
 //! pipe. Control characters are escaped here, so that no command can forget to escape them.
 
+use std::collections::BTreeSet;
 use std::io::{self, IsTerminal as _, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, PoisonError};
 
 /// Whether the terminal shows a line of [`print_transient`]. It changes only while stdout is locked.
 static HAS_TRANSIENT_LINE: AtomicBool = AtomicBool::new(false);
@@ -16,6 +18,15 @@ pub(crate) fn eprint_line(text: &str) {
         .load(Ordering::Relaxed)
         .then(stdout_at_empty_line);
     let _ = writeln!(std::io::stderr().lock(), "{}", escape_lines(&text));
+}
+
+/// Like [`eprint_line`], but prints each line once, even if the command covers several jobs.
+pub(crate) fn eprint_once(text: &str) {
+    static PRINTED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+    let mut printed = PRINTED.lock().unwrap_or_else(PoisonError::into_inner);
+    if printed.insert(text.to_owned()) {
+        eprint_line(text);
+    }
 }
 
 /// Prints lines to stdout. Returns false if the output is closed, as with `| head`.

@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use crate::render::output::escape_control_chars;
 use crate::render::{plot, show};
-use crate::run_locator::Settings;
+use crate::settings::Settings;
 
 /// The maximum number of setting columns, and the maximum length of a value.
 const MAX_COLUMNS: usize = 4;

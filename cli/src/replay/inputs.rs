@@ -10,7 +10,6 @@ use muster_worker::devices::{Inventory, gpus_to_proto};
 
 use super::Request;
 use crate::failure::Failure;
-use crate::held_checkpoints::needs_download;
 use crate::job_record::{JobRecord, Place, StepRecord};
 use crate::local::last_command::hid_gpus;
 
@@ -185,4 +184,11 @@ impl Devices {
             "the job ran in another numerics class ({difference})"
         ))
     }
+}
+
+/// Whether a checkpoint has a file that only the cluster can supply.
+pub(crate) fn needs_download(manifest: &v1::Manifest) -> bool {
+    let is_here = |file: &v1::FileRef| Path::new(&manifest.folder).join(&file.name).is_file();
+    let mut files = manifest.files.iter();
+    files.any(|file| !file.holders.is_empty() && !is_here(file))
 }

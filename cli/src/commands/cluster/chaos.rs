@@ -24,6 +24,7 @@ use self::victims::{ProcessKind, Victim, WorkerProcesses};
 use crate::arguments::parse_duration;
 use crate::connect::ClusterArguments;
 use crate::failure::{Failure, INTERRUPTED, Outcome};
+use crate::job_handle::JobLookup;
 use crate::render::output::{eprint_line, print_lines};
 
 /// Inject faults: randomly kill, pause or partition a job's local processes
@@ -69,7 +70,7 @@ pub(crate) struct Chaos {
     #[arg(long, default_value_t = 0)]
     seed: u64,
     #[command(flatten)]
-    cluster: ClusterArguments,
+    lookup: JobLookup<ClusterArguments>,
     /// Print one JSON object per line
     #[arg(long)]
     json: bool,
@@ -93,8 +94,9 @@ enum StopReason {
 }
 
 impl Chaos {
-    pub(crate) async fn run(self) -> Outcome {
-        let client = self.cluster.client_for_job(&self.job)?;
+    pub(crate) async fn run(mut self) -> Outcome {
+        let (name, client) = self.lookup.connect(&self.job).await?;
+        self.job = name;
         let job = client.job(&self.job).await?;
         if job.outcome.is_some() {
             return Err(Failure::bad_input(format!(

@@ -16,8 +16,7 @@ mod tests;
 use clap::Args;
 
 use crate::failure::{Failure, INTERRUPTED, Outcome};
-use crate::job_record::JobRecord;
-use crate::run_locator::RunLocator;
+use crate::job_handle::{Intent, JobLookup};
 use crate::sandbox::SandboxOptions;
 use records::{Records, common_steps};
 use report::Report;
@@ -42,7 +41,7 @@ pub(crate) struct Diff {
     #[command(flatten)]
     sandbox: SandboxOptions,
     #[command(flatten)]
-    locator: RunLocator,
+    lookup: JobLookup,
     /// Print one JSON object, with the names of all differing tensors
     #[arg(long)]
     json: bool,
@@ -56,8 +55,10 @@ impl Diff {
     }
 
     async fn compare(self) -> Outcome {
-        let a = Box::pin(JobRecord::open(&self.a, &self.locator)).await?;
-        let b = Box::pin(JobRecord::open(&self.b, &self.locator)).await?;
+        let a = self.lookup.resolve(&self.a, Intent::Read).await?;
+        let a = a.record().await?;
+        let b = self.lookup.resolve(&self.b, Intent::Read).await?;
+        let b = b.record().await?;
         let writable = self.sandbox.writable_folders()?;
         let records = [Records::load(&a).await?, Records::load(&b).await?];
         let [first, last] = common_steps(&records).ok_or_else(|| {

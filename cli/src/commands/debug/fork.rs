@@ -11,6 +11,7 @@ use muster_proto::v1;
 use crate::branch::copy::{self, Original};
 use crate::branch::{Options, Source};
 use crate::failure::{Failure, Outcome};
+use crate::job_handle::Intent;
 use crate::local::{is_in_use, past_runs};
 use crate::name_use::{NameUse, login_name};
 use crate::render::output::eprint_line;
@@ -53,7 +54,7 @@ pub(crate) struct Fork {
 
 impl Fork {
     pub(crate) async fn run(self) -> Outcome {
-        let source = Box::pin(Source::open(&self.job, self.step, &self.options)).await?;
+        let source = Box::pin(self.options.open(&self.job, self.step, Intent::Read)).await?;
         let start = if self.abandoned {
             Some(self.find_abandoned(&source.job.ledger)?)
         } else {
@@ -163,7 +164,7 @@ async fn with_stored_name(source: &Source, fork: &JobSpec) -> Result<JobSpec, Fa
         },
         None => {
             is_in_use(&source.runs_dir.join(name))
-                || past_runs::event_file(name, source.runs_dir.parent()).is_some()
+                || past_runs::events_in(&source.runs_dir.join(name), name).is_some()
         }
     };
     if exists {

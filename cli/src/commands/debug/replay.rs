@@ -7,10 +7,10 @@ use muster_cluster::text::format_count;
 use serde_json::json;
 
 use crate::failure::{Failure, INTERRUPTED, Outcome};
+use crate::job_handle::{Intent, JobLookup};
 use crate::job_record::JobRecord;
 use crate::render::output::{eprint_line, print_lines};
 use crate::replay::{Breakpoint, CurrentCode, End, Replayed, Request, attempt};
-use crate::run_locator::RunLocator;
 use crate::sandbox::SandboxOptions;
 
 /// Recompute a step on this machine, optionally under a debugger
@@ -54,12 +54,13 @@ pub(crate) struct Replay {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    locator: RunLocator,
+    lookup: JobLookup,
 }
 
 impl Replay {
     pub(crate) async fn run(self) -> Outcome {
-        let job = Box::pin(JobRecord::open(&self.job, &self.locator)).await?;
+        let job = self.lookup.resolve(&self.job, Intent::Read).await?;
+        let job = job.record().await?;
         self.check_options(&job).map_err(Failure::bad_input)?;
         let request = Request {
             step: self.step,

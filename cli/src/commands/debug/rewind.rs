@@ -14,9 +14,10 @@ use muster_rank::folder_of;
 use crate::branch::copy::{self, Original};
 use crate::branch::{Options, Source};
 use crate::failure::{Failure, Outcome};
-use crate::held_checkpoints::needs_download;
+use crate::job_handle::Intent;
 use crate::job_record::SKIPS_KEY;
 use crate::local::is_in_use;
+use crate::replay::inputs::needs_download;
 
 /// Roll a job back to an earlier step and continue, optionally skipping batches
 #[derive(Debug, Args)]
@@ -45,7 +46,7 @@ pub(crate) struct Rewind {
 
 impl Rewind {
     pub(crate) async fn run(self) -> Outcome {
-        let mut source = Box::pin(Source::open(&self.job, self.to, &self.options)).await?;
+        let mut source = Box::pin(self.options.open(&self.job, self.to, Intent::Delete)).await?;
         let name = &source.job.name.clone();
         let is_running = match source.cluster() {
             Some(_) => source.job.ledger.outcome.is_none(),

@@ -7,7 +7,7 @@ use super::attach;
 use super::interrupts::Interrupts;
 use crate::connect::ClusterArguments;
 use crate::failure::Outcome;
-use crate::project::lookup;
+use crate::job_handle::JobLookup;
 
 /// Run a command or a shell in a running job
 #[derive(Debug, Args)]
@@ -30,18 +30,17 @@ pub(crate) struct Exec {
     #[arg(long, short = 'T')]
     no_tty: bool,
     #[command(flatten)]
-    cluster: ClusterArguments,
+    lookup: JobLookup<ClusterArguments>,
     /// The program and its arguments [default: the job's SHELL, or bash]
     #[arg(trailing_var_arg = true)]
     command: Vec<String>,
 }
 
 impl Exec {
-    pub(crate) async fn run(mut self) -> Outcome {
-        let client = self.cluster.client_for_job(&self.job)?;
-        self.job = lookup::resolve_quietly(&self.job, &client).await?;
+    pub(crate) async fn run(self) -> Outcome {
+        let (job, client) = self.lookup.connect_quietly(&self.job).await?;
         let request = v1::ExecRequest {
-            job: self.job,
+            job,
             rank: self.rank,
             command: self.command,
             ..v1::ExecRequest::default()

@@ -18,7 +18,7 @@ use tokio::net::{TcpListener, TcpStream};
 use super::attach::{describe_state, send_data};
 use crate::connect::ClusterArguments;
 use crate::failure::{Failure, Outcome};
-use crate::project::lookup;
+use crate::job_handle::JobLookup;
 use crate::render::output::{eprint_line, print_lines};
 use crate::startup::raise_open_file_limit;
 
@@ -44,7 +44,7 @@ pub(crate) struct PortForward {
     #[arg(long, value_name = "N", default_value_t = 0)]
     rank: u32,
     #[command(flatten)]
-    cluster: ClusterArguments,
+    lookup: JobLookup<ClusterArguments>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,8 +69,8 @@ impl Ports {
 impl PortForward {
     pub(crate) async fn run(self) -> Outcome {
         raise_open_file_limit();
-        let client = self.cluster.client_for_job(&self.job)?;
-        let job = &lookup::resolve_quietly(&self.job, &client).await?;
+        let (job, client) = self.lookup.connect_quietly(&self.job).await?;
+        let job = &job;
         let has_rank =
             |view: v1::JobView| view.state == JobState::Running && self.rank < view.world_size;
         for &Ports { local, remote } in &self.ports {

@@ -6,6 +6,7 @@ use muster_proto::v1;
 use super::names::change_each;
 use crate::connect::ClusterArguments;
 use crate::failure::Outcome;
+use crate::job_handle::JobLookup;
 
 /// Save a checkpoint and stop a job at the next step boundary
 #[derive(Debug, Args)]
@@ -16,7 +17,7 @@ pub(crate) struct Cancel {
     /// The name of a job or a job array
     job: String,
     #[command(flatten)]
-    cluster: ClusterArguments,
+    lookup: JobLookup<ClusterArguments>,
     /// Print the response as JSON, one line per job
     #[arg(long)]
     json: bool,
@@ -24,8 +25,8 @@ pub(crate) struct Cancel {
 
 impl Cancel {
     pub(crate) async fn run(self) -> Outcome {
-        let client = self.cluster.client_for_job(&self.job)?;
-        change_each(&client, &self.job, self.json, async |job| {
+        let (name, client) = self.lookup.connect(&self.job).await?;
+        change_each(&client, &name, self.json, async |job| {
             Ok(client.stop(job, v1::StopReason::Cancelled).await?.message)
         })
         .await

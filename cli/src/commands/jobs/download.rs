@@ -8,8 +8,8 @@ use muster_program::snapshot::name_some;
 
 use crate::connect::ClusterArguments;
 use crate::failure::{Failure, Outcome};
+use crate::job_handle::JobLookup;
 use crate::outputs::{collect, default_folder};
-use crate::project::lookup;
 use crate::render::output::print_lines;
 use crate::review::warn_if_untrained_on;
 
@@ -31,7 +31,7 @@ pub(crate) struct Download {
     #[arg(long)]
     force: bool,
     #[command(flatten)]
-    cluster: ClusterArguments,
+    lookup: JobLookup<ClusterArguments>,
     /// Print the result as JSON
     #[arg(long)]
     json: bool,
@@ -39,8 +39,8 @@ pub(crate) struct Download {
 
 impl Download {
     pub(crate) async fn run(self) -> Outcome {
-        let client = self.cluster.client_for_job(&self.job)?;
-        let job = &lookup::resolve(&self.job, &client).await?;
+        let (job, client) = self.lookup.connect(&self.job).await?;
+        let job = &job;
         warn_if_untrained_on(&client, job).await;
         let destination = self.output.unwrap_or_else(|| default_folder(&self.job));
         let collected = collect(&client, job, &destination, self.force).await?;

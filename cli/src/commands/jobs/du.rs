@@ -14,8 +14,9 @@ use serde_json::{Value, json};
 
 use super::local_files::LocalFiles;
 use super::names::{Names, Target};
-use super::place::JobPlace;
+use crate::connect::ClusterArguments;
 use crate::failure::{Failure, Outcome};
+use crate::job_handle::{Intent, JobHandle, JobLookup};
 use crate::local::stored_run::StoredRun;
 use crate::render::output::{eprint_line, escape_control_chars, print_lines};
 use crate::render::show::table;
@@ -39,7 +40,7 @@ pub(crate) struct Du {
     /// The names of jobs or job arrays [default: all jobs]
     jobs: Vec<String>,
     #[command(flatten)]
-    place: JobPlace,
+    lookup: JobLookup<ClusterArguments>,
     /// Print one JSON object
     #[arg(long)]
     json: bool,
@@ -48,18 +49,20 @@ pub(crate) struct Du {
 impl Du {
     pub(crate) async fn run(self) -> Outcome {
         let (runs, names) = if self.jobs.is_empty() {
-            (StoredRun::list(self.place.state()), Vec::new())
+            (StoredRun::list(self.lookup.state()), Vec::new())
         } else {
-            self.place.divide(&self.jobs).await?
+            let (runs, others) = divide(&self.lookup, &self.jobs, Intent::Read).await?;
+            (runs, others.into_iter().map(|job| job.name).collect())
         };
         let mut local = measure_local_runs(runs);
         let asks_cluster = if self.jobs.is_empty() {
-            !self.place.local && (local.jobs.is_empty() || self.place.has_cluster()?)
+            !self.lookup.local
+                && (local.jobs.is_empty() || self.lookup.persistent_client()?.is_some())
         } else {
             !names.is_empty()
         };
         let reply = if asks_cluster {
-            let client = self.place.cluster.client_for_persistent_cluster()?;
+            let client = self.lookup.cluster.client_for_persistent_cluster()?;
             Box::pin(measure(&client, &names)).await?
         } else {
             std::mem::take(&mut local)
@@ -102,6 +105,30 @@ impl Du {
         print_lines(remaining_lines(&reply));
         Ok(ExitCode::SUCCESS)
     }
+}
+
+/// Divides names into local runs and a cluster's jobs.
+pub(super) async fn divide(
+    lookup: &JobLookup<ClusterArguments>,
+    names: &[String],
+    intent: Intent,
+) -> Result<(Vec<StoredRun>, Vec<JobHandle>), Failure> {
+    let mut runs = Vec::new();
+    let mut others = Vec::new();
+    for name in names {
+        let job = lookup.resolve(name, intent).await?;
+        match job.local_run() {
+            Some(run) if runs.contains(run) => {}
+            Some(run) => runs.push(run.clone()),
+            None if job.is_local() => {
+                return Err(Failure::bad_input(format!(
+                    "the local run {name} is in another state directory; specify it with --state"
+                )));
+            }
+            None => others.push(job),
+        }
+    }
+    Ok((runs, others))
 }
 
 fn measure_local_runs(runs: Vec<StoredRun>) -> v1::DiskUseReply {

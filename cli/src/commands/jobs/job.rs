@@ -7,6 +7,7 @@ use clap::{Args, Subcommand};
 
 use crate::connect::ClusterArguments;
 use crate::failure::Outcome;
+use crate::job_handle::JobLookup;
 use crate::render::output::print_lines;
 
 /// Intervene in a job that is waiting for lost machines
@@ -33,7 +34,7 @@ struct AbandonState {
     /// The job's name
     job: String,
     #[command(flatten)]
-    cluster: ClusterArguments,
+    lookup: JobLookup<ClusterArguments>,
     /// Print the response as JSON
     #[arg(long)]
     json: bool,
@@ -41,8 +42,9 @@ struct AbandonState {
 
 impl Job {
     pub(crate) async fn run(self) -> Outcome {
-        let JobCommand::AbandonState(AbandonState { job, cluster, json }) = self.command;
-        let reply = cluster.client_for_job(&job)?.abandon_state(&job).await?;
+        let JobCommand::AbandonState(AbandonState { job, lookup, json }) = self.command;
+        let (job, client) = lookup.connect(&job).await?;
+        let reply = client.abandon_state(&job).await?;
         print_lines([if json {
             serde_json::json!({
                 "job": job,

@@ -13,11 +13,9 @@ use serde_json::{Value, json};
 
 use crate::branch::abandoned;
 use crate::failure::{Failure, Outcome};
-use crate::held_checkpoints;
-use crate::job_record::Place;
+use crate::job_handle::{Intent, JobLookup, held_checkpoints};
 use crate::render::output::print_lines;
 use crate::render::show;
-use crate::run_locator::RunLocator;
 
 /// Audit which ranks ran which steps, and verify the data and checkpoints
 #[derive(Debug, Args)]
@@ -41,7 +39,7 @@ pub(crate) struct Ledger {
     #[arg(long)]
     verify: bool,
     #[command(flatten)]
-    locator: RunLocator,
+    lookup: JobLookup,
     /// Print one JSON object per line
     #[arg(long)]
     json: bool,
@@ -53,9 +51,9 @@ const MAX_ATTEMPTS: u32 = 5;
 
 impl Ledger {
     pub(crate) async fn run(mut self) -> Outcome {
-        self.job = self.locator.resolve_name(&self.job).await?;
-        let place = Place::find(&self.job, &self.locator).await?;
-        let mut ledger = place.ledger(&self.job).await?;
+        let job = self.lookup.resolve(&self.job, Intent::Read).await?;
+        self.job.clone_from(&job.name);
+        let mut ledger = job.ledger().await?;
         self.print(&ledger);
         if !self.verify {
             return Ok(ExitCode::SUCCESS);
@@ -64,7 +62,7 @@ impl Ledger {
         let problems = loop {
             let mut problems = faults(&ledger);
             let mut local = ledger.clone();
-            let result = held_checkpoints::localize(&self.locator.cluster, &self.job, &mut local)
+            let result = held_checkpoints::localize(&job, &mut local)
                 .map_err(|failure| vec![failure.text])
                 .and_then(|_copies| muster_rank::verify(&local, muster_models::build));
             match result {
@@ -79,7 +77,7 @@ impl Ledger {
                 Ok(_) => {}
                 Err(others) => problems.extend(others),
             }
-            let newer = place.ledger(&self.job).await?;
+            let newer = job.ledger().await?;
             if newer.manifests == ledger.manifests || attempts == MAX_ATTEMPTS {
                 break problems;
             }

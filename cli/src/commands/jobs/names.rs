@@ -133,7 +133,6 @@ pub(super) async fn change_each(
             message
         }]);
     };
-    let name = &lookup::resolve(name, client).await?;
     let Target::Array(mut jobs) = Names::new(client).resolve(name).await? else {
         print(name, change(name).await?);
         return Ok(ExitCode::SUCCESS);

@@ -1,5 +1,6 @@
 //! `muster ps`: lists jobs.
 
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Args;
@@ -7,11 +8,11 @@ use muster_client::json;
 use muster_cluster::text::format_count;
 use muster_proto::{JobState, v1};
 
+use crate::connect::ReadArguments;
 use crate::failure::Outcome;
 use crate::local::past_runs;
 use crate::render::output::{eprint_line, print_lines, terminal_width};
 use crate::render::{queue, show};
-use crate::run_locator::RunLocator;
 
 /// List jobs, with the reason that each queued job is waiting
 #[derive(Debug, Args)]
@@ -23,8 +24,11 @@ use crate::run_locator::RunLocator;
      Example: muster ps --coordinator 10.0.0.1:4600,10.0.0.2:4600"
 )]
 pub(crate) struct Ps {
+    /// State directory of local runs [default: muster in the XDG state directory]
+    #[arg(long, value_name = "FOLDER", env = "MUSTER_STATE")]
+    state: Option<PathBuf>,
     #[command(flatten)]
-    locator: RunLocator,
+    cluster: ReadArguments,
     /// Print one JSON object per line
     #[arg(long)]
     json: bool,
@@ -32,8 +36,8 @@ pub(crate) struct Ps {
 
 impl Ps {
     pub(crate) async fn run(self) -> Outcome {
-        let cluster = &self.locator.cluster;
-        let mut local_runs = past_runs::find(self.locator.state.as_deref());
+        let cluster = &self.cluster;
+        let mut local_runs = past_runs::find(self.state.as_deref());
         if cluster.has_no_cluster() && !local_runs.is_empty() {
             eprint_line("no cluster of yours is running on this machine; showing local runs");
             self.print(&local_runs);

@@ -17,10 +17,10 @@ use muster_proto::v1;
 
 use super::du;
 use super::local_files::{LocalFiles, lock_for_removal};
-use super::place::JobPlace;
+use crate::connect::ClusterArguments;
 use crate::failure::{Failure, Outcome};
+use crate::job_handle::{Intent, JobHandle, JobLookup};
 use crate::local::stored_run::StoredRun;
-use crate::project::lookup;
 use crate::render::output::{eprint_line, print_lines};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -47,7 +47,7 @@ pub(crate) struct Rm {
     #[arg(long)]
     include_newer: bool,
     #[command(flatten)]
-    place: JobPlace,
+    lookup: JobLookup<ClusterArguments>,
     /// Print the result as one JSON object
     #[arg(long, requires = "yes")]
     json: bool,
@@ -55,11 +55,11 @@ pub(crate) struct Rm {
 
 impl Rm {
     pub(crate) async fn run(self) -> Outcome {
-        let (runs, others) = self.place.divide(&self.jobs).await?;
+        let (runs, others) = du::divide(&self.lookup, &self.jobs, Intent::Delete).await?;
         match (runs.first(), others.first()) {
-            (None, _) => Box::pin(self.remove_from_cluster()).await,
+            (None, _) => Box::pin(self.remove_from_cluster(&others)).await,
             // A script that cleans up a cluster, or repeats this command, must not delete a local run.
-            (Some(run), None) if self.yes && self.place.has_working_cluster().await? => {
+            (Some(run), None) if self.yes && self.has_working_cluster().await? => {
                 Err(Failure::bad_input(format!(
                     "the cluster has no job named {:?}; to delete the local run, pass --local",
                     run.name
@@ -67,8 +67,8 @@ impl Rm {
             }
             (Some(_), None) => self.remove_local_runs(&runs),
             (Some(run), Some(other)) => Err(Failure::bad_input(format!(
-                "{} is a local run, but {other} is not; remove them with separate commands",
-                run.name
+                "{} is a local run, but {} is not; remove them with separate commands",
+                run.name, other.name
             ))),
         }
     }
@@ -85,7 +85,7 @@ impl Rm {
                 failure.text += "\nto remove it anyway, delete that folder";
                 failure
             })?;
-        let mut remaining = StoredRun::list(self.place.state());
+        let mut remaining = StoredRun::list(self.lookup.state());
         remaining.retain(|run| !runs.contains(run));
         let warn = |failure: &Failure| eprint_line(&format!("warning: {}", failure.text));
         let readers = remaining
@@ -127,11 +127,18 @@ impl Rm {
         self.report(&plan, false)
     }
 
-    async fn remove_from_cluster(mut self) -> Outcome {
-        let client = self.place.cluster.client_for_persistent_cluster()?;
-        for job in &mut self.jobs {
-            *job = lookup::resolve(job, &client).await?;
+    /// Whether there is a cluster that can have run a job, and the user has not excluded it.
+    async fn has_working_cluster(&self) -> Result<bool, Failure> {
+        match self.lookup.persistent_client()? {
+            Some(client) => Ok(!client.nodes().await?.nodes.is_empty()),
+            None => Ok(false),
         }
+    }
+
+    async fn remove_from_cluster(mut self, jobs: &[JobHandle]) -> Outcome {
+        let client = self.lookup.cluster.client_for_persistent_cluster()?;
+        jobs.iter().for_each(JobHandle::mention_project);
+        self.jobs = jobs.iter().map(|job| job.name.clone()).collect();
         let mut plan = Box::pin(du::measure(&client, &self.jobs)).await?;
         // A job that has just ended may still be storing its outputs.
         if plan.jobs.iter().any(|it| !it.obstacle.is_empty()) {

@@ -6,7 +6,7 @@ use clap::Args;
 
 use crate::connect::ClusterArguments;
 use crate::failure::Outcome;
-use crate::project::lookup;
+use crate::job_handle::JobLookup;
 use crate::render::output::print_lines;
 
 /// Resize a running job (elastic scaling)
@@ -23,7 +23,7 @@ pub(crate) struct Scale {
     #[arg(value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     max: u32,
     #[command(flatten)]
-    cluster: ClusterArguments,
+    lookup: JobLookup<ClusterArguments>,
     /// Print the response as JSON
     #[arg(long)]
     json: bool,
@@ -31,8 +31,8 @@ pub(crate) struct Scale {
 
 impl Scale {
     pub(crate) async fn run(mut self) -> Outcome {
-        let client = self.cluster.client_for_job(&self.job)?;
-        self.job = lookup::resolve(&self.job, &client).await?;
+        let (job, client) = self.lookup.connect(&self.job).await?;
+        self.job = job;
         let reply = client.scale(&self.job, self.max).await?;
         print_lines([if self.json {
             serde_json::json!({

@@ -6,10 +6,9 @@ use clap::Args;
 use muster_client::json;
 
 use crate::failure::Outcome;
-use crate::job_record::Place;
+use crate::job_handle::{Intent, JobLookup, Location};
 use crate::render::output::{eprint_line, print_colored, print_lines};
 use crate::render::{plot, queue, show};
-use crate::run_locator::RunLocator;
 use crate::steps::{Steps, display_name};
 
 /// Show a job's status, ranks, checkpoints and membership changes
@@ -19,7 +18,7 @@ pub(crate) struct Show {
     /// The job's name
     job: String,
     #[command(flatten)]
-    locator: RunLocator,
+    lookup: JobLookup,
     /// Print one JSON object
     #[arg(long)]
     json: bool,
@@ -29,11 +28,10 @@ pub(crate) struct Show {
 }
 
 impl Show {
-    pub(crate) async fn run(mut self) -> Outcome {
-        self.job = self.locator.resolve_name(&self.job).await?;
+    pub(crate) async fn run(self) -> Outcome {
+        let handle = self.lookup.resolve(&self.job, Intent::Read).await?;
         if self.plot {
-            let RunLocator { state, cluster } = &self.locator;
-            let steps = Steps::load(&self.job, cluster, state.as_deref()).await?;
+            let steps = Steps::load(&handle).await?;
             let jobs = std::slice::from_ref(&steps);
             let curves =
                 ["loss", "held_out_loss"].map(|name| (display_name(jobs, name), steps.curve(name)));
@@ -41,9 +39,8 @@ impl Show {
             print_colored([plot::plot(&nonempty.collect::<Vec<_>>())]);
             return Ok(ExitCode::SUCCESS);
         }
-        let place = Place::find(&self.job, &self.locator).await?;
-        let job = place.view(&self.job).await?;
-        if matches!(place, Place::Local(_)) {
+        let job = handle.view().await?;
+        if matches!(handle.location, Location::Stored(_)) {
             // Released versions of `muster.client` recognize the start of this notice.
             eprint_line("this is a past run on this machine; use --plot to see its curves");
         }

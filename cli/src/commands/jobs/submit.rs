@@ -111,7 +111,7 @@ enum Attempt {
 
 impl Submit {
     pub(crate) async fn run(mut self) -> Outcome {
-        self.job.locator.cluster = self.cluster.clone().into();
+        self.job.lookup.cluster = self.cluster.clone().into();
         self.job.flags = [self.resources.overrides(), self.queue.overrides()].concat();
         self.apply_command()?;
         let mut requests = match &self.array {

@@ -7,6 +7,7 @@ use muster_proto::v1;
 use super::names::change_each;
 use crate::connect::ClusterArguments;
 use crate::failure::Outcome;
+use crate::job_handle::JobLookup;
 
 /// Keep a job in the queue, or suspend it, until it is released
 #[derive(Debug, Args)]
@@ -56,7 +57,7 @@ struct JobOrArray {
     /// The name of a job or a job array
     job: String,
     #[command(flatten)]
-    cluster: ClusterArguments,
+    lookup: JobLookup<ClusterArguments>,
     /// Print the response as JSON, one line per job
     #[arg(long)]
     json: bool,
@@ -95,8 +96,8 @@ impl JobOrArray {
     }
 
     async fn apply(self, update: v1::JobUpdate) -> Outcome {
-        let client = self.cluster.client_for_job(&self.job)?;
-        change_each(&client, &self.job, self.json, async |job| {
+        let (name, client) = self.lookup.connect(&self.job).await?;
+        change_each(&client, &name, self.json, async |job| {
             let update = v1::JobUpdate {
                 job: job.to_owned(),
                 ..update.clone()

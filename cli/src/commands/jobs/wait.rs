@@ -9,7 +9,7 @@ use muster_proto::{JobState, v1};
 use super::names::{Names, Target, removed_failure};
 use crate::connect::ClusterArguments;
 use crate::failure::{Failure, Outcome, exit_code_for_state};
-use crate::project::lookup;
+use crate::job_handle::JobLookup;
 use crate::render::output::{eprint_line, print_lines};
 use crate::render::stored_outputs;
 use crate::review::warn_if_untrained;
@@ -26,7 +26,7 @@ pub(crate) struct Wait {
     /// The name of a job or a job array
     job: String,
     #[command(flatten)]
-    cluster: ClusterArguments,
+    lookup: JobLookup<ClusterArguments>,
     /// Print the `finished` event as JSON, one line per job
     #[arg(long)]
     json: bool,
@@ -34,8 +34,8 @@ pub(crate) struct Wait {
 
 impl Wait {
     pub(crate) async fn run(mut self) -> Outcome {
-        let client = self.cluster.client_for_job(&self.job)?;
-        self.job = lookup::resolve(&self.job, &client).await?;
+        let (job, client) = self.lookup.connect(&self.job).await?;
+        self.job = job;
         match Names::new(&client).resolve(&self.job).await? {
             Target::Job => Ok(self.report(&self.job, until_end(&client, &self.job).await?)),
             Target::Array(jobs) => self.wait_for_array(&client, jobs).await,

@@ -138,7 +138,7 @@ impl Evaluate {
         num_ranks: usize,
         signals: &mut Signals,
     ) -> Result<Option<Vec<Evaluation>>, Failure> {
-        let state = state_folder(self.model.locator.state.as_deref())?;
+        let state = state_folder(self.model.lookup.state())?;
         fs::create_dir_all(&state)?;
         let folder = tempfile::Builder::new()
             .prefix("evaluate-")

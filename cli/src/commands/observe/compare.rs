@@ -5,11 +5,12 @@ use std::process::ExitCode;
 use clap::Args;
 
 use crate::commands::observe::metrics::names;
-use crate::failure::{Failure, Outcome};
+use crate::failure::Outcome;
+use crate::job_handle::{Intent, JobHandle, JobLookup};
 use crate::render::output::{escape_control_chars, print_colored};
 use crate::render::run_table::{cell, differing_keys};
 use crate::render::{plot, show};
-use crate::run_locator::{RunLocator, Settings, fetch_settings};
+use crate::settings::{Settings, fetch_settings, local_settings};
 use crate::steps::{Steps, display_name};
 
 /// Compare the settings, results and curves of jobs
@@ -21,7 +22,7 @@ pub(crate) struct Compare {
     #[arg(value_name = "JOB", required = true, num_args = 2..)]
     jobs: Vec<String>,
     #[command(flatten)]
-    locator: RunLocator,
+    lookup: JobLookup,
     /// The metric to plot: a column of `muster metrics JOB`, or validation_NAME
     #[arg(long, value_name = "NAME", default_value = "loss")]
     metric: String,
@@ -29,10 +30,12 @@ pub(crate) struct Compare {
 
 impl Compare {
     pub(crate) async fn run(self) -> Outcome {
-        let steps = self.locator.load_steps(&self.jobs).await?;
+        let mut steps = Vec::new();
         let mut settings = Vec::new();
-        for job in &self.jobs {
-            settings.push(self.load_settings(job).await?);
+        for name in &self.jobs {
+            let job = self.lookup.resolve(name, Intent::Read).await?;
+            steps.push(Steps::load(&job).await?);
+            settings.push(load_settings(&job).await);
         }
         super::plot::require_metric(&steps, &self.metric)?;
         let header: Vec<&str> = [""]
@@ -54,17 +57,14 @@ impl Compare {
     }
 }
 
-impl Compare {
-    /// Returns a job's training settings from its cluster, or else from its last checkpoint.
-    async fn load_settings(&self, job: &str) -> Result<Settings, Failure> {
-        if !self.locator.cluster.has_no_cluster()
-            && let Some(settings) =
-                fetch_settings(&self.locator.cluster.client_for_job(job)?, job).await
-        {
-            return Ok(settings);
-        }
-        Ok(self.locator.local_settings(job).unwrap_or_default())
+/// Returns a job's training settings from its coordinator, or else from its last checkpoint.
+async fn load_settings(job: &JobHandle) -> Settings {
+    if let Ok(client) = job.client()
+        && let Some(settings) = fetch_settings(client, &job.name).await
+    {
+        return settings;
     }
+    job.local_run().and_then(local_settings).unwrap_or_default()
 }
 
 /// Returns one row for each setting that differs between the jobs.

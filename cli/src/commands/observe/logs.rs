@@ -10,12 +10,12 @@ use clap::Args;
 use muster_client::Client;
 
 use self::merged_log::{Contents, Line, MergedLog, Position};
-use crate::commands::jobs::place::JobPlace;
 use crate::commands::jobs::wait::{until_end, warn_of_missing_output};
+use crate::connect::ClusterArguments;
 use crate::failure::{Outcome, exit_code_for_state};
+use crate::job_handle::{Intent, JobLookup, Location};
 use crate::local::stored_run::StoredRun;
 use crate::local::{is_in_use, past_runs};
-use crate::project::lookup;
 use crate::render::output::{eprint_line, print_colored, print_lines};
 
 /// The interval at which `--until-end` checks whether a local run has exited.
@@ -33,7 +33,7 @@ pub(crate) struct Logs {
     /// The job's name
     job: String,
     #[command(flatten)]
-    place: JobPlace,
+    lookup: JobLookup<ClusterArguments>,
     /// Keep printing new lines as they arrive, until Ctrl-C
     #[arg(long, short)]
     follow: bool,
@@ -62,16 +62,15 @@ impl Logs {
             (false, rank, is_json) => Contents::Output { rank, is_json },
         };
         // A program that asks a cluster about a job must not get a local run with the same name.
-        let is_for_cluster = (self.json || self.events) && self.place.has_cluster()?;
-        let local = if is_for_cluster {
-            None
+        let is_for_cluster =
+            (self.json || self.events) && self.lookup.persistent_client()?.is_some();
+        let intent = if is_for_cluster {
+            Intent::Call
         } else {
-            Box::pin(self.place.find_local_run(&self.job)).await?
+            Intent::Read
         };
-        if let Some(run) = local
-            .as_ref()
-            .filter(|run| !is_in_use(&run.folder) || self.place.is_explicit())
-        {
+        let job = self.lookup.resolve(&self.job, intent).await?;
+        if let Location::Stored(run) = &job.location {
             let mut position = Position::default();
             merged_log::read_stored(run, contents, &mut position, self.tail, &mut print)?;
             if self.until_end {
@@ -79,24 +78,21 @@ impl Logs {
             }
             return Ok(ExitCode::SUCCESS);
         }
-        if let Some(run) = &local {
-            self.job.clone_from(&run.name);
-        }
-        let client = self.place.cluster.client_for_job(&self.job)?;
-        self.job = lookup::resolve_quietly(&self.job, &client).await?;
+        self.job.clone_from(&job.name);
+        let client = job.client()?;
         let mut missing = Vec::new();
         if !self.events && !self.until_end {
             missing = Box::pin(client.wait_for_log(&self.job)).await?;
         }
-        let mut log = MergedLog::new(&client, &self.job, contents);
+        let mut log = MergedLog::new(client, &self.job, contents);
         let is_open = match self.tail {
             Some(count) => Box::pin(log.tail(count)).await?.into_iter().all(print),
             None => Box::pin(log.read_existing(&mut print)).await?,
         };
         warn_of_missing_output(&self.job, &missing);
         if is_open && self.until_end {
-            let Some(run) = &local else {
-                return Box::pin(follow_until_end(log, &client, &self.job)).await;
+            let Some(run) = job.local_run() else {
+                return Box::pin(follow_until_end(log, client, &self.job)).await;
             };
             let mut print = print;
             // The run's coordinator exits with it, and the rest is then in its files.

@@ -11,10 +11,9 @@ use std::process::ExitCode;
 use clap::Args;
 use muster_data::CsvQuoter;
 
-use crate::connect::ReadArguments;
 use crate::failure::{Failure, Outcome};
+use crate::job_handle::JobLookup;
 use crate::render::output::{ModelOutput, eprint_line};
-use crate::run_locator::RunLocator;
 use crate::steps::Steps;
 
 /// Export per-step metrics as CSV, Parquet or TensorBoard files
@@ -31,7 +30,7 @@ pub(crate) struct Metrics {
     #[arg(value_name = "JOB", required = true)]
     jobs: Vec<String>,
     #[command(flatten)]
-    cluster: ReadArguments,
+    lookup: JobLookup,
     /// Write a Parquet file instead of printing CSV
     #[arg(long, value_name = "FILE", conflicts_with = "tensorboard")]
     parquet: Option<PathBuf>,
@@ -45,15 +44,7 @@ pub(crate) struct Metrics {
 
 impl Metrics {
     pub(crate) async fn run(self) -> Outcome {
-        let mut jobs = Vec::new();
-        for job in &self.jobs {
-            let locator = RunLocator {
-                state: None,
-                cluster: self.cluster.clone(),
-            };
-            let job = locator.resolve_name(job).await?;
-            jobs.push(Steps::load(&job, &self.cluster, None).await?);
-        }
+        let jobs = Steps::load_all(&self.lookup, &self.jobs).await?;
         let write_error = |path: &Path| {
             let path = path.display().to_string();
             move |error: io::Error| Failure::failed(format!("cannot write {path}: {error}"))

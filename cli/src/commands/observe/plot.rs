@@ -9,9 +9,9 @@ use muster_inference::{Error, Map, Model, ParameterChoice};
 
 use crate::commands::observe::metrics::names;
 use crate::failure::{Failure, Outcome};
+use crate::job_handle::{JobLookup, locate_model};
 use crate::render::output::{eprint_line, escape_control_chars, print_colored};
 use crate::render::plot::{Curve, map, plot, svg};
-use crate::run_locator::RunLocator;
 use crate::steps::{Steps, display_name};
 
 /// Plot training curves or a self-organizing map, in the terminal or as SVG
@@ -36,7 +36,7 @@ pub(crate) struct Plot {
     #[arg(long, value_name = "FILE.svg", value_parser = parse_svg_path, num_args = 0..=1, default_missing_value = "-")]
     svg: Option<PathBuf>,
     #[command(flatten)]
-    locator: RunLocator,
+    lookup: JobLookup,
 }
 
 /// Requires the `.svg` extension, so that a job name or data file is never mistaken for the output
@@ -53,7 +53,7 @@ impl Plot {
         if self.map {
             return self.write(self.draw_map()?);
         }
-        let jobs = self.locator.load_steps(&self.jobs).await?;
+        let jobs = Steps::load_all(&self.lookup, &self.jobs).await?;
         // The metric identifies a map without loading the checkpoint of every job that is plotted.
         if let ([job], []) = (&jobs[..], &self.metric[..])
             && job.metric_index("quantization_error").is_some()
@@ -89,7 +89,7 @@ impl Plot {
         let [job] = &self.jobs[..] else {
             return Err(Failure::bad_input("--map draws one model; specify one job"));
         };
-        let location = self.locator.locate_model(job, Path::new(job))?;
+        let location = locate_model(&self.lookup, job, Path::new(job))?;
         let saved = location.open(ParameterChoice::Best)?;
         let kind = match &saved.card {
             Some(card) => format!("of the family {:?}", card.family),

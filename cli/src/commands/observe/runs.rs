@@ -1,16 +1,19 @@
 //! `muster runs`: lists local and cluster runs in one table.
 
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Args;
 use muster_inference::Score;
 use muster_proto::v1;
 
+use crate::connect::ReadArguments;
 use crate::failure::{Failure, Outcome};
 use crate::local::past_runs;
+use crate::local::stored_run::StoredRun;
 use crate::render::output::{eprint_line, print_lines};
 use crate::render::run_table::{RunSummary, table};
-use crate::run_locator::{RunLocator, Settings, fetch_settings};
+use crate::settings::{Settings, fetch_settings, local_settings};
 
 /// List local and cluster runs with their validation metrics and settings
 #[derive(Debug, Args)]
@@ -28,27 +31,31 @@ pub(crate) struct Runs {
     /// Print one JSON object per line, with all settings
     #[arg(long)]
     json: bool,
+    /// State directory of local runs [default: muster in the XDG state directory]
+    #[arg(long, value_name = "FOLDER", env = "MUSTER_STATE")]
+    state: Option<PathBuf>,
     #[command(flatten)]
-    locator: RunLocator,
+    cluster: ReadArguments,
 }
 
 impl Runs {
     pub(crate) async fn run(self) -> Outcome {
         let mut runs = match self.cluster_runs().await {
             Ok(runs) => runs,
-            Err(failure) if self.locator.cluster.has_explicit_coordinator() => return Err(failure),
+            Err(failure) if self.cluster.has_explicit_coordinator() => return Err(failure),
             Err(failure) => {
                 eprint_line(&format!("warning: {}", failure.text));
                 Vec::new()
             }
         };
-        for view in past_runs::find(self.locator.state.as_deref())
+        for view in past_runs::find(self.state.as_deref())
             .into_iter()
             .filter(|view| self.matches_prefix(view))
         {
             runs.push(summarize(
                 "local",
-                self.locator.local_settings(&view.job),
+                StoredRun::find(&view.job, self.state.as_deref())
+                    .and_then(|run| local_settings(&run)),
                 view,
             ));
         }
@@ -72,7 +79,7 @@ impl Runs {
 
     async fn cluster_runs(&self) -> Result<Vec<(u64, RunSummary)>, Failure> {
         let mut runs = Vec::new();
-        if let Some(client) = self.locator.cluster.persistent_client()? {
+        if let Some(client) = self.cluster.persistent_client()? {
             for view in client
                 .jobs_with_details()
                 .await?

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 
 use crate::connect::ClusterArguments;
 use crate::failure::{Failure, Outcome};
-use crate::project::lookup;
+use crate::job_handle::JobLookup;
 use crate::render::output::{eprint_line, print_lines};
 
 /// The time limit for the workers to collect the stacks.
@@ -30,13 +30,13 @@ pub(crate) struct Stacks {
     /// The job's name
     job: String,
     #[command(flatten)]
-    cluster: ClusterArguments,
+    lookup: JobLookup<ClusterArguments>,
 }
 
 impl Stacks {
     pub(crate) async fn run(mut self) -> Outcome {
-        let client = self.cluster.client_for_job(&self.job)?;
-        self.job = lookup::resolve_quietly(&self.job, &client).await?;
+        let (job, client) = self.lookup.connect_quietly(&self.job).await?;
+        self.job = job;
         let request = v1::LogsRequest {
             job: self.job.clone(),
             ..v1::LogsRequest::default()

@@ -19,10 +19,11 @@ use crate::failure::{Failure, INTERRUPTED, Outcome};
 use crate::local::child_run::ChildRun;
 use crate::local::memory_limit::limit_by_memory;
 use crate::local::signals::{Signals, StopRequest};
+use crate::local::stored_run::StoredRun;
 use crate::project::Relation;
 use crate::render::output::{eprint_line, escape_control_chars};
 use crate::render::run_table::{RunSummary, differing_keys};
-use crate::run_locator::Settings;
+use crate::settings::{Settings, local_settings};
 
 /// The state shown for a run that the sweep has not started, and that therefore has no job.
 const NOT_STARTED: &str = "waiting";
@@ -95,10 +96,8 @@ impl Train {
     /// allowed.
     fn check_earlier_run(&self, job: &Variant) -> Result<(), Failure> {
         let spec = &job.request.job.spec;
-        let mut old = self
-            .job
-            .locator
-            .local_settings(spec.name.as_str())
+        let mut old = StoredRun::find(spec.name.as_str(), self.job.lookup.state())
+            .and_then(|run| local_settings(&run))
             .filter(|_| !self.job.fresh)
             .unwrap_or_default();
         if let Some(list) = old.get_mut(variables::KEY) {
@@ -169,6 +168,7 @@ impl Train {
         );
         command.arg(format!("--ranks-per-gpu={}", self.ranks_per_gpu));
         command.args(self.job.fresh.then_some("--fresh"));
+        command.args(self.job.local.then_some("--local"));
         command.args(self.job.take_over.then_some("--take-over"));
         if let Some(interval) = &self.job.checkpoint_every {
             command.arg(format!("--checkpoint-every={interval}"));

@@ -42,6 +42,9 @@ pub(crate) struct Plan {
     /// Override a job file key, such as workers.partition=stages; may be repeated
     #[arg(long, value_name = "KEY=VALUE")]
     set: Vec<String>,
+    /// Take model.from from a local run, even if a cluster has a job with the same name
+    #[arg(long)]
+    local: bool,
     /// Number of ranks [default: one per core, within the job's range]
     #[arg(long = "nproc", alias = "workers", value_name = "N", value_parser = parse_nonzero::<NonZero<u32>>)]
     workers: Option<NonZero<u32>>,
@@ -69,6 +72,7 @@ impl Plan {
             file: self.file,
             set: self.set,
             is_standalone: true,
+            local: self.local,
             ..JobArguments::default()
         };
         let request = prepare(&job, |workers| {

@@ -2,7 +2,7 @@
 
 use muster_cluster::job::{Affects, Table};
 
-use crate::run_locator::Settings;
+use crate::settings::Settings;
 
 const COMMAND_KEY: &str = "program.command";
 

@@ -15,10 +15,10 @@ use muster_inference::{Model, Objective};
 
 use super::html::{self, Figures};
 use super::report::Report;
+use crate::arguments::has_extension;
 use crate::commands::model::ModelArguments;
 use crate::failure::Failure;
 use crate::render::output::{eprint_line, escape_control_chars};
-use crate::run_locator::has_extension;
 use crate::steps::Steps;
 
 /// The options that select analyses.
@@ -159,11 +159,11 @@ fn load_history(arguments: &ModelArguments, model: &Model) -> Result<Option<Step
     let mut jobs = Vec::new();
     crate::startup::block_on(async {
         // The report is useful without the curves.
-        let steps = arguments.locator.load_steps(&[job]).await;
+        let steps = Steps::load_all(&arguments.lookup, &[job]).await;
         jobs = steps.unwrap_or_default();
         Ok(ExitCode::SUCCESS)
     })?;
-    // A local run and a cluster's job may share a name, so compare the validation results.
+    // A directory may have the name of another job, so compare the validation results.
     let is_other_job = |steps: &Steps| {
         model.card().metrics.is_some_and(|score| {
             let mut curve = steps.curve("held_out_loss").into_iter();

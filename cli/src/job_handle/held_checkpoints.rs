@@ -9,28 +9,18 @@ use muster_cluster::state::Manifest;
 use muster_proto::v1;
 use muster_storage::cache::{Cache, Entry};
 
-use crate::connect::ReadArguments;
+use super::JobHandle;
 use crate::failure::Failure;
+use crate::replay::inputs::needs_download;
 
 /// Writes the file of a checkpoint with this name.
 type Download<'a> = dyn Fn(&v1::Manifest, &str, &mut File) -> io::Result<()> + 'a;
 
-/// Whether a checkpoint has a file that only the cluster can supply.
-pub(crate) fn needs_download(manifest: &v1::Manifest) -> bool {
-    let is_here = |file: &v1::FileRef| Path::new(&manifest.folder).join(&file.name).is_file();
-    let mut files = manifest.files.iter();
-    files.any(|file| !file.holders.is_empty() && !is_here(file))
-}
-
 /// Returns a local folder with the model of a checkpoint.
-pub(crate) fn model(
-    cluster: &ReadArguments,
-    job: &str,
-    manifest: &v1::Manifest,
-) -> Result<PathBuf, Failure> {
-    let name = JobName::from_reference(job)
-        .ok_or_else(|| Failure::bad_input(format!("invalid job name {job:?}")))?;
-    with_downloads(cluster, job, |download| {
+pub(crate) fn model(job: &JobHandle, manifest: &v1::Manifest) -> Result<PathBuf, Failure> {
+    let name = JobName::from_reference(&job.name)
+        .ok_or_else(|| Failure::bad_input(format!("invalid job name {:?}", job.name)))?;
+    with_downloads(job, |download| {
         let fetch = |file: &str, into: &mut File| download(manifest, file, into);
         Ok(muster_job::cache_checkpoint(
             name,
@@ -43,15 +33,14 @@ pub(crate) fn model(
 /// Points the manifests of a ledger to local copies of their files, where necessary. The copies
 /// stay for as long as the returned entries.
 pub(crate) fn localize(
-    cluster: &ReadArguments,
-    job: &str,
+    job: &JobHandle,
     ledger: &mut v1::LedgerReply,
 ) -> Result<Vec<Entry>, Failure> {
     let manifests = ledger.manifests.iter_mut();
     let manifests = manifests.filter(|manifest| needs_download(manifest));
     let entries = manifests.map(|manifest| {
         let key = Manifest::from(manifest.clone()).hash();
-        let entry = with_downloads(cluster, job, |download| {
+        let entry = with_downloads(job, |download| {
             let fill = |folder: &Path| {
                 manifest.files.iter().try_for_each(|file| {
                     let name = Path::new(&file.name).file_name().unwrap_or_default();
@@ -68,21 +57,20 @@ pub(crate) fn localize(
 
 /// Runs `work` on a thread with a runtime of its own, because callers may or may not be inside one.
 fn with_downloads<T: Send>(
-    cluster: &ReadArguments,
-    job: &str,
+    job: &JobHandle,
     work: impl FnOnce(&Download<'_>) -> Result<T, Failure> + Send,
 ) -> Result<T, Failure> {
     let run = || {
         let mut builder = tokio::runtime::Builder::new_current_thread();
         let runtime = builder.enable_all().build()?;
-        let client = runtime.block_on(async { cluster.client_for_job(job) })?;
+        let client = runtime.block_on(async { job.reconnect() })?;
         work(&|manifest, name, into| {
             let is_held = |file: &v1::FileRef| file.name == name && !file.holders.is_empty();
             if !manifest.files.iter().any(is_held) {
                 let mut file = File::open(Path::new(&manifest.folder).join(name))?;
                 return io::copy(&mut file, into).map(drop);
             }
-            let download = client.download_checkpoint_file(job, name, into);
+            let download = client.download_checkpoint_file(&job.name, name, into);
             runtime
                 .block_on(Box::pin(download))
                 .map_err(io::Error::other)
