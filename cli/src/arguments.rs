@@ -1,7 +1,7 @@
-//! Argument parsers shared by several commands: numbers, addresses and the state directory.
+//! Argument parsers shared by several commands: numbers, addresses and sizes.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use muster_cluster::job::spec::CheckpointInterval;
@@ -10,9 +10,6 @@ use crate::failure::Failure;
 
 /// The default port of a coordinator.
 pub(crate) const DEFAULT_PORT: u16 = 4600;
-
-/// The variable that holds a join token, or the shared secret of a run's launchers.
-pub(crate) const TOKEN_ENV_VAR: &str = "MUSTER_TOKEN";
 
 /// Parses a number whose type excludes zero.
 pub(crate) fn parse_nonzero<T: std::str::FromStr>(text: &str) -> Result<T, String> {
@@ -84,19 +81,6 @@ pub(crate) fn peer_map(members: Vec<(u64, String)>) -> Result<BTreeMap<u64, Stri
         }
     }
     Ok(peers)
-}
-
-/// Returns the user's persistent state directory: `--state` or `MUSTER_STATE`, or else `muster` in
-/// the XDG state directory.
-pub(crate) fn state_folder(explicit: Option<&Path>) -> Result<PathBuf, Failure> {
-    if let Some(explicit) = explicit {
-        return Ok(std::path::absolute(explicit)?);
-    }
-    muster_client::state_folder()?.ok_or_else(|| {
-        Failure::bad_input(
-            "neither XDG_STATE_HOME nor HOME is set; specify a state directory with --state",
-        )
-    })
 }
 
 /// Whether a file name has this extension, in any case.

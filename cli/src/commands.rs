@@ -9,6 +9,7 @@ mod jobs;
 mod model;
 mod observe;
 mod pack_outputs;
+mod sandbox;
 mod train;
 
 use std::process::ExitCode;
@@ -22,7 +23,7 @@ use self::observe::{compare, dashboard, logs, metrics, plot, runs, stacks, top, 
 use self::train::{bench, check, data, init, plan, run};
 use crate::failure::{Failure, Outcome};
 use crate::render::output;
-use crate::startup::block_on;
+use crate::startup::{block_on, prepare_process};
 
 /// Fault-tolerant, elastic distributed training
 #[derive(Debug, Parser)]
@@ -101,7 +102,7 @@ pub(crate) enum Command {
     },
     /// Run a command in a sandbox (started by check, bench and replay)
     #[command(hide = true)]
-    Sandbox(crate::sandbox::enter::Enter),
+    Sandbox(sandbox::Enter),
     Replay(debug::replay::Replay),
     Rewind(debug::rewind::Rewind),
     Fork(debug::fork::Fork),
@@ -180,7 +181,12 @@ pub(crate) fn run(command: Command) -> Outcome {
         Command::Mask => return Ok(muster_worker::mask_output()),
         Command::Outputs(outputs) => outputs.run()?,
         Command::JobFiles => muster_rank::handle_job_files(std::io::stdin(), std::io::stdout())?,
-        Command::Recompute { task } => return crate::replay::child::run(&task),
+        Command::Recompute { task } => {
+            prepare_process();
+            return muster_runs::replay::child::run(&task, |line| {
+                output::print_verbatim([line]);
+            });
+        }
         Command::Sandbox(enter) => return enter.run(),
         Command::Init(init) => return init.run(),
         Command::Predict(predict) => return predict.run(),

@@ -9,12 +9,12 @@ mod model;
 
 use muster_client::Client;
 use muster_proto::v1;
+use muster_runs::job_record::JobRecord;
+use muster_runs::past_runs;
+use muster_runs::stored_run::StoredRun;
 
 use crate::connect::ReadArguments;
 use crate::failure::Failure;
-use crate::job_record::JobRecord;
-use crate::local::past_runs;
-use crate::local::stored_run::StoredRun;
 use crate::render::output::{eprint_line, eprint_once};
 pub(crate) use lookup::{Intent, JobLookup};
 pub(crate) use model::{locate_job, locate_model};

@@ -1,11 +1,7 @@
 //! The command-line side of job preparation: shared options, default job names, and progress
 //! output. The checks themselves are in `muster-job`.
 
-mod data_inputs;
 pub(crate) mod image;
-pub(crate) mod inputs;
-mod resume;
-pub(crate) mod snapshot;
 
 use std::collections::BTreeMap;
 use std::os::unix::ffi::OsStringExt as _;
@@ -16,17 +12,15 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use muster_cluster::job::Override;
 use muster_cluster::job::spec::WorkersSpec;
-use muster_job::{JobFile, PreparedJob, model_at_path, read_text};
-use muster_program::jobs::ProgramSpec;
+use muster_job::{JobFile, model_at_path, read_text};
+use muster_runs::project::claim::Claim;
+use muster_runs::request::JobRequest;
+use muster_runs::request::snapshot::SnapshotOptions;
 
 use crate::arguments::{parse_checkpoint_interval, parse_size};
-use crate::branch::Branch;
 use crate::failure::Failure;
 use crate::job_handle::{JobLookup, locate_model};
-use crate::project::claim::Claim;
 use crate::render::output::eprint_line;
-use crate::sources::Sources;
-use snapshot::SnapshotOptions;
 
 /// The job options that both `train` and `submit` take.
 #[derive(Clone, Debug, Default, Args)]
@@ -69,6 +63,19 @@ pub(crate) struct JobArguments {
     pub(crate) generated: Option<String>,
 }
 
+/// The options of the commands that send a program's folder to other machines.
+#[derive(Clone, Copy, Debug, Args)]
+pub(crate) struct SnapshotArguments {
+    /// Size limit for the snapshot of a program's folder, which is sent to the other machines. A
+    /// larger folder must already exist on each of them
+    #[arg(id = "max_snapshot", long = "max-snapshot", value_name = "SIZE", default_value = "100MB", env = "MUSTER_MAX_SNAPSHOT", value_parser = parse_snapshot_limit)]
+    pub(crate) options: SnapshotOptions,
+}
+
+fn parse_snapshot_limit(text: &str) -> Result<SnapshotOptions, String> {
+    parse_size(text).map(SnapshotOptions::with_limit)
+}
+
 /// The location that error messages give for a generated job.
 const COMMAND_LINE: &str = "the command line";
 
@@ -101,50 +108,6 @@ impl JobArguments {
         };
         let file = JobFile::parse(text, COMMAND_LINE, Path::new("/"), "", &overrides(set)?)?;
         Ok(file.name().to_owned())
-    }
-}
-
-/// A prepared job, together with its submission options.
-#[derive(Clone, Debug)]
-pub(crate) struct JobRequest {
-    pub(crate) job: PreparedJob,
-    /// Whether to start over instead of resuming.
-    pub(crate) is_fresh: bool,
-    /// Set if the job's code and data are sent to the workers.
-    pub(crate) snapshot: Option<SnapshotOptions>,
-    /// Set if the job is rewound or forked.
-    pub(crate) branch: Option<Box<Branch>>,
-    /// The project that starts the job.
-    pub(crate) claim: Claim,
-    /// Whether the job may be that of another project.
-    pub(crate) takes_over: bool,
-    /// Whether the job file or an option names the job.
-    pub(crate) is_named: bool,
-    /// The value of `--max-data-size`.
-    max_data_bytes: Option<u64>,
-}
-
-impl JobRequest {
-    /// Creates the request for a rewind or a fork, which has no job file.
-    pub(crate) fn for_branch(job: PreparedJob, branch: Branch) -> Self {
-        Self {
-            job,
-            is_fresh: false,
-            snapshot: None,
-            branch: Some(Box::new(branch)),
-            claim: Claim::default(),
-            takes_over: false,
-            is_named: true,
-            max_data_bytes: None,
-        }
-    }
-
-    /// Reads the files of the job's program, if it has one.
-    pub(crate) fn read_sources(&self, state: Option<&Path>) -> Option<Sources> {
-        let program = ProgramSpec::from_table(self.job.spec.table()).ok()??;
-        let mut excluded = snapshot::own_paths(self);
-        excluded.extend(state.map(Path::to_owned));
-        Some(Sources::read(&program.folder, &program.command, excluded))
     }
 }
 

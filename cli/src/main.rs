@@ -6,26 +6,17 @@
 //! - No child process outlives its command.
 
 mod arguments;
-mod branch;
+mod child_run;
 mod commands;
 mod connect;
 mod failure;
 mod heap;
 mod job_handle;
-mod job_record;
 mod jobfile;
-mod local;
+mod local_run;
 mod logging;
-mod name_use;
-mod outputs;
-mod project;
 mod reaper;
 mod render;
-mod replay;
-mod review;
-mod sandbox;
-mod settings;
-mod sources;
 mod startup;
 mod step_values;
 mod steps;
@@ -47,6 +38,7 @@ fn main() -> ExitCode {
 
 fn run() -> ExitCode {
     muster_telemetry::version::set_commit(version::COMMIT);
+    muster_runs::notice::set_listener(render::notices::print);
     let arguments = Arguments::from_command_line();
     let service = match &arguments.command {
         Command::Coordinator(_) => Some("muster-coordinator"),
@@ -67,5 +59,5 @@ fn run() -> ExitCode {
     let outcome = log_setup
         .and_then(|()| PortRange::from_env().map_err(Failure::bad_input))
         .and_then(|_| commands::run(arguments.command));
-    outcome.unwrap_or_else(Failure::exit)
+    outcome.unwrap_or_else(|failure| failure::report(&failure))
 }

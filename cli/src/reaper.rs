@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use rustix::process::{WaitOptions, wait};
 
-use crate::failure::Failure;
+use crate::failure::{self, Failure};
 
 /// The interval for reaping. A blocking wait would return at once while there are no orphans.
 const REAP_INTERVAL: Duration = Duration::from_millis(250);
@@ -29,7 +29,7 @@ pub(crate) fn reap_while(command: fn() -> ExitCode) -> ExitCode {
     let (sender, exit_code) = channel();
     let builder = thread::Builder::new().name("command".to_owned());
     if let Err(error) = (builder.stack_size(STACK_BYTES)).spawn(move || sender.send(command())) {
-        return Failure::from(error).exit();
+        return failure::report(&Failure::from(error));
     }
     let this_thread_only = WaitOptions::from_bits_retain(libc::__WNOTHREAD.cast_unsigned());
     loop {

@@ -1,6 +1,7 @@
 //! Terminal output: tables, plots and progress reports.
 
 mod gpu_use;
+pub(crate) mod notices;
 pub(crate) mod output;
 pub(crate) mod plot;
 pub(crate) mod queue;

@@ -10,12 +10,7 @@ use std::path::Path;
 use muster_proto::address::is_routable;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use crate::failure::{Failure, Outcome};
-
-/// The path of the running executable. The path stays valid after an upgrade replaces or removes
-/// the file, so child processes always run the same build as their parent. A different build could
-/// compute different results and would be rejected.
-pub(crate) const CURRENT_EXE: &str = "/proc/self/exe";
+use crate::failure::Outcome;
 
 /// Raises the open file limit and sets the process name.
 pub(crate) fn prepare_process() {
@@ -41,7 +36,7 @@ pub(crate) fn raise_open_file_limit() {
 }
 
 /// Sets the process name from `argv[0]`, for `ps`, `top` and `killall`. A process started through
-/// [`CURRENT_EXE`] would otherwise be called `exe`.
+/// [`muster_runs::process::CURRENT_EXE`] would otherwise be called `exe`.
 fn set_process_name() {
     let argv0 = std::env::args_os().next().unwrap_or_default();
     let name = Path::new(&argv0)
@@ -51,17 +46,6 @@ fn set_process_name() {
         // The name is cosmetic, so errors are ignored.
         let _ = fs::write("/proc/self/comm", name);
     }
-}
-
-/// Returns the Slurm node name, or else the host name. One machine may have several Slurm nodes.
-pub(crate) fn machine_name() -> String {
-    let slurm_name = std::env::var("SLURMD_NODENAME").ok();
-    slurm_name
-        .filter(|name| !name.is_empty())
-        .unwrap_or_else(|| {
-            let uname = rustix::system::uname();
-            uname.nodename().to_string_lossy().into_owned()
-        })
 }
 
 /// Resolves `host:port` to a listen address. The host may be a name.
@@ -98,11 +82,6 @@ pub(crate) async fn resolve_listen_address(address: &str) -> Result<SocketAddr, 
 /// locally list unreachable addresses first.
 fn most_reachable(addresses: impl Iterator<Item = SocketAddr>) -> Option<SocketAddr> {
     addresses.min_by_key(|address| !is_routable(address.ip()))
-}
-
-/// Returns 32 cryptographically random hex digits.
-pub(crate) fn secret() -> Result<String, Failure> {
-    Ok(hex::encode(muster_client::random_id()?))
 }
 
 /// Runs an asynchronous command on a new runtime.

@@ -6,11 +6,11 @@ use std::io::{BufRead as _, BufReader};
 
 use muster_client::json;
 use muster_proto::event::{Event, EventKind};
+use muster_runs::past_runs;
+use muster_runs::stored_run::StoredRun;
 
 use crate::failure::Failure;
 use crate::job_handle::{Intent, JobHandle, JobLookup, Location};
-use crate::local::past_runs;
-use crate::local::stored_run::StoredRun;
 
 /// The columns that every exported table has. A user-defined metric with one of these names gets
 /// the prefix `own_`.

@@ -9,9 +9,8 @@ use std::time::{Duration, Instant};
 use muster_client::{Client, Options};
 use muster_cluster::access::check_name;
 use muster_proto::v1;
+use muster_runs::failure::Failure;
 use muster_security::{Actor, Connector, Keyring, Role};
-
-use crate::failure::Failure;
 
 /// The file in a cluster's directory that holds the launcher's login.
 const LOGIN_FILE: &str = "login.pem";
@@ -26,7 +25,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Returns a client for the coordinators of the cluster in `folder`. `data` is the data directory
 /// of one of them. The user's stored logins play no part.
-pub(super) async fn connect(
+pub(crate) async fn connect(
     folder: &Path,
     data: &Path,
     addresses: &[String],
@@ -62,7 +61,10 @@ pub(super) async fn connect(
 
 /// Returns a token for the worker with this name, or `None` if the cluster is open. The token
 /// replaces the key that an earlier run registered under that name.
-pub(crate) async fn worker_token(client: &Client, name: &str) -> Result<Option<String>, Failure> {
+///
+/// # Errors
+/// Returns an error if the coordinator does not answer, or refuses the request.
+pub async fn worker_token(client: &Client, name: &str) -> Result<Option<String>, Failure> {
     if !client.connector().is_secure() {
         return Ok(None);
     }
@@ -73,7 +75,7 @@ pub(crate) async fn worker_token(client: &Client, name: &str) -> Result<Option<S
 }
 
 /// Returns a token that can only read, or `None` if the cluster is open.
-pub(super) async fn viewer_token(client: &Client) -> Result<Option<String>, Failure> {
+pub(crate) async fn viewer_token(client: &Client) -> Result<Option<String>, Failure> {
     if !client.connector().is_secure() {
         return Ok(None);
     }

@@ -10,34 +10,34 @@ use muster_worker::devices::Inventory;
 
 /// The number of ranks of a run, and the GPUs of its workers.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Allocation {
+pub struct Allocation {
     /// The number of ranks, not counting spares.
-    pub(crate) ranks: u32,
+    pub ranks: u32,
     /// The GPU index of each worker, or empty if the ranks run on the CPU.
-    pub(crate) gpus: Vec<u32>,
+    pub gpus: Vec<u32>,
     /// A warning for the user, in one sentence.
-    pub(crate) warning: Option<String>,
+    pub warning: Option<String>,
 }
 
 /// The command-line options that affect the number of ranks.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct RankOptions {
+pub struct RankOptions {
     /// The requested number of ranks, or `None` to derive it from the job and the machine.
-    pub(crate) ranks: Option<u32>,
+    pub ranks: Option<u32>,
     /// The number of ranks that share one GPU.
-    pub(crate) per_gpu: NonZero<u32>,
+    pub per_gpu: NonZero<u32>,
     /// The number of identical machines in the run. If there are several, a CPU job defaults to one
     /// rank per machine.
-    pub(crate) machines: u32,
+    pub machines: u32,
     /// The number of GPUs on all machines together, if there are several.
-    pub(crate) total_gpus: Option<u32>,
+    pub total_gpus: Option<u32>,
 }
 
 /// Allocates this machine's devices to a job with these `[workers]` settings.
 ///
 /// # Errors
 /// Returns an error, with a suggested fix, if the job needs GPUs that this machine does not have.
-pub(crate) fn allocate(
+pub fn allocate(
     workers: &WorkersSpec,
     RankOptions {
         ranks: requested,

@@ -5,12 +5,7 @@ use muster_program::failure::RESTART_LOG_TARGET;
 use muster_program::input::PROMPT_END;
 use muster_proto::v1;
 use muster_rank::FAILURE_LOG_TARGET;
-
-use crate::render::output::{print_prompt, print_transient, print_verbatim};
-use crate::render::status_bar::StatusBar;
-
-/// The time for which a program's own progress bar takes the place of the run's.
-const OWN_BAR_LIFETIME_S: f64 = 5.0;
+use muster_runs::notice::{self, Notice};
 
 /// The start of the note that a rank prints when it skips a breakpoint.
 const BREAKPOINT_NOTE: &str = "note: only the first rank stops";
@@ -19,16 +14,15 @@ const BREAKPOINT_NOTE: &str = "note: only the first rank stops";
 /// next one overwrite its predecessor.
 const CURSOR_UP: &str = "\x1b[A";
 
-/// Prints log lines to stdout.
+/// Sends log lines to the user as notices.
 #[derive(Debug, Default)]
-pub(super) struct Console {
+pub(crate) struct Console {
     /// Whether the rank's own records are shown unchanged.
     is_verbose: bool,
     /// The previous line, if it was a progress bar.
     last_bar: Option<String>,
     /// Whether the previous line was a prompt.
     is_at_prompt: bool,
-    status_bar: StatusBar,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -42,29 +36,26 @@ enum Line {
 }
 
 impl Console {
-    pub(super) fn new(status_bar: StatusBar) -> Self {
+    pub(crate) fn new() -> Self {
         let is_verbose = std::env::var_os("MUSTER_LOG").is_some_and(|filter| !filter.is_empty());
         Self {
             is_verbose,
             last_bar: None,
             is_at_prompt: false,
-            status_bar,
         }
     }
 
-    pub(super) fn print(&mut self, prefix: &str, line: &v1::LogRecord) {
+    pub(crate) fn print(&mut self, prefix: &str, line: &v1::LogRecord) {
         match self.classify(&line.text) {
-            Line::Text(text) => self.status_bar.suspend(|| {
-                print_verbatim([format!("{prefix}{text}")]);
+            Line::Text(text) => notice::send(Notice::ProgramLine(&format!("{prefix}{text}"))),
+            Line::Bar(text) => notice::send(Notice::ProgramBar {
+                text: &format!("{prefix}{text}"),
+                time_s: line.time,
             }),
-            Line::Bar(text) => {
-                self.status_bar.hide_until(line.time + OWN_BAR_LIFETIME_S);
-                print_transient(&format!("{prefix}{text}"));
-            }
-            Line::Prompt(text) => {
-                self.status_bar.hide_until(line.time);
-                print_prompt(&format!("{prefix}{text}"));
-            }
+            Line::Prompt(text) => notice::send(Notice::ProgramPrompt {
+                text: &format!("{prefix}{text}"),
+                time_s: line.time,
+            }),
             Line::Hidden => {}
         }
     }
@@ -113,7 +104,7 @@ fn is_progress_bar(text: &str) -> bool {
     })
 }
 
-/// Returns the level, target and message of a line in the format of [`crate::logging`].
+/// Returns the level, target and message of a line in the format of the binary's logger.
 fn rank_record(text: &str) -> Option<(&str, &str, &str)> {
     let (header, message) = text.split_once(": ")?;
     match header.split_whitespace().collect::<Vec<_>>()[..] {

@@ -1,77 +1,43 @@
-//! Local runs, which use a cluster on this machine. The coordinators and workers are child
-//! processes of one command, and exit when that command exits. This module starts the coordinators'
-//! Raft group and builds worker command lines.
-
-pub(crate) mod access;
-pub(crate) mod allocation;
-pub(crate) mod child_run;
-mod console;
-mod disk_reporter;
-mod followed_job;
-mod gpu_faults;
-pub(crate) mod gpu_pool;
-pub(crate) mod last_command;
-pub(crate) mod local_job;
-mod lock;
-pub(crate) mod memory_limit;
-pub(crate) mod output;
-pub(crate) mod past_runs;
-mod pinned_code;
-mod previous_run;
-mod queue_reporter;
-mod repeated_errors;
-mod requests;
-mod rescued_state;
-mod restart_backoff;
-mod revision;
-mod run;
-pub(crate) mod signals;
-pub(crate) mod stored_run;
-mod supervisor;
-pub(crate) mod tasks;
-mod unsaved_steps;
+//! Starts the Raft group of a local cluster's coordinators, and builds its workers' command lines.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use muster_client::{Client, Options};
+use muster_runs::failure::Failure;
+use muster_runs::notice;
 use muster_security::{Keyring, files};
 use socket2::Socket;
 
-use crate::failure::Failure;
-use crate::render::output::eprint_line;
-
-pub(crate) use lock::{is_in_use, lock};
-pub(crate) use signals::Signals;
-pub(crate) use supervisor::{
-    ChildSpec, OUTPUT_TIMEOUT, SHUTDOWN_TIMEOUT, Supervisor, start_coordinator,
-};
+use crate::access;
+use crate::supervisor::{ChildSpec, Supervisor, start_coordinator};
 
 /// The configuration of a local Raft group of coordinators.
-pub(crate) struct CoordinatorGroup {
+#[derive(Debug)]
+pub struct CoordinatorGroup {
     /// The directory that holds the members' data directories and logs.
-    pub(crate) folder: PathBuf,
+    pub folder: PathBuf,
     /// The local address that the members listen on.
-    pub(crate) host: IpAddr,
+    pub host: IpAddr,
     /// The number of members: 1, 3 or 5.
-    pub(crate) num_members: u32,
+    pub num_members: u32,
     /// The port of the first member. The other members use consecutive ports after it. Port 0 gives
     /// each member a free port.
-    pub(crate) port: u16,
+    pub port: u16,
     /// Whether the members require mutual TLS. A group that was secure once stays secure.
-    pub(crate) is_secure: bool,
+    pub is_secure: bool,
     /// Additional command-line arguments for every member.
-    pub(crate) arguments: Vec<String>,
+    pub arguments: Vec<String>,
 }
 
 /// A running coordinator of the group.
 #[derive(Clone, Debug)]
-pub(crate) struct Member {
-    pub(crate) id: u32,
-    pub(crate) address: String,
-    pub(crate) pid: u32,
+pub struct Member {
+    pub id: u32,
+    pub address: String,
+    pub pid: u32,
     /// The URL of the coordinator's dashboard.
-    pub(crate) dashboard: Option<String>,
+    pub dashboard: Option<String>,
 }
 
 /// The port that a member will listen on.
@@ -101,7 +67,11 @@ impl Port {
 
 impl CoordinatorGroup {
     /// Starts all members and waits until they are ready.
-    pub(crate) async fn start(&self, supervisor: &mut Supervisor) -> Result<Vec<Member>, Failure> {
+    ///
+    /// # Errors
+    /// Returns an error if a member's directory or port is unusable, or the member does not become
+    /// ready.
+    pub async fn start(&self, supervisor: &mut Supervisor) -> Result<Vec<Member>, Failure> {
         self.check_folders()?;
         let ports = self.ports()?;
         let peers: Vec<String> = (1..)
@@ -125,11 +95,10 @@ impl CoordinatorGroup {
     }
 
     /// Returns a client for the running members. It is an admin's if the group is secure.
-    pub(crate) async fn connect(
-        &self,
-        members: &[Member],
-        options: Options,
-    ) -> Result<Client, Failure> {
+    ///
+    /// # Errors
+    /// Returns an error if the admin's login cannot be read or created.
+    pub async fn connect(&self, members: &[Member], options: Options) -> Result<Client, Failure> {
         access::connect(&self.folder, &self.data(1), &addresses(members), options).await
     }
 
@@ -147,8 +116,8 @@ impl CoordinatorGroup {
         files::create_private_folder(&self.folder)?;
         if !first.exists() && !files::can_hold_key(&self.folder) {
             if id == 1 {
-                eprint_line(&format!(
-                    "warning: this run is open to anyone who can reach its ports, because {} cannot \
+                notice::warn(&format!(
+                    "this run is open to anyone who can reach its ports, because {} cannot \
                      keep a key private; put --state on a file system with Unix permissions",
                     self.folder.display()
                 ));
@@ -261,14 +230,16 @@ fn member_folder_name(id: u32, num_members: u32) -> String {
 }
 
 /// Returns the number of coordinators that last used this directory, or 1 if it is unused.
-pub(crate) fn previous_group_size(folder: &Path) -> u32 {
+#[must_use]
+pub fn previous_group_size(folder: &Path) -> u32 {
     let member_exists = |id: &u32| folder.join(format!("coordinator-{id}")).exists();
     let number = (1u32..).take_while(member_exists).last();
     number.unwrap_or(1)
 }
 
 /// Returns the addresses of all members.
-pub(crate) fn addresses(members: &[Member]) -> Vec<String> {
+#[must_use]
+pub fn addresses(members: &[Member]) -> Vec<String> {
     members
         .iter()
         .map(|member| member.address.clone())
@@ -277,7 +248,10 @@ pub(crate) fn addresses(members: &[Member]) -> Vec<String> {
 
 /// Returns the command line of a local worker, with `extra_arguments` as additional arguments. The
 /// worker of a secure cluster needs a `token`, which is stored in its state directory.
-pub(crate) fn worker_spec(
+///
+/// # Errors
+/// Returns an error if the worker's token cannot be created.
+pub fn worker_spec(
     folder: &Path,
     name: &str,
     join: &[String],

@@ -7,11 +7,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use muster_runs::notice::{self, Notice};
 use muster_storage::is_out_of_space;
 use tokio_util::task::AbortOnDropHandle;
-
-use crate::render::output::eprint_line;
-use crate::render::status_bar::StatusBar;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -19,19 +17,15 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const QUIET_PERIOD: Duration = Duration::from_secs(600);
 
 /// The task that watches the disk.
-pub(super) struct DiskReporter {
+pub(crate) struct DiskReporter {
     was_full: Arc<AtomicBool>,
     _task: AbortOnDropHandle<()>,
 }
 
 impl DiskReporter {
-    pub(super) fn spawn(folder: &Path, bar: &StatusBar) -> Self {
+    pub(crate) fn spawn(folder: &Path) -> Self {
         let was_full = Arc::default();
-        let task = tokio::spawn(report(
-            folder.to_owned(),
-            bar.clone(),
-            Arc::clone(&was_full),
-        ));
+        let task = tokio::spawn(report(folder.to_owned(), Arc::clone(&was_full)));
         Self {
             was_full,
             _task: AbortOnDropHandle::new(task),
@@ -39,14 +33,14 @@ impl DiskReporter {
     }
 
     /// Whether the disk was full within the last [`QUIET_PERIOD`].
-    pub(super) fn was_full(&self) -> bool {
+    pub(crate) fn was_full(&self) -> bool {
         self.was_full.load(Ordering::Relaxed)
     }
 }
 
-async fn report(folder: PathBuf, bar: StatusBar, was_full: Arc<AtomicBool>) {
+async fn report(folder: PathBuf, was_full: Arc<AtomicBool>) {
     let message = format!(
-        "warning: the disk of {} is full; the run keeps its state and waits for space, but its \
+        "the disk of {} is full; the run keeps its state and waits for space, but its \
          output may be lost meanwhile",
         folder.display()
     );
@@ -57,7 +51,7 @@ async fn report(folder: PathBuf, bar: StatusBar, was_full: Arc<AtomicBool>) {
         let probe = tokio::task::spawn_blocking(move || is_full(&folder));
         if probe.await.unwrap_or_default() {
             if !was_full.swap(true, Ordering::Relaxed) {
-                bar.suspend(|| eprint_line(&message));
+                notice::send(Notice::RunWarning(&message));
             }
             last_full = Instant::now();
         } else if last_full.elapsed() > QUIET_PERIOD {

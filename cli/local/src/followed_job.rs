@@ -3,21 +3,21 @@
 use muster_client::{Client, Error, Events};
 use muster_proto::v1;
 
-use super::unsaved_steps::UnsavedSteps;
+use crate::unsaved_steps::UnsavedSteps;
 
 /// A job whose events are being followed.
-pub(super) struct FollowedJob<'a> {
-    pub(super) job: &'a str,
-    pub(super) events: Events,
-    pub(super) client: &'a Client,
+pub(crate) struct FollowedJob<'a> {
+    pub(crate) job: &'a str,
+    pub(crate) events: Events,
+    pub(crate) client: &'a Client,
     /// Whether this run has asked the coordinator to stop the job.
-    pub(super) stop_requested: bool,
-    pub(super) unsaved: UnsavedSteps,
+    pub(crate) stop_requested: bool,
+    pub(crate) unsaved: UnsavedSteps,
 }
 
 impl FollowedJob<'_> {
     /// Asks the coordinator to stop the job, without waiting. The events report its final state.
-    pub(super) fn request_stop(&mut self, reason: v1::StopReason) {
+    pub(crate) fn request_stop(&mut self, reason: v1::StopReason) {
         self.stop_requested = true;
         let client = self.client.clone();
         let job = self.job.to_owned();

@@ -5,9 +5,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use muster_client::Client;
-
-use crate::render::output::eprint_line;
-use crate::render::show::gpu_fault_notes;
+use muster_proto::v1;
+use muster_runs::notice;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -17,7 +16,7 @@ const NUM_CONFIRMATIONS: u32 = 4;
 
 /// Prints a warning for each GPU that becomes faulty. Completes with an error message once faults
 /// have left fewer than `min` GPUs.
-pub(super) async fn wait_for_gpu_shortage(client: Client, min: u32) -> String {
+pub(crate) async fn wait_for_gpu_shortage(client: Client, min: u32) -> String {
     let mut previous = BTreeSet::new();
     let mut printed = BTreeSet::new();
     let mut num_confirmations = 0;
@@ -30,7 +29,7 @@ pub(super) async fn wait_for_gpu_shortage(client: Client, min: u32) -> String {
         let faults: BTreeSet<String> = nodes().flat_map(gpu_fault_notes).collect();
         for fault in faults.intersection(&previous) {
             if printed.insert(fault.clone()) {
-                eprint_line(&format!("warning: {fault}"));
+                notice::warn(&fault);
             }
         }
         let num_gpus: usize = nodes().map(|node| node.gpus.len()).sum();
@@ -48,4 +47,15 @@ pub(super) async fn wait_for_gpu_shortage(client: Client, min: u32) -> String {
         }
         previous = faults;
     }
+}
+
+/// Returns one sentence for each faulty GPU of a worker.
+pub fn gpu_fault_notes(node: &v1::NodeView) -> impl Iterator<Item = String> {
+    let gpus = node.gpus.iter().filter_map(|view| view.gpu.as_ref());
+    gpus.filter(|gpu| !gpu.fault.is_empty()).map(|gpu| {
+        let v1::Gpu {
+            index, uuid, fault, ..
+        } = gpu;
+        format!("{}/cuda:{index} ({uuid}) is faulty: {fault}", node.worker)
+    })
 }

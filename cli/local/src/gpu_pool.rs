@@ -8,11 +8,11 @@ use muster_worker::devices::{Gpu, Inventory, Reservation};
 use serde::{Deserialize, Serialize};
 
 /// The GPU indices of each task, by task number. This process is task 0.
-pub(crate) type GpusByTask = BTreeMap<u32, Vec<u32>>;
+pub type GpusByTask = BTreeMap<u32, Vec<u32>>;
 
 /// A GPU as one task sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct TaskGpu {
+pub struct TaskGpu {
     index: u32,
     uuid: String,
     name: String,
@@ -20,7 +20,8 @@ pub(crate) struct TaskGpu {
 
 impl TaskGpu {
     /// Returns the GPUs that this task can use.
-    pub(crate) fn list(inventory: &Inventory) -> Vec<Self> {
+    #[must_use]
+    pub fn list(inventory: &Inventory) -> Vec<Self> {
         let describe = |(index, gpu): (u32, &Gpu)| Self {
             index,
             uuid: gpu.uuid.clone(),
@@ -32,11 +33,11 @@ impl TaskGpu {
 
 /// The GPUs of a run. They are all of one model, because a job runs in a single numerics class.
 #[derive(Debug, Default)]
-pub(crate) struct GpuPool {
+pub struct GpuPool {
     /// Each GPU's task and index, in the order in which ranks get them.
     gpus: Vec<(u32, u32)>,
     /// The number of GPUs that the tasks see, including those that are not in the pool.
-    pub(crate) num_visible: u32,
+    pub num_visible: u32,
     /// The number of GPUs that another worker or run on this machine has.
     num_busy: u32,
     /// The reason why this machine has no usable GPU.
@@ -46,7 +47,8 @@ pub(crate) struct GpuPool {
 
 impl GpuPool {
     /// Reserves up to `limit` of this machine's GPUs that no other worker or run has.
-    pub(crate) fn reserve(inventory: &Inventory, limit: u32) -> Self {
+    #[must_use]
+    pub fn reserve(inventory: &Inventory, limit: u32) -> Self {
         let visible = TaskGpu::list(inventory);
         let model = most_common_model(&visible);
         let mut gpus = Vec::new();
@@ -95,12 +97,14 @@ impl GpuPool {
     }
 
     /// Returns the number of GPUs in the pool.
-    pub(crate) fn size(&self) -> u32 {
+    #[must_use]
+    pub fn size(&self) -> u32 {
         count(self.gpus.len())
     }
 
     /// Distributes one GPU for each of `num_ranks` ranks among the tasks.
-    pub(crate) fn assign(&self, num_ranks: u32) -> GpusByTask {
+    #[must_use]
+    pub fn assign(&self, num_ranks: u32) -> GpusByTask {
         let mut by_task = GpusByTask::new();
         for (task, index) in self.gpus.iter().take(num_ranks as usize) {
             by_task.entry(*task).or_default().push(*index);
@@ -109,7 +113,8 @@ impl GpuPool {
     }
 
     /// Explains why the pool has no more GPUs, as a clause.
-    pub(crate) fn describe(&self) -> String {
+    #[must_use]
+    pub fn describe(&self) -> String {
         if let Some(reason) = &self.unavailable_reason {
             return reason.clone();
         }

@@ -1,98 +1,52 @@
 //! Setup and teardown of a validated job on this machine. Setup locks the job's directory and
-//! handles any previous run. Teardown stops the child processes. [`super::run`] drives the job in
+//! handles any previous run. Teardown stops the child processes. `run` drives the job in
 //! between.
 
 use std::path::{Path, PathBuf};
 
-use clap::Args;
 use muster_cluster::Timeouts;
-use muster_cluster::job::JobKind;
-use muster_data::{DataSpec, Objective};
 use muster_program::input::SharedInput;
 use muster_program::node::Node;
 use muster_proto::event::EventKind;
+use muster_runs::failure::{Failure, Outcome};
+use muster_runs::lock::{lock, wait_for_removal};
+use muster_runs::project::claim::Claim;
+use muster_runs::request::JobRequest;
+use muster_runs::request::snapshot::SnapshotOptions;
+use muster_runs::review::warn_if_untrained;
+use muster_runs::state::{runs_dir, state_folder};
+use muster_runs::{notice, past_runs};
 
-use super::gpu_pool::GpusByTask;
-use super::lock::wait_for_removal;
-use super::output::{Output, RankFilter};
-use super::past_runs;
-use super::pinned_code::PinnedCode;
-use super::previous_run::PreviousRun;
-use super::revision::{self, Revision};
-use super::run::Run;
-use crate::arguments::state_folder;
-use crate::failure::{Failure, Outcome};
-use crate::jobfile::JobRequest;
-use crate::jobfile::snapshot::SnapshotOptions;
-use crate::local::tasks::{DEFAULT_JOIN_TIMEOUT, Rendezvous, TaskOptions};
-use crate::local::{
-    OUTPUT_TIMEOUT, SHUTDOWN_TIMEOUT, Signals, Supervisor, lock, previous_group_size,
-};
-use crate::project::claim::Claim;
-use crate::render::output::{eprint_line, shell_quote};
-use crate::render::report::{EventFormatter, OutputFormat, Reporter};
-use crate::review::warn_if_untrained;
+use crate::coordinator_group::previous_group_size;
+use crate::gpu_pool::GpusByTask;
+use crate::output::{Output, RankFilter};
+use crate::pinned_code::PinnedCode;
+use crate::previous_run::PreviousRun;
+use crate::reporter::Reporter;
+use crate::revision::{self, Revision};
+use crate::run::Run;
+use crate::signals::Signals;
+use crate::supervisor::{OUTPUT_TIMEOUT, SHUTDOWN_TIMEOUT, Supervisor};
+use crate::tasks::Rendezvous;
 
-pub(crate) const MAX_DETECT_MS: u64 = 20_000;
+pub const MAX_DETECT_MS: u64 = 20_000;
 
-/// The options shared by all commands that run a job on this machine.
-#[derive(Clone, Debug, Args)]
-pub(crate) struct LocalOptions {
-    /// Heartbeat timeout after which the other ranks continue without a silent rank; raise it on
-    /// machines where processes stall for long periods [default: 1000, or that much for every 16
-    /// ranks per CPU]
-    #[arg(long, value_name = "MS", value_parser = clap::value_parser!(u64).range(200..=MAX_DETECT_MS))]
-    detect_ms: Option<u64>,
-    /// Directory for job state and, by default, checkpoints [default: muster in the XDG state
-    /// directory]
-    #[arg(long, value_name = "FOLDER", env = "MUSTER_STATE")]
-    state: Option<PathBuf>,
-    /// Additional machines to run ranks on, as ssh host names. All machines must have muster at
-    /// the same path. A program's folder or a built-in model's data is sent to them
-    #[arg(long, value_name = "HOST", value_delimiter = ',')]
-    hosts: Vec<String>,
-    /// Further environment variables to pass to the --hosts. Those of Python, PyTorch, NCCL,
-    /// Hugging Face, OpenTelemetry and Muster are always passed
-    #[arg(long, value_name = "NAME", value_delimiter = ',', requires = "hosts")]
-    export: Vec<String>,
-    #[command(flatten)]
-    snapshot: SnapshotOptions,
-    /// Print only events, one JSON object per line
-    #[arg(long)]
-    json: bool,
-    /// Exit when standard input is closed (for runs started by another command)
-    #[arg(long, hide = true)]
-    tree: bool,
+/// The user's options for a run on this machine.
+#[derive(Clone, Debug)]
+pub struct RunOptions {
+    /// The heartbeat timeout, if the user has chosen one.
+    pub detect_ms: Option<u64>,
+    /// The state directory, if the user has chosen one.
+    pub state: Option<PathBuf>,
+    /// Set if the job's code and data are sent to other hosts.
+    pub snapshot: Option<SnapshotOptions>,
+    /// Whether only events are shown, without the program's output.
+    pub is_json: bool,
+    /// Whether another command started this run, which then exits when its standard input closes.
+    pub is_child: bool,
 }
 
-impl LocalOptions {
-    /// Returns the options of a run without other hosts.
-    pub(crate) fn for_this_machine(
-        state: Option<PathBuf>,
-        detect_ms: Option<u64>,
-        snapshot: SnapshotOptions,
-        json: bool,
-    ) -> Self {
-        Self {
-            detect_ms,
-            state,
-            hosts: Vec::new(),
-            export: Vec::new(),
-            snapshot,
-            json,
-            tree: false,
-        }
-    }
-
-    /// Returns the directory given by `--state` or the environment.
-    pub(crate) fn state(&self) -> Option<&Path> {
-        self.state.as_deref()
-    }
-
-    pub(crate) fn is_json(&self) -> bool {
-        self.json
-    }
-
+impl RunOptions {
     /// Returns the heartbeat timeout for a run with `num_ranks` ranks on this machine. With a fixed
     /// default, the heartbeats of hundreds of ranks would leave a few CPUs no time for training.
     fn detect_ms(&self, num_ranks: u32) -> u64 {
@@ -101,79 +55,53 @@ impl LocalOptions {
         let default = MAX_DETECT_MS.min(factor * Timeouts::default().detect_ms);
         self.detect_ms.unwrap_or(default)
     }
-
-    /// Forwards these options to a child run.
-    pub(crate) fn forward_to(&self, command: &mut std::process::Command) {
-        command.args(self.detect_ms.map(|ms| format!("--detect-ms={ms}")));
-        if let Some(state) = &self.state {
-            command.arg("--state").arg(state);
-        }
-    }
-
-    /// Whether another command started this run.
-    pub(crate) fn is_child(&self) -> bool {
-        self.tree
-    }
-
-    pub(crate) fn task_options(&self) -> TaskOptions {
-        TaskOptions {
-            state: self.state.clone(),
-            hosts: self.hosts.clone(),
-            exports: self.export.clone(),
-            join_timeout: DEFAULT_JOIN_TIMEOUT,
-            requeues: false,
-        }
-    }
-
-    /// Returns the parent of all job state directories. Programs that manage their own checkpoints
-    /// (`has_managed_state` is false) use a separate parent. Their state directories are cleared on every
-    /// run, and this must not delete the saved state of a training job with the same name.
-    pub(crate) fn runs_dir(&self, has_managed_state: bool) -> Result<PathBuf, Failure> {
-        let folder = state_folder(self.state.as_deref())?;
-        Ok(folder.join(if has_managed_state { "train" } else { "run" }))
-    }
 }
 
 /// A job and its local resource allocation.
-pub(crate) struct LocalJob<'a> {
-    pub(crate) request: JobRequest,
-    pub(crate) options: LocalOptions,
+#[derive(Debug)]
+pub struct LocalJob<'a> {
+    pub request: JobRequest,
+    pub options: RunOptions,
     /// The option that renames the job, for use in messages.
-    pub(crate) name_option: &'static str,
+    pub name_option: &'static str,
     /// The number of local processes, including spares. Each has its own worker.
-    pub(crate) workers: u32,
+    pub workers: u32,
     /// The GPU of each worker, or empty if the ranks run on the CPU.
-    pub(crate) gpus: Vec<u32>,
+    pub gpus: Vec<u32>,
     /// The GPUs of the other tasks of a multi-machine run. If empty, they offer all of theirs.
-    pub(crate) task_gpus: GpusByTask,
-    pub(crate) shares_gpus: bool,
+    pub task_gpus: GpusByTask,
+    pub shares_gpus: bool,
     /// The number of compute threads per rank.
-    pub(crate) threads: usize,
+    pub threads: usize,
     /// The number of coordinators. `None` means as many as in the last run, or 1 for a first run.
-    pub(crate) coordinators: Option<u32>,
+    pub coordinators: Option<u32>,
     /// The ranks whose program output is shown.
-    pub(crate) filter: RankFilter,
+    pub filter: RankFilter,
     /// The settings that `muster run` passes to this machine's ranks.
-    pub(crate) node: Option<Node>,
+    pub node: Option<Node>,
     /// Warnings for the user, one line each.
-    pub(crate) warnings: Vec<String>,
+    pub warnings: Vec<String>,
     /// The connection to the other machines of a multi-machine run.
-    pub(crate) rendezvous: Option<&'a Rendezvous>,
+    pub rendezvous: Option<&'a Rendezvous>,
 }
 
 impl LocalJob<'_> {
     /// Runs the job until it finishes, then stops all child processes.
-    pub(crate) async fn run(mut self) -> Outcome {
-        if self.options.tree {
+    ///
+    /// # Errors
+    /// Returns an error if the job cannot be started or followed. A job that fails only has a
+    /// nonzero exit code.
+    pub async fn run(mut self, reporter: Box<dyn Reporter>) -> Outcome {
+        if self.options.is_child {
             muster_rank::exit_with_tree_root()?;
         }
-        self.request.snapshot = (!self.options.hosts.is_empty()).then_some(self.options.snapshot);
+        self.request.snapshot = self.options.snapshot;
         let request = &self.request;
         let num_machines = self.rendezvous.map_or(1, |it| it.num_tasks);
-        super::requests::check(request.job.spec.resources(), self.workers, num_machines)
+        crate::requests::check(request.job.spec.resources(), self.workers, num_machines)
             .map_err(Failure::bad_input)?;
         let has_managed_state = !request.job.spec.is_script();
-        let folder = self.options.runs_dir(has_managed_state)?;
+        let folder = runs_dir(self.options.state.as_deref(), has_managed_state)?;
         let folder = folder.join(request.job.spec.name.to_string());
         let checkpoints = request.job.spec.checkpoint.folder.clone();
         let checkpoints = checkpoints.unwrap_or_else(|| folder.join("checkpoints"));
@@ -188,25 +116,23 @@ impl LocalJob<'_> {
 
         let mut signals = Signals::new()?;
         for warning in &self.warnings {
-            eprint_line(&format!("warning: {warning}"));
+            notice::warn(&warning);
         }
-        let reporter = self.reporter();
         let (num_coordinators, previous) = self.load_previous_run(&folder)?;
         // An existing run changes its project only once the command has passed its review.
         if Claim::read(&folder).is_none() {
             revision::claim(request, &folder);
         }
         if request.is_fresh && previous.is_some() {
-            reporter.print_message(
-                "starting over; the previous run is kept until this one has a checkpoint",
-            );
+            reporter
+                .message("starting over; the previous run is kept until this one has a checkpoint");
         }
         let mut supervisor = Supervisor::new(if self.shows_output() {
             OUTPUT_TIMEOUT
         } else {
             SHUTDOWN_TIMEOUT
         })?;
-        let state = state_folder(self.options.state())?;
+        let state = state_folder(self.options.state.as_deref())?;
         let sources = has_managed_state.then(|| request.read_sources(Some(&state)));
         let sources = sources.flatten();
         // With --hosts, the job's own snapshot has this effect.
@@ -231,7 +157,7 @@ impl LocalJob<'_> {
             coordinators: self.coordinators.unwrap_or(num_coordinators),
             rendezvous: self.rendezvous,
             threads: self.threads,
-            output: self.output(&reporter),
+            output: self.output(),
             reporter,
             final_event: None,
             failure: None,
@@ -244,10 +170,9 @@ impl LocalJob<'_> {
             has_completed_step: false,
             is_force_stopped: false,
         };
-        let bar = run.reporter.bar().clone();
         let finished = async {
             let outcome = run.run_to_completion(&mut supervisor, &mut signals).await;
-            bar.hide_until(f64::INFINITY);
+            run.reporter.end_progress();
             tear_down(supervisor, run, &mut signals, outcome).await
         };
         tokio::select! {
@@ -258,10 +183,10 @@ impl LocalJob<'_> {
     }
 
     fn shows_output(&self) -> bool {
-        self.request.job.is_program() && !self.options.json
+        self.request.job.is_program() && !self.options.is_json
     }
 
-    fn output(&self, reporter: &Reporter) -> Option<Output> {
+    fn output(&self) -> Option<Output> {
         // With one launcher per node, each prints the output of its own ranks.
         let prefix = self.rendezvous.map(|rendezvous| &rendezvous.worker_prefix);
         let filter = RankFilter {
@@ -270,50 +195,16 @@ impl LocalJob<'_> {
         };
         let has_many_ranks = self.request.job.spec.workers.max > 1;
         self.shows_output()
-            .then(|| Output::new(has_many_ranks, filter, reporter.bar().clone()))
+            .then(|| Output::new(has_many_ranks, filter))
     }
 
     /// Shares standard input with a program, unless its first rank may be on another machine.
     fn shared_input(&self) -> std::io::Result<Option<SharedInput>> {
-        if self.request.job.is_program() && self.rendezvous.is_none() && !self.options.tree {
+        if self.request.job.is_program() && self.rendezvous.is_none() && !self.options.is_child {
             SharedInput::new()
         } else {
             Ok(None)
         }
-    }
-
-    fn reporter(&self) -> Reporter {
-        let format = if self.options.json {
-            OutputFormat::Json
-        } else if self.request.job.is_program() {
-            OutputFormat::beside_stdout()
-        } else {
-            OutputFormat::for_stderr()
-        };
-        let data = DataSpec::from_table(self.request.job.spec.table()).ok();
-        let data = data.filter(|data| data.objective == Objective::Classification);
-        let mut formatter = match self.request.job.spec.kind() {
-            JobKind::Script => EventFormatter::for_program(),
-            JobKind::Run | JobKind::Groups => EventFormatter::for_attached_program(),
-            JobKind::BuiltIn => {
-                EventFormatter::with_classes(data.map_or(0, |data| data.num_classes))
-            }
-        };
-        formatter.resume_advice = self.request.branch.as_ref().map(|it| it.resume_advice());
-        let default_state = std::env::var_os("MUSTER_STATE").map(PathBuf::from);
-        if let Some(state) = self
-            .options
-            .state()
-            .filter(|it| Some(*it) != default_state.as_deref())
-        {
-            formatter.locator_options =
-                format!(" --state {}", shell_quote(&state.to_string_lossy()));
-        }
-        let has_key = |key| self.request.job.spec.table().get(key).is_some();
-        Reporter::new(
-            format,
-            formatter.throttled(has_key("train.best") || has_key("train.patience")),
-        )
     }
 
     /// Returns the number of coordinators in the last run, and the backup of the previous run, if
@@ -335,7 +226,7 @@ impl LocalJob<'_> {
 }
 
 /// Deletes the run in a directory if it has never made a step, and restores one that it replaced.
-pub(crate) fn discard_if_untrained(folder: &Path) {
+pub fn discard_if_untrained(folder: &Path) {
     if let Ok(_lock) = lock(folder, "")
         && matches!(PreviousRun::load_backup(folder), Ok(None))
         && past_runs::has_never_trained(folder)
@@ -400,7 +291,7 @@ async fn tear_down(
     {
         previous.restore()?;
         run.reporter
-            .print_message("no step was completed; restored the previous run");
+            .message("no step was completed; restored the previous run");
     }
     outcome
 }

@@ -6,11 +6,8 @@ use muster_worker::memory::Memory;
 
 /// Returns how many of the `requested` ranks fit in the available memory, but at least the job's
 /// minimum and at least one. Also returns a warning if not all of them fit.
-pub(crate) fn limit_by_memory(
-    spec: &JobSpec,
-    requested: u32,
-    memory: &Memory,
-) -> (u32, Option<String>) {
+#[must_use]
+pub fn limit_by_memory(spec: &JobSpec, requested: u32, memory: &Memory) -> (u32, Option<String>) {
     let needed_bytes = muster_models::estimate_rank_memory(spec);
     let Some(available) = memory.available_bytes else {
         return (requested, None);

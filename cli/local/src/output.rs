@@ -8,12 +8,11 @@ use muster_client::Client;
 use muster_cluster::text::format_count;
 use muster_program::failure::without_rank;
 use muster_proto::v1;
+use muster_runs::notice;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::console::Console;
-use super::repeated_errors::{RepeatedErrors, TRACEBACK_HEADER};
-use crate::render::output::eprint_line;
-use crate::render::status_bar::StatusBar;
+use crate::console::Console;
+use crate::repeated_errors::{RepeatedErrors, TRACEBACK_HEADER};
 
 /// The maximum number of traceback lines that are repeated.
 const MAX_TRACEBACK_LINES: usize = 100;
@@ -21,24 +20,24 @@ const MAX_TRACEBACK_LINES: usize = 100;
 /// The details of a job failure. The rank and the exit code are set if the job's program caused it.
 #[derive(Clone, Debug)]
 pub(crate) struct JobFailure {
-    pub(super) reason: String,
-    pub(super) rank: Option<u32>,
-    pub(super) exit_code: Option<u8>,
+    pub(crate) reason: String,
+    pub(crate) rank: Option<u32>,
+    pub(crate) exit_code: Option<u8>,
 }
 
 /// The part of a worker's name before its number, on the machine that drives the run. Every other
 /// machine has a single worker.
-pub(super) const WORKER_NAME_PREFIX: &str = "worker-";
+pub(crate) const WORKER_NAME_PREFIX: &str = "worker-";
 
 /// The ranks whose output is shown.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct RankFilter {
+pub struct RankFilter {
     /// The global ranks; empty means all.
-    pub(crate) ranks: Vec<u32>,
+    pub ranks: Vec<u32>,
     /// The local ranks; empty means all.
-    pub(crate) local_ranks: Vec<u32>,
+    pub local_ranks: Vec<u32>,
     /// If set, only this node's ranks are shown. The value is as returned by [`node_of`].
-    pub(crate) node: Option<String>,
+    pub node: Option<String>,
 }
 
 /// Returns the part of a worker's name that identifies its machine.
@@ -106,9 +105,9 @@ struct Traceback {
 }
 
 impl Output {
-    pub(crate) fn new(has_many_ranks: bool, filter: RankFilter, status_bar: StatusBar) -> Self {
+    pub(crate) fn new(has_many_ranks: bool, filter: RankFilter) -> Self {
         let lines = OutputState {
-            console: Console::new(status_bar),
+            console: Console::new(),
             has_many_ranks,
             filter,
             ..OutputState::default()
@@ -158,8 +157,8 @@ impl Output {
             match line {
                 Ok(line) => print(&self.lines, &line, &client, &job).await,
                 Err(error) => {
-                    eprint_line(&format!(
-                        "warning: the last output of the ranks may be missing: {error}"
+                    notice::warn(&format!(
+                        "the last output of the ranks may be missing: {error}"
                     ));
                     break;
                 }
@@ -179,8 +178,8 @@ impl Output {
         let (rank, traceback) = lines.traceback_of(&failure)?;
         let last = traceback.lines.last()?;
         if lines.has_many_ranks && lines.errors.visible_lines().all(|text| text != last) {
-            eprint_line(&format!("traceback of rank {rank}:"));
-            traceback.lines.iter().for_each(|line| eprint_line(line));
+            notice::status(&format!("traceback of rank {rank}:"));
+            traceback.lines.iter().for_each(|line| notice::status(line));
         }
         None
     }
@@ -242,7 +241,7 @@ impl OutputState {
             return;
         }
         if let Some(warning) = self.advance(line.seq) {
-            eprint_line(&warning);
+            notice::status(&warning);
         }
         self.record_traceback(line);
         let workers = self.workers.get(&line.generation);

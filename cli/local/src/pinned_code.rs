@@ -19,13 +19,13 @@ const FOLDER: &str = "running-code";
 
 /// A snapshot that the ranks of a local run use. Dropping it deletes it.
 #[derive(Debug)]
-pub(super) struct PinnedCode {
+pub(crate) struct PinnedCode {
     root: PathBuf,
 }
 
 impl PinnedCode {
     /// Creates an empty snapshot in a job's directory.
-    pub(super) fn create(folder: &Path) -> io::Result<Self> {
+    pub(crate) fn create(folder: &Path) -> io::Result<Self> {
         let root = std::path::absolute(folder.join(FOLDER))?;
         // A run that was killed has left its own.
         drop(Self { root: root.clone() });
@@ -37,7 +37,7 @@ impl PinnedCode {
     }
 
     /// Returns the settings with which a program's ranks use the snapshot.
-    pub(super) fn add_to(&self, node: Option<Node>, spec: &JobSpec) -> Option<Node> {
+    pub(crate) fn add_to(&self, node: Option<Node>, spec: &JobSpec) -> Option<Node> {
         let program = ProgramSpec::from_table(spec.table()).ok()??;
         let node = node.unwrap_or_else(|| Node {
             command: program.command,
@@ -51,7 +51,7 @@ impl PinnedCode {
     }
 
     /// Adds the files of a saved archive that `program_folder` still has unchanged.
-    pub(super) fn fill(&self, saved: &Path, program_folder: &Path) -> io::Result<()> {
+    pub(crate) fn fill(&self, saved: &Path, program_folder: &Path) -> io::Result<()> {
         let partial = self.root.join("partial");
         archive::unpack(BufReader::new(fs::File::open(saved)?), &partial)?;
         let mut index = Index::default();

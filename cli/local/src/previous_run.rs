@@ -23,9 +23,8 @@ use muster_cluster::ids::FolderId;
 use muster_cluster::retirement::KeepReason;
 use muster_job::checkpoint::{self, DeletionRecord, Description};
 use muster_proto::event::{Event, EventKind};
+use muster_runs::failure::Failure;
 use muster_storage::deletion::{self, Entry};
-
-use crate::failure::Failure;
 
 /// The subdirectory that holds the previous run.
 const BACKUP_DIR: &str = "replaced";
@@ -44,7 +43,7 @@ const RESERVED_ENTRIES: [&str; 4] = ["lock", BACKUP_DIR, STAGING_DIR, TRASH_DIR]
 
 /// The backup of a run that a newer run replaces.
 #[derive(Debug)]
-pub(super) struct PreviousRun {
+pub(crate) struct PreviousRun {
     /// The job's directory.
     folder: PathBuf,
 }
@@ -52,7 +51,7 @@ pub(super) struct PreviousRun {
 impl PreviousRun {
     /// Moves the last run, if any, to the backup directory. As an exception, if a backup already
     /// exists and the last run has no checkpoint, keeps that backup and deletes the last run.
-    pub(super) fn back_up(folder: &Path) -> Result<Option<Self>, Failure> {
+    pub(crate) fn back_up(folder: &Path) -> Result<Option<Self>, Failure> {
         let previous = Self::open(folder)?;
         let exists = previous.move_to_backup();
         let exists = exists.map_err(|error| previous.to_failure(&error))?;
@@ -60,7 +59,7 @@ impl PreviousRun {
     }
 
     /// Deletes the last run, for jobs that never resume from it.
-    pub(super) fn discard(folder: &Path) -> Result<(), Failure> {
+    pub(crate) fn discard(folder: &Path) -> Result<(), Failure> {
         let previous = Self::open(folder)?;
         let result = previous.remove_current();
         result.map_err(|error| previous.to_failure(&error))
@@ -94,7 +93,7 @@ impl PreviousRun {
 
     /// Returns the backup that an earlier `--fresh` run left behind, if any. If that `--fresh` run
     /// completed no step, restores the backup instead and returns `None`.
-    pub(super) fn load_backup(folder: &Path) -> Result<Option<Self>, Failure> {
+    pub(crate) fn load_backup(folder: &Path) -> Result<Option<Self>, Failure> {
         let previous = Self::open(folder)?;
         if !previous.backup_dir().exists() {
             return Ok(None);
@@ -108,7 +107,7 @@ impl PreviousRun {
     }
 
     /// Restores the backup, replacing a newer run that completed no step.
-    pub(super) fn restore(self) -> Result<(), Failure> {
+    pub(crate) fn restore(self) -> Result<(), Failure> {
         if !self.backup_dir().exists() {
             // The user deleted the backup to free disk space.
             return Ok(());
@@ -173,7 +172,7 @@ impl PreviousRun {
 
     /// Permanently deletes the backed-up run and its checkpoints, wherever they are stored. `new`
     /// is the newer run's checkpoint directory, which is kept.
-    pub(super) fn remove(&self, new: &Path) {
+    pub(crate) fn remove(&self, new: &Path) {
         let backup_dir = self.backup_dir();
         let newest = self.read_events(&backup_dir).map(|it| it.history).max();
         let record = NewestHistory(newest.unwrap_or_default());
@@ -198,7 +197,7 @@ impl PreviousRun {
 
     /// Returns advice on freeing the backup's disk space. It is shown if the newer run cannot write
     /// a checkpoint because the disk is full.
-    pub(super) fn disk_space_hint(&self) -> Option<String> {
+    pub(crate) fn disk_space_hint(&self) -> Option<String> {
         let backup_dir = self.backup_dir();
         let checkpoints = self.checkpoint_folders(&backup_dir).into_iter();
         let paths = std::iter::once(backup_dir).chain(checkpoints);

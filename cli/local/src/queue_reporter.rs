@@ -4,11 +4,10 @@ use std::time::Duration;
 
 use muster_client::Client;
 use muster_proto::JobState;
+use muster_runs::notice;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::render::output::eprint_line;
-
-pub(super) fn spawn_queue_reporter(client: &Client, job: &str) -> AbortOnDropHandle<()> {
+pub(crate) fn spawn_queue_reporter(client: &Client, job: &str) -> AbortOnDropHandle<()> {
     let report = report_queue_reason(client.clone(), job.to_owned());
     AbortOnDropHandle::new(tokio::spawn(report))
 }
@@ -23,7 +22,7 @@ async fn report_queue_reason(client: Client, job: String) {
             Ok(view) if view.state != JobState::Queued => return,
             Ok(view) if view.reason != printed => {
                 printed = view.reason;
-                eprint_line(&printed);
+                notice::status(&printed);
             }
             _ => {}
         }

@@ -6,7 +6,7 @@ use muster_program::failure::without_rank;
 use muster_proto::v1::LogRecord;
 
 /// The first line of a Python traceback.
-pub(super) const TRACEBACK_HEADER: &str = "Traceback (most recent call last)";
+pub(crate) const TRACEBACK_HEADER: &str = "Traceback (most recent call last)";
 
 /// The length at which an unfinished traceback is shown regardless.
 const MAX_HELD_LINES: usize = 500;
@@ -22,7 +22,7 @@ const NUM_VISIBLE_LINES: usize = 20;
 
 /// A filter for the lines of all ranks.
 #[derive(Debug, Default)]
-pub(super) struct RepeatedErrors {
+pub(crate) struct RepeatedErrors {
     /// The unfinished traceback of each rank.
     held: BTreeMap<u32, Vec<LogRecord>>,
     shown: VecDeque<LogRecord>,
@@ -32,7 +32,7 @@ pub(super) struct RepeatedErrors {
 
 impl RepeatedErrors {
     /// Takes the next line, and returns the lines to show now.
-    pub(super) fn filter(&mut self, line: &LogRecord) -> Vec<LogRecord> {
+    pub(crate) fn filter(&mut self, line: &LogRecord) -> Vec<LogRecord> {
         let text = without_rank(&line.text);
         let is_header = text.starts_with(TRACEBACK_HEADER);
         let expected = self
@@ -65,7 +65,7 @@ impl RepeatedErrors {
     }
 
     /// Returns the lines of the tracebacks that never ended.
-    pub(super) fn finish(&mut self) -> Vec<LogRecord> {
+    pub(crate) fn finish(&mut self) -> Vec<LogRecord> {
         std::mem::take(&mut self.held)
             .into_values()
             .flatten()
@@ -73,7 +73,7 @@ impl RepeatedErrors {
     }
 
     /// Iterates over the last lines that were shown.
-    pub(super) fn visible_lines(&self) -> impl Iterator<Item = &str> {
+    pub(crate) fn visible_lines(&self) -> impl Iterator<Item = &str> {
         let last = self.shown.iter().rev().take(NUM_VISIBLE_LINES);
         last.map(|line| without_rank(&line.text))
     }

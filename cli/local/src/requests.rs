@@ -4,13 +4,13 @@ use muster_cluster::job::Resources;
 use muster_cluster::quantity::{format_cpus, format_memory};
 use muster_worker::memory::Memory;
 
-use super::output::WORKER_NAME_PREFIX;
+use crate::output::WORKER_NAME_PREFIX;
 
 /// Checks that each of the run's `num_workers` on this machine can start a rank.
 ///
 /// # Errors
 /// Returns the first request that cannot be met, with a suggested fix.
-pub(super) fn check(wanted: &Resources, num_workers: u32, num_machines: u32) -> Result<(), String> {
+pub(crate) fn check(wanted: &Resources, num_workers: u32, num_machines: u32) -> Result<(), String> {
     let num_cpus = std::thread::available_parallelism().map_or(1, usize::from) as u64;
     let total_bytes = || Memory::of_this_process().total_bytes.unwrap_or_default();
     let is_own =

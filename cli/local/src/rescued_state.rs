@@ -9,15 +9,14 @@ use muster_cluster::state::Manifest;
 use muster_coordinator::StoredJob;
 use muster_job::checkpoint::{self, CheckpointError, Description, FileRef, Receipts};
 use muster_proto::v1;
-
-use super::stored_run::StoredRun;
-use crate::failure::Failure;
-use crate::jobfile::JobRequest;
-use crate::render::output::eprint_line;
+use muster_runs::failure::Failure;
+use muster_runs::notice;
+use muster_runs::request::JobRequest;
+use muster_runs::stored_run::StoredRun;
 
 /// Verifies and describes the newest such state in `checkpoints`. If there is one, returns the
 /// checkpoints to submit. The coordinators of the run in `folder` must not be running yet.
-pub(super) async fn recover(
+pub(crate) async fn recover(
     request: &JobRequest,
     folder: &Path,
     checkpoints: Option<&Path>,
@@ -51,7 +50,7 @@ fn recover_blocking(
     let Some(Manifest { step, folder, .. }) = newest else {
         return Ok(None);
     };
-    eprint_line(&format!(
+    notice::status(&format!(
         "recovered step {step}, which the other nodes saved after they lost the first one"
     ));
     let owner = muster_client::user_name();
@@ -116,8 +115,8 @@ fn continues(job: &StoredJob, state: &Manifest) -> bool {
 fn is_intact(folder: &Path, file: &FileRef) -> bool {
     let verified = checkpoint::map_verified(folder, file, &[]);
     if let Err(error) = &verified {
-        eprint_line(&format!(
-            "warning: ignoring a file that was saved without the first node: {}",
+        notice::warn(&format!(
+            "ignoring a file that was saved without the first node: {}",
             error_chain(error)
         ));
     }

@@ -13,7 +13,7 @@ const INITIAL_DELAY: Duration = Duration::from_millis(100);
 
 /// Returns a message that explains why a child is not restarted. Callers append it to the
 /// description of the child's last exit.
-pub(super) fn restart_limit_message() -> String {
+pub(crate) fn restart_limit_message() -> String {
     format!(
         "it exited within {} s of starting {MAX_FAST_FAILURES} times in a row and will not \
          be restarted",
@@ -23,7 +23,7 @@ pub(super) fn restart_limit_message() -> String {
 
 /// The restart backoff state of one child.
 #[derive(Debug, Default)]
-pub(super) struct RestartBackoff {
+pub(crate) struct RestartBackoff {
     /// The number of consecutive fast failures.
     num_fast_failures: u32,
 }
@@ -31,7 +31,7 @@ pub(super) struct RestartBackoff {
 impl RestartBackoff {
     /// Returns the delay before restarting a child that ran for `uptime`, or `None` after too many
     /// fast failures.
-    pub(super) fn next_delay(&mut self, uptime: Duration) -> Option<Duration> {
+    pub(crate) fn next_delay(&mut self, uptime: Duration) -> Option<Duration> {
         self.num_fast_failures = if uptime < FAST_FAILURE_THRESHOLD {
             self.num_fast_failures + 1
         } else {

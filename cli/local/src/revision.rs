@@ -7,19 +7,18 @@ use std::path::{Path, PathBuf};
 use muster_client::Client;
 use muster_cluster::job::Table;
 use muster_cluster::job::source::{CODE, Source};
-
-use super::past_runs;
-use crate::failure::Failure;
-use crate::job_record::JobRecord;
-use crate::jobfile::JobRequest;
-use crate::project::claim::Claim;
-use crate::project::{Project, Relation};
-use crate::review::{Changes, Reviewer};
-use crate::sources::{self, Sources};
+use muster_runs::failure::Failure;
+use muster_runs::job_record::JobRecord;
+use muster_runs::past_runs;
+use muster_runs::project::claim::Claim;
+use muster_runs::project::{Project, Relation};
+use muster_runs::request::JobRequest;
+use muster_runs::review::{Changes, Reviewer};
+use muster_runs::sources::{self, Sources};
 
 /// Refuses to continue or replace the run of another project. A job resumes from any project with
 /// which it shares its `checkpoint.folder`.
-pub(super) fn check_project(
+pub(crate) fn check_project(
     request: &JobRequest,
     folder: &Path,
     name_option: &str,
@@ -49,7 +48,7 @@ pub(super) fn check_project(
 }
 
 /// Records the project of a run in its directory. A fork belongs to that of its parent.
-pub(super) fn claim(request: &JobRequest, folder: &Path) {
+pub(crate) fn claim(request: &JobRequest, folder: &Path) {
     let claim = match &request.branch {
         None => Some(request.claim.clone()),
         Some(_) if Claim::read(folder).is_some() => None,
@@ -61,9 +60,9 @@ pub(super) fn claim(request: &JobRequest, folder: &Path) {
 
 /// The code with which a local run is submitted.
 #[derive(Debug, Default)]
-pub(super) struct Revision {
-    pub(super) source: Source,
-    pub(super) changes: Changes,
+pub(crate) struct Revision {
+    pub(crate) source: Source,
+    pub(crate) changes: Changes,
     sources: Option<Sources>,
     /// Whether the job had no checkpoint to compare with.
     is_new: bool,
@@ -73,7 +72,7 @@ pub(super) struct Revision {
 
 impl Revision {
     /// Compares the program with the job that it continues, if any, and saves its code.
-    pub(super) async fn prepare(
+    pub(crate) async fn prepare(
         request: &JobRequest,
         sources: Option<Sources>,
         client: &Client,
@@ -113,12 +112,12 @@ impl Revision {
     }
 
     /// Returns the file in the job's directory that has the code.
-    pub(super) fn archive(&self, folder: &Path) -> Option<PathBuf> {
+    pub(crate) fn archive(&self, folder: &Path) -> Option<PathBuf> {
         sources::find(folder, &Table::default().with_source(&self.source), 0)
     }
 
     /// Reports the changes since the checkpoint that a new job has found, and resumes from.
-    pub(super) async fn review_imported(&self, job: &str, client: &Client, folder: &Path) {
+    pub(crate) async fn review_imported(&self, job: &str, client: &Client, folder: &Path) {
         if self.is_new
             && let Ok(job) = Box::pin(JobRecord::fetch(job, client, Some(folder))).await
         {
@@ -127,7 +126,7 @@ impl Revision {
     }
 
     /// Deletes the saved code if the job has ended without training a step with it.
-    pub(super) async fn discard_unless_trained(&mut self, job: &str, client: &Client) {
+    pub(crate) async fn discard_unless_trained(&mut self, job: &str, client: &Client) {
         let Some(archive) = self.new_archive.take() else {
             return;
         };

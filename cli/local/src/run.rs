@@ -13,85 +13,84 @@ use muster_program::node::Node;
 use muster_program::snapshot::ARCHIVE_INPUT;
 use muster_proto::event::{Event, EventKind};
 use muster_proto::{JobState, v1};
+use muster_runs::failure::{Failure, INTERRUPTED, Outcome, exit_code_for_state};
+use muster_runs::outputs::{download_from_hosts, report_location_on_hosts};
+use muster_runs::request::{JobRequest, inputs};
+use muster_runs::sources::Sources;
+use muster_runs::{last_command, notice};
 use tokio::task::JoinHandle;
 
-use super::disk_reporter::DiskReporter;
-use super::followed_job::FollowedJob;
-use super::gpu_faults::wait_for_gpu_shortage;
-use super::gpu_pool::GpusByTask;
-use super::last_command;
-use super::output::{JobFailure, Output};
-use super::pinned_code::PinnedCode;
-use super::previous_run::PreviousRun;
-use super::queue_reporter::spawn_queue_reporter;
-use super::rescued_state;
-use super::revision::Revision;
-use super::unsaved_steps::UnsavedSteps;
-use crate::failure::{Failure, INTERRUPTED, Outcome, exit_code_for_state};
-use crate::jobfile::{JobRequest, inputs};
-use crate::local::Supervisor;
-use crate::local::signals::{Signals, StopRequest};
-use crate::local::tasks::{Rendezvous, ServedCheckpoints};
-use crate::outputs::{download_from_hosts, print_location_on_hosts};
-use crate::render::output::eprint_line;
-use crate::render::report::Reporter;
-use crate::sources::Sources;
+use crate::disk_reporter::DiskReporter;
+use crate::followed_job::FollowedJob;
+use crate::gpu_faults::wait_for_gpu_shortage;
+use crate::gpu_pool::GpusByTask;
+use crate::output::{JobFailure, Output};
+use crate::pinned_code::PinnedCode;
+use crate::previous_run::PreviousRun;
+use crate::queue_reporter::spawn_queue_reporter;
+use crate::reporter::Reporter;
+use crate::rescued_state;
+use crate::revision::Revision;
+use crate::signals::{Signals, StopRequest};
+use crate::supervisor::Supervisor;
+use crate::tasks::{Rendezvous, ServedCheckpoints};
+use crate::unsaved_steps::UnsavedSteps;
 
 /// The file in the job's directory that a program creates if it displays its own progress. It
 /// has the word `validation` if the program displays those metrics too.
 const PROGRESS_FILE: &str = "own-progress";
 
 /// The state of one local run of a job.
-pub(super) struct Run<'a> {
-    pub(super) request: &'a JobRequest,
-    pub(super) folder: &'a Path,
+pub(crate) struct Run<'a> {
+    pub(crate) request: &'a JobRequest,
+    pub(crate) folder: &'a Path,
     /// The directory for checkpoints, if Muster writes them.
-    pub(super) checkpoints: Option<&'a Path>,
+    pub(crate) checkpoints: Option<&'a Path>,
     /// The server that gives the other machines access to the checkpoint directory, once started.
-    pub(super) served_checkpoints: Option<ServedCheckpoints>,
+    pub(crate) served_checkpoints: Option<ServedCheckpoints>,
     /// The settings that `muster run` passes to this machine's ranks.
-    pub(super) node: Option<&'a Node>,
+    pub(crate) node: Option<&'a Node>,
     /// This command's standard input, if the first rank may read it.
-    pub(super) input: Option<SharedInput>,
-    pub(super) workers: u32,
+    pub(crate) input: Option<SharedInput>,
+    pub(crate) workers: u32,
     /// The GPU of each worker, or empty if the ranks run on the CPU.
-    pub(super) gpus: &'a [u32],
+    pub(crate) gpus: &'a [u32],
     /// The GPUs of the other tasks of a multi-machine run. If empty, they offer all of theirs.
-    pub(super) task_gpus: &'a GpusByTask,
+    pub(crate) task_gpus: &'a GpusByTask,
     /// Whether several workers share one GPU.
-    pub(super) shares_gpus: bool,
+    pub(crate) shares_gpus: bool,
     /// The heartbeat timeout after which the other ranks continue without an unresponsive rank.
-    pub(super) detect_ms: u64,
-    pub(super) coordinators: u32,
+    pub(crate) detect_ms: u64,
+    pub(crate) coordinators: u32,
     /// The connection to the other machines of a multi-machine run, which also run workers.
-    pub(super) rendezvous: Option<&'a Rendezvous>,
+    pub(crate) rendezvous: Option<&'a Rendezvous>,
     /// The number of compute threads per rank.
-    pub(super) threads: usize,
-    pub(super) reporter: Reporter,
+    pub(crate) threads: usize,
+    pub(crate) reporter: Box<dyn Reporter>,
     /// The output of a program's ranks, if it is shown.
-    pub(super) output: Option<Output>,
+    pub(crate) output: Option<Output>,
     /// The job's final event, held back until the program's last line of output is printed.
-    pub(super) final_event: Option<(Event, String)>,
+    pub(crate) final_event: Option<(Event, String)>,
     /// Set once the job has failed.
-    pub(super) failure: Option<JobFailure>,
+    pub(crate) failure: Option<JobFailure>,
     /// The backup of the previous run. It is kept until the current run has a checkpoint.
-    pub(super) previous: Option<PreviousRun>,
+    pub(crate) previous: Option<PreviousRun>,
     /// The task that deletes the previous run after the current run's first checkpoint.
-    pub(super) cleanup_task: Option<JoinHandle<()>>,
+    pub(crate) cleanup_task: Option<JoinHandle<()>>,
     /// The program's files, until they are part of `revision`.
-    pub(super) sources: Option<Sources>,
-    pub(super) revision: Revision,
-    pub(super) pinned: Option<&'a PinnedCode>,
+    pub(crate) sources: Option<Sources>,
+    pub(crate) revision: Revision,
+    pub(crate) pinned: Option<&'a PinnedCode>,
     /// The job, if it has ended without a step in this run.
-    pub(super) untrained: Option<v1::JobView>,
-    pub(super) has_completed_step: bool,
+    pub(crate) untrained: Option<v1::JobView>,
+    pub(crate) has_completed_step: bool,
     /// Whether this run received a second stop request.
-    pub(super) is_force_stopped: bool,
+    pub(crate) is_force_stopped: bool,
 }
 
 impl Run<'_> {
     /// Starts the children, submits the job, and reports its events until the job finishes.
-    pub(super) async fn run_to_completion(
+    pub(crate) async fn run_to_completion(
         &mut self,
         supervisor: &mut Supervisor,
         signals: &mut Signals,
@@ -156,7 +155,7 @@ impl Run<'_> {
                 v1::SubmitStatus::AlreadyFinished => {
                     self.revision.changes.warn_unused(&job);
                     if inputs.contains_key(ARCHIVE_INPUT) {
-                        print_location_on_hosts(&job);
+                        report_location_on_hosts(&job);
                     }
                     return self
                         .report_already_finished(&client, &job, reply.first_event)
@@ -165,7 +164,7 @@ impl Run<'_> {
                 v1::SubmitStatus::AlreadyRunning => {
                     // An earlier run of this command was killed. Skip the events that it already
                     // reported.
-                    self.reporter.print_message(&format!(
+                    self.reporter.message(&format!(
                         "job {job} was still running when the last run exited"
                     ));
                     let num_events = self.count_events(&client, &job).await?;
@@ -190,7 +189,7 @@ impl Run<'_> {
                 }
                 has_workers = true;
                 if self.output.is_some() && self.checkpoints.is_some() {
-                    self.reporter.show_activity(&format!("starting job {job}"));
+                    self.reporter.activity(&format!("starting job {job}"));
                 }
             }
             let followed = FollowedJob {
@@ -234,7 +233,7 @@ impl Run<'_> {
         let min = self.request.job.spec.workers.min;
         let mut gpu_shortage = std::pin::pin!(wait_for_gpu_shortage(followed.client.clone(), min));
         let mut shortage_message = None;
-        let disk = DiskReporter::spawn(self.folder, self.reporter.bar());
+        let disk = DiskReporter::spawn(self.folder);
         loop {
             tokio::select! {
                 record = followed.events.next() => {
@@ -257,7 +256,7 @@ impl Run<'_> {
                     }
                     match event.what {
                         EventKind::Checkpoint { path, .. } => self.remove_previous(path),
-                        EventKind::Unwritten { out_of_space: true, .. } => self.print_disk_space_hint(),
+                        EventKind::Unwritten { out_of_space: true, .. } => self.report_disk_space_hint(),
                         EventKind::Finished { state, path, failed_rank, exit_code, reason, .. } => {
                             let failure = JobFailure { reason: reason.clone(), rank: failed_rank, exit_code };
                             self.failure = (state == JobState::Failed).then_some(failure);
@@ -286,11 +285,11 @@ impl Run<'_> {
                     if request == StopRequest::Immediate {
                         self.is_force_stopped = true;
                         if self.checkpoints.is_some() {
-                            self.reporter.print_message(&followed.unsaved.stopped_message());
+                            self.reporter.message(&followed.unsaved.stopped_message());
                         }
                         return Ok(None);
                     }
-                    self.reporter.print_message(&match self.checkpoints {
+                    self.reporter.message(&match self.checkpoints {
                         Some(_) => followed.unsaved.stopping_message(),
                         None => "stopping the program; press Ctrl-C again to stop immediately".to_owned(),
                     });
@@ -325,18 +324,18 @@ impl Run<'_> {
         }
     }
 
-    /// Prints how to free disk space after a checkpoint failed on a full disk. The previous run
+    /// Reports how to free disk space after a checkpoint failed on a full disk. The previous run
     /// takes up space and is deleted only after a checkpoint succeeds.
-    fn print_disk_space_hint(&self) {
+    fn report_disk_space_hint(&self) {
         let previous = self.previous.as_ref().filter(|_| self.has_completed_step);
         if let Some(text) = previous.and_then(PreviousRun::disk_space_hint) {
-            self.reporter.print_message(&text);
+            self.reporter.message(&text);
         }
     }
 
     fn report_early_interrupt(&self) -> ExitCode {
         self.reporter
-            .print_message("stopped before the first step; nothing was lost");
+            .message("stopped before the first step; nothing was lost");
         ExitCode::from(INTERRUPTED)
     }
 
@@ -368,7 +367,7 @@ impl Run<'_> {
                 self.remove_previous(path.clone());
             }
         }
-        self.reporter.print_message(&format!(
+        self.reporter.message(&format!(
             "nothing to do: job {job} has already finished all requested steps; raise \
              {keys} to continue, or start over with --fresh"
         ));
@@ -385,13 +384,13 @@ impl Run<'_> {
     }
 }
 
-/// Downloads the job's outputs from the hosts. If a signal arrives first, prints where they are.
+/// Downloads the job's outputs from the hosts. If a signal arrives first, reports where they are.
 async fn download_unless_interrupted(client: &Client, job: &str, signals: &mut Signals) {
     tokio::select! {
         () = download_from_hosts(client, job) => {}
         _ = signals.next() => {
-            eprint_line("warning: the download of the hosts' outputs was interrupted");
-            print_location_on_hosts(job);
+            notice::warn("the download of the hosts' outputs was interrupted");
+            report_location_on_hosts(job);
         }
     }
 }

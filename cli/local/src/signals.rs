@@ -4,7 +4,7 @@
 //! and systemd signal every process of a job, and `timeout` signals its child and then its own
 //! group. Therefore only the process that the user started acts on these signals. Its child
 //! processes and all ranks ignore these signals, and stop only when their parent sends
-//! [`PARENT_SIGNAL`].
+//! `PARENT_SIGNAL`.
 
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,11 +12,10 @@ use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use muster_proto::v1::StopReason;
+use muster_runs::failure::Failure;
 use muster_worker::Shutdown;
 use rustix::process::Signal;
 use tokio::signal::unix::{SignalKind, signal};
-
-use crate::failure::Failure;
 
 /// The signal with which a parent asks a Muster process to exit.
 pub(crate) const PARENT_SIGNAL: Signal = muster_worker::SHUTDOWN_SIGNAL;
@@ -52,7 +51,7 @@ pub(crate) fn has_received_only_usr1() -> bool {
 
 /// A request to stop this process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum StopRequest {
+pub enum StopRequest {
     /// Stop as soon as no work would be lost.
     Graceful,
     /// Stop without waiting.
@@ -112,7 +111,7 @@ impl RequestHistory {
 
 /// The stop requests received by the top-level process.
 #[derive(Debug)]
-pub(crate) struct Signals {
+pub struct Signals {
     streams: Vec<(tokio::signal::unix::Signal, Kind, StopReason)>,
     requests: RequestHistory,
     stop_reason: StopReason,
@@ -121,7 +120,10 @@ pub(crate) struct Signals {
 impl Signals {
     /// Installs handlers for the stop signals. Skips any signal that this process inherited as
     /// ignored, as under `nohup`.
-    pub(crate) fn new() -> Result<Self, Failure> {
+    ///
+    /// # Errors
+    /// Returns an error if a handler cannot be installed.
+    pub fn new() -> Result<Self, Failure> {
         let ignored = IgnoredSignals::current();
         let mut streams = Vec::new();
         for (os_signal, kind, reason) in STOP_SIGNALS {
@@ -142,7 +144,7 @@ impl Signals {
     }
 
     /// Waits for the next new request: first a graceful one, and then an immediate one.
-    pub(crate) async fn next(&mut self) -> StopRequest {
+    pub async fn next(&mut self) -> StopRequest {
         loop {
             // If several signals are pending, handle SIGINT first. A SIGINT that followed another
             // signal would force an immediate exit.
@@ -167,14 +169,17 @@ impl Signals {
     }
 
     /// Waits for an immediate stop request.
-    pub(crate) async fn wait_for_immediate(&mut self) {
+    pub async fn wait_for_immediate(&mut self) {
         while self.next().await != StopRequest::Immediate {}
     }
 }
 
 /// Makes a rank ignore the stop signals, and call `on_stop` when its worker sends
-/// [`PARENT_SIGNAL`]. Listens on a dedicated thread, because a rank has no async runtime.
-pub(crate) fn listen_in_rank(on_stop: fn()) -> Result<(), Failure> {
+/// `PARENT_SIGNAL`. Listens on a dedicated thread, because a rank has no async runtime.
+///
+/// # Errors
+/// Returns an error if a handler cannot be installed, or the thread cannot start.
+pub fn listen_in_rank(on_stop: fn()) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_io()
         .build()?;
@@ -191,7 +196,10 @@ pub(crate) fn listen_in_rank(on_stop: fn()) -> Result<(), Failure> {
 
 /// Returns the shutdown tokens of a daemon. If `is_child` is set, only the parent's signal triggers
 /// them.
-pub(crate) fn shutdown(is_child: bool) -> Result<Shutdown, Failure> {
+///
+/// # Errors
+/// Returns an error if a handler cannot be installed.
+pub fn shutdown(is_child: bool) -> Result<Shutdown, Failure> {
     let shutdown = Shutdown::default();
     let Shutdown {
         graceful,
@@ -215,7 +223,7 @@ pub(crate) fn shutdown(is_child: bool) -> Result<Shutdown, Failure> {
     Ok(shutdown)
 }
 
-/// Ignores the stop signals that the parent handles, and listens for [`PARENT_SIGNAL`].
+/// Ignores the stop signals that the parent handles, and listens for `PARENT_SIGNAL`.
 fn listen_to_parent_only() -> Result<tokio::signal::unix::Signal, Failure> {
     for (os_signal, ..) in STOP_SIGNALS {
         // Tokio never uninstalls a handler, so registering one disables the default action.
@@ -225,7 +233,8 @@ fn listen_to_parent_only() -> Result<tokio::signal::unix::Signal, Failure> {
 }
 
 /// Whether this process inherited `signal` as ignored, as under `nohup`.
-pub(crate) fn is_ignored(signal: Signal) -> bool {
+#[must_use]
+pub fn is_ignored(signal: Signal) -> bool {
     IgnoredSignals::current().contains(signal)
 }
 

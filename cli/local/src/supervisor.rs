@@ -12,6 +12,8 @@ use std::process::{ExitStatus, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use muster_runs::failure::Failure;
+use muster_runs::process::CURRENT_EXE;
 use muster_worker::WriteProgress;
 use rustix::process::{Pid, kill_process};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
@@ -20,11 +22,9 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::restart_backoff::{RestartBackoff, restart_limit_message};
-use super::signals::PARENT_SIGNAL;
-use crate::arguments::TOKEN_ENV_VAR;
-use crate::failure::Failure;
-use crate::startup::CURRENT_EXE;
+use crate::identity::TOKEN_ENV_VAR;
+use crate::restart_backoff::{RestartBackoff, restart_limit_message};
+use crate::signals::PARENT_SIGNAL;
 
 /// The shutdown timeout for child processes that have no state to save.
 pub(crate) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -35,14 +35,14 @@ pub(crate) const OUTPUT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The command line and log file of a child.
 #[derive(Clone, Debug)]
-pub(crate) struct ChildSpec {
+pub struct ChildSpec {
     /// A display name, such as `worker-1`.
-    pub(crate) name: String,
-    pub(crate) arguments: Vec<String>,
+    pub name: String,
+    pub arguments: Vec<String>,
     /// Environment variables, in addition to this process's.
-    pub(crate) variables: Vec<(String, String)>,
+    pub variables: Vec<(String, String)>,
     /// The file that the child's standard error is appended to.
-    pub(crate) log: PathBuf,
+    pub log: PathBuf,
 }
 
 struct RunningChild {
@@ -187,13 +187,13 @@ impl ChildGroup {
 
 /// The child processes, which are restarted until they are explicitly stopped.
 #[derive(Debug)]
-pub(crate) struct Supervisor {
+pub struct Supervisor {
     workers: ChildGroup,
     coordinators: ChildGroup,
     worker_shutdown_timeout: Duration,
     failure_tx: mpsc::UnboundedSender<Failure>,
     /// Failures of children that will not be restarted. These are fatal for the command.
-    pub(crate) failure_rx: mpsc::UnboundedReceiver<Failure>,
+    pub failure_rx: mpsc::UnboundedReceiver<Failure>,
     /// The standard input of all children. Nothing is written to this pipe, but the children exit
     /// when it closes.
     lifeline: Arc<PipeReader>,
@@ -203,7 +203,10 @@ pub(crate) struct Supervisor {
 impl Supervisor {
     /// Creates a supervisor. `worker_shutdown_timeout` limits a worker's shutdown, and starts again
     /// whenever its ranks make progress in writing checkpoints.
-    pub(crate) fn new(worker_shutdown_timeout: Duration) -> Result<Self, Failure> {
+    ///
+    /// # Errors
+    /// Returns an error if the supervision of child processes cannot be set up.
+    pub fn new(worker_shutdown_timeout: Duration) -> Result<Self, Failure> {
         let (failure_tx, failure_rx) = mpsc::unbounded_channel();
         let (lifeline, writer) = pipe()?;
         Ok(Self {
@@ -218,7 +221,10 @@ impl Supervisor {
     }
 
     /// Starts a worker and keeps it running. Returns its process id.
-    pub(crate) fn start_worker(&mut self, spec: ChildSpec) -> Result<u32, Failure> {
+    ///
+    /// # Errors
+    /// Returns an error if the process cannot start.
+    pub fn start_worker(&mut self, spec: ChildSpec) -> Result<u32, Failure> {
         let running = spawn(&spec, &self.lifeline)?;
         let pid = running.child.id().unwrap_or_default();
         let stop = self.workers.stop.clone();
@@ -258,7 +264,7 @@ impl Supervisor {
 
     /// Asks all children to exit and waits for them, killing any that time out. Workers stop first,
     /// so that the coordinators can still record the final state of the ranks.
-    pub(crate) async fn shutdown(self) {
+    pub async fn shutdown(self) {
         self.workers.shutdown().await;
         self.coordinators.shutdown().await;
     }

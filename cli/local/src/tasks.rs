@@ -1,5 +1,5 @@
 //! Multi-machine runs. As in Slurm, a task is one `muster` process, started by `srun`, over ssh, or
-//! by the user on each node ([`nodes`]). The first task (task 0) drives the run, and hosts the
+//! by the user on each node (`nodes`). The first task (task 0) drives the run, and hosts the
 //! coordinator and its share of the workers. The other tasks only provide workers until the run
 //! finishes.
 //!
@@ -30,7 +30,7 @@ mod handshake;
 mod hosts;
 mod key_files;
 mod listener;
-pub(crate) mod nodes;
+pub mod nodes;
 mod outage;
 mod rendezvous;
 mod slurm;
@@ -41,45 +41,50 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
+use muster_runs::failure::{Failure, INTERRUPTED, Outcome};
+use muster_runs::state::state_folder;
 use muster_security::SharedSecret;
 use muster_worker::devices::Inventory;
 use tokio::time::timeout;
 
-use crate::arguments::state_folder;
-use crate::failure::{Failure, INTERRUPTED, Outcome};
-use crate::local::Signals;
-use crate::local::gpu_pool::TaskGpu;
-use crate::startup::secret;
 use follower::Follower;
 use handshake::Trust;
 use key_files::KeyFiles;
 use outage::OutagePolicy;
 use task::Task;
 
+use crate::gpu_pool::TaskGpu;
+use crate::identity::secret;
+use crate::signals::Signals;
+
 pub(crate) use checkpoints::ServedCheckpoints;
 pub(crate) use connection::WorkerSettings;
-pub(crate) use outage::DEFAULT_JOIN_TIMEOUT;
-pub(crate) use rendezvous::Rendezvous;
-pub(crate) use slurm_job::SlurmJob;
+pub use outage::DEFAULT_JOIN_TIMEOUT;
+pub use rendezvous::Rendezvous;
+pub use slurm_job::SlurmJob;
 
 /// The options that determine the tasks of a run.
-pub(crate) struct TaskOptions {
+#[derive(Debug)]
+pub struct TaskOptions {
     /// The value of `--state`.
-    pub(crate) state: Option<PathBuf>,
+    pub state: Option<PathBuf>,
     /// The additional machines.
-    pub(crate) hosts: Vec<String>,
+    pub hosts: Vec<String>,
     /// The names of additional environment variables for these machines.
-    pub(crate) exports: Vec<String>,
+    pub exports: Vec<String>,
     /// The time for which a task that has lost the first one tries to join again.
-    pub(crate) join_timeout: Duration,
+    pub join_timeout: Duration,
     /// The value of `--requeue`.
-    pub(crate) requeues: bool,
+    pub requeues: bool,
 }
 
 /// Calls `run` in task 0. Every other task starts a worker instead. If there are hosts, the other
 /// tasks are started there over ssh. Otherwise they come from the Slurm step. If there is only one
 /// task, `run` receives `None`.
-pub(crate) async fn run_on_all_tasks(
+///
+/// # Errors
+/// Returns an error if the tasks cannot be started or cannot meet, or `run` fails.
+pub async fn run_on_all_tasks(
     options: &TaskOptions,
     run: impl AsyncFnOnce(Option<&Rendezvous>) -> Outcome,
 ) -> Outcome {

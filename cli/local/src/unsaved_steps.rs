@@ -4,13 +4,13 @@ use muster_proto::event::EventKind;
 
 /// The steps since a run's last checkpoint.
 #[derive(Debug, Default)]
-pub(super) struct UnsavedSteps {
+pub(crate) struct UnsavedSteps {
     last_saved: u64,
     last_applied: u64,
 }
 
 impl UnsavedSteps {
-    pub(super) fn record(&mut self, event: &EventKind) {
+    pub(crate) fn record(&mut self, event: &EventKind) {
         match *event {
             EventKind::Step { step, .. } => self.last_applied = step,
             EventKind::Checkpoint { step, .. } => self.last_saved = step,
@@ -19,7 +19,7 @@ impl UnsavedSteps {
     }
 
     /// Starts counting at the checkpoint from which the run resumes.
-    pub(super) fn start_at(step: u64) -> Self {
+    pub(crate) fn start_at(step: u64) -> Self {
         Self {
             last_saved: step,
             last_applied: step,
@@ -27,7 +27,7 @@ impl UnsavedSteps {
     }
 
     /// Returns the message for a first stop request.
-    pub(super) fn stopping_message(&self) -> String {
+    pub(crate) fn stopping_message(&self) -> String {
         let cost = self.range().map(|range| format!(" and discard {range}"));
         format!(
             "saving a checkpoint and stopping at the next step; press Ctrl-C again to stop \
@@ -37,7 +37,7 @@ impl UnsavedSteps {
     }
 
     /// Returns the message for a second one.
-    pub(super) fn stopped_message(&self) -> String {
+    pub(crate) fn stopped_message(&self) -> String {
         let range = self.range();
         let cost = range.map_or_else(
             || "kept every reported step".to_owned(),

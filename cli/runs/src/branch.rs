@@ -4,12 +4,11 @@
 //! 1. `source` opens the job, and checks that it can continue from the step.
 //! 2. `revision` chooses the code that continues, and the steps that must first be replayed.
 //! 3. `copy` gives the job its own copy of the checkpoint that it starts from.
-//! 4. `launch` submits the job to its cluster, or runs it on this machine.
+//! 4. [`Branch::submit`] submits the job to its cluster, or to that of a local run.
 //! 5. `abandoned` marks and lists the checkpoints that a rewind has left.
 
-pub(crate) mod abandoned;
-pub(crate) mod copy;
-mod launch;
+pub mod abandoned;
+pub mod copy;
 mod revision;
 mod source;
 
@@ -21,31 +20,67 @@ use muster_client::{Client, Error};
 use muster_cluster::error_chain;
 use muster_cluster::job::source as source_keys;
 use muster_cluster::state::{FoundCheckpoints, Manifest};
+use muster_job::PreparedJob;
 use muster_job::checkpoint::{self, Description};
 use muster_proto::v1;
-use serde_json::json;
 
 use crate::failure::Failure;
-use crate::render::output::{eprint_line, print_lines};
-pub(crate) use launch::Options;
-pub(crate) use source::{Source, Start};
+use crate::notice::{self, Notice};
+use crate::project::ALIAS;
+
+pub use source::{Source, Start};
 
 /// A rewind or a fork that is ready to be submitted.
 #[derive(Clone, Debug)]
-pub(crate) struct Branch {
+pub struct Branch {
     request: v1::Branch,
     /// The job's copy of its first checkpoint, unless a rewind starts from one that it has.
     copy: Option<Description>,
     /// The project and the code with which the job continues.
-    pub(crate) source: source_keys::Source,
+    pub source: source_keys::Source,
     /// Whether the job waits for the user, instead of starting.
-    pub(crate) is_held: bool,
+    pub is_held: bool,
     is_json: bool,
 }
 
 impl Branch {
-    /// Submits the job, updates the files beside its checkpoints, and prints the result.
-    pub(crate) async fn submit(
+    /// Creates the branch that continues `source` as `job`, from the checkpoint of `from_step`. It is
+    /// a fork if `job` has another name.
+    #[must_use]
+    pub fn new(
+        source: &Source,
+        job: &PreparedJob,
+        from_step: u64,
+        copy: Option<Description>,
+        is_held: bool,
+        is_json: bool,
+    ) -> Self {
+        let parent =
+            (job.spec.name != source.job.spec.name.base()).then(|| source.job.name.clone());
+        let mut recorded = source.continuation.source.clone();
+        if parent.is_none() {
+            let alias = source.job.spec.table().source().remove_entry(ALIAS);
+            recorded.extend(alias);
+        }
+        Self {
+            request: v1::Branch {
+                parent: parent.unwrap_or_default(),
+                step: source.step,
+                from_step,
+                history: source.job.ledger.history,
+            },
+            copy,
+            source: recorded,
+            is_held,
+            is_json,
+        }
+    }
+
+    /// Submits the job, updates the files beside its checkpoints, and reports the result.
+    ///
+    /// # Errors
+    /// Returns an error if the coordinator does not answer, or refuses the request.
+    pub async fn submit(
         &self,
         client: &Client,
         submit: v1::Submit,
@@ -69,7 +104,7 @@ impl Branch {
         if let Some(mut copy) = self.copy.clone().filter(|it| !is_uploaded(&it.manifest)) {
             copy.settings = copy.settings.with_digested_variables();
             if let Err(error) = checkpoint::describe(Path::new(&copy.manifest.folder), &copy) {
-                eprint_line(&format!("warning: {}", error_chain(&error)));
+                notice::warn(&error_chain(&error));
             }
         }
         let ledger = Box::pin(client.ledger(&reply.job)).await.map_err(|error| {
@@ -80,52 +115,29 @@ impl Branch {
             .last()
             .map_or(&[][..], |it| &it.abandoned[..]);
         abandoned::mark(&ledger, abandoned, reply.step);
-        self.print(&reply.job, abandoned);
+        notice::send(Notice::Branched {
+            job: &reply.job,
+            branch: &self.request,
+            abandoned,
+            is_json: self.is_json,
+        });
         if self.is_held && is_local {
             Box::pin(client.stop(&reply.job, v1::StopReason::Interrupted)).await?;
-            eprint_line(self.resume_advice());
+            notice::status(self.resume_advice());
         } else if self.is_held {
-            eprint_line(&format!("start it with `muster release {}`", reply.job));
+            notice::status(&format!("start it with `muster release {}`", reply.job));
         }
         Ok(reply)
     }
 
     /// Returns the way to resume a local run. The same command would not.
-    pub(crate) fn resume_advice(&self) -> &'static str {
+    #[must_use]
+    pub fn resume_advice(&self) -> &'static str {
         if self.request.parent.is_empty() {
             "run the job's original command to resume"
         } else {
             "run the parent's command with the fork's name and changes to resume"
         }
-    }
-
-    fn print(&self, job: &str, abandoned: &[v1::Manifest]) {
-        let v1::Branch {
-            parent,
-            step,
-            from_step,
-            ..
-        } = &self.request;
-        if self.is_json {
-            let result = json!({
-                "event": if parent.is_empty() { "rewound" } else { "forked" },
-                "job": job,
-                "parent": (!parent.is_empty()).then_some(parent),
-                "step": step,
-                "from_step": from_step,
-                "abandoned": abandoned.iter().map(abandoned::to_json).collect::<Vec<_>>(),
-            });
-            print_lines([result.to_string()]);
-            return;
-        }
-        let mut line = match parent.as_str() {
-            "" => format!("job {job} is rewound to step {step}"),
-            _ => format!("job {job} is forked from job {parent} at step {step}"),
-        };
-        if from_step < step {
-            line += &format!("; it first recomputes steps {} to {step}", from_step + 1);
-        }
-        print_lines([line].into_iter().chain(abandoned::lines(abandoned)));
     }
 }
 

@@ -6,24 +6,23 @@ use muster_client::Error;
 use muster_cluster::{error_chain, job};
 use muster_proto::JobState;
 
-use crate::render::output::eprint_line;
-
 /// A command's error message and exit code.
 #[derive(Debug)]
-pub(crate) struct Failure {
+pub struct Failure {
     code: u8,
     /// The message, which may span several lines.
-    pub(crate) text: String,
+    pub text: String,
 }
 
 /// The result of a command: an exit code or a failure.
-pub(crate) type Outcome = Result<ExitCode, Failure>;
+pub type Outcome = Result<ExitCode, Failure>;
 
 /// The exit code of an interrupted run, following the shell convention for SIGINT.
-pub(crate) const INTERRUPTED: u8 = 130;
+pub const INTERRUPTED: u8 = 130;
 
 /// Returns the numeric exit code of an outcome.
-pub(crate) fn numeric_exit_code(outcome: &Outcome) -> u8 {
+#[must_use]
+pub fn numeric_exit_code(outcome: &Outcome) -> u8 {
     match outcome {
         Ok(code) => (0..=u8::MAX)
             .find(|number| ExitCode::from(*number) == *code)
@@ -34,7 +33,7 @@ pub(crate) fn numeric_exit_code(outcome: &Outcome) -> u8 {
 
 impl Failure {
     /// Creates a failure with exit code 2: the input was invalid, and nothing was changed.
-    pub(crate) fn bad_input(text: impl Into<String>) -> Self {
+    pub fn bad_input(text: impl Into<String>) -> Self {
         Self {
             code: 2,
             text: text.into(),
@@ -42,7 +41,7 @@ impl Failure {
     }
 
     /// Creates a failure with exit code 1: the operation was attempted, but failed.
-    pub(crate) fn failed(text: impl Into<String>) -> Self {
+    pub fn failed(text: impl Into<String>) -> Self {
         Self {
             code: 1,
             text: text.into(),
@@ -50,7 +49,7 @@ impl Failure {
     }
 
     /// Creates a failure with the exit code of an interrupted run.
-    pub(crate) fn interrupted(text: impl Into<String>) -> Self {
+    pub fn interrupted(text: impl Into<String>) -> Self {
         Self {
             code: INTERRUPTED,
             text: text.into(),
@@ -58,18 +57,15 @@ impl Failure {
     }
 
     /// Creates a failure with exit code 255, as in ssh: a remote command's own code is unknown.
-    pub(crate) fn disconnected(text: impl Into<String>) -> Self {
+    pub fn disconnected(text: impl Into<String>) -> Self {
         Self {
             code: 255,
             text: text.into(),
         }
     }
 
-    /// Prints the message and returns the exit code.
-    pub(crate) fn exit(self) -> ExitCode {
-        for line in self.text.lines() {
-            eprint_line(&format!("error: {line}"));
-        }
+    #[must_use]
+    pub fn exit_code(&self) -> ExitCode {
         ExitCode::from(self.code)
     }
 }
@@ -129,7 +125,8 @@ impl From<Error> for Failure {
 }
 
 /// Returns the exit code for a job's final state.
-pub(crate) fn exit_code_for_state(state: &str) -> ExitCode {
+#[must_use]
+pub fn exit_code_for_state(state: &str) -> ExitCode {
     match JobState::parse(state) {
         Some(JobState::Completed) => ExitCode::SUCCESS,
         Some(JobState::Interrupted) => ExitCode::from(INTERRUPTED),
@@ -143,14 +140,14 @@ mod tests {
 
     #[test]
     fn bad_input_and_failures_have_different_exit_codes() {
-        assert_eq!(Failure::bad_input("").exit(), ExitCode::from(2));
-        assert_eq!(Failure::failed("").exit(), ExitCode::from(1));
+        assert_eq!(Failure::bad_input("").exit_code(), ExitCode::from(2));
+        assert_eq!(Failure::failed("").exit_code(), ExitCode::from(1));
         let error = std::io::Error::other("the disk is gone");
-        assert_eq!(Failure::from(error).exit(), ExitCode::from(1));
+        assert_eq!(Failure::from(error).exit_code(), ExitCode::from(1));
         let error = Error::BadAddress("a: missing port".to_owned());
-        assert_eq!(Failure::from(error).exit(), ExitCode::from(2));
+        assert_eq!(Failure::from(error).exit_code(), ExitCode::from(2));
         let error = Error::StreamRefused("no job named \"a\"".to_owned());
-        assert_eq!(Failure::from(error).exit(), ExitCode::from(1));
+        assert_eq!(Failure::from(error).exit_code(), ExitCode::from(1));
     }
 
     #[test]

@@ -19,27 +19,31 @@ use muster_proto::event::Event;
 use muster_proto::{convert, v1};
 
 use crate::failure::Failure;
-use crate::local::stored_run::StoredRun;
-pub(crate) use code::Code;
-pub(crate) use revisions::{SKIPS_KEY, Span};
-pub(crate) use steps::StepRecord;
+use crate::stored_run::StoredRun;
+
+pub use code::Code;
+pub use revisions::SKIPS_KEY;
+pub(crate) use revisions::Span;
+pub use steps::StepRecord;
 
 /// The stored facts about one job.
-pub(crate) struct JobRecord {
-    pub(crate) name: String,
-    pub(crate) place: Place,
+#[derive(Debug)]
+pub struct JobRecord {
+    pub name: String,
+    pub place: Place,
     /// The job as last submitted. A cluster masks the variables that look like secrets.
-    pub(crate) spec: JobSpec,
+    pub spec: JobSpec,
     /// The versions of the job that trained its steps. An earlier release reports none.
-    pub(crate) revisions: Vec<Revision>,
-    pub(crate) ledger: v1::LedgerReply,
-    pub(crate) view: v1::JobView,
+    pub revisions: Vec<Revision>,
+    pub ledger: v1::LedgerReply,
+    pub view: v1::JobView,
     /// The job's directory, if it is a local run, whether or not it is running.
-    pub(crate) folder: Option<PathBuf>,
+    pub folder: Option<PathBuf>,
 }
 
 /// The source of a job's record.
-pub(crate) enum Place {
+#[derive(Debug)]
+pub enum Place {
     /// A running coordinator, which may be that of a local run.
     Cluster(Client),
     /// The directory of a local run that has ended or was killed.
@@ -48,13 +52,20 @@ pub(crate) enum Place {
 
 impl JobRecord {
     /// Opens a local run from its files.
-    pub(crate) fn read(run: &StoredRun) -> Result<Self, Failure> {
+    ///
+    /// # Errors
+    /// Returns an error if the run's log cannot be read.
+    pub fn read(run: &StoredRun) -> Result<Self, Failure> {
         let place = Place::Local(run.folder.clone());
         Ok(Self::new(run.read()?, place, Some(run.folder.clone())))
     }
 
     /// Opens a cluster's job. `folder` is its directory if the cluster is that of a local run.
-    pub(crate) async fn fetch(
+    ///
+    /// # Errors
+    /// Returns an error if the coordinator does not answer, or refuses the request, or if this
+    /// build cannot read the job.
+    pub async fn fetch(
         name: &str,
         client: &Client,
         folder: Option<&Path>,
@@ -77,7 +88,10 @@ impl JobRecord {
     }
 
     /// Passes each of the job's events to `visit`, oldest first.
-    pub(crate) async fn events(&self, mut visit: impl FnMut(Event)) -> Result<(), Failure> {
+    ///
+    /// # Errors
+    /// Returns an error if the events cannot be read.
+    pub async fn events(&self, mut visit: impl FnMut(Event)) -> Result<(), Failure> {
         match &self.place {
             Place::Cluster(client) => {
                 let mut events = client.events(&self.name, 0, false);
@@ -95,14 +109,18 @@ impl JobRecord {
     }
 
     /// Returns the records of the steps that were not rolled back, by step.
-    pub(crate) async fn steps(&self) -> Result<BTreeMap<u64, StepRecord>, Failure> {
+    ///
+    /// # Errors
+    /// Returns an error if the events cannot be read.
+    pub async fn steps(&self) -> Result<BTreeMap<u64, StepRecord>, Failure> {
         let mut effective = steps::EffectiveSteps::default();
         self.events(|event| effective.add(&event)).await?;
         Ok(effective.records)
     }
 
     /// Returns the numerics class of the world that last computed a step.
-    pub(crate) fn class_at(&self, step: u64) -> Option<&v1::NumericsClass> {
+    #[must_use]
+    pub fn class_at(&self, step: u64) -> Option<&v1::NumericsClass> {
         let worlds = &self.ledger.worlds;
         let world = worlds.iter().rfind(|world| world.first_step < step);
         world.or(worlds.first())?.class.as_ref()
@@ -130,11 +148,10 @@ impl JobRecord {
     }
 
     /// Returns the code that a revision of the job's program ran in a history, if it was stored.
-    pub(crate) async fn code(
-        &self,
-        revision: &JobSpec,
-        history: u64,
-    ) -> Result<Option<Code>, Failure> {
+    ///
+    /// # Errors
+    /// Returns an error if the stored code cannot be fetched or unpacked.
+    pub async fn code(&self, revision: &JobSpec, history: u64) -> Result<Option<Code>, Failure> {
         let code = match (&self.folder, &self.place) {
             (None, Place::Cluster(client)) => {
                 Box::pin(Code::download(&self.name, revision, client)).await

@@ -8,7 +8,7 @@ use std::path::Path;
 const CPU_FILE: &str = "cpu-only";
 
 /// Records whether the command hides the GPUs from its program.
-pub(super) fn record_devices(folder: &Path, hides_gpus: bool) {
+pub fn record_devices(folder: &Path, hides_gpus: bool) {
     let _ = if hides_gpus {
         fs::write(folder.join(CPU_FILE), "")
     } else {
@@ -17,6 +17,7 @@ pub(super) fn record_devices(folder: &Path, hides_gpus: bool) {
 }
 
 /// Whether the last command hid the GPUs from its program.
-pub(crate) fn hid_gpus(folder: &Path) -> bool {
+#[must_use]
+pub fn hid_gpus(folder: &Path) -> bool {
     folder.join(CPU_FILE).exists()
 }

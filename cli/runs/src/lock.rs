@@ -16,7 +16,10 @@ use crate::failure::Failure;
 
 /// Creates a job or cluster directory, makes it private to its owner, and locks it until the
 /// returned file is closed. `extra_hint` is appended to the "in use" error as an additional remedy.
-pub(crate) fn lock(folder: &Path, extra_hint: &str) -> Result<File, Failure> {
+///
+/// # Errors
+/// Returns an error if the directory cannot be created, or another command uses it.
+pub fn lock(folder: &Path, extra_hint: &str) -> Result<File, Failure> {
     let to_failure = |error: std::io::Error| {
         Failure::bad_input(format!(
             "{}: {error}; specify a state directory with --state",
@@ -48,7 +51,7 @@ pub(crate) fn lock(folder: &Path, extra_hint: &str) -> Result<File, Failure> {
 }
 
 /// Waits until the directory of a held lock has been deleted or moved, and returns the error for it.
-pub(super) async fn wait_for_removal(folder: &Path, lock: &File) -> Failure {
+pub async fn wait_for_removal(folder: &Path, lock: &File) -> Failure {
     const POLL_INTERVAL: Duration = Duration::from_millis(500);
     let is_removed = || match std::fs::metadata(folder.join("lock")) {
         // Another command may have created the directory again.
@@ -66,7 +69,8 @@ pub(super) async fn wait_for_removal(folder: &Path, lock: &File) -> Failure {
 }
 
 /// Whether another run currently holds the lock on this directory.
-pub(crate) fn is_in_use(folder: &Path) -> bool {
+#[must_use]
+pub fn is_in_use(folder: &Path) -> bool {
     let file = File::open(folder.join("lock"));
     // The probe lock is released immediately, when the file is closed.
     file.is_ok_and(|file| {

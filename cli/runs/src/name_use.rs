@@ -4,7 +4,8 @@ use muster_client::{Client, Code, Error};
 use muster_proto::v1;
 
 /// The use of a job name, from the current user's point of view.
-pub(crate) enum NameUse {
+#[derive(Debug)]
+pub enum NameUse {
     /// The job that a submission with this name would continue.
     Own(Box<v1::JobView>),
     /// Only other users have such a job.
@@ -13,7 +14,11 @@ pub(crate) enum NameUse {
 }
 
 impl NameUse {
-    pub(crate) async fn find(client: &Client, name: &str) -> Result<Self, Error> {
+    /// Asks the cluster about a name.
+    ///
+    /// # Errors
+    /// Returns an error if the coordinator does not answer, or refuses the request.
+    pub async fn find(client: &Client, name: &str) -> Result<Self, Error> {
         let job = match client.job(name).await {
             Ok(job) => job,
             Err(Error::Refused {
@@ -35,7 +40,10 @@ impl NameUse {
 }
 
 /// Returns the current user's name on a secure cluster.
-pub(crate) async fn login_name(client: &Client) -> Result<Option<String>, Error> {
+///
+/// # Errors
+/// Returns an error if the coordinator does not answer, or refuses the request.
+pub async fn login_name(client: &Client) -> Result<Option<String>, Error> {
     match client.who_am_i().await {
         // A coordinator of release 2 has no logins.
         Err(error) if error.is_unsupported() => Ok(None),

@@ -15,8 +15,7 @@ use muster_rank::{OutputsSummary, ProgramFolder};
 use muster_storage::{archive, durable, is_network_file_system};
 
 use crate::failure::Failure;
-use crate::render::output::eprint_line;
-use crate::render::stored_outputs;
+use crate::notice;
 
 /// The directory for files that differ between workers, with one subdirectory per worker.
 const BY_WORKER_DIR: &str = "by-worker";
@@ -25,7 +24,8 @@ const BY_WORKER_DIR: &str = "by-worker";
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns the default destination of a job's outputs. Snapshots leave it out.
-pub(crate) fn default_folder(job: &str) -> PathBuf {
+#[must_use]
+pub fn default_folder(job: &str) -> PathBuf {
     // `USER/NAME` must not end up inside the folder of a job named `USER`.
     let name = muster_cluster::JobName::from_reference(job);
     Path::new("muster-outputs").join(name.as_ref().map_or(job, muster_cluster::JobName::as_str))
@@ -33,21 +33,22 @@ pub(crate) fn default_folder(job: &str) -> PathBuf {
 
 /// The result of collecting a job's outputs.
 #[derive(Debug, Default)]
-pub(crate) struct Collected {
+pub struct Collected {
     /// The files that are now in the destination, relative to it.
-    pub(crate) files: Vec<PathBuf>,
+    pub files: Vec<PathBuf>,
     /// The submitter's folder.
-    pub(crate) program_folder: String,
+    pub program_folder: String,
     /// The workers that have no working directory for the job, and share that folder with this
     /// machine.
-    pub(crate) shared_workers: Vec<String>,
+    pub shared_workers: Vec<String>,
     /// One message for each worker or file that was left out.
-    pub(crate) problems: Vec<String>,
+    pub problems: Vec<String>,
 }
 
 impl Collected {
     /// Describes the files that were downloaded.
-    pub(crate) fn describe(&self, destination: &Path) -> String {
+    #[must_use]
+    pub fn describe(&self, destination: &Path) -> String {
         let names = self.files.iter().map(|name| name.to_string_lossy());
         let names = name_some(&names.collect::<Vec<_>>());
         let count = format_count(self.files.len() as u64, "file");
@@ -56,35 +57,39 @@ impl Collected {
 }
 
 /// Downloads the outputs of `muster run --hosts`, replacing those of an earlier run.
-pub(crate) async fn download_from_hosts(client: &Client, job: &str) {
+pub async fn download_from_hosts(client: &Client, job: &str) {
     let destination = default_folder(job);
     let problems = match collect(client, job, &destination, true).await {
         Ok(collected) => {
             if !collected.files.is_empty() {
-                eprint_line(&collected.describe(&destination));
+                notice::status(&collected.describe(&destination));
             }
             collected.problems
         }
         Err(failure) => vec![failure.text],
     };
     for problem in &problems {
-        eprint_line(&format!("warning: {problem}"));
+        notice::warn(&problem);
     }
     if !problems.is_empty() {
-        print_location_on_hosts(job);
+        report_location_on_hosts(job);
     }
 }
 
 /// Prints where the hosts of `muster run --hosts` keep outputs that were not downloaded.
-pub(crate) fn print_location_on_hosts(job: &str) {
-    eprint_line(&format!(
-        "note: a host without the program's folder keeps the outputs in work-UID/{job}-ID/files \
+pub fn report_location_on_hosts(job: &str) {
+    notice::note(&format!(
+        "a host without the program's folder keeps the outputs in work-UID/{job}-ID/files \
          in its state directory"
     ));
 }
 
 /// Downloads the outputs of every worker in a job's ledger.
-pub(crate) async fn collect(
+///
+/// # Errors
+/// Returns an error if the job has no outputs to download yet, or they cannot be fetched or
+/// written.
+pub async fn collect(
     client: &Client,
     job: &str,
     destination: &Path,
@@ -137,7 +142,7 @@ pub(crate) async fn collect(
             if last_ranks.iter().any(|rank| rank.worker == worker) {
                 problems.push(problem);
             } else {
-                eprint_line(&format!("warning: {problem}; it had left the job earlier"));
+                notice::warn(&format!("{problem}; it had left the job earlier"));
             }
         };
         let is_online = nodes.iter().any(|it| it.worker == worker && it.connected);
@@ -297,7 +302,7 @@ impl Source<'_> {
                 (Ok(fetched), result) => {
                     *result = Ok(fetched);
                     if !entries[0].problem.is_empty() {
-                        problems.push(stored_outputs::problem(entries[0]));
+                        problems.push(describe_problem(entries[0]));
                     }
                     if age > 0 || !is_current {
                         problems.push(format!("the files of {worker} are from an earlier run"));
@@ -357,8 +362,8 @@ fn add_older_files(files: &mut Staged, mut older: Staged, worker: &str) {
     if !older.is_empty() {
         let names: Vec<_> = older.keys().map(|name| name.to_string_lossy()).collect();
         let names = name_some(&names);
-        eprint_line(&format!(
-            "warning: these files are from an earlier run on {worker}: {names}"
+        notice::warn(&format!(
+            "these files are from an earlier run on {worker}: {names}"
         ));
     }
     files.append(&mut older);
@@ -380,8 +385,8 @@ fn unpack(
         return Ok(Fetched::NoWorkFolder(summary));
     };
     if let Some(names) = &summary.skipped {
-        eprint_line(&format!(
-            "warning: skipped links and special files in {folder} on {worker}: {names}"
+        notice::warn(&format!(
+            "skipped links and special files in {folder} on {worker}: {names}"
         ));
     }
     archive::unpack(BufReader::new(file), into)?;
@@ -449,6 +454,14 @@ fn place(staged: &Path, destination: &Path, name: &Path, may_overwrite: bool) ->
         };
     }
     fs::rename(staged, path)
+}
+
+/// Describes the problem of an entry that has one.
+#[must_use]
+pub fn describe_problem(stored: &v1::StoredOutputs) -> String {
+    let worker = &stored.worker;
+    let problem = &stored.problem;
+    format!("not all outputs on {worker} are stored: {problem}")
 }
 
 #[cfg(test)]

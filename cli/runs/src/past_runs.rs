@@ -12,9 +12,9 @@ use muster_cluster::job::is_url;
 use muster_proto::event::{Event, EventKind};
 use muster_proto::{JobState, v1};
 
-use super::lock::is_in_use;
-use crate::arguments::state_folder;
 use crate::failure::Failure;
+use crate::lock::is_in_use;
+use crate::state::state_folder;
 
 /// The number of bytes read from the end of an event file.
 const TAIL_BYTES: u64 = 64 << 10;
@@ -25,7 +25,8 @@ pub(crate) const KILLED_REASON: &str =
 
 /// Returns the directories of all local runs, including those of torchrun scripts. A script is left
 /// out if a run with checkpoints has its name.
-pub(crate) fn folders(state: Option<&Path>) -> Vec<PathBuf> {
+#[must_use]
+pub fn folders(state: Option<&Path>) -> Vec<PathBuf> {
     let Ok(state) = state_folder(state) else {
         return Vec::new();
     };
@@ -44,7 +45,8 @@ pub(crate) fn folders(state: Option<&Path>) -> Vec<PathBuf> {
 }
 
 /// Returns a summary of every local run, newest first.
-pub(crate) fn find(state: Option<&Path>) -> Vec<v1::JobView> {
+#[must_use]
+pub fn find(state: Option<&Path>) -> Vec<v1::JobView> {
     let jobs = folders(state).into_iter();
     let mut views: Vec<v1::JobView> = jobs.filter_map(|job| summarize(&job)).collect();
     views.sort_by_key(|view| std::cmp::Reverse(view.submitted_ms));
@@ -57,24 +59,28 @@ fn entries(folder: &Path) -> impl Iterator<Item = PathBuf> {
 }
 
 /// Returns the error for an unknown job name when no cluster is running.
-pub(crate) fn unknown_job_error(job: &str) -> Failure {
+#[must_use]
+pub fn unknown_job_error(job: &str) -> Failure {
     Failure::bad_input(format!(
         "no cluster of yours is running on this machine, and no local run is named {job:?}"
     ))
 }
 
 /// Returns the event file in a job's directory, if it has one.
-pub(crate) fn events_in(folder: &Path, job: &str) -> Option<PathBuf> {
+#[must_use]
+pub fn events_in(folder: &Path, job: &str) -> Option<PathBuf> {
     newest_events(folder, job).map(|(_, path)| path)
 }
 
 /// Returns the checkpoint directory or URL in this event file, if the run wrote checkpoints.
-pub(crate) fn checkpoint_folder(events: &Path) -> Option<PathBuf> {
+#[must_use]
+pub fn checkpoint_folder(events: &Path) -> Option<PathBuf> {
     current_checkpoint(events).map(|(folder, _)| folder)
 }
 
 /// Returns the folder and the step of the newest checkpoint that no rewind has abandoned.
-pub(crate) fn current_checkpoint(events: &Path) -> Option<(PathBuf, u64)> {
+#[must_use]
+pub fn current_checkpoint(events: &Path) -> Option<(PathBuf, u64)> {
     let tail = read_tail(events).ok()?;
     let (recorded, step) = last_checkpoint(tail.lines().map(str::to_owned)).or_else(|| {
         last_checkpoint(
@@ -94,7 +100,8 @@ pub(crate) fn current_checkpoint(events: &Path) -> Option<(PathBuf, u64)> {
 }
 
 /// Whether the run's last submission started from this step.
-pub(crate) fn was_submitted_at(events: &Path, step: u64) -> bool {
+#[must_use]
+pub fn was_submitted_at(events: &Path, step: u64) -> bool {
     let tail = read_tail(events).unwrap_or_default();
     let last = tail.lines().rfind(|line| line.contains("\"submitted\""));
     let event = last.and_then(|line| serde_json::from_str::<Event>(line).ok());
@@ -120,7 +127,8 @@ fn last_checkpoint(lines: impl Iterator<Item = String>) -> Option<(PathBuf, u64)
 }
 
 /// Returns the number of shards in the newest checkpoint of a job in `runs_dir`, if it has one.
-pub(crate) fn saved_shards(runs_dir: &Path, job: &str) -> Option<u32> {
+#[must_use]
+pub fn saved_shards(runs_dir: &Path, job: &str) -> Option<u32> {
     saved_settings(runs_dir, job)?
         .get("train.logical_shards")?
         .parse()
@@ -128,7 +136,8 @@ pub(crate) fn saved_shards(runs_dir: &Path, job: &str) -> Option<u32> {
 }
 
 /// Returns the settings in the newest checkpoint of a job in `runs_dir`, if it has one.
-pub(crate) fn saved_settings(runs_dir: &Path, job: &str) -> Option<BTreeMap<String, String>> {
+#[must_use]
+pub fn saved_settings(runs_dir: &Path, job: &str) -> Option<BTreeMap<String, String>> {
     let (_, events) = newest_events(&runs_dir.join(job), job)?;
     let folder = checkpoint_folder(&events)?;
     Some(muster_job::checkpoint_settings(
@@ -138,7 +147,8 @@ pub(crate) fn saved_settings(runs_dir: &Path, job: &str) -> Option<BTreeMap<Stri
 }
 
 /// Whether the events in a job's directory show that it has only ever started its ranks.
-pub(super) fn has_never_trained(folder: &Path) -> bool {
+#[must_use]
+pub fn has_never_trained(folder: &Path) -> bool {
     let name = folder.file_name().unwrap_or_default().to_string_lossy();
     let Some(file) = events_in(folder, &name).and_then(|path| File::open(path).ok()) else {
         return false;
@@ -172,7 +182,8 @@ fn newest_events(folder: &Path, job: &str) -> Option<(SystemTime, PathBuf)> {
 }
 
 /// Summarizes the run in one job directory.
-pub(crate) fn summarize(folder: &Path) -> Option<v1::JobView> {
+#[must_use]
+pub fn summarize(folder: &Path) -> Option<v1::JobView> {
     let name = folder.file_name()?.to_str()?;
     let (modified, path) = newest_events(folder, name)?;
     let modified = modified.duration_since(SystemTime::UNIX_EPOCH);

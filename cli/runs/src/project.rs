@@ -3,8 +3,8 @@
 //!
 //! `claim` records the project of a local run, and `lookup` finds a project's job by a typed name.
 
-pub(crate) mod claim;
-pub(crate) mod lookup;
+pub mod claim;
+pub mod lookup;
 
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt as _;
@@ -15,17 +15,17 @@ use muster_cluster::job::source::{FOLDER, FOLDER_ID, Source};
 use muster_program::snapshot::hash_file;
 
 use crate::failure::Failure;
-use crate::render::output::escape_control_chars;
+use crate::text::escape_control_chars;
 
 /// The key of the name that the project uses for a job which is stored under another one.
-pub(crate) const ALIAS: &str = "alias";
+pub const ALIAS: &str = "alias";
 const MACHINE: &str = "machine";
 const MAIN_FILE: &str = "main_file";
 
 /// A project's folder, and the evidence by which it is recognized later.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Project {
-    pub(crate) folder: PathBuf,
+pub struct Project {
+    pub folder: PathBuf,
     id: Option<FolderId>,
     /// `None` for a job of an earlier release, which recorded only the path.
     machine: Option<String>,
@@ -43,7 +43,7 @@ struct FolderId {
 
 /// The relation of a job's project to the current one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Relation {
+pub enum Relation {
     Same,
     /// The job's folder cannot be examined from here, so this may be another checkout of it.
     Unknown,
@@ -70,7 +70,8 @@ impl Project {
     }
 
     /// Returns the project that a job's source names, if any.
-    pub(crate) fn from_source(source: &Source) -> Option<Self> {
+    #[must_use]
+    pub fn from_source(source: &Source) -> Option<Self> {
         Some(Self {
             folder: source.get(FOLDER)?.into(),
             id: source.get(FOLDER_ID).and_then(|text| FolderId::parse(text)),
@@ -80,11 +81,13 @@ impl Project {
     }
 
     /// Whether an earlier release has recorded the project.
-    pub(crate) fn is_only_path(&self) -> bool {
+    #[must_use]
+    pub fn is_only_path(&self) -> bool {
         self.machine.is_none()
     }
 
-    pub(crate) fn to_source(&self) -> Source {
+    #[must_use]
+    pub fn to_source(&self) -> Source {
         let values = [
             (FOLDER, Some(self.folder.display().to_string())),
             (FOLDER_ID, self.id.map(FolderId::to_text)),
@@ -98,7 +101,8 @@ impl Project {
     }
 
     /// Compares this folder with the project of a job that was last started at `started`.
-    pub(crate) fn relation_to(&self, recorded: &Self, started: SystemTime) -> Relation {
+    #[must_use]
+    pub fn relation_to(&self, recorded: &Self, started: SystemTime) -> Relation {
         if self.has_id_of(recorded) {
             return Relation::Same;
         }
@@ -150,7 +154,8 @@ impl Project {
     }
 
     /// Names the folder for a message, with its machine if that is not this one.
-    pub(crate) fn describe(&self) -> String {
+    #[must_use]
+    pub fn describe(&self) -> String {
         let mut text = self.folder.display().to_string();
         if let Some(machine) = self.machine.as_ref().filter(|it| **it != this_machine()) {
             let host = machine.split(' ').next().unwrap_or_default();
@@ -160,7 +165,8 @@ impl Project {
     }
 
     /// Returns the error for another project's attempt to start `job`, which is this project's.
-    pub(crate) fn refusal(&self, job: &str, name_option: &str) -> Failure {
+    #[must_use]
+    pub fn refusal(&self, job: &str, name_option: &str) -> Failure {
         Failure::bad_input(format!(
             "job {job} belongs to the project in {}; choose another name with {name_option}, or \
              pass --take-over to continue that job from this folder",

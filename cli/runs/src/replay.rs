@@ -6,9 +6,9 @@
 //! 3. `session` follows that process, and hands the terminal to its debugger.
 //! 4. `comparison` compares the steps.
 
-pub(crate) mod child;
+pub mod child;
 mod comparison;
-pub(crate) mod inputs;
+pub mod inputs;
 mod request;
 mod session;
 
@@ -22,13 +22,17 @@ use muster_storage::TemporaryFolder;
 
 use crate::failure::Failure;
 use crate::job_record::{JobRecord, Span, StepRecord};
-use crate::render::output::eprint_line;
-pub(crate) use comparison::Replayed;
-pub(crate) use request::{Breakpoint, CurrentCode, Request};
-pub(crate) use session::End;
+use crate::notice;
+
+pub use comparison::Replayed;
+pub use request::{Breakpoint, CurrentCode, Request};
+pub use session::End;
 
 /// Recomputes the requested steps. A step that differs from its record is not an error.
-pub(crate) async fn replay(job: &JobRecord, request: &Request) -> Result<Replayed, Failure> {
+///
+/// # Errors
+/// Returns an error if the replay cannot start, or ends early.
+pub async fn replay(job: &JobRecord, request: &Request) -> Result<Replayed, Failure> {
     match attempt(job, request).await? {
         (replayed, End::Done) => Ok(replayed),
         (_, End::Failed(failure)) => Err(failure),
@@ -36,11 +40,11 @@ pub(crate) async fn replay(job: &JobRecord, request: &Request) -> Result<Replaye
     }
 }
 
-/// Like [`replay`], but also returns the results of a replay that ends early.
-pub(crate) async fn attempt(
-    job: &JobRecord,
-    request: &Request,
-) -> Result<(Replayed, End), Failure> {
+/// Like [`replay()`], but also returns the results of a replay that ends early.
+///
+/// # Errors
+/// Returns an error if the replay cannot start.
+pub async fn attempt(job: &JobRecord, request: &Request) -> Result<(Replayed, End), Failure> {
     // The user's own command runs none of the job's code.
     if !request.has_new_command() {
         Box::pin(inputs::check_job(job)).await?;
@@ -72,7 +76,7 @@ pub(crate) async fn attempt(
         };
         let name = &job.name;
         let step = request.step;
-        eprint_line(&format!("replaying {name} from {start} to step {step}"));
+        notice::status(&format!("replaying {name} from {start} to step {step}"));
     }
     for span in spans(job, &records, replayed.first_step, request) {
         let span_folder = folder.join(span.last_step.to_string());

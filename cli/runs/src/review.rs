@@ -15,9 +15,10 @@ use muster_proto::{JobState, v1};
 
 use crate::failure::Failure;
 use crate::job_record::{JobRecord, SKIPS_KEY};
-use crate::render::output::{eprint_line, escape_control_chars};
+use crate::notice;
 use crate::replay::{self, CurrentCode, End, Replayed, Request};
 use crate::sources::Sources;
+use crate::text::escape_control_chars;
 
 /// The variable with which a user accepts the weights of another experiment.
 const FORCE_VARIABLE: &str = "MUSTER_FORCE_RESUME";
@@ -28,11 +29,11 @@ const NUM_TESTED_STEPS: u64 = 3;
 
 /// The differences between a command and the revision that trained its job's last step.
 #[derive(Debug, Default)]
-pub(crate) struct Changes {
+pub struct Changes {
     /// One phrase for each difference.
     descriptions: Vec<String>,
     /// The values of the new submission's source that identify its code.
-    pub(crate) code: Source,
+    pub code: Source,
 }
 
 /// The result of recomputing some steps of a finished job with the changed program.
@@ -48,7 +49,7 @@ enum Finding {
 
 /// Reviews the jobs of one command. They share their code, so it is fetched and run only once.
 #[derive(Debug, Default)]
-pub(crate) struct Reviewer {
+pub struct Reviewer {
     /// The edited files, by the digest of the code that they were compared with.
     edits: BTreeMap<String, Vec<String>>,
     has_recomputed: bool,
@@ -56,7 +57,8 @@ pub(crate) struct Reviewer {
 
 impl Changes {
     /// Returns the changes of a job that starts from step 0, which has none.
-    pub(crate) fn of_new_job(sources: Option<&Sources>) -> Self {
+    #[must_use]
+    pub fn of_new_job(sources: Option<&Sources>) -> Self {
         Self {
             descriptions: Vec::new(),
             code: sources.map(Sources::to_source).unwrap_or_default(),
@@ -64,13 +66,13 @@ impl Changes {
     }
 
     /// Warns that a job which had already finished has not run with these changes.
-    pub(crate) fn warn_unused(&self, job: &str) {
+    pub fn warn_unused(&self, job: &str) {
         warn_untrained(job, &self.descriptions);
     }
 
     /// Warns if a built-in model resumes at `step` with no step left for these changes. Only the
     /// ranks know the length of an epoch, so [`warn_if_untrained`] reports such a job once it ends.
-    pub(crate) fn warn_if_no_step_is_left(&self, job: &str, spec: &JobSpec, step: u64) {
+    pub fn warn_if_no_step_is_left(&self, job: &str, spec: &JobSpec, step: u64) {
         let is_at_end = matches!(spec.stop, StopSpec::Steps(num_steps) if num_steps <= step);
         if is_at_end && !spec.is_program() {
             self.warn_unused(job);
@@ -87,7 +89,7 @@ impl Reviewer {
     ///
     /// # Errors
     /// Returns an error if the job has finished, and the changed program computes other gradients.
-    pub(crate) async fn review(
+    pub async fn review(
         &mut self,
         job: &JobRecord,
         spec: &JobSpec,
@@ -119,11 +121,11 @@ impl Reviewer {
         };
         let text = changes.text();
         match finding {
-            Finding::HasStepsLeft => eprint_line(&format!(
-                "note: job {name} is at step {step}, and since then {text}"
+            Finding::HasStepsLeft => notice::note(&format!(
+                "job {name} is at step {step}, and since then {text}"
             )),
-            Finding::Inconclusive => eprint_line(&format!(
-                "warning: job {name} was trained to step {step}, and since then {text}; if no step \
+            Finding::Inconclusive => notice::warn(&format!(
+                "job {name} was trained to step {step}, and since then {text}; if no step \
                  is left, the code after the loop gets the old weights. To train again, pass \
                  --fresh or choose another name"
             )),
@@ -141,15 +143,15 @@ impl Reviewer {
 
     /// Reports the changes of a job that has been submitted, and has found checkpoints that its
     /// cluster did not know. No step has a recorded digest, so nothing can be recomputed.
-    pub(crate) async fn review_imported(&mut self, job: &JobRecord, sources: Option<&Sources>) {
+    pub async fn review_imported(&mut self, job: &JobRecord, sources: Option<&Sources>) {
         if job.revisions.is_empty() {
             return;
         }
         let changes = Box::pin(self.compare(job, &job.spec, sources)).await;
         changes.warn_if_no_step_is_left(&job.name, &job.spec, job.checkpoint_step());
         if job.spec.is_program() && !changes.descriptions.is_empty() {
-            eprint_line(&format!(
-                "warning: job {} resumes from a checkpoint of step {}, and since then {}; if no step \
+            notice::warn(&format!(
+                "job {} resumes from a checkpoint of step {}, and since then {}; if no step \
                  is left, the code after the loop gets the old weights",
                 job.name,
                 job.checkpoint_step(),
@@ -208,14 +210,14 @@ pub(crate) fn code_after(revision: &JobSpec, sources: &Sources, edited: &[String
 }
 
 /// Warns if a job has completed without a step, although its program or settings had changed.
-pub(crate) fn warn_if_untrained(view: &v1::JobView) {
+pub fn warn_if_untrained(view: &v1::JobView) {
     if view.reason != NO_TRAINING_REASON {
         warn_untrained(&view.job, &view.untrained_changes);
     }
 }
 
 /// Like [`warn_if_untrained`], for a job on a cluster.
-pub(crate) async fn warn_if_untrained_on(client: &Client, job: &str) {
+pub async fn warn_if_untrained_on(client: &Client, job: &str) {
     if let Ok(view) = Box::pin(client.job(job)).await {
         warn_if_untrained(&view);
     }
@@ -223,8 +225,8 @@ pub(crate) async fn warn_if_untrained_on(client: &Client, job: &str) {
 
 fn warn_untrained(job: &str, changes: &[String]) {
     if !changes.is_empty() {
-        eprint_line(&format!(
-            "warning: nothing was trained, because job {job} had already finished before {}; to \
+        notice::warn(&format!(
+            "nothing was trained, because job {job} had already finished before {}; to \
              train again, pass --fresh or choose another name",
             escape_control_chars(&changes.join(", "))
         ));
@@ -269,7 +271,7 @@ async fn recompute(job: &JobRecord, spec: &JobSpec, changes: &Changes) -> Result
     } else {
         1
     };
-    eprint_line(&format!(
+    notice::status(&format!(
         "job {} has finished, and {}; recomputing step {} to see whether that affects training",
         job.name,
         changes.text(),
@@ -294,7 +296,7 @@ async fn recompute(job: &JobRecord, spec: &JobSpec, changes: &Changes) -> Result
         return Ok(Finding::Differs(step));
     }
     if let Some(failure) = failure {
-        eprint_line(&format!("note: nothing was compared: {}", failure.text));
+        notice::note(&format!("nothing was compared: {}", failure.text));
     }
     Ok(Finding::Inconclusive)
 }

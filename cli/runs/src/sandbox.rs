@@ -7,8 +7,8 @@
 //!    and turns off uploads and trackers.
 //! 4. `enter` starts a command in the sandbox. Landlock denies all remaining writes.
 
-pub(crate) mod enter;
-mod folders;
+pub mod enter;
+pub mod folders;
 mod overlays;
 
 use std::os::unix::fs::symlink;
@@ -22,13 +22,11 @@ use muster_program::launch::plan::SANDBOX_ENV_VAR;
 use muster_program::launch::sandbox_hook;
 use muster_storage::{TemporaryFolder, deletion};
 
-use clap::Args;
-
-use crate::failure::Failure;
-use crate::render::output::eprint_line;
-use crate::startup::CURRENT_EXE;
-pub(crate) use enter::WriteGuard;
+pub use enter::WriteGuard;
 use enter::{CHANGES_DIR, Plan};
+
+use crate::notice::{self, Notice};
+use crate::process::CURRENT_EXE;
 
 /// The messages of the errors with which a sandbox refuses a write.
 const REFUSALS: [&str; 5] = [
@@ -39,30 +37,9 @@ const REFUSALS: [&str; 5] = [
     "Read-only file system",
 ];
 
-/// The options of a command that runs a program in a sandbox.
-#[derive(Debug, Args)]
-pub(crate) struct SandboxOptions {
-    /// Let the program change the files in this folder (repeatable)
-    #[arg(long, value_name = "FOLDER")]
-    writable: Vec<PathBuf>,
-}
-
-impl SandboxOptions {
-    /// Creates the folders of `--writable`, and returns their absolute paths.
-    pub(crate) fn writable_folders(&self) -> Result<Vec<PathBuf>, Failure> {
-        let create = |folder: &PathBuf| {
-            folders::create(folder).map_err(|error| {
-                let folder = folder.display();
-                Failure::bad_input(format!("--writable {folder}: {error}; name a folder"))
-            })
-        };
-        self.writable.iter().map(create).collect()
-    }
-}
-
 /// A sandbox. Dropping it deletes the changes that its programs have made.
 #[derive(Debug)]
-pub(crate) struct Sandbox {
+pub struct Sandbox {
     /// The path of `_temporary`, without links.
     folder: PathBuf,
     _temporary: TemporaryFolder,
@@ -73,7 +50,10 @@ pub(crate) struct Sandbox {
 impl Sandbox {
     /// Creates a sandbox for a program that runs in `program_folder`. Its `words` may name further
     /// folders to which it writes. Writes to caches and to `writable` take effect.
-    pub(crate) fn new(
+    ///
+    /// # Errors
+    /// Returns an error if the sandbox's files cannot be written.
+    pub fn new(
         program_folder: &Path,
         words: &[String],
         writable: &[PathBuf],
@@ -106,7 +86,10 @@ impl Sandbox {
     }
 
     /// Makes the next command see the real files again.
-    pub(crate) fn discard_changes(&self) -> io::Result<()> {
+    ///
+    /// # Errors
+    /// Returns an error if the changes cannot be deleted.
+    pub fn discard_changes(&self) -> io::Result<()> {
         deletion::delete_all(&self.folder.join(CHANGES_DIR))?;
         fs::create_dir_all(self.temporary_folder())?;
         // A batch job may have put its data there.
@@ -119,7 +102,8 @@ impl Sandbox {
     }
 
     /// Returns a command that runs a Muster `command`, with its variables, in the sandbox.
-    pub(crate) fn wrap(&self, command: &Command) -> Command {
+    #[must_use]
+    pub fn wrap(&self, command: &Command) -> Command {
         let mut wrapped = Command::new(CURRENT_EXE);
         wrapped.arg0("muster").arg("sandbox").arg(&self.folder);
         wrapped.arg("--").args(command.get_args());
@@ -142,7 +126,8 @@ impl Sandbox {
 }
 
 /// Returns advice to append to an error, if the program's `output` suggests a refused write.
-pub(crate) fn advice(output: &str) -> &'static str {
+#[must_use]
+pub fn advice(output: &str) -> &'static str {
     if REFUSALS.iter().any(|text| output.contains(text)) {
         "; if the sandbox refused a write, pass that folder with --writable"
     } else {
@@ -153,23 +138,23 @@ pub(crate) fn advice(output: &str) -> &'static str {
 /// Tells the user, once per command, what this machine's sandbox cannot do.
 fn warn_about_gaps(plan: &Plan, program_folder: &Path) {
     static WARNING: Once = Once::new();
-    let text = match (
+    let notice = match (
         plan.allows_native_writes(program_folder) || !program_folder.exists(),
         plan.guard == WriteGuard::Container || enter::has_landlock(),
     ) {
         (true, true) => return,
-        (true, false) => {
-            "warning: this kernel has no Landlock (Linux 5.19), so the program's subprocesses and \
-             native libraries can change real files outside your own folders"
-        }
-        (false, true) => {
-            "note: no overlay can be mounted on the program's folder, so its shell commands and \
-             most native libraries cannot write files there"
-        }
-        (false, false) => {
-            "warning: no overlay can be mounted on the program's folder, and this kernel has no \
-             Landlock (Linux 5.19), so its shell commands and native libraries can change real files"
-        }
+        (true, false) => Notice::Warning(
+            "this kernel has no Landlock (Linux 5.19), so the program's subprocesses and \
+             native libraries can change real files outside your own folders",
+        ),
+        (false, true) => Notice::Note(
+            "no overlay can be mounted on the program's folder, so its shell commands and \
+             most native libraries cannot write files there",
+        ),
+        (false, false) => Notice::Warning(
+            "no overlay can be mounted on the program's folder, and this kernel has no \
+             Landlock (Linux 5.19), so its shell commands and native libraries can change real files",
+        ),
     };
-    WARNING.call_once(|| eprint_line(text));
+    WARNING.call_once(|| notice::send(notice));
 }

@@ -5,14 +5,15 @@ use std::collections::BTreeMap;
 use muster_client::Client;
 use muster_proto::v1;
 
-use crate::local::past_runs;
-use crate::local::stored_run::StoredRun;
+use crate::past_runs;
+use crate::stored_run::StoredRun;
 
 /// The settings that affect a job's results, by key. Empty if they are unknown.
-pub(crate) type Settings = BTreeMap<String, String>;
+pub type Settings = BTreeMap<String, String>;
 
 /// Returns a local run's settings from its last checkpoint, or else from its log.
-pub(crate) fn local_settings(run: &StoredRun) -> Option<Settings> {
+#[must_use]
+pub fn local_settings(run: &StoredRun) -> Option<Settings> {
     past_runs::saved_settings(run.folder.parent()?, &run.name).or_else(|| {
         let spec = run.read().ok()?.spec;
         let settings = spec.table().settings().with_masked_variables();
@@ -26,7 +27,7 @@ pub(crate) fn local_settings(run: &StoredRun) -> Option<Settings> {
 }
 
 /// Fetches a job's settings from its cluster.
-pub(crate) async fn fetch_settings(client: &Client, job: &str) -> Option<Settings> {
+pub async fn fetch_settings(client: &Client, job: &str) -> Option<Settings> {
     let spec = client.ledger(job).await.ok()?.job_spec?;
     let entries = spec.table?.entries.into_iter();
     // `decides` is the part of the job that a setting affects.

@@ -33,7 +33,7 @@ const MAX_PATH_BYTES: usize = 1024;
 
 /// The current files of a program.
 #[derive(Debug)]
-pub(crate) struct Sources {
+pub struct Sources {
     root: PathBuf,
     excluded: Vec<PathBuf>,
     archive: Vec<u8>,
@@ -65,7 +65,8 @@ impl Sources {
     }
 
     /// Returns the values of a job's source that identify these files.
-    pub(crate) fn to_source(&self) -> Source {
+    #[must_use]
+    pub fn to_source(&self) -> Source {
         let named = serde_json::json!(self.named).to_string();
         Source::from([
             (CODE.to_owned(), self.digest.clone()),
@@ -95,7 +96,10 @@ impl Sources {
     }
 
     /// Stores the files as the code `digest` in a job's directory. Returns the path if it is new.
-    pub(crate) fn save(&self, folder: &Path, digest: &str) -> io::Result<Option<PathBuf>> {
+    ///
+    /// # Errors
+    /// Returns an error if the archive cannot be written.
+    pub fn save(&self, folder: &Path, digest: &str) -> io::Result<Option<PathBuf>> {
         let folder = folder.join(CODE_DIR);
         let path = folder.join(format!("{digest}.tar"));
         if path.exists() || self.archive.is_empty() {
@@ -115,7 +119,8 @@ impl Sources {
 }
 
 /// Returns the archive in a job's directory with the code that a revision ran in `history`.
-pub(crate) fn find(folder: &Path, revision: &Table, history: u64) -> Option<PathBuf> {
+#[must_use]
+pub fn find(folder: &Path, revision: &Table, history: u64) -> Option<PathBuf> {
     let folder = folder.join(CODE_DIR);
     if let Some(digest) = revision.source_value(CODE) {
         let is_digest = digest.bytes().all(|byte| byte.is_ascii_hexdigit());

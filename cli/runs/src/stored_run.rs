@@ -11,21 +11,22 @@ use muster_proto::{JobState, v1};
 use muster_storage::TemporaryFolder;
 use serde::de::IgnoredAny;
 
-use super::lock::is_in_use;
-use super::past_runs;
-use crate::arguments::state_folder;
 use crate::failure::Failure;
+use crate::lock::is_in_use;
+use crate::past_runs;
 use crate::project::claim::Claim;
+use crate::state::state_folder;
 
 /// A local run, whether or not it is running.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct StoredRun {
-    pub(crate) name: String,
-    pub(crate) folder: PathBuf,
+pub struct StoredRun {
+    pub name: String,
+    pub folder: PathBuf,
 }
 
 impl StoredRun {
-    pub(crate) fn new(name: &str, folder: &Path) -> Self {
+    #[must_use]
+    pub fn new(name: &str, folder: &Path) -> Self {
         Self {
             name: name.to_owned(),
             folder: folder.to_owned(),
@@ -33,24 +34,28 @@ impl StoredRun {
     }
 
     /// Returns the run with this name, or else the torchrun script.
-    pub(crate) fn find(name: &str, state: Option<&Path>) -> Option<Self> {
+    #[must_use]
+    pub fn find(name: &str, state: Option<&Path>) -> Option<Self> {
         let state = std::path::absolute(state_folder(state).ok()?).ok()?;
         let mut kinds = ["train", "run"].into_iter();
         kinds.find_map(|kind| Self::find_in(&state.join(kind), name))
     }
 
-    pub(crate) fn find_in(runs_dir: &Path, name: &str) -> Option<Self> {
+    #[must_use]
+    pub fn find_in(runs_dir: &Path, name: &str) -> Option<Self> {
         JobName::new(name).ok()?;
         Some(Self::new(name, &runs_dir.join(name))).filter(|run| !run.members().is_empty())
     }
 
     /// Returns the folder from which the run was started.
-    pub(crate) fn project_folder(&self) -> Option<PathBuf> {
+    #[must_use]
+    pub fn project_folder(&self) -> Option<PathBuf> {
         Claim::read(&self.folder).map(|(claim, _)| claim.project.folder)
     }
 
     /// Returns all runs.
-    pub(crate) fn list(state: Option<&Path>) -> Vec<Self> {
+    #[must_use]
+    pub fn list(state: Option<&Path>) -> Vec<Self> {
         let folders = past_runs::folders(state).into_iter();
         folders
             .filter_map(|folder| Self::find(folder.file_name()?.to_str()?, state))
@@ -58,7 +63,10 @@ impl StoredRun {
     }
 
     /// Returns the job as a restarted coordinator would report it.
-    pub(crate) fn read(&self) -> Result<StoredJob, Failure> {
+    ///
+    /// # Errors
+    /// Returns an error if the log cannot be read, or does not have the job.
+    pub fn read(&self) -> Result<StoredJob, Failure> {
         let scratch = TemporaryFolder::new("muster-log-")?;
         let job = read_stored_job(
             &JobName::new(&self.name).map_err(|error| self.unreadable(&error))?,
@@ -85,7 +93,10 @@ impl StoredRun {
     }
 
     /// Iterates over the events, oldest first.
-    pub(crate) fn events(
+    ///
+    /// # Errors
+    /// Returns an error if the event file cannot be opened.
+    pub fn events(
         &self,
     ) -> Result<impl Iterator<Item = Result<v1::EventRecord, Failure>>, Failure> {
         let file = format!("events/{}.jsonl", self.name);
@@ -107,7 +118,10 @@ impl StoredRun {
     }
 
     /// Returns the stored output of the ranks, oldest first.
-    pub(crate) fn output(&self) -> Result<Vec<v1::LogRecord>, Failure> {
+    ///
+    /// # Errors
+    /// Returns an error if the stored output cannot be read.
+    pub fn output(&self) -> Result<Vec<v1::LogRecord>, Failure> {
         let mut lines = Vec::new();
         for data in self.members() {
             lines.extend(

@@ -9,10 +9,10 @@ pub(crate) mod token;
 use std::path::PathBuf;
 
 use clap::Args;
+use muster_local::identity::TOKEN_ENV_VAR;
 use muster_proto::v1;
 use muster_security::JoinToken;
 
-use crate::arguments::TOKEN_ENV_VAR;
 use crate::failure::Failure;
 
 /// The options that supply a join token. They are parsed here, because clap would print an invalid

@@ -2,5 +2,6 @@
 
 pub(super) mod diff;
 pub(super) mod fork;
+mod launch;
 pub(super) mod replay;
 pub(super) mod rewind;

@@ -16,18 +16,19 @@ use std::path::Path;
 
 use clap::Args;
 use muster_cluster::device::DeviceSpec;
+use muster_local::allocation::{RankOptions, allocate};
+use muster_local::gpu_pool::{GpuPool, GpusByTask, TaskGpu};
+use muster_local::local_job::LocalJob;
+use muster_local::memory_limit::limit_by_memory;
+use muster_local::output::RankFilter;
+use muster_local::tasks::{Rendezvous, run_on_all_tasks};
 use muster_worker::devices::Inventory;
 use muster_worker::memory::Memory;
 
 use crate::arguments::{parse_group_size, parse_nonzero};
 use crate::failure::{Failure, Outcome};
 use crate::jobfile::{JobArguments, prepare_local};
-use crate::local::allocation::{RankOptions, allocate};
-use crate::local::gpu_pool::{GpuPool, GpusByTask, TaskGpu};
-use crate::local::local_job::{LocalJob, LocalOptions};
-use crate::local::memory_limit::limit_by_memory;
-use crate::local::output::RankFilter;
-use crate::local::tasks::{Rendezvous, run_on_all_tasks};
+use crate::local_run::{self, LocalOptions};
 use crate::startup::raise_open_file_limit;
 
 /// Train or fine-tune a model on this machine, or run a hyperparameter sweep
@@ -151,7 +152,7 @@ impl Train {
         let ranks = workers.min(request.job.spec.workers.max);
         let job = LocalJob {
             request,
-            options: self.local,
+            options: self.local.run_options(),
             name_option: "--set name=...",
             workers,
             gpus,
@@ -166,6 +167,6 @@ impl Train {
             warnings: warning.into_iter().chain(memory_warning).collect(),
             rendezvous,
         };
-        job.run().await
+        local_run::run(job).await
     }
 }

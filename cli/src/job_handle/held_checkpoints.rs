@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 use muster_cluster::ids::JobName;
 use muster_cluster::state::Manifest;
 use muster_proto::v1;
+use muster_runs::replay::inputs::needs_download;
 use muster_storage::cache::{Cache, Entry};
 
 use super::JobHandle;
 use crate::failure::Failure;
-use crate::replay::inputs::needs_download;
 
 /// Writes the file of a checkpoint with this name.
 type Download<'a> = dyn Fn(&v1::Manifest, &str, &mut File) -> io::Result<()> + 'a;

@@ -9,15 +9,15 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use muster_client::local_clusters::{self, Purpose};
 use muster_client::{Client, Code, Error};
+use muster_runs::lock::is_in_use;
+use muster_runs::past_runs::unknown_job_error;
+use muster_runs::project::lookup::Candidates;
+use muster_runs::state::state_folder;
+use muster_runs::stored_run::StoredRun;
 
 use super::{JobHandle, Location};
-use crate::arguments::state_folder;
 use crate::connect::ReadArguments;
 use crate::failure::Failure;
-use crate::local::is_in_use;
-use crate::local::past_runs::unknown_job_error;
-use crate::local::stored_run::StoredRun;
-use crate::project::lookup::Candidates;
 use crate::render::output::eprint_once;
 
 /// The options of every command that takes a job's name. `C` has its connection options.
@@ -100,7 +100,7 @@ impl<C: Args + Clone + Into<ReadArguments>> JobLookup<C> {
 
     /// Returns the parent of the directories of all local runs that have checkpoints.
     pub(crate) fn runs_dir(&self) -> Result<PathBuf, Failure> {
-        Ok(state_folder(self.state())?.join("train"))
+        muster_runs::state::runs_dir(self.state(), true)
     }
 
     /// Returns a client for the long-running cluster, unless there is none or `--local` excludes it.

@@ -5,14 +5,15 @@ use std::path::{Path, PathBuf};
 use muster_cluster::ids::JobName;
 use muster_job::ModelLocation;
 use muster_proto::v1;
+use muster_runs::branch::abandoned;
+use muster_runs::lock::is_in_use;
+use muster_runs::past_runs;
+use muster_runs::replay::inputs::needs_download;
+use muster_runs::stored_run::StoredRun;
 
 use super::{Intent, JobHandle, JobLookup, held_checkpoints};
 use crate::arguments::has_extension;
-use crate::branch::abandoned;
 use crate::failure::Failure;
-use crate::local::stored_run::StoredRun;
-use crate::local::{is_in_use, past_runs};
-use crate::replay::inputs::needs_download;
 
 /// Resolves a model argument. Tries, in order: a file at `path`, the job called `name`, and a
 /// directory at `path`.

@@ -1,7 +1,8 @@
 //! Tests of the errors for mistakes in a job file and in `--set`.
 
+use muster_runs::failure::numeric_exit_code;
+
 use super::{JobArguments, prepare_text};
-use crate::failure::numeric_exit_code;
 
 const JOB_FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/digits/job.toml");
 const JOB: &str = include_str!("../../../examples/digits/job.toml");

@@ -6,6 +6,8 @@ use std::io::{self, IsTerminal as _, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
 
+pub(crate) use muster_runs::text::{escape_control_chars, shell_quote};
+
 /// Whether the terminal shows a line of [`print_transient`]. It changes only while stdout is locked.
 static HAS_TRANSIENT_LINE: AtomicBool = AtomicBool::new(false);
 
@@ -98,23 +100,6 @@ pub(crate) fn terminal_width() -> Option<usize> {
         .then(ratatui::crossterm::terminal::size)?;
     let (columns, _) = size.ok()?;
     (columns > 0).then_some(columns.into())
-}
-
-/// Escapes the control characters in untrusted text, so that it is safe to print to a terminal.
-pub(crate) fn escape_control_chars(text: &str) -> String {
-    let escaped = |c: char| {
-        if c.is_control() {
-            c.escape_debug().to_string()
-        } else {
-            c.to_string()
-        }
-    };
-    text.chars().map(escaped).collect()
-}
-
-/// Quotes a string as a single shell word.
-pub(crate) fn shell_quote(text: &str) -> String {
-    format!("'{}'", text.replace('\'', r"'\''"))
 }
 
 /// Escapes untrusted text for the content of an HTML or SVG element. Not for attribute values.

@@ -270,17 +270,23 @@ impl Reporter {
     pub(crate) fn bar(&self) -> &StatusBar {
         &self.bar
     }
+}
+
+impl muster_local::Reporter for Reporter {
+    fn end_progress(&self) {
+        self.bar.hide_until(f64::INFINITY);
+    }
 
     /// Shows what the run is doing until its first step.
-    pub(crate) fn show_activity(&self, text: &str) {
+    fn activity(&self, text: &str) {
         match self.format {
             OutputFormat::Terminal => self.bar.show_text(format!("{text} ...")),
-            _ => self.print_message(text),
+            _ => self.message(text),
         }
     }
 
     /// Prints a message, except in JSON mode.
-    pub(crate) fn print_message(&self, text: &str) {
+    fn message(&self, text: &str) {
         match self.format {
             OutputFormat::Json => {}
             OutputFormat::Terminal => self.bar.suspend(|| eprint_line(text)),
@@ -289,14 +295,14 @@ impl Reporter {
     }
 
     /// Stops printing progress lines, because the job's program displays its own progress.
-    pub(crate) fn hide_progress(&mut self, has_own_validation: bool) {
+    fn hide_progress(&mut self, has_own_validation: bool) {
         self.formatter.has_own_validation = has_own_validation;
         self.formatter.has_own_progress = true;
         self.bar.hide_until(f64::INFINITY);
     }
 
     /// Reports an event; `json` is its line in the event log.
-    pub(crate) fn event(&mut self, event: &Event, json: &str) {
+    fn event(&mut self, event: &Event, json: &str) {
         let lines = match self.format {
             OutputFormat::Json => {
                 // A closed pipe must not stop training.
@@ -316,7 +322,7 @@ impl Reporter {
             }
             return;
         }
-        lines.iter().for_each(|line| self.print_message(line));
+        lines.iter().for_each(|line| self.message(line));
         if self.format == OutputFormat::Terminal && matches!(event.what, EventKind::Step { .. }) {
             let progress = &mut self.formatter.progress;
             progress.record(event);

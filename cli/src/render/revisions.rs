@@ -1,10 +1,10 @@
 //! Formats a job's project and revisions for `muster show`.
 
 use muster_proto::v1;
+use muster_runs::project::Project;
 
 use super::output::escape_control_chars;
 use super::show::table;
-use crate::project::Project;
 
 /// The number of digits that are shown of a digest.
 const NUM_DIGITS: usize = 12;

@@ -7,11 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use muster_inference::Score;
 use muster_proto::JobState;
+use muster_runs::settings::Settings;
 use serde::Serialize;
 
 use crate::render::output::escape_control_chars;
 use crate::render::{plot, show};
-use crate::settings::Settings;
 
 /// The maximum number of setting columns, and the maximum length of a value.
 const MAX_COLUMNS: usize = 4;

@@ -9,7 +9,7 @@ use muster_proto::v1;
 
 use crate::render::output::escape_control_chars;
 use crate::render::{queue, resources, revisions};
-pub(crate) use workers::{gpu_fault_notes, nodes};
+pub(crate) use workers::nodes;
 
 /// Formats rows as a table whose columns are as wide as their widest cell. Control characters are
 /// escaped, and cells beyond the last title are omitted.

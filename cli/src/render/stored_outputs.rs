@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use muster_cluster::partition::format_bytes;
 use muster_cluster::state::STORING_OUTPUTS;
 use muster_proto::{JobState, v1};
+use muster_runs::outputs::describe_problem;
 
 use super::output::escape_control_chars;
 
@@ -35,7 +36,7 @@ pub(crate) fn warnings(job: &v1::JobView) -> impl Iterator<Item = String> {
         let name = &job.job;
         let worker = &stored.worker;
         let problem = match stored.file.as_ref().map(|file| &file.holders[..]) {
-            _ if !stored.problem.is_empty() => problem(stored),
+            _ if !stored.problem.is_empty() => describe_problem(stored),
             Some([only]) => format!("the outputs of {worker} are stored only on {only}"),
             _ => return None,
         };
@@ -62,11 +63,4 @@ pub(crate) fn add_to_reason(reason: String, job: &v1::JobView) -> String {
 pub(crate) fn only_copy(copy: &v1::OnlyCopy) -> String {
     let workers = copy.workers.join(" and ");
     escape_control_chars(&format!("job {}, on {workers}: {}", copy.job, copy.files))
-}
-
-/// Describes the problem of an entry that has one.
-pub(crate) fn problem(stored: &v1::StoredOutputs) -> String {
-    let worker = &stored.worker;
-    let problem = &stored.problem;
-    format!("not all outputs on {worker} are stored: {problem}")
 }

@@ -1,5 +1,5 @@
 //! Checks that no import cycle among a crate's source files has more than three files, except
-//! for the listed registries.
+//! for the listed registries, and that the top-level modules of the binary have no cycle at all.
 //!
 //! A file imports another if its non-test code refers to an item that the other file defines.
 //! Re-exports are resolved to the defining file, and `mod` declarations do not count. In a crate
@@ -162,6 +162,11 @@ impl Crate {
 
     /// Returns the sets of files that all import each other, directly or indirectly.
     fn cycles(&self, reexports: Reexports) -> BTreeSet<Vec<&Path>> {
+        self.cycles_at_depth(reexports, usize::MAX)
+    }
+
+    /// Like [`Self::cycles`], but a module that lies deeper than `depth` is part of its ancestor.
+    fn cycles_at_depth(&self, reexports: Reexports, depth: usize) -> BTreeSet<Vec<&Path>> {
         let imports = |(from, module): (&Segments, &Module)| {
             let mut targets = BTreeSet::new();
             for modules in module
@@ -176,9 +181,14 @@ impl Crate {
             }
             (from.clone(), targets)
         };
-        let mut reach: BTreeMap<_, _> = self.0.iter().map(imports).collect();
+        let ancestor = |path: Segments| Segments::from_iter(path.into_iter().take(depth));
+        let mut reach: BTreeMap<Segments, BTreeSet<Segments>> = BTreeMap::new();
+        for (from, targets) in self.0.iter().map(imports) {
+            let known = reach.entry(ancestor(from)).or_default();
+            known.extend(targets.into_iter().map(ancestor));
+        }
         // Warshall's transitive closure.
-        for via in self.0.keys() {
+        for via in self.0.keys().filter(|path| path.len() <= depth) {
             let reachable_from_via = reach[via].clone();
             for targets in reach.values_mut().filter(|targets| targets.contains(via)) {
                 targets.extend(reachable_from_via.iter().cloned());
@@ -234,6 +244,37 @@ fn import_cycles_are_small() {
         large.is_empty(),
         "move the items that these files share into a leaf module:\n{}",
         large.join("\n")
+    );
+}
+
+#[test]
+fn top_level_modules_of_the_binary_have_no_cycle() {
+    let modules = Crate::read(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../cli/src/main.rs"));
+    let cycles = modules.cycles_at_depth(Reexports::Counted, 1);
+    assert!(
+        cycles.is_empty(),
+        "these modules import each other: {cycles:#?}"
+    );
+}
+
+#[test]
+fn cycle_through_a_submodule_is_found_at_the_top_level() {
+    let folder = tempfile::tempdir().unwrap();
+    std::fs::create_dir(folder.path().join("a")).unwrap();
+    for (name, text) in [
+        ("lib.rs", "mod a; mod b;"),
+        ("a.rs", "mod inner; pub struct A;"),
+        ("a/inner.rs", "pub struct Inner(crate::b::B);"),
+        ("b.rs", "pub struct B(crate::a::A);"),
+    ] {
+        std::fs::write(folder.path().join(name), text).unwrap();
+    }
+    let expected = ["a.rs", "b.rs"].map(|name| folder.path().join(name));
+    let found = Crate::read(&folder.path().join("lib.rs"));
+    assert!(found.cycles(Reexports::Counted).is_empty());
+    assert_eq!(
+        Vec::from_iter(found.cycles_at_depth(Reexports::Counted, 1)),
+        [expected]
     );
 }
 

@@ -6,14 +6,15 @@ use std::time::Duration;
 use muster_client::{Client, Options};
 use muster_program::input::SharedInput;
 use muster_program::node::Node;
+use muster_runs::failure::Failure;
+use muster_runs::process::CURRENT_EXE;
 
 use super::{PROGRESS_FILE, Run};
-use crate::failure::Failure;
-use crate::local::access::worker_token;
-use crate::local::output::WORKER_NAME_PREFIX;
-use crate::local::tasks::{ServedCheckpoints, WorkerSettings};
-use crate::local::{ChildSpec, CoordinatorGroup, Supervisor, addresses, worker_spec};
-use crate::startup::CURRENT_EXE;
+use crate::access::worker_token;
+use crate::coordinator_group::{CoordinatorGroup, addresses, worker_spec};
+use crate::output::WORKER_NAME_PREFIX;
+use crate::supervisor::{ChildSpec, Supervisor};
+use crate::tasks::{ServedCheckpoints, WorkerSettings};
 
 /// The timeout for requests to this run's coordinator. It is long because the coordinator may be
 /// restarting.

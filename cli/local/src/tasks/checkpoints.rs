@@ -5,11 +5,11 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use muster_rank::CheckpointServer;
+use muster_runs::failure::Failure;
 use tempfile::NamedTempFile;
 
 use super::connection::CheckpointAccess;
-use crate::failure::Failure;
-use crate::startup::secret;
+use crate::identity::secret;
 
 /// A checkpoint directory that is being served. Dropping this value stops the server.
 pub(crate) enum ServedCheckpoints {

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use muster_program::node::Node;
+use muster_runs::failure::Failure;
 use muster_security::Session;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -14,9 +15,8 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 
-use crate::failure::Failure;
-use crate::local::gpu_pool::GpusByTask;
-use crate::startup::{machine_name, secret};
+use crate::gpu_pool::GpusByTask;
+use crate::identity::{machine_name, secret};
 
 /// The timeout for one connection attempt or handshake, and the delay before a connection is
 /// retried.

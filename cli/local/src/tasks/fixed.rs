@@ -6,6 +6,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::time::Duration;
 
+use muster_runs::failure::Failure;
+use muster_runs::notice;
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -19,10 +21,8 @@ use super::listener::{Listener, Peer};
 use super::outage::{Admission, Place, Redial};
 use super::rendezvous::{RENDEZVOUS_TIMEOUT, Rendezvous};
 use super::task::Task;
-use crate::failure::Failure;
-use crate::local::gpu_pool::TaskGpu;
-use crate::render::output::eprint_line;
-use crate::startup::machine_name;
+use crate::gpu_pool::TaskGpu;
+use crate::identity::machine_name;
 
 /// The first message of a task. The reply is the [`FirstTask`], or `None` if it has been replaced.
 #[derive(Serialize, Deserialize)]
@@ -226,8 +226,8 @@ pub(super) async fn redial(
 
 /// Warns that the peer of a Slurm task is not authenticated.
 fn warn_unauthenticated(peer: &str) {
-    eprint_line(&format!(
-        "warning: {peer} is not authenticated, because it shares no state or home directory with \
+    notice::warn(&format!(
+        "{peer} is not authenticated, because it shares no state or home directory with \
          this task; anyone who can reach this run's ports while it starts can take a task's place. \
          In the batch script, {SET_TOKEN_HINT}"
     ));

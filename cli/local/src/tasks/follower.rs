@@ -8,6 +8,8 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
+use muster_runs::failure::{Failure, INTERRUPTED, Outcome};
+use muster_runs::notice;
 use muster_storage::deletion::delete_or_warn;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
@@ -16,14 +18,12 @@ use super::connection::{Connection, RunState, WorkerSettings};
 use super::dial::probe;
 use super::outage::{Admission, Outage, OutagePolicy, Place, Redial, Verdict, WORKERS_DIR};
 use super::slurm_job::{PendingRequeue, SlurmJob};
-use crate::failure::{Failure, INTERRUPTED, Outcome};
-use crate::local::signals::{StopRequest, has_received_only_usr1};
-use crate::local::{OUTPUT_TIMEOUT, Signals};
-use crate::render::output::eprint_line;
-use crate::startup::machine_name;
+use crate::identity::machine_name;
+use crate::signals::{Signals, StopRequest, has_received_only_usr1};
+use crate::supervisor::OUTPUT_TIMEOUT;
 use worker::{SAVE_TIMEOUT, Worker, WorkerOptions};
 
-pub(crate) use worker::LocalNode;
+pub use worker::LocalNode;
 pub(super) use worker::{SAME_ARGUMENTS_HINT, command_difference};
 
 /// The time that a launcher waits after a stop signal before it leaves the job. If the first
@@ -111,7 +111,7 @@ impl Follower {
             let _ = std::fs::remove_dir(&self.folder);
         }
         if let Some(error) = self.current.error.filter(|_| self.local.is_some()) {
-            eprint_line(&format!("the job failed: {error}"));
+            notice::status(&format!("the job failed: {error}"));
         }
         Ok(ExitCode::from(code))
     }
@@ -133,7 +133,7 @@ impl Follower {
                 Some(Ok(Some(warning))) = probes.join_next() => {
                     // Without its own launcher, a task shares its output with task 0.
                     if self.local.is_some() {
-                        eprint_line(&format!("warning: {warning}"));
+                        notice::warn(&warning);
                     }
                     self.connection.send(&warning).await?;
                     continue;
@@ -146,7 +146,7 @@ impl Follower {
                     continue;
                 }
                 () = sleep_until(leave_at.unwrap_or_else(Instant::now)), if leave_at.is_some() => {
-                    eprint_line("leaving the job; the other nodes continue");
+                    notice::status("leaving the job; the other nodes continue");
                     return Ok(Ending::Exit(INTERRUPTED));
                 }
             };
@@ -196,7 +196,7 @@ impl Follower {
             self.policy.join_timeout.as_secs()
         );
         // Under Slurm and ssh, output goes through the first node, so printing may block.
-        tokio::task::spawn_blocking(move || eprint_line(&notice));
+        tokio::task::spawn_blocking(move || notice::status(&notice));
         let outage = Outage {
             policy: self.policy,
             place: &self.place,
@@ -219,10 +219,10 @@ impl Follower {
         };
         self.connection = connection;
         if place.first == self.place.first {
-            eprint_line(&format!("{name} rejoined the run"));
+            notice::status(&format!("{name} rejoined the run"));
             return Ok(());
         }
-        eprint_line("the first node was started again; stopping the ranks of the previous run");
+        notice::status("the first node was started again; stopping the ranks of the previous run");
         self.place = place;
         self.current = RunState::default();
         let mut stopped = std::pin::pin!(stop_worker(self.worker.take()));
@@ -264,7 +264,7 @@ impl Follower {
             Ending::Interrupted | Ending::Aborted => Ok(INTERRUPTED),
             Ending::Failed(failure) => Err(failure),
             Ending::CutOff(Verdict::Finished(code), _) => {
-                eprint_line(&format!("the run ended with code {code} during the outage"));
+                notice::status(&format!("the run ended with code {code} during the outage"));
                 Ok(code)
             }
             Ending::CutOff(Verdict::GaveUp(reason), _) => Err(Failure::failed(reason)),

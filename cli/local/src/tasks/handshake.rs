@@ -14,13 +14,13 @@
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 
+use muster_runs::notice;
 use muster_security::{KeyExchange, Session, SharedSecret};
 use serde::{Deserialize, Serialize};
 
 use super::connection::Connection;
 use super::key_files::KeyFiles;
-use crate::arguments::TOKEN_ENV_VAR;
-use crate::render::output::eprint_line;
+use crate::identity::TOKEN_ENV_VAR;
 
 /// The length below which a token gets a warning.
 const MIN_TOKEN_LEN: usize = 16;
@@ -103,8 +103,8 @@ impl Trust {
         // A token from a file or a secret store often ends with a line break.
         let token = Some(token.as_bytes().trim_ascii()).filter(|token| !token.is_empty())?;
         if warns && token.len() < MIN_TOKEN_LEN {
-            eprint_line(&format!(
-                "warning: {TOKEN_ENV_VAR} is short enough to be guessed; use at least \
+            notice::warn(&format!(
+                "{TOKEN_ENV_VAR} is short enough to be guessed; use at least \
                  {MIN_TOKEN_LEN} random characters"
             ));
         }

@@ -4,16 +4,15 @@
 use std::process::Stdio;
 use std::time::Duration;
 
+use muster_runs::failure::Failure;
+use muster_runs::text::shell_quote;
 use muster_security::logins::LOGIN_ENV_VAR;
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::{Child, Command};
 use tokio::task::JoinSet;
 
 use super::task::{Task, ports};
-use crate::arguments::TOKEN_ENV_VAR;
-use crate::failure::Failure;
-use crate::render::output::shell_quote;
-use crate::startup::{machine_name, secret};
+use crate::identity::{TOKEN_ENV_VAR, machine_name, secret};
 
 /// The variables forwarded to remote tasks, so that they find the same programs and state.
 const FORWARDED_VARIABLES: [&str; 5] = [

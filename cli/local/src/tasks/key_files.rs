@@ -9,10 +9,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
+use muster_runs::failure::Failure;
 use muster_security::files::{self, can_hold_key, is_private};
 use muster_security::{SharedSecret, random};
-
-use crate::failure::Failure;
 
 /// The `statfs` types of NFS, Lustre, GPFS, BeeGFS, CephFS, PanFS and WekaFS.
 const NETWORK_FILE_SYSTEMS: [i128; 7] = [

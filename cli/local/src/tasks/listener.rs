@@ -5,6 +5,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use muster_runs::notice;
 use serde::de::DeserializeOwned;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
@@ -13,7 +14,6 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::connection::{CONNECT_TIMEOUT, Connection, RETRY_DELAY};
 use super::handshake::{Refusal, Trust};
-use crate::render::output::eprint_line;
 
 /// The maximum number of concurrent handshakes. A new one ends the oldest, whose task tries again.
 const MAX_HANDSHAKES: usize = 256;
@@ -113,7 +113,7 @@ impl Handshakes {
         let mut reported = self.reported.lock().unwrap_or_else(PoisonError::into_inner);
         if reported.len() < MAX_WARNINGS && reported.insert((from, refusal)) {
             let reason = refusal.describe("that node");
-            eprint_line(&format!("warning: refused a node at {from}: {reason}"));
+            notice::warn(&format!("refused a node at {from}: {reason}"));
         }
     }
 }

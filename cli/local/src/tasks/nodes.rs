@@ -10,6 +10,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::process::ExitCode;
 use std::time::Duration;
 
+use muster_runs::failure::{Failure, INTERRUPTED, Outcome};
+use muster_runs::notice;
+use muster_runs::state::state_folder;
 use tokio::net::TcpListener;
 use tokio::time::{Instant, sleep};
 
@@ -19,15 +22,12 @@ use super::follower::Follower;
 use super::handshake::{SET_TOKEN_HINT, Trust};
 use super::outage::{Admission, OutagePolicy, Place, Redial};
 use super::rendezvous::Rendezvous;
-use crate::arguments::state_folder;
-use crate::failure::{Failure, INTERRUPTED, Outcome};
-use crate::local::Signals;
-use crate::render::output::eprint_line;
-use crate::startup::{machine_name, secret};
+use crate::identity::{machine_name, secret};
+use crate::signals::Signals;
 use admission::{Hello, Reply};
 use first::FirstNode;
 
-pub(crate) use super::follower::LocalNode;
+pub use super::follower::LocalNode;
 
 /// The time after which a node reports what it is waiting for.
 const NOTICE_DELAY: Duration = Duration::from_secs(2);
@@ -37,24 +37,24 @@ const RUN_NAME: &str = "nodes";
 
 /// The options with which the nodes find each other.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct NodeOptions {
+pub struct NodeOptions {
     /// The minimum and maximum number of nodes.
-    pub(crate) min: u32,
-    pub(crate) max: u32,
+    pub min: u32,
+    pub max: u32,
     /// This node's rank (`--node-rank`), or `None` if the first node assigns it.
-    pub(crate) rank: Option<u32>,
+    pub rank: Option<u32>,
     /// Whether this node is node 0, if `rank` is not set. By default, it is node 0 if `host` refers
     /// to this machine.
-    pub(crate) is_host: Option<bool>,
+    pub is_host: Option<bool>,
     /// The address of the first node.
-    pub(crate) host: String,
-    pub(crate) port: u16,
+    pub host: String,
+    pub port: u16,
     /// The address at which the other nodes reach this one.
-    pub(crate) local_address: Option<String>,
+    pub local_address: Option<String>,
     /// The time limit for at least `min` nodes to join, and for a node to join again.
-    pub(crate) join_timeout: Duration,
+    pub join_timeout: Duration,
     /// The time that a job with `min` nodes waits for more.
-    pub(crate) last_call_timeout: Duration,
+    pub last_call_timeout: Duration,
 }
 
 impl NodeOptions {
@@ -94,7 +94,10 @@ enum Role {
 
 /// Calls `run` on the first node once enough nodes have joined, and passes it the number of ranks
 /// on each node. Every other node starts a worker instead.
-pub(crate) async fn run_on_nodes(
+///
+/// # Errors
+/// Returns an error if the nodes cannot meet, or `run` fails.
+pub async fn run_on_nodes(
     options: &NodeOptions,
     mut local: LocalNode,
     run: impl AsyncFnOnce(&Rendezvous, &[u32]) -> Outcome,
@@ -122,8 +125,8 @@ pub(crate) async fn run_on_nodes(
     };
     let mut signals = Signals::new()?;
     let trust = Trust::from_env(true).unwrap_or_else(|| {
-        eprint_line(&format!(
-            "warning: this run is not authenticated, so anyone who can reach its ports can run \
+        notice::warn(&format!(
+            "this run is not authenticated, so anyone who can reach its ports can run \
              commands on its nodes; {SET_TOKEN_HINT}"
         ));
         Trust::Anyone
@@ -247,7 +250,7 @@ async fn find_role(options: &NodeOptions, trust: &Trust, hello: &Hello) -> Resul
             )));
         }
         if start.elapsed() > NOTICE_DELAY && notice.as_ref() != Some(&problem) {
-            eprint_line(&format!("waiting to join {endpoint}: {problem}"));
+            notice::status(&format!("waiting to join {endpoint}: {problem}"));
             notice = Some(problem);
         }
         // There is no notification when the first node starts listening, so poll.

@@ -12,7 +12,7 @@ use super::connection::{Connection, FirstTask};
 use super::slurm_job::{Loss, SlurmJob};
 
 /// The default of `join_timeout`, as in torchrun.
-pub(crate) const DEFAULT_JOIN_TIMEOUT: Duration = Duration::from_secs(600);
+pub const DEFAULT_JOIN_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The subdirectory of the state directory that holds the followers' directories.
 pub(super) const WORKERS_DIR: &str = "lent";

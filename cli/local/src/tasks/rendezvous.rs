@@ -10,16 +10,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use muster_client::Client;
+use muster_runs::failure::{Failure, Outcome, numeric_exit_code};
+use muster_runs::notice;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::connection::{Connection, FirstTask, RunState, Tokens, WorkerSettings};
 use super::key_files::KeyFiles;
 use super::outage::record_exit_code;
-use crate::failure::{Failure, Outcome, numeric_exit_code};
-use crate::local::access::{viewer_token, worker_token};
-use crate::local::gpu_pool::{GpuPool, TaskGpu};
-use crate::render::output::eprint_line;
+use crate::access::{viewer_token, worker_token};
+use crate::gpu_pool::{GpuPool, TaskGpu};
 
 /// The rendezvous timeout. Slurm starts all tasks together, but a machine may be slow.
 pub(super) const RENDEZVOUS_TIMEOUT: Duration = Duration::from_secs(120);
@@ -30,17 +30,17 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The first task's side of the rendezvous.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Rendezvous {
-    pub(crate) num_tasks: u32,
+pub struct Rendezvous {
+    pub num_tasks: u32,
     /// The time for which a task that has lost this one tries to join again.
-    pub(crate) join_timeout: Duration,
+    pub join_timeout: Duration,
     pub(super) first: FirstTask,
     /// The state directory.
     pub(super) folder: PathBuf,
     /// Whether a connection has ended without being closed. Its task may still be running.
     pub(super) has_lost_task: Arc<AtomicBool>,
     /// Whether the run's coordinators require mutual TLS.
-    pub(crate) is_secure: bool,
+    pub is_secure: bool,
     /// The key files that this task has written.
     pub(super) key_files: Option<KeyFiles>,
     /// The client of the current job's coordinators, which creates the other tasks' tokens.
@@ -50,7 +50,7 @@ pub(crate) struct Rendezvous {
     pub(crate) worker_prefix: Option<String>,
     /// The time that the job waits for more nodes once it has the minimum number. `None` selects
     /// the default.
-    pub(crate) last_call_timeout: Option<Duration>,
+    pub last_call_timeout: Option<Duration>,
     /// The address at which the other tasks reach this machine, known once one has connected.
     pub(super) host: watch::Sender<Option<IpAddr>>,
     /// The run's state. Each connected task has a receiver.
@@ -110,7 +110,7 @@ impl Rendezvous {
                 // The channel stays open, because `self` has a sender.
                 _ = states.changed() => {}
                 warning = task.receive::<String>() => {
-                    eprint_line(&format!("warning: {}", warning?));
+                    notice::warn(&warning?);
                     continue;
                 }
             }
@@ -129,7 +129,7 @@ impl Rendezvous {
                     Ok(tokens) => state.tokens = tokens,
                     Err(failure) => {
                         let error = format!("cannot admit worker {worker:?}: {}", failure.text);
-                        eprint_line(&format!("warning: {error}"));
+                        notice::warn(&error);
                         state.error = Some(error);
                         state.code = Some(1);
                     }
@@ -153,7 +153,10 @@ impl Rendezvous {
     }
 
     /// Returns the address at which the other tasks reach this machine.
-    pub(crate) async fn host(&self) -> Result<IpAddr, Failure> {
+    ///
+    /// # Errors
+    /// Returns an error if this machine has no address that they can reach.
+    pub async fn host(&self) -> Result<IpAddr, Failure> {
         let host = timeout(RENDEZVOUS_TIMEOUT, wait_for_value(&self.host)).await;
         host.map_err(|_| {
             let seconds = RENDEZVOUS_TIMEOUT.as_secs();
@@ -177,7 +180,7 @@ impl Rendezvous {
 
     /// Returns the GPUs of all tasks, given those of this one. A task that does not connect in time
     /// contributes none.
-    pub(crate) async fn gpu_pool(&self, own: Vec<TaskGpu>) -> GpuPool {
+    pub async fn gpu_pool(&self, own: Vec<TaskGpu>) -> GpuPool {
         let _ = timeout(RENDEZVOUS_TIMEOUT, self.wait_for_all()).await;
         let mut tasks = self.gpus.borrow().clone();
         tasks.insert(0, own);
@@ -185,12 +188,13 @@ impl Rendezvous {
     }
 
     /// Completes with an error once the job has had too few nodes for too long.
-    pub(crate) async fn wait_for_too_few_nodes(&self) -> Failure {
+    pub async fn wait_for_too_few_nodes(&self) -> Failure {
         Failure::failed(wait_for_value(&self.too_few_nodes).await)
     }
 
     /// Returns one task's share of `number` processes.
-    pub(crate) fn processes_per_task(&self, number: u32) -> u32 {
+    #[must_use]
+    pub fn processes_per_task(&self, number: u32) -> u32 {
         number.div_ceil(self.num_tasks)
     }
 
@@ -209,7 +213,7 @@ impl Rendezvous {
 
     /// Sends the run's exit code to the other tasks and waits until their workers have exited.
     /// Later calls do nothing.
-    pub(crate) async fn finish(&self, outcome: &Outcome) {
+    pub async fn finish(&self, outcome: &Outcome) {
         if self.state.borrow().code.is_some() {
             return;
         }

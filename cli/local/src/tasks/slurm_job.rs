@@ -7,15 +7,15 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
+use muster_runs::failure::{Failure, INTERRUPTED, Outcome, numeric_exit_code};
+use muster_runs::notice;
 use rustix::fs::{FlockOperation, flock};
 use tokio::process::Command;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{sleep, timeout};
 
-use crate::failure::{Failure, INTERRUPTED, Outcome, numeric_exit_code};
-use crate::local::signals::has_received_only_usr1;
-use crate::render::output::eprint_line;
-use crate::startup::machine_name;
+use crate::identity::machine_name;
+use crate::signals::has_received_only_usr1;
 
 /// The interval between requests to Slurm's controller, which serves the whole site.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
@@ -44,24 +44,29 @@ impl Loss {
 }
 
 /// The Slurm job in which this process runs.
-pub(crate) struct SlurmJob {
+#[derive(Debug)]
+pub struct SlurmJob {
     id: u32,
 }
 
 impl SlurmJob {
-    pub(crate) fn from_env() -> Option<Self> {
+    #[must_use]
+    pub fn from_env() -> Option<Self> {
         let id = std::env::var("SLURM_JOB_ID").ok()?.parse().ok()?;
         Some(Self { id })
     }
 
     /// Requeues the job if this is task 0, and SIGUSR1 has stopped its run with `outcome`. After any
     /// other signal, that could undo `scancel`.
-    pub(crate) async fn requeue_after_warning(&self, outcome: &Outcome) -> Result<(), Failure> {
+    ///
+    /// # Errors
+    /// Returns an error if `outcome` is one, or the job cannot be requeued.
+    pub async fn requeue_after_warning(&self, outcome: &Outcome) -> Result<(), Failure> {
         let is_other_task = std::env::var("SLURM_PROCID").is_ok_and(|task| task != "0");
         if is_other_task || numeric_exit_code(outcome) != INTERRUPTED || !has_received_only_usr1() {
             return Ok(());
         }
-        eprint_line(&format!("requeueing Slurm job {}", self.id));
+        notice::status(&format!("requeueing Slurm job {}", self.id));
         self.requeue().await.map_err(Failure::interrupted)
     }
 

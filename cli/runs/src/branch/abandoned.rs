@@ -10,7 +10,7 @@ use muster_rank::folder_of;
 use serde_json::{Value, json};
 
 use crate::failure::Failure;
-use crate::render::output::eprint_line;
+use crate::notice;
 
 /// Hides the job's checkpoints after `step` from readers that do not have its log.
 pub(super) fn mark(ledger: &v1::LedgerReply, abandoned: &[v1::Manifest], step: u64) {
@@ -22,8 +22,8 @@ pub(super) fn mark(ledger: &v1::LedgerReply, abandoned: &[v1::Manifest], step: u
         |it: &Description| it.manifest.step.0 > step && !it.provenance.is_foreign_to(owner);
     for folder in BTreeSet::from_iter(abandoned.iter().map(folder_of)) {
         if let Err(error) = checkpoint::mark_abandoned(folder, is_later) {
-            eprint_line(&format!(
-                "warning: only the job's log records the rewind until the next checkpoint: {}",
+            notice::warn(&format!(
+                "only the job's log records the rewind until the next checkpoint: {}",
                 error_chain(&error)
             ));
         }
@@ -31,7 +31,10 @@ pub(super) fn mark(ledger: &v1::LedgerReply, abandoned: &[v1::Manifest], step: u
 }
 
 /// Checks that the newest model in `folder` is that of `step`, to which the job has gone back.
-pub(crate) fn check_newest(job: &str, folder: &Path, step: u64) -> Result<(), Failure> {
+///
+/// # Errors
+/// Returns an error if the folder ends with a later checkpoint.
+pub fn check_newest(job: &str, folder: &Path, step: u64) -> Result<(), Failure> {
     let mut all = checkpoint::descriptions(&folder.to_string_lossy()).unwrap_or_default();
     match all.pop().filter(|it| it.manifest.step.0 > step) {
         Some(later) => Err(Failure::bad_input(format!(
@@ -45,7 +48,10 @@ pub(crate) fn check_newest(job: &str, folder: &Path, step: u64) -> Result<(), Fa
 }
 
 /// Rejects a job's newest checkpoint if it was abandoned after the backup that its log comes from.
-pub(crate) fn check_unmarked(job: &str, folder: &Path, step: u64) -> Result<(), Failure> {
+///
+/// # Errors
+/// Returns an error if the checkpoint is marked as abandoned.
+pub fn check_unmarked(job: &str, folder: &Path, step: u64) -> Result<(), Failure> {
     let location = folder.to_string_lossy();
     let store = muster_storage::open(&location).ok();
     let listing = store.and_then(|it| it.children().ok()).unwrap_or_default();
@@ -64,7 +70,7 @@ pub(crate) fn check_unmarked(job: &str, folder: &Path, step: u64) -> Result<(), 
 }
 
 /// Returns the lines that tell the user where the checkpoints are.
-pub(crate) fn lines<'a>(abandoned: impl IntoIterator<Item = &'a v1::Manifest>) -> Vec<String> {
+pub fn lines<'a>(abandoned: impl IntoIterator<Item = &'a v1::Manifest>) -> Vec<String> {
     let locations = abandoned.into_iter().flat_map(locations);
     let mut lines: Vec<String> = locations.map(|it| format!("  {it}")).collect();
     if !lines.is_empty() {
@@ -74,7 +80,9 @@ pub(crate) fn lines<'a>(abandoned: impl IntoIterator<Item = &'a v1::Manifest>) -
     lines
 }
 
-pub(super) fn to_json(manifest: &v1::Manifest) -> Value {
+/// Returns the step and the files of a checkpoint as a JSON object.
+#[must_use]
+pub fn to_json(manifest: &v1::Manifest) -> Value {
     json!({ "step": manifest.step, "files": locations(manifest) })
 }
 

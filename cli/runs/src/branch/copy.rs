@@ -20,11 +20,12 @@ use tokio::time::timeout;
 
 use super::{Source, remove_copy};
 use crate::failure::Failure;
-use crate::local::lock;
+use crate::lock::lock;
 use crate::replay::inputs::download;
 
 /// Returns the parent of a fork's checkpoint folders, if it is known.
-pub(crate) fn root(source: &Source, fork: &JobSpec) -> Option<PathBuf> {
+#[must_use]
+pub fn root(source: &Source, fork: &JobSpec) -> Option<PathBuf> {
     let default = match source.cluster() {
         Some(_) => source
             .job
@@ -38,14 +39,18 @@ pub(crate) fn root(source: &Source, fork: &JobSpec) -> Option<PathBuf> {
 }
 
 /// The checkpoint to copy.
-pub(crate) enum Original {
+#[derive(Debug)]
+pub enum Original {
     Saved(v1::Manifest),
     /// That of the last kept step, which this machine first replays.
     Replayed,
 }
 
 /// Gives `job` its own copy of a checkpoint.
-pub(crate) async fn prepare(
+///
+/// # Errors
+/// Returns an error if the checkpoint cannot be replayed, read or stored.
+pub async fn prepare(
     source: &Source,
     job: &JobSpec,
     original: Original,

@@ -16,6 +16,7 @@ use crate::review::code_after;
 use crate::sources::Sources;
 
 /// The settings and the code of the steps after the kept ones.
+#[derive(Debug)]
 pub(super) struct Continuation {
     /// The revision that continues, with the steps that the job skips.
     pub(super) spec: JobSpec,

@@ -13,16 +13,17 @@ use muster_proto::v1;
 use super::revision::Continuation;
 use crate::failure::Failure;
 use crate::job_record::{JobRecord, Place, SKIPS_KEY, StepRecord};
-use crate::render::output::eprint_line;
+use crate::notice;
 use crate::replay::inputs::check_start;
 use crate::replay::{Request, replay};
 
 /// A job of the user's, and the step after which it or its fork continues.
-pub(crate) struct Source {
-    pub(crate) job: JobRecord,
-    pub(crate) step: u64,
+#[derive(Debug)]
+pub struct Source {
+    pub job: JobRecord,
+    pub step: u64,
     /// The parent of the directories of local runs.
-    pub(crate) runs_dir: PathBuf,
+    pub runs_dir: PathBuf,
     pub(super) continuation: Continuation,
     records: BTreeMap<u64, StepRecord>,
     is_local: bool,
@@ -32,21 +33,25 @@ pub(crate) struct Source {
 
 /// The step after which a job continues, and the means that the user allows for that.
 #[derive(Debug)]
-pub(crate) struct Start {
-    pub(crate) step: u64,
+pub struct Start {
+    pub step: u64,
     /// Whether the job is a local run, even if its coordinator is running.
-    pub(crate) is_local: bool,
+    pub is_local: bool,
     /// The parent of the directories of local runs.
-    pub(crate) runs_dir: PathBuf,
+    pub runs_dir: PathBuf,
     /// Whether the job may continue with the program's current code and data.
-    pub(crate) allows_changes: bool,
+    pub allows_changes: bool,
     /// Whether the job may be recomputed from its first step.
-    pub(crate) allows_start: bool,
+    pub allows_start: bool,
 }
 
 impl Source {
     /// Checks that the user may continue `job`, and chooses the code with which it does.
-    pub(crate) async fn open(job: JobRecord, start: Start) -> Result<Self, Failure> {
+    ///
+    /// # Errors
+    /// Returns an error if the job is a torchrun script or another user's, or its records cannot be
+    /// read.
+    pub async fn open(job: JobRecord, start: Start) -> Result<Self, Failure> {
         let Start {
             step,
             is_local,
@@ -93,7 +98,8 @@ impl Source {
     }
 
     /// Returns the job's cluster, unless it is a local run.
-    pub(crate) fn cluster(&self) -> Option<&Client> {
+    #[must_use]
+    pub fn cluster(&self) -> Option<&Client> {
         match &self.job.place {
             Place::Cluster(client) if !self.is_local => Some(client),
             _ => None,
@@ -101,7 +107,10 @@ impl Source {
     }
 
     /// Returns the newest checkpoint up to the step, or `None` for the initial state.
-    pub(crate) fn checkpoint(&self) -> Result<Option<&v1::Manifest>, Failure> {
+    ///
+    /// # Errors
+    /// Returns an error if the job cannot continue from the step.
+    pub fn checkpoint(&self) -> Result<Option<&v1::Manifest>, Failure> {
         let name = &self.job.name;
         let step = self.step;
         let ledger = &self.job.ledger;
@@ -141,17 +150,21 @@ impl Source {
     }
 
     /// Returns the revision with which the job continues.
-    pub(crate) fn spec(&self) -> &JobSpec {
+    #[must_use]
+    pub fn spec(&self) -> &JobSpec {
         &self.continuation.spec
     }
 
     /// Removes the job's skipped steps from that revision, which no override can do.
-    pub(crate) fn clear_skips(&mut self) {
+    pub fn clear_skips(&mut self) {
         self.continuation.spec.work.table.remove(SKIPS_KEY);
     }
 
     /// Returns that revision with `overrides`, which must be compatible with the job's state.
-    pub(crate) fn prepare(&self, overrides: &[Override]) -> Result<PreparedJob, Failure> {
+    ///
+    /// # Errors
+    /// Returns an error if the settings are invalid, or incompatible with the state.
+    pub fn prepare(&self, overrides: &[Override]) -> Result<PreparedJob, Failure> {
         let name = &self.job.name;
         let table = self.spec().table();
         let text = self.job.job_text(self.spec())?;
@@ -180,7 +193,8 @@ impl Source {
 
     /// Whether this machine has to replay the kept steps after `from_step`, because the ranks of
     /// `new` would compute them with other code or settings than the job did.
-    pub(crate) fn needs_replay(&self, from_step: u64, new: &JobSpec) -> bool {
+    #[must_use]
+    pub fn needs_replay(&self, from_step: u64, new: &JobSpec) -> bool {
         // The user knows of a change, which may be in the data or in an installed package.
         let may_have_changed = self.allows_changes && self.is_local && new.is_program();
         let spans = self.job.spans(&self.records, from_step, self.step);
@@ -191,7 +205,10 @@ impl Source {
     }
 
     /// Replays steps wherever ranks that start at `from_step` might not repeat the job's results.
-    pub(crate) async fn check_repeatable(&self, from_step: u64) -> Result<(), Failure> {
+    ///
+    /// # Errors
+    /// Returns an error if a replay fails, or differs from the record.
+    pub async fn check_repeatable(&self, from_step: u64) -> Result<(), Failure> {
         let spec = &self.job.spec;
         let ledger = &self.job.ledger;
         let identity = spec.work.identity.as_str();
@@ -226,8 +243,8 @@ impl Source {
             })?;
         }
         if spec.is_program() && from_step == 0 {
-            eprint_line(
-                "note: the program starts from the beginning; if it resumes from checkpoint files \
+            notice::note(
+                "the program starts from the beginning; if it resumes from checkpoint files \
                  of its own, turn that off",
             );
         }

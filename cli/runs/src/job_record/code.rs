@@ -12,8 +12,9 @@ use muster_program::snapshot::{
 use muster_storage::{TemporaryFolder, archive};
 
 /// A program's code, in a directory that exists for as long as this value.
-pub(crate) struct Code {
-    pub(crate) snapshot: SharedSnapshot,
+#[derive(Debug)]
+pub struct Code {
+    pub snapshot: SharedSnapshot,
     _root: TemporaryFolder,
 }
 

@@ -9,7 +9,7 @@ use muster_cluster::job::{Affects, JobSpec};
 use super::{JobRecord, StepRecord};
 use crate::sources::{self, Sources};
 
-pub(crate) const SKIPS_KEY: &str = "train.skip_steps";
+pub const SKIPS_KEY: &str = "train.skip_steps";
 
 /// Consecutive steps that were computed with the same settings and code.
 #[derive(Clone, Debug)]
@@ -24,13 +24,15 @@ pub(crate) struct Span {
 
 impl JobRecord {
     /// Returns the step from which the job would resume.
-    pub(crate) fn checkpoint_step(&self) -> u64 {
+    #[must_use]
+    pub fn checkpoint_step(&self) -> u64 {
         self.ledger.manifests.last().map_or(0, |newest| newest.step)
     }
 
     /// Returns the job as it computed a step, or as it computed its last one. Its paths are the
     /// latest, because the project may have moved.
-    pub(crate) fn spec_at(&self, step: u64) -> JobSpec {
+    #[must_use]
+    pub fn spec_at(&self, step: u64) -> JobSpec {
         let Some(revision) = self.revisions.iter().rfind(|it| it.from_step.0 < step) else {
             return self.spec.clone();
         };

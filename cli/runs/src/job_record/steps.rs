@@ -6,20 +6,21 @@ use muster_proto::event::{Event, EventKind};
 
 /// The results of one step.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct StepRecord {
-    pub(crate) history: u64,
-    pub(crate) loss: f64,
-    pub(crate) grad_norm: f64,
-    pub(crate) is_skipped: bool,
+pub struct StepRecord {
+    pub history: u64,
+    pub loss: f64,
+    pub grad_norm: f64,
+    pub is_skipped: bool,
     /// The digest of the reduced gradient. Earlier releases recorded no digests.
-    pub(crate) gradient: Option<String>,
+    pub gradient: Option<String>,
     /// The digest of the step's samples.
-    pub(crate) samples: Option<String>,
+    pub samples: Option<String>,
 }
 
 impl StepRecord {
     /// Returns the number and the record of a `step` event.
-    pub(crate) fn from_event(event: &Event) -> Option<(u64, Self)> {
+    #[must_use]
+    pub fn from_event(event: &Event) -> Option<(u64, Self)> {
         let EventKind::Step {
             step,
             loss,

@@ -145,8 +145,8 @@ mod tests {
             muster_job::resolver()(&submission, None).unwrap()
         };
         for text in [
-            include_str!("../../../examples/digits/job.toml"),
-            include_str!("../../../examples/gpt2/job.toml"),
+            include_str!("../../../../examples/digits/job.toml"),
+            include_str!("../../../../examples/gpt2/job.toml"),
             program,
         ] {
             let spec = resolve(text);

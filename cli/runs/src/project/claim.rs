@@ -22,25 +22,26 @@ const JOB_FILE: &str = "job_file";
 
 /// The project that starts a job, and its job file.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Claim {
-    pub(crate) project: Project,
+pub struct Claim {
+    pub project: Project,
     /// The name of the job file in the project's folder; `None` for a command.
     job_file: Option<String>,
     /// The default name, if the job has another one because that was taken.
-    pub(crate) alias: Option<String>,
+    pub alias: Option<String>,
 }
 
 /// The name of an unnamed job.
 #[derive(Debug)]
-pub(crate) struct DefaultName {
-    pub(crate) name: String,
+pub struct DefaultName {
+    pub name: String,
     /// The job file or folder that has the preferred name, if it is another one.
-    pub(crate) taken_by: Option<PathBuf>,
+    pub taken_by: Option<PathBuf>,
 }
 
 impl Claim {
     /// Returns the claim of the job file at an absolute path.
-    pub(crate) fn of_job_file(file: &Path) -> Self {
+    #[must_use]
+    pub fn of_job_file(file: &Path) -> Self {
         Self {
             project: Project::at(file.parent().unwrap_or(Path::new("/")), Some(file)),
             job_file: Some(text(file.file_name())),
@@ -49,11 +50,13 @@ impl Claim {
     }
 
     /// Returns the claim of a command that runs in `folder`.
-    pub(crate) fn of_command(folder: &Path, command: &[String]) -> Self {
+    #[must_use]
+    pub fn of_command(folder: &Path, command: &[String]) -> Self {
         Self::of_project(Project::at(folder, main_file(folder, command).as_deref()))
     }
 
-    pub(crate) fn of_project(project: Project) -> Self {
+    #[must_use]
+    pub fn of_project(project: Project) -> Self {
         Self {
             project,
             ..Self::default()
@@ -61,7 +64,8 @@ impl Claim {
     }
 
     /// Returns the path of the job file, or else of the folder.
-    pub(crate) fn path(&self) -> PathBuf {
+    #[must_use]
+    pub fn path(&self) -> PathBuf {
         match &self.job_file {
             Some(name) => self.project.folder.join(name),
             None => self.project.folder.clone(),
@@ -69,14 +73,16 @@ impl Claim {
     }
 
     /// Returns the project and the alias, as a job's source.
-    pub(crate) fn to_source(&self) -> Source {
+    #[must_use]
+    pub fn to_source(&self) -> Source {
         let mut source = self.project.to_source();
         source.extend(self.alias.clone().map(|alias| (ALIAS.to_owned(), alias)));
         source
     }
 
     /// Reads the claim on a job's directory, with the time at which it was made.
-    pub(crate) fn read(state: &Path) -> Option<(Self, SystemTime)> {
+    #[must_use]
+    pub fn read(state: &Path) -> Option<(Self, SystemTime)> {
         let path = state.join(PATH_FILE);
         let time = path.metadata().ok()?.modified().unwrap_or(UNIX_EPOCH);
         let json = fs::read(state.join(PROJECT_FILE)).unwrap_or_default();
@@ -101,7 +107,10 @@ impl Claim {
     }
 
     /// Records the claim in a job's directory.
-    pub(crate) fn write(&self, state: &Path) -> std::io::Result<()> {
+    ///
+    /// # Errors
+    /// Returns an error if the file cannot be written.
+    pub fn write(&self, state: &Path) -> std::io::Result<()> {
         let mut source = self.to_source();
         source.extend(
             self.job_file
@@ -120,14 +129,16 @@ impl Claim {
     }
 
     /// Returns the claim on a job's directory, and how its project is related to this one.
-    pub(crate) fn compare(&self, state: &Path) -> Option<(Self, Relation)> {
+    #[must_use]
+    pub fn compare(&self, state: &Path) -> Option<(Self, Relation)> {
         let (recorded, time) = Self::read(state)?;
         let relation = self.project.relation_to(&recorded.project, time);
         Some((recorded, relation))
     }
 
     /// Returns the name of an unnamed job from a job file, which is that of the file's folder.
-    pub(crate) fn default_name_of_file(&self, file: &Path, runs_dir: &Path) -> DefaultName {
+    #[must_use]
+    pub fn default_name_of_file(&self, file: &Path, runs_dir: &Path) -> DefaultName {
         let preferred = text(file.parent().and_then(Path::file_name));
         let fallback = format!("{preferred}-{}", text(file.file_stem()));
         self.default_name(preferred, &fallback, runs_dir)
@@ -135,12 +146,8 @@ impl Claim {
 
     /// Returns the name that this job has had before, or else the first free one of `preferred`,
     /// `fallback`, and `fallback` with a number.
-    pub(crate) fn default_name(
-        &self,
-        preferred: String,
-        fallback: &str,
-        runs_dir: &Path,
-    ) -> DefaultName {
+    #[must_use]
+    pub fn default_name(&self, preferred: String, fallback: &str, runs_dir: &Path) -> DefaultName {
         // A job for a cluster has no local runs to avoid.
         if runs_dir.as_os_str().is_empty() {
             return DefaultName {

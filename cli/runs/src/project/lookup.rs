@@ -13,11 +13,11 @@ use muster_proto::v1;
 use super::claim::{Claim, names_after};
 use super::{ALIAS, Project};
 use crate::name_use::login_name;
-use crate::render::output::eprint_line;
+use crate::notice;
 
 /// The jobs that a name may mean.
 #[derive(Debug, Default)]
-pub(crate) struct Candidates {
+pub struct Candidates {
     /// The project of the job with exactly that name.
     holder: Option<Project>,
     /// The stored names and the projects of the jobs that have the name as their alias.
@@ -26,7 +26,8 @@ pub(crate) struct Candidates {
 
 impl Candidates {
     /// Finds the local runs in `runs_dir`.
-    pub(crate) fn of_local_runs(name: &str, runs_dir: &Path) -> Self {
+    #[must_use]
+    pub fn of_local_runs(name: &str, runs_dir: &Path) -> Self {
         if JobName::new(name).is_err() {
             return Self::default();
         }
@@ -42,10 +43,10 @@ impl Candidates {
     }
 
     /// Finds a cluster's jobs and arrays. A refusal is left to the request that follows.
-    pub(crate) async fn of_cluster(
-        name: &str,
-        client: &Client,
-    ) -> Result<Self, muster_client::Error> {
+    ///
+    /// # Errors
+    /// Returns an error if the coordinator does not answer.
+    pub async fn of_cluster(name: &str, client: &Client) -> Result<Self, muster_client::Error> {
         let mut candidates = Self::default();
         match Box::pin(client.job(name)).await {
             Ok(job) => {
@@ -78,7 +79,8 @@ impl Candidates {
     }
 
     /// Whether one of the jobs belongs to the project in the current directory.
-    pub(crate) fn has_own_job(&self) -> bool {
+    #[must_use]
+    pub fn has_own_job(&self) -> bool {
         self.own_job().is_some() || self.holder.as_ref().and_then(distance).is_some()
     }
 
@@ -92,12 +94,14 @@ impl Candidates {
     }
 
     /// Returns the stored name of this project's job, or else `name`.
-    pub(crate) fn stored_name<'a>(&'a self, name: &'a str) -> &'a str {
+    #[must_use]
+    pub fn stored_name<'a>(&'a self, name: &'a str) -> &'a str {
         self.own_job().unwrap_or(name)
     }
 
     /// Describes the project of the job that the name means, unless it is the current directory's.
-    pub(crate) fn other_project(&self) -> Option<String> {
+    #[must_use]
+    pub fn other_project(&self) -> Option<String> {
         let holder = self.holder.as_ref().filter(|_| !self.has_own_job());
         holder.map(Project::describe)
     }
@@ -122,14 +126,17 @@ fn distance(project: &Project) -> Option<usize> {
 
 /// Returns the stored name of the job or array that `name` means on a cluster. Names the folder of
 /// another project's job.
-pub(crate) async fn resolve(name: &str, client: &Client) -> Result<String, muster_client::Error> {
+///
+/// # Errors
+/// Returns an error if the coordinator does not answer.
+pub async fn resolve(name: &str, client: &Client) -> Result<String, muster_client::Error> {
     let candidates = Box::pin(Candidates::of_cluster(name, client)).await?;
     if let Some(folder) = candidates.other_project() {
-        eprint_line(&format!("job {name} belongs to the project in {folder}"));
+        notice::status(&format!("job {name} belongs to the project in {folder}"));
     }
     let stored = candidates.stored_name(name);
     if stored != name {
-        eprint_line(&format!(
+        notice::status(&format!(
             "using job {stored}, which is this project's {name}"
         ));
     }

@@ -64,7 +64,10 @@ fn renamed_folder_keeps_its_jobs_and_no_other_folder_gets_them() {
         let later = SystemTime::now() + Duration::from_secs(1);
         assert_eq!(twin.relation_to(&first, later), Relation::Other);
     } else {
-        eprintln!("SKIPPED: this file system does not record creation times");
+        #[expect(clippy::print_stderr, reason = "tells the test runner")]
+        {
+            eprintln!("SKIPPED: this file system does not record creation times");
+        }
     }
 }
 

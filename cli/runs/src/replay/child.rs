@@ -1,4 +1,4 @@
-//! The process that computes a replay. It reads its task from a file, prints one JSON report per
+//! The process that computes a replay. It reads its task from a file, emits one JSON report per
 //! line, and exits when its standard input closes.
 
 use std::fs::{self, File};
@@ -16,9 +16,8 @@ use tokio::process::Child;
 use super::Request;
 use crate::failure::Outcome;
 use crate::job_record::JobRecord;
-use crate::render::output::print_verbatim;
+use crate::process::CURRENT_EXE;
 use crate::sandbox::{Sandbox, WriteGuard};
-use crate::startup::{CURRENT_EXE, prepare_process};
 
 /// The file that receives the output of the process and its programs.
 pub(super) const LOG_FILE: &str = "log";
@@ -98,15 +97,17 @@ pub(super) fn spawn(
     command.stderr(log).spawn()
 }
 
-/// Carries out the task in a file.
-pub(crate) fn run(task: &Path) -> Outcome {
-    prepare_process();
+/// Carries out the task in a file. `write_line` must pass each report to the parent process.
+///
+/// # Errors
+/// Returns an error if the task cannot be read, or the process cannot be set up.
+pub fn run(task: &Path, mut write_line: impl FnMut(String)) -> Outcome {
     let plan: Plan = serde_json::from_slice(&fs::read(task)?).map_err(io::Error::from)?;
     // Job control would stop a debugger that reads the terminal of its own session.
     rustix::process::setsid().map_err(io::Error::from)?;
     muster_rank::exit_with_tree_root()?;
     muster_rank::replay::run(&plan, muster_models::build, &mut |report| {
-        print_verbatim([json!(report).to_string()]);
+        write_line(json!(report).to_string());
     });
     Ok(ExitCode::SUCCESS)
 }

@@ -7,26 +7,26 @@ use crate::job_record::StepRecord;
 
 /// The results of a replay.
 #[derive(Debug, Default)]
-pub(crate) struct Replayed {
+pub struct Replayed {
     /// The step of the checkpoint, or 0 for the initial state.
-    pub(crate) first_step: u64,
+    pub first_step: u64,
     /// The last step that was computed.
-    pub(crate) last: Option<StepResult>,
+    pub last: Option<StepResult>,
     /// The number of steps whose samples and gradient were compared.
-    pub(crate) num_by_digest: u64,
+    pub num_by_digest: u64,
     /// The number of steps without digests, whose loss was compared instead.
-    pub(crate) num_by_loss: u64,
+    pub num_by_loss: u64,
     /// The first step that differs from its record, and a sentence about it.
-    pub(crate) differing_step: Option<u64>,
-    pub(crate) difference: Option<String>,
+    pub differing_step: Option<u64>,
+    pub difference: Option<String>,
     /// The first step with other samples, which rounding cannot explain.
-    pub(crate) differing_samples_step: Option<u64>,
+    pub differing_samples_step: Option<u64>,
     /// The reason why only the samples have to match.
-    pub(crate) inexact_reason: Option<String>,
+    pub inexact_reason: Option<String>,
     /// The sample indices of the requested step, by shard.
-    pub(crate) samples: Vec<Vec<u64>>,
+    pub samples: Vec<Vec<u64>>,
     /// The checkpoint that was written on request.
-    pub(crate) checkpoint: Option<v1::Manifest>,
+    pub checkpoint: Option<v1::Manifest>,
 }
 
 impl Replayed {

@@ -11,7 +11,7 @@ use muster_worker::devices::{Inventory, gpus_to_proto};
 use super::Request;
 use crate::failure::Failure;
 use crate::job_record::{JobRecord, Place, StepRecord};
-use crate::local::last_command::hid_gpus;
+use crate::last_command::hid_gpus;
 
 /// Rejects a torchrun script, and another user's job.
 pub(super) async fn check_job(job: &JobRecord) -> Result<(), Failure> {
@@ -187,7 +187,8 @@ impl Devices {
 }
 
 /// Whether a checkpoint has a file that only the cluster can supply.
-pub(crate) fn needs_download(manifest: &v1::Manifest) -> bool {
+#[must_use]
+pub fn needs_download(manifest: &v1::Manifest) -> bool {
     let is_here = |file: &v1::FileRef| Path::new(&manifest.folder).join(&file.name).is_file();
     let mut files = manifest.files.iter();
     files.any(|file| !file.holders.is_empty() && !is_here(file))

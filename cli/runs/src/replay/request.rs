@@ -7,28 +7,28 @@ use serde::Serialize;
 
 /// The steps to recompute, and the way to run them.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Request {
+pub struct Request {
     /// The last step to compute, counting from 1.
-    pub(crate) step: u64,
+    pub step: u64,
     /// The step of the newest checkpoint that may be used. The default is the step before `step`.
-    pub(crate) latest_start: Option<u64>,
+    pub latest_start: Option<u64>,
     /// Whether to fail instead of replacing a deleted checkpoint with the initial state.
-    pub(crate) needs_checkpoint: bool,
+    pub needs_checkpoint: bool,
     /// Additional environment variables of the computing processes.
-    pub(crate) variables: Vec<(String, String)>,
+    pub variables: Vec<(String, String)>,
     /// An absolute folder to which those processes may write their results.
-    pub(crate) output_folder: Option<PathBuf>,
+    pub output_folder: Option<PathBuf>,
     /// Whether to write a checkpoint of `step` into `output_folder`.
-    pub(crate) saves_checkpoint: bool,
+    pub saves_checkpoint: bool,
     /// The steps that run the program's files as they are now, instead of the job's saved code.
-    pub(crate) current_code: Option<CurrentCode>,
+    pub current_code: Option<CurrentCode>,
     /// Whether the caller has already told the user what is being computed.
-    pub(crate) is_quiet: bool,
+    pub is_quiet: bool,
     /// Whether to end at the first step that differs from its record.
-    pub(crate) stops_at_difference: bool,
+    pub stops_at_difference: bool,
     /// Further absolute folders in which the program's writes take effect.
-    pub(crate) writable: Vec<PathBuf>,
-    pub(crate) breakpoint: Option<Breakpoint>,
+    pub writable: Vec<PathBuf>,
+    pub breakpoint: Option<Breakpoint>,
 }
 
 impl Request {
@@ -55,17 +55,17 @@ impl Request {
 
 /// The last steps of a replay, which try a program's current files.
 #[derive(Clone, Debug)]
-pub(crate) struct CurrentCode {
+pub struct CurrentCode {
     /// The first of them, counting from 1.
-    pub(crate) first_step: u64,
+    pub first_step: u64,
     /// Their command and settings. The default is those that trained the last step.
-    pub(crate) spec: Option<Box<JobSpec>>,
+    pub spec: Option<Box<JobSpec>>,
 }
 
 /// The place in the last step at which a program enters pdb.
 #[derive(Clone, Copy, Debug, Serialize)]
-pub(crate) struct Breakpoint {
-    pub(crate) shard: u32,
+pub struct Breakpoint {
+    pub shard: u32,
     /// The position in a replica group. The default is the first that computes the shard.
-    pub(crate) member: Option<u32>,
+    pub member: Option<u32>,
 }

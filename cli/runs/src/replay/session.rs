@@ -20,9 +20,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use super::{Replayed, Request, child};
 use crate::failure::Failure;
 use crate::job_record::{JobRecord, StepRecord};
-use crate::render::output::{
-    eprint_line, has_cursor_control, print_lines, print_transient, terminal_width,
-};
+use crate::notice::{self, Notice};
 use crate::sandbox::{self, Sandbox};
 
 /// The number of lines of a failed program's output that are shown.
@@ -30,7 +28,7 @@ const NUM_LOG_LINES: usize = 30;
 
 /// The way in which a replay ended.
 #[derive(Debug)]
-pub(crate) enum End {
+pub enum End {
     Done,
     /// The user left the debugger before the step was complete.
     Quit,
@@ -94,7 +92,6 @@ impl<'a> Session<'a> {
         let mut interrupts = signal(SignalKind::interrupt())?;
         let mut terminations = signal(SignalKind::terminate())?;
         let mut debugger = None;
-        let shows_progress = has_cursor_control() && terminal_width().is_some();
         loop {
             let line = tokio::select! {
                 biased;
@@ -106,10 +103,9 @@ impl<'a> Session<'a> {
                 line = reports.next_line() => line?,
                 Some(accepted) = async { Some(self.terminal.as_ref()?.accept().await) } => {
                     if let Some(difference) = &replayed.difference {
-                        eprint_line(&format!("warning: {difference}"));
+                        notice::warn(&difference);
                     }
-                    // This erases the progress line.
-                    print_lines([]);
+                    notice::send(Notice::DebuggerStarts);
                     debugger = lend_terminal(&accepted?.0)?;
                     continue;
                 }
@@ -120,8 +116,11 @@ impl<'a> Session<'a> {
             };
             match serde_json::from_str(&line)? {
                 Report::Step(result) => {
-                    if shows_progress && result.step < self.request.step {
-                        print_transient(&format!("step {}/{}", result.step, self.request.step));
+                    if result.step < self.request.step {
+                        notice::send(Notice::ReplayProgress {
+                            step: result.step,
+                            last_step: self.request.step,
+                        });
                     }
                     let record = records.get(&result.step);
                     replayed.compare(result, record);
@@ -132,8 +131,8 @@ impl<'a> Session<'a> {
                 Report::Samples(samples) => replayed.samples = samples,
                 Report::Checkpoint(bytes) => replayed.checkpoint = frame::read(&mut &bytes[..])?,
                 Report::Done if self.terminal.is_some() && debugger.is_none() => {
-                    eprint_line(
-                        "warning: pdb did not stop: the shard has no samples there, or the \
+                    notice::warn(
+                        "pdb did not stop: the shard has no samples there, or the \
                          program imports an older muster package",
                     );
                     return Ok(End::Done);
@@ -144,7 +143,7 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Classifies an early end, and prints the program's traceback if it has one.
+    /// Classifies an early end, and reports the program's traceback if it has one.
     fn fail(&self, reason: &str, replayed: &Replayed) -> End {
         if self.folder.join("quit").exists() {
             return End::Quit;
@@ -154,7 +153,7 @@ impl<'a> Session<'a> {
         let traceback = log.rfind("Traceback (most").or(log.find("panicked at"));
         let lines: Vec<&str> = log[traceback.unwrap_or(log.len())..].lines().collect();
         for line in &lines[lines.len().saturating_sub(NUM_LOG_LINES)..] {
-            eprint_line(line);
+            notice::status(line);
         }
         let refusal = fs::read_to_string(self.folder.join("refusal")).ok();
         let reason = refusal.as_deref().unwrap_or(reason);

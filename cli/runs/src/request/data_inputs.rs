@@ -14,7 +14,7 @@ use muster_storage::is_network_file_system;
 
 use super::JobRequest;
 use crate::failure::Failure;
-use crate::render::output::eprint_line;
+use crate::notice;
 
 /// The default of `--max-data-size`.
 const DEFAULT_MAX_BYTES: u64 = 1_000_000_000;
@@ -79,7 +79,7 @@ async fn upload_one(
         None => path.metadata()?.len(),
     };
     if bytes > max_bytes {
-        eprint_line(&format!(
+        notice::status(&format!(
             "not sending {name}: {} exceeds --max-data-size ({}), so the job runs only on workers \
              that have this path",
             format_bytes(bytes),
@@ -106,7 +106,7 @@ async fn upload_one(
         )));
     }
     if upload.was_sent {
-        eprint_line(&format!("sent {key} {name} ({})", format_bytes(bytes)));
+        notice::status(&format!("sent {key} {name} ({})", format_bytes(bytes)));
     }
     Ok(Some(upload.digest))
 }

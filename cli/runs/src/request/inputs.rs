@@ -7,11 +7,14 @@ use tokio::sync::OnceCell;
 
 use super::{JobRequest, data_inputs, snapshot};
 use crate::failure::Failure;
-use crate::render::output::eprint_line;
+use crate::notice;
 
 /// Uploads a job's files, and returns their hashes by job key. An older coordinator gets none, and
 /// its workers read the files in place.
-pub(crate) async fn upload(
+///
+/// # Errors
+/// Returns an error if a file cannot be read or uploaded.
+pub async fn upload(
     client: &Client,
     request: &JobRequest,
 ) -> Result<BTreeMap<String, String>, Failure> {
@@ -24,7 +27,7 @@ pub(crate) async fn upload(
     let accepts_uploads = ACCEPTS_UPLOADS.get_or_try_init(|| client.accepts_uploads());
     if !*accepts_uploads.await? {
         if request.job.is_program() {
-            eprint_line("warning: no code is sent, because the coordinator runs an older release");
+            notice::warn("no code is sent, because the coordinator runs an older release");
         }
         return Ok(inputs);
     }

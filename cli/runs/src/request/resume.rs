@@ -12,12 +12,15 @@ use muster_proto::{convert, v1};
 use super::JobRequest;
 use crate::failure::Failure;
 use crate::name_use::NameUse;
+use crate::notice;
 use crate::project::{Project, Relation};
-use crate::render::output::eprint_line;
 
 impl JobRequest {
     /// Returns the submission, with the checkpoints in the job's `checkpoint.folder`.
-    pub(crate) fn to_proto(&self) -> Result<v1::Submit, Failure> {
+    ///
+    /// # Errors
+    /// Returns an error if the checkpoints cannot be listed.
+    pub fn to_proto(&self) -> Result<v1::Submit, Failure> {
         let folder = self.job.spec.checkpoint.folder.as_deref();
         let owner = muster_client::user_name();
         let found = self.find_checkpoints(&owner, folder, None)?;
@@ -27,7 +30,10 @@ impl JobRequest {
 
     /// Like [`Self::to_proto`], but a job without a folder uses the cluster's bucket, if any.
     /// There it resumes only from the checkpoints of `project`.
-    pub(crate) async fn to_proto_for(
+    ///
+    /// # Errors
+    /// Returns an error if the coordinator does not answer, or the checkpoints cannot be listed.
+    pub async fn to_proto_for(
         &self,
         client: &Client,
         project: Option<&Project>,
@@ -37,7 +43,10 @@ impl JobRequest {
     }
 
     /// Like [`Self::to_proto_for`], for a caller that knows the cluster's bucket.
-    pub(crate) async fn to_proto_with_bucket(
+    ///
+    /// # Errors
+    /// Returns an error if the coordinator does not answer, or the checkpoints cannot be listed.
+    pub async fn to_proto_with_bucket(
         &self,
         client: &Client,
         project: Option<&Project>,
@@ -76,7 +85,7 @@ impl JobRequest {
     }
 
     /// Prints a notice if a resumed job skips steps that this request does not name.
-    pub(crate) async fn report_kept_skips(&self, client: &Client, reply: &v1::SubmitReply) {
+    pub async fn report_kept_skips(&self, client: &Client, reply: &v1::SubmitReply) {
         const KEY: &str = "train.skip_steps";
         if self.is_fresh || reply.first_event == 0 {
             return;
@@ -89,8 +98,8 @@ impl JobRequest {
         let requested = self.job.spec.table().strings(KEY).unwrap_or_default();
         kept.retain(|range| !requested.contains(range));
         if !kept.is_empty() {
-            eprint_line(&format!(
-                "note: job {0} still skips steps {1}; to train on them, run `muster rewind {0} \
+            notice::note(&format!(
+                "job {0} still skips steps {1}; to train on them, run `muster rewind {0} \
                  --to STEP --clear-skips`",
                 reply.job,
                 kept.join(", ")
@@ -138,7 +147,7 @@ impl JobRequest {
                 other.describe()
             ))),
             Some((Relation::Other, other)) => {
-                eprint_line(&format!(
+                notice::status(&format!(
                     "ignoring the checkpoints of a job {name} from the project in {}",
                     other.describe()
                 ));
@@ -161,7 +170,7 @@ impl JobRequest {
         {
             let other = &provenance.owner;
             let path = &newest.folder;
-            eprint_line(&if provenance.is_available_to(&self.job.spec, owner) {
+            notice::status(&if provenance.is_available_to(&self.job.spec, owner) {
                 format!(
                     "warning: the checkpoints in {path} belong to user {other:?}; a job that has \
                      none of its own resumes from them, unless you pass --fresh"

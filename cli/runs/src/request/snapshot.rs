@@ -8,7 +8,6 @@ use std::io::{self, BufWriter, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use clap::Args;
 use muster_client::Client;
 use muster_cluster::job::JobSpec;
 use muster_cluster::partition::format_bytes;
@@ -20,31 +19,37 @@ use muster_proto::convert;
 use muster_storage::archive::{self, Selection};
 
 use super::JobRequest;
-use crate::arguments::parse_size;
 use crate::failure::Failure;
-use crate::render::output::eprint_line;
+use crate::notice;
 
 /// The size above which a structured text file counts as data, and is not hashed.
 const MAX_CONFIG_BYTES: u64 = 100_000;
 
-/// The options of the commands that send a program's folder to other machines.
-#[derive(Clone, Copy, Debug, Args)]
-pub(crate) struct SnapshotOptions {
-    /// Size limit for the snapshot of a program's folder, which is sent to the other machines. A
-    /// larger folder must already exist on each of them
-    #[arg(long, value_name = "SIZE", default_value = "100MB", env = "MUSTER_MAX_SNAPSHOT", value_parser = parse_size)]
+/// The options for sending a program's folder to other machines.
+#[derive(Clone, Copy, Debug)]
+pub struct SnapshotOptions {
+    /// The size limit in bytes. A larger folder must already exist on each machine.
     max_snapshot: u64,
     /// Whether the snapshot has no files. It still identifies the folder to a machine that has it.
-    #[arg(skip)]
     is_empty: bool,
 }
 
 impl SnapshotOptions {
-    pub(crate) fn has_files(self) -> bool {
+    #[must_use]
+    pub fn with_limit(max_bytes: u64) -> Self {
+        Self {
+            max_snapshot: max_bytes,
+            is_empty: false,
+        }
+    }
+
+    #[must_use]
+    pub fn has_files(self) -> bool {
         !self.is_empty
     }
 
-    pub(crate) fn without_files(self) -> Self {
+    #[must_use]
+    pub fn without_files(self) -> Self {
         Self {
             is_empty: true,
             ..self
@@ -53,14 +58,15 @@ impl SnapshotOptions {
 
     /// Returns the options for a job without a job file. Such a job may be started anywhere, and
     /// must not upload a home directory with its credentials.
-    pub(crate) fn for_current_directory(self) -> Self {
+    #[must_use]
+    pub fn for_current_directory(self) -> Self {
         let home = env::home_dir().and_then(|home| home.canonicalize().ok());
         let home = home.unwrap_or_else(|| PathBuf::from("/"));
         if !env::current_dir().is_ok_and(|folder| home.starts_with(folder)) {
             return self;
         }
-        eprint_line(
-            "note: no files are sent from your home directory or a directory above it; to send a \
+        notice::note(
+            "no files are sent from your home directory or a directory above it; to send a \
              project, run this command in its folder",
         );
         self.without_files()
@@ -100,8 +106,8 @@ async fn take(
     folder: &str,
 ) -> Result<Inputs, Failure> {
     let unsent = |reason: &str| {
-        eprint_line(&format!(
-            "warning: the program's folder {folder} is not sent, so every machine must have it: \
+        notice::warn(&format!(
+            "the program's folder {folder} is not sent, so every machine must have it: \
              {reason}"
         ));
     };
@@ -140,7 +146,7 @@ async fn take(
     let size = format_bytes(upload.bytes);
     let id = &upload.digest[..12];
     if !options.is_empty {
-        eprint_line(&if upload.was_sent {
+        notice::status(&if upload.was_sent {
             format!("sent snapshot {id} of {folder}: {count}, {size}")
         } else {
             format!("sent nothing: the cluster has snapshot {id} of {folder} ({count})")
@@ -165,11 +171,7 @@ fn write_origin(root: &Path, selection: &Selection) -> io::Result<tempfile::Name
 }
 
 /// Warns if a job that is already running has another snapshot than the one in `inputs`.
-pub(crate) async fn warn_if_outdated(
-    client: &Client,
-    job: &str,
-    inputs: &BTreeMap<String, String>,
-) {
+pub async fn warn_if_outdated(client: &Client, job: &str, inputs: &BTreeMap<String, String>) {
     let running = client.ledger(job).await.ok();
     let running = running.and_then(|ledger| convert::job_from_proto(ledger.job_spec?).ok());
     let Some(running) = running else { return };
@@ -178,8 +180,8 @@ pub(crate) async fn warn_if_outdated(
         digest.is_some_and(|digest| running.input(key) != Some(digest.as_str()))
     };
     if differs(ARCHIVE_INPUT) || differs(INDEX_INPUT) {
-        eprint_line(&format!(
-            "warning: the program's folder has changed, but job {job} keeps the code that it was \
+        notice::warn(&format!(
+            "the program's folder has changed, but job {job} keeps the code that it was \
              submitted with; to switch, run `muster cancel {job}` and submit it again"
         ));
     }
@@ -281,6 +283,6 @@ fn warn_of_omissions(spec: &JobSpec, root: &Path, selection: &Selection) {
         }
     }
     if !omitted.is_empty() {
-        eprint_line(&format!("warning: not sent: {}", name_some(&omitted)));
+        notice::warn(&format!("not sent: {}", name_some(&omitted)));
     }
 }

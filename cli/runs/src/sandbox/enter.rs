@@ -3,10 +3,9 @@
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode, Stdio};
+use std::process::{Command, Stdio};
 use std::{fs, io};
 
-use clap::Args;
 use landlock::{
     ABI, AccessFs, CompatLevel, Compatible as _, Ruleset, RulesetAttr as _,
     RulesetCreatedAttr as _, RulesetError, path_beneath_rules,
@@ -14,9 +13,7 @@ use landlock::{
 use serde::{Deserialize, Serialize};
 
 use super::overlays;
-use crate::failure::{Failure, Outcome};
-use crate::render::output::print_verbatim;
-use crate::startup::CURRENT_EXE;
+use crate::process::CURRENT_EXE;
 
 /// The part of a sandbox's folder that has everything that its programs have written.
 pub(super) const CHANGES_DIR: &str = "changes";
@@ -24,7 +21,7 @@ const PLAN_FILE: &str = "plan.json";
 
 /// The mechanism that denies writes outside the folders of a plan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
-pub(crate) enum WriteGuard {
+pub enum WriteGuard {
     Landlock,
     /// The job's container has read-only mounts. Landlock would forbid creating it.
     Container,
@@ -56,41 +53,28 @@ impl Plan {
     }
 }
 
-#[derive(Debug, Args)]
-pub(crate) struct Enter {
-    /// The sandbox's folder
-    folder: PathBuf,
-    /// The Muster command. Without one, print the overlays that can be mounted
-    #[arg(last = true)]
-    command: Vec<OsString>,
-}
-
-impl Enter {
-    pub(crate) fn run(self) -> Outcome {
-        self.enter()
-            .map_err(|error| Failure::failed(format!("cannot enter the sandbox: {error}")))?;
-        Ok(ExitCode::SUCCESS)
+/// Replaces this process with a Muster `command` in the sandbox in `folder`. Without a command,
+/// returns the overlays that can be mounted.
+///
+/// # Errors
+/// Returns an error if the sandbox cannot be set up, or the command cannot start.
+pub fn enter(folder: &Path, command: &[OsString]) -> io::Result<Vec<PathBuf>> {
+    let plan: Plan = serde_json::from_slice(&fs::read(folder.join(PLAN_FILE))?)?;
+    let changes = folder.join(CHANGES_DIR);
+    let results = overlays::mount(&plan.overlays, &plan.writable, &changes)?;
+    if command.is_empty() {
+        let results = plan.overlays.iter().zip(results);
+        let mounted = results.filter_map(|(it, result)| result.is_ok().then(|| it.clone()));
+        return Ok(mounted.collect());
     }
-
-    fn enter(&self) -> io::Result<()> {
-        let plan: Plan = serde_json::from_slice(&fs::read(self.folder.join(PLAN_FILE))?)?;
-        let changes = self.folder.join(CHANGES_DIR);
-        let results = overlays::mount(&plan.overlays, &plan.writable, &changes)?;
-        if self.command.is_empty() {
-            let results = plan.overlays.iter().zip(results);
-            let mounted: Vec<_> = results
-                .filter_map(|(it, ok)| ok.ok().map(|()| it))
-                .collect();
-            print_verbatim([serde_json::to_string(&mounted)?]);
-            return Ok(());
-        }
-        results.into_iter().collect::<io::Result<()>>()?;
-        if plan.guard == WriteGuard::Landlock && has_landlock() {
-            restrict_writes(&plan).map_err(io::Error::other)?;
-        }
-        let mut command = Command::new(CURRENT_EXE);
-        Err(command.arg0("muster").args(&self.command).exec())
+    results.into_iter().collect::<io::Result<()>>()?;
+    if plan.guard == WriteGuard::Landlock && has_landlock() {
+        restrict_writes(&plan).map_err(io::Error::other)?;
     }
+    Err(Command::new(CURRENT_EXE)
+        .arg0("muster")
+        .args(command)
+        .exec())
 }
 
 /// Returns those of the plan's overlays that this machine can mount. It takes a process to find

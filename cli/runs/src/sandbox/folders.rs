@@ -32,7 +32,10 @@ const CACHES_IN_HF_HOME: [&str; 5] = ["hub", "datasets", "xet", "modules", "asse
 const MAX_ENTRIES: usize = 200;
 
 /// Creates a folder if it is missing, and returns its absolute path without links.
-pub(super) fn create(folder: &Path) -> io::Result<PathBuf> {
+///
+/// # Errors
+/// Returns an error if the folder cannot be created.
+pub fn create(folder: &Path) -> io::Result<PathBuf> {
     fs::create_dir_all(folder)?;
     folder.canonicalize()
 }

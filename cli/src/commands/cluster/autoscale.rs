@@ -12,14 +12,15 @@ use std::time::Duration;
 
 use clap::Args;
 use muster_autoscale::Pool;
+use muster_local::signals;
+use muster_runs::state::state_folder;
 
 use self::observe::Cluster;
 use self::provider::Provider;
 use self::session::Session;
-use crate::arguments::{parse_address, parse_duration, state_folder};
+use crate::arguments::{parse_address, parse_duration};
 use crate::connect::ClusterArguments;
 use crate::failure::{Failure, Outcome};
-use crate::local::signals;
 use crate::render::output::eprint_line;
 
 /// Create machines for waiting jobs, and destroy idle ones

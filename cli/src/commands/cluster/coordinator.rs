@@ -14,6 +14,8 @@ use muster_cluster::job::draft::{is_url, resolve_path};
 use muster_coordinator::{
     AllowedUsers, DiskOptions, Hook, PresharedTokens, Security, local_address,
 };
+use muster_local::identity::machine_name;
+use muster_local::signals;
 use muster_security::Keyring;
 
 use super::shared_checkpoints;
@@ -23,7 +25,6 @@ use crate::commands::access::login::log_in_first_admin;
 use crate::commands::cluster::group::GroupCommand;
 use crate::commands::observe::dashboard::{self, Dashboard};
 use crate::failure::{Failure, Outcome};
-use crate::local::signals;
 use crate::render::output::print_lines;
 use crate::startup::{self, prepare_process};
 
@@ -307,7 +308,7 @@ impl Coordinator {
             preshared: preshared.unwrap_or_default(),
             allows_plaintext: self.allow_plaintext,
             certificate_lifetime: self.certificate_lifetime,
-            hosts: std::iter::once(startup::machine_name())
+            hosts: std::iter::once(machine_name())
                 .chain(dashboard::host(self.dashboard.as_deref()))
                 .collect(),
         })
@@ -376,7 +377,7 @@ mod tests {
             let flag = format!("--fallback-after-ms {fallback}");
             let limit = format!("at least twice --detect-ms {detect}");
             assert_one_message(&failure.text, &[flag.as_str(), limit.as_str()]);
-            assert_eq!(crate::failure::numeric_exit_code(&Err(failure)), 2);
+            assert_eq!(muster_runs::failure::numeric_exit_code(&Err(failure)), 2);
         }
     }
 }

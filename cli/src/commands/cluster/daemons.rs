@@ -8,15 +8,18 @@ use clap::Args;
 use muster_cluster::error_chain;
 use muster_cluster::job::queue::{Labels, MAX_LABELS, parse_label};
 use muster_cluster::quantity::{parse_memory_bytes, parse_millicpus};
+use muster_local::identity::machine_name;
+use muster_local::signals;
 use muster_program::container::{RUNTIME, RUNTIME_LABEL, has_runtime};
+use muster_runs::process::CURRENT_EXE;
+use muster_runs::state::state_folder;
 
-use crate::arguments::{parse_address, parse_duration, parse_nonzero, state_folder};
+use crate::arguments::{parse_address, parse_duration, parse_nonzero};
 use crate::commands::access::TokenArguments;
 use crate::commands::observe::dashboard;
-use crate::failure::{Failure, Outcome};
-use crate::local::signals;
+use crate::failure::{self, Failure, Outcome};
 use crate::render::output::print_lines;
-use crate::startup::{self, CURRENT_EXE, prepare_process};
+use crate::startup::prepare_process;
 
 /// Add this machine's CPUs and GPUs to a cluster
 #[derive(Debug, Args)]
@@ -137,7 +140,7 @@ impl Worker {
         if self.tree {
             muster_rank::exit_with_tree_root()?;
         }
-        let name = self.name.unwrap_or_else(startup::machine_name);
+        let name = self.name.unwrap_or_else(machine_name);
         // The name is also used as a directory name.
         if let Err(error) = muster_cluster::ids::WorkerName::new(&name) {
             return Err(Failure::bad_input(format!("--name {name}: {error}")));
@@ -250,7 +253,7 @@ impl Rank {
         if !self.probe {
             prepare_process();
             if let Err(failure) = signals::listen_in_rank(muster_rank::leave) {
-                return failure.exit();
+                return failure::report(&failure);
             }
             // The canary is the hash of a small fixed computation. It detects machines whose
             // floating-point results differ.
@@ -265,7 +268,7 @@ impl Rank {
                 print_lines([line]);
                 ExitCode::SUCCESS
             }
-            Err(error) => Failure::from(error).exit(),
+            Err(error) => failure::report(&Failure::from(error)),
         }
     }
 }

@@ -15,9 +15,9 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Args;
+use muster_runs::state::state_folder;
 use serde_json::{Value, json};
 
-use crate::arguments::state_folder;
 use crate::failure::Outcome;
 use crate::render::output::print_lines;
 use crate::render::show::table;

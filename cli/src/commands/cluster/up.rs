@@ -8,15 +8,18 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use muster_client::local_clusters::announce_for;
 use muster_client::{Client, Options};
+use muster_local::access::worker_token;
+use muster_local::coordinator_group::{
+    CoordinatorGroup, Member, addresses, previous_group_size, worker_spec,
+};
+use muster_local::signals::Signals;
+use muster_local::supervisor::Supervisor;
+use muster_runs::lock::lock;
+use muster_runs::state::state_folder;
 use muster_worker::devices::Inventory;
 
-use crate::arguments::{parse_group_size, parse_nonzero, state_folder};
+use crate::arguments::{parse_group_size, parse_nonzero};
 use crate::failure::{Failure, Outcome};
-use crate::local::access::worker_token;
-use crate::local::{
-    CoordinatorGroup, Member, Signals, Supervisor, addresses, lock, previous_group_size,
-    worker_spec,
-};
 use crate::render::output::{eprint_line, print_lines};
 use crate::startup::raise_open_file_limit;
 

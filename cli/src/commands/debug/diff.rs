@@ -15,9 +15,9 @@ mod tests;
 
 use clap::Args;
 
+use crate::commands::sandbox::SandboxOptions;
 use crate::failure::{Failure, INTERRUPTED, Outcome};
 use crate::job_handle::{Intent, JobLookup};
-use crate::sandbox::SandboxOptions;
 use records::{Records, common_steps};
 use report::Report;
 use search::Incomplete;

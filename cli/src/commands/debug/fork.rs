@@ -7,13 +7,15 @@ use muster_cluster::job::{JobSpec, Override};
 use muster_job::checkpoint;
 use muster_program::jobs::{quoted, string_array};
 use muster_proto::v1;
+use muster_runs::branch::Source;
+use muster_runs::branch::copy::{self, Original};
+use muster_runs::lock::is_in_use;
+use muster_runs::name_use::{NameUse, login_name};
+use muster_runs::past_runs;
 
-use crate::branch::copy::{self, Original};
-use crate::branch::{Options, Source};
+use super::launch::Options;
 use crate::failure::{Failure, Outcome};
 use crate::job_handle::Intent;
-use crate::local::{is_in_use, past_runs};
-use crate::name_use::{NameUse, login_name};
 use crate::render::output::eprint_line;
 
 const COMMAND_KEY: &str = "program.command";

@@ -10,23 +10,23 @@ use muster_client::Client;
 use muster_cluster::job::Override;
 use muster_job::PreparedJob;
 use muster_job::checkpoint::Description;
+use muster_local::allocation::{RankOptions, allocate};
+use muster_local::gpu_pool::GpusByTask;
+use muster_local::local_job::{LocalJob, MAX_DETECT_MS, RunOptions};
+use muster_local::output::RankFilter;
 use muster_program::jobs::ProgramSpec;
 use muster_program::node::Node;
 use muster_proto::v1;
+use muster_runs::branch::{Branch, Source, Start};
+use muster_runs::last_command;
+use muster_runs::request::{JobRequest, inputs};
 use muster_worker::devices::Inventory;
 
-use super::{Branch, Source, Start};
 use crate::connect::ClusterArguments;
 use crate::failure::{Failure, Outcome};
 use crate::job_handle::{Intent, JobLookup};
-use crate::jobfile::snapshot::SnapshotOptions;
-use crate::jobfile::{JobRequest, inputs, read_secrets};
-use crate::local::allocation::{RankOptions, allocate};
-use crate::local::gpu_pool::GpusByTask;
-use crate::local::last_command;
-use crate::local::local_job::{LocalJob, LocalOptions, MAX_DETECT_MS};
-use crate::local::output::RankFilter;
-use crate::project::ALIAS;
+use crate::jobfile::{SnapshotArguments, read_secrets};
+use crate::local_run;
 use crate::startup::raise_open_file_limit;
 
 /// The options of both `rewind` and `fork`.
@@ -53,7 +53,7 @@ pub(crate) struct Options {
     #[arg(long, value_name = "NAME")]
     secret: Vec<String>,
     #[command(flatten)]
-    snapshot: SnapshotOptions,
+    snapshot: SnapshotArguments,
     #[command(flatten)]
     lookup: JobLookup<ClusterArguments>,
     /// Print the result as one JSON object, followed by the events of a local run
@@ -145,31 +145,13 @@ impl Options {
         from_step: u64,
         copy: Option<Description>,
     ) -> Outcome {
-        let parent =
-            (job.spec.name != source.job.spec.name.base()).then(|| source.job.name.clone());
-        let mut recorded = source.continuation.source.clone();
-        if parent.is_none() {
-            let alias = source.job.spec.table().source().remove_entry(ALIAS);
-            recorded.extend(alias);
-        }
-        let branch = Branch {
-            request: v1::Branch {
-                parent: parent.unwrap_or_default(),
-                step: source.step,
-                from_step,
-                history: source.job.ledger.history,
-            },
-            copy,
-            source: recorded,
-            is_held: self.hold,
-            is_json: self.json,
-        };
+        let branch = Branch::new(source, &job, from_step, copy, self.hold, self.json);
         let mut request = JobRequest::for_branch(job, branch.clone());
         let Some(client) = source.cluster() else {
             raise_open_file_limit();
-            return Box::pin(self.local_job(source, request, gpus).run()).await;
+            return Box::pin(local_run::run(self.local_job(source, request, gpus))).await;
         };
-        request.snapshot = Some(self.snapshot);
+        request.snapshot = Some(self.snapshot.options);
         let submit = v1::Submit {
             inputs: Box::pin(self.inputs(client, source, &request)).await?,
             ..request.job.submission(muster_client::user_name(), true)
@@ -223,12 +205,13 @@ impl Options {
         LocalJob {
             warnings: request.job.notices.clone(),
             request,
-            options: LocalOptions::for_this_machine(
-                self.lookup.state.clone(),
-                self.detect_ms,
-                self.snapshot,
-                self.json,
-            ),
+            options: RunOptions {
+                detect_ms: self.detect_ms,
+                state: self.lookup.state.clone(),
+                snapshot: None,
+                is_json: self.json,
+                is_child: false,
+            },
             name_option: "`muster fork`",
             workers: match gpus.len() {
                 0 => ranks.max + ranks.spares,

@@ -4,14 +4,14 @@ use std::process::ExitCode;
 
 use clap::Args;
 use muster_cluster::text::format_count;
+use muster_runs::job_record::JobRecord;
+use muster_runs::replay::{Breakpoint, CurrentCode, End, Replayed, Request, attempt};
 use serde_json::json;
 
+use crate::commands::sandbox::SandboxOptions;
 use crate::failure::{Failure, INTERRUPTED, Outcome};
 use crate::job_handle::{Intent, JobLookup};
-use crate::job_record::JobRecord;
 use crate::render::output::{eprint_line, print_lines};
-use crate::replay::{Breakpoint, CurrentCode, End, Replayed, Request, attempt};
-use crate::sandbox::SandboxOptions;
 
 /// Recompute a step on this machine, optionally under a debugger
 #[derive(Debug, Args)]

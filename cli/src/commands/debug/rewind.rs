@@ -10,14 +10,15 @@ use muster_job::checkpoint;
 use muster_program::jobs::{parse_range, string_array};
 use muster_proto::{JobState, v1};
 use muster_rank::folder_of;
+use muster_runs::branch::Source;
+use muster_runs::branch::copy::{self, Original};
+use muster_runs::job_record::SKIPS_KEY;
+use muster_runs::lock::is_in_use;
+use muster_runs::replay::inputs::needs_download;
 
-use crate::branch::copy::{self, Original};
-use crate::branch::{Options, Source};
+use super::launch::Options;
 use crate::failure::{Failure, Outcome};
 use crate::job_handle::Intent;
-use crate::job_record::SKIPS_KEY;
-use crate::local::is_in_use;
-use crate::replay::inputs::needs_download;
 
 /// Roll a job back to an earlier step and continue, optionally skipping batches
 #[derive(Debug, Args)]

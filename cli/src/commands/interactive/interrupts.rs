@@ -6,10 +6,9 @@ use std::io;
 use std::process::ExitCode;
 use std::task::Poll;
 
+use muster_local::signals::is_ignored;
 use rustix::process::Signal;
 use tokio::signal::unix::{self, SignalKind};
-
-use crate::local::signals::is_ignored;
 
 const SIGNALS: [Signal; 6] = [
     Signal::HUP,

@@ -7,8 +7,10 @@ use clap::Args;
 use muster_client::{Client, Error};
 use muster_cluster::job::source;
 use muster_cluster::quantity::format_duration_ms;
+use muster_local::identity::secret;
 use muster_program::launch::request::{EnvironmentRequest, ProgramRequest};
 use muster_proto::{JobState, v1};
+use muster_runs::request::{JobRequest, inputs};
 
 use super::attach::{self, describe_state};
 use super::interrupts::{Interrupts, exit_code};
@@ -18,10 +20,8 @@ use crate::commands::jobs::submit::resource_flags::ResourceFlags;
 use crate::connect::ClusterArguments;
 use crate::failure::{Failure, Outcome};
 use crate::jobfile::image::ImageOptions;
-use crate::jobfile::snapshot::SnapshotOptions;
-use crate::jobfile::{JobArguments, JobRequest, inputs, prepare, read_secrets};
+use crate::jobfile::{JobArguments, SnapshotArguments, prepare, read_secrets};
 use crate::render::output::eprint_line;
-use crate::startup::secret;
 
 const DEFAULT_TIME_LIMIT_MS: u64 = 2 * 60 * 60 * 1000;
 
@@ -59,7 +59,7 @@ pub(crate) struct Shell {
     #[arg(long, conflicts_with = "requirements")]
     no_snapshot: bool,
     #[command(flatten)]
-    snapshot: SnapshotOptions,
+    snapshot: SnapshotArguments,
     /// Use pipes even in a terminal
     #[arg(long, short = 'T')]
     no_tty: bool,
@@ -116,9 +116,9 @@ impl Shell {
         arguments.use_generated(program.to_draft());
         let mut request = prepare(&arguments, |_| Ok(None))?;
         request.snapshot = Some(if self.no_snapshot {
-            self.snapshot.without_files()
+            self.snapshot.options.without_files()
         } else {
-            self.snapshot.for_current_directory()
+            self.snapshot.options.for_current_directory()
         });
         Ok(request)
     }

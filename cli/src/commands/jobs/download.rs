@@ -5,13 +5,13 @@ use std::process::ExitCode;
 
 use clap::Args;
 use muster_program::snapshot::name_some;
+use muster_runs::outputs::{collect, default_folder};
+use muster_runs::review::warn_if_untrained_on;
 
 use crate::connect::ClusterArguments;
 use crate::failure::{Failure, Outcome};
 use crate::job_handle::JobLookup;
-use crate::outputs::{collect, default_folder};
 use crate::render::output::print_lines;
-use crate::review::warn_if_untrained_on;
 
 /// Download the files that a job's program wrote on its workers
 #[derive(Debug, Args)]

@@ -10,6 +10,7 @@ use muster_cluster::partition::format_bytes;
 use muster_cluster::retirement::KeepReason;
 use muster_program::snapshot::name_some;
 use muster_proto::v1;
+use muster_runs::stored_run::StoredRun;
 use serde_json::{Value, json};
 
 use super::local_files::LocalFiles;
@@ -17,7 +18,6 @@ use super::names::{Names, Target};
 use crate::connect::ClusterArguments;
 use crate::failure::{Failure, Outcome};
 use crate::job_handle::{Intent, JobHandle, JobLookup};
-use crate::local::stored_run::StoredRun;
 use crate::render::output::{eprint_line, escape_control_chars, print_lines};
 use crate::render::show::table;
 

@@ -9,9 +9,9 @@ use muster_client::ledger::{Span, faults, spans};
 use muster_cluster::job::variables::mask_reason;
 use muster_proto::v1;
 use muster_rank::Verified;
+use muster_runs::branch::abandoned;
 use serde_json::{Value, json};
 
-use crate::branch::abandoned;
 use crate::failure::{Failure, Outcome};
 use crate::job_handle::{Intent, JobLookup, held_checkpoints};
 use crate::render::output::print_lines;

@@ -9,11 +9,11 @@ use muster_cluster::retirement::KeepReason;
 use muster_cluster::state::{JobFiles, folder_name};
 use muster_job::checkpoint;
 use muster_proto::v1;
+use muster_runs::lock::{is_in_use, lock};
+use muster_runs::stored_run::StoredRun;
 use muster_storage::deletion;
 
 use crate::failure::Failure;
-use crate::local::stored_run::StoredRun;
-use crate::local::{is_in_use, lock};
 
 /// The name of this machine in a list of kept files.
 const MACHINE: &str = "this machine";

@@ -7,10 +7,10 @@ use futures_util::future::join_all;
 use muster_client::{Client, Error};
 use muster_cluster::ids::JobName;
 use muster_proto::{JobState, v1};
+use muster_runs::name_use::login_name;
+use muster_runs::project::lookup;
 
 use crate::failure::{Failure, Outcome};
-use crate::name_use::login_name;
-use crate::project::lookup;
 use crate::render::output::{eprint_line, print_lines};
 
 /// The number of an array's jobs that are changed at once. Their commands share log entries.

@@ -7,10 +7,10 @@ use clap::Args;
 use muster_client::json;
 use muster_cluster::text::format_count;
 use muster_proto::{JobState, v1};
+use muster_runs::past_runs;
 
 use crate::connect::ReadArguments;
 use crate::failure::Outcome;
-use crate::local::past_runs;
 use crate::render::output::{eprint_line, print_lines, terminal_width};
 use crate::render::{queue, show};
 

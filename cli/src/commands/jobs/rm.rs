@@ -14,13 +14,13 @@ use muster_cluster::partition::format_bytes;
 use muster_cluster::state::JobFiles;
 use muster_job::checkpoint;
 use muster_proto::v1;
+use muster_runs::stored_run::StoredRun;
 
 use super::du;
 use super::local_files::{LocalFiles, lock_for_removal};
 use crate::connect::ClusterArguments;
 use crate::failure::{Failure, Outcome};
 use crate::job_handle::{Intent, JobHandle, JobLookup};
-use crate::local::stored_run::StoredRun;
 use crate::render::output::{eprint_line, print_lines};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

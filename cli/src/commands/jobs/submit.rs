@@ -17,6 +17,10 @@ use clap::builder::ArgPredicate;
 use muster_client::Client;
 use muster_cluster::job::source::Source;
 use muster_proto::{JobState, v1};
+use muster_runs::job_record::JobRecord;
+use muster_runs::request::JobRequest;
+use muster_runs::review::{Changes, Reviewer};
+use muster_runs::sources::Sources;
 
 use self::array::Array;
 use self::naming::{Existing, Naming, Submission};
@@ -28,12 +32,8 @@ use crate::commands::train::run::submitted::CommandOptions;
 use crate::commands::train::sweep;
 use crate::connect::ClusterArguments;
 use crate::failure::{Failure, Outcome};
-use crate::job_record::JobRecord;
-use crate::jobfile::snapshot::SnapshotOptions;
-use crate::jobfile::{JobArguments, JobRequest, prepare, read_secrets};
+use crate::jobfile::{JobArguments, SnapshotArguments, prepare, read_secrets};
 use crate::render::output::{eprint_line, escape_control_chars};
-use crate::review::{Changes, Reviewer};
-use crate::sources::Sources;
 
 /// The longest wait for the reason that a submitted job has not started.
 const REASON_TIMEOUT: Duration = Duration::from_millis(500);
@@ -72,7 +72,7 @@ pub(crate) struct Submit {
     #[arg(long, value_name = "NAME")]
     secret: Vec<String>,
     #[command(flatten)]
-    snapshot: SnapshotOptions,
+    snapshot: SnapshotArguments,
     #[command(flatten)]
     cluster: ClusterArguments,
     /// Print the response as JSON, one line per job
@@ -130,7 +130,7 @@ impl Submit {
         }
         let mut names = Names::new(&client);
         for request in &mut requests {
-            request.snapshot = Some(self.snapshot);
+            request.snapshot = Some(self.snapshot.options);
             expand_dependencies(&mut request.job, &mut names).await?;
         }
         let submission = self.submission(&requests);
@@ -176,7 +176,7 @@ impl Submit {
             [file] if file.ends_with(".toml") => self.job.file = file.into(),
             command => {
                 self.kind_guess = self.command_options.apply(command, &mut self.job)?;
-                self.snapshot = self.snapshot.for_current_directory();
+                self.snapshot.options = self.snapshot.options.for_current_directory();
                 return Ok(());
             }
         }
@@ -243,7 +243,9 @@ impl Submit {
                 .filter(|it| has_same_files(it.request, request));
             let sources = match earlier {
                 Some(earlier) => earlier.sources.clone(),
-                None if self.snapshot.has_files() => request.read_sources(None).map(Rc::new),
+                None if self.snapshot.options.has_files() => {
+                    request.read_sources(None).map(Rc::new)
+                }
                 None => None,
             };
             let job = existing.get(request.job.spec.name.as_str());

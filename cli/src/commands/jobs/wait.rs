@@ -5,6 +5,7 @@ use std::process::ExitCode;
 use clap::Args;
 use muster_client::{Client, Error, JobEnd};
 use muster_proto::{JobState, v1};
+use muster_runs::review::warn_if_untrained;
 
 use super::names::{Names, Target, removed_failure};
 use crate::connect::ClusterArguments;
@@ -12,7 +13,6 @@ use crate::failure::{Failure, Outcome, exit_code_for_state};
 use crate::job_handle::JobLookup;
 use crate::render::output::{eprint_line, print_lines};
 use crate::render::stored_outputs;
-use crate::review::warn_if_untrained;
 
 /// Wait for a job to finish
 #[derive(Debug, Args)]

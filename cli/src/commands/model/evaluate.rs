@@ -17,16 +17,17 @@ use clap::Args;
 use muster_cluster::job::is_url;
 use muster_inference::evaluate::{Evaluation, Samples, Share, evaluate};
 use muster_inference::{Model, Objective};
+use muster_local::signals::Signals;
 use muster_proto::JobState;
+use muster_runs::state::state_folder;
 use muster_storage::local_copy::with_origins;
 
 use self::analyses::{Analyses, Prepared};
 use self::report::Report;
 use super::ModelArguments;
-use crate::arguments::{parse_nonzero, state_folder};
+use crate::arguments::parse_nonzero;
+use crate::child_run::ChildRun;
 use crate::failure::{Failure, INTERRUPTED, Outcome};
-use crate::local::Signals;
-use crate::local::child_run::ChildRun;
 use crate::render::output::{eprint_line, escape_control_chars, print_lines};
 
 /// Evaluate a model: its metrics overall and per class or target, and its worst rows

@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 
 use clap::Args;
+use muster_runs::settings::{Settings, fetch_settings, local_settings};
 
 use crate::commands::observe::metrics::names;
 use crate::failure::Outcome;
@@ -10,7 +11,6 @@ use crate::job_handle::{Intent, JobHandle, JobLookup};
 use crate::render::output::{escape_control_chars, print_colored};
 use crate::render::run_table::{cell, differing_keys};
 use crate::render::{plot, show};
-use crate::settings::{Settings, fetch_settings, local_settings};
 use crate::steps::{Steps, display_name};
 
 /// Compare the settings, results and curves of jobs

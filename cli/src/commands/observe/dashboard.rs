@@ -11,6 +11,8 @@ use clap::Args;
 use muster_client::{Client, Connector, Options};
 use muster_coordinator::{AllowedUsers, bind_when_free, local_address};
 use muster_dashboard::{ParsedJob, WriteAccess, metrics};
+use muster_local::identity::secret;
+use muster_local::signals::Signals;
 use muster_security::Keyring;
 use rustix::process::{Resource, getrlimit};
 
@@ -18,9 +20,8 @@ use crate::commands::access::exposure::Exposure;
 use crate::connect::ClusterArguments;
 use crate::failure::{Failure, Outcome};
 use crate::jobfile::{JobArguments, prepare_text};
-use crate::local::Signals;
 use crate::render::output::print_lines;
-use crate::startup::{resolve_listen_address, secret};
+use crate::startup::resolve_listen_address;
 
 /// The offset of the dashboard's default port from its coordinator's port.
 const PORT_OFFSET: u16 = 80;

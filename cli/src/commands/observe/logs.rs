@@ -8,14 +8,15 @@ use std::time::Duration;
 
 use clap::Args;
 use muster_client::Client;
+use muster_runs::lock::is_in_use;
+use muster_runs::past_runs;
+use muster_runs::stored_run::StoredRun;
 
 use self::merged_log::{Contents, Line, MergedLog, Position};
 use crate::commands::jobs::wait::{until_end, warn_of_missing_output};
 use crate::connect::ClusterArguments;
 use crate::failure::{Outcome, exit_code_for_state};
 use crate::job_handle::{Intent, JobLookup, Location};
-use crate::local::stored_run::StoredRun;
-use crate::local::{is_in_use, past_runs};
 use crate::render::output::{eprint_line, print_colored, print_lines};
 
 /// The interval at which `--until-end` checks whether a local run has exited.

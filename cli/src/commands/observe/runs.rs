@@ -6,14 +6,14 @@ use std::process::ExitCode;
 use clap::Args;
 use muster_inference::Score;
 use muster_proto::v1;
+use muster_runs::past_runs;
+use muster_runs::settings::{Settings, fetch_settings, local_settings};
+use muster_runs::stored_run::StoredRun;
 
 use crate::connect::ReadArguments;
 use crate::failure::{Failure, Outcome};
-use crate::local::past_runs;
-use crate::local::stored_run::StoredRun;
 use crate::render::output::{eprint_line, print_lines};
 use crate::render::run_table::{RunSummary, table};
-use crate::settings::{Settings, fetch_settings, local_settings};
 
 /// List local and cluster runs with their validation metrics and settings
 #[derive(Debug, Args)]

@@ -18,9 +18,9 @@ use muster_proto::event::{Event, EventKind};
 use serde_json::json;
 
 use super::trial::{Abort, Trials};
+use crate::commands::sandbox::SandboxOptions;
 use crate::failure::{Failure, Outcome};
 use crate::render::output::{eprint_line, print_lines};
-use crate::sandbox::SandboxOptions;
 use profile::Profile;
 
 /// Measure where the time of a program's training step goes

@@ -19,9 +19,9 @@ use std::time::Duration;
 use clap::{Args, value_parser};
 
 use super::trial::Trials;
+use crate::commands::sandbox::SandboxOptions;
 use crate::failure::{Failure, Outcome};
 use crate::render::output::eprint_line;
-use crate::sandbox::SandboxOptions;
 use report::Report;
 use runner::{Replica, Runner, Shards};
 

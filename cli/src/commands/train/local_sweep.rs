@@ -7,23 +7,23 @@ use std::process::ExitCode;
 
 use muster_cluster::job::spec::DeviceSpec;
 use muster_cluster::job::variables;
+use muster_local::memory_limit::limit_by_memory;
+use muster_local::signals::{Signals, StopRequest};
 use muster_proto::JobState;
+use muster_runs::project::Relation;
+use muster_runs::settings::{Settings, local_settings};
+use muster_runs::stored_run::StoredRun;
 use muster_worker::memory::Memory;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use super::Train;
+use crate::child_run::ChildRun;
 use crate::commands::observe::runs;
 use crate::commands::train::sweep::{Variant, variants};
 use crate::failure::{Failure, INTERRUPTED, Outcome};
-use crate::local::child_run::ChildRun;
-use crate::local::memory_limit::limit_by_memory;
-use crate::local::signals::{Signals, StopRequest};
-use crate::local::stored_run::StoredRun;
-use crate::project::Relation;
 use crate::render::output::{eprint_line, escape_control_chars};
 use crate::render::run_table::{RunSummary, differing_keys};
-use crate::settings::{Settings, local_settings};
 
 /// The state shown for a run that the sweep has not started, and that therefore has no job.
 const NOT_STARTED: &str = "waiting";

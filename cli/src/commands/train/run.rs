@@ -18,11 +18,11 @@ pub(crate) mod submitted;
 mod torchrun;
 
 use clap::{Arg, Args};
+use muster_local::tasks::{SlurmJob, run_on_all_tasks};
 
 use crate::arguments::parse_checkpoint_interval;
 use crate::failure::{Failure, Outcome};
-use crate::local::local_job::LocalOptions;
-use crate::local::tasks::{SlurmJob, run_on_all_tasks};
+use crate::local_run::LocalOptions;
 use crate::startup::raise_open_file_limit;
 use devices::DeviceChoice;
 use flags::Flags;

@@ -5,9 +5,10 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use muster_cluster::job::Kind;
+use muster_runs::request::JobRequest;
 
 use crate::failure::Failure;
-use crate::jobfile::{self, JobArguments, JobRequest};
+use crate::jobfile::{self, JobArguments};
 use crate::render::output::{eprint_line, escape_control_chars};
 
 const MAX_RUNS: usize = 1000;

@@ -6,16 +6,17 @@ use std::process::{Command, ExitCode};
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
+use muster_local::signals::Signals;
 use muster_proto::JobState;
+use muster_runs::sandbox::{self, Sandbox, WriteGuard};
 use muster_storage::{TemporaryFolder, deletion};
 use serde::de::DeserializeOwned;
 
 use super::run::program::{Environment, ProgramKind, resolve_command};
+use crate::child_run::ChildRun;
+use crate::commands::sandbox::SandboxOptions;
 use crate::failure::{Failure, INTERRUPTED, Outcome};
-use crate::local::child_run::ChildRun;
-use crate::local::signals::Signals;
 use crate::render::output::eprint_line;
-use crate::sandbox::{self, Sandbox, SandboxOptions, WriteGuard};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 

@@ -1,8 +1,7 @@
 //! Splits a program's command into settings, so that a table can show only the arguments that differ.
 
 use muster_cluster::job::{Affects, Table};
-
-use crate::settings::Settings;
+use muster_runs::settings::Settings;
 
 const COMMAND_KEY: &str = "program.command";
 

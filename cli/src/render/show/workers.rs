@@ -1,5 +1,6 @@
 //! Formats the workers of a cluster.
 
+use muster_local::gpu_faults::gpu_fault_notes;
 use muster_proto::v1;
 
 use super::short_hash;
@@ -74,15 +75,4 @@ pub(crate) fn nodes(nodes: &[v1::NodeView]) -> String {
         text += &format!("\n{note}");
     }
     text
-}
-
-/// Returns one sentence for each faulty GPU of a worker.
-pub(crate) fn gpu_fault_notes(node: &v1::NodeView) -> impl Iterator<Item = String> {
-    let gpus = node.gpus.iter().filter_map(|view| view.gpu.as_ref());
-    gpus.filter(|gpu| !gpu.fault.is_empty()).map(|gpu| {
-        let v1::Gpu {
-            index, uuid, fault, ..
-        } = gpu;
-        format!("{}/cuda:{index} ({uuid}) is faulty: {fault}", node.worker)
-    })
 }

@@ -19,7 +19,7 @@ const SYSTEM_PATHS: [&str; 4] = ["/tmp", "/var/tmp", "/etc/hosts", "/etc/localti
 /// The variables with the caches of downloaded models.
 const CACHE_VARIABLES: [&str; 3] = ["XDG_CACHE_HOME", "HF_HOME", "TORCH_HOME"];
 
-/// The folders that the sandbox of a replay lets a program write to; see `cli/src/sandbox`.
+/// The folders that the sandbox of a replay lets a program write to; see `cli/runs/src/sandbox`.
 #[derive(Deserialize)]
 struct Sandbox {
     overlays: Vec<PathBuf>,

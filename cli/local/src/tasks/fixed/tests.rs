@@ -8,7 +8,7 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 
 use super::*;
-use crate::local::tasks::WorkerSettings;
+use crate::tasks::WorkerSettings;
 
 fn trust() -> Trust {
     Trust::Token(SharedSecret::from_random([7; 32]))

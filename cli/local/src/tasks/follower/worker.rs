@@ -7,38 +7,39 @@ use std::time::Duration;
 use muster_client::{Client, Connector, Options};
 use muster_program::node::Node;
 use muster_rank::CHECKPOINT_SERVER_ENV_VAR;
+use muster_runs::failure::Failure;
+use muster_runs::notice;
 use muster_worker::FIRST_NODE_ENV_VAR;
 
-use crate::failure::Failure;
-use crate::local::output::{Output, RankFilter};
-use crate::local::tasks::connection::{Tokens, WorkerSettings};
-use crate::local::tasks::outage::Place;
-use crate::local::{Supervisor, worker_spec};
-use crate::render::output::eprint_line;
-use crate::render::status_bar::StatusBar;
+use crate::coordinator_group::worker_spec;
+use crate::output::{Output, RankFilter};
+use crate::supervisor::Supervisor;
+use crate::tasks::connection::{Tokens, WorkerSettings};
+use crate::tasks::outage::Place;
 
 /// The time for which a worker that shuts down may write nothing. The worker has its
 /// own limits, so this one only ends a worker that hangs.
 pub(super) const SAVE_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// The settings of a node that has its own launcher.
-pub(crate) struct LocalNode {
-    pub(crate) node: Node,
-    pub(crate) num_ranks: u32,
+#[derive(Debug)]
+pub struct LocalNode {
+    pub node: Node,
+    pub num_ranks: u32,
     /// Whether the command line asks for GPUs.
-    pub(crate) has_gpus: bool,
+    pub has_gpus: bool,
     /// The GPU of each rank if the job runs on GPUs, or the reason why the node has too few.
-    pub(crate) gpus: Result<Vec<u32>, String>,
+    pub gpus: Result<Vec<u32>, String>,
     /// The value of `--shards`.
-    pub(crate) shards: Option<u32>,
+    pub shards: Option<u32>,
     /// The ranks whose output is printed; `None` prints no output.
-    pub(crate) filter: Option<RankFilter>,
+    pub filter: Option<RankFilter>,
     /// The address at which the other nodes reach this one, if the user chose it.
-    pub(crate) address: Option<IpAddr>,
+    pub address: Option<IpAddr>,
     /// The value of `--state`.
-    pub(crate) state: Option<PathBuf>,
+    pub state: Option<PathBuf>,
     /// The value of `--requeue`.
-    pub(crate) requeues: bool,
+    pub requeues: bool,
 }
 
 /// The worker of one job, and the output of its ranks.
@@ -88,11 +89,7 @@ impl WorkerOptions<'_> {
         let mut output = None;
         if let Some(filter) = local.and_then(|local| local.filter.clone()) {
             let node = Some(self.place.worker.clone());
-            let output = output.insert(Output::new(
-                true,
-                RankFilter { node, ..filter },
-                StatusBar::default(),
-            ));
+            let output = output.insert(Output::new(true, RankFilter { node, ..filter }));
             let connector = match &tokens.viewer {
                 Some(token) => {
                     Connector::default().acting_as(&token.parse().map_err(Failure::failed)?)
@@ -179,7 +176,7 @@ impl WorkerOptions<'_> {
                     "{difference}; {SAME_ARGUMENTS_HINT}"
                 )));
             }
-            eprint_line(&format!("warning: {difference}"));
+            notice::warn(&difference);
         }
         Ok(Some(Node {
             index: Some(self.place.number),

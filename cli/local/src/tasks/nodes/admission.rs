@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::local::tasks::follower::{SAME_ARGUMENTS_HINT, command_difference};
-use crate::local::tasks::outage::Place;
+use crate::tasks::follower::{SAME_ARGUMENTS_HINT, command_difference};
+use crate::tasks::outage::Place;
 
 /// The first message of a node that wants to join.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -9,6 +9,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use muster_runs::failure::{Failure, INTERRUPTED, Outcome};
+use muster_runs::notice;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -16,13 +18,11 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::admission::{Hello, Reply, admit};
 use super::{NOTICE_DELAY, NodeOptions, RUN_NAME, own_address};
-use crate::failure::{Failure, INTERRUPTED, Outcome};
-use crate::local::Signals;
-use crate::local::tasks::connection::FirstTask;
-use crate::local::tasks::handshake::Trust;
-use crate::local::tasks::listener::{Listener, Peer};
-use crate::local::tasks::rendezvous::Rendezvous;
-use crate::render::output::eprint_line;
+use crate::signals::Signals;
+use crate::tasks::connection::FirstTask;
+use crate::tasks::handshake::Trust;
+use crate::tasks::listener::{Listener, Peer};
+use crate::tasks::rendezvous::Rendezvous;
 
 /// The maximum `last_call_timeout`, which is the coordinator's limit for `--gather-ms`.
 const MAX_LAST_CALL_TIMEOUT: Duration = Duration::from_secs(600);
@@ -144,7 +144,7 @@ impl FirstNode {
                 return Ok(members.values().map(|member| member.num_ranks).collect());
             }
             if limit == notice_delay {
-                eprint_line(&format!(
+                notice::status(&format!(
                     "this is the first node; waiting at {endpoint}: {}",
                     status()
                 ));
@@ -167,7 +167,7 @@ impl FirstNode {
         let are_ready =
             |members: &BTreeMap<u32, Hello>| members.values().all(|node| node.previous.is_none());
         if !are_ready(&members.borrow()) {
-            eprint_line("waiting for the other nodes to stop the ranks of the previous run");
+            notice::status("waiting for the other nodes to stop the ranks of the previous run");
         }
         let _ = members.wait_for(are_ready).await;
     }
@@ -266,7 +266,7 @@ impl FirstNode {
         match reply {
             Reply::Admitted(index) => {
                 if is_running() {
-                    eprint_line(&format!("node {index} ({machine}) joined"));
+                    notice::status(&format!("node {index} ({machine}) joined"));
                 }
                 let on_ready = || {
                     self.members.send_modify(|members| {
@@ -277,14 +277,14 @@ impl FirstNode {
                 self.members
                     .send_modify(|members| drop(members.remove(&index)));
                 if is_running() {
-                    eprint_line(&format!(
+                    notice::status(&format!(
                         "node {index} ({machine}) left{}",
                         self.replacement_notice()
                     ));
                 }
             }
             Reply::Refused(reason) => {
-                eprint_line(&format!("warning: refused a node on {machine}: {reason}"));
+                notice::warn(&format!("refused a node on {machine}: {reason}"));
             }
             Reply::Occupied(_) => {}
         }

@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use muster_autoscale::{Machine, Pool};
 use muster_cluster::quantity::{format_cpus, format_duration_ms};
+use muster_local::identity::TOKEN_ENV_VAR;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::process::{Child, Command};
 
-use crate::arguments::TOKEN_ENV_VAR;
 use crate::failure::Failure;
 
 const MAX_LIST_BYTES: u64 = 16 << 20;

@@ -8,11 +8,11 @@ use anyhow::{Context as _, bail};
 use clap::Args;
 use muster_cluster::{RankId, error_chain};
 use muster_rank::nccl::{CheckOptions, Options, check, check_rank};
+use muster_runs::process::CURRENT_EXE;
 
 use super::finding::{Finding, Status};
 use crate::failure::{Failure, Outcome};
 use crate::render::output::print_lines;
-use crate::startup::CURRENT_EXE;
 
 /// The time limit for the whole check, with a margin for a slow network.
 const TIMEOUT: Duration = Duration::from_secs(300);

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use muster_cluster::job::JobKind;
+use muster_runs::job_record::{JobRecord, StepRecord};
 
 use super::divergence::{Divergence, Kind};
 use crate::failure::Failure;
-use crate::job_record::{JobRecord, StepRecord};
 
 /// The recorded results of one run.
 #[derive(Default)]

@@ -7,14 +7,14 @@ use std::{fs, io};
 
 use muster_program::snapshot::name_some;
 use muster_rank::replay::DIFF_PLAN_ENV_VAR;
+use muster_runs::job_record::JobRecord;
+use muster_runs::replay::{End, Replayed, Request, attempt};
 use serde::Deserialize;
 use serde_json::json;
 
 use super::divergence::{Divergence, Kind, unmatched};
 use super::report::{NotReproduced, Report};
 use crate::failure::Failure;
-use crate::job_record::JobRecord;
-use crate::replay::{End, Replayed, Request, attempt};
 use crate::step_values::{Stage, StepValues};
 
 /// The factor by which the recorded range grows. Recording a step reads all of its tensors.

@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use muster_cluster::job::Affects;
 use muster_program::snapshot::FileKind;
+use muster_runs::job_record::JobRecord;
 
 use super::divergence::Change;
 use super::records::Records;
 use super::report::Report;
-use crate::job_record::JobRecord;
 
 type Named = BTreeMap<String, String>;
 

@@ -1,10 +1,11 @@
 //! Tests of the comparisons. `python/tests/debugging/test_diff.py` compares real programs.
 
+use muster_runs::job_record::StepRecord;
+
 use super::divergence::{Divergence, Kind};
 use super::records::{Records, common_steps, first_divergence};
 use super::report::Report;
 use super::search::merge;
-use crate::job_record::StepRecord;
 use crate::step_values::{Stage, StepValues};
 
 fn records(steps: std::ops::RangeInclusive<u64>) -> Records {

@@ -6,11 +6,12 @@ use std::path::Path;
 use muster_cluster::job::queue::MAX_ARRAY_SIZE;
 use muster_cluster::job::{Override, variables};
 use muster_program::jobs::quoted;
+use muster_runs::request::JobRequest;
 
 use super::queue_flags::toml_list;
 use crate::commands::train::sweep;
 use crate::failure::Failure;
-use crate::jobfile::{self, JobArguments, JobRequest};
+use crate::jobfile::{self, JobArguments};
 use crate::render::output::eprint_line;
 
 /// The text in a `--set` value that is replaced with the job's index.

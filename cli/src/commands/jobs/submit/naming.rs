@@ -11,13 +11,14 @@ use muster_cluster::job::source::Source;
 use muster_cluster::job::{JobSpec, Override};
 use muster_program::jobs::quoted;
 use muster_proto::{JobState, v1};
+use muster_runs::name_use::{NameUse, login_name};
+use muster_runs::project::{ALIAS, Project, Relation};
+use muster_runs::request::JobRequest;
 
 use super::array::{self, Array};
 use crate::commands::jobs::names::unless_refused;
 use crate::failure::Failure;
-use crate::jobfile::{JobArguments, JobRequest};
-use crate::name_use::{NameUse, login_name};
-use crate::project::{ALIAS, Project, Relation};
+use crate::jobfile::JobArguments;
 use crate::render::output::eprint_line;
 
 /// The origin of a submission's name.

@@ -5,14 +5,14 @@ use std::collections::BTreeMap;
 
 use muster_client::{Client, Code, Error, json};
 use muster_proto::v1;
+use muster_runs::job_record::JobRecord;
+use muster_runs::request::inputs;
+use muster_runs::request::snapshot::warn_if_outdated;
+use muster_runs::review::Reviewer;
 
 use super::{Attempt, Reviewed, Submit};
 use crate::failure::Failure;
-use crate::job_record::JobRecord;
-use crate::jobfile::inputs;
-use crate::jobfile::snapshot::warn_if_outdated;
 use crate::render::output::print_lines;
-use crate::review::Reviewer;
 
 /// The maximum number of jobs in one request, which must not come near its timeout.
 const MAX_BATCH_JOBS: usize = 250;

@@ -5,10 +5,10 @@ use std::collections::VecDeque;
 
 use muster_client::{Client, Error, Events, Logs, json};
 use muster_proto::v1;
+use muster_runs::stored_run::StoredRun;
 use tokio::sync::mpsc;
 
 use crate::failure::Failure;
-use crate::local::stored_run::StoredRun;
 use crate::render::output::escape_lines;
 use crate::render::report::EventFormatter;
 use crate::render::show;

@@ -1,10 +1,10 @@
 //! Decides whether `muster run` gives each rank its own GPU, and finds those GPUs.
 
+use muster_local::gpu_pool::{GpuPool, TaskGpu};
+use muster_local::tasks::Rendezvous;
 use muster_worker::devices::Inventory;
 
 use super::ranks::NumRanks;
-use crate::local::gpu_pool::{GpuPool, TaskGpu};
-use crate::local::tasks::Rendezvous;
 
 /// The value of `--device`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]

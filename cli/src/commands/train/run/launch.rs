@@ -7,9 +7,16 @@ use std::path::Path;
 
 use muster_cluster::device::DeviceSpec;
 use muster_cluster::job::GroupSpec;
+use muster_local::gpu_pool::{GpuPool, GpusByTask};
+use muster_local::local_job::LocalJob;
+use muster_local::output::RankFilter;
+use muster_local::tasks::Rendezvous;
+use muster_local::tasks::nodes::{LocalNode, NodeOptions, run_on_nodes};
 use muster_program::launch::DEFAULT_SHARDS_ENV_VAR;
 use muster_program::launch::request::{ProgramRequest, RequestedKind};
 use muster_program::node::Node;
+use muster_runs::lock::is_in_use;
+use muster_runs::project::claim::{Claim, DefaultName};
 
 use super::devices::{DeviceChoice, GpuDemand, GpuSelection, find_gpus};
 use super::options::ProgramOptions;
@@ -18,13 +25,7 @@ use super::ranks::{NumRanks, Ranks};
 use super::torchrun::Torchrun;
 use crate::failure::{Failure, Outcome};
 use crate::jobfile::prepare_program;
-use crate::local::gpu_pool::{GpuPool, GpusByTask};
-use crate::local::is_in_use;
-use crate::local::local_job::{LocalJob, LocalOptions};
-use crate::local::output::RankFilter;
-use crate::local::tasks::Rendezvous;
-use crate::local::tasks::nodes::{LocalNode, NodeOptions, run_on_nodes};
-use crate::project::claim::{Claim, DefaultName};
+use crate::local_run::LocalOptions;
 use crate::render::output::eprint_line;
 
 /// The options that are specific to Muster; see [`super::Run`].
@@ -222,7 +223,7 @@ impl<'a> Launch<'a> {
         request.claim.alias = is_renamed.then_some(preferred);
         Ok(LocalJob {
             request,
-            options: options.local.clone(),
+            options: options.local.run_options(),
             name_option: "--name",
             workers: match gpus.len() {
                 0 => self.num_local_ranks.min(ranks.max),

@@ -3,14 +3,14 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use muster_local::tasks::DEFAULT_JOIN_TIMEOUT;
+use muster_local::tasks::nodes::NodeOptions;
 use muster_program::log_files::{LogFiles, Streams};
 
 use super::flags::Flags;
 use super::program::{ProgramKind, sanitize_name};
 use super::ranks::{NumRanks, parse_range};
 use crate::failure::Failure;
-use crate::local::tasks::DEFAULT_JOIN_TIMEOUT;
-use crate::local::tasks::nodes::NodeOptions;
 
 const MAX_NODES: u32 = 10_000;
 

@@ -6,23 +6,24 @@
 use std::path::{Path, PathBuf};
 
 use muster_cluster::job::variables;
+use muster_local::gpu_pool::GpuPool;
+use muster_local::identity::secret;
+use muster_local::local_job::{LocalJob, discard_if_untrained};
+use muster_local::tasks::Rendezvous;
 use muster_program::launch::hint::Prediction;
 use muster_program::launch::relaunch::{KindReport, POLL_INTERVAL, RunReport};
 use muster_program::launch::request::RequestedKind;
 use muster_program::node::LOCAL_RANK_MACRO;
+use muster_runs::lock::is_in_use;
+use muster_runs::past_runs::{saved_settings, saved_shards};
 
 use super::super::devices::{GpuDemand, find_gpus};
 use super::super::groups;
 use super::super::ranks::{NumRanks, Ranks};
 use super::Launch;
 use crate::failure::{Failure, Outcome};
-use crate::local::gpu_pool::GpuPool;
-use crate::local::is_in_use;
-use crate::local::local_job::{LocalJob, discard_if_untrained};
-use crate::local::past_runs::{saved_settings, saved_shards};
-use crate::local::tasks::Rendezvous;
+use crate::local_run;
 use crate::render::output::eprint_line;
-use crate::startup::secret;
 
 /// The end of a job whose program may turn out to be of the other kind.
 enum Attempt {
@@ -39,18 +40,18 @@ impl Launch<'_> {
             let name = self.name(true)?;
             let saved = saved_shards(&runs_dir, &name).filter(|_| !options.is_fresh);
             let shards = self.choose_adapted_shards(saved)?;
-            return self.job_with_shards(&name, shards, rendezvous)?.run().await;
+            return local_run::run(self.job_with_shards(&name, shards, rendezvous)?).await;
         }
         if let Some(spec) = options.groups {
             let name = self.name(true)?;
             let saved = saved_shards(&runs_dir, &name).filter(|_| !options.is_fresh);
             let shards =
                 groups::choose_shards(spec, &mut self.ranks, options.program.shards, saved)?;
-            return self.job_with_shards(&name, shards, rendezvous)?.run().await;
+            return local_run::run(self.job_with_shards(&name, shards, rendezvous)?).await;
         }
         if let Some(shards) = options.program.shards {
             let name = self.name(true)?;
-            return self.job_with_shards(&name, shards, rendezvous)?.run().await;
+            return local_run::run(self.job_with_shards(&name, shards, rendezvous)?).await;
         }
 
         let prediction = options
@@ -177,7 +178,7 @@ impl Launch<'_> {
         if !report.has_process_group {
             self.node.shards_file = None;
             let job = self.job_with_shards(&name, num_shards, rendezvous)?;
-            return job.run().await;
+            return local_run::run(job).await;
         }
         // The program may create its process group only if it finds torchrun's variables.
         let file = self.expect_report(&runs_dir.join(&name))?;
@@ -260,7 +261,7 @@ impl Launch<'_> {
 
 /// Runs a job until it ends or a rank reports in `file`. Dropping the job kills its processes.
 async fn attempt(job: LocalJob<'_>, file: &Path) -> Attempt {
-    let mut job = Box::pin(job.run());
+    let mut job = Box::pin(local_run::run(job));
     loop {
         if let Ok(outcome) = tokio::time::timeout(POLL_INTERVAL, &mut job).await {
             return Attempt::Ended(outcome);
