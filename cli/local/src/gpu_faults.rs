@@ -29,7 +29,7 @@ pub(crate) async fn wait_for_gpu_shortage(client: Client, min: u32) -> String {
         let faults: BTreeSet<String> = nodes().flat_map(gpu_fault_notes).collect();
         for fault in faults.intersection(&previous) {
             if printed.insert(fault.clone()) {
-                notice::warn(&fault);
+                notice::warn(fault);
             }
         }
         let num_gpus: usize = nodes().map(|node| node.gpus.len()).sum();

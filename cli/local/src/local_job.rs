@@ -116,7 +116,7 @@ impl LocalJob<'_> {
 
         let mut signals = Signals::new()?;
         for warning in &self.warnings {
-            notice::warn(&warning);
+            notice::warn(warning);
         }
         let (num_coordinators, previous) = self.load_previous_run(&folder)?;
         // An existing run changes its project only once the command has passed its review.

@@ -69,7 +69,7 @@ pub async fn download_from_hosts(client: &Client, job: &str) {
         Err(failure) => vec![failure.text],
     };
     for problem in &problems {
-        notice::warn(&problem);
+        notice::warn(problem);
     }
     if !problems.is_empty() {
         report_location_on_hosts(job);

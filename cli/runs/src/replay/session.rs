@@ -103,7 +103,7 @@ impl<'a> Session<'a> {
                 line = reports.next_line() => line?,
                 Some(accepted) = async { Some(self.terminal.as_ref()?.accept().await) } => {
                     if let Some(difference) = &replayed.difference {
-                        notice::warn(&difference);
+                        notice::warn(difference);
                     }
                     notice::send(Notice::DebuggerStarts);
                     debugger = lend_terminal(&accepted?.0)?;
