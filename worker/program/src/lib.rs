@@ -2,7 +2,6 @@
 //! rank of a world.
 //!
 //! 1. [`jobs`]: the job file schema for programs, and the validation that the coordinator uses.
-//!    [`launch`]: the way from a command line to a program's first line.
 //! 2. [`environment`]: the environment variables that give a program its position in the world.
 //! 3. [`store`]: the key-value store through which the program's processes find each other.
 //! 4. [`pmi`]: the rendezvous service for MPI programs.

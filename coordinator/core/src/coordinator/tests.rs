@@ -41,6 +41,7 @@ use v1::rank_report::Report;
 use v1::to_worker::Message as ToWorker;
 
 use super::*;
+use crate::links::Session;
 use harness::{
     Harness, checkpoint_part, closed_report, fake_address, fake_pid, fake_replication_address,
     submission, submit,

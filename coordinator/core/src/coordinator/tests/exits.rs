@@ -3,7 +3,10 @@
 //! After such an event, the ranks close their world: they stop training and report their holdings,
 //! the parts of the training state that they have.
 
+use muster_cluster::ids::Generation;
+
 use super::*;
+use crate::ranks::WorldTracker;
 
 #[test]
 fn finished_event_has_the_rank_and_exit_code_of_a_failed_program() {

@@ -15,6 +15,7 @@ use muster_proto::convert::LogEntry;
 use muster_proto::event::Event;
 
 use super::super::*;
+use crate::links::Session;
 use v1::from_worker::Message as FromWorker;
 use v1::rank_report::Report;
 use v1::to_worker::Message as ToWorker;

@@ -5,7 +5,7 @@
 
 use super::*;
 use crate::clip;
-use crate::finite::NonFiniteKind;
+use crate::finite::{NonFiniteCause, NonFiniteKind};
 
 /// A model that sets the second weight's gradient to `value` if a shard contains `sample`.
 struct PoisonedLearner {
