@@ -120,9 +120,6 @@ fn every_command_means_the_clusters_job_unless_it_gets_local() {
         assert_eq!(code, Some(2), "{line}: {text}");
         assert!(text.contains("pass --local"), "{line}: {text}");
     }
-    let (code, text) = run_at(&unreachable, "metrics twin --timeout=1");
-    assert_eq!(code, Some(0), "{text}");
-    assert!(text.contains("warning: cannot ask the cluster"), "{text}");
     let (code, text) = run_at(&unreachable, "rm twin --yes --local");
     assert_eq!(code, Some(0), "{text}");
     let text = run_ok("export twin cluster.safetensors");

@@ -36,7 +36,8 @@ pub(crate) struct JobLookup<C: Args = ReadArguments> {
 /// The use that a command makes of a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Intent {
-    /// Reads its records or its model. A local run stands in for an unreachable cluster.
+    /// Reads its records or its model. A local run stands in for an unreachable cluster, unless the
+    /// user has specified that cluster.
     Read,
     /// Calls its coordinator. Only a local run in progress stands in for a cluster, and never for
     /// one that the user has specified.
@@ -144,7 +145,7 @@ impl Resolver<'_> {
                 return Ok(self.cluster_handle(client, &Candidates::default()));
             }
             Ok(None) => {}
-            Err(error) if can_stand_in && self.intent != Intent::Delete => {
+            Err(error) if can_stand_in && !is_specified && self.intent != Intent::Delete => {
                 eprint_once(&format!(
                     "warning: cannot ask the cluster about {name}: {error}"
                 ));
