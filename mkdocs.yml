@@ -155,6 +155,7 @@ nav:
           - GPUs and sharded models: reference/replica-groups.md
           - Traffic between machines: reference/traffic.md
           - Checkpoints: reference/checkpoints.md
+          - Inputs and repeated commands: reference/inputs.md
           - Failures: reference/failures.md
           - Debugging tools: reference/debugging.md
           - Built-in models: reference/models.md

@@ -35,6 +35,10 @@ pub(crate) struct JobArguments {
     /// Discard any earlier run with this name and start over
     #[arg(long)]
     pub(crate) fresh: bool,
+    /// For a finished program that trains with muster.Run: run the code after its loop again, even
+    /// if nothing has changed
+    #[arg(long, conflicts_with = "fresh")]
+    pub(crate) rerun: bool,
     /// Continue the job with this name even if it was started from another folder or machine
     #[arg(long)]
     pub(crate) take_over: bool,
@@ -199,6 +203,7 @@ pub(crate) fn prepare_text(
     Ok(JobRequest {
         job,
         is_fresh: arguments.fresh,
+        reruns: arguments.rerun,
         snapshot: None,
         branch: None,
         claim,
@@ -224,6 +229,7 @@ pub(crate) fn prepare_program(
         claim: Claim::of_command(folder, &command.unwrap_or_default()),
         job,
         is_fresh: false,
+        reruns: false,
         snapshot: None,
         branch: None,
         takes_over: false,

@@ -206,7 +206,11 @@ impl ClusterState {
                 job_state.abandoned = Some(job_state.generation);
                 Ok(Effect::StateAbandoned { job })
             }
-            Command::CommitManifest { job, manifest } => self.commit_manifest(&job, manifest),
+            Command::CommitManifest {
+                job,
+                manifest,
+                keeps_previous,
+            } => self.commit_manifest(&job, manifest, keeps_previous),
             Command::RejectManifest {
                 job, history, step, ..
             } => {
@@ -404,7 +408,12 @@ impl ClusterState {
         Ok(Effect::WorkerExcluded { job: name, worker })
     }
 
-    fn commit_manifest(&mut self, name: &JobName, manifest: Manifest) -> CommandResult {
+    fn commit_manifest(
+        &mut self,
+        name: &JobName,
+        manifest: Manifest,
+        keeps_previous: bool,
+    ) -> CommandResult {
         let job = self.job_mut(name)?;
         let committed = job.committed_step();
         let is_first = job.manifests.is_empty();
@@ -420,7 +429,10 @@ impl ClusterState {
         let step = manifest.step;
         job.record_step(step);
         job.manifests.push(manifest);
-        job.retire_checkpoints();
+        job.drop_excess_checkpoints();
+        if !keeps_previous {
+            job.retire_previous_checkpoints();
+        }
         Ok(Effect::ManifestCommitted {
             job: name.clone(),
             step,

@@ -154,6 +154,9 @@ pub enum Command {
         /// The checkpoint's files and hashes. Refused if the job has since rolled back or been
         /// resubmitted, or if the step is not greater than the last committed step.
         manifest: Manifest,
+        /// Whether the checkpoints from before a fresh start stay, because this one is written for
+        /// a failure or a stop.
+        keeps_previous: bool,
     },
     /// Discards a committed checkpoint that turned out to be corrupt, unless it is the job's only
     /// one.

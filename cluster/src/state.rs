@@ -391,6 +391,13 @@ impl Job {
         matches!(&self.phase, Phase::Ended(outcome) if outcome.kind == OutcomeKind::Completed)
     }
 
+    /// Returns whether the job has completed, and its program has not failed when it ran again.
+    #[must_use]
+    pub fn has_succeeded(&self) -> bool {
+        let is_clean = |outcome: &Outcome| outcome.program_failure.is_none();
+        self.has_completed() && matches!(&self.phase, Phase::Ended(outcome) if is_clean(outcome))
+    }
+
     /// Iterates over the devices of the job's processes, with their workers. Until the next world, a
     /// replacement process is listed with the same device as the process that exited.
     pub fn occupied_devices(&self) -> impl Iterator<Item = (&WorkerName, Device)> {

@@ -167,7 +167,12 @@ fn command_to_proto(stamped: &StampedCommand) -> v1::StampedCommand {
         Command::AbandonState { job } => Wire::AbandonState(v1::AbandonState {
             job: job.to_string(),
         }),
-        Command::CommitManifest { job, manifest } => Wire::CommitManifest(v1::CommitManifest {
+        Command::CommitManifest {
+            job,
+            manifest,
+            keeps_previous,
+        } => Wire::CommitManifest(v1::CommitManifest {
+            keeps_previous: *keeps_previous,
             job: job.to_string(),
             manifest: Some(manifest.into()),
         }),
@@ -322,6 +327,7 @@ fn command_from_proto(message: v1::StampedCommand) -> Result<StampedCommand, Bad
             job: job_name(&abandon.job)?,
         },
         Wire::CommitManifest(commit) => Command::CommitManifest {
+            keeps_previous: commit.keeps_previous,
             job: job_name(&commit.job)?,
             manifest: commit
                 .manifest

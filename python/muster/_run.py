@@ -19,6 +19,7 @@ from muster._data.phases import Phase, Steps, create_source
 from muster._data.sources import LoaderSource
 from muster._host import startup
 from muster._host.determinism import choose_determinism
+from muster._host.drawn_seeds import SEED_WATCH
 from muster._host.relaunch import expect_run, is_relaunch_expected, require_ranks
 from muster._host.seeds import seed_of_job, seed_of_script
 from muster._internals import frames
@@ -85,6 +86,7 @@ class Run:
             require_ranks(num_shards)
         startup.record_exit("training")
         own_seed = seed_of_script()
+        seed_notice = SEED_WATCH.finish(own_seed)
         warn_if_torch_is_untested()
         check_sharding(parts, data_mesh)
         reject_wrappers(parts)
@@ -106,6 +108,8 @@ class Run:
             self._first_rank = FirstRank(state, self._warnings)
             create_backend = negotiate_backend
 
+        if seed_notice:
+            self._warnings.warn("drawn seed", seed_notice)
         protect_from_swaps(state._weights)
         require_assigned_gpus(parameter.device for module in state.modules for parameter in module.parameters())
         is_deterministic = choose_determinism(by_argument=deterministic, computes_on_device=state.computes_on_device)

@@ -5,6 +5,7 @@ import os
 from muster._data.stream import Stream
 from muster._host import startup
 from muster._host.console import separate_log_from_progress_bars
+from muster._host.drawn_seeds import SEED_WATCH
 from muster._host.local_rank import hide_local_rank_from_accelerate
 from muster._host.relaunch import watch_for_stock_trainer
 from muster._host.seeds import seed_unseeded_generators
@@ -26,6 +27,8 @@ if is_program_of_rank():
     watch_for_stock_trainer()
 continue_runs()
 seed_unseeded_generators()
+if is_program_of_rank():
+    SEED_WATCH.start()
 install_handlers()
 separate_log_from_progress_bars()
 hide_local_rank_from_accelerate()

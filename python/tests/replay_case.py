@@ -23,9 +23,12 @@ class ReplayCase(LauncherTest):
             "MUSTER_STATE": str(self.directory / "state"),
         }
 
-    def muster(self, *arguments, code=0, typed="", **variables):
+    def try_muster(self, *arguments, typed="", **variables):
         options = {"cwd": self.directory, "env": self.environment | variables, "timeout": 3 * TIMEOUT_S}
-        result = subprocess.run([MUSTER, *arguments], input=typed, capture_output=True, text=True, **options)
+        return subprocess.run([MUSTER, *arguments], input=typed, capture_output=True, text=True, **options)
+
+    def muster(self, *arguments, code=0, **options):
+        result = self.try_muster(*arguments, **options)
         self.assertEqual(result.returncode, code, result.stdout + result.stderr)
         return result.stdout if "--json" in arguments else result.stdout + result.stderr
 

@@ -229,7 +229,11 @@ impl ControlPlane {
             identity: String::new(),
         };
         let job = job_name(index);
-        self.apply(Command::CommitManifest { job, manifest })
+        self.apply(Command::CommitManifest {
+            job,
+            manifest,
+            keeps_previous: false,
+        })
     }
 
     /// Reports that all ranks of a job have exited.

@@ -5,8 +5,8 @@
 //! - Nothing here prints or parses a command line. A run passes its events to a [`Reporter`], and
 //!   sends everything else as a [`muster_runs::notice::Notice`].
 //! - No child process outlives its command.
-//! - A run holds the lock of its directory, and keeps the run that it replaces until it has a
-//!   checkpoint of its own.
+//! - A run holds the lock of its directory, and keeps the run that it replaces until it has
+//!   completed or has a periodic checkpoint.
 //!
 //! Read the modules in this order:
 //!
@@ -30,7 +30,6 @@ pub mod identity;
 pub mod local_job;
 pub mod memory_limit;
 pub mod output;
-mod pinned_code;
 mod previous_run;
 mod queue_reporter;
 mod repeated_errors;

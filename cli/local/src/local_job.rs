@@ -15,13 +15,12 @@ use muster_runs::request::JobRequest;
 use muster_runs::request::snapshot::SnapshotOptions;
 use muster_runs::review::warn_if_untrained;
 use muster_runs::state::{runs_dir, state_folder};
-use muster_runs::{notice, past_runs};
+use muster_runs::{last_command, notice, past_runs};
 
 use crate::coordinator_group::previous_group_size;
 use crate::gpu_pool::GpusByTask;
 use crate::output::{Output, RankFilter};
-use crate::pinned_code::PinnedCode;
-use crate::previous_run::PreviousRun;
+use crate::previous_run::{OwnProgress, PreviousRun};
 use crate::reporter::Reporter;
 use crate::revision::{self, Revision};
 use crate::run::Run;
@@ -119,13 +118,16 @@ impl LocalJob<'_> {
             notice::warn(warning);
         }
         let (num_coordinators, previous) = self.load_previous_run(&folder)?;
+        if let Some(node) = self.node.as_ref().filter(|_| has_managed_state) {
+            last_command::record_program(&folder, &node.command);
+        }
         // An existing run changes its project only once the command has passed its review.
         if Claim::read(&folder).is_none() {
             revision::claim(request, &folder);
         }
         if request.is_fresh && previous.is_some() {
             reporter
-                .message("starting over; the previous run is kept until this one has a checkpoint");
+                .message("starting over; the previous run is kept until this one completes or has a periodic checkpoint");
         }
         let mut supervisor = Supervisor::new(if self.shows_output() {
             OUTPUT_TIMEOUT
@@ -135,19 +137,12 @@ impl LocalJob<'_> {
         let state = state_folder(self.options.state.as_deref())?;
         let sources = has_managed_state.then(|| request.read_sources(Some(&state)));
         let sources = sources.flatten();
-        // With --hosts, the job's own snapshot has this effect.
-        let is_pinned = sources.is_some() && request.snapshot.is_none();
-        let pinned = is_pinned.then(|| PinnedCode::create(&folder)).transpose()?;
-        let node = match &pinned {
-            Some(pinned) => pinned.add_to(self.node.clone(), &request.job.spec),
-            None => self.node.clone(),
-        };
         let mut run = Run {
             request,
             folder: &folder,
             checkpoints: has_managed_state.then_some(&checkpoints),
             served_checkpoints: None,
-            node: node.as_ref(),
+            node: self.node.as_ref(),
             input: self.shared_input()?,
             workers: self.workers,
             gpus: &self.gpus,
@@ -162,9 +157,9 @@ impl LocalJob<'_> {
             final_event: None,
             failure: None,
             previous,
+            own_progress: OwnProgress::default(),
             cleanup_task: None,
             sources,
-            pinned: pinned.as_ref(),
             revision: Revision::default(),
             untrained: None,
             has_completed_step: false,
@@ -271,7 +266,11 @@ async fn tear_down(
             run.reporter.event(&event, &json);
         }
     }
-    if let Some(view) = &run.untrained {
+    if let Some(view) = run
+        .untrained
+        .as_ref()
+        .filter(|_| !run.revision.changes.has_warned)
+    {
         warn_if_untrained(view);
     }
     tokio::select! {
@@ -292,6 +291,15 @@ async fn tear_down(
         previous.restore()?;
         run.reporter
             .message("no step was completed; restored the previous run");
+    }
+    if let Some(folder) = run
+        .previous
+        .as_ref()
+        .and_then(PreviousRun::kept_checkpoints)
+    {
+        let folder = folder.display();
+        let text = format!("the checkpoints from before --fresh are kept in {folder}");
+        run.reporter.message(&text);
     }
     outcome
 }

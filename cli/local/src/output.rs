@@ -2,6 +2,7 @@
 //! that has ended the job is repeated if it has scrolled out of view.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use muster_client::Client;
@@ -143,6 +144,21 @@ impl Output {
             }
         });
         self.log_task = Some((AbortOnDropHandle::new(task), client.clone(), job.to_owned()));
+    }
+
+    /// Prints the stored lines that were written within a range of Unix times.
+    pub(crate) async fn repeat(self, client: &Client, job: &str, times_s: Range<f64>) {
+        let mut stored = client.logs(request(job, 0, false));
+        while let Ok(Some(line)) = stored.next().await {
+            if times_s.contains(&line.time) {
+                lock(&self.lines).next_seq = line.seq;
+                print(&self.lines, &line, client, job).await;
+            }
+        }
+        let mut lines = lock(&self.lines);
+        for line in lines.errors.finish() {
+            lines.show(&line);
+        }
     }
 
     /// Prints the remaining output. After a failure, returns the line with the program's error if

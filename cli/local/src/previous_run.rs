@@ -1,7 +1,7 @@
 //! Crash-safe replacement of a job's previous run for `--fresh`. A run is everything in the job's
 //! directory, even if a crash or power failure left it incomplete. The previous run is moved to a
 //! backup directory before the new one starts. It is restored if the new run completes no step, and
-//! deleted once the new run has a checkpoint.
+//! deleted once the new run has completed or has a periodic checkpoint.
 //!
 //! ```text
 //! JOB/*  --entry by entry-->  JOB/replacing/  --one rename-->  JOB/replaced/  --one rename-->  JOB/removed/
@@ -22,6 +22,7 @@ use std::path::{Path, PathBuf};
 use muster_cluster::ids::FolderId;
 use muster_cluster::retirement::KeepReason;
 use muster_job::checkpoint::{self, DeletionRecord, Description};
+use muster_proto::JobState;
 use muster_proto::event::{Event, EventKind};
 use muster_runs::failure::Failure;
 use muster_storage::deletion::{self, Entry};
@@ -48,9 +49,41 @@ pub(crate) struct PreviousRun {
     folder: PathBuf,
 }
 
+/// Follows the events of a run, to tell when it can stand in for the run that it replaces.
+#[derive(Debug, Default)]
+pub(crate) struct OwnProgress {
+    /// The step and the folder of the submission's last checkpoint.
+    checkpoint: Option<(u64, String)>,
+}
+
+impl OwnProgress {
+    /// Returns the run's checkpoint folder if it has completed, or has trained on after a
+    /// checkpoint. The checkpoint of a failure or a stop has no later step.
+    pub(crate) fn record(&mut self, event: &EventKind) -> Option<PathBuf> {
+        match event {
+            EventKind::Submitted { .. } => self.checkpoint = None,
+            EventKind::Checkpoint { step, path, .. } => {
+                let earlier = self.checkpoint.replace((*step, path.clone()));
+                return earlier.map(|_| path.into());
+            }
+            EventKind::Step { step, .. } => {
+                let earlier = self.checkpoint.as_ref().filter(|(saved, _)| saved < step);
+                return earlier.map(|(_, path)| path.into());
+            }
+            EventKind::Finished { state, path, .. }
+                if *state == JobState::Completed && !path.is_empty() =>
+            {
+                return Some(path.into());
+            }
+            _ => {}
+        }
+        None
+    }
+}
+
 impl PreviousRun {
     /// Moves the last run, if any, to the backup directory. As an exception, if a backup already
-    /// exists and the last run has no checkpoint, keeps that backup and deletes the last run.
+    /// exists and the last run has not replaced it, keeps that backup and deletes the last run.
     pub(crate) fn back_up(folder: &Path) -> Result<Option<Self>, Failure> {
         let previous = Self::open(folder)?;
         let exists = previous.move_to_backup();
@@ -70,7 +103,15 @@ impl PreviousRun {
         let backup_dir = self.backup_dir();
         let staging_dir = self.folder.join(STAGING_DIR);
         if backup_dir.exists() {
-            let Some(latest_checkpoints) = self.checkpoint_folders(&self.folder).pop_last() else {
+            let mut progress = OwnProgress::default();
+            let events = self
+                .read_events(&self.folder)
+                .filter(|event| event.history > 0);
+            let Some(latest_checkpoints) = events
+                .filter_map(|event| progress.record(&event.what))
+                .last()
+            else {
+                self.remove_checkpoints(&self.folder, &self.checkpoint_folders(&backup_dir));
                 self.remove_current()?;
                 return Ok(true);
             };
@@ -174,24 +215,36 @@ impl PreviousRun {
     /// is the newer run's checkpoint directory, which is kept.
     pub(crate) fn remove(&self, new: &Path) {
         let backup_dir = self.backup_dir();
-        let newest = self.read_events(&backup_dir).map(|it| it.history).max();
-        let record = NewestHistory(newest.unwrap_or_default());
-        for old in self.checkpoint_folders(&backup_dir) {
-            if old == new {
-                continue;
-            }
-            match checkpoint::remove_folder(&old, &record) {
-                Ok(None) => {}
-                Ok(Some(reason)) => warn_of_kept(&old, reason),
-                Err(error) => tracing::warn!("{error}"),
-            }
-        }
+        self.remove_checkpoints(&backup_dir, &BTreeSet::from([new.to_owned()]));
         // Rename first, so that a partly deleted run is never mistaken for a complete one.
         match self.move_to_trash(&backup_dir) {
             Ok(()) => self.empty_trash(),
             // The user deleted the backup to free disk space.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => tracing::warn!("cannot delete {backup_dir:?}: {error}"),
+        }
+    }
+
+    /// Deletes the checkpoint folders of the run in `run`, apart from those in `kept`.
+    fn remove_checkpoints(&self, run: &Path, kept: &BTreeSet<PathBuf>) {
+        let newest = self.read_events(run).map(|it| it.history).max();
+        let record = NewestHistory(newest.unwrap_or_default());
+        for old in self.checkpoint_folders(run).difference(kept) {
+            match checkpoint::remove_folder(old, &record) {
+                Ok(None) => {}
+                Ok(Some(reason)) => warn_of_kept(old, reason),
+                Err(error) => tracing::warn!("{error}"),
+            }
+        }
+    }
+
+    /// Returns the folder that now has the backed-up run's checkpoints, if it has any.
+    pub(crate) fn kept_checkpoints(&self) -> Option<PathBuf> {
+        let backup_dir = self.backup_dir();
+        let original = self.checkpoint_folders(&backup_dir).pop_last()?;
+        match original.strip_prefix(&self.folder) {
+            Ok(name) => Some(backup_dir.join(name)),
+            Err(_) => Some(original),
         }
     }
 

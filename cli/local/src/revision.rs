@@ -5,16 +5,16 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use muster_client::Client;
-use muster_cluster::job::Table;
 use muster_cluster::job::source::{CODE, Source};
 use muster_runs::failure::Failure;
+use muster_runs::input_record::RecordStore;
 use muster_runs::job_record::JobRecord;
 use muster_runs::past_runs;
 use muster_runs::project::claim::Claim;
 use muster_runs::project::{Project, Relation};
 use muster_runs::request::JobRequest;
-use muster_runs::review::{Changes, Reviewer};
-use muster_runs::sources::{self, Sources};
+use muster_runs::review::{Action, Changes, Reviewer};
+use muster_runs::sources::Sources;
 
 /// Refuses to continue or replace the run of another project. A job resumes from any project with
 /// which it shares its `checkpoint.folder`.
@@ -71,7 +71,8 @@ pub(crate) struct Revision {
 }
 
 impl Revision {
-    /// Compares the program with the job that it continues, if any, and saves its code.
+    /// Compares the program with the job that it continues, if any. Saves its code, and starts its
+    /// input record.
     pub(crate) async fn prepare(
         request: &JobRequest,
         sources: Option<Sources>,
@@ -84,20 +85,29 @@ impl Revision {
             sources,
             ..Self::default()
         };
+        let is_recorded = spec.is_program() && !spec.is_script();
+        let store = is_recorded.then(|| RecordStore::of_local_run(folder));
         if let Some(branch) = &request.branch {
-            revision.source.clone_from(&branch.source);
+            revision.source = branch.source_with_record(store.as_ref(), spec);
         } else {
             let job = Box::pin(JobRecord::fetch(spec.name.as_str(), client, Some(folder))).await;
             match job.ok().filter(|job| job.checkpoint_step() > 0) {
                 Some(job) => {
+                    job.prune_input_records();
                     let mut reviewer = Reviewer::default();
-                    let review = reviewer.review(&job, spec, revision.sources.as_ref());
+                    let review = reviewer.review(&job, request, revision.sources.as_ref());
                     revision.changes = Box::pin(review).await?;
                 }
                 None => revision.is_new = true,
             }
             revision.source = request.claim.to_source();
             revision.source.extend(revision.changes.code.clone());
+            if let Action::Skip { .. } = revision.changes.action {
+                claim(request, folder);
+                return Ok(revision);
+            }
+            let record = revision.changes.start_record(store.as_ref(), spec);
+            revision.source.extend(record);
         }
         claim(request, folder);
         if let Some((sources, digest)) = revision.sources.as_ref().zip(revision.source.get(CODE)) {
@@ -109,11 +119,6 @@ impl Revision {
             }
         }
         Ok(revision)
-    }
-
-    /// Returns the file in the job's directory that has the code.
-    pub(crate) fn archive(&self, folder: &Path) -> Option<PathBuf> {
-        sources::find(folder, &Table::default().with_source(&self.source), 0)
     }
 
     /// Reports the changes since the checkpoint that a new job has found, and resumes from.

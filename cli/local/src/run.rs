@@ -2,12 +2,13 @@
 //! requests. The supervisor restarts any child process that exits.
 
 mod cluster;
+mod finished;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use muster_client::local_clusters::announce_for;
-use muster_client::{Client, Error, json};
+use muster_client::{Client, Error};
 use muster_program::input::SharedInput;
 use muster_program::node::Node;
 use muster_program::snapshot::ARCHIVE_INPUT;
@@ -16,6 +17,7 @@ use muster_proto::{JobState, v1};
 use muster_runs::failure::{Failure, INTERRUPTED, Outcome, exit_code_for_state};
 use muster_runs::outputs::{download_from_hosts, report_location_on_hosts};
 use muster_runs::request::{JobRequest, inputs};
+use muster_runs::review::Action;
 use muster_runs::sources::Sources;
 use muster_runs::{last_command, notice};
 use tokio::task::JoinHandle;
@@ -25,8 +27,7 @@ use crate::followed_job::FollowedJob;
 use crate::gpu_faults::wait_for_gpu_shortage;
 use crate::gpu_pool::GpusByTask;
 use crate::output::{JobFailure, Output};
-use crate::pinned_code::PinnedCode;
-use crate::previous_run::PreviousRun;
+use crate::previous_run::{OwnProgress, PreviousRun};
 use crate::queue_reporter::spawn_queue_reporter;
 use crate::reporter::Reporter;
 use crate::rescued_state;
@@ -73,14 +74,14 @@ pub(crate) struct Run<'a> {
     pub(crate) final_event: Option<(Event, String)>,
     /// Set once the job has failed.
     pub(crate) failure: Option<JobFailure>,
-    /// The backup of the previous run. It is kept until the current run has a checkpoint.
+    /// The backup of the previous run. It is kept until `own_progress` can replace it.
     pub(crate) previous: Option<PreviousRun>,
-    /// The task that deletes the previous run after the current run's first checkpoint.
+    pub(crate) own_progress: OwnProgress,
+    /// The task that deletes the previous run.
     pub(crate) cleanup_task: Option<JoinHandle<()>>,
     /// The program's files, until they are part of `revision`.
     pub(crate) sources: Option<Sources>,
     pub(crate) revision: Revision,
-    pub(crate) pinned: Option<&'a PinnedCode>,
     /// The job, if it has ended without a step in this run.
     pub(crate) untrained: Option<v1::JobView>,
     pub(crate) has_completed_step: bool,
@@ -117,6 +118,9 @@ impl Run<'_> {
             prepared = Box::pin(revision) => prepared?,
             _ = signals.next() => return Ok(self.report_early_interrupt()),
         };
+        if let Action::Skip { loop_end_s } = self.revision.changes.action {
+            return Box::pin(self.repeat_results(&client, &job, loop_end_s)).await;
+        }
         let inputs = tokio::select! {
             uploaded = inputs::upload(&client, self.request) => uploaded?,
             _ = signals.next() => return Ok(self.report_early_interrupt()),
@@ -254,16 +258,17 @@ impl Run<'_> {
                     } else {
                         self.reporter.event(&event, &record.json);
                     }
+                    if let Some(path) = self.own_progress.record(&event.what) {
+                        self.remove_previous(path);
+                    }
                     match event.what {
-                        EventKind::Checkpoint { path, .. } => self.remove_previous(path),
                         EventKind::Unwritten { out_of_space: true, .. } => self.report_disk_space_hint(),
-                        EventKind::Finished { state, path, failed_rank, exit_code, reason, .. } => {
+                        EventKind::Finished { state, failed_rank, exit_code, reason, .. } => {
                             let failure = JobFailure { reason: reason.clone(), rank: failed_rank, exit_code };
-                            self.failure = (state == JobState::Failed).then_some(failure);
+                            self.failure = (state == JobState::Failed || exit_code.is_some()).then_some(failure);
                             if let Some((rendezvous, _)) = self.rendezvous.zip(self.failure.as_ref()) {
                                 rendezvous.send_error(&reason);
                             }
-                            self.remove_previous(path);
                             if let Some(message) = shortage_message.filter(|_| state != JobState::Completed) {
                                 return Err(Failure::failed(message));
                             }
@@ -303,23 +308,17 @@ impl Run<'_> {
         self.has_completed_step = true;
         if let Some(node) = self.node {
             last_command::record_devices(self.folder, node.hides_gpus);
-            if let Some((pinned, saved)) = self.pinned.zip(self.revision.archive(self.folder))
-                && let Err(error) = pinned.fill(&saved, &node.folder)
-            {
-                tracing::warn!("a process that restarts may run edited code: {error}");
-            }
         }
         if let Ok(text) = std::fs::read_to_string(self.folder.join(PROGRESS_FILE)) {
             self.reporter.hide_progress(text.contains("validation"));
         }
     }
 
-    /// Deletes the previous run once the current run has a checkpoint. `path` is the checkpoint
-    /// directory, or empty if there is no checkpoint.
-    fn remove_previous(&mut self, path: String) {
-        if let Some(previous) = self.previous.take_if(|_| !path.is_empty()) {
+    /// Deletes the previous run, if any. `path` is the current run's checkpoint directory.
+    fn remove_previous(&mut self, path: PathBuf) {
+        if let Some(previous) = self.previous.take() {
             // Deleting many gigabytes must not delay event reporting.
-            let remove = move || previous.remove(path.as_ref());
+            let remove = move || previous.remove(&path);
             self.cleanup_task = Some(tokio::task::spawn_blocking(remove));
         }
     }
@@ -346,32 +345,6 @@ impl Run<'_> {
         // requeue the run.
         let program_code = program_code.filter(|code| *code != INTERRUPTED);
         program_code.map_or_else(|| exit_code_for_state(state), ExitCode::from)
-    }
-
-    async fn report_already_finished(
-        &mut self,
-        client: &Client,
-        job: &str,
-        first_event: u64,
-    ) -> Outcome {
-        let mut events = client.events(job, first_event, false);
-        let mut keys = "train.epochs or train.steps";
-        while let Some(record) = events.next().await? {
-            if let Some(event) = json::event(&record)
-                && let EventKind::Finished { path, reason, .. } = &event.what
-            {
-                if !reason.is_empty() {
-                    keys = "train.patience";
-                }
-                self.reporter.event(&event, &record.json);
-                self.remove_previous(path.clone());
-            }
-        }
-        self.reporter.message(&format!(
-            "nothing to do: job {job} has already finished all requested steps; raise \
-             {keys} to continue, or start over with --fresh"
-        ));
-        Ok(ExitCode::SUCCESS)
     }
 
     async fn count_events(&self, client: &Client, job: &str) -> Result<u64, Failure> {

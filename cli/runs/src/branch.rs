@@ -18,6 +18,7 @@ use std::path::Path;
 
 use muster_client::{Client, Error};
 use muster_cluster::error_chain;
+use muster_cluster::job::JobSpec;
 use muster_cluster::job::source as source_keys;
 use muster_cluster::state::{FoundCheckpoints, Manifest};
 use muster_job::PreparedJob;
@@ -25,8 +26,10 @@ use muster_job::checkpoint::{self, Description};
 use muster_proto::v1;
 
 use crate::failure::Failure;
+use crate::input_record::{Inheritance, RecordStore};
 use crate::notice::{self, Notice};
 use crate::project::ALIAS;
+use crate::review::start_record;
 
 pub use source::{Source, Start};
 
@@ -38,6 +41,7 @@ pub struct Branch {
     copy: Option<Description>,
     /// The project and the code with which the job continues.
     pub source: source_keys::Source,
+    inheritance: Inheritance,
     /// Whether the job waits for the user, instead of starting.
     pub is_held: bool,
     is_json: bool,
@@ -71,9 +75,23 @@ impl Branch {
             },
             copy,
             source: recorded,
+            inheritance: source.continuation.inheritance.clone(),
             is_held,
             is_json,
         }
+    }
+
+    /// Returns the source of the submission, with a new input record in `store`.
+    #[must_use]
+    pub fn source_with_record(
+        &self,
+        store: Option<&RecordStore>,
+        spec: &JobSpec,
+    ) -> source_keys::Source {
+        let mut source = self.source.clone();
+        let store = store.filter(|_| spec.is_program());
+        source.extend(start_record(store, spec, &self.inheritance));
+        source
     }
 
     /// Submits the job, updates the files beside its checkpoints, and reports the result.
@@ -90,7 +108,6 @@ impl Branch {
         let submit = v1::Submit {
             branch: Some(self.request.clone()),
             fresh: false,
-            source: self.source.clone(),
             found: self.copy.as_ref().map(to_found),
             ..submit
         };

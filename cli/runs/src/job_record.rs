@@ -19,6 +19,7 @@ use muster_proto::event::Event;
 use muster_proto::{convert, v1};
 
 use crate::failure::Failure;
+use crate::input_record::{InputRecord, RecordStore};
 use crate::stored_run::StoredRun;
 
 pub use code::Code;
@@ -118,6 +119,29 @@ impl JobRecord {
         Ok(effective.records)
     }
 
+    /// Returns the folder with the job's input records, if this machine has it.
+    #[must_use]
+    pub fn record_store(&self) -> Option<RecordStore> {
+        match &self.folder {
+            Some(folder) => Some(RecordStore::of_local_run(folder)),
+            None => RecordStore::of_submitted_job(&self.spec.table().source()),
+        }
+    }
+
+    /// Returns the record of what the program has read in one of the job's submissions, if any.
+    #[must_use]
+    pub fn input_record(&self, submission: &JobSpec) -> Option<InputRecord> {
+        self.record_store()?.read(submission.table())
+    }
+
+    /// Deletes the input records that the job no longer needs. It must not be running.
+    pub fn prune_input_records(&self) {
+        let tables = Vec::from_iter(self.revisions.iter().map(|it| it.spec.table()));
+        if let Some(store) = self.record_store() {
+            store.prune(self.spec.table(), &tables);
+        }
+    }
+
     /// Returns the numerics class of the world that last computed a step.
     #[must_use]
     pub fn class_at(&self, step: u64) -> Option<&v1::NumericsClass> {
@@ -158,7 +182,9 @@ impl JobRecord {
             }
             _ => {
                 let archive = self.archive(revision, history);
-                archive.map(|path| Code::read(revision, &path)).transpose()
+                let record = self.input_record(revision);
+                let read = |path: PathBuf| Code::read(revision, &path, record.as_ref());
+                archive.map(read).transpose()
             }
         };
         code.map_err(|error| {

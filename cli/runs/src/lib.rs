@@ -12,7 +12,8 @@
 //!
 //! 1. [`failure`] and [`notice`]: the ways in which results reach the user.
 //! 2. [`state`], [`lock`], [`stored_run`] and [`past_runs`]: the directories of local runs.
-//! 3. [`project`] and [`sources`]: the folder that a job belongs to, and its code.
+//! 3. [`project`], [`sources`] and [`input_record`]: the folder that a job belongs to, its code,
+//!    and what its program has read.
 //! 4. [`job_record`]: the stored facts about one job, wherever it ran.
 //! 5. [`sandbox`], [`replay`] and [`review`]: recomputing steps, and judging changes by them.
 //! 6. [`branch`]: rewinds and forks.
@@ -22,6 +23,7 @@
 
 pub mod branch;
 pub mod failure;
+pub mod input_record;
 pub mod job_record;
 pub mod last_command;
 pub mod lock;

@@ -25,6 +25,8 @@ pub struct JobRequest {
     pub job: PreparedJob,
     /// Whether to start over instead of resuming.
     pub is_fresh: bool,
+    /// Whether a finished program runs the code after its loop again, even if nothing has changed.
+    pub reruns: bool,
     /// Set if the job's code and data are sent to the workers.
     pub snapshot: Option<SnapshotOptions>,
     /// Set if the job is rewound or forked.
@@ -46,6 +48,7 @@ impl JobRequest {
         Self {
             job,
             is_fresh: false,
+            reruns: false,
             snapshot: None,
             branch: Some(Box::new(branch)),
             claim: Claim::default(),

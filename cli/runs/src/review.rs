@@ -1,31 +1,52 @@
 //! Compares a command with the job that it is about to continue. It reports what has changed, and
-//! refuses to hand a finished job's weights to code that would have trained others. See ADR 55.
+//! refuses to hand a finished job's weights to code that would have trained others. See ADRs 55 and 74.
+//!
+//! 1. `differences` compares the command with an earlier submission.
+//! 2. `repetition` decides whether the program of a finished job starts at all.
+//! 3. `recompute` measures the effect of a change on a finished job.
 
-use std::collections::BTreeMap;
-use std::ops::RangeInclusive;
+pub(crate) mod differences;
+mod recompute;
+mod repetition;
 
 use muster_client::Client;
 use muster_cluster::job::JobSpec;
-use muster_cluster::job::program_settings::NO_TRAINING_REASON;
-use muster_cluster::job::source::{CODE, EDITED, Source};
-use muster_cluster::job::spec::{MAX_STEPS, StopSpec};
+use muster_cluster::job::program_settings::{LEFT_LOOP_REASON, NO_TRAINING_REASON};
+use muster_cluster::job::source::{CODE, EDITED, INPUT_RECORD, RERUN, Source};
+use muster_cluster::job::spec::StopSpec;
+use muster_program::input_record::Rerun;
 use muster_program::jobs::ProgramSpec;
 use muster_program::snapshot::name_some;
 use muster_proto::{JobState, v1};
 
 use crate::failure::Failure;
-use crate::job_record::{JobRecord, SKIPS_KEY};
+use crate::input_record::{Inheritance, RecordStore};
+use crate::job_record::JobRecord;
 use crate::notice;
-use crate::replay::{self, CurrentCode, End, Replayed, Request};
+use crate::request::JobRequest;
 use crate::sources::Sources;
 use crate::text::escape_control_chars;
+use differences::{Differences, KnownEdits};
+use recompute::{Finding, known_length, recompute};
+use repetition::{Decision, Repetition};
 
 /// The variable with which a user accepts the weights of another experiment.
 const FORCE_VARIABLE: &str = "MUSTER_FORCE_RESUME";
 
-/// The number of steps that are recomputed. A changed update shows only in the next gradient, and
-/// a warm-up may start with a learning rate of zero.
-const NUM_TESTED_STEPS: u64 = 3;
+/// The effect of a command on its job.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub enum Action {
+    /// The job starts or resumes.
+    #[default]
+    Train,
+    /// The job has finished, and its program runs again for the code after the loop.
+    Rerun(Rerun),
+    /// The job has finished and nothing has changed, so it is not submitted.
+    Skip {
+        /// The Unix time from which the job's output is that of the code after its loop.
+        loop_end_s: Option<f64>,
+    },
+}
 
 /// The differences between a command and the revision that trained its job's last step.
 #[derive(Debug, Default)]
@@ -34,24 +55,16 @@ pub struct Changes {
     descriptions: Vec<String>,
     /// The values of the new submission's source that identify its code.
     pub code: Source,
-}
-
-/// The result of recomputing some steps of a finished job with the changed program.
-#[derive(Debug)]
-enum Finding {
-    /// The program has more steps than the job has made.
-    HasStepsLeft,
-    /// This step has another gradient, so the training has changed.
-    Differs(u64),
-    /// The steps have their recorded gradients, or could not be compared. Neither proves anything.
-    Inconclusive,
+    pub action: Action,
+    /// Whether the user has been warned that these changes may train nothing.
+    pub has_warned: bool,
+    inheritance: Inheritance,
 }
 
 /// Reviews the jobs of one command. They share their code, so it is fetched and run only once.
 #[derive(Debug, Default)]
 pub struct Reviewer {
-    /// The edited files, by the digest of the code that they were compared with.
-    edits: BTreeMap<String, Vec<String>>,
+    known_edits: KnownEdits,
     has_recomputed: bool,
 }
 
@@ -60,9 +73,19 @@ impl Changes {
     #[must_use]
     pub fn of_new_job(sources: Option<&Sources>) -> Self {
         Self {
-            descriptions: Vec::new(),
             code: sources.map(Sources::to_source).unwrap_or_default(),
+            ..Self::default()
         }
+    }
+
+    /// Creates the input record of the submission in `store`. Returns the values for its source.
+    #[must_use]
+    pub fn start_record(&self, store: Option<&RecordStore>, spec: &JobSpec) -> Source {
+        let mut source = start_record(store, spec, &self.inheritance);
+        if let Action::Rerun(mode) = self.action {
+            source.insert(RERUN.to_owned(), mode.as_str().to_owned());
+        }
+        source
     }
 
     /// Warns that a job which had already finished has not run with these changes.
@@ -82,24 +105,40 @@ impl Changes {
     fn text(&self) -> String {
         escape_control_chars(&self.descriptions.join(", ")).to_string()
     }
+
+    /// Adopts and reports the decision about a repeated command.
+    fn follow(&mut self, job: &str, decision: Decision) {
+        self.action = decision.action;
+        self.inheritance.extend(decision.inheritance);
+        let reason = escape_control_chars(&decision.reason).to_string();
+        if let Action::Rerun(_) = self.action {
+            notice::status(&format!(
+                "job {job} has finished training; running the code after its loop again, because {reason}"
+            ));
+        } else if !reason.is_empty() {
+            note_limits(job, &[reason]);
+        }
+        self.warn_unused(job);
+        self.has_warned = true;
+    }
 }
 
 impl Reviewer {
-    /// Reports how `spec` differs from the job that it continues.
+    /// Reports how a request differs from the job that it continues, and decides what it does.
     ///
     /// # Errors
     /// Returns an error if the job has finished, and the changed program computes other gradients.
     pub async fn review(
         &mut self,
         job: &JobRecord,
-        spec: &JobSpec,
+        request: &JobRequest,
         sources: Option<&Sources>,
     ) -> Result<Changes, Failure> {
-        let spec = &Box::new(spec.clone().continuing(job.spec.table()));
-        let changes = Box::pin(self.compare(job, spec, sources)).await;
+        let spec = &Box::new(request.job.spec.clone().continuing(job.spec.table()));
+        let (mut changes, trained) = Box::pin(self.compare(job, spec, sources)).await;
         let step = job.checkpoint_step();
         // The events of a built-in model report its changes, and a script resumes by itself.
-        if changes.descriptions.is_empty() || !spec.is_program() || step == 0 {
+        if !spec.is_program() || step == 0 {
             return Ok(changes);
         }
         // The coordinator refuses these changes.
@@ -111,32 +150,45 @@ impl Reviewer {
         let has_completed =
             job.view.state == JobState::Completed && job.view.reason != NO_TRAINING_REASON;
         let is_finished = has_completed || is_at_end;
-        let finding = if !is_finished {
-            Finding::HasStepsLeft
-        } else if is_forced(spec) || self.has_recomputed {
-            Finding::Inconclusive
-        } else {
-            self.has_recomputed = true;
-            Box::pin(recompute(job, spec, &changes)).await?
-        };
-        let text = changes.text();
-        match finding {
-            Finding::HasStepsLeft => notice::note(&format!(
-                "job {name} is at step {step}, and since then {text}"
-            )),
-            Finding::Inconclusive => notice::warn(&format!(
-                "job {name} was trained to step {step}, and since then {text}; if no step \
-                 is left, the code after the loop gets the old weights. To train again, pass \
-                 --fresh or choose another name"
-            )),
-            Finding::Differs(differing_step) => {
-                return Err(Failure::bad_input(format!(
-                    "job {name} has already finished at step {step}, and since then {text}. Step \
-                     {differing_step} now has another gradient, so the job's weights belong to \
-                     another experiment; pass --fresh to replace them, or choose another name. To \
-                     use them as they are, set {FORCE_VARIABLE}=1"
-                )));
+        let has_left_loop = has_completed && job.view.reason.starts_with(LEFT_LOOP_REASON);
+        if is_finished && !has_left_loop {
+            let latest = (&job.spec, u64::MAX);
+            let last = Differences::find(job, latest, spec, sources, &mut self.known_edits);
+            let last = Box::pin(last).await;
+            let repetition = Repetition {
+                job,
+                spec,
+                trained: &trained,
+                last: &last,
+                is_requested: request.reruns || is_forced(spec),
+            };
+            let decision = Box::pin(repetition.decide()).await;
+            if let Some(decision) = decision {
+                changes.follow(name, decision);
+                return Ok(changes);
             }
+        }
+        note_limits(name, &trained.inputs.limits);
+        if !changes.descriptions.is_empty() {
+            let finding = if !is_finished {
+                Finding::HasStepsLeft
+            } else if is_forced(spec) || self.has_recomputed {
+                Finding::Inconclusive
+            } else {
+                self.has_recomputed = true;
+                Box::pin(recompute(job, spec)).await?
+            };
+            report_finding(job, &finding, &changes.text())?;
+            changes.has_warned = matches!(finding, Finding::Inconclusive);
+            if changes.has_warned && !has_left_loop {
+                changes.action = Action::Rerun(Rerun::AfterLoop);
+            }
+        }
+        if has_left_loop {
+            notice::warn(&format!(
+                "job {name} left its loop with `break` at step {step}, so this command trains it \
+                 further, and replaces its results; to end training for good, call run.stop() instead"
+            ));
         }
         Ok(changes)
     }
@@ -147,7 +199,7 @@ impl Reviewer {
         if job.revisions.is_empty() {
             return;
         }
-        let changes = Box::pin(self.compare(job, &job.spec, sources)).await;
+        let (changes, _) = Box::pin(self.compare(job, &job.spec, sources)).await;
         changes.warn_if_no_step_is_left(&job.name, &job.spec, job.checkpoint_step());
         if job.spec.is_program() && !changes.descriptions.is_empty() {
             notice::warn(&format!(
@@ -165,46 +217,94 @@ impl Reviewer {
         job: &JobRecord,
         spec: &JobSpec,
         sources: Option<&Sources>,
-    ) -> Changes {
+    ) -> (Changes, Differences) {
         let revision = job.spec_at(job.checkpoint_step());
-        let mut changes = Changes::of_new_job(sources);
-        if let Some(sources) = sources {
-            let known = revision.code_id().and_then(|id| self.edits.get(id));
-            let edited = match known {
-                Some(edited) => edited.clone(),
-                None => Box::pin(job.edited_files(&revision, u64::MAX, sources)).await,
-            };
-            changes.code = code_after(&revision, sources, &edited);
-            if !edited.is_empty() {
-                changes
-                    .descriptions
-                    .push(format!("{} changed", name_some(&edited)));
-            }
-            self.edits
-                .extend(revision.code_id().map(|id| (id.to_owned(), edited)));
-        }
-        let old = revision.table().clone().with_digested_variables();
-        let new = spec.table().clone().with_digested_variables();
-        let mut settings = old.changed(&new);
-        // A resumed job keeps the steps that it skips.
-        settings.retain(|change| change.key != SKIPS_KEY || change.new.is_some());
-        changes
-            .descriptions
-            .extend(settings.iter().map(ToString::to_string));
-        changes
+        let earlier = (&revision, u64::MAX);
+        let differences = Differences::find(job, earlier, spec, sources, &mut self.known_edits);
+        let differences = Box::pin(differences).await;
+        let edited = differences.inputs.names(|change| change.affects_training);
+        let code = sources.map(|sources| code_after(&revision, sources, &edited));
+        let changes = Changes {
+            descriptions: differences.of_training(),
+            code: code.unwrap_or_default(),
+            inheritance: differences.inputs.inheritance.clone(),
+            ..Changes::default()
+        };
+        (changes, differences)
     }
+}
+
+/// Names the changes since a job's last step, once.
+fn report_finding(job: &JobRecord, finding: &Finding, text: &str) -> Result<(), Failure> {
+    let name = &job.name;
+    let step = job.checkpoint_step();
+    match finding {
+        Finding::HasStepsLeft if job.view.state == JobState::Failed => notice::note(&format!(
+            "job {name} is at step {step}, and since then {text}. It keeps the weights with which \
+             it failed; if those have diverged, start over with --fresh, or go back with `muster \
+             rewind {name} --to STEP`"
+        )),
+        Finding::HasStepsLeft => notice::note(&format!(
+            "job {name} is at step {step}, and since then {text}"
+        )),
+        Finding::Inconclusive => notice::warn(&format!(
+            "job {name} was trained to step {step}, and since then {text}; if no step is left, \
+             the code after the loop gets the old weights. To train again, pass --fresh or choose \
+             another name"
+        )),
+        Finding::Differs(differing_step) => {
+            return Err(Failure::bad_input(format!(
+                "job {name} has already finished at step {step}, and since then {text}. Step \
+                 {differing_step} now has another gradient, so the job's weights belong to \
+                 another experiment; pass --fresh to replace them, or choose another name. To \
+                 use them as they are, set {FORCE_VARIABLE}=1"
+            )));
+        }
+    }
+    Ok(())
+}
+
+fn note_limits(job: &str, limits: &[String]) {
+    if !limits.is_empty() {
+        let limits = escape_control_chars(&limits.join(", ")).to_string();
+        notice::note(&format!(
+            "some inputs of job {job} were not checked for changes: {limits}"
+        ));
+    }
+}
+
+/// Creates the input record of a submission, and returns the value for its source.
+pub(crate) fn start_record(
+    store: Option<&RecordStore>,
+    spec: &JobSpec,
+    inheritance: &Inheritance,
+) -> Source {
+    match store.map(|store| store.create(spec, inheritance)) {
+        Some(Ok(folder)) => return Source::from([(INPUT_RECORD.to_owned(), folder)]),
+        Some(Err(error)) => notice::warn(&format!(
+            "cannot record what the program reads, so a later change may go unnoticed: {error}"
+        )),
+        None => {}
+    }
+    Source::new()
 }
 
 /// Returns the values of a source for the files that follow `revision`, of which `edited` differ.
 pub(crate) fn code_after(revision: &JobSpec, sources: &Sources, edited: &[String]) -> Source {
     let mut code = sources.to_source();
-    if !edited.is_empty() {
-        code.insert(EDITED.to_owned(), name_some(edited));
-    } else {
+    if edited.is_empty() {
         // New files, such as the job's outputs, do not make a new revision.
         let mut recorded = revision.table().source();
         code.extend(recorded.remove_entry(CODE));
         code.extend(recorded.remove_entry(EDITED));
+        return code;
+    }
+    code.insert(EDITED.to_owned(), name_some(edited));
+    if let Some(digest) = code.get_mut(CODE)
+        && revision.code_id() == Some(digest.as_str())
+    {
+        // Another variable or data set makes a new revision of the same code.
+        *digest = blake3::hash(digest.as_bytes()).to_hex().to_string();
     }
     code
 }
@@ -242,96 +342,4 @@ fn is_forced(spec: &JobSpec) -> bool {
         .or_else(|| std::env::var(FORCE_VARIABLE).ok())
         .as_deref()
         == Some("1")
-}
-
-/// Runs the changed program on steps that the job's last revision has trained.
-async fn recompute(job: &JobRecord, spec: &JobSpec, changes: &Changes) -> Result<Finding, Failure> {
-    let last_step = job.checkpoint_step();
-    let records = Box::pin(job.steps()).await?;
-    let from_step = job.start_of_revision(&records, last_step);
-    let saved = job.ledger.manifests.iter().map(|manifest| manifest.step);
-    let starts = saved
-        .chain([0])
-        .filter(|step| (from_step..last_step).contains(step));
-    // An earlier start is better than one that leaves too few steps.
-    let Some(start) = starts.max_by_key(|step| ((last_step - step).min(NUM_TESTED_STEPS), *step))
-    else {
-        return Ok(Finding::Inconclusive);
-    };
-    let has_digest = records
-        .get(&(start + 1))
-        .is_some_and(|it| it.gradient.is_some());
-    if !has_digest || !replay::is_exact(job, start + 1) {
-        return Ok(Finding::Inconclusive);
-    }
-    // A script that decides its own length may be extended unnoticed, which changes its schedule.
-    let length = known_length(job.view.total_steps);
-    let num_steps = if length == Some(last_step) {
-        NUM_TESTED_STEPS
-    } else {
-        1
-    };
-    notice::status(&format!(
-        "job {} has finished, and {}; recomputing step {} to see whether that affects training",
-        job.name,
-        changes.text(),
-        start + 1
-    ));
-    let steps = start + 1..=last_step.min(start + num_steps);
-    let (replayed, failure) = Box::pin(try_steps(job, spec, steps)).await?;
-    let new_length = replayed.last.and_then(|it| known_length(it.total_steps));
-    let is_extended = match length.zip(new_length) {
-        Some((length, new_length)) => new_length > length,
-        None if replayed.differing_step.is_some() => {
-            let next_step = last_step + 1;
-            let (next, _) = Box::pin(try_steps(job, spec, next_step..=next_step)).await?;
-            next.last.is_some()
-        }
-        None => false,
-    };
-    if is_extended {
-        return Ok(Finding::HasStepsLeft);
-    }
-    if let Some(step) = replayed.differing_step {
-        return Ok(Finding::Differs(step));
-    }
-    if let Some(failure) = failure {
-        notice::note(&format!("nothing was compared: {}", failure.text));
-    }
-    Ok(Finding::Inconclusive)
-}
-
-/// Computes steps with the changed program until one differs. Also returns the failure that has
-/// ended the program early, if any.
-async fn try_steps(
-    job: &JobRecord,
-    spec: &JobSpec,
-    steps: RangeInclusive<u64>,
-) -> Result<(Replayed, Option<Failure>), Failure> {
-    let mut spec = spec.clone();
-    job.copy_skips(&mut spec);
-    let request = Request {
-        step: *steps.end(),
-        latest_start: Some(steps.start() - 1),
-        current_code: Some(CurrentCode {
-            first_step: *steps.start(),
-            spec: Some(Box::new(spec)),
-        }),
-        stops_at_difference: true,
-        is_quiet: true,
-        ..Request::default()
-    };
-    match Box::pin(replay::attempt(job, &request)).await {
-        Ok((replayed, End::Done)) => Ok((replayed, None)),
-        Ok((replayed, End::Failed(failure))) => Ok((replayed, Some(failure))),
-        Ok((_, End::Interrupted | End::Quit)) => Err(Failure::interrupted(
-            "stopped before the job started; nothing was changed",
-        )),
-        Err(failure) => Ok((Replayed::default(), Some(failure))),
-    }
-}
-
-/// Returns a reported number of steps, unless it means that the script decides when to stop.
-fn known_length(total_steps: u64) -> Option<u64> {
-    (1..MAX_STEPS).contains(&total_steps).then_some(total_steps)
 }

@@ -1,4 +1,5 @@
-//! The code and configuration files of a program, which identify its revisions.
+//! A guess at the code and configuration files of a program, from the names in its folder. They
+//! identify its revisions, and are compared if a revision has no [`crate::input_record`].
 //!
 //! A local run saves them as `code/DIGEST.tar` in the job's directory, so that its steps can be
 //! replayed after an edit. Release 0.4.0 saved `code/HISTORY.tar`, for that history and later ones.
@@ -10,7 +11,7 @@ use std::{fs, io};
 
 use muster_cluster::job::Table;
 use muster_cluster::job::source::{CODE, Source};
-use muster_program::snapshot::{FileKind, Index, hash_file, is_config, is_output};
+use muster_program::snapshot::{FileKind, Index, hash_file};
 use muster_storage::archive;
 
 const CODE_DIR: &str = "code";
@@ -31,12 +32,27 @@ const MAX_NAMES: usize = 1_000_000;
 const MAX_NAMED_FILES: usize = 16;
 const MAX_PATH_BYTES: usize = 1024;
 
+/// The words that mark a JSON file in a subfolder as a setting, in the singular.
+const CONFIG_WORDS: [&str; 9] = [
+    "conf",
+    "config",
+    "configuration",
+    "cfg",
+    "param",
+    "parameter",
+    "hparam",
+    "recipe",
+    "setting",
+];
+
 /// The current files of a program.
 #[derive(Debug)]
 pub struct Sources {
     root: PathBuf,
     excluded: Vec<PathBuf>,
     archive: Vec<u8>,
+    /// Whether the folder was too large to be searched or saved whole.
+    pub(crate) is_partial: bool,
     /// The hash of each file that the command names. It may be ignored, or outside the folder.
     named: BTreeMap<String, String>,
     digest: String,
@@ -46,7 +62,7 @@ impl Sources {
     /// Reads the sources in `root`, except those in the `excluded` paths. A folder that this machine
     /// cannot read has none.
     pub(crate) fn read(root: &Path, command: &[String], excluded: Vec<PathBuf>) -> Self {
-        let archive = pack(root, command, &excluded).unwrap_or_default();
+        let (archive, is_partial) = pack(root, command, &excluded).unwrap_or_default();
         let names = named_files(root, command).into_iter();
         let hashes = names.filter_map(|name| Some((hash_file(&root.join(&name)).ok()?, name)));
         let named: BTreeMap<String, String> = hashes.map(|(hash, name)| (name, hash)).collect();
@@ -59,6 +75,7 @@ impl Sources {
             root: root.to_owned(),
             excluded,
             archive,
+            is_partial,
             named,
             digest: hasher.finalize().to_hex().to_string(),
         }
@@ -188,7 +205,7 @@ fn is_source(name: &str, bytes: u64) -> bool {
     let kind = FileKind::of(name);
     let folder = name.rsplit_once('/').map(|(folder, _)| folder);
     // Most JSON files in other folders are samples or outputs.
-    let is_data = name.ends_with(".json") && folder.is_some() && !is_config("", name);
+    let is_data = name.ends_with(".json") && folder.is_some() && !has_config_word(name);
     kind.is_code()
         || kind == FileKind::Config
             && bytes <= MAX_CONFIG_BYTES
@@ -196,7 +213,21 @@ fn is_source(name: &str, bytes: u64) -> bool {
             && !folder.is_some_and(is_output)
 }
 
-fn pack(root: &Path, command: &[String], excluded: &[PathBuf]) -> io::Result<Vec<u8>> {
+fn has_config_word(name: &str) -> bool {
+    let name = name.to_lowercase();
+    let mut words = name.split(|c: char| !c.is_alphabetic());
+    words.any(|word| CONFIG_WORDS.contains(&word.trim_end_matches('s'))) && !is_output(&name)
+}
+
+/// Whether an option or a path has a word that usually marks a program's results.
+fn is_output(text: &str) -> bool {
+    let text = text.to_lowercase();
+    let mut words = text.split(|c: char| !c.is_alphabetic());
+    words.any(|word| word.starts_with("out") || word.starts_with("save"))
+}
+
+/// Returns the archive of the sources, and whether it may lack some.
+fn pack(root: &Path, command: &[String], excluded: &[PathBuf]) -> io::Result<(Vec<u8>, bool)> {
     let kind = |name: &Path| FileKind::of(&name.to_string_lossy());
     let selection = archive::select(root, excluded, MAX_BYTES)?;
     let mut files = selection.files;
@@ -224,6 +255,7 @@ fn pack(root: &Path, command: &[String], excluded: &[PathBuf]) -> io::Result<Vec
     });
     let mut names = Vec::new();
     let mut remaining = MAX_BYTES;
+    let num_files = files.len();
     for (name, bytes) in files {
         if let Some(rest) = remaining.checked_sub(bytes) {
             remaining = rest;
@@ -232,7 +264,7 @@ fn pack(root: &Path, command: &[String], excluded: &[PathBuf]) -> io::Result<Vec
     }
     let mut bytes = Vec::new();
     archive::pack_readable(root, &names, &mut bytes)?;
-    Ok(bytes)
+    Ok((bytes, selection.is_partial || names.len() < num_files))
 }
 
 #[cfg(test)]

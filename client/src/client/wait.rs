@@ -32,6 +32,14 @@ impl JobEnd {
             json: record.json.clone(),
         })
     }
+
+    /// Whether the job's program has failed. A finished job whose program fails when it runs again
+    /// is still `completed`.
+    #[must_use]
+    pub fn has_program_failed(&self) -> bool {
+        let event = serde_json::from_str::<serde_json::Value>(&self.json);
+        event.is_ok_and(|event| !event["exit_code"].is_null())
+    }
 }
 
 /// The results of the jobs that were passed to [`Client::wait_for_jobs`].

@@ -70,7 +70,7 @@ impl ClusterState {
                 return Err(Refusal::ForeignJob(name.to_string()));
             } else if !job.has_ended() {
                 pending.insert(name.clone(), *condition);
-            } else if !condition.is_met(job.has_completed()) {
+            } else if !condition.is_met(job.has_succeeded()) {
                 return Err(Refusal::Queue(format!(
                     "job {} needs job {name} to {}, but it has already ended ({}); submit that job \
                      again, or remove the dependency",

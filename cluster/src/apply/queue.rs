@@ -134,7 +134,7 @@ impl ClusterState {
             return;
         };
         Arc::make_mut(job).queue.ended_ms = Some(stamp_ms);
-        let has_completed = job.has_completed();
+        let has_succeeded = job.has_succeeded();
         self.dependents.retain(|dependent| {
             let dependent = self.jobs.get_mut(dependent);
             let Some(dependent) = dependent.filter(|dependent| !dependent.has_ended()) else {
@@ -142,7 +142,7 @@ impl ClusterState {
             };
             if let Some(condition) = dependent.queue.pending.get(name).copied() {
                 let queue = &mut Arc::make_mut(dependent).queue;
-                if condition.is_met(has_completed) {
+                if condition.is_met(has_succeeded) {
                     queue.pending.remove(name);
                 } else {
                     queue.failed_dependency.get_or_insert_with(|| name.clone());

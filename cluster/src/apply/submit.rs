@@ -138,10 +138,12 @@ impl ClusterState {
         } else {
             None
         };
+        let mut discarded = Vec::new();
         if is_fresh {
             if !job.has_ended() && !has_no_processes {
                 return Err(Refusal::StillRunning(name));
             }
+            discarded = job.take_checkpoints_of_short_start();
             job.start_over(&spec.owner, submission.new_id);
         } else if checkpoints.is_none() {
             if changes.iter().any(|change| !change.is_resumable()) {
@@ -181,7 +183,11 @@ impl ClusterState {
             // The previous run did not end the job, but none of its processes is alive.
             job.end(job.outcome_at_checkpoint(OutcomeKind::Interrupted, String::new()));
         }
+        let has_same_owner = job.spec.owner == spec.owner;
         job.queue(spec, self.stamp_ms);
+        if has_same_owner {
+            job.replaced_checkpoints = discarded;
+        }
         if let Some(checkpoints) = checkpoints {
             job.import(checkpoints);
         }

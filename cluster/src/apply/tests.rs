@@ -298,7 +298,15 @@ fn oldest_checkpoints_are_dropped_beyond_the_keep_limit() {
     for step in [10, 20, 30] {
         let manifest = manifest(History(1), Generation(1), step);
         let job = job("a");
-        apply(&mut state, Command::CommitManifest { job, manifest }).unwrap();
+        apply(
+            &mut state,
+            Command::CommitManifest {
+                job,
+                manifest,
+                keeps_previous: false,
+            },
+        )
+        .unwrap();
     }
     let steps: Vec<u64> = state.jobs[&job("a")]
         .manifests
@@ -316,7 +324,15 @@ fn corrupt_checkpoint_is_discarded_unless_it_is_the_only_one() {
     for step in [10, 20] {
         let manifest = manifest(History(1), Generation(1), step);
         let job = job("a");
-        apply(&mut state, Command::CommitManifest { job, manifest }).unwrap();
+        apply(
+            &mut state,
+            Command::CommitManifest {
+                job,
+                manifest,
+                keeps_previous: false,
+            },
+        )
+        .unwrap();
     }
     let reject = |step| Command::RejectManifest {
         job: job("a"),

@@ -22,6 +22,10 @@ pub const SEED: &str = "seed";
 pub const MASTER_WEIGHTS: &str = "master_weights";
 /// Present if the job only holds resources for `muster shell`.
 pub const SHELL: &str = "shell";
+/// The folder in which the program records what it reads during this submission. See ADR 74.
+pub const INPUT_RECORD: &str = "input_record";
+/// Present if the job had finished, and only the code after its loop is expected to run.
+pub const RERUN: &str = "rerun";
 
 /// The size limit of all keys and values together.
 const MAX_BYTES: usize = 32 << 10;

@@ -23,7 +23,8 @@ pub struct Outcome {
     pub metrics: BTreeMap<String, f64>,
     /// The peak resident memory of each rank in the final world; 0 if unknown.
     pub peak_memory_bytes: Vec<u64>,
-    /// Set if the job failed because the user's program failed.
+    /// Set if the job failed because the user's program failed, or if the program of a finished job
+    /// failed when it ran again.
     pub program_failure: Option<ProgramFailure>,
 }
 

@@ -33,6 +33,8 @@ pub(crate) struct SentDirectives {
     /// The step of the latest checkpoint announced to the process, and whether the process was
     /// asked to write the checkpoint's metadata file.
     pub committed: Option<(Step, bool)>,
+    /// The number of replaced checkpoints that the process was last asked to delete.
+    pub num_replaced: usize,
     /// For a standby, the last directive that listed the processes to replicate the state from.
     pub follow: Option<v1::Follow>,
 }

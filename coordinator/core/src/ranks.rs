@@ -437,6 +437,13 @@ impl WorldTracker {
         })
     }
 
+    /// Whether the checkpoint of `step` is written because a rank is about to fail or to leave.
+    #[must_use]
+    pub fn is_checkpoint_before_exit(&self, step: Step) -> bool {
+        let mut parts = self.checkpoint_parts.values().flatten();
+        parts.any(|part| part.step == step.0 && part.is_before_exit)
+    }
+
     /// Returns the peak memory of each rank in rank order, with 0 for ranks that did not report it.
     #[must_use]
     pub fn peak_memory_bytes(&self, world: &World) -> Vec<u64> {

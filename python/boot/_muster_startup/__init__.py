@@ -2,7 +2,9 @@
 
 - ``plan`` reads the launch plan, which decides everything that the other modules do.
 - ``imports`` delays a change to a module until the program imports it.
-- ``snapshot`` loads the submitted version of the program's code.
+- ``inputs`` records what the program reads and writes, apart from the operations that are ``unobserved``.
+- ``saved_files`` gives the program the version of an edited file that is in that record, or in its ``snapshot``.
+- ``patches`` replaces the functions of libraries.
 - ``sandbox`` keeps a trial run from changing files and from publishing.
 - ``fork_server`` starts programs from a preloaded interpreter, and ``preloading`` checks that this made no difference.
 - ``main_module`` runs a script or a module as ``python`` does.
@@ -31,15 +33,19 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from types import ModuleType
 
-__all__ = ["exits", "prepare_program", "prompts", "start", "start_late", "when_imported"]
+    from .saved_files import SavedFiles
+
+__all__ = ["exits", "prepare_program", "prompts", "start", "start_late", "start_recording", "when_imported"]
 
 # The program may start a tool that has an older Python of its own.
-_OLDEST_SANDBOXED_PYTHON = (3, 9)
+_OLDEST_OBSERVED_PYTHON = (3, 9)
 
 # Set for the children of a process with PyTorch, which must not all draw the same random numbers. A launcher has none.
 _CHILD_VARIABLE = "MUSTER_PROGRAM_SEEDED"
 
 has_started = False
+
+_saved_files: "SavedFiles | None" = None
 
 
 def start(import_site_module: "Callable[[], None]") -> None:
@@ -50,18 +56,14 @@ def start(import_site_module: "Callable[[], None]") -> None:
     if plan is None:
         import_site_module()
         return
-    if plan.snapshot:
-        from .snapshot import Snapshot
-
-        snapshot = Snapshot(plan.snapshot)
-        snapshot.restart_if_script_is_edited()
-        snapshot.redirect_imports()
+    saved_files = _redirect_imports(plan)
+    if saved_files and not plan.is_preloading:
+        start_recording(plan)
+        saved_files.restart_if_script_is_edited()
     _enter_sandbox(plan)
     try:
         import_site_module()
     finally:
-        if plan.snapshot:
-            snapshot.redirect_configs()
         # A preloaded interpreter gets a new plan for each program that it forks.
         if not plan.is_preloading:
             prepare_program(plan)
@@ -70,20 +72,54 @@ def start(import_site_module: "Callable[[], None]") -> None:
 def start_late() -> None:
     """Prepares a process whose script is already running, and so may have set its seeds."""
     plan = read_plan()
-    if plan is not None:
-        _enter_sandbox(plan)
-        _install_hooks(plan)
+    if plan is None:
+        return
+    _enter_sandbox(plan)
+    saved_files = _redirect_imports(plan)
+    _observe_program(plan)
+    if saved_files and saved_files.recorder:
+        saved_files.recorder.note_late_start()
+    _install_hooks(plan)
 
 
 def prepare_program(plan: LaunchPlan) -> None:
     """Prepares a process that is about to run its script."""
+    _observe_program(plan)
     _install_hooks(plan)
     if plan.kind != "script":
         _seed_generators()
 
 
+def start_recording(plan: LaunchPlan) -> None:
+    """Starts the input record, unless that has been done."""
+    if _saved_files and plan.inputs and sys.version_info >= _OLDEST_OBSERVED_PYTHON:
+        from . import inputs
+
+        _saved_files.recorder = inputs.start(plan)
+
+
+def _redirect_imports(plan: LaunchPlan) -> "SavedFiles | None":
+    global _saved_files
+    if plan.snapshot or plan.inputs:
+        from .saved_files import SavedFiles
+
+        _saved_files = SavedFiles(plan)
+        _saved_files.redirect_imports()
+    return _saved_files
+
+
+def _observe_program(plan: LaunchPlan) -> None:
+    start_recording(plan)
+    if _saved_files is None:
+        return
+    if _saved_files.recorder:
+        _saved_files.recorder.begin_program(plan)
+    if sys.version_info >= _OLDEST_OBSERVED_PYTHON:
+        _saved_files.redirect_open(plan)
+
+
 def _enter_sandbox(plan: LaunchPlan) -> None:
-    if plan.sandbox_folder and sys.version_info >= _OLDEST_SANDBOXED_PYTHON:
+    if plan.sandbox_folder and sys.version_info >= _OLDEST_OBSERVED_PYTHON:
         from . import sandbox
 
         sandbox.install(plan.sandbox_folder)

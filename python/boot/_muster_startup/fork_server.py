@@ -129,6 +129,10 @@ def main() -> None:
     os.dup2(2, 1)
     preload = json.loads(requests.readline())
     modules = preload["modules"]
+    plan = read_plan()
+    if plan and not preload["is_guess"]:
+        # The user's own modules may read files and variables when they are imported.
+        startup.start_recording(plan)
     prepare(modules)
     if is_fork_unsafe():
         # The keeper starts the program directly when this process exits.

@@ -16,7 +16,18 @@ class SnapshotPlan:
     def __init__(self, values: "dict[str, Any]") -> None:
         self.root: str = values["root"]
         self.folder: str = values["folder"]
-        self.edited_configs: list[str] = values["edited_configs"]
+        self.pinned_files: list[str] = values["pinned_files"]
+
+
+class InputsPlan:
+    """The place of the record of what the program reads."""
+
+    def __init__(self, values: "dict[str, Any]") -> None:
+        self.folder: str = values["folder"]
+        self.project: str = values["project"]
+        # If the job has finished, either "after_loop" or "missing_outputs".
+        self.rerun: str | None = values["rerun"]
+        self.submitted_s: int | None = values["submitted_s"]
 
 
 class LaunchPlan:
@@ -25,10 +36,12 @@ class LaunchPlan:
     def __init__(self, values: "dict[str, Any]") -> None:
         # One of "script", "run" and "groups".
         self.kind: str = values["kind"]
+        self.job: str | None = values["job"]
         self.is_first: bool = values["is_first"]
         self.is_preloading: bool = values["is_preloading"]
         self.adapted_replicas: int | None = values.get("adapted_replicas")
         self.snapshot = SnapshotPlan(values["snapshot"]) if values["snapshot"] else None
+        self.inputs = InputsPlan(values["inputs"]) if values["inputs"] else None
         self.sandbox_folder: str | None = values["sandbox_folder"]
         self.exits_folder: str | None = values["exits_folder"]
         self.relaunch_file: str | None = values["relaunch_file"]

@@ -13,6 +13,7 @@ from dataclasses import dataclass, fields
 from typing import Any
 
 from muster._host.rank import Rank
+from muster._host.relaunch import second_loop_error
 from muster._plan import launch_plan
 from muster._serialize import dumps, loads
 from muster._types import JsonObject
@@ -60,7 +61,7 @@ class Connection:
 
     def __init__(self, num_slices: int, settings: Settings) -> None:
         if Rank.is_connected:
-            raise RuntimeError("a program on a rank can have only one training loop: pass all models to one muster.Run")
+            raise second_loop_error()
         Rank.is_connected = True
         self.num_shards = num_slices
         self.not_finite = settings.not_finite

@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 
 from muster._host.files import accessible_path
-from muster._host.relaunch import require_ranks
+from muster._host.relaunch import require_ranks, second_loop_error
 from muster._host.tree import parent_and_sibling
 from muster._plan import launch_plan
 from muster._tensors.memory import create_file, map_file
@@ -309,7 +309,7 @@ def create_host(hello: JsonObject, num_shards: int, num_elements: int, length: i
     address = launch_plan().socket
     if address:
         if Rank.is_connected:
-            raise RuntimeError("a program on a rank can have only one training loop: pass all models to one muster.Run")
+            raise second_loop_error()
         Rank.is_connected = True
         return Rank(address, hello, length)
     require_ranks(num_shards)

@@ -64,6 +64,26 @@ def require_ranks(num_shards: int, is_default: bool = False) -> None:
     raise SystemExit(f"each of the {world_size} processes (WORLD_SIZE) would train its muster.Run alone; {advice}")
 
 
+def second_loop_error() -> BaseException:
+    """Return the error for a program that starts a second run, although a job has one training state."""
+    if is_hydra_multirun():
+        return SystemExit(
+            "error: Hydra's --multirun trains several settings in one process, but a job holds one; remove that option,"
+            " and start a job for each: for lr in 0.1 0.01; do muster run --name lr-$lr train.py lr=$lr; done"
+        )
+    return RuntimeError(
+        "a program on a rank can have only one training loop: pass all models to one muster.Run, or start a job with"
+        " its own --name for each fold or setting"
+    )
+
+
+def is_hydra_multirun() -> bool:
+    """Return whether Hydra is running one setting of a sweep."""
+    config = getattr(sys.modules.get("hydra.core.hydra_config"), "HydraConfig", None)
+    # Only the jobs of a sweep have a number.
+    return bool(config and config.initialized() and "num" in config.get().job)
+
+
 def watch_for_stock_trainer() -> None:
     """Have the program started as a torchrun script if a framework trains before it has created a run.
 

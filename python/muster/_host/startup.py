@@ -8,10 +8,24 @@ import runpy
 import sys
 from collections.abc import Callable
 from types import ModuleType
+from typing import Protocol
 
 from muster._plan import launch_plan
 
 _PACKAGE = "_muster_startup"
+
+
+class InputRecorder(Protocol):
+    """The part of the package that records what the program reads, and needs to know the phase for that."""
+
+    def enter_loop(self) -> None: ...
+
+    def complete_step(self) -> None: ...
+
+    def leave_loop(self, step: int) -> None: ...
+
+    def protect_results(self) -> str | None:
+        """If no process has trained a step, protect the job's earlier results, and return a clause that says how."""
 
 
 def load() -> None:
@@ -47,3 +61,9 @@ def when_imported(name: str, callback: Callable[[ModuleType], None]) -> None:
     """Call ``callback`` with a module, now or at the end of its import."""
     if package := sys.modules.get(_PACKAGE):
         package.when_imported(name, callback)
+
+
+def input_recorder() -> InputRecorder | None:
+    """Return the recorder of a program on a rank. A trial has none, nor has the command of an earlier release."""
+    module = sys.modules.get(f"{_PACKAGE}.inputs")
+    return module.recorder if module and launch_plan().is_on_rank else None

@@ -8,6 +8,7 @@ from types import FrameType
 
 from muster._checks.variables import LoopVariables
 from muster._data.sources import DatasetSource
+from muster._host import startup
 from muster._host.console import claim_progress_display, has_progress_bar
 from muster._loop.actions import Action, Finish, Seek
 from muster._loop.backend import Backend
@@ -41,6 +42,7 @@ class OuterLoop:
         self._has_abandoned_step = False
         self._has_finished = False
         self._evaluates_every_epoch = False
+        self._recorder = startup.input_recorder()
 
     @property
     def has_started(self) -> bool:
@@ -127,6 +129,8 @@ class OuterLoop:
         These cases cannot be distinguished here. The rank waits for the program's exit code, and keeps the step only if
         that is 0.
         """
+        if self._recorder:
+            self._recorder.leave_loop(self._context.step)
         if not self.backend.supports_break:
             self._has_abandoned_step = True
             self.backend.leave_loop("invalid")
@@ -149,6 +153,8 @@ class OuterLoop:
             self._context.warnings.warn(notice, f"resuming at step {self._context.step}: {notice}")
 
     def _connect(self) -> None:
+        if self._recorder:
+            self._recorder.enter_loop()
         self._plan_state()
         self._backend = self._create_backend(self._context)
         self._endpoint = self._backend.connect()
@@ -236,10 +242,25 @@ class OuterLoop:
             context.identity.check_finished(context.step)
         for name, parameter in self._state.parameters:
             if local(parameter).isnan().any():
-                context.warnings.warn("NaN", f"{name} contains NaN after the last step; lower the learning rate")
+                advice = "start over with --fresh and a lower learning rate, or go back with `muster rewind`"
+                context.warnings.warn("NaN", f"{name} contains NaN after the last step; {advice}")
+        if self._recorder:
+            self._warn_if_nothing_was_trained(self._recorder)
+            self._recorder.leave_loop(context.step)
+
+    def _warn_if_nothing_was_trained(self, recorder: startup.InputRecorder) -> None:
+        if self._context.step and (protection := recorder.protect_results()):
+            self._context.warnings.warn(
+                "no steps",
+                "no step was left, so the code after the loop has the trained weights and run.state, but the loop's"
+                f" other variables have their initial values; {protection}",
+            )
 
     def _begin_step(self, step: Step, action: Action) -> None:
         context = self._context
+        if self._recorder:
+            # The program may have left this loop or an earlier one.
+            self._recorder.enter_loop()
         if not context.hooks.prints_notices:
             self.print_notices()
         if context.probe:
@@ -281,6 +302,8 @@ class OuterLoop:
             step._monitor.end_step()
             context.step += 1
             self.is_counted = True
+            if self._recorder:
+                self._recorder.complete_step()
             if context.probe:
                 context.probe.end_step()
         self.backend.after_save()

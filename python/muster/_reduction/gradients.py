@@ -62,9 +62,14 @@ class NotFinite:
         last_resort = 'pass your GradScaler to muster.Run, or skip such updates with muster.Run(..., not_finite="skip")'
         if launch_plan().adapted_replicas:
             last_resort = "or skip such updates with --set train.not_finite=skip"
-        return FloatingPointError(
-            f"step {step + 1} was not applied: {self.cause()}; lower the learning rate, fix the data, {last_resort}"
-        )
+        advice = f"lower the learning rate, fix the data, {last_resort}"
+        message = f"step {step + 1} was not applied: {self.cause()}; {advice}"
+        if launch_plan().is_on_rank and step:
+            message += (
+                ". The job resumes with its last weights; if those have diverged, start over with --fresh, or go back"
+                f" with `muster rewind {launch_plan().job} --to STEP`"
+            )
+        return FloatingPointError(message)
 
 
 class Gradients:

@@ -94,9 +94,10 @@ def recompute_rates(scheduler: Any, num_schedulers: int) -> None:
     """Set the learning rates from a changed schedule. Many schedulers derive each rate from the previous one."""
     is_closed_form = pytorch.closed_form.exists(scheduler)
     if pytorch.inner_schedulers.exists(scheduler) or (is_closed_form and num_schedulers > 1):
-        raise RuntimeError(
-            f"the settings of {type(scheduler).__name__} have changed, which cannot be applied to a combination of"
-            " schedulers in the middle of a run; change them back, or start over with --fresh"
+        raise SystemExit(
+            f"error: the settings of {type(scheduler).__name__} have changed, which cannot be applied to a combination"
+            " of schedulers in the middle of a run. To continue this job, keep the schedule as it was, even for more"
+            " epochs; to train with the new one, start over with --fresh. A single LambdaLR can be extended"
         )
     if is_closed_form:
         compute_rates = pytorch.closed_form(scheduler)
@@ -163,9 +164,9 @@ def apply_changes(saved: Any, before: tuple[str, Settings], now: tuple[str, Sett
         elif dumps(parent[key]) == dumps(old[path]):
             parent[key] = new[path]
         else:
-            raise RuntimeError(
-                f"{change}, but training has since changed it to {parent[key]}; change it back, or start over with"
-                " --fresh"
+            raise SystemExit(
+                f"error: {change}, but training has since changed it to {parent[key]}; change it back, or start over"
+                " with --fresh"
             )
         if key not in (*_BASE_RATES, pytorch.last_rates.name):
             changes.append(change)

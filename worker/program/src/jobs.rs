@@ -25,6 +25,7 @@ use muster_training::spike;
 use crate::container::{Container, RUNTIME, RUNTIME_LABEL};
 use crate::environment::Framework;
 use crate::hang::HangPolicy;
+use crate::input_record::RecordPlan;
 use crate::launch::plan::LaunchPlan;
 pub use adapt::{ADAPT_PATH, is_adapted};
 pub use groups::group_conflict;
@@ -447,7 +448,10 @@ impl ProgramSpec {
             requirements: table.get("program.requirements").map(PathBuf::from),
             image: ImageSpec::from_table(table)?,
             container: None,
-            plan: LaunchPlan::default(),
+            plan: LaunchPlan {
+                record: RecordPlan::from_table(table),
+                ..LaunchPlan::default()
+            },
             variables: pairs.ok_or_else(|| table.unknown("program.variables", "NAME=value"))?,
             framework: framework.transpose()?,
             threads: table.value("program.threads")?,

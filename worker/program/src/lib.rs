@@ -21,7 +21,8 @@
 //! 16. [`input`]: connects the first rank of a local run to its launcher's standard input.
 //! 17. [`launch`]: the job that a command line asks for, and the plan with which its program starts.
 //! 18. [`container`]: moves a keeper into the container of its job's image.
-//! 19. `shared_files`: passes a rank's anonymous files to a program in a container.
+//! 19. [`input_record`]: the folder in which a program records what it reads.
+//! 20. `shared_files`: passes a rank's anonymous files to a program in a container.
 //!
 //! This crate does not manage worlds or talk to coordinators.
 //!
@@ -39,6 +40,7 @@ pub mod group;
 pub mod hang;
 pub mod idle;
 pub mod input;
+pub mod input_record;
 pub mod jobs;
 pub mod keeper;
 pub mod launch;

@@ -8,10 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::environment::VISIBLE_GPUS_ENV_VAR;
 use crate::jobs::ProgramSpec;
-use crate::launch::plan::SnapshotPlan;
 use crate::launch::relaunch_variable;
 use crate::log_files::LogFiles;
-use crate::snapshot::read_index;
 
 /// The environment variable that holds a [`Node`], as JSON.
 const NODE_ENV_VAR: &str = "MUSTER_NODE";
@@ -42,9 +40,9 @@ pub struct Node {
     /// Whether the program must see no GPU.
     #[serde(default)]
     pub hides_gpus: bool,
-    /// The snapshot with the code of a local run, on the machines that share the job's directory.
+    /// This node's own input record, in case it does not share the job's directory.
     #[serde(default)]
-    pub snapshot: Option<PathBuf>,
+    pub input_record: Option<PathBuf>,
 }
 
 impl Node {
@@ -79,15 +77,8 @@ impl Node {
             program.variables.push(relaunch_variable(file));
             program.plan.relaunch_file = Some(file.clone());
         }
-        if let Some(root) = &self.snapshot
-            && read_index(root).is_ok()
-        {
-            program.plan.snapshot = Some(SnapshotPlan {
-                root: root.clone(),
-                folder: self.folder.clone(),
-                edited_configs: Vec::new(),
-            });
-        }
+        let records = &mut program.plan.record.folders;
+        records.extend(self.input_record.clone());
         if self.hides_gpus {
             let no_gpus = (VISIBLE_GPUS_ENV_VAR.to_owned(), String::new());
             program.variables.push(no_gpus);

@@ -4,10 +4,11 @@
 //! lead to the user's data. Only the code comes from the snapshot:
 //!
 //! - Python loads the submitted version of each script and module (`python/boot`).
-//! - An edited script or configuration file that the command names is replaced by its copy.
-//! - If neither is possible, the edited file is named and the program does not start.
+//! - It also reads the submitted version of each small file that the command names.
+//! - An edited shell script or executable that the command names is replaced by its copy.
+//! - If edited code would run nevertheless, the file is named and the program does not start.
 //!
-//! Other files are not checked, because the job itself may change them.
+//! Other files are not replaced, because the job itself may change them.
 
 mod index;
 mod origin;
@@ -36,21 +37,9 @@ pub const FRESH_INPUT: &str = "program.fresh";
 pub const FILES_DIR: &str = "files";
 
 const INDEX_FILE: &str = "index.json";
-/// The subdirectory with the copies of configuration files that programs get, and may overwrite.
-const CONFIGS_DIR: &str = "configs";
 
-/// The words that mark a file as a setting, in the singular.
-const CONFIG_WORDS: [&str; 9] = [
-    "conf",
-    "config",
-    "configuration",
-    "cfg",
-    "param",
-    "parameter",
-    "hparam",
-    "recipe",
-    "setting",
-];
+/// The size limit of a file that is read in its submitted version because the command names it.
+const MAX_PINNED_BYTES: u64 = 1 << 20;
 
 /// Completes an unpacked snapshot in the directory `root`.
 ///
@@ -105,24 +94,47 @@ impl SharedSnapshot {
 
     /// Returns the part of a launch plan that makes the keeper and Python use this snapshot.
     #[must_use]
-    pub fn plan(&self) -> SnapshotPlan {
+    pub fn plan(&self, command: &[String]) -> SnapshotPlan {
+        let pinned = self.named_small_files(command).into_iter();
         SnapshotPlan {
             root: self.root.clone(),
             folder: self.folder.clone(),
-            edited_configs: Vec::new(),
+            pinned_files: pinned.map(str::to_owned).collect(),
         }
     }
 
     /// Like [`Self::plan`], but Python also opens the submitted version of each edited
     /// configuration file. A job itself must not do so, because it may have made the edit.
     #[must_use]
-    pub fn plan_with_configs(&self) -> SnapshotPlan {
-        let mut plan = self.plan();
+    pub fn plan_with_configs(&self, command: &[String]) -> SnapshotPlan {
+        let mut plan = self.plan(command);
         if self.index.over_limit.is_none() {
             let names = self.edited(&[FileKind::Config]).into_iter();
-            plan.edited_configs = names.map(str::to_owned).collect();
+            plan.pinned_files.extend(names.map(str::to_owned));
         }
         plan
+    }
+
+    /// Returns the small files among a command's arguments, other than scripts. Without the files
+    /// themselves, it returns the configuration files whose edits must be refused.
+    #[must_use]
+    pub fn named_small_files(&self, command: &[String]) -> Vec<&str> {
+        let is_small = |name: &&str| {
+            let copy = self.root.join(FILES_DIR).join(name).metadata();
+            self.index.over_limit.is_some() || copy.is_ok_and(|it| it.len() <= MAX_PINNED_BYTES)
+        };
+        let arguments = command.iter().skip(1);
+        let names = arguments.filter_map(|word| {
+            self.name_of(word)
+                .or_else(|| self.name_of(word.split_once('=')?.1))
+        });
+        // The first Python file is the script. A later one may be read as a configuration.
+        let mut files = command.iter().filter_map(|word| self.name_of(word));
+        let script = files.find(|name| FileKind::of(name) == FileKind::Python);
+        names
+            .filter(|name| FileKind::of(name) != FileKind::Script && Some(*name) != script)
+            .filter(is_small)
+            .collect()
     }
 
     /// Returns the files of these kinds that differ from their submitted version, or are missing.
@@ -153,9 +165,9 @@ impl SharedSnapshot {
         // The texts that may start further scripts.
         let mut scripts = Vec::new();
         for (position, word) in command.iter().enumerate() {
-            let (option, value) = match word.split_once('=') {
-                Some((option, value)) if option.starts_with('-') => (option, value),
-                _ => (command[position.saturating_sub(1)].as_str(), word.as_str()),
+            let value = match word.split_once('=') {
+                Some((option, value)) if option.starts_with('-') => value,
+                _ => word.as_str(),
             };
             let is_on_path = position == 0 && !word.contains('/');
             let Some(name) = self.name_of(value).filter(|_| !is_on_path) else {
@@ -166,7 +178,6 @@ impl SharedSnapshot {
             let is_script = kind == FileKind::Script || kind == FileKind::Other && position == 0;
             let text = is_script.then(|| self.submitted_text(name));
             let is_input = is_script
-                || kind == FileKind::Config && is_config(option, name)
                 // Without a copy, Python's hook could only fail the program after it has started.
                 || kind == FileKind::Python && self.index.over_limit.is_some();
             if is_input && self.is_edited(name) {
@@ -180,7 +191,7 @@ impl SharedSnapshot {
         Ok(redirected)
     }
 
-    /// Returns the submitted copy of an edited file that the command names.
+    /// Returns the submitted copy of an edited script that the command names.
     fn copy_to_run(&self, name: &str, text: &str) -> Result<PathBuf, String> {
         if self.index.over_limit.is_some() {
             return Err(self.refusal(&[name], "the folder was too large to be sent"));
@@ -189,30 +200,7 @@ impl SharedSnapshot {
         if shell::uses_own_path(text) {
             return Err(self.refusal(&[name], "it uses its own path"));
         }
-        if FileKind::of(name) != FileKind::Config {
-            return Ok(self.root.join(FILES_DIR).join(name));
-        }
-        match self.copy_configs() {
-            Ok(()) => Ok(self.root.join(CONFIGS_DIR).join(name)),
-            Err(error) => Err(self.refusal(&[name], &format!("it cannot be copied ({error})"))),
-        }
-    }
-
-    /// Restores the copies of all configuration files, which may include each other. A program that
-    /// writes to its copy then cannot damage the snapshot.
-    fn copy_configs(&self) -> io::Result<()> {
-        let partial = self.root.join(format!("partial-{}", std::process::id()));
-        for (name, hash) in &self.index.files {
-            let copy = self.root.join(CONFIGS_DIR).join(name);
-            if FileKind::of(name) == FileKind::Config
-                && hash_file(&copy).ok().as_ref() != Some(hash)
-            {
-                fs::create_dir_all(copy.parent().unwrap_or(&copy))?;
-                fs::copy(self.root.join(FILES_DIR).join(name), &partial)?;
-                fs::rename(&partial, copy)?;
-            }
-        }
-        Ok(())
+        Ok(self.root.join(FILES_DIR).join(name))
     }
 
     /// Checks the code that `scripts` start, which is read from the folder.
@@ -257,7 +245,9 @@ impl SharedSnapshot {
         Some(self.index.files.get_key_value(name)?.0)
     }
 
-    fn is_edited(&self, name: &str) -> bool {
+    /// Whether a submitted file has been edited or deleted.
+    #[must_use]
+    pub fn is_edited(&self, name: &str) -> bool {
         hash_file(&self.folder.join(name)).ok().as_ref() != self.index.files.get(name)
     }
 
@@ -267,29 +257,4 @@ impl SharedSnapshot {
         let text = copy.or_else(|_| fs::read_to_string(self.folder.join(name)));
         text.unwrap_or_default()
     }
-}
-
-/// Whether a file in a structured format is a setting. It could also be a result that the program
-/// writes, which must not be redirected.
-#[must_use]
-pub fn is_config(option: &str, name: &str) -> bool {
-    // A recipe, as in `llamafactory-cli train sft.yaml` and `-m axolotl.cli.train sft.yaml`.
-    let is_yaml = Path::new(name)
-        .extension()
-        .is_some_and(|it| it == "yaml" || it == "yml");
-    if is_yaml && option.rsplit('.').next() == Some("train") {
-        return true;
-    }
-    let has_option = option.starts_with('-') && !["-c", "--"].contains(&option);
-    let text = if has_option { option } else { name }.to_lowercase();
-    let mut words = text.split(|c: char| !c.is_alphabetic());
-    words.any(|word| CONFIG_WORDS.contains(&word.trim_end_matches('s'))) && !is_output(&text)
-}
-
-/// Whether an option or a path has a word that usually marks a program's results.
-#[must_use]
-pub fn is_output(text: &str) -> bool {
-    let text = text.to_lowercase();
-    let mut words = text.split(|c: char| !c.is_alphabetic());
-    words.any(|word| word.starts_with("out") || word.starts_with("save"))
 }

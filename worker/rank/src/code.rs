@@ -74,7 +74,7 @@ pub(crate) fn prepare(
             index,
         };
         check_edits(&snapshot, &program.command).map_err(RankError::HostUnusable)?;
-        program.plan.snapshot = Some(snapshot.plan());
+        program.plan.snapshot = Some(snapshot.plan(&program.command));
     } else if let Some(reason) = &index.over_limit {
         return Err(RankError::HostUnusable(format!(
             "this machine does not have the program's folder {shown} ({finding}), which was not \
@@ -99,6 +99,8 @@ pub(crate) fn prepare(
             "this machine does not have {shown} ({finding}); running in {}",
             work.display()
         );
+        // The files here have other times than the submitter's, with which they would be compared.
+        program.plan.record.folders.clear();
         move_to(program, work);
     }
     Ok(Code {
@@ -198,7 +200,7 @@ fn unpack(file: File, root: &Path, is_archive: bool) -> io::Result<Index> {
 fn check_edits(snapshot: &SharedSnapshot, command: &[String]) -> Result<(), String> {
     let code = snapshot.edited(&FileKind::CODE);
     let folder = snapshot.folder.display();
-    let redirected = snapshot.command(command)?;
+    snapshot.command(command)?;
     if !code.is_empty() {
         let names = name_some(&code);
         let effect = match snapshot.index.over_limit {
@@ -207,19 +209,29 @@ fn check_edits(snapshot: &SharedSnapshot, command: &[String]) -> Result<(), Stri
         };
         tracing::warn!("{names} in {folder} changed after submission; {effect}");
     }
+    let pinned = snapshot.named_small_files(command);
+    let mut edited = pinned.clone();
+    edited.retain(|name| snapshot.is_edited(name));
+    if !edited.is_empty() {
+        let names = name_some(&edited);
+        let effect = match snapshot.index.over_limit {
+            Some(_) => "Python refuses to read it",
+            None => "Python reads the submitted version",
+        };
+        tracing::warn!(
+            "{names} in {folder} changed after submission; unless the job has written the file, \
+             {effect}, but shell commands and native code see the change"
+        );
+    }
     let mut others = snapshot.edited(&[FileKind::Config]);
-    let is_redirected = |name: &str| {
-        let ending = format!("/{name}");
-        let mut words = redirected.iter().zip(command);
-        words.any(|(new, old)| new != old && new.ends_with(&ending))
-    };
-    others.retain(|name| !is_redirected(name));
     let data = snapshot.index.files.keys().map(String::as_str);
     let data = data.filter(|name| FileKind::of(name) == FileKind::Other);
     others.extend(data.filter(|name| !snapshot.folder.join(name).exists()));
+    others.retain(|name| !pinned.contains(name));
     if !others.is_empty() {
         tracing::warn!(
-            "{} in {folder} changed after submission; the program sees the change",
+            "{} in {folder} changed after submission; the program sees the change, unless the job \
+             has already started with another version",
             name_some(&others)
         );
     }

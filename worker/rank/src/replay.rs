@@ -16,6 +16,7 @@ use muster_cluster::job::JobSpec;
 use muster_cluster::job::spec::{Partition, Redundancy};
 use muster_cluster::job::variables::is_digest;
 use muster_cluster::segments::optimizer_hash;
+use muster_program::input_record::RecordPlan;
 use muster_program::jobs::ProgramSpec;
 use muster_program::snapshot::{FILES_DIR, SharedSnapshot, read_index};
 use muster_proto::{convert, frame, v1};
@@ -154,6 +155,7 @@ fn prepare_program(
     // A cluster does not reveal secrets, so the program inherits the user's own.
     program.variables.retain(|(_, value)| !is_digest(value));
     program.preload = Some(Vec::new());
+    program.plan.record = RecordPlan::default();
     match &plan.code {
         Some(root) if program.folder.is_dir() => {
             let snapshot = SharedSnapshot {
@@ -161,7 +163,7 @@ fn prepare_program(
                 folder: program.folder.clone(),
                 index: read_index(root).map_err(failed)?,
             };
-            program.plan.snapshot = Some(snapshot.plan_with_configs());
+            program.plan.snapshot = Some(snapshot.plan_with_configs(&program.command));
         }
         Some(root) if root.join(FILES_DIR).is_dir() => code::move_to(program, root.join(FILES_DIR)),
         _ => {}

@@ -4,16 +4,20 @@
 use std::collections::BTreeMap;
 
 use muster_cluster::job::JobSpec;
-use muster_cluster::job::source::Source;
+use muster_cluster::job::source::{INPUT_RECORD, RERUN, Source};
 use muster_program::jobs::{ProgramSpec, parse_range};
 use muster_program::snapshot::name_some;
 
 use crate::failure::Failure;
+use crate::input_record::Inheritance;
 use crate::job_record::{JobRecord, SKIPS_KEY, Span, StepRecord};
+use crate::notice;
 use crate::project::claim::Claim;
 use crate::project::{ALIAS, Project};
 use crate::review::code_after;
+use crate::review::differences::{Differences, KnownEdits};
 use crate::sources::Sources;
+use crate::text::escape_control_chars;
 
 /// The settings and the code of the steps after the kept ones.
 #[derive(Debug)]
@@ -26,6 +30,8 @@ pub(super) struct Continuation {
     edited: Vec<String>,
     /// The project and the code to record.
     pub(super) source: Source,
+    /// The entries with which its input record starts.
+    pub(super) inheritance: Inheritance,
 }
 
 impl Continuation {
@@ -68,11 +74,22 @@ impl Continuation {
                 .iter()
                 .flat_map(Project::to_source),
         );
-        source.remove(ALIAS);
-        let mut edited = Vec::new();
-        if let Some(sources) = read_sources(job, &spec) {
-            edited = Box::pin(job.edited_files(&spec, trained.history, &sources)).await;
-            source.extend(code_after(&spec, &sources, &edited));
+        for key in [ALIAS, INPUT_RECORD, RERUN] {
+            source.remove(key);
+        }
+        let sources = read_sources(job, &spec);
+        let mut known_edits = KnownEdits::new();
+        let earlier = (&spec, trained.history);
+        let differences =
+            Differences::find(job, earlier, &spec, sources.as_ref(), &mut known_edits);
+        let mut inputs = Box::pin(differences).await.inputs;
+        // Without the program's folder, every file would seem to be deleted.
+        inputs
+            .changes
+            .retain(|change| change.affects_training && sources.is_some());
+        let edited = inputs.names(|change| change.is_source);
+        if let Some(sources) = &sources {
+            source.extend(code_after(&spec, sources, &inputs.names(|_| true)));
         }
         if !edited.is_empty() && !allows_changes {
             return Err(Failure::bad_input(format!(
@@ -84,7 +101,17 @@ impl Continuation {
                 trained.last_step
             )));
         }
+        let others = inputs.names(|change| !change.is_source);
+        if !others.is_empty() {
+            notice::warn(&format!(
+                "{} changed after job {} ran step {}; the new steps use the change",
+                escape_control_chars(&name_some(&others)),
+                job.name,
+                trained.last_step
+            ));
+        }
         Ok(Self {
+            inheritance: inputs.inheritance,
             spec,
             trained,
             edited,

@@ -18,6 +18,7 @@ use muster_program::jobs::ProgramSpec;
 use muster_program::node::Node;
 use muster_proto::v1;
 use muster_runs::branch::{Branch, Source, Start};
+use muster_runs::input_record::RecordStore;
 use muster_runs::last_command;
 use muster_runs::request::{JobRequest, inputs};
 use muster_worker::devices::Inventory;
@@ -152,7 +153,11 @@ impl Options {
             return Box::pin(local_run::run(self.local_job(source, request, gpus))).await;
         };
         request.snapshot = Some(self.snapshot.options);
+        let is_rewind = request.job.spec.name == source.job.spec.name.base();
+        let store = source.job.record_store().filter(|_| is_rewind);
+        let store = store.or_else(RecordStore::for_new_job);
         let submit = v1::Submit {
+            source: branch.source_with_record(store.as_ref(), &request.job.spec),
             inputs: Box::pin(self.inputs(client, source, &request)).await?,
             ..request.job.submission(muster_client::user_name(), true)
         };

@@ -14,6 +14,7 @@ use muster_cluster::partition::format_bytes;
 use muster_cluster::state::JobFiles;
 use muster_job::checkpoint;
 use muster_proto::v1;
+use muster_runs::input_record::RecordStore;
 use muster_runs::stored_run::StoredRun;
 
 use super::du;
@@ -165,9 +166,16 @@ impl Rm {
             includes_newer: self.include_newer,
         };
         let keys = BTreeSet::from_iter(request.retried.iter().chain(request.jobs.keys()).cloned());
+        let mut views = Box::pin(client.jobs()).await?;
+        let names = BTreeSet::from_iter(plan.jobs.iter().map(|it| (&it.job, &it.owner)));
+        views.retain(|view| names.contains(&(&view.job, &view.owner)));
         // A long list takes several log entries, so exit code 2 would promise too much.
         let removed = client.remove_jobs(request).await;
         removed.map_err(|error| Failure::failed(Failure::from(error).text))?;
+        let stores = views
+            .iter()
+            .filter_map(|view| RecordStore::of_submitted_job(&view.source));
+        stores.for_each(RecordStore::delete);
         print_lines(summary.map(|summary| format!("removed {summary}")));
         let (remains, is_failed) = Box::pin(finish(&client, &keys)).await?;
         plan.deletions = remains.deletions;

@@ -16,7 +16,10 @@ use clap::Args;
 use clap::builder::ArgPredicate;
 use muster_client::Client;
 use muster_cluster::job::source::Source;
+use muster_program::keeper::is_python;
+use muster_program::snapshot::FileKind;
 use muster_proto::{JobState, v1};
+use muster_runs::input_record::RecordStore;
 use muster_runs::job_record::JobRecord;
 use muster_runs::request::JobRequest;
 use muster_runs::review::{Changes, Reviewer};
@@ -99,6 +102,8 @@ struct Reviewed<'a> {
     job: Option<&'a v1::JobView>,
     sources: Option<Rc<Sources>>,
     changes: Changes,
+    /// The place for the record of what its program reads, if it needs one.
+    store: Option<RecordStore>,
 }
 
 /// The result of trying to submit all jobs.
@@ -249,11 +254,13 @@ impl Submit {
                 None => None,
             };
             let job = existing.get(request.job.spec.name.as_str());
+            let store = self.record_store(request, job);
             let job = job.filter(|_| !request.is_fresh);
             let changes = match job.filter(|job| self.keeps_results_of(request, job)) {
                 Some(job) => {
                     let record = Box::pin(JobRecord::fetch(&job.job, client, None)).await?;
-                    let review = reviewer.review(&record, &request.job.spec, sources.as_deref());
+                    record.prune_input_records();
+                    let review = reviewer.review(&record, request, sources.as_deref());
                     Box::pin(review).await?
                 }
                 None => Changes::of_new_job(sources.as_deref()),
@@ -263,10 +270,34 @@ impl Submit {
                 job,
                 sources,
                 changes,
+                store,
             });
         }
         let sender = Sender::new(self, client, secrets, reviewer).await?;
         Box::pin(sender.send_all(&reviewed, precondition)).await
+    }
+
+    /// Returns the store for the input record of a request, which continues or replaces `job`. A
+    /// script needs one if it may turn out to train with `muster.Run`, or may write a pinned file.
+    fn record_store(&self, request: &JobRequest, job: Option<&v1::JobView>) -> Option<RecordStore> {
+        let spec = &request.job.spec;
+        let command = spec.table().strings("program.command").ok()?;
+        let folder = Path::new(spec.table().get("program.folder")?);
+        let is_data_file = |word: &String| {
+            let name = word.rsplit('=').next().unwrap_or(word);
+            !FileKind::of(name).is_code() && folder.join(name).is_file()
+        };
+        let (program, arguments) = command.split_first()?;
+        let may_be_run = !self.kind_guess.is_empty() && is_python(Path::new(program));
+        let is_needed = !spec.is_script() || may_be_run || arguments.iter().any(is_data_file);
+        // A job that has not ended keeps the record that it has.
+        let is_open =
+            |job: &v1::JobView| !JobState::parse(&job.state).is_some_and(JobState::has_ended);
+        if !is_needed || job.is_some_and(is_open) {
+            return None;
+        }
+        let own = job.and_then(|job| RecordStore::of_submitted_job(&job.source));
+        own.or_else(RecordStore::for_new_job)
     }
 
     /// Whether a request resumes from the checkpoints of a job, or leaves it as it has completed.

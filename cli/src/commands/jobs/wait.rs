@@ -67,6 +67,7 @@ impl Wait {
 
     /// Prints a job's outcome, and returns the exit code for it.
     fn report(&self, job: &str, end: JobEnd) -> ExitCode {
+        let code = exit_code(&end);
         print_lines([if self.json {
             end.json
         } else if end.reason.is_empty() {
@@ -74,6 +75,15 @@ impl Wait {
         } else {
             format!("job {job}: {}: {}", end.state, end.reason)
         }]);
+        code
+    }
+}
+
+/// Returns the exit code for a job's outcome.
+pub(crate) fn exit_code(end: &JobEnd) -> ExitCode {
+    if end.has_program_failed() && end.state == JobState::Completed {
+        ExitCode::FAILURE
+    } else {
         exit_code_for_state(&end.state)
     }
 }

@@ -119,7 +119,7 @@ async fn follow_until_end(mut log: MergedLog<'_>, client: &Client, job: &str) ->
         result = log.follow(&mut print) => return Ok(result.map(|()| ExitCode::SUCCESS)?),
     };
     log.read_existing(&mut print).await?;
-    Ok(exit_code_for_state(&end.state))
+    Ok(crate::commands::jobs::wait::exit_code(&end))
 }
 
 /// Like [`follow_until_end`], from the files of a local run.

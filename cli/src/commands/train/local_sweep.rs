@@ -168,6 +168,7 @@ impl Train {
         );
         command.arg(format!("--ranks-per-gpu={}", self.ranks_per_gpu));
         command.args(self.job.fresh.then_some("--fresh"));
+        command.args(self.job.rerun.then_some("--rerun"));
         command.args(self.job.local.then_some("--local"));
         command.args(self.job.take_over.then_some("--take-over"));
         if let Some(interval) = &self.job.checkpoint_every {

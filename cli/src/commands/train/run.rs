@@ -68,6 +68,10 @@ pub(crate) struct Run {
     /// over
     #[arg(long)]
     fresh: bool,
+    /// For a finished program that trains with muster.Run: run the code after its loop again, even
+    /// if nothing has changed
+    #[arg(long, conflicts_with = "fresh")]
+    rerun: bool,
     /// For a program that trains with muster.Run: continue the job with this name even if it was
     /// started from another folder or machine
     #[arg(long)]
@@ -132,6 +136,7 @@ impl Run {
             groups: self.program.resolve_groups()?,
             program: self.program,
             is_fresh: self.fresh,
+            reruns: self.rerun,
             takes_over: self.take_over,
             checkpoint_every: self.checkpoint_every,
             set: self.set,

@@ -263,6 +263,7 @@ impl Scenario {
                 let manifest = manifest(history, generation, line.required_number("step"));
                 self.command(
                     Command::CommitManifest {
+                        keeps_previous: false,
                         job: job(name),
                         manifest,
                     },

@@ -55,6 +55,16 @@ impl Job {
         self.previous_checkpoints = None;
     }
 
+    /// Removes the checkpoints of a fresh start that has failed or was stopped before it had a
+    /// periodic one. Another fresh start replaces these, and not the ones that are set aside.
+    pub(super) fn take_checkpoints_of_short_start(&mut self) -> Vec<Manifest> {
+        if self.previous_checkpoints.is_some() {
+            std::mem::take(&mut self.manifests)
+        } else {
+            Vec::new()
+        }
+    }
+
     /// Restarts the job from scratch for `owner`, in new folders if the submission has an id.
     pub(super) fn start_over(&mut self, owner: &str, new_id: Option<JobId>) {
         self.remember_folders();
@@ -82,20 +92,18 @@ impl Job {
         }
     }
 
-    /// Drops the checkpoints that the newest one supersedes: those beyond `checkpoint.keep`, and
-    /// those from before a fresh start.
-    pub(in crate::apply) fn retire_checkpoints(&mut self) {
-        self.is_restored = false;
-        if let Some(mut previous) = self.previous_checkpoints.take() {
-            previous
-                .manifests
-                .retain(|manifest| !manifest.is_imported());
-            self.replaced_checkpoints = previous.manifests;
+    /// Drops the checkpoints from before a fresh start.
+    pub(in crate::apply) fn retire_previous_checkpoints(&mut self) {
+        if let Some(previous) = self.previous_checkpoints.take() {
+            let own = previous.manifests.into_iter();
+            let own = own.filter(|manifest| !manifest.is_imported());
+            self.replaced_checkpoints.extend(own);
         }
-        self.drop_excess_checkpoints();
     }
 
-    fn drop_excess_checkpoints(&mut self) {
+    /// Drops the checkpoints beyond `checkpoint.keep`, after a new one was committed.
+    pub(in crate::apply) fn drop_excess_checkpoints(&mut self) {
+        self.is_restored = false;
         let steps: Vec<_> = self.manifests.iter().map(|it| it.step).collect();
         let kept = self.spec.checkpoint.kept_steps(&steps);
         let is_start = |manifest: &Manifest| {
@@ -106,7 +114,7 @@ impl Job {
             .retain(|it| kept.contains(&it.step) || is_start(it));
     }
 
-    /// Sets the job's checkpoints aside until a new one is committed.
+    /// Sets the job's checkpoints aside until it completes or commits a periodic one.
     pub(super) fn set_checkpoints_aside(&mut self) {
         self.previous_settings = None;
         if self.manifests.is_empty() {

@@ -102,6 +102,7 @@ impl Action {
                 digests_variables: false,
             },
             7..=9 => Command::CommitManifest {
+                keeps_previous: false,
                 manifest: manifest(
                     history,
                     Generation(generation),

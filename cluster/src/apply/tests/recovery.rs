@@ -66,13 +66,21 @@ impl Cluster {
     }
 
     fn commit(&mut self, step: u64) {
+        self.commit_with(step, false);
+    }
+
+    fn commit_with(&mut self, step: u64, keeps_previous: bool) {
         let manifest = Manifest {
             folder: format!("/a-{}", self.job().ids.unwrap().folder),
             ..manifest(self.job().history, Generation(1), step)
         };
         let job = job("a");
-        self.apply(Command::CommitManifest { job, manifest })
-            .unwrap();
+        self.apply(Command::CommitManifest {
+            job,
+            manifest,
+            keeps_previous,
+        })
+        .unwrap();
     }
 
     fn adopt(&mut self, found: FoundCheckpoints) -> CommandResult {
@@ -131,6 +139,20 @@ fn fresh_start_has_a_new_folder_and_retires_the_old_checkpoints_with_its_first_c
     assert_eq!(cluster.job().replaced_checkpoints, []);
     cluster.commit(10);
     assert_eq!(cluster.job().replaced_checkpoints[0].step, Step(100));
+}
+
+#[test]
+fn checkpoint_of_a_failure_does_not_replace_those_from_before_a_fresh_start() {
+    let mut cluster = Cluster::with_checkpoint();
+    let steps = |manifests: &[Manifest]| Vec::from_iter(manifests.iter().map(|it| it.step.0));
+    cluster.start_over(ALICE);
+    cluster.commit_with(3, true);
+    assert_eq!(cluster.job().replaced_checkpoints, []);
+    cluster.cancel();
+    cluster.start_over(ALICE);
+    assert_eq!(steps(&cluster.job().replaced_checkpoints), [3]);
+    cluster.commit(10);
+    assert_eq!(steps(&cluster.job().replaced_checkpoints), [3, 100]);
 }
 
 #[test]

@@ -32,7 +32,15 @@ fn commit(state: &mut ClusterState, step: u64) {
     let job_state = &state.jobs[&job("a")];
     let manifest = manifest(job_state.history, job_state.generation, step);
     let job = job("a");
-    apply(state, Command::CommitManifest { job, manifest }).unwrap();
+    apply(
+        state,
+        Command::CommitManifest {
+            job,
+            manifest,
+            keeps_previous: false,
+        },
+    )
+    .unwrap();
 }
 
 fn queued(from: u64) -> CommandResult {

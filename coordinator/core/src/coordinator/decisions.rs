@@ -12,7 +12,8 @@ use muster_cluster::access::{Actor, Role};
 use muster_cluster::apply::Refusal;
 use muster_cluster::command::{Command, Outcome, OutcomeKind, StampedCommand, StopReason};
 use muster_cluster::ids::{Incarnation, RankId, Step, WorkerName};
-use muster_cluster::state::{Job, Manifest, Phase, World};
+use muster_cluster::job::source;
+use muster_cluster::state::{Job, Manifest, Phase, ProgramFailure, World};
 use muster_proto::convert::LogEntry;
 use muster_proto::v1;
 
@@ -290,8 +291,11 @@ impl Coordinator {
             proposals.extend(settings_requests::answer(job, tracker, world, progress));
             let committed = job.latest_manifest().map(|manifest| manifest.step);
             if let Some(manifest) = tracker.manifest(job, committed) {
+                let is_ending = matches!(job.phase, Phase::Stopping(_))
+                    || tracker.is_checkpoint_before_exit(manifest.step);
                 let command = Command::CommitManifest {
                     job: name.clone(),
+                    keeps_previous: is_ending && job.previous_checkpoints.is_some(),
                     manifest,
                 };
                 proposals.push((ProposalKind::Commit(name.clone()), command));
@@ -439,7 +443,22 @@ fn job_outcome(job: &Job, tracker: &WorldTracker, world: &World) -> Option<Outco
             });
         }
     };
-    Some(job.failed(reason, tracker.program_failure))
+    Some(failed_outcome(job, reason, tracker.program_failure))
+}
+
+/// Returns the outcome of a failure. A finished job stays completed if only the code after its loop
+/// was to run, because its weights are as good as before.
+fn failed_outcome(job: &Job, reason: String, failure: Option<ProgramFailure>) -> Outcome {
+    let is_rerun = job.spec.table().source_value(source::RERUN).is_some();
+    let is_outside_loop = failure.is_some_and(|failure| failure.step.is_none());
+    if !is_rerun || !is_outside_loop || job.has_trained() || job.manifests.is_empty() {
+        return job.failed(reason, failure);
+    }
+    let reason = format!("the trained weights are intact, but {reason}");
+    Outcome {
+        kind: OutcomeKind::Completed,
+        ..job.failed(reason, failure)
+    }
 }
 
 fn done_outcome(job: &Job, done: v1::Done, peak_memory_bytes: Vec<u64>) -> Outcome {

@@ -330,13 +330,14 @@ impl Reconciler<'_> {
         if let Some(manifest) = committed
             && sent.committed < Some((manifest.step, writes_metadata))
         {
-            let previous = sent.committed.replace((manifest.step, writes_metadata));
+            sent.committed = Some((manifest.step, writes_metadata));
             let mut committed = committed_directive(self.job, manifest);
             if writes_metadata && !manifest.is_imported() {
                 committed = with_metadata(committed, self.job, self.ids, self.progress);
-                if previous.is_none_or(|(_, wrote_metadata)| !wrote_metadata) {
-                    let replaced = self.job.replaced_checkpoints.iter();
-                    committed.replaced = replaced.map(Into::into).collect();
+                let replaced = &self.job.replaced_checkpoints;
+                if sent.num_replaced != replaced.len() {
+                    sent.num_replaced = replaced.len();
+                    committed.replaced = replaced.iter().map(Into::into).collect();
                 }
             }
             messages.push(directive_message(&key, Directive::Committed(committed)));

@@ -3,7 +3,6 @@
 - ``view``: a copy-on-write view of the files that the kernel's overlays do not cover.
 - ``files``: makes Python's file functions, and common native ones, use that view.
 - ``services``: turns off uploads to the Hugging Face Hub, and experiment trackers.
-- ``patches``: replaces a library's functions once the program imports it.
 """
 
 import json

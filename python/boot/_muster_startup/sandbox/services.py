@@ -10,7 +10,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from .patches import Substitute, patch, wrap
+from ..patches import Substitute, patch, wrap
 
 _MODES = {
     "WANDB_MODE": "disabled",

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
+use muster_cluster::job::program_settings::LEFT_LOOP_REASON;
 use muster_cluster::segments::NUM_SEGMENTS;
 use muster_training::PartHook;
 use muster_training::best::BestStatus;
@@ -244,7 +245,7 @@ impl Evaluation for ProgramTrainer {
             .agreed_end
             .filter(|_| self.progress.step.0 < self.hello.total_steps && !self.is_exhausted);
         let reason = end.map(|end| match end {
-            EarlyEnd::LoopExited => "the program left its training loop",
+            EarlyEnd::LoopExited => LEFT_LOOP_REASON,
             EarlyEnd::Requested => "the program called run.stop()",
         });
         BestStatus {

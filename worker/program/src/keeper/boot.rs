@@ -9,8 +9,9 @@ use muster_storage::{TemporaryFolder, deletion};
 use rustix::process::Pid;
 
 use super::exit::{ExitReason, UNKNOWN_SIGNAL};
+use crate::input_record;
 use crate::launch::Launch;
-use crate::launch::plan::{BootFiles, Inherited, LaunchPlan};
+use crate::launch::plan::{BootFiles, Inherited, InputsPlan, LaunchPlan};
 
 const FOLDER_PREFIX: &str = "muster-boot-";
 
@@ -21,6 +22,9 @@ const FALLBACK_PARENT: &str = "/dev/shm";
 const MODULES_DIR: &str = "site-packages";
 
 const EXITS_DIR: &str = "exits";
+
+/// The input record of a keeper that can reach no other.
+const INPUTS_DIR: &str = "inputs";
 
 /// The names of the exit records, starting with the one that counts most.
 const RECORDS: [&str; 2] = ["training", "starting"];
@@ -73,6 +77,10 @@ impl Boot {
                  wrapper's exit code is trusted"
             ),
         }
+        // A trial runs in a sandbox, and no later command continues it.
+        if inherited.sandbox_folder.is_none() {
+            files.inputs = self.choose_input_record(plan, &launch.folder);
+        }
         if role == Role::Program {
             files.exits_folder = self.clear_records().map(|it| it.display().to_string());
         }
@@ -104,6 +112,28 @@ impl Boot {
         let folder = write_in(&std::env::temp_dir())
             .or_else(|error| write_in(Path::new(FALLBACK_PARENT)).map_err(|_| error))?;
         Ok(self.0.insert(folder).path().join(MODULES_DIR))
+    }
+
+    /// Returns the record for a program that trains with `muster.Run`, or that has pinned files.
+    fn choose_input_record(&self, plan: &LaunchPlan, project: &Path) -> Option<InputsPlan> {
+        let snapshot = plan.snapshot.as_ref();
+        if plan.run().is_none() && snapshot.is_none_or(|it| it.pinned_files.is_empty()) {
+            return None;
+        }
+        let folder = match plan.record.usable_folder() {
+            Some(folder) => folder.to_owned(),
+            None => {
+                let own = self.0.as_ref()?.path().join(INPUTS_DIR);
+                input_record::create_for_machine(&own).ok()?;
+                own
+            }
+        };
+        Some(InputsPlan {
+            folder,
+            project: project.to_owned(),
+            rerun: plan.record.rerun,
+            submitted_s: plan.record.submitted_s,
+        })
     }
 
     fn exits_folder(&self) -> Option<PathBuf> {

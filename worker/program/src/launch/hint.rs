@@ -4,12 +4,15 @@
 //!   kind reports that, and is started again.
 //! - `preload`: whether PyTorch can be imported before a script starts. A script that turns out to
 //!   change the environment first starts again without preloading.
+//! - `wrapper`: the scripts and variables of a shell around the program, which count as its inputs.
 //! - `python` and `shell`: the two scanners.
 
 mod kind;
 mod preload;
 mod python;
 pub(crate) mod shell;
+mod wrapper;
 
 pub use kind::{Prediction, predict};
 pub(crate) use preload::can_preload_torch;
+pub use wrapper::WrapperInputs;

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::legacy;
 use crate::input::{INPUT_ENV_VAR, PROMPTS_ENV_VAR};
+use crate::input_record::{RecordPlan, Rerun};
 
 /// The variable that holds the plan.
 const PLAN_ENV_VAR: &str = "MUSTER_PROGRAM_PLAN";
@@ -32,6 +33,8 @@ pub struct LaunchPlan {
     pub gpus: Option<String>,
     /// The submitted code, if the program runs in a folder that may have been edited since.
     pub snapshot: Option<SnapshotPlan>,
+    /// The places for the record of what the program reads.
+    pub record: RecordPlan,
     /// The file for a [`super::relaunch::KindReport`], if the job's kind is only a guess.
     pub relaunch_file: Option<PathBuf>,
     /// The submission to which the launch belongs. A torchrun script does not need it.
@@ -100,8 +103,8 @@ pub struct SnapshotPlan {
     pub root: PathBuf,
     /// The folder that it was taken from.
     pub folder: PathBuf,
-    /// The configuration files of which `open` returns the submitted version.
-    pub edited_configs: Vec<String>,
+    /// The files of which `open` reads the submitted version, unless the job has written them.
+    pub pinned_files: Vec<String>,
 }
 
 /// The facts from which a program tells whether it belongs to a new run. Lightning picks its log
@@ -184,6 +187,18 @@ pub(crate) struct BootFiles {
     pub(crate) exits_folder: Option<String>,
     /// Whether the process only imports modules, and later forks programs with plans of their own.
     pub(crate) is_preloading: bool,
+    /// The record of what the program reads, unless it needs none.
+    pub(crate) inputs: Option<InputsPlan>,
+}
+
+/// The record that the keeper has chosen from a [`RecordPlan`].
+#[derive(Debug, Serialize)]
+pub(crate) struct InputsPlan {
+    pub(crate) folder: PathBuf,
+    /// The program's working directory. The record has relative names for the files in it.
+    pub(crate) project: PathBuf,
+    pub(crate) rerun: Option<Rerun>,
+    pub(crate) submitted_s: Option<u64>,
 }
 
 /// A plan as Python reads it: one object with the fields of all three parts.

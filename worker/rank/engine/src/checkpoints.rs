@@ -355,6 +355,7 @@ impl SnapshotFiles {
             arena_hash: snapshot.parameter_hash().unwrap_or_default(),
             segment_digests,
             trace: snapshot.sample_hash(),
+            is_before_exit: false,
         }
     }
 }
@@ -373,6 +374,7 @@ async fn write_file<P: Process>(
     process.reach(LifecyclePoint::Written(step, content)).await;
     let part = v1::CheckpointPart {
         file: Some((&written).into()),
+        is_before_exit: part.is_before_exit || purpose == Purpose::BeforeExit,
         ..part.clone()
     };
     process.update(|control| {

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use muster_client::{Client, Connector, Options};
+use muster_program::input_record;
 use muster_program::node::Node;
 use muster_rank::CHECKPOINT_SERVER_ENV_VAR;
 use muster_runs::failure::Failure;
@@ -84,7 +85,13 @@ impl WorkerOptions<'_> {
             .map_err(|error| Failure::failed(format!("{}: {error}", folder.display())))?;
         // Some file systems have no modes. That must not prevent a run.
         let _ = muster_security::files::restrict(&folder, 0o700);
-        let node = self.node(settings)?;
+        let mut node = self.node(settings)?;
+        let record = folder.join("inputs");
+        if let Some(node) = node.as_mut().filter(|_| settings.checkpoints.is_some()) {
+            node.input_record = input_record::create_for_machine(&record)
+                .ok()
+                .map(|()| record);
+        }
         let local = self.local;
         let mut output = None;
         if let Some(filter) = local.and_then(|local| local.filter.clone()) {

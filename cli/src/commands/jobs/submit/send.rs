@@ -8,11 +8,11 @@ use muster_proto::v1;
 use muster_runs::job_record::JobRecord;
 use muster_runs::request::inputs;
 use muster_runs::request::snapshot::warn_if_outdated;
-use muster_runs::review::Reviewer;
+use muster_runs::review::{Action, Reviewer};
 
 use super::{Attempt, Reviewed, Submit};
 use crate::failure::Failure;
-use crate::render::output::print_lines;
+use crate::render::output::{eprint_line, print_lines};
 
 /// The maximum number of jobs in one request, which must not come near its timeout.
 const MAX_BATCH_JOBS: usize = 250;
@@ -90,11 +90,12 @@ impl<'a> Sender<'a> {
     ) -> Result<Vec<Reply>, Failure> {
         if let [item] = batch
             && let Some(job) = item.job
-            && self.command.is_completed_script(item.request, job)
+            && (is_skipped(item) || self.command.is_completed_script(item.request, job))
         {
             return Ok(vec![Ok(v1::SubmitReply {
                 job: job.job.clone(),
                 status: v1::SubmitStatus::AlreadyFinished.into(),
+                step: if is_skipped(item) { job.step } else { 0 },
                 ..v1::SubmitReply::default()
             })]);
         }
@@ -135,6 +136,8 @@ impl<'a> Sender<'a> {
         let submit = submit.await?;
         let mut source = request.claim.to_source();
         source.extend(item.changes.code.clone());
+        let spec = &request.job.spec;
+        source.extend(item.changes.start_record(item.store.as_ref(), spec));
         source.extend(self.command.kind_guess.clone());
         Ok(v1::Submit {
             inputs: inputs::upload(self.client, request).await?,
@@ -157,6 +160,11 @@ impl<'a> Sender<'a> {
         self.num_submitted += 1;
         let was_unknown = item.job.is_none_or(|job| job.last_checkpoint.is_none());
         match reply.status() {
+            v1::SubmitStatus::AlreadyFinished if is_skipped(item) => {
+                if self.command.array.is_none() {
+                    eprint_line("to run only the code after its loop again, pass --rerun");
+                }
+            }
             v1::SubmitStatus::AlreadyFinished => item.changes.warn_unused(&reply.job),
             v1::SubmitStatus::Resumed if was_unknown => {
                 if let Ok(job) = Box::pin(JobRecord::fetch(&reply.job, client, None)).await {
@@ -225,4 +233,9 @@ impl<'a> Sender<'a> {
             jobs.len()
         ))
     }
+}
+
+/// Whether a finished program is left as it is, because nothing has changed.
+fn is_skipped(item: &Reviewed<'_>) -> bool {
+    matches!(item.changes.action, Action::Skip { .. })
 }

@@ -3,7 +3,7 @@
 mod kind;
 
 use std::num::NonZero;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use muster_cluster::device::DeviceSpec;
 use muster_cluster::job::GroupSpec;
@@ -35,6 +35,7 @@ pub(super) struct JobOptions {
     pub(super) program: ProgramOptions,
     pub(super) groups: Option<GroupSpec>,
     pub(super) is_fresh: bool,
+    pub(super) reruns: bool,
     pub(super) takes_over: bool,
     pub(super) checkpoint_every: Option<String>,
     pub(super) set: Vec<String>,
@@ -128,7 +129,7 @@ impl<'a> Launch<'a> {
             role: torchrun.role.clone(),
             log_files: torchrun.create_log_files()?,
             shards_file: None,
-            snapshot: None,
+            input_record: None,
             hides_gpus: options.device == DeviceChoice::Cpu,
         };
         for note in &torchrun.notes {
@@ -215,6 +216,7 @@ impl<'a> Launch<'a> {
         }
         let mut request = prepare_program(&text, name, &self.node.folder, set)?;
         request.is_fresh = options.is_fresh && has_managed_state;
+        request.reruns = options.reruns;
         request.takes_over = options.takes_over;
         let preferred = options
             .program
@@ -304,25 +306,9 @@ impl<'a> Launch<'a> {
         }
     }
 
-    /// Returns the job's name. By default, programs with the same name in different directories are
-    /// different jobs, and must not resume from each other's saved state.
+    /// Returns the job's name, and tells the user if that is not the usual one.
     fn name(&self, has_managed_state: bool) -> Result<String, Failure> {
-        if let Some(name) = &self.options.program.name {
-            return Ok(name.clone());
-        }
-        let folder = &self.node.folder;
-        let preferred = self
-            .options
-            .program
-            .default_name(&self.options.command_line, self.torchrun.kind);
-        if has_managed_state && self.options.takes_over {
-            return Ok(preferred);
-        }
-        let folder_name = folder.file_name().unwrap_or_default().to_string_lossy();
-        let fallback = sanitize_name(&format!("{preferred}-{folder_name}"));
-        let runs_dir = self.options.local.runs_dir(has_managed_state)?;
-        let claim = Claim::of_command(folder, &self.node.command);
-        let DefaultName { name, taken_by } = claim.default_name(preferred, &fallback, &runs_dir);
+        let (name, taken_by) = self.choose_name(has_managed_state)?;
         if let Some(owner) = taken_by {
             let owner = owner.display();
             let message = format!(
@@ -330,12 +316,36 @@ impl<'a> Launch<'a> {
             );
             eprint_line(&message);
         }
-        if has_managed_state || !is_in_use(&runs_dir.join(&name)) {
+        let runs_dir = self.options.local.runs_dir(has_managed_state)?;
+        let is_fixed = has_managed_state || self.options.program.name.is_some();
+        if is_fixed || !is_in_use(&runs_dir.join(&name)) {
             return Ok(name);
         }
         // Muster saves no state for a torchrun script, so several copies may run at once.
         let mut numbered = (2..).map(|number| format!("{name}-{number}"));
         let free = numbered.find(|name| !is_in_use(&runs_dir.join(name)));
         Ok(free.unwrap_or(name))
+    }
+
+    /// Returns the job's name, and the program that has taken its default name, if any. Programs with
+    /// the same name in different directories must not resume from each other's saved state.
+    fn choose_name(&self, has_managed_state: bool) -> Result<(String, Option<PathBuf>), Failure> {
+        if let Some(name) = &self.options.program.name {
+            return Ok((name.clone(), None));
+        }
+        let folder = &self.node.folder;
+        let preferred = self
+            .options
+            .program
+            .default_name(&self.options.command_line, self.torchrun.kind);
+        if has_managed_state && self.options.takes_over {
+            return Ok((preferred, None));
+        }
+        let folder_name = folder.file_name().unwrap_or_default().to_string_lossy();
+        let fallback = sanitize_name(&format!("{preferred}-{folder_name}"));
+        let runs_dir = self.options.local.runs_dir(has_managed_state)?;
+        let claim = Claim::of_command(folder, &self.node.command);
+        let DefaultName { name, taken_by } = claim.default_name(preferred, &fallback, &runs_dir);
+        Ok((name, taken_by))
     }
 }

@@ -112,6 +112,7 @@ impl Cluster {
                 let step = job_state.committed_step().0 + 1;
                 let manifest = manifest(job_state.history, job_state.generation, step);
                 self.apply(Command::CommitManifest {
+                    keeps_previous: false,
                     job: name,
                     manifest,
                 });

@@ -20,6 +20,16 @@ pub(crate) fn file_names(text: &str) -> impl Iterator<Item = &str> {
     words(text).flat_map(move |word| word.split(is_separator))
 }
 
+/// Iterates over the names of the variables that a script may expand.
+pub(crate) fn variable_names(text: &str) -> impl Iterator<Item = &str> {
+    let expansions = text.split('$').skip(1);
+    let names = expansions.filter_map(|rest| {
+        let is_end = |c: char| !c.is_ascii_alphanumeric() && c != '_';
+        rest.trim_start_matches('{').split(is_end).next()
+    });
+    names.filter(|name| name.starts_with(|c: char| c.is_ascii_alphabetic()))
+}
+
 /// Whether a script looks up its own path.
 pub(crate) fn uses_own_path(text: &str) -> bool {
     OWN_PATH_WORDS.iter().any(|word| text.contains(word))

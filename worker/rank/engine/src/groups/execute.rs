@@ -395,7 +395,9 @@ impl<P: Process> GroupRank<P> {
         if !files.is_empty() {
             self.begin(ActivityKind::Checkpointing);
             wait_for(&self.process, Control::begin_writing).await?;
-            let part = summary.checkpoint_part(self.checkpoint_folder.clone(), state.group_size);
+            let mut part =
+                summary.checkpoint_part(self.checkpoint_folder.clone(), state.group_size);
+            part.is_before_exit = occasion == Occasion::Failing;
             self.process.start(Task::Write(CheckpointWrite {
                 contents: Contents::Encoded { part, files },
                 purpose: match occasion {

@@ -14,7 +14,8 @@ use muster_program::launch::hint::Prediction;
 use muster_program::launch::relaunch::{KindReport, POLL_INTERVAL, RunReport};
 use muster_program::launch::request::RequestedKind;
 use muster_program::node::LOCAL_RANK_MACRO;
-use muster_runs::lock::is_in_use;
+use muster_runs::last_command;
+use muster_runs::lock::{is_in_use, lock};
 use muster_runs::past_runs::{saved_settings, saved_shards};
 
 use super::super::devices::{GpuDemand, find_gpus};
@@ -52,6 +53,13 @@ impl Launch<'_> {
         if let Some(shards) = options.program.shards {
             let name = self.name(true)?;
             return local_run::run(self.job_with_shards(&name, shards, rendezvous)?).await;
+        }
+
+        // A second start would run the top of the script, which may empty the running job's files.
+        let (own_name, _) = self.choose_name(true)?;
+        let own_folder = runs_dir.join(own_name);
+        if !options.program.torchrun && last_command::is_running(&own_folder, &self.node.command) {
+            drop(lock(&own_folder, ", or another name with --name")?);
         }
 
         let prediction = options

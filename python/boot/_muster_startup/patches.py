@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import builtins
+import io
 import sys
 from collections.abc import Callable
 from contextlib import suppress
@@ -9,7 +11,7 @@ from functools import update_wrapper
 from types import MethodType, ModuleType
 from typing import Any
 
-from ..imports import when_imported
+from .imports import when_imported
 
 # Receives the original function, followed by the arguments of a call.
 Substitute = Callable[..., Any]
@@ -37,6 +39,41 @@ def wrap(original: Any, substitute: Substitute) -> Any:
         return substitute(original, *args, **kwargs)
 
     return update_wrapper(wrapper, original)
+
+
+class _Function:
+    """Takes the place of a built-in function. Like that, it does not become a method if a class stores it."""
+
+    def __init__(self, original: Any, substitute: Substitute) -> None:
+        # This copies the attributes of a function that has already been replaced.
+        update_wrapper(self, original)
+        self._original = original
+        self._substitute = substitute
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        return self._substitute(self._original, *args, **kwargs)
+
+    def __reduce__(self) -> str:
+        return str(self._original.__name__)
+
+
+def replace_function(module: ModuleType, name: str, substitute: Substitute) -> None:
+    """Replace a built-in function of ``os`` or ``io``."""
+    original = getattr(module, name)
+    function = _Function(original, substitute)
+    # Pickle finds a function by its module and name.
+    function.__module__ = module.__name__
+    setattr(module, name, function)
+    # In Python 3.10, `pathlib` has its own references.
+    accessor = getattr(sys.modules.get("pathlib"), "_NormalAccessor", None)
+    if getattr(accessor, name, None) is original:
+        setattr(accessor, name, function)
+
+
+def replace_open(substitute: Substitute) -> None:
+    """Replace the built-in ``open``."""
+    replace_function(io, "open", substitute)
+    builtins.open = io.open
 
 
 def _apply(module: ModuleType, substitutes: dict[str, Substitute]) -> None:

@@ -1,0 +1,164 @@
+//! Finds the inputs of a record that have changed, and the entries that the next record inherits.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use muster_program::jobs::ProgramSpec;
+
+use super::entry::{Entry, Phase};
+use super::files::{FileComparer, FileState};
+use super::store::Inheritance;
+use super::{InputRecord, libraries, variables};
+
+/// The number of files that a record inherits, in each of which a long job may have read others.
+const MAX_INHERITED_FILES: usize = 50_000;
+
+/// An input that has changed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct InputChange {
+    /// The subject of the sentence "... changed".
+    pub name: String,
+    /// Whether the program has read it before or in its loop.
+    pub affects_training: bool,
+    /// Whether it is code, or a small file of the project with which the program has started.
+    pub is_source: bool,
+}
+
+/// The differences between a record and the present state of its inputs.
+#[derive(Debug, Default)]
+pub struct Comparison {
+    /// The changes. Variables, libraries and source files come first.
+    pub changes: Vec<InputChange>,
+    /// The inputs that the record has left out, as phrases for the user.
+    pub limits: Vec<String>,
+    /// Whether some recorded files could not be compared on this machine.
+    pub has_unreachable_files: bool,
+    pub inheritance: Inheritance,
+}
+
+impl Comparison {
+    /// Returns the names of the changes that `is_selected` accepts.
+    pub fn names(&self, is_selected: impl Fn(&InputChange) -> bool) -> Vec<String> {
+        let selected = self.changes.iter().filter(|change| is_selected(change));
+        selected.map(|change| change.name.clone()).collect()
+    }
+
+    fn add(&mut self, name: String, phase: Phase, is_source: bool) {
+        self.changes.push(InputChange {
+            name,
+            affects_training: phase != Phase::After,
+            is_source,
+        });
+    }
+}
+
+impl InputRecord {
+    /// Compares the record with the inputs that `program` would get now.
+    #[must_use]
+    pub fn compare(&self, program: &ProgramSpec) -> Comparison {
+        let mut comparison = Comparison::default();
+        self.compare_variables(program, &mut comparison);
+        self.compare_libraries(program, &mut comparison);
+        self.compare_files(&program.folder, &mut comparison);
+        comparison.limits.extend(self.limits.iter().cloned());
+
+        let entries = &mut comparison.inheritance.entries;
+        if !comparison.changes.is_empty() {
+            // The changed program may import other modules. It records its own again.
+            entries.retain(|entry| !matches!(entry, Entry::File(file) if file.is_code));
+        }
+        let written = self.written.iter().cloned();
+        entries.extend(written.map(|name| Entry::Written { name }));
+        let limits = comparison.limits.iter().cloned();
+        entries.extend(limits.map(|subject| Entry::Limit { subject }));
+        comparison
+    }
+
+    /// Returns the entries with which a run that only adds missing outputs stands for this one.
+    #[must_use]
+    pub fn results(&self) -> Inheritance {
+        let outputs = self.outputs.clone().map(|names| Entry::Outputs { names });
+        let end = self
+            .loop_end
+            .map(|(step, time)| Entry::LeftLoop { step, time });
+        Inheritance {
+            entries: outputs.into_iter().chain(end).collect(),
+        }
+    }
+
+    fn compare_variables(&self, program: &ProgramSpec, comparison: &mut Comparison) {
+        if !self.header.is_local {
+            return;
+        }
+        let old = &self.header.variables;
+        let new = variables::digests(&self.key, program);
+        let names: BTreeSet<&String> = old.keys().chain(new.keys()).collect();
+        for name in names
+            .into_iter()
+            .filter(|name| old.get(*name) != new.get(*name))
+        {
+            let phases = [name.as_str(), variables::ALL].map(|name| self.variables.get(name));
+            if let Some(phase) = phases.into_iter().flatten().min() {
+                comparison.add(format!("the environment variable {name}"), *phase, false);
+            }
+        }
+        for (name, phase) in self.variables.clone() {
+            let entries = &mut comparison.inheritance.entries;
+            entries.push(Entry::Variable { name, phase });
+        }
+    }
+
+    fn compare_libraries(&self, program: &ProgramSpec, comparison: &mut Comparison) {
+        let old_prefix = self.header.prefix.as_deref();
+        let new_prefix = libraries::prefix_of(program).filter(|it| Some(&**it) != old_prefix);
+        let new_folder = new_prefix.as_deref().and_then(libraries::packages_folder);
+        let mut entries = Vec::from_iter(&self.libraries);
+        entries.sort_by_key(|entry| entry.phase);
+        let mut named = BTreeSet::new();
+        for entry in entries {
+            let is_in_prefix = old_prefix.is_some_and(|prefix| entry.folder.starts_with(prefix));
+            let folder = new_folder.as_ref().filter(|_| is_in_prefix);
+            for name in libraries::changes(entry, folder.unwrap_or(&entry.folder)) {
+                if named.insert(name.clone()) {
+                    comparison.add(name, entry.phase, false);
+                }
+            }
+        }
+    }
+
+    fn compare_files(&self, project: &Path, comparison: &mut Comparison) {
+        let comparer = FileComparer::new(self, project);
+        let is_source = |file: &super::FileEntry| file.is_code || file.has_copy;
+        let mut files = Vec::from_iter(self.files.values());
+        files.retain(|file| !self.is_written(&file.name));
+        files.sort_by_key(|file| !is_source(file));
+        let mut unchanged = Vec::new();
+        for file in files {
+            match comparer.file_state(file) {
+                FileState::Unchanged => unchanged.push(Entry::File(file.clone())),
+                FileState::Changed => {
+                    comparison.add(file.name.clone(), file.phase, is_source(file))
+                }
+                FileState::Unreachable => comparison.has_unreachable_files = true,
+            }
+        }
+        if unchanged.len() > MAX_INHERITED_FILES {
+            unchanged.truncate(MAX_INHERITED_FILES);
+            let subject = format!("files after the first {MAX_INHERITED_FILES}");
+            unchanged.push(Entry::Limit { subject });
+        }
+        for folder in self
+            .folders
+            .values()
+            .filter(|it| !self.is_written(&it.name))
+        {
+            if comparer.has_folder_changed(folder) {
+                let name = format!("the list of files in {}", folder.name);
+                comparison.add(name, folder.phase, false);
+            } else {
+                unchanged.push(Entry::Folder(folder.clone()));
+            }
+        }
+        comparison.inheritance.entries.extend(unchanged);
+    }
+}

@@ -1,0 +1,160 @@
+//! Compares a command with one earlier submission of its job, and describes the differences.
+
+use std::collections::BTreeMap;
+
+use muster_cluster::job::JobSpec;
+use muster_cluster::job::table::Change;
+use muster_program::jobs::ProgramSpec;
+use muster_program::snapshot::name_some;
+
+use crate::input_record::{Comparison, InputChange, InputRecord};
+use crate::job_record::{JobRecord, SKIPS_KEY};
+use crate::sources::Sources;
+
+const COMMAND_KEY: &str = "program.command";
+
+/// The differences between a command and an earlier submission.
+#[derive(Debug, Default)]
+pub(crate) struct Differences {
+    /// The record of that submission, if its program has filled one.
+    pub(crate) record: Option<InputRecord>,
+    /// The inputs that have changed. Without a record, they are guessed from the program's folder.
+    pub(crate) inputs: Comparison,
+    /// One phrase for each setting that has changed.
+    settings: Vec<String>,
+}
+
+/// The guessed edits by the digest of the code that they were compared with. The jobs of one
+/// command share their code, so it is fetched only once.
+pub(crate) type KnownEdits = BTreeMap<String, Vec<String>>;
+
+impl Differences {
+    /// Compares `spec` and its files with the `earlier` submission, which ran in `history`.
+    pub(crate) async fn find(
+        job: &JobRecord,
+        (earlier, history): (&JobSpec, u64),
+        spec: &JobSpec,
+        sources: Option<&Sources>,
+        known_edits: &mut KnownEdits,
+    ) -> Self {
+        let record = job.input_record(earlier).filter(InputRecord::is_filled);
+        let program = ProgramSpec::from_table(spec.table()).ok().flatten();
+        let inputs = match (record.as_ref().zip(program.as_ref()), sources) {
+            (Some((record, program)), _) => record.compare(program),
+            (None, Some(sources)) => {
+                Box::pin(guess(job, (earlier, history), sources, known_edits)).await
+            }
+            (None, None) => Comparison::default(),
+        };
+        Self {
+            record,
+            inputs,
+            settings: describe_settings(earlier, spec),
+        }
+    }
+
+    /// Returns one phrase for each difference that may affect training.
+    pub(crate) fn of_training(&self) -> Vec<String> {
+        self.describe(|change| change.affects_training)
+    }
+
+    /// Returns one phrase for each difference, including those in the code after the loop.
+    pub(crate) fn all(&self) -> Vec<String> {
+        self.describe(|_| true)
+    }
+
+    fn describe(&self, is_selected: impl Fn(&InputChange) -> bool) -> Vec<String> {
+        let names = self.inputs.names(is_selected);
+        let inputs = (!names.is_empty()).then(|| format!("{} changed", name_some(&names)));
+        inputs.into_iter().chain(self.settings.clone()).collect()
+    }
+}
+
+async fn guess(
+    job: &JobRecord,
+    (earlier, history): (&JobSpec, u64),
+    sources: &Sources,
+    known_edits: &mut KnownEdits,
+) -> Comparison {
+    let edited = match earlier.code_id().and_then(|id| known_edits.get(id)) {
+        Some(edited) => edited.clone(),
+        None => Box::pin(job.edited_files(earlier, history, sources)).await,
+    };
+    known_edits.extend(earlier.code_id().map(|id| (id.to_owned(), edited.clone())));
+    let to_change = |name| InputChange {
+        name,
+        affects_training: true,
+        is_source: true,
+    };
+    let limit = "code in the deeper parts of its large folder".to_owned();
+    Comparison {
+        changes: edited.into_iter().map(to_change).collect(),
+        limits: Vec::from_iter(sources.is_partial.then_some(limit)),
+        ..Comparison::default()
+    }
+}
+
+fn describe_settings(earlier: &JobSpec, spec: &JobSpec) -> Vec<String> {
+    let old = earlier.table().clone().with_digested_variables();
+    let new = spec.table().clone().with_digested_variables();
+    let mut changes = old.changed(&new);
+    // A resumed job keeps the steps that it skips.
+    changes.retain(|change| change.key != SKIPS_KEY || change.new.is_some());
+    let describe = |change: &Change| match (old.strings(COMMAND_KEY), new.strings(COMMAND_KEY)) {
+        (Ok(old), Ok(new)) if change.key == COMMAND_KEY => describe_command(&old, &new),
+        _ => change.to_string(),
+    };
+    changes.iter().map(describe).collect()
+}
+
+/// Describes the words in which two commands differ.
+fn describe_command(old: &[String], new: &[String]) -> String {
+    let mut start = old.iter().zip(new).take_while(|(a, b)| a == b).count();
+    let ends = old[start..].iter().rev().zip(new[start..].iter().rev());
+    let num_last = ends.take_while(|(a, b)| a == b).count();
+    let is_replaced = start + num_last < old.len().min(new.len());
+    // A value means little without its option.
+    if is_replaced && start > 0 && old[start - 1].starts_with('-') && !old[start].starts_with('-') {
+        start -= 1;
+    }
+    let removed = old[start..old.len() - num_last].join(" ");
+    let added = new[start..new.len() - num_last].join(" ");
+    if is_replaced {
+        format!("the command changed from `{removed}` to `{added}`")
+    } else if new.len() > old.len() {
+        format!("`{added}` was added to the command")
+    } else {
+        format!("`{removed}` was removed from the command")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_changed_words_of_a_command_are_shown() {
+        let words = |text: &str| Vec::from_iter(text.split(' ').map(str::to_owned));
+        let old = words("python a.py --lr 1 --seed 1");
+        for (new, expected) in [
+            (
+                "python a.py --lr 2 --seed 1",
+                "the command changed from `--lr 1` to `--lr 2`",
+            ),
+            (
+                "python b.py --lr 1 --seed 1",
+                "the command changed from `a.py` to `b.py`",
+            ),
+            (
+                "python a.py --lr 1 --seed 1 -v",
+                "`-v` was added to the command",
+            ),
+            (
+                "python a.py --seed 1",
+                "`--lr 1` was removed from the command",
+            ),
+        ] {
+            assert_eq!(describe_command(&old, &words(new)), expected);
+        }
+    }
+}

@@ -1,0 +1,103 @@
+"""Tells the user's files from those of the system, of installed libraries and of caches."""
+
+import os
+import sys
+
+_SYSTEM_FOLDERS = ("/proc", "/sys", "/etc", "/run", "/usr", "/lib", "/lib64", "/var/lib", "/var/cache", "/dev/fd")
+
+# A folder with one of these names, or with a name that starts so, has no inputs.
+_EXCLUDED_PARTS = (
+    "/site-packages/",
+    "/dist-packages/",
+    "/__pycache__/",
+    "/.cache/",
+    "/.git/",
+    "/.hg/",
+    "/torchinductor_",
+    "/muster-replaced/",
+    "/muster-discarded-",
+)
+
+# The variables that move a cache, or the settings of a tool.
+_FOLDER_VARIABLES = (
+    "HF_DATASETS_CACHE",
+    "HF_HOME",
+    "HF_HUB_CACHE",
+    "MPLCONFIGDIR",
+    "MUSTER_CACHE",
+    "MUSTER_STATE",
+    "NUMBA_CACHE_DIR",
+    "PYTHONPYCACHEPREFIX",
+    "TORCH_EXTENSIONS_DIR",
+    "TORCH_HOME",
+    "TORCHINDUCTOR_CACHE_DIR",
+    "TRANSFORMERS_CACHE",
+    "TRITON_CACHE_DIR",
+    "WANDB_CACHE_DIR",
+    "XDG_CACHE_HOME",
+    "XDG_CONFIG_HOME",
+    "XDG_STATE_HOME",
+)
+
+
+class Places:
+    """The folders in which a program's inputs and results may lie."""
+
+    def __init__(self, project: str, own_folders: "list[str]") -> None:
+        self.project = os.path.realpath(project)
+        self._prefixes = (os.path.join(self.project, ""), os.path.join(os.path.abspath(project), ""))
+        self._excluded: tuple[str, ...] = ()
+        folders = [*_SYSTEM_FOLDERS, *own_folders, os.path.dirname(os.__file__)]
+        for prefix in (sys.prefix, sys.base_prefix):
+            # The project may be inside the prefix.
+            folders += [prefix, os.path.join(prefix, "bin"), os.path.join(prefix, "lib")]
+        for folder in folders:
+            self.exclude(folder)
+        for name in _FOLDER_VARIABLES:
+            self.on_variable_set(name, os.environ.get(name, ""))
+        # Tools keep their settings and credentials in the hidden files of the home directory.
+        self._exclude_prefix(os.path.join(os.path.expanduser("~"), "."))
+
+    def exclude(self, folder: str) -> None:
+        """Leaves out a folder, unless the project is inside it."""
+        self._exclude_prefix(os.path.join(os.path.abspath(folder), ""))
+
+    def on_variable_set(self, name: str, value: str) -> None:
+        """Follows a cache that the program moves."""
+        if value and name in _FOLDER_VARIABLES:
+            self.exclude(value)
+
+    def name_of(self, path: str) -> "str | None":
+        """Returns the name of a user's file, which is relative if the file is in the project, or else None."""
+        path = os.path.abspath(path)
+        inside = path + "/"
+        if inside.startswith(self._excluded):
+            return None
+        name = path
+        for prefix in self._prefixes:
+            if inside.startswith(prefix):
+                name = path[len(prefix) :] or "."
+                break
+        parts = f"/{name}/"
+        for part in _EXCLUDED_PARTS:
+            if part in parts:
+                return None
+        return name
+
+    def path_of(self, name: str) -> str:
+        """Returns the absolute path of a name."""
+        return os.path.join(self.project, name)
+
+    def is_in_project(self, path: str) -> bool:
+        """Returns whether a file's contents are stored in the project, and not behind a link that leaves it."""
+        return os.path.realpath(path).startswith(self._prefixes[0])
+
+    def _exclude_prefix(self, prefix: str) -> None:
+        if not any(project.startswith(prefix) for project in self._prefixes):
+            self._excluded += (prefix,)
+
+
+def resolve(path: "str | bytes | os.PathLike[str]", dir_fd: "int | None") -> str:
+    """Returns the absolute form of a path that may be relative to an open folder."""
+    folder = "" if dir_fd is None or dir_fd < 0 else os.readlink(f"/proc/self/fd/{dir_fd}")
+    return os.path.abspath(os.path.join(folder, os.fsdecode(path)))

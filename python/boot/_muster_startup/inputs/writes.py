@@ -1,0 +1,65 @@
+"""Records the files that a program writes. They are never inputs, and never replaced by a saved version."""
+
+import os
+
+from .journal import AFTER, START, Journal
+from .places import Places
+
+# The number of written files that are recorded in each submission, apart from those that the job has also read.
+_MAX_FILES = 10_000
+# The further number after the loop, so that the files of a long run do not crowd out its results.
+_MAX_RESULTS = 2000
+
+
+class Writes:
+    """The writes of one process."""
+
+    def __init__(self, journal: Journal, places: Places) -> None:
+        self._journal = journal
+        self._places = places
+        self.phase = START
+        # The files that were opened for reading and writing, with their modification times. Many are only read.
+        self._updatable: dict[str, int] = {}
+
+    def add(self, path: str) -> None:
+        """Records a file that is about to be written, replaced or deleted."""
+        name = self._places.name_of(path)
+        journal = self._journal
+        if name is None or journal.written_now.get(name) in (self.phase, AFTER):
+            return
+        limit = _MAX_FILES + _MAX_RESULTS if self.phase == AFTER else _MAX_FILES
+        if len(journal.written_now) < limit or name in journal.files:
+            journal.add({"kind": "written", "name": name, "phase": self.phase})
+        elif self.phase == AFTER:
+            journal.add_limit(f"outputs after the first {_MAX_RESULTS}")
+
+    def add_updatable(self, path: str) -> None:
+        """Notes a file that is opened with a mode such as ``r+``."""
+        self._updatable.setdefault(os.path.abspath(path), os.stat(path).st_mtime_ns)
+
+    def record_updates(self) -> None:
+        """Records those of the updatable files that have changed."""
+        for path, modified_ns in list(self._updatable.items()):
+            if not os.path.exists(path) or os.stat(path).st_mtime_ns != modified_ns:
+                self.add(path)
+
+    def is_own(self, path: str) -> bool:
+        """Returns whether the job has ever written a file."""
+        self._journal.refresh()
+        return self._places.name_of(path) in self._journal.written
+
+    def name_of_earlier_file(self, path: str) -> "str | None":
+        """Returns the name of a user's file that has contents from before this submission, or else None."""
+        name = self._places.name_of(path)
+        if name is None or not os.path.isfile(path) or not os.path.getsize(path):
+            return None
+        self._journal.refresh_all()
+        return None if name in self._journal.written_now else name
+
+    def record_outputs(self) -> None:
+        """Records the files that the code after the loop has written, and has not deleted."""
+        journal = self._journal
+        names = {name for name, phase in journal.written_now.items() if phase == AFTER}
+        names.update(journal.earlier_outputs)
+        existing = sorted(name for name in names if os.path.lexists(self._places.path_of(name)))
+        journal.add({"kind": "outputs", "names": existing})

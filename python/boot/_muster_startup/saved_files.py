@@ -1,0 +1,139 @@
+"""Makes a program read the saved version of a file that has been edited since its job was submitted or started.
+
+Modules keep their paths, so ``__file__`` still leads to the user's data. Writes always go to the real path.
+"""
+
+import io
+import os
+import sys
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+
+from .plan import LaunchPlan
+from .snapshot import Snapshot, read_file
+from .unobserved import call_unobserved, is_unobserved
+
+# Importing `typing` would slow down the start of every Python process.
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+    from types import CodeType
+    from typing import Any
+
+    from .inputs.recorder import Recorder
+
+_STANDARD_LIBRARY = os.path.dirname(os.__file__)
+
+
+class SavedFiles:
+    """The versions in the job's snapshot, and those with which its first process has started."""
+
+    def __init__(self, plan: LaunchPlan) -> None:
+        self._snapshot = Snapshot(plan.snapshot) if plan.snapshot else None
+        # A preloaded interpreter gets it later.
+        self.recorder: Recorder | None = None
+        # The files of the snapshot that `open` redirects, until the job writes them.
+        self._pinned: set[str] = set()
+        self._reports_edits = False
+        self._reported: set[str] = set()
+
+    def restart_if_script_is_edited(self) -> None:
+        """The interpreter reads its script without any hook, so an edited one is started through ``main_module``."""
+        try:
+            if sys.argv[0] in ("", "-", "-c", "-m") or self._code_to_run(sys.argv[0]) is None:
+                return
+        except RuntimeError as error:
+            # Python would report an exception in this module, and then run the script.
+            print(f"RuntimeError: {error}", file=sys.stderr, flush=True)
+            os._exit(1)
+        from .main_module import RUN_SCRIPT_CODE
+
+        words = read_file("/proc/self/cmdline").split(b"\0")[:-1]
+        options = map(os.fsdecode, words[1 : -len(sys.argv)])
+        os.execv(sys.executable, [sys.executable, *options, "-c", RUN_SCRIPT_CODE, *sys.argv])
+
+    def redirect_imports(self) -> None:
+        """Makes ``import`` and ``runpy`` load the saved version of each file."""
+        get_code = SourceFileLoader.get_code
+        open_code = io.open_code
+
+        def get_saved_code(loader: SourceFileLoader, name: str) -> "CodeType | None":
+            path = loader.get_filename(name)
+            copy = self._code_to_run(path)
+            if copy is None:
+                code = get_code(loader, name)
+                # The file may have been saved meanwhile.
+                copy = self._code_to_run(path)
+                if copy is None:
+                    return code
+            # The bytecode cache belongs to the edited file. Tracebacks and `inspect` show the lines of the copy.
+            return loader.source_to_code(read_file(copy), copy)
+
+        SourceFileLoader.get_code = get_saved_code  # type: ignore[method-assign, assignment]
+        # `runpy` opens scripts with this function, for example in the processes that `multiprocessing` spawns.
+        io.open_code = lambda path: open_code(self._code_to_run(path) or path)
+        sys.meta_path.insert(sys.meta_path.index(PathFinder), self)
+
+    def redirect_open(self, plan: LaunchPlan) -> None:
+        """Makes ``open`` read saved versions, if any file needs that."""
+        self._pinned = set(plan.snapshot.pinned_files) if plan.snapshot else set()
+        self._reports_edits = plan.is_first
+        if self._pinned or (self.recorder and call_unobserved(self.recorder.reads.has_edited_files)):
+            from .patches import replace_open
+
+            replace_open(self._open)
+
+    def find_spec(self, name: str, path: "Sequence[str] | None" = None, target: object = None) -> "ModuleSpec | None":
+        """Finds the saved modules that are no longer in their folder. The import system calls this."""
+        entries = list(sys.path if path is None else path)
+        last = name.rpartition(".")[2]
+        for position, entry in enumerate(entries):
+            if not isinstance(entry, str) or self._is_installed(entry) or name.partition(".")[0] == "muster":
+                continue
+            for file in (os.path.join(entry, last, "__init__.py"), os.path.join(entry, last + ".py")):
+                if os.path.exists(file):
+                    return None
+                if self._code_to_run(file):
+                    from importlib.util import spec_from_file_location
+
+                    earlier = PathFinder.find_spec(name, entries[:position])
+                    return None if earlier and earlier.origin else spec_from_file_location(name, os.path.abspath(file))
+        return None
+
+    def _is_installed(self, path: str) -> bool:
+        is_library = "/site-packages" in path or path.startswith(_STANDARD_LIBRARY)
+        return is_library and not (self._snapshot and self._snapshot.name_of(path))
+
+    def _code_to_run(self, path: str) -> "str | None":
+        if self._is_installed(path):
+            return None
+        copy: str | None = call_unobserved(self._snapshot.replacement, path) if self._snapshot else None
+        return self.recorder.code_to_run(path, copy) if self.recorder else copy
+
+    def _open(self, original: "Callable[..., Any]", file: "Any", mode: str = "r", *args: "Any", **kw: "Any") -> "Any":
+        if is_unobserved() or not isinstance(file, (str, bytes, os.PathLike)):
+            return original(file, mode, *args, **kw)
+        path = os.fsdecode(file)
+        if set(mode) <= set("rbt"):
+            file = call_unobserved(self._version_to_read, path) or file
+        elif self._snapshot:
+            self._pinned.discard(self._snapshot.name_of(path) or "")
+        return original(file, mode, *args, **kw)
+
+    def _version_to_read(self, path: str) -> "str | None":
+        recorder = self.recorder
+        copy = None
+        if self._snapshot and self._snapshot.name_of(path) in self._pinned:
+            if recorder is None or not recorder.writes.is_own(path):
+                copy = self._snapshot.replacement(path)
+        # In its loop, a process that was never restarted would see the edit too.
+        elif recorder and not recorder.has_entered_loop:
+            copy = recorder.reads.saved_version(path)
+        if copy and recorder:
+            recorder.on_read(path, source=copy)
+            self._report(path)
+        return copy
+
+    def _report(self, path: str) -> None:
+        if self._reports_edits and path not in self._reported:
+            self._reported.add(path)
+            print(f"note: {path} has changed, but the job reads its earlier version", file=sys.stderr, flush=True)

@@ -1,0 +1,188 @@
+"""Tests that repeating a command is harmless, and that a changed input is named."""
+
+import json
+import sys
+
+import pytest
+from launcher import Launcher
+from repetition_case import PROGRAM, ClusterRepetitionCase, RepetitionCase
+from warm_python import warm_python
+
+CURVE = "[0, 1, 2, 3]\n"
+
+
+class LocalTest(RepetitionCase):
+    def test_unchanged_job_is_not_started_and_repeats_its_results(self):
+        first = self.start("--json").splitlines()[-1]
+        self.edit("plot.py", "", "import matplotlib")
+        (self.directory / "sft.json").touch()
+        before = self.files()
+        output = self.start(UNREAD="1", SLURM_JOB_ID="7")
+        self.assertRegex(output, "(?s)steps in this process: 4.*already complete")
+        self.assertNotRegex(output, "top of the script|warning|note|changed")
+        self.assertEqual(self.start("--json").splitlines(), [first])
+        self.assertEqual(self.files(), before)
+
+    def test_changed_input_of_a_finished_job_is_named_once_and_refused(self):
+        self.start(PENALTY="0.125")
+        before = self.files()
+        self.assertEqual(self.start(PENALTY="0.5", code=2).count("the environment variable PENALTY changed"), 1)
+        self.edit("../src/lab/losses.py", "pow(2)", "abs()")
+        self.assertEqual(self.start(PENALTY="0.125", code=2).count("losses.py changed"), 1)
+        self.assertEqual(self.files(), before)
+        stored = [path.read_bytes() for path in (self.root / "state/train/train/inputs").rglob("*") if path.is_file()]
+        self.assertTrue(stored and all(b"0.125" not in contents for contents in stored))
+
+        self.edit("labels.txt", "1", "2")
+        output = self.start(epochs=2)
+        self.assertRegex(output, "since then the environment variable PENALTY, .*losses.py, labels.txt changed")
+        self.assertIn("the command changed from `1` to `2`", output)
+        self.assertNotRegex(self.start(epochs=2), "warning|note")
+
+    def test_code_after_the_loop_runs_again_only_for_a_reason_and_loses_nothing(self):
+        self.start()
+        (self.directory / "model.safetensors").unlink()
+        before = self.files()
+        self.assertRegex(self.start(), "(?s)no existing file is replaced.*model.safetensors is missing")
+        after = self.files()
+        self.assertTrue(after.pop("model.safetensors"))
+        self.assertEqual(after, before)
+        self.assertIn("steps in this process: 4", self.start())
+
+        self.assertIn("variables have their initial values", self.start("--rerun"))
+        self.assertEqual((self.copies("curve.txt"), self.copies("model.safetensors")), ([CURVE], []))
+        self.assertEqual(len(list(self.directory.glob("muster-replaced/*/curve.pt"))), 1)
+
+        self.edit("report.py", "print(curve,", "print(curve[-1],")
+        self.assertRegex(self.start(code=1), "(?s)IndexError.*because report.py changed")
+        self.assertEqual(self.state(), "completed")
+        self.edit("report.py", "print(curve[-1],", "print('fixed',")
+        self.start()
+        self.assertEqual(self.copies("curve.txt"), [CURVE, "[]\n"])
+        self.assertIn("already complete", self.start())
+
+    def test_restart_trains_with_the_inputs_of_the_start(self):
+        self.start("--name=undisturbed")
+        expected = self.files()["model.safetensors"][0]
+        (self.root / "crash.sh").write_text("sed -i s/0.05/0.5/ sft.json; sed -i 's/pow(2)/abs()/' ../src/lab/losses.py")
+        output = self.start()
+        self.assertIn("0.5", (self.directory / "sft.json").read_text())
+        self.assertEqual(self.files()["model.safetensors"][0], expected)
+        self.assertNotRegex(output, "warning: .*(json|losses)")
+        self.assertRegex(self.start(code=2), "losses.py, sft.json changed")
+
+    def test_loop_that_ended_with_break_continues_with_a_warning(self):
+        self.edit("train.py", "# end of the step", "if len(curve) == 1: break")
+        self.start()
+        self.assertRegex(self.start(), r"warning: .*`break` at step 1.*run\.stop\(\)")
+        self.assertEqual((self.directory / "curve.txt").read_text(), "[1]\n")
+
+    def test_fresh_start_that_fails_keeps_the_old_checkpoints(self):
+        self.start()
+        self.edit("train.py", "# end of the step", "assert run.step < 2")
+        for _ in range(2):
+            kept = self.start("--fresh", code=1).partition("--fresh are kept in ")[2].split()[0]
+        self.assertIn("step 4", self.muster("export", kept, "old.safetensors"))
+        self.edit("train.py", "assert run.step < 2", "")
+        self.start()
+        self.assertFalse((self.root / "state/train/train/replaced").exists())
+
+    def test_command_of_a_running_job_is_refused_before_its_script_starts(self):
+        self.edit("train.py", "# end of the step", "print('waiting'); open('../pipe').read()")
+        self.muster("run", "--", "mkfifo", "../pipe")
+        arguments = ["--detect-ms=20000", "--", warm_python(), "train.py", "1"]
+        running = Launcher(self.directory, arguments, self.environment)
+        self.addCleanup(running.process.wait)
+        self.addCleanup(running.process.kill)
+        running.wait_until(lambda: "waiting" in running.read())
+        output = self.muster("run", *arguments, code=2)
+        self.assertIn("in use by another command", output)
+        self.assertNotIn("top of the script", output)
+
+    def test_shell_around_the_program_is_an_input(self):
+        (self.directory / "run.sh").write_text(f"{warm_python()} train.py $EPOCHS")
+        command = "run", "--detect-ms=20000", "--shards=2", "--", "sh", "run.sh"
+        self.muster(*command, EPOCHS="1")
+        self.assertIn("already complete", self.muster(*command, EPOCHS="1"))
+        self.edit("run.sh", "$EPOCHS", "$EPOCHS # longer")
+        self.assertIn("the environment variable EPOCHS, run.sh changed", self.muster(*command, EPOCHS="2"))
+
+    @pytest.mark.full
+    def test_compiled_code_that_reads_a_variable_has_no_graph_break(self):
+        compiled = "torch.compile(lambda x: x * float(os.environ.get('SCALE', 1)), backend='eager', fullgraph=True)"
+        self.edit("train.py", "curve = []", f"curve = []\nscale = {compiled}")
+        self.edit("train.py", "loss.backward()", "scale(loss).backward()")
+        command = "run", "--detect-ms=20000", "--shards=2", "--", sys.executable, "train.py"
+        self.muster(*command, "1")
+        self.assertIn("the environment variable SCALE changed", self.muster(*command, "2", SCALE="2"))
+
+
+class AdviceTest(RepetitionCase):
+    def test_diverged_job_names_rewind_and_fresh(self):
+        self.edit("sft.json", "0.05", "1e15")
+        self.assertRegex(self.start(code=1), "--fresh, or go back with `muster rewind train")
+        self.edit("sft.json", "1e15", "0.05")
+        self.assertRegex(self.start(code=1), "sft.json changed. It keeps the weights with which it failed")
+
+    def test_extended_combination_of_schedulers_gets_a_remedy_without_a_traceback(self):
+        schedulers = "[lr.LinearLR(optimizer, total_iters=2), lr.CosineAnnealingLR(optimizer, 4 * int(sys.argv[1]))]"
+        setup = f"lr = torch.optim.lr_scheduler\nschedule = lr.SequentialLR(optimizer, {schedulers}, [2])"
+        self.edit("train.py", "run = muster.Run(model, optimizer", f"{setup}\nrun = muster.Run(model, optimizer, schedule")
+        self.edit("train.py", "# end of the step", "schedule.step()")
+        self.start()
+        before = self.files()
+        output = self.start(epochs=2, code=1)
+        self.assertIn("keep the schedule as it was", output)
+        self.assertNotIn("Traceback", output)
+        self.start()
+        self.assertEqual((self.state(), self.files()), ("completed", before))
+
+    def test_seed_from_the_default_generator_is_reported(self):
+        for seed, is_reported in (
+            ("__import__('random').randint(17, 54321)", True),
+            ("int(__import__('numpy').random.rand() * 1e6)", True),
+            ("torch.randint(2**31, ()).item()", True),
+            ("__import__('random').random() and 42", False),
+        ):
+            with self.subTest(seed):
+                program = PROGRAM.replace("torch.manual_seed(0)", f"torch.manual_seed({seed})")
+                (self.directory / "train.py").write_text(program)
+                self.assertEqual("the same in every job" in self.start("--fresh"), is_reported)
+
+
+class ClusterTest(ClusterRepetitionCase):
+    def test_finished_job_is_submitted_again_only_for_a_reason(self):
+        self.start()
+        self.edit("plot.py", "", "import matplotlib")
+        before = self.files()
+        output = self.start()
+        self.assertIn("already finished at step 4", output)
+        self.assertNotRegex(output, "warning|note")
+        self.assertEqual(self.files(), before)
+
+        self.edit("report.py", "print(curve,", "print(curve[-1],")
+        self.assertIn("because report.py changed", self.start(code=1))
+        self.assertEqual((self.state(), self.copies("curve.txt")), ("completed", [CURVE]))
+        self.assertIn("already ended", self.muster("submit", "--after=train", "--", "true", code=2))
+
+        key = (self.root / "state/inputs/key").read_bytes()
+        self.assertNotIn(key.hex(), self.muster("show", "train", "--json"))
+        self.muster("rm", "train", "--yes")
+        self.assertEqual([path.name for path in (self.root / "state/inputs").iterdir()], ["key"])
+
+    def test_queued_job_reads_the_submitted_file_and_a_failed_fresh_start_keeps_its_checkpoints(self):
+        self.start(arguments=["sft.json"])
+        expected = self.files()["model.safetensors"][0]
+        self.edit("train.py", "# end of the step", "assert run.step < 2")
+        for _ in range(2):
+            self.start("--fresh", arguments=["sft.json"], code=1)
+            self.assertIn(4, self.checkpoint_steps())
+
+        self.edit("train.py", "assert run.step < 2", "")
+        self.submit("--fresh", "--hold", arguments=["sft.json"])
+        self.edit("sft.json", "0.05", "0.5")
+        self.muster("release", "train")
+        self.muster("wait", "train")
+        self.assertEqual(self.files()["model.safetensors"][0], expected)
+        self.assertEqual(self.checkpoint_steps(), {4})
+        self.assertEqual(json.loads((self.directory / "sft.json").read_text()), {"lr": 0.5})
