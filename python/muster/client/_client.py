@@ -53,6 +53,7 @@ class Client:
         name: str | None = None,
         overrides: Mapping[str, object] | None = None,
         fresh: bool = False,
+        rerun: bool = False,
         take_over: bool = False,
         secrets: Iterable[str] = (),
         priority: int | None = None,
@@ -74,6 +75,7 @@ class Client:
             name: The name of the job or the array.
             overrides: Values for keys of the job file, such as ``{"train.seed": 7}``.
             fresh: Discard any earlier run with this name and start over.
+            rerun: Run the code after a finished program's loop again, even if nothing has changed.
             take_over: Continue the job with this name even if another project submitted it.
             secrets: Names of environment variables to pass to the job's ranks, encrypted.
             priority: From -1000 to 1000. Higher goes first.
@@ -92,6 +94,7 @@ class Client:
         options = [
             *flag("set", *settings(values, array is not None)),
             *(["--fresh"] if fresh else []),
+            *(["--rerun"] if rerun else []),
             *(["--take-over"] if take_over else []),
             *flag("secret", *([secrets] if isinstance(secrets, str) else secrets)),
             *flag("priority", priority),
@@ -114,13 +117,13 @@ class Client:
 
         Raises:
             WaitTimeoutError: ``timeout`` seconds have passed. The job continues, as it does after Ctrl-C.
-            JobFailedError: The job did not complete, and ``check`` is set.
+            JobFailedError: The job did not complete or its program failed, and ``check`` is set.
         """
         name = _single_job(job)
         timeout_s = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
         with self._start("wait", name, "--json") as waiter:
             result = _read_result(waiter, name, math.inf if timeout_s is None else timeout_s)
-        if check and result.state != "completed":
+        if check and (result.state != "completed" or result.exit_code):
             raise JobFailedError(result)
         return result
 

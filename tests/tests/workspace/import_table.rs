@@ -123,11 +123,13 @@ fn isolated_dependencies_are_imported_only_where_allowed() {
             "burn",
             "calamine",
             "cudarc",
+            "indicatif",
             "object_store",
             "opentelemetry",
             "parquet",
             "raft",
             "raft-engine",
+            "ratatui",
             "rcgen",
             "sled"
         ]

@@ -5,10 +5,11 @@ use std::path::Path;
 
 use muster_program::jobs::ProgramSpec;
 
-use super::entry::{Entry, Phase};
+use super::entry::{Entry, FileEntry, Phase};
 use super::files::{FileComparer, FileState};
+use super::record::InputRecord;
 use super::store::Inheritance;
-use super::{InputRecord, libraries, variables};
+use super::{libraries, variables};
 
 /// The number of files that a record inherits, in each of which a long job may have read others.
 const MAX_INHERITED_FILES: usize = 50_000;
@@ -128,7 +129,7 @@ impl InputRecord {
 
     fn compare_files(&self, project: &Path, comparison: &mut Comparison) {
         let comparer = FileComparer::new(self, project);
-        let is_source = |file: &super::FileEntry| file.is_code || file.has_copy;
+        let is_source = |file: &FileEntry| file.is_code || file.has_copy;
         let mut files = Vec::from_iter(self.files.values());
         files.retain(|file| !self.is_written(&file.name));
         files.sort_by_key(|file| !is_source(file));

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use muster_storage::is_network_file_system;
 
 use super::entry::{FileEntry, FolderEntry};
-use super::{InputRecord, this_machine};
+use super::record::{InputRecord, this_machine};
 
 /// The result of comparing a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -24,7 +24,8 @@ use muster_storage::deletion;
 
 use super::entry::{Entry, FileEntry, Header, Phase};
 use super::key::Key;
-use super::{COMMAND_FILE, HEADER_FILE, INHERITED_FILE, InputRecord, libraries, variables};
+use super::record::{COMMAND_FILE, HEADER_FILE, INHERITED_FILE, InputRecord};
+use super::{libraries, variables};
 use crate::state::state_folder;
 
 const INPUTS_DIR: &str = "inputs";

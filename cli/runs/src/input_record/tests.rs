@@ -11,6 +11,7 @@ use muster_cluster::job::source::{INPUT_RECORD, Source};
 use muster_program::jobs::ProgramSpec;
 use serde_json::{Value, json};
 
+use super::record::this_machine;
 use super::*;
 
 struct Site {

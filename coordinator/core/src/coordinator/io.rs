@@ -241,3 +241,11 @@ pub enum Reply {
     /// The request failed temporarily for the given reason and can be retried.
     Unavailable(String),
 }
+
+/// Builds the message that closes a worker's stream with a reason.
+pub(super) fn refusal_message(reason: String) -> v1::to_worker::Message {
+    v1::to_worker::Message::Refused(v1::Refused {
+        reason,
+        ..v1::Refused::default()
+    })
+}

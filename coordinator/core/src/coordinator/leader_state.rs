@@ -9,10 +9,8 @@ use muster_cluster::state::{ClusterState, Job, Placement};
 use muster_planner::{CloseDirective, Observed, QueueStatus, StartFailures, Wait};
 use muster_proto::v1;
 
-use super::io::{Output, Reply};
-use super::pending::{PendingObservations, PendingReply, ProposalKind};
-use super::proposals::CommandBatches;
-use super::reports::refusal_message;
+use super::io::{Output, Reply, refusal_message};
+use super::pending::{CommandBatches, PendingObservations, PendingReply, ProposalKind};
 use crate::links::{Link, Links, Session};
 use crate::ranks::WorldTracker;
 use crate::stranded::StrandedWorkers;

@@ -2,8 +2,9 @@
 //! and uncommitted observations. An observation is a fact that the leader learned about a rank,
 //! such as a completed step or a failure. All pending work is discarded when the leader steps down.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use muster_cluster::command::StampedCommand;
 use muster_cluster::ids::JobName;
 use muster_consensus::ReplicaId;
 use muster_proto::v1;
@@ -136,4 +137,22 @@ impl PendingObservations {
 
 fn job_name(key: Option<&v1::RankKey>) -> Option<&str> {
     key.map(|key| key.job.as_str())
+}
+
+/// The commands of clients on their way to the log. Each has a proposal ID, and an entry is proposed
+/// under that of its first command.
+#[derive(Debug, Default)]
+pub(super) struct CommandBatches {
+    pub(super) queued: Vec<(u64, StampedCommand)>,
+    /// The IDs of all commands of each entry in flight that has more than one.
+    pub(super) proposed: BTreeMap<u64, Vec<u64>>,
+}
+
+impl CommandBatches {
+    /// Returns the IDs of the commands of an entry that was applied or dropped.
+    pub(super) fn complete(&mut self, proposal: u64) -> Vec<u64> {
+        self.proposed
+            .remove(&proposal)
+            .unwrap_or_else(|| vec![proposal])
+    }
 }

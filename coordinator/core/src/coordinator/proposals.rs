@@ -1,8 +1,6 @@
 //! Proposes commands to the Raft log. The commands of clients that arrive together, such as the jobs
 //! of an array, share one entry.
 
-use std::collections::BTreeMap;
-
 use muster_cluster::access::Actor;
 use muster_cluster::command::{Command, RequestId, StampedCommand};
 use muster_proto::convert::LogEntry;
@@ -11,24 +9,6 @@ use super::{Coordinator, Output, PendingReply, ReplyTo};
 
 /// The maximum size of the commands that share an entry, well below the consensus proposal limit.
 const MAX_BATCH_BYTES: usize = 1 << 20;
-
-/// The commands of clients on their way to the log. Each has a proposal ID, and an entry is proposed
-/// under that of its first command.
-#[derive(Debug, Default)]
-pub(super) struct CommandBatches {
-    queued: Vec<(u64, StampedCommand)>,
-    /// The IDs of all commands of each entry in flight that has more than one.
-    proposed: BTreeMap<u64, Vec<u64>>,
-}
-
-impl CommandBatches {
-    /// Returns the IDs of the commands of an entry that was applied or dropped.
-    pub(super) fn complete(&mut self, proposal: u64) -> Vec<u64> {
-        self.proposed
-            .remove(&proposal)
-            .unwrap_or_else(|| vec![proposal])
-    }
-}
 
 impl Coordinator {
     pub(super) fn handle_request(

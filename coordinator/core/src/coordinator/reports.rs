@@ -14,6 +14,7 @@ use muster_proto::{convert, v1};
 use v1::from_worker::Message as FromWorker;
 use v1::to_worker::Message as ToWorker;
 
+use super::io::refusal_message;
 use super::process_role::ProcessRole;
 use super::reconciler::terminate_directive;
 use super::{Coordinator, Now, Output};
@@ -423,12 +424,4 @@ impl Coordinator {
 /// Adds a worker's name to a reason that may concern only its machine, such as a missing file.
 pub(super) fn with_worker(reason: &str, worker: &WorkerName) -> String {
     format!("{reason} (worker {worker})")
-}
-
-/// Builds the message that closes a worker's stream with a reason.
-pub(super) fn refusal_message(reason: String) -> ToWorker {
-    ToWorker::Refused(v1::Refused {
-        reason,
-        ..v1::Refused::default()
-    })
 }

@@ -139,6 +139,7 @@ impl Summary {
     pub(super) fn checkpoint_part(&self, folder: String, num_files: u32) -> v1::CheckpointPart {
         let digests = self.segment_digests().unwrap_or_default();
         v1::CheckpointPart {
+            is_before_exit: false,
             step: self.step,
             file: None,
             num_files,
