@@ -112,7 +112,7 @@ def test_restart_reads_the_files_of_the_start_unless_the_job_has_written_them(si
     code = """
 import pathlib, pickle, lab, model
 print(lab.A, model.A, open("sft.json").read(), pathlib.Path("state.txt").read_text(), pickle.dumps(open) and "|")
-recorder.enter_loop()
+recorder.enter_loop(), recorder.complete_step()
 print(open("sft.json").read())
 open("state.txt", "w").write("written")
 """
@@ -125,6 +125,7 @@ open("state.txt", "w").write("written")
     output = site.run(code)
     assert output.split()[:6] == ["old", "old", "old", "written", "|", "new"]
     assert "note: sft.json has changed" in output and "warning" not in output
+    assert "reads state.txt as the job wrote it" in output
 
 
 def test_restart_that_cannot_have_the_files_of_the_start_warns_before_its_loop(site):

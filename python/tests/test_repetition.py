@@ -91,6 +91,7 @@ class LocalTest(RepetitionCase):
         self.edit("train.py", "# end of the step", "print('waiting'); open('../pipe').read()")
         self.muster("run", "--", "mkfifo", "../pipe")
         arguments = ["--detect-ms=20000", "--", warm_python(), "train.py", "1"]
+        self.edit("train.py", "Run(model, optimizer", "Run(model, optimizer, shards=2")
         running = Launcher(self.directory, arguments, self.environment)
         self.addCleanup(running.process.wait)
         self.addCleanup(running.process.kill)

@@ -1,7 +1,7 @@
 //! Prepares the lines of a rank's log for display. The log has the program's output, snapshots of
 //! its progress bars, and the records of the rank's own logger.
 
-use muster_program::failure::RESTART_LOG_TARGET;
+use muster_program::failure::{LOOP_END_LOG_TARGET, RESTART_LOG_TARGET};
 use muster_program::input::PROMPT_END;
 use muster_proto::v1;
 use muster_rank::FAILURE_LOG_TARGET;
@@ -102,6 +102,12 @@ fn is_progress_bar(text: &str) -> bool {
     statistics.is_some_and(|text| {
         !text.contains(']') && text.contains('<') && (text.contains("/s") || text.contains("s/"))
     })
+}
+
+/// Whether a line is the record with which a rank ends its program's loop. It may follow an
+/// unfinished line of the program.
+pub(crate) fn is_loop_end(text: &str) -> bool {
+    text.contains(&format!(" INFO {LOOP_END_LOG_TARGET}: "))
 }
 
 /// Returns the level, target and message of a line in the format of the binary's logger.

@@ -12,7 +12,7 @@ use muster_proto::v1;
 use muster_runs::notice;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::console::Console;
+use crate::console::{Console, is_loop_end};
 use crate::repeated_errors::{RepeatedErrors, TRACEBACK_HEADER};
 
 /// The maximum number of traceback lines that are repeated.
@@ -146,14 +146,39 @@ impl Output {
         self.log_task = Some((AbortOnDropHandle::new(task), client.clone(), job.to_owned()));
     }
 
-    /// Prints the stored lines that were written within a range of Unix times.
-    pub(crate) async fn repeat(self, client: &Client, job: &str, times_s: Range<f64>) {
+    /// Prints what the ranks have printed after their loop, in the submission that lasted for the
+    /// Unix times `submission_s`. A loop that was left with `break` has only its time, `loop_end_s`.
+    pub(crate) async fn repeat(
+        self,
+        client: &Client,
+        job: &str,
+        submission_s: Range<f64>,
+        loop_end_s: f64,
+    ) {
         let mut stored = client.logs(request(job, 0, false));
+        let mut after_time = Vec::new();
+        let mut after_record = BTreeMap::<u32, Vec<v1::LogRecord>>::new();
         while let Ok(Some(line)) = stored.next().await {
-            if times_s.contains(&line.time) {
-                lock(&self.lines).next_seq = line.seq;
-                print(&self.lines, &line, client, job).await;
+            if !submission_s.contains(&line.time) {
+                continue;
             }
+            if is_loop_end(&line.text) {
+                after_record.insert(line.rank, Vec::new());
+            } else if let Some(lines) = after_record.get_mut(&line.rank) {
+                lines.push(line);
+            } else if line.time >= loop_end_s {
+                after_time.push(line);
+            }
+        }
+        let mut repeated = if after_record.is_empty() {
+            after_time
+        } else {
+            after_record.into_values().flatten().collect()
+        };
+        repeated.sort_by_key(|line| line.seq);
+        for line in repeated {
+            lock(&self.lines).next_seq = line.seq;
+            print(&self.lines, &line, client, job).await;
         }
         let mut lines = lock(&self.lines);
         for line in lines.errors.finish() {

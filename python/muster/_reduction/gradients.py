@@ -63,13 +63,10 @@ class NotFinite:
         if launch_plan().adapted_replicas:
             last_resort = "or skip such updates with --set train.not_finite=skip"
         advice = f"lower the learning rate, fix the data, {last_resort}"
-        message = f"step {step + 1} was not applied: {self.cause()}; {advice}"
         if launch_plan().is_on_rank and step:
-            message += (
-                ". The job resumes with its last weights; if those have diverged, start over with --fresh, or go back"
-                f" with `muster rewind {launch_plan().job} --to STEP`"
-            )
-        return FloatingPointError(message)
+            rewind = f"muster rewind {launch_plan().job} --to STEP"
+            advice = f"if the weights have diverged, start over with --fresh, or go back with `{rewind}`; then {advice}"
+        return FloatingPointError(f"step {step + 1} was not applied: {self.cause()}; {advice}")
 
 
 class Gradients:

@@ -17,6 +17,14 @@ pub(crate) use advice::{FailedBatch, describe_run};
 /// The target of the log record about a killed program that its rank restarts.
 pub const RESTART_LOG_TARGET: &str = "muster_program::restart";
 
+/// The target of the log record that separates a loop's output from that of the code after it.
+pub const LOOP_END_LOG_TARGET: &str = "muster_program::loop_end";
+
+/// Writes that record. The program must be waiting for the command to leave its loop.
+pub(crate) fn log_loop_end() {
+    tracing::info!(target: LOOP_END_LOG_TARGET, "the training loop has ended");
+}
+
 /// The maximum number of bytes read from the end of a log.
 const MAX_LOG_TAIL_BYTES: u64 = 256 << 10;
 

@@ -262,6 +262,9 @@ impl GroupProgram for GroupMember {
     }
 
     fn send(&mut self, command: &Command, in_first_group: bool) {
+        if matches!(command, Command::Finish) {
+            crate::failure::log_loop_end();
+        }
         let line = serde_json::to_vec(&CommandLine {
             command,
             in_first_group,

@@ -18,8 +18,8 @@ impl Run<'_> {
         job: &str,
         loop_end_s: Option<f64>,
     ) -> Outcome {
-        let start_s = loop_end_s.unwrap_or(f64::INFINITY);
-        let mut end_s = f64::INFINITY;
+        let loop_end_s = loop_end_s.unwrap_or(f64::INFINITY);
+        let mut submission_s = 0.0..f64::INFINITY;
         let mut finished = None;
         let mut events = client.events(job, 0, false);
         while let Some(record) = events.next().await? {
@@ -35,11 +35,14 @@ impl Run<'_> {
                     finished = Some((event, record.json));
                 }
                 // This submission has only added missing outputs.
-                EventKind::Submitted { .. } if event.time > start_s && finished.is_some() => {
-                    end_s = event.time;
+                EventKind::Submitted { .. } if event.time > loop_end_s && finished.is_some() => {
+                    submission_s.end = event.time;
                     break;
                 }
-                EventKind::Submitted { .. } => finished = None,
+                EventKind::Submitted { .. } => {
+                    submission_s.start = event.time;
+                    finished = None;
+                }
                 _ => {}
             }
         }
@@ -48,7 +51,7 @@ impl Run<'_> {
              code after its loop again, or --fresh to train again"
         ));
         if let Some(output) = self.output.take() {
-            output.repeat(client, job, start_s..end_s).await;
+            output.repeat(client, job, submission_s, loop_end_s).await;
         }
         if let Some((event, json)) = finished {
             self.reporter.event(&event, &json);

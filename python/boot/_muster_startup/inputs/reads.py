@@ -33,6 +33,8 @@ class Reads:
         # The paths, as the program spells them, that need no further attention.
         self.handled: set[str] = set()
         self.full_extensions: set[str] = set()
+        # The files with which the job has started, and which this process has read as the job has since written them.
+        self.rewritten: set[str] = set()
         # The files that this process has read before its loop, and whether it got their recorded version.
         self._is_as_recorded: dict[str, bool] = {}
 
@@ -48,10 +50,12 @@ class Reads:
             return
         journal = self._journal
         journal.refresh()
+        known = journal.files.get(name)
         if name in journal.written:
             self.handled.add(path)
+            if known is not None and self._is_rewritten(known, path):
+                self.rewritten.add(name)
             return
-        known = journal.files.get(name)
         if known is not None and known["phase"] == START and name not in self._is_as_recorded:
             self._is_as_recorded[name] = self._matches(known, source or path)
         if known is not None and "size" in known:
@@ -147,6 +151,11 @@ class Reads:
             if is_as_recorded is False:
                 names.append(name)
         return sorted(names)
+
+    def _is_rewritten(self, entry: "Entry", path: str) -> bool:
+        """Returns whether this is a restart, and reads another version of a file than the job has started with."""
+        is_restart = self.phase == START and self._journal.has_trained
+        return is_restart and entry["phase"] == START and "size" in entry and not self._matches(entry, path)
 
     def _add(self, entry: "Entry") -> None:
         self._journal.add(entry)

@@ -185,17 +185,13 @@ class Recorder:
         self._journal.refresh_all()
         self.writes.record_updates()
         names = self.reads.unrestored_names(runs_submitted_scripts=self._plan.snapshot is not None)
-        if not names:
-            return
-        listed = ", ".join(names[:_MAX_NAMED_FILES])
-        if len(names) > _MAX_NAMED_FILES:
-            listed += f" and {len(names) - _MAX_NAMED_FILES} more"
-        print(
-            f"warning: {listed} changed after the job started, and this process may train with the change; if that"
-            " is not intended, stop the job and undo the change",
-            file=sys.stderr,
-            flush=True,
-        )
+        if names:
+            _report(
+                f"warning: {_name_some(names)} changed after the job started, and this process may train with the"
+                " change; if that is not intended, stop the job and undo the change"
+            )
+        if rewritten := sorted(self.reads.rewritten):
+            _report(f"note: this process reads {_name_some(rewritten)} as the job wrote it, not as it was at the start")
 
     def _record_modules(self) -> None:
         """Records the libraries, and the user's modules that were preloaded or are native code."""
@@ -223,7 +219,7 @@ class Recorder:
         try:
             self.writes.record_updates()
             if self._copies and (note := self._copies.finish()):
-                print(f"note: {note}", file=sys.stderr, flush=True)
+                _report(f"note: {note}")
             if self._phase != AFTER:
                 return
             self._journal.refresh_all()
@@ -237,6 +233,16 @@ class Recorder:
         except (OSError, ValueError):
             # A file has vanished, or the program has closed its standard error.
             pass
+
+
+def _report(text: str) -> None:
+    print(text, file=sys.stderr, flush=True)
+
+
+def _name_some(names: "list[str]") -> str:
+    listed = ", ".join(names[:_MAX_NAMED_FILES])
+    num_others = len(names) - _MAX_NAMED_FILES
+    return f"{listed} and {num_others} more" if num_others > 0 else listed
 
 
 def _is_in_muster_package(path: str) -> bool:

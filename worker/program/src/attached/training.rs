@@ -25,7 +25,7 @@ use super::early_parts::EarlyParts;
 use super::errors::load_error;
 use super::wire::{Reply, Request};
 use super::{CallError, Position, ProgramTrainer, extra};
-use crate::failure::FailedBatch;
+use crate::failure::{FailedBatch, log_loop_end};
 use crate::order::{SampleOrder, TRAILER_BYTES};
 
 impl ProgramTrainer {
@@ -295,6 +295,7 @@ impl Program for ProgramTrainer {
             resident.on_exit(true);
         }
         self.was_rank_zero = self.is_rank_zero;
+        log_loop_end();
         // If the program has already exited, `wait` below reports why.
         let _ = self.send(Reply::Finish);
         self.process.wait()
