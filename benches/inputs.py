@@ -43,7 +43,7 @@ def trainer(started_at: float) -> dict[str, float]:
 
     times = {}
 
-    class Clock(TrainerCallback):
+    class Clock(TrainerCallback):  # type: ignore[misc]
         def on_step_end(self, *_: Any, **__: Any) -> None:
             times["a trainer's start"] = time.monotonic() - started_at
 
@@ -60,12 +60,18 @@ def images() -> dict[str, float]:
     import torch
     from PIL import Image
 
+    # The time in `open`, by step.
+    opening = [0.0]
+
     class Images:
         def __len__(self) -> int:
             return BATCH_SIZE * NUM_STEPS
 
         def __getitem__(self, index: int) -> torch.Tensor:
-            with Image.open(f"images/{index}.jpg") as image:
+            started_at = time.monotonic()
+            with open(f"images/{index}.jpg", "rb") as file:
+                opening[-1] += time.monotonic() - started_at
+                image = Image.open(file)
                 return torch.from_numpy(numpy.array(image)).permute(2, 0, 1) / 255
 
     model = torch.nn.Sequential(torch.nn.Conv2d(3, 16, 3), torch.nn.ReLU(), torch.nn.Conv2d(16, 16, 3, stride=2))
@@ -79,9 +85,12 @@ def images() -> dict[str, float]:
         now = time.monotonic()
         durations.append(now - previous)
         previous = now
+        opening.append(0.0)
     return {
         "a step whose files are recorded": median(durations[RECORDING_STEPS]),
+        "its 256 calls of open": median(opening[RECORDING_STEPS]),
         "a later step": median(durations[LATER_STEPS]),
+        "its own 256 calls of open": median(opening[LATER_STEPS]),
     }
 
 
@@ -119,11 +128,13 @@ def main(muster: str, num_rounds: str = "7") -> None:
                 times = {variant: measure(os.path.abspath(muster), folder, variant, program) for variant in variants}
                 for part, seconds in times["off"].items():
                     pairs.setdefault(part, []).append((seconds, times["on"][part]))
-    print(format_header("part", "without the record, s", "median ratio", "lowest", "highest"))
+    print(format_header("part", "without the record, ms", "added, ms", "median ratio", "lowest", "highest"))
     for part, measured in pairs.items():
         ratios = [on / off for off, on in measured]
-        numbers = (median(off for off, _ in measured), median(ratios), min(ratios), max(ratios))
-        print(format_row(part, *(f"{number:.3f}" for number in numbers)))
+        without_ms = 1000 * median(off for off, _ in measured)
+        added_ms = 1000 * median(on - off for off, on in measured)
+        shown = (f"{ratio:.2f}" for ratio in (median(ratios), min(ratios), max(ratios)))
+        print(format_row(part, f"{without_ms:.1f}", f"{added_ms:.1f}", *shown))
 
 
 if __name__ == "__main__":

@@ -46,9 +46,15 @@ report.write(curve)
 print("steps in this process:", len(curve))
 """
 
+REPORT = """
+def write(curve):
+    with open("curve.txt", "w") as file:
+        print(curve, file=file)
+"""
+
 FILES = {
     "experiments/train.py": PROGRAM,
-    "experiments/report.py": "def write(curve):\n    with open('curve.txt', 'w') as file:\n        print(curve, file=file)",
+    "experiments/report.py": REPORT,
     "experiments/plot.py": "",
     "experiments/sft.json": '{"lr": 0.05}',
     "experiments/labels.txt": "1 " * 16,

@@ -37,6 +37,7 @@ class LocalTest(RepetitionCase):
         output = self.start(epochs=2)
         self.assertRegex(output, "since then the environment variable PENALTY, .*losses.py, labels.txt changed")
         self.assertIn("the command changed from `1` to `2`", output)
+        self.assertNotIn("program.command", output)
         self.assertNotRegex(self.start(epochs=2), "warning|note")
 
     def test_code_after_the_loop_runs_again_only_for_a_reason_and_loses_nothing(self):
@@ -64,7 +65,8 @@ class LocalTest(RepetitionCase):
     def test_restart_trains_with_the_inputs_of_the_start(self):
         self.start("--name=undisturbed")
         expected = self.files()["model.safetensors"][0]
-        (self.root / "crash.sh").write_text("sed -i s/0.05/0.5/ sft.json; sed -i 's/pow(2)/abs()/' ../src/lab/losses.py")
+        edits = "sed -i s/0.05/0.5/ sft.json; sed -i 's/pow(2)/abs()/' ../src/lab/losses.py"
+        (self.root / "crash.sh").write_text(edits)
         output = self.start()
         self.assertIn("0.5", (self.directory / "sft.json").read_text())
         self.assertEqual(self.files()["model.safetensors"][0], expected)
@@ -128,7 +130,8 @@ class AdviceTest(RepetitionCase):
     def test_extended_combination_of_schedulers_gets_a_remedy_without_a_traceback(self):
         schedulers = "[lr.LinearLR(optimizer, total_iters=2), lr.CosineAnnealingLR(optimizer, 4 * int(sys.argv[1]))]"
         setup = f"lr = torch.optim.lr_scheduler\nschedule = lr.SequentialLR(optimizer, {schedulers}, [2])"
-        self.edit("train.py", "run = muster.Run(model, optimizer", f"{setup}\nrun = muster.Run(model, optimizer, schedule")
+        self.edit("train.py", "run = muster", f"{setup}\nrun = muster")
+        self.edit("train.py", "Run(model, optimizer", "Run(model, optimizer, schedule")
         self.edit("train.py", "# end of the step", "schedule.step()")
         self.start()
         before = self.files()

@@ -69,6 +69,10 @@ impl Console {
         if let Some(prompt) = text.strip_suffix(PROMPT_END) {
             return Line::Prompt(prompt.to_owned());
         }
+        let text = match split_loop_end(text) {
+            Some(unfinished) if !unfinished.is_empty() && !self.is_verbose => unfinished,
+            _ => text,
+        };
         let text = text.replace(CURSOR_UP, "");
         // tqdm redraws unchanged bars, and moves between nested bars with empty lines.
         if self
@@ -104,10 +108,12 @@ fn is_progress_bar(text: &str) -> bool {
     })
 }
 
-/// Whether a line is the record with which a rank ends its program's loop. It may follow an
-/// unfinished line of the program.
-pub(crate) fn is_loop_end(text: &str) -> bool {
-    text.contains(&format!(" INFO {LOOP_END_LOG_TARGET}: "))
+/// If a line ends with the record with which a rank ends its program's loop, returns the text before
+/// that: an unfinished line of the program, or nothing.
+pub(crate) fn split_loop_end(text: &str) -> Option<&str> {
+    const TIME_LENGTH: usize = "2000-01-01T00:00:00.000000Z".len();
+    let (start, _) = text.split_once(&format!("  INFO {LOOP_END_LOG_TARGET}: "))?;
+    start.get(..start.len().saturating_sub(TIME_LENGTH))
 }
 
 /// Returns the level, target and message of a line in the format of the binary's logger.
@@ -147,6 +153,10 @@ mod tests {
                 text("warning: a: b"),
             ),
             ("12:00Z  WARN muster_program::restart: a", text("a")),
+            (
+                &format!("...2027-01-04T02:03:17.250192Z  INFO {LOOP_END_LOG_TARGET}: end"),
+                text("..."),
+            ),
             ("12:00Z  INFO train: done", text("12:00Z  INFO train: done")),
         ] {
             assert_eq!(console.classify(line), expected, "{line:?}");

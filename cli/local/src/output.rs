@@ -12,7 +12,7 @@ use muster_proto::v1;
 use muster_runs::notice;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::console::{Console, is_loop_end};
+use crate::console::{Console, split_loop_end};
 use crate::repeated_errors::{RepeatedErrors, TRACEBACK_HEADER};
 
 /// The maximum number of traceback lines that are repeated.
@@ -162,7 +162,7 @@ impl Output {
             if !submission_s.contains(&line.time) {
                 continue;
             }
-            if is_loop_end(&line.text) {
+            if split_loop_end(&line.text).is_some() {
                 after_record.insert(line.rank, Vec::new());
             } else if let Some(lines) = after_record.get_mut(&line.rank) {
                 lines.push(line);

@@ -118,7 +118,13 @@ impl Changes {
         } else if !reason.is_empty() {
             note_limits(job, &[reason]);
         }
-        self.warn_unused(job);
+        // An earlier command has warned of these.
+        if !self.descriptions.is_empty() {
+            let text = self.text();
+            notice::note(&format!(
+                "the weights of job {job} were trained before {text}"
+            ));
+        }
         self.has_warned = true;
     }
 }

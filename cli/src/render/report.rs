@@ -221,6 +221,16 @@ impl EventFormatter {
             EventKind::Finished { .. } => self.summary(event),
             // The first start of a program needs no message.
             EventKind::Generation { generation: 1, .. } if self.is_program => Vec::new(),
+            // Except for a rewind or a fork, the command has already named the changed settings.
+            EventKind::Generation { .. }
+                if self.is_attached_program && self.resume_advice.is_none() =>
+            {
+                let mut kind = event.what.clone();
+                if let EventKind::Generation { reason, .. } = &mut kind {
+                    reason.truncate(start_of_changed_settings(reason));
+                }
+                describe(&kind).into_iter().collect()
+            }
             kind => {
                 self.num_lost += u64::from(matches!(kind, EventKind::Lost { .. }));
                 if let EventKind::Evaluated { step, .. } = kind {
@@ -330,6 +340,18 @@ impl muster_local::Reporter for Reporter {
                 .show_progress(event.time, progress.step, progress.total, progress.text());
         }
     }
+}
+
+/// Returns the position of the list of a program's changed settings in the reason of a world, or the
+/// reason's length. The list comes last, and its wording is a stored format.
+fn start_of_changed_settings(reason: &str) -> usize {
+    let is_list = |position: &usize| {
+        let (key, rest) = reason[position + 2..].split_once(' ').unwrap_or_default();
+        let is_setting = key.starts_with("program.") || key.starts_with("train.");
+        is_setting && rest.starts_with("was ") && rest.ends_with(" now")
+    };
+    let mut separators = reason.match_indices("; ").map(|(position, _)| position);
+    separators.find(is_list).unwrap_or(reason.len())
 }
 
 /// Describes an event in one line, or returns `None` if it is not shown.

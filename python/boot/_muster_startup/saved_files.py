@@ -84,10 +84,12 @@ class SavedFiles:
 
     def find_spec(self, name: str, path: "Sequence[str] | None" = None, target: object = None) -> "ModuleSpec | None":
         """Finds the saved modules that are no longer in their folder. The import system calls this."""
-        entries = list(sys.path if path is None else path)
         last = name.rpartition(".")[2]
+        if self._snapshot is None and not (self.recorder and self.recorder.has_module(last)):
+            return None
+        entries = list(sys.path if path is None else path)
         for position, entry in enumerate(entries):
-            if not isinstance(entry, str) or self._is_installed(entry) or name.partition(".")[0] == "muster":
+            if not isinstance(entry, str) or self._is_installed(entry):
                 continue
             for file in (os.path.join(entry, last, "__init__.py"), os.path.join(entry, last + ".py")):
                 if os.path.exists(file):

@@ -138,7 +138,7 @@ impl InputRecord {
             match comparer.file_state(file) {
                 FileState::Unchanged => unchanged.push(Entry::File(file.clone())),
                 FileState::Changed => {
-                    comparison.add(file.name.clone(), file.phase, is_source(file))
+                    comparison.add(file.name.clone(), file.phase, is_source(file));
                 }
                 FileState::Unreachable => comparison.has_unreachable_files = true,
             }

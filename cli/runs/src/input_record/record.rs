@@ -67,14 +67,21 @@ impl InputRecord {
         record.read_file(INHERITED_FILE, None);
         record.has_left_loop = false;
         record.read_file(COMMAND_FILE, None);
+        let inherited_outputs = record.outputs.take();
         for entry in fs::read_dir(folder).ok()?.flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
             let machine = name.strip_prefix(MACHINE_PREFIX);
             if let Some(machine) = machine.and_then(|rest| rest.strip_suffix(".jsonl")) {
                 record.has_machine = true;
+                // Each machine's last process knows all of that machine's outputs.
+                let others = record.outputs.take();
                 record.read_file(&name, Some(machine));
+                if let Some(others) = others {
+                    record.outputs.get_or_insert_default().extend(others);
+                }
             }
         }
+        record.outputs = record.outputs.or(inherited_outputs);
         Some(record)
     }
 

@@ -77,7 +77,7 @@ impl Repetition<'_> {
             Some(record) if is_unchanged && record.has_exited() => {
                 missing_outputs(record, "another command has used the job since")
             }
-            _ => after_loop("it did not succeed last time"),
+            _ => after_loop("it did not finish last time"),
         }
     }
 

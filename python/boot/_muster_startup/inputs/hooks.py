@@ -38,7 +38,8 @@ def install(recorder: "Recorder") -> None:
     def on_open(path: "Any", mode: "str | None", flags: int) -> None:
         if isinstance(path, int):
             return
-        path = os.fsdecode(path)
+        if not isinstance(path, str):
+            path = os.fsdecode(path)
         if not flags & _WRITE_FLAGS:
             # A step may open thousands of files, and an import as many.
             if path in handled or "/site-packages/" in path or extension_of(path) in full_extensions:
@@ -63,12 +64,16 @@ def install(recorder: "Recorder") -> None:
         if not isinstance(path, int) and not caller.startswith(_IMPORT_MACHINERY):
             call_unobserved(recorder.on_list, os.fsdecode(path or "."))
 
+    def on_change_folder(_: object) -> None:
+        handled.clear()
+        recorder.places.forget_folders()
+
     def on_set_variable(name: bytes, value: bytes) -> None:
         recorder.places.on_variable_set(os.fsdecode(name), os.fsdecode(value))
 
     handlers: dict[str, Callable[..., None]] = {
         "open": on_open,
-        "os.chdir": lambda _: handled.clear(),
+        "os.chdir": on_change_folder,
         "os.listdir": on_list,
         "os.putenv": on_set_variable,
         "os.remove": on_remove,

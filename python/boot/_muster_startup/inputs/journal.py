@@ -28,6 +28,8 @@ COMMAND_FILE = "command.jsonl"
 # If a program closes all descriptors, none of its own files gets a number this high.
 _MIN_DESCRIPTOR = 768
 
+_encode = json.JSONEncoder(check_circular=False, separators=(",", ":")).encode
+
 
 class Journal:
     """The entries of a record, as far as this process has read them."""
@@ -36,6 +38,8 @@ class Journal:
         self.folder = folder
         self.own_file = f"machine-{os.uname().nodename}.jsonl"
         self.files: dict[str, Entry] = {}
+        # The last part of the name under which each recorded Python file would be imported.
+        self.module_names: set[str] = set()
         self.folders: set[str] = set()
         self.variables: set[str] = set()
         self.library_modules: set[str] = set()
@@ -50,6 +54,8 @@ class Journal:
         self.counts: dict[tuple[str, str], int] = {}
         self.digested_bytes = dict.fromkeys((START, LOOP, AFTER), 0)
         self._offsets: dict[str, int] = {}
+        # The lines that this process has written since it last read its machine's file.
+        self._unread_lines: list[bytes] = []
         self._is_broken = False
         with open(os.path.join(folder, "key"), "rb") as file:
             self._key = file.read()
@@ -68,9 +74,10 @@ class Journal:
     def add(self, entry: "Entry") -> None:
         """Appends an entry. After a failure nothing more is written, so that the record never looks complete."""
         if not self._is_broken:
-            line = (json.dumps(entry) + "\n").encode()
+            line = (_encode(entry) + "\n").encode()
             try:
                 self._is_broken = os.write(self._descriptor, line) < len(line)
+                self._unread_lines.append(line)
             except OSError:
                 self._is_broken = True
         self._apply(entry, self.own_file)
@@ -109,7 +116,13 @@ class Journal:
         # Another process may be in the middle of a line.
         length = text.rfind(b"\n") + 1
         self._offsets[name] = offset + length
-        for line in text[:length].splitlines():
+        own_lines = set()
+        if name == self.own_file:
+            own_lines = set(self._unread_lines)
+            self._unread_lines = []
+        for line in text[:length].splitlines(keepends=True):
+            if line in own_lines:
+                continue
             try:
                 self._apply(json.loads(line), name)
             except (KeyError, ValueError):
@@ -146,6 +159,8 @@ class Journal:
         if known is not None and "size" in known:
             return
         self.files[name] = {**entry, "origin": origin}
+        if entry.get("is_code"):
+            self.module_names.add(os.path.basename(name.removesuffix(".py").removesuffix("/__init__")))
         if known is not None:
             return
         phase = entry["phase"]

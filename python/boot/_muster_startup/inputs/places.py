@@ -14,6 +14,7 @@ _EXCLUDED_PARTS = (
     "/.git/",
     "/.hg/",
     "/torchinductor_",
+    "/muster-boot-",
     "/muster-replaced/",
     "/muster-discarded-",
 )
@@ -39,6 +40,8 @@ _FOLDER_VARIABLES = (
     "XDG_STATE_HOME",
 )
 
+_MAX_CACHED_FOLDERS = 4096
+
 
 class Places:
     """The folders in which a program's inputs and results may lie."""
@@ -46,6 +49,8 @@ class Places:
     def __init__(self, project: str, own_folders: "list[str]") -> None:
         self.project = os.path.realpath(project)
         self._prefixes = (os.path.join(self.project, ""), os.path.join(os.path.abspath(project), ""))
+        # The start of the names in each folder that was asked for, or None if it is excluded.
+        self._folder_names: dict[str, str | None] = {}
         self._excluded: tuple[str, ...] = ()
         folders = [*_SYSTEM_FOLDERS, *own_folders, os.path.dirname(os.__file__)]
         for prefix in (sys.prefix, sys.base_prefix):
@@ -69,6 +74,25 @@ class Places:
 
     def name_of(self, path: str) -> "str | None":
         """Returns the name of a user's file, which is relative if the file is in the project, or else None."""
+        folder, _, file = path.rpartition("/")
+        # The files of a data set share a few folders. Any other name may be that of an excluded folder.
+        if not folder or file.startswith(".") or "." not in file:
+            return self._find_name(path)
+        try:
+            prefix = self._folder_names[folder]
+        except KeyError:
+            if len(self._folder_names) >= _MAX_CACHED_FOLDERS:
+                self.forget_folders()
+            name = self._find_name(f"{folder}/_")
+            prefix = None if name is None else name[:-1]
+            self._folder_names[folder] = prefix
+        return None if prefix is None else prefix + file
+
+    def forget_folders(self) -> None:
+        """Clears the cache, which has relative paths too."""
+        self._folder_names = {}
+
+    def _find_name(self, path: str) -> "str | None":
         path = os.path.abspath(path)
         inside = path + "/"
         if inside.startswith(self._excluded):
@@ -95,6 +119,7 @@ class Places:
     def _exclude_prefix(self, prefix: str) -> None:
         if not any(project.startswith(prefix) for project in self._prefixes):
             self._excluded += (prefix,)
+            self.forget_folders()
 
 
 def resolve(path: "str | bytes | os.PathLike[str]", dir_fd: "int | None") -> str:

@@ -4,7 +4,7 @@ import os
 import stat
 import time
 
-from .journal import COMMAND_FILE, START, Journal, extension_of
+from .journal import COMMAND_FILE, LOOP, START, Journal, extension_of
 from .places import Places
 
 TYPE_CHECKING = False
@@ -22,6 +22,8 @@ _MAX_DIGESTED_FILE_BYTES = 1 << 20
 _MAX_DIGESTED_BYTES = 16 << 20
 _MAX_CODE_BYTES = 16 << 20
 
+_REFRESH_INTERVAL = 64
+
 
 class Reads:
     """The reads of one process."""
@@ -30,6 +32,7 @@ class Reads:
         self._journal = journal
         self._places = places
         self.phase = START
+        self._num_files = 0
         # The paths, as the program spells them, that need no further attention.
         self.handled: set[str] = set()
         self.full_extensions: set[str] = set()
@@ -49,7 +52,10 @@ class Reads:
         if name is None:
             return
         journal = self._journal
-        journal.refresh()
+        self._num_files += 1
+        # In the loop, it costs less to record a file twice than to look for other processes' entries each time.
+        if self.phase != LOOP or self._num_files % _REFRESH_INTERVAL == 1:
+            journal.refresh()
         known = journal.files.get(name)
         if name in journal.written:
             self.handled.add(path)
@@ -61,7 +67,8 @@ class Reads:
         if known is not None and "size" in known:
             self.handled.add(path)
             return
-        if known is None and not self._has_room(name):
+        extension = extension_of(name)
+        if known is None and not self._has_room(extension):
             return
         try:
             status = os.stat(source or path)
@@ -74,7 +81,7 @@ class Reads:
         if not stat.S_ISREG(status.st_mode):
             return
         entry = self._describe(name, status)
-        if self._may_digest(name, status.st_size):
+        if self._may_digest(extension, status.st_size):
             is_copied = may_copy and self.phase == START and self._places.is_in_project(path)
             self._add_contents(entry, source or path, is_copied=is_copied)
         self._add(entry)
@@ -106,7 +113,7 @@ class Reads:
 
     def add_folder(self, path: str) -> None:
         """Records a folder that is about to be listed."""
-        name = self._places.name_of(path)
+        name = self._places.name_of(os.path.join(path, ""))
         journal = self._journal
         if name is None or name in journal.folders:
             return
@@ -167,8 +174,7 @@ class Reads:
         entry.update(size=status.st_size, modified_ns=status.st_mtime_ns)
         return entry
 
-    def _has_room(self, name: str) -> bool:
-        extension = extension_of(name)
+    def _has_room(self, extension: str) -> bool:
         counts = self._journal.counts
         if counts.get((self.phase, "*"), 0) >= MAX_FILES:
             self._journal.add_limit(f"files after the first {MAX_FILES}")
@@ -181,11 +187,11 @@ class Reads:
             self.full_extensions.add(extension)
         return False
 
-    def _may_digest(self, name: str, size: int) -> bool:
+    def _may_digest(self, extension: str, size: int) -> bool:
         journal = self._journal
         return (
             size <= _MAX_DIGESTED_FILE_BYTES
-            and journal.counts.get((self.phase, extension_of(name)), 0) < _MAX_DIGESTED_FILES_PER_EXTENSION
+            and journal.counts.get((self.phase, extension), 0) < _MAX_DIGESTED_FILES_PER_EXTENSION
             and journal.digested_bytes[self.phase] + size <= _MAX_DIGESTED_BYTES
         )
 

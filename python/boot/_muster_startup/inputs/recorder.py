@@ -127,6 +127,10 @@ class Recorder:
         self._note_search_path(path)
         return copy
 
+    def has_module(self, name: str) -> bool:
+        """Returns whether the record may have a module whose name ends with this part."""
+        return name in self._journal.module_names
+
     def destination(self, path: "Any") -> "Any":
         """Returns the path that native code writes in place of ``path``."""
         return self._unchanged.destination(path) if self._unchanged else path

@@ -160,12 +160,12 @@ impl<'a> Sender<'a> {
         self.num_submitted += 1;
         let was_unknown = item.job.is_none_or(|job| job.last_checkpoint.is_none());
         match reply.status() {
-            v1::SubmitStatus::AlreadyFinished if is_skipped(item) => {
-                if self.command.array.is_none() {
-                    eprint_line("to run only the code after its loop again, pass --rerun");
-                }
+            v1::SubmitStatus::AlreadyFinished if !is_skipped(item) => {
+                item.changes.warn_unused(&reply.job)
             }
-            v1::SubmitStatus::AlreadyFinished => item.changes.warn_unused(&reply.job),
+            v1::SubmitStatus::AlreadyFinished if self.command.array.is_none() => {
+                eprint_line("to run only the code after its loop again, pass --rerun");
+            }
             v1::SubmitStatus::Resumed if was_unknown => {
                 if let Ok(job) = Box::pin(JobRecord::fetch(&reply.job, client, None)).await {
                     let sources = item.sources.as_deref();
