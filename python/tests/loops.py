@@ -9,6 +9,7 @@ import muster
 import torch
 import torch.nn.functional as F
 from muster._host.rank import LOAD_STATE, InProcessHost, Reply
+from muster._plan import LaunchPlan
 from torch import nn, optim
 from torch.utils.data import TensorDataset
 
@@ -127,5 +128,6 @@ def loading(run, total_steps):
         host.request = load
         return host
 
-    with mock.patch.multiple("muster._loop.handshake", create_host=create_host, is_on_rank=lambda: True):
+    plan = LaunchPlan(kind="run")
+    with mock.patch.multiple("muster._loop.handshake", create_host=create_host, launch_plan=lambda: plan):
         yield

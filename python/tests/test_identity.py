@@ -201,13 +201,15 @@ class FingerprintTest(unittest.TestCase):
 
 PROGRAM = """
 import os, torch, muster
+# The command cannot see a change of these, so it is the program that must refuse it.
+unobserved = os.environ.copy()
 torch.manual_seed(os.getpid() if "UNSEEDED" in os.environ else 0)
 base = torch.nn.Linear(1, 1).requires_grad_(False)
 torch.manual_seed(0)
 model = torch.nn.Sequential(base, torch.nn.Linear(1, 1))
-optimizer = torch.optim.SGD(model[1].parameters(), float(os.environ.get("LR", 0.1)))
+optimizer = torch.optim.SGD(model[1].parameters(), float(unobserved.get("LR", 0.1)))
 run = muster.Run(model, optimizer)
-for step in run.steps([torch.tensor([float(os.environ.get("FOLD", 0))])] * 8, batch_size=2, epochs=1):
+for step in run.steps([torch.tensor([float(unobserved.get("FOLD", 0))])] * 8, batch_size=2, epochs=1):
     for batch in step:
         model(batch).mean().backward()
     optimizer.step()
@@ -228,7 +230,7 @@ class RanksTest(LauncherTest):
         self.assertEqual(code, 0, output)
         (result,) = (line for line in output.splitlines() if line.startswith("trained"))
         for variables in ({"FOLD": "1"}, {"LR": "0.2"}):
-            code, output = self.run_program(folder, **variables)
+            code, output = self.run_program(folder, "--rerun", **variables)
             self.assertEqual((code, result in output), (1, False), output)
             self.assertIn("another experiment", output)
             self.assertNotIn("not a valid Muster checkpoint", output)

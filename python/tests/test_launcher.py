@@ -66,7 +66,7 @@ class LauncherTest(unittest.TestCase):
         ends = [self.finish(node)[0] for node in nodes]
         self.assertEqual(ends, [[plain], [plain.replace("True", "False")]])
 
-        _, stderr = self.finish(self.start(folders[0], [MUSTER, "run", "train.py"]))
+        _, stderr = self.finish(self.start(folders[0], [MUSTER, "run", "--rerun", "train.py"]))
         self.assertIn("resuming from step 8", stderr)
         ends, stderr = self.finish(self.start(folders[0], [MUSTER, "run", "--fresh", "train.py"]))
         self.assertEqual(ends, [plain])

@@ -148,7 +148,6 @@ fn checkpoint_of_a_failure_does_not_replace_those_from_before_a_fresh_start() {
     cluster.start_over(ALICE);
     cluster.commit_with(3, true);
     assert_eq!(cluster.job().replaced_checkpoints, []);
-    cluster.cancel();
     cluster.start_over(ALICE);
     assert_eq!(steps(&cluster.job().replaced_checkpoints), [3]);
     cluster.commit(10);

@@ -62,7 +62,9 @@ impl Boot {
             is_preloading: role == Role::PreloadedInterpreter,
             ..BootFiles::default()
         };
-        match self.write_package() {
+        // A sandbox's overlays would hide the package from a Python that a server outside them starts.
+        let sandbox = inherited.sandbox_folder.as_ref().map(PathBuf::from);
+        match self.write_package(&sandbox.unwrap_or_else(std::env::temp_dir)) {
             Ok(modules) => {
                 prepend_python_path(&mut launch.variables, &modules);
                 files.boot_file = Some(modules.join("sitecustomize.py").display().to_string());
@@ -96,7 +98,7 @@ impl Boot {
         Some(self.0.as_ref()?.path().join(MODULES_DIR))
     }
 
-    fn write_package(&mut self) -> io::Result<PathBuf> {
+    fn write_package(&mut self, parent: &Path) -> io::Result<PathBuf> {
         // A cleaner of temporary files may have deleted some during a long job.
         if let Some(modules) = self.modules_folder()
             && BOOT.files().keys().all(|name| modules.join(name).is_file())
@@ -109,7 +111,7 @@ impl Boot {
             Ok(folder)
         };
         self.0 = None;
-        let folder = write_in(&std::env::temp_dir())
+        let folder = write_in(parent)
             .or_else(|error| write_in(Path::new(FALLBACK_PARENT)).map_err(|_| error))?;
         Ok(self.0.insert(folder).path().join(MODULES_DIR))
     }
