@@ -52,8 +52,9 @@ pub(crate) struct PreviousRun {
 /// Follows the events of a run, to tell when it can stand in for the run that it replaces.
 #[derive(Debug, Default)]
 pub(crate) struct OwnProgress {
-    /// The step and the folder of the submission's last checkpoint.
-    checkpoint: Option<(u64, String)>,
+    /// The step and the folder of the submission's first checkpoint.
+    checkpoint: Option<(u64, PathBuf)>,
+    last_step: u64,
 }
 
 impl OwnProgress {
@@ -61,15 +62,12 @@ impl OwnProgress {
     /// checkpoint. The checkpoint of a failure or a stop has no later step.
     pub(crate) fn record(&mut self, event: &EventKind) -> Option<PathBuf> {
         match event {
-            EventKind::Submitted { .. } => self.checkpoint = None,
+            EventKind::Submitted { .. } => *self = Self::default(),
             EventKind::Checkpoint { step, path, .. } => {
-                let earlier = self.checkpoint.replace((*step, path.clone()));
-                return earlier.map(|_| path.into());
+                self.checkpoint.get_or_insert((*step, path.into()));
             }
-            EventKind::Step { step, .. } => {
-                let earlier = self.checkpoint.as_ref().filter(|(saved, _)| saved < step);
-                return earlier.map(|(_, path)| path.into());
-            }
+            // A checkpoint is committed in the background, so either event may come first.
+            EventKind::Step { step, .. } => self.last_step = *step,
             EventKind::Finished { state, path, .. }
                 if *state == JobState::Completed && !path.is_empty() =>
             {
@@ -77,7 +75,8 @@ impl OwnProgress {
             }
             _ => {}
         }
-        None
+        let (step, folder) = self.checkpoint.as_ref()?;
+        (*step < self.last_step).then(|| folder.clone())
     }
 }
 

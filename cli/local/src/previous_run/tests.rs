@@ -115,13 +115,19 @@ fn interrupted_move_is_rolled_back_and_deletion_is_completed() {
 
 /// The second run was killed after its first checkpoint but before deleting the first run.
 #[test]
-fn fresh_start_keeps_the_newest_run_with_a_checkpoint() {
+fn fresh_start_keeps_the_newest_run_with_a_periodic_checkpoint() {
     let fixture = Fixture::new();
     let (old, first_event) = fixture.checkpoint("0000000a", 1);
     let (new, second_event) = fixture.checkpoint("0000000b", 1);
     fixture.write_run("first", &[STEP, &first_event]);
     PreviousRun::back_up(&fixture.folder).unwrap().unwrap();
-    fixture.write_run("second", &[STEP, &second_event]);
+    let (abandoned, last_event) = fixture.checkpoint("0000000c", 1);
+    fixture.write_run("failed", &[STEP, &last_event]);
+    PreviousRun::back_up(&fixture.folder).unwrap().unwrap();
+    assert!(old.exists() && !abandoned.exists());
+
+    let later_step = STEP.replace(r#""step":1"#, r#""step":6"#);
+    fixture.write_run("second", &[STEP, &second_event, &later_step]);
     let previous = PreviousRun::back_up(&fixture.folder).unwrap().unwrap();
     assert!(!old.exists() && new.exists());
     previous.restore().unwrap();

@@ -27,6 +27,9 @@ class Writes:
         journal = self._journal
         if name is None or journal.written_now.get(name) in (self.phase, AFTER):
             return
+        # A job generates modules before its loop. Replacing code that it is already running is an edit.
+        if self.phase != START and journal.files.get(name, {}).get("is_code"):
+            return
         limit = _MAX_FILES + _MAX_RESULTS if self.phase == AFTER else _MAX_FILES
         if len(journal.written_now) < limit or name in journal.files:
             journal.add({"kind": "written", "name": name, "phase": self.phase})
