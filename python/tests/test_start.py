@@ -15,7 +15,9 @@ class StartTest(EverydayCase):
         self.start("--nproc=2")
         self.assertEqual((len(self.take("starts")), len(self.take("first"))), (2, 1))
         self.take("weights")
-        self.assertNotIn("changed", self.start(EPOCHS="2"))
+        changes = [line for line in self.start(EPOCHS="2").splitlines() if "changed" in line]
+        note = "note: job train is at step 4, and since then the environment variable EPOCHS changed"
+        self.assertEqual(changes, [note])
         self.start("--name=explicit", "--shards=4", EPOCHS="2")
         resumed, explicit = self.take("weights")
         self.assertEqual(resumed, explicit)
@@ -44,7 +46,8 @@ class StartTest(EverydayCase):
         self.assertIn(b"coordinator", cluster.stdout.readline())
         self.write(options="shards=2", setup="torch.manual_seed(3)")
         for status in ("queued", "resumed"):
-            reply = json.loads(self.muster("submit", "--json", "--nproc=2:2", "--", warm_python(), "train.py"))
+            options = "--json", "--nproc=2:2", "--rerun"
+            reply = json.loads(self.muster("submit", *options, "--", warm_python(), "train.py"))
             self.assertEqual((reply["job"], reply["status"]), ("train", status))
             self.muster("wait", "train")
             self.assertEqual(len(self.take("starts")), 2)

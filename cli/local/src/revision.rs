@@ -95,7 +95,8 @@ impl Revision {
                 Some(job) => {
                     job.prune_input_records();
                     let mut reviewer = Reviewer::default();
-                    let review = reviewer.review(&job, request, revision.sources.as_ref());
+                    let review =
+                        reviewer.review(&job, spec, revision.sources.as_ref(), request.reruns);
                     revision.changes = Box::pin(review).await?;
                 }
                 None => revision.is_new = true,

@@ -23,7 +23,6 @@ use crate::failure::Failure;
 use crate::input_record::{Inheritance, RecordStore};
 use crate::job_record::JobRecord;
 use crate::notice;
-use crate::request::JobRequest;
 use crate::sources::Sources;
 use crate::text::escape_control_chars;
 use differences::{Differences, KnownEdits};
@@ -130,17 +129,18 @@ impl Changes {
 }
 
 impl Reviewer {
-    /// Reports how a request differs from the job that it continues, and decides what it does.
+    /// Reports how `spec` differs from the job that it continues, and decides what it does.
     ///
     /// # Errors
     /// Returns an error if the job has finished, and the changed program computes other gradients.
     pub async fn review(
         &mut self,
         job: &JobRecord,
-        request: &JobRequest,
+        spec: &JobSpec,
         sources: Option<&Sources>,
+        is_rerun_requested: bool,
     ) -> Result<Changes, Failure> {
-        let spec = &Box::new(request.job.spec.clone().continuing(job.spec.table()));
+        let spec = &Box::new(spec.clone().continuing(job.spec.table()));
         let (mut changes, trained) = Box::pin(self.compare(job, spec, sources)).await;
         let step = job.checkpoint_step();
         // The events of a built-in model report its changes, and a script resumes by itself.
@@ -166,7 +166,7 @@ impl Reviewer {
                 spec,
                 trained: &trained,
                 last: &last,
-                is_requested: request.reruns || is_forced(spec),
+                is_requested: is_rerun_requested || is_forced(spec),
             };
             let decision = Box::pin(repetition.decide()).await;
             if let Some(decision) = decision {

@@ -260,7 +260,12 @@ impl Submit {
                 Some(job) => {
                     let record = Box::pin(JobRecord::fetch(&job.job, client, None)).await?;
                     record.prune_input_records();
-                    let review = reviewer.review(&record, request, sources.as_deref());
+                    let review = reviewer.review(
+                        &record,
+                        &request.job.spec,
+                        sources.as_deref(),
+                        request.reruns,
+                    );
                     Box::pin(review).await?
                 }
                 None => Changes::of_new_job(sources.as_deref()),
