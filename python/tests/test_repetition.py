@@ -73,6 +73,17 @@ class LocalTest(RepetitionCase):
         self.assertNotRegex(output, "warning: .*(json|losses)")
         self.assertRegex(self.start(code=2), "losses.py, sft.json changed")
 
+    def test_job_resumes_in_another_slurm_allocation_without_a_notice(self):
+        self.edit("train.py", "curve = []", "curve = []\nlogged = [name for name, _ in os.environ.items()]")
+        self.edit("train.py", "# end of the step", "assert run.step < 2 or os.environ['SLURM_JOB_ID'] == '8'")
+        for number, code in (("7", 1), ("8", 0)):
+            scratch = self.root / f"scratch-{number}"
+            scratch.mkdir()
+            allocation = dict.fromkeys(("SLURM_JOB_ID", "SLURMD_NODENAME", "HOSTNAME", "SSH_CLIENT"), number)
+            output = self.start(code=code, TMPDIR=str(scratch), **allocation)
+        self.assertIn("resuming from step 2", output)
+        self.assertNotRegex(output, "changed|note:")
+
     def test_loop_that_ended_with_break_continues_with_a_warning(self):
         self.edit("train.py", "# end of the step", "if len(curve) == 1: break")
         self.start()

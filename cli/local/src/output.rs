@@ -37,7 +37,7 @@ pub struct RankFilter {
     pub ranks: Vec<u32>,
     /// The local ranks; empty means all.
     pub local_ranks: Vec<u32>,
-    /// If set, only this node's ranks are shown. The value is as returned by [`node_of`].
+    /// If set, only this node's ranks are shown. The value is as returned by `node_of`.
     pub node: Option<String>,
 }
 

@@ -1,6 +1,6 @@
 //! The launch plan, which a Python process reads as JSON from one environment variable.
 //!
-//! A rank decides most of it. The keeper adds [`Inherited`] and [`BootFiles`] when it starts the
+//! A rank decides most of it. The keeper adds `Inherited` and `BootFiles` when it starts the
 //! program. The readers are `python/boot/_muster_startup/plan.py` and `python/muster/_plan.py`. The
 //! second may belong to another release, so fields may be added, but not renamed or removed.
 

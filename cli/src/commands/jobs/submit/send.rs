@@ -161,7 +161,7 @@ impl<'a> Sender<'a> {
         let was_unknown = item.job.is_none_or(|job| job.last_checkpoint.is_none());
         match reply.status() {
             v1::SubmitStatus::AlreadyFinished if !is_skipped(item) => {
-                item.changes.warn_unused(&reply.job)
+                item.changes.warn_unused(&reply.job);
             }
             v1::SubmitStatus::AlreadyFinished if self.command.array.is_none() => {
                 eprint_line("to run only the code after its loop again, pass --rerun");
