@@ -27,6 +27,8 @@ MEASUREMENTS = re.compile("runtime|_per_sec|memory|_time|flos")
 PROCESS_FILES = re.compile(r"rng_state|muster_state\.bin|\.muster-job")
 # No test edits a recipe's inputs, so none may be reported.
 INPUT_NOTICES = re.compile("changed after the job started|and since then|as the job wrote it|its earlier version")
+# The hook reads these variables, which do differ between the runs of a test.
+HOOK_NOTICE = re.compile(r"and since then the environment variables? ((FAIL_AFTER_STEP|KILLS|KILLS_FOLDER),? )+changed")
 
 _VARIABLES = {
     "AXOLOTL_DO_NOT_TRACK": "1",
@@ -120,7 +122,7 @@ class RecipeTest(unittest.TestCase):
         (folder / "output").write_text(result.stdout)
         self.assertEqual(result.returncode, code, result.stdout[-30_000:])
         self.assertEqual(len(os.listdir(markers)), len(kills), result.stdout[-5000:])
-        self.assertNotRegex(result.stdout, INPUT_NOTICES)
+        self.assertNotRegex(HOOK_NOTICE.sub("", result.stdout), INPUT_NOTICES)
         return result.stdout
 
     def run_stock(self, recipe, processes, **variables):

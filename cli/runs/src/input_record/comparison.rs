@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use muster_program::jobs::ProgramSpec;
+use muster_program::snapshot::name_some;
 
 use super::entry::{Entry, FileEntry, Phase};
 use super::files::{FileComparer, FileState};
@@ -94,14 +95,30 @@ impl InputRecord {
         let old = &self.header.variables;
         let new = variables::digests(&self.key, program);
         let names: BTreeSet<&String> = old.keys().chain(new.keys()).collect();
+        let mut of_training = Vec::new();
+        let mut after_loop = Vec::new();
         for name in names
             .into_iter()
             .filter(|name| old.get(*name) != new.get(*name))
         {
             let phases = [name.as_str(), variables::ALL].map(|name| self.variables.get(name));
-            if let Some(phase) = phases.into_iter().flatten().min() {
-                comparison.add(format!("the environment variable {name}"), *phase, false);
+            match phases.into_iter().flatten().min() {
+                Some(Phase::After) => after_loop.push(name),
+                Some(_) => of_training.push(name),
+                None => {}
             }
+        }
+        for (names, phase) in [(of_training, Phase::Start), (after_loop, Phase::After)] {
+            let noun = match names.len() {
+                0 => continue,
+                1 => "variable",
+                _ => "variables",
+            };
+            comparison.add(
+                format!("the environment {noun} {}", name_some(&names)),
+                phase,
+                false,
+            );
         }
         for (name, phase) in self.variables.clone() {
             let entries = &mut comparison.inheritance.entries;
