@@ -1,6 +1,7 @@
 """Makes a launcher inside an adapted program start one process, because Muster has already started the other ranks.
 
 ``torchrun``, ``python -m torch.distributed.run`` and ``accelerate launch`` on several GPUs all call ``launch_agent``.
+DeepSpeed has a launcher of its own. Its engine is refused here, because a program may use it without a framework.
 """
 
 import os
@@ -27,6 +28,9 @@ def install(plan: LaunchPlan) -> None:
     launch_once = partial(_launch_once, plan)
     when_imported("torch.distributed.launcher.api", lambda module: vars(module).update(launch_agent=launch_once))
     when_imported("accelerate.utils.launch", partial(_keep_placement, plan))
+    when_imported("accelerate.commands.launch", partial(_replace_accelerate_deepspeed, plan))
+    when_imported("deepspeed.launcher.runner", partial(_replace_deepspeed_launcher, plan))
+    when_imported("deepspeed", partial(_refuse_deepspeed_engine, plan))
     when_imported("axolotl.cli.cloud", lambda module: vars(module).update(do_cli_train=_refuse_cloud))
     _hide_launcher_errors()
 
@@ -47,18 +51,78 @@ def _hide_launcher_errors() -> None:
 def _launch_once(
     plan: LaunchPlan, config: "Any", entrypoint: "Any", args: "list[Any]", *_: object, **__: object
 ) -> "dict[int, Any]":
-    import subprocess
-
     _check_size(plan, num_nodes=config.max_nodes, num_processes=config.nproc_per_node)
     os.environ.update(_initial_values)
     if callable(entrypoint):
         return {0: entrypoint(*args)}
     local_rank = os.environ.get("LOCAL_RANK", "0")
-    code = subprocess.call([entrypoint, *(str(word).replace("${local_rank}", local_rank) for word in args)])
+    _run([entrypoint, *(str(word).replace("${local_rank}", local_rank) for word in args)])
+    return {0: None}
+
+
+def _run(command: "list[str]") -> None:
+    import subprocess
+
+    code = subprocess.call(command)
     if code:
         # A shell reports a signal as 128 plus its number.
         raise SystemExit(128 - code if code < 0 else code)
-    return {0: None}
+
+
+def _interpreter(options: "Any") -> "list[str]":
+    """Returns the words that precede the script, given a launcher's options."""
+    if options.no_python:
+        return []
+    return [sys.executable, "-u", "-m"] if options.module else [sys.executable, "-u"]
+
+
+def _replace_deepspeed_launcher(plan: LaunchPlan, module: "Any") -> None:
+    """Patches the ``deepspeed`` command, which would choose the GPUs itself."""
+
+    def main(args: "list[str] | None" = None) -> None:
+        options = module.parse_args(args)
+        # DeepSpeed ignores a host file that does not exist.
+        if options.hostfile != module.DLTS_HOSTFILE and os.path.isfile(options.hostfile):
+            raise SystemExit(
+                f"--adapt does not support DeepSpeed's host file ({options.hostfile}); remove --hostfile, and pass"
+                " --nnodes or --hosts to `muster run`"
+            )
+        if options.autotuning:
+            raise SystemExit("--adapt does not support DeepSpeed's --autotuning; remove it")
+        hosts = options.include.split("@")
+        num_processes = options.num_gpus if options.num_gpus > 0 else len(hosts[0].split(","))
+        _check_size(plan, num_nodes=max(options.num_nodes, len(hosts)), num_processes=num_processes)
+        rank_option = [] if options.no_local_rank else [f"--local_rank={os.environ.get('LOCAL_RANK', '0')}"]
+        _run([*_interpreter(options), options.user_script, *rank_option, *options.user_args])
+
+    module.main = main
+
+
+def _replace_accelerate_deepspeed(plan: LaunchPlan, module: "Any") -> None:
+    """Patches ``accelerate launch --use_deepspeed``, which would need the package."""
+
+    def launch(options: "Any") -> None:
+        _check_size(plan, num_nodes=options.num_machines or 1, num_processes=options.num_processes or 1)
+        _, variables = module.prepare_deepspeed_cmd_env(options)
+        os.environ.update({**variables, **_initial_values})
+        _run([*_interpreter(options), options.training_script, *options.training_script_args])
+
+    module.deepspeed_launcher = launch
+
+
+def _refuse_deepspeed_engine(plan: LaunchPlan, module: "Any") -> None:
+    def refuse(name: str, remedy: str, *_: object, **__: object) -> None:
+        raise SystemExit(
+            f"--adapt does not support {name}; {remedy}, or use `muster run` without --adapt as a replacement for"
+            " torchrun, which restarts from your last checkpoint"
+        )
+
+    module.initialize = partial(refuse, "deepspeed.initialize", "pass the configuration to a Transformers trainer")
+    if plan.kind != "groups":
+        # It would join the ranks in a process group, which none of them could leave.
+        name = "deepspeed.init_distributed without --group-size"
+        module.init_distributed = partial(refuse, name, "remove the call or the deepspeed.zero.Init that makes it")
+        module.comm.init_distributed = module.init_distributed
 
 
 def _keep_placement(plan: LaunchPlan, module: "Any") -> None:
@@ -83,7 +147,7 @@ def _check_size(plan: LaunchPlan, num_nodes: int, num_processes: int) -> None:
     if num_nodes > 1:
         raise SystemExit(
             f"--adapt does not support a launcher with {num_nodes} nodes inside the command; remove its --nnodes,"
-            " --num_machines or NNODES, and pass --nnodes or --hosts to `muster run`"
+            " --num_nodes, --num_machines or NNODES, and pass --nnodes or --hosts to `muster run`"
         )
     num_shards = plan.adapted_replicas
     is_different = num_processes not in (1, num_shards) and plan.kind != "groups"

@@ -9,6 +9,10 @@ from muster._host.startup import when_imported
 from muster._internals.library import Field, Library
 
 AXOLOTL = Library("axolotl")
+TRANSFORMERS = Library("transformers")
+
+# The private methods of the trainer that the translation of a DeepSpeed configuration overrides.
+DEEPSPEED_METHODS = ("_prepare_input", "_load_from_checkpoint")
 
 num_trainable_tokens: Field[Tensor | None] = AXOLOTL.field("_tkps_trainable_acc")
 num_tokens: Field[int] = AXOLOTL.field("_tkps_total_acc")

@@ -9,10 +9,12 @@ import torch
 
 from muster._adapt import _internals as internals
 from muster._adapt._internals import wrap_on_import
+from muster._adapt.deepspeed import arguments
 from muster._adapter.profile import Profile
-from muster._adapter.refusals import reject, reject_deepspeed
+from muster._adapter.refusals import reject
 from muster._adapter.replacements import Replacement
 from muster._checks.versions import warn_if_untested
+from muster._plan import launch_plan
 from muster._trackers.job import JOB
 
 _TESTED_VERSION = "0.21.0"
@@ -21,6 +23,8 @@ _TRACKER_PREFIXES = ("SaveAxolotlConfigto", "CustomSwanLab", "OpenTelemetry", "T
 _UNSUPPORTED_OPTIONS = (
     # It needs Axolotl's own epoch loop.
     "balance_labels",
+    # It is a part of DeepSpeed's engine.
+    "deepcompile",
     # These change the model in a way that a restarted rank would miss.
     "lisa_n_layers",
     "relora",
@@ -92,12 +96,22 @@ def _checking_options(original: Callable[..., Any]) -> Callable[..., Any]:
 
     @wraps(original)
     def validate_config(config: Any, *args: Any, **kwargs: Any) -> Any:
-        if config.deepspeed:
-            reject_deepspeed(config.deepspeed)
         reject(next(_option_problems(config), None))
+        _replace_deepspeed(config)
         return original(config, *args, **kwargs)
 
     return validate_config
+
+
+def _replace_deepspeed(config: Any) -> None:
+    """Hide a DeepSpeed configuration from the tool. The trainer's arguments find it again."""
+    found = arguments.adopt(config.deepspeed, has_fsdp=bool(config.fsdp or config.fsdp_config))
+    if found is None:
+        return
+    config.deepspeed = None
+    if launch_plan().is_in_group:
+        config.fsdp_version = 2
+        config.fsdp_config = type(config)(arguments.fsdp_options(found))
 
 
 def _option_problems(config: Any) -> Iterator[str]:

@@ -11,6 +11,7 @@ from typing import Any
 from transformers.trainer_utils import TrainOutput
 
 from muster._adapt.axolotl import AxolotlProfile
+from muster._adapt.deepspeed.trainer import DeepSpeedMixin
 from muster._adapt.llamafactory import LlamaFactoryProfile
 from muster._adapt.transformers import IS_IN_BATCH
 from muster._adapter.profile import Profile
@@ -23,7 +24,7 @@ _PROFILES = {"axolotl": AxolotlProfile, "llamafactory": LlamaFactoryProfile}
 _TRL_TRAINERS = ("DPOTrainer", "GRPOTrainer", "KTOTrainer", "RewardTrainer", "SFTTrainer")
 
 
-class _AdaptedTrainer(TrainerMixin):
+class _AdaptedTrainer(DeepSpeedMixin):
     """The first base of each adapted class."""
 
     def training_step(self, *args: Any, **kwargs: Any) -> Any:

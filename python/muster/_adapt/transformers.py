@@ -11,6 +11,7 @@ from functools import partial, wraps
 from typing import Any
 
 from muster._adapt._internals import wrap_on_import
+from muster._adapt.deepspeed import arguments, variables
 
 # Set during a training or prediction step. A loss may be multiplied by `world_size` to undo DDP's averaging, so there
 # `world_size` must be the real number of processes.
@@ -23,6 +24,7 @@ def install(num_replicas: int) -> None:
     wrap_arguments("TrainingArguments.__post_init__", partial(_loading_adapter, num_replicas=num_replicas))
     wrap_arguments("TrainingArguments.world_size", partial(_counting_all_replicas, num_replicas=num_replicas))
     wrap_on_import("transformers.trainer", "Trainer.__new__", _constructing_adapted_class)
+    wrap_on_import("accelerate.state", "PartialState.__init__", _hiding_deepspeed)
 
 
 def _loading_adapter(original: Callable[[Any], None], num_replicas: int) -> Callable[[Any], None]:
@@ -30,12 +32,9 @@ def _loading_adapter(original: Callable[[Any], None], num_replicas: int) -> Call
 
     @wraps(original)
     def post_init(args: Any) -> None:
-        from muster.transformers._options import check_deepspeed
         from muster.transformers._process import allow_own_output_files
 
-        # The stock method would import DeepSpeed, and start a process group for it.
-        check_deepspeed(args.deepspeed)
-        original(args)
+        arguments.initialize(args, original)
         allow_own_output_files(args)
         # Sentence Transformers does this if it finds a process group.
         is_for_sentences = any(base.__module__.startswith("sentence_transformers.") for base in type(args).__mro__)
@@ -43,6 +42,17 @@ def _loading_adapter(original: Callable[[Any], None], num_replicas: int) -> Call
             args.dataloader_drop_last = True
 
     return post_init
+
+
+def _hiding_deepspeed(original: Callable[..., None]) -> Callable[..., None]:
+    """Keep a ``PartialState`` that precedes the arguments from starting DeepSpeed."""
+
+    @wraps(original)
+    def init(*args: Any, **kwargs: Any) -> None:
+        variables.hide()
+        original(*args, **kwargs)
+
+    return init
 
 
 def _counting_all_replicas(original: property, num_replicas: int) -> property:

@@ -1,30 +1,25 @@
 """The errors for features of a Transformers trainer that the adapter does not support."""
 
-import json
-import os
-import sys
-from collections.abc import Mapping
-from pathlib import Path
 from typing import NoReturn
 
 from muster._plan import launch_plan
 
+# The attribute of `TrainingArguments` in which `--adapt` keeps their DeepSpeed configuration.
+TRANSLATION_ATTRIBUTE = "_muster_deepspeed"
 
-def reject(name: str | None, adapter: str = "muster.transformers") -> None:
+
+def reject(name: str | None, adapter: str = "muster.transformers", remedy: str | None = None) -> None:
     """Raise an error for an unsupported feature, unless ``name`` is None."""
     if name:
-        _raise(name, adapter)
+        _raise(name, adapter, remedy)
 
 
-def reject_deepspeed(config: object, name: str = "deepspeed") -> NoReturn:
-    """Raise an error with the FSDP2 settings that correspond to a DeepSpeed configuration or its file."""
-    stage = _zero_stage(config)
-    if stage == "0":
-        remedy = "remove it, since ZeRO stage 0 shards nothing"
-    elif stage in ("1", "2", "3"):
-        remedy = f"replace ZeRO stage {stage} with {_fsdp_settings(reshards=stage == '3')}"
+def reject_deepspeed(name: str) -> NoReturn:
+    """Raise an error for a DeepSpeed configuration that is not translated."""
+    if launch_plan().adapted_replicas:
+        remedy = "pass it to the constructor of TrainingArguments and import the trainer from its own package"
     else:
-        remedy = f"replace it with {_fsdp_settings(reshards=True)} (for ZeRO stages 1 and 2, without resharding)"
+        remedy = "import the trainer from its own package and use `muster run --adapt`, which translates it"
     _raise(name, "muster.transformers", remedy)
 
 
@@ -40,31 +35,3 @@ def _raise(name: str, adapter: str, remedy: str | None = None) -> NoReturn:
         f"{adapter} does not support {name}; {remedy}, or {alternative} as a replacement for torchrun, which restarts"
         " from your last checkpoint"
     )
-
-
-def _zero_stage(config: object) -> str | None:
-    config = config or os.environ.get("ACCELERATE_DEEPSPEED_CONFIG_FILE")
-    try:
-        if isinstance(config, str | Path):
-            config = json.loads(str(config) if str(config).startswith("{") else Path(config).read_bytes())
-    except (OSError, ValueError):
-        config = None
-    if isinstance(config, Mapping):
-        options = config.get("zero_optimization") or {}
-        return str(options.get("stage", 0)) if isinstance(options, Mapping) else None
-    return os.environ.get("ACCELERATE_DEEPSPEED_ZERO_STAGE")
-
-
-def _fsdp_settings(reshards: bool) -> str:
-    """Return the settings in the syntax of the program's tool."""
-    option = f"reshard_after_forward: {str(reshards).lower()}"
-    if "axolotl" in sys.modules:
-        others = "auto_wrap_policy: TRANSFORMER_BASED_WRAP, state_dict_type: FULL_STATE_DICT"
-        settings = f"`fsdp_version: 2`, `fsdp_config: {{{option}, {others}}}`"
-    elif "llamafactory" in sys.modules:
-        # Without this, its version of Transformers saves no final model.
-        variable = "the variable FSDP_STATE_DICT_TYPE=FULL_STATE_DICT"
-        settings = f"`fsdp: full_shard auto_wrap`, `fsdp_config: {{version: 2, {option}}}`, {variable}"
-    else:
-        settings = f'fsdp=True, fsdp_config={{"version": 2, "reshard_after_forward": {reshards}}}'
-    return f"FSDP2 ({settings}, and `muster run --group-size K` for K GPUs)"

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import transformers
 from torch import nn
 
-from muster._adapter.refusals import reject, reject_deepspeed
+from muster._adapter.refusals import TRANSLATION_ATTRIBUTE, reject, reject_deepspeed
 from muster._plan import launch_plan
 
 if TYPE_CHECKING:
@@ -30,7 +30,7 @@ _GROUP_OPTIMIZERS = ("adamw_torch", "adamw_torch_fused", "rmsprop", "sgd")
 
 def check_arguments(args: transformers.TrainingArguments) -> None:
     """Raise an error for ``TrainingArguments`` that no mode supports."""
-    check_deepspeed(args.deepspeed)
+    _check_deepspeed(args.deepspeed)
     reject(next(_argument_problems(args), None))
 
 
@@ -48,14 +48,6 @@ def check_group_arguments(args: transformers.TrainingArguments, allows_own_label
     reject_in_group(next(_group_argument_problems(args, allows_own_label_counts), None))
 
 
-def check_deepspeed(config: object) -> None:
-    """Raise an error if the ``deepspeed`` argument or ``accelerate launch`` turns on DeepSpeed."""
-    if config:
-        reject_deepspeed(config)
-    if _is_set("ACCELERATE_USE_DEEPSPEED"):
-        reject_deepspeed(None, name="ACCELERATE_USE_DEEPSPEED")
-
-
 def check_class(trainer_class: type, known_classes: tuple[type, ...]) -> None:
     """Raise an error for a trainer whose own training logic the adapter would not run correctly."""
     for base in trainer_class.__mro__:
@@ -70,6 +62,10 @@ def check_training(trainer: "TrainerMixin", trial: object) -> None:
     """Raise an error for an unsupported model, device or search."""
     if trial is not None:
         reject("hyperparameter_search")
+    if trainer.is_deepspeed_enabled:
+        reject_deepspeed("a DeepSpeed configuration in a DeepSpeedPlugin")
+    if hasattr(trainer.args, TRANSLATION_ATTRIBUTE) and not hasattr(trainer, "_deepspeed_settings"):
+        reject("deepspeed with one of Muster's trainer classes", remedy="import the trainer from its own package")
     if trainer.is_model_parallel:
         reject("a device_map with several devices")
     if getattr(trainer, "is_distributed_loading_by_transformers", False) or getattr(trainer, "is_tp_enabled", False):
@@ -94,6 +90,14 @@ def check_group_training(trainer: "TrainerMixin") -> None:
 def reject_in_group(name: str | None) -> None:
     """Raise an error for a feature that a replica group does not support, unless ``name`` is None."""
     reject(name and f"{name} in a replica group")
+
+
+def _check_deepspeed(config: object) -> None:
+    """Raise an error if the ``deepspeed`` argument or ``accelerate launch`` turns on DeepSpeed."""
+    if config:
+        reject_deepspeed("deepspeed")
+    if _is_set("ACCELERATE_USE_DEEPSPEED"):
+        reject_deepspeed("ACCELERATE_USE_DEEPSPEED")
 
 
 def _group_argument_problems(args: transformers.TrainingArguments, allows_own_label_counts: bool) -> Iterator[str]:

@@ -31,4 +31,6 @@ def settings_of(trainer: Trainer) -> dict[str, Any]:
         settings.update(numeric_settings(getattr(config, "__dict__", {}), prefix=f"{name}."))
     # Activation checkpointing turns this off.
     settings.pop("config.use_cache", None)
+    if hasattr(trainer, "_deepspeed_settings"):
+        settings.update(trainer._deepspeed_settings())
     return settings

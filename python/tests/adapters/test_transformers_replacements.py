@@ -2,7 +2,6 @@
 
 import functools
 import inspect
-import json
 import sys
 from unittest import mock
 
@@ -116,10 +115,8 @@ class ReplacementTest(TransformersTest):
         trainer.train()
         self.assertEqual(trainer.state.best_metric, trainer.state.log_history[0]["eval_loss"])
 
-    def test_deepspeed_is_refused_with_the_settings_for_its_stage(self):
+    def test_deepspeed_is_refused_with_a_pointer_to_adapt(self):
         trainer = self.trainer()
-        file = trainer.args.deepspeed = self.folder() / "zero.json"
-        for stage, advice in enumerate(["shards nothing", 'forward": False', 'forward": False', 'forward": True']):
-            file.write_text(json.dumps({"zero_optimization": {"stage": stage}}))
-            with self.assertRaisesRegex(ValueError, f"ZeRO stage {stage} .*{advice}"):
-                trainer.train()
+        trainer.args.deepspeed = "zero.json"
+        with self.assertRaisesRegex(ValueError, "does not support deepspeed; .*`muster run --adapt`, which translates"):
+            trainer.train()
