@@ -4,12 +4,17 @@ from . import commands, rust
 from .commands import CommandSuite
 from .environments import OLDEST_FRAMEWORKS, OLDEST_TORCH, OLDEST_TRANSFORMERS_5
 from .gpu import CudaSuite, KernelSuite
-from .python import ALL_FILES, ImageSuite, PythonSuite, RecipeSuite
+from .python import ALL_FILES, ImageSuite, PublishedSuite, PythonSuite, RecipeSuite
 from .rust import RustSuite
 from .suite import Suite, Tier
 
 RUST_SUITES: list[Suite] = [
-    CommandSuite("doctests", Tier.DEFAULT, "Rust's doc tests, and that all commands share one build", rust.doc_tests),
+    CommandSuite(
+        "doctests",
+        Tier.DEFAULT,
+        "Rust's doc tests, and that all commands share one build",
+        rust.doc_tests,
+    ),
     RustSuite("rust", Tier.DEFAULT, "unit tests, simulations and end-to-end tests"),
 ]
 
@@ -29,7 +34,11 @@ PACKAGE_SUITES: list[Suite] = [
         folder="python/tests/adapters",
         oldest={
             OLDEST_FRAMEWORKS: ALL_FILES,
-            OLDEST_TRANSFORMERS_5: ("test_trl.py", "test_grpo.py", "test_quantization.py"),
+            OLDEST_TRANSFORMERS_5: (
+                "test_trl.py",
+                "test_grpo.py",
+                "test_quantization.py",
+            ),
         },
     ),
     PythonSuite(
@@ -62,11 +71,33 @@ PACKAGE_SUITES: list[Suite] = [
 ]
 
 OTHER_SUITES: list[Suite] = [
-    CommandSuite("dashboard", Tier.CI, "the dashboard, in Chromium", commands.dashboard, ("tests/page/*.test.js",)),
+    CommandSuite(
+        "dashboard",
+        Tier.CI,
+        "the dashboard, in Chromium",
+        commands.dashboard,
+        ("tests/page/*.test.js",),
+    ),
     CommandSuite("alerts", Tier.CI, "the Prometheus alerts", commands.alerts),
     PythonSuite("runner", Tier.CI, "this test runner", folder="tests/runner/tests"),
-    RecipeSuite("recipes", Tier.FULL, "LLaMA-Factory and Axolotl with --adapt", folder="python/tests/recipes"),
-    PythonSuite("systemd", Tier.FULL, "limits under cgroup v2 and systemd, in user-mode Linux", folder="tests/systemd"),
+    RecipeSuite(
+        "recipes",
+        Tier.FULL,
+        "LLaMA-Factory and Axolotl with --adapt",
+        folder="python/tests/recipes",
+    ),
+    PublishedSuite(
+        "published",
+        Tier.FULL,
+        "published libraries with --adapt",
+        folder="python/tests/published",
+    ),
+    PythonSuite(
+        "systemd",
+        Tier.FULL,
+        "limits under cgroup v2 and systemd, in user-mode Linux",
+        folder="tests/systemd",
+    ),
     PythonSuite(
         "team",
         Tier.FULL,
@@ -89,8 +120,15 @@ OTHER_SUITES: list[Suite] = [
         commands.kubernetes,
         ("tests/kubernetes/scenario.py",),
     ),
-    CommandSuite("wheel", Tier.FULL, "installing the wheel, or a given package", commands.wheel),
-    CudaSuite("cuda", Tier.FULL, "the CUDA build, against a stand-in driver", folder="tests/gpu/jobs"),
+    CommandSuite(
+        "wheel", Tier.FULL, "installing the wheel, or a given package", commands.wheel
+    ),
+    CudaSuite(
+        "cuda",
+        Tier.FULL,
+        "the CUDA build, against a stand-in driver",
+        folder="tests/gpu/jobs",
+    ),
     KernelSuite("kernels", Tier.FULL, "the device code, on CubeCL's CPU runtime"),
 ]
 

@@ -27,9 +27,18 @@ class Environment:
 
     def resolve(self) -> str:
         """Return the latest versions that the list of packages allows."""
-        options = ["--quiet", "--no-header", "--no-annotate", f"--python-version={self.python_version}"]
-        resolved = output(tools.uv(), "pip", "compile", *options, SOURCES / f"{self.name}.in")
-        packages = [line for line in resolved.splitlines() if not line.startswith(GPU_PACKAGES)]
+        options = [
+            "--quiet",
+            "--no-header",
+            "--no-annotate",
+            f"--python-version={self.python_version}",
+        ]
+        resolved = output(
+            tools.uv(), "pip", "compile", *options, SOURCES / f"{self.name}.in"
+        )
+        packages = [
+            line for line in resolved.splitlines() if not line.startswith(GPU_PACKAGES)
+        ]
         return "".join(f"{package}\n" for package in (*packages, *self.bare_packages))
 
     def pin(self) -> None:
@@ -40,19 +49,43 @@ class Environment:
         """Install the environment if necessary, and return its interpreter."""
         folder = TARGET / "environments" / self.name
         python = folder / "bin/python"
-        requirements = [line for line in self.requirements().splitlines() if not line.startswith("#")]
-        with installation(folder, "\n".join([self.python_version, *requirements])) as is_needed:
+        requirements = [
+            line
+            for line in self.requirements().splitlines()
+            if not line.startswith("#")
+        ]
+        with installation(
+            folder, "\n".join([self.python_version, *requirements])
+        ) as is_needed:
             if is_needed:
-                run(tools.uv(), "venv", "--quiet", "--no-project", "--python", self._base_python(), folder)
+                run(
+                    tools.uv(),
+                    "venv",
+                    "--quiet",
+                    "--no-project",
+                    "--python",
+                    self._base_python(),
+                    folder,
+                )
                 options = ["--quiet", "--no-deps"]
                 if sys.dont_write_bytecode:
                     # Each of the tests' many interpreters would otherwise compile all that it imports.
                     options.append("--compile-bytecode")
-                run(tools.uv(), "pip", "install", *options, "--python", python, *requirements)
+                run(
+                    tools.uv(),
+                    "pip",
+                    "install",
+                    *options,
+                    "--python",
+                    python,
+                    *requirements,
+                )
                 for torch in folder.glob("lib/python*/site-packages/torch"):
                     cuda_stubs.build(torch / "lib")
                 # This optional extension is built for CUDA.
-                for extension in folder.glob("lib/python*/site-packages/torchaudio/lib/*.so"):
+                for extension in folder.glob(
+                    "lib/python*/site-packages/torchaudio/lib/*.so"
+                ):
                     extension.unlink()
         return python
 
@@ -60,7 +93,12 @@ class Environment:
         if not shutil.which("micromamba"):
             # uv finds this version on the machine, or downloads it.
             return self.python_version
-        return tools.conda_packages(f"python-{self.python_version}", f"python={self.python_version}") / "python"
+        return (
+            tools.conda_packages(
+                f"python-{self.python_version}", f"python={self.python_version}"
+            )
+            / "python"
+        )
 
 
 class UnpinnedEnvironment(Environment):
@@ -75,7 +113,9 @@ OLDEST_TORCH = Environment("oldest-torch", python_version="3.10")
 OLDEST_FRAMEWORKS = Environment("oldest-frameworks", python_version="3.11")
 OLDEST_TRANSFORMERS_5 = Environment("oldest-transformers-5", python_version="3.11")
 LLAMAFACTORY = Environment(
-    "llamafactory", python_version="3.13", bare_packages=("llamafactory==0.9.5", "torchaudio==2.11.1")
+    "llamafactory",
+    python_version="3.13",
+    bare_packages=("llamafactory==0.9.5", "torchaudio==2.11.1"),
 )
 AXOLOTL = Environment(
     "axolotl",
@@ -88,7 +128,17 @@ AXOLOTL = Environment(
         "triton==3.7.1",
     ),
 )
+PUBLISHED = Environment("published", python_version="3.13")
 LINTERS = Environment("linters", python_version="3.13")
 UNPINNED = UnpinnedEnvironment("unpinned", python_version="3.13")
 
-PINNED = (NEWEST, OLDEST_TORCH, OLDEST_FRAMEWORKS, OLDEST_TRANSFORMERS_5, LLAMAFACTORY, AXOLOTL, LINTERS)
+PINNED = (
+    NEWEST,
+    OLDEST_TORCH,
+    OLDEST_FRAMEWORKS,
+    OLDEST_TRANSFORMERS_5,
+    LLAMAFACTORY,
+    AXOLOTL,
+    PUBLISHED,
+    LINTERS,
+)

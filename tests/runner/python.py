@@ -48,8 +48,21 @@ class PythonSuite(Suite):
     def tests(self) -> list[Test]:
         python = environments.NEWEST.python()
         with tempfile.NamedTemporaryFile() as listing:
-            options = ["--collect-only", "-qq", "-p", "tests.runner.pytest_listing", f"--listing={listing.name}"]
-            output(python, "-m", "pytest", *options, *self._files(ALL_FILES), variables=self._variables(python))
+            options = [
+                "--collect-only",
+                "-qq",
+                "-p",
+                "tests.runner.pytest_listing",
+                f"--listing={listing.name}",
+            ]
+            output(
+                python,
+                "-m",
+                "pytest",
+                *options,
+                *self._files(ALL_FILES),
+                variables=self._variables(python),
+            )
             collected = json.load(listing)
         tests = []
         for test in collected:
@@ -57,7 +70,9 @@ class PythonSuite(Suite):
             tests.append(Test(test["file"], test["name"], tier))
         return tests
 
-    def _environments(self, versions: Versions) -> Mapping[Environment, tuple[str, ...]]:
+    def _environments(
+        self, versions: Versions
+    ) -> Mapping[Environment, tuple[str, ...]]:
         match versions:
             case Versions.NEWEST:
                 return {environments.NEWEST: ALL_FILES}
@@ -67,27 +82,55 @@ class PythonSuite(Suite):
                 return self.oldest
 
     def _run_in(
-        self, environment: Environment, patterns: tuple[str, ...], variables: dict[str, str], options: Options
+        self,
+        environment: Environment,
+        patterns: tuple[str, ...],
+        variables: dict[str, str],
+        options: Options,
     ) -> None:
         python = environment.python()
         report = reports.FOLDER / f"{self.name}-{environment.name}.xml"
         report.unlink(missing_ok=True)
-        arguments = [f"--junit-xml={report}", f"--numprocesses={min(NUM_CORES, MAX_PROCESSES)}"]
+        arguments = [
+            f"--junit-xml={report}",
+            f"--numprocesses={min(NUM_CORES, MAX_PROCESSES)}",
+        ]
         if options.tier < Tier.FULL:
-            print(f"Running the CI tier of {self.name}; --full adds any slower tests.", flush=True)
+            print(
+                f"Running the CI tier of {self.name}; --full adds any slower tests.",
+                flush=True,
+            )
             arguments += ["-m", "not full"]
         if not selects_files(options.arguments, self.folder):
             arguments += self._files(patterns)
         variables = self._variables(python) | variables
-        run(*self.wrapper, python, "-m", "pytest", *arguments, *options.arguments, variables=variables)
+        run(
+            *self.wrapper,
+            python,
+            "-m",
+            "pytest",
+            *arguments,
+            *options.arguments,
+            variables=variables,
+        )
         reports.check(report, environment.name, options)
 
     def _files(self, patterns: tuple[str, ...]) -> list[str]:
-        paths = [path for pattern in patterns for path in (ROOT / self.folder).glob(pattern)]
+        paths = [
+            path for pattern in patterns for path in (ROOT / self.folder).glob(pattern)
+        ]
         return [str(path.relative_to(ROOT)) for path in sorted(paths)]
 
     def _variables(self, python: Path) -> dict[str, str]:
-        folders = dict.fromkeys([self.folder, "python", "python/tests", "python/tests/adapters", "tests/gpu/pytorch"])
+        folders = dict.fromkeys(
+            [
+                self.folder,
+                "python",
+                "python/tests",
+                "python/tests/adapters",
+                "tests/gpu/pytorch",
+            ]
+        )
         return {
             "PATH": os.pathsep.join([str(python.parent), os.environ["PATH"]]),
             "PYTHONPATH": os.pathsep.join(str(ROOT / folder) for folder in folders),
@@ -103,15 +146,32 @@ class PythonSuite(Suite):
 def selects_files(arguments: Sequence[str], folder: str) -> bool:
     """Return whether pytest's arguments name files to run in ``folder``."""
     pairs = pairwise(["", *arguments])
-    return any(argument.startswith(f"{folder}/") and before not in EXCLUDING_OPTIONS for before, argument in pairs)
+    return any(
+        argument.startswith(f"{folder}/") and before not in EXCLUDING_OPTIONS
+        for before, argument in pairs
+    )
 
 
 class RecipeSuite(PythonSuite):
     """Recipes of fine-tuning tools, each of which runs in an environment of its own."""
 
     def prepare(self) -> dict[str, str]:
-        tools = {"LLAMAFACTORY_PYTHON": environments.LLAMAFACTORY, "AXOLOTL_PYTHON": environments.AXOLOTL}
-        return super().prepare() | {name: str(environment.python()) for name, environment in tools.items()}
+        tools = {
+            "LLAMAFACTORY_PYTHON": environments.LLAMAFACTORY,
+            "AXOLOTL_PYTHON": environments.AXOLOTL,
+        }
+        return super().prepare() | {
+            name: str(environment.python()) for name, environment in tools.items()
+        }
+
+
+class PublishedSuite(PythonSuite):
+    """Programs that use published libraries, which have an environment of their own."""
+
+    def prepare(self) -> dict[str, str]:
+        return super().prepare() | {
+            "PUBLISHED_PYTHON": str(environments.PUBLISHED.python())
+        }
 
 
 class ImageSuite(PythonSuite):
@@ -120,4 +180,6 @@ class ImageSuite(PythonSuite):
     def run(self, options: Options) -> None:
         tools.add_to_path(tools.conda_packages("apptainer", "apptainer=1.4.5"))
         tools.add_debian_server_to_path("docker-registry")
-        super().run(replace(options, arguments=["--numprocesses=0", *options.arguments]))
+        super().run(
+            replace(options, arguments=["--numprocesses=0", *options.arguments])
+        )

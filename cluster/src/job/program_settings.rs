@@ -81,7 +81,11 @@ impl JobSpec {
     /// Returns the job with the settings that an `earlier` submission has recorded.
     #[must_use]
     pub fn continuing(mut self, earlier: &Table) -> Self {
-        for key in [source::SEED, source::MASTER_WEIGHTS] {
+        for key in [
+            source::SEED,
+            source::MASTER_WEIGHTS,
+            source::SHOWS_PROCESSES,
+        ] {
             self = self.with_source_value(key, earlier.source_value(key));
         }
         match earlier.value(SHARDS_PATH) {

@@ -20,6 +20,8 @@ pub const EDITED: &str = "edited";
 pub const SEED: &str = "seed";
 /// `false` if the job trains without master weights by default. A job without it has them.
 pub const MASTER_WEIGHTS: &str = "master_weights";
+/// Present if an adapted job shows its program one process for each shard. See ADR 75.
+pub const SHOWS_PROCESSES: &str = "shows_processes";
 /// Present if the job only holds resources for `muster shell`.
 pub const SHELL: &str = "shell";
 /// The folder in which the program records what it reads during this submission. See ADR 74.

@@ -122,6 +122,7 @@ fn with_program_settings(
         None => spec,
     };
     if existing.is_none() || submission.fresh {
+        let spec = programs::with_process_view_of_new_job(spec);
         return programs::with_precision_of_new_job(spec);
     }
     spec

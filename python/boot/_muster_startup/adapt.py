@@ -19,6 +19,7 @@ _FRAMEWORKS = {
     "pytorch_lightning": "pytorch_lightning.trainer.trainer",
 }
 _TOOLS = ("axolotl", "llamafactory")
+_OLDEST_ADAPTED_PYTHON = (3, 10)
 
 _HINT = (
     "note: with `muster run --adapt`, this trainer loses no step in a failure and gives the same results on any number"
@@ -33,6 +34,7 @@ def install(plan: LaunchPlan) -> None:
     if plan.adapted_replicas:
         _take_over_from_launcher()
         launchers.install(plan)
+        _show_processes(plan)
         for package in (*_FRAMEWORKS, *_TOOLS):
             when_imported(package, _adapt)
     elif plan.is_first and (plan.relaunch_file or plan.kind != "script"):
@@ -46,6 +48,14 @@ def _take_over_from_launcher() -> None:
     if not is_helper and not exits.has_training_ancestor():
         for name in ("MUSTER_PROGRAM_CHILD", "MUSTER_PROGRAM_SEEDED"):
             os.environ.pop(name, None)
+
+
+def _show_processes(plan: LaunchPlan) -> None:
+    # The program may start a tool with an older Python of its own, which cannot run the adapters either.
+    if sys.version_info >= _OLDEST_ADAPTED_PYTHON:
+        from . import process_view
+
+        process_view.install(plan)
 
 
 def _adapt(library: "ModuleType") -> None:

@@ -52,6 +52,11 @@ def has_training_started() -> bool:
     return has_training_ancestor() or os.path.islink(os.path.join(_folder, "training"))
 
 
+def may_follow_training(plan: LaunchPlan) -> bool:
+    """Returns False if no process of this launch has trained, as after a restart. This works before `install`."""
+    return plan.exits_folder is None or os.path.islink(os.path.join(plan.exits_folder, "training"))
+
+
 def uncaught_exceptions() -> "list[BaseException]":
     """In an exit handler, returns the exception that ends this process, followed by those that led to it."""
     chain: list[BaseException] = []

@@ -40,6 +40,12 @@ class LaunchPlan:
         self.is_first: bool = values["is_first"]
         self.is_preloading: bool = values["is_preloading"]
         self.adapted_replicas: int | None = values.get("adapted_replicas")
+        self.shows_processes: bool = values.get("shows_processes", False)
+        self.has_checkpoint: bool = values.get("has_checkpoint", False)
+        self.has_gpu: bool = values.get("has_gpu", False)
+        self.check: str | None = values.get("check")
+        # Only `with_changes` sets this: the file to which a trial of rank 1 writes the description of its data.
+        self.second_rank_file: str | None = values.get("second_rank_file")
         self.snapshot = SnapshotPlan(values["snapshot"]) if values["snapshot"] else None
         self.inputs = InputsPlan(values["inputs"]) if values["inputs"] else None
         self.sandbox_folder: str | None = values["sandbox_folder"]
@@ -56,3 +62,9 @@ def read_plan() -> "LaunchPlan | None":
     """Returns the plan, or None if the process that started this one has removed it."""
     text = os.environ.get(_VARIABLE)
     return LaunchPlan(json.loads(text)) if text else None
+
+
+def with_changes(variables: "dict[str, str]", **changes: object) -> "dict[str, str]":
+    """Returns the environment of another process, whose plan differs in some fields."""
+    values = {**json.loads(variables[_VARIABLE]), **changes}
+    return {**variables, _VARIABLE: json.dumps(values)}

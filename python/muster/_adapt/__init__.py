@@ -2,14 +2,15 @@
 
 - ``transformers`` and ``lightning`` patch the frameworks' constructors. ``trainers`` builds the classes of the former.
 - ``axolotl`` and ``llamafactory`` are the profiles of those tools. ``legacy_dpo`` serves the latter.
+- ``ranks`` and ``gathers`` show the program one process for each shard, in the frameworks' terms. See ADR 75.
 """
 
 from functools import cache
 from importlib import import_module
 from types import ModuleType
 
-from muster._adapt import axolotl, llamafactory, transformers
-from muster._host.startup import when_imported
+from muster._adapt import axolotl, llamafactory, ranks, transformers
+from muster._host.startup import process_view, when_imported
 from muster._plan import launch_plan
 
 
@@ -21,6 +22,8 @@ def install(package: str) -> None:
     match package:
         case "transformers":
             transformers.install(num_replicas)
+            if view := process_view():
+                ranks.install_for_transformers(view)
         case "lightning":
             when_imported("lightning.pytorch.trainer.trainer", _install_lightning)
         case "pytorch_lightning":

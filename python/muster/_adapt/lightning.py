@@ -7,6 +7,8 @@ from types import ModuleType
 from typing import Any, NoReturn
 
 from muster._adapt import _internals as internals
+from muster._adapt import ranks
+from muster._host.startup import process_view
 from muster._plan import launch_plan
 
 
@@ -25,6 +27,8 @@ def _adapting(constructor: Callable[..., None], package: str) -> Callable[..., N
     @wraps(constructor)
     def construct(self: Any, **options: Any) -> None:
         adapter = import_module(f"muster.{package}").Trainer
+        if view := process_view():
+            ranks.show_in_lightning(view, adapter, _module_type(package))
         if isinstance(self, adapter):
             constructor(self, **options)
         else:
@@ -34,6 +38,10 @@ def _adapting(constructor: Callable[..., None], package: str) -> Callable[..., N
                 constructor(self, **adjusted)
 
     return construct
+
+
+def _module_type(package: str) -> type:
+    return import_module("lightning.pytorch" if package == "lightning" else package).LightningModule
 
 
 @cache

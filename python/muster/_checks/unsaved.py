@@ -54,6 +54,12 @@ class UnsavedState:
             if not self._is_restored(attribute):
                 self.findings.add(attribute, self._problem(attribute))
         self.findings.report()
+        for name in self._state.extra_states.lost:
+            self._warnings.warn(
+                f"extra state of {name}",
+                f"the result of {name}.get_extra_state() is not saved, because it changes in the inner loop, is too"
+                " large or cannot be serialized; change it after optimizer.step(), or pass a larger reserve_bytes",
+            )
 
     def _is_restored(self, attribute: Attribute) -> bool:
         value = self._scanner.get(attribute)
@@ -72,7 +78,8 @@ class UnsavedState:
         """Return whether the ``state_dict`` of a part depends on an attribute, by calling it with another value."""
         name, key = attribute
         owner = self._scanner.owners[name]
-        if self._state.tracks_attributes or not self._state.others or type(owner.value) is FunctionType:
+        has_state_dicts = bool(self._state.others or self._state.extra_states.appendix)
+        if self._state.tracks_attributes or not has_state_dicts or type(owner.value) is FunctionType:
             return False
         if key == CONTENTS:
             return owner.parent is not None and self._is_in_state_dict(owner.parent)
@@ -94,7 +101,8 @@ class UnsavedState:
             set_field(owner.value, key, value)
 
     def _digest_state_dicts(self) -> int:
-        return zlib.crc32(dumps([part.state_dict() for part in self._state.others]))
+        state_dicts = [part.state_dict() for part in self._state.others]
+        return zlib.crc32(dumps([state_dicts, self._state.extra_states.values()]))
 
 
 class _Placeholder:

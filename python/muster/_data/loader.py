@@ -3,7 +3,7 @@
 import hashlib
 import math
 from array import array
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import islice, pairwise
 from typing import Any
@@ -12,6 +12,7 @@ import torch
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 
 from muster._data.generators import OwnedGenerators
+from muster._data.sampler_replay import SamplerReplay
 from muster._data.samples import (
     BatchPosition,
     even_slice,
@@ -63,6 +64,8 @@ class Batches:
         self.seed = seed
         self._reads_all = reads_all
         self._owned = OwnedGenerators(loader.dataset, loader.collate_fn)
+        # Returns a function that undoes later reads. Only a dataset with a cursor needs that.
+        self.save_dataset: Callable[[], Callable[[], None]] = lambda: lambda: None
         self._is_batched = loader.batch_sampler is not None
         self._sampler: Any = loader.batch_sampler if self._is_batched else loader.sampler
         self._samplers = unwrap_all(self._sampler)
@@ -85,14 +88,9 @@ class Batches:
         if not self.max_batches:
             raise ValueError("the DataLoader has no batches; check that its dataset found its files, and drop_last")
         self._epochs: dict[int, Epoch] = {}
-        first = self.epoch(0)
-        if self._sample_epoch(0).digest != first.digest:
-            sampler = loader.sampler if type(self._sampler) is BatchSampler else self._sampler
-            raise ValueError(
-                f"{type(sampler).__name__} yields another order each time, which a restarted rank could not reproduce;"
-                " shuffle a copy of its indices, with the global generators of torch, random or numpy, or with a seed"
-                " from set_epoch(epoch)"
-            )
+        # Set if a sampler's order depends on its earlier epochs.
+        self._replay: SamplerReplay | None = None
+        first = self._find_first_epoch()
         self.num_samples = len(first.indices)
         self._num_batches = first.num_batches
 
@@ -115,7 +113,14 @@ class Batches:
 
     def read_at(self, positions: list[tuple[int, int]]) -> Any:
         """Collate the samples at ``(epoch, offset)`` pairs of one epoch, identically in every process."""
-        return self._owned.read(positions[0][0], lambda: self._read_at(positions))
+        restore_dataset = self.save_dataset()
+
+        def read() -> Any:
+            # This function may be called twice.
+            restore_dataset()
+            return self._read_at(positions)
+
+        return self._owned.read(positions[0][0], read)
 
     def _read_at(self, positions: list[tuple[int, int]]) -> Any:
         dataset = self.loader.dataset
@@ -142,7 +147,24 @@ class Batches:
                 " identify their samples; keep it constant, or use one phase (run.steps call) for each length"
             )
 
+    def _find_first_epoch(self) -> Epoch:
+        """Return the first epoch, and make sure that another process can reproduce it."""
+        replay = SamplerReplay(self._samplers, self.loader.dataset)
+        first = self.epoch(0)
+        if self._sample_epoch(0).digest == first.digest:
+            return first
+        self._replay = replay
+        if replay.start() and self._sample_epoch(0).digest == first.digest:
+            return first
+        raise ValueError(
+            f"{replay.name} yields another order each time, which a restarted rank could not reproduce; give it a seed,"
+            " or shuffle with the global generators of torch, random or numpy"
+        )
+
     def _sample_epoch(self, number: int) -> Epoch:
+        return self._replay.sample(number, self._iterate) if self._replay else self._iterate(number)
+
+    def _iterate(self, number: int) -> Epoch:
         with torch.random.fork_rng([]):
             seed_for(self.seed, number)
             for generator, initial_seed in self._generators:

@@ -256,7 +256,7 @@ class LoaderSource(IndexedSource):
 
     def __init__(self, plan: LoaderPlan, micro_batch_size: int | None, workers: int) -> None:
         self._loader_plan = plan
-        batches = plan.batches
+        self.batches = batches = plan.batches
         super().__init__(plan, micro_batch_size, workers)
         self._is_batched = batches.loader.batch_sampler is not None
         self.may_use_fewer_shards = batches.loader.batch_size is not None or not self._is_batched

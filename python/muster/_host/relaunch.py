@@ -77,6 +77,17 @@ def second_loop_error() -> BaseException:
     )
 
 
+def second_call_error(method: str, handover: str) -> BaseException:
+    """Return the error for a trainer that trains again. ``handover`` names the way to pass its weights on."""
+    if is_hydra_multirun():
+        return second_loop_error()
+    return RuntimeError(
+        f"{method} can be called only once under `muster run`. The job keeps the weights of the first call, which"
+        f" `muster export {launch_plan().job}` writes to a file. Run each stage or fold as a job with its own --name,"
+        f" and pass the weights on with {handover}; or run the whole script with `muster run --torchrun`"
+    )
+
+
 def is_hydra_multirun() -> bool:
     """Return whether Hydra is running one setting of a sweep."""
     config = getattr(sys.modules.get("hydra.core.hydra_config"), "HydraConfig", None)

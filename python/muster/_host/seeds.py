@@ -31,6 +31,15 @@ def seed_unseeded_generators() -> None:
         numpy.random.seed(0)
 
 
+def is_unseeded(generator: object) -> bool:
+    """Return whether a generator that has not been used yet is known to have its seed from the system."""
+    if isinstance(generator, random.Random):
+        return _has_system_seed(random.Random.getstate(generator)[1])
+    if isinstance(generator, torch.Generator):
+        return False
+    return others.has_system_entropy(generator)
+
+
 def seed_of_script() -> int:
     """Return the last seed that the script has given to PyTorch, reduced to 32 bits."""
     global _script_seed

@@ -7,8 +7,8 @@ import os
 import runpy
 import sys
 from collections.abc import Callable
-from types import ModuleType
-from typing import Protocol
+from types import FrameType, ModuleType
+from typing import Literal, NoReturn, Protocol
 
 from muster._plan import launch_plan
 
@@ -18,6 +18,10 @@ _PACKAGE = "_muster_startup"
 class InputRecorder(Protocol):
     """The part of the package that records what the program reads, and needs to know the phase for that."""
 
+    @property
+    def has_job_trained(self) -> bool:
+        """Whether any process of this submission has completed a step."""
+
     def enter_loop(self) -> None: ...
 
     def complete_step(self) -> None: ...
@@ -26,6 +30,47 @@ class InputRecorder(Protocol):
 
     def protect_results(self) -> str | None:
         """If no process has trained a step, protect the job's earlier results, and return a clause that says how."""
+
+
+class SecondRank(Protocol):
+    """The part of the package that runs the start of the program again as rank 1."""
+
+    # Set in that trial.
+    output_file: str | None
+
+    def run(self) -> bytes: ...
+
+
+class ProcessView(Protocol):
+    """The part of the package that shows an adapted program its processes. An answer of None means the real one."""
+
+    shows_processes: bool
+    num_replicas: int
+    is_first: bool
+    shard: int | None
+    second_rank: SecondRank
+
+    def is_program(self, frame: FrameType) -> bool: ...
+
+    def is_program_module(self, module: str) -> bool: ...
+
+    def enter(self, phase: Literal["training", "after"]) -> None: ...
+
+    def initialize(self) -> None: ...
+
+    def rank(self, frame: FrameType) -> int | None: ...
+
+    def device_rank(self, frame: FrameType) -> int | None: ...
+
+    def world_size(self, frame: FrameType) -> int | None: ...
+
+    def line_that_reads_rank(self) -> str | None: ...
+
+    def line_of(self, frame: FrameType) -> str: ...
+
+    def refuse(self, name: str, line: str, reason: str) -> NoReturn: ...
+
+    def warn(self, topic: str, message: str) -> None: ...
 
 
 def load() -> None:
@@ -52,9 +97,11 @@ def record_exit(role: str) -> None:
 
 
 def follow_run(step: int, *, is_first: bool) -> None:
-    """Give standard input to whichever process is the first rank."""
+    """Give standard input, and the number 0, to whichever process is the first rank."""
     if package := sys.modules.get(_PACKAGE):
         package.prompts.follow_run(step, is_first)
+    if view := process_view():
+        view.is_first = is_first
 
 
 def when_imported(name: str, callback: Callable[[ModuleType], None]) -> None:
@@ -67,3 +114,15 @@ def input_recorder() -> InputRecorder | None:
     """Return the recorder of a program on a rank. A trial has none, nor has the command of an earlier release."""
     module = sys.modules.get(f"{_PACKAGE}.inputs")
     return module.recorder if module and launch_plan().is_on_rank else None
+
+
+def has_job_trained() -> bool:
+    """Return whether this submission is known to have completed a step, so that a starting process is a late one."""
+    recorder = input_recorder()
+    return recorder is not None and recorder.has_job_trained
+
+
+def process_view() -> ProcessView | None:
+    """Return the view of an adapted program. A lone replica group has none, nor has an earlier release's command."""
+    module = sys.modules.get(f"{_PACKAGE}.process_view")
+    return module.view if module else None

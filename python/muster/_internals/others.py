@@ -17,6 +17,8 @@ _WANDB = Library("wandb")
 WRAPPED_EXAMPLES = "_ex_iterable"
 
 _SET_BY_SAVING = ("architectures", "auto_map", "dtype", "transformers_version")
+# A classifier derives this from the type of its labels.
+_SET_BY_FIRST_BATCH = ("problem_type",)
 # The attributes that libraries would declare local, by the package and the name of a base class. These are not
 # verified: a renamed one only appears in the warning about unsaved attributes.
 LIBRARY_CACHES = {
@@ -46,8 +48,8 @@ LIBRARY_CACHES = {
     # The run sets these for every epoch.
     "torch.Sampler": ("epoch", "generator"),
     "transformers.DataCollatorForLanguageModeling": ("_generator_pid",),
-    "transformers.PreTrainedConfig": _SET_BY_SAVING,
-    "transformers.PretrainedConfig": _SET_BY_SAVING,
+    "transformers.PreTrainedConfig": (*_SET_BY_SAVING, *_SET_BY_FIRST_BATCH),
+    "transformers.PretrainedConfig": (*_SET_BY_SAVING, *_SET_BY_FIRST_BATCH),
     "transformers.PreTrainedModel": (
         "_axolotl_num_parameters_cache",
         "_kernels_mode",
@@ -98,6 +100,13 @@ def has_system_seed(numpy_random: Any) -> bool:
     # `set_state` keeps the sequence.
     initial = numpy_random.MT19937(sequence).state["state"]["key"]
     return bool((generator.get_state(legacy=False)["state"].get("key") == initial).all())
+
+
+def has_system_entropy(generator: Any) -> bool:
+    """Return whether one of NumPy's generators was created without a seed, which gives it 128 random bits."""
+    bit_generator = getattr(generator, "_bit_generator", None)
+    entropy = getattr(getattr(bit_generator, "_seed_seq", None), "entropy", None)
+    return isinstance(entropy, int) and entropy >= 1 << 64
 
 
 def wandb_patches(wandb: object) -> tuple[Patch, Patch]:

@@ -6,14 +6,16 @@ in the user's state directory, and locks that file to show that it is alive.
 
 import logging
 import os
+import pickle
 import struct
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import cached_property
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
+from muster._host import startup
 from muster._host.rank import COMBINE, COMPUTE, EVALUATE, EVALUATED, FINISH, LOAD_STATE, UPDATE
 from muster._host.state_folder import state_folder
 from muster._plan import launch_plan
@@ -30,6 +32,7 @@ _LONG_PATIENCE_S = 60
 _POLL_INTERVAL_S = 0.005
 _EXIT_POLL_INTERVAL_S = 0.1
 _RETENTION_S = 30 * 24 * 3600
+_MAX_BROADCAST_BYTES = 1 << 20
 
 
 class _Position(NamedTuple):
@@ -134,6 +137,20 @@ class Barrier:
                 # The rank that replaces rank 0 runs the code after the loop again.
                 raise SystemExit(0)
 
+    def broadcast(self, name: str, value: Any) -> Any:
+        """Before training, return the value of the submission's first rank 0. Raises ``ConnectionError`` without it."""
+        if self._path is None:
+            return value
+        path = self._path.with_name(f"{self._path.name}.{self._position.num_calls}")
+        try:
+            # A process that replaces rank 0 must get the value that the others have.
+            if self._is_first and not path.exists():
+                _write_value(path, value)
+            self.wait(name)
+            return pickle.loads(path.read_bytes())
+        except FileNotFoundError:
+            raise ConnectionError(f"this rank does not share {path.parent} with the first rank") from None
+
     @contextmanager
     def first_rank_first(self) -> Iterator[None]:
         """Before training, run a block only once rank 0 has completed it, if this process can see that rank."""
@@ -182,6 +199,9 @@ class Barrier:
             first, is_alive = self._read()
             if first and first.has_passed(own):
                 return True
+            # This rank cannot see rank 0, which must have passed the barrier before the job could train.
+            if first is None and is_before and startup.has_job_trained():
+                return True
             if first and is_alive and first.gather > joined_gather and first[:2] == own[:2]:
                 joined_gather = first.gather
                 self.join_gather()
@@ -227,6 +247,15 @@ class Barrier:
         if self._locked_file is not None:
             os.close(self._locked_file)
             self._locked_file = None
+
+
+def _write_value(path: Path, value: object) -> None:
+    data = pickle.dumps(value)
+    if len(data) > _MAX_BROADCAST_BYTES:
+        raise ConnectionError(f"the value has {len(data)} bytes, but at most {_MAX_BROADCAST_BYTES} can be sent")
+    partial = path.with_name(f"{path.name}.{os.getpid()}")
+    partial.write_bytes(data)
+    partial.replace(path)
 
 
 BARRIER = Barrier()

@@ -255,6 +255,7 @@ class Step:
             with (
                 probing,
                 observing,
+                state.extra_states.watching_batches(),
                 overlapping,
                 moving_gradients as target,
                 summing_in_place(self._tied_layers, target),

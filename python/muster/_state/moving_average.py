@@ -1,10 +1,15 @@
-"""Support for ``torch_ema``, which swaps its averages into the model for evaluating or saving it."""
+"""Support for moving averages of the weights.
+
+``torch_ema`` swaps its averages into the model for evaluating or saving it. ``ema_pytorch`` updates a frozen copy.
+"""
 
 import sys
 from collections.abc import Iterable
 from functools import cache, wraps
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
+
+from torch import nn
 
 from muster._internals import others
 from muster._state.weights import Weight
@@ -23,6 +28,17 @@ def space_for_averages(objects: Iterable[object]) -> int:
     """Return the bytes for the moving averages among ``objects``, and for the weights that they store during a swap."""
     averages = [each for each in objects if isinstance(each, _average_class() or ())]
     return 2 * sum(tensor.numel() * tensor.element_size() for each in averages for tensor in each.shadow_params)
+
+
+def averaged_models(models: Iterable[nn.Module]) -> list[nn.Module]:
+    """Return the frozen copies in the ``ema_pytorch`` modules among the models' submodules."""
+    modules = (module for model in models for module in model.modules())
+    wrappers = [each for each in modules if any(_is_from_ema_pytorch(base) for base in type(each).__mro__)]
+    return [each.ema_model for each in wrappers if isinstance(getattr(each, "ema_model", None), nn.Module)]
+
+
+def _is_from_ema_pytorch(cls: type) -> bool:
+    return str(cls.__module__).startswith("ema_pytorch.")
 
 
 def _average_class() -> Any:

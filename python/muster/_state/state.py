@@ -28,7 +28,9 @@ from muster._state.appendix import Appendix
 from muster._state.bitsandbytes import is_from_bitsandbytes, prepare_layers
 from muster._state.buffers import Buffers
 from muster._state.export import describe_weights
+from muster._state.extra_states import ExtraStates
 from muster._state.journal import Journal
+from muster._state.moving_average import averaged_models
 from muster._state.object_area import ObjectArea
 from muster._state.optimizer_slots import parameters_of
 from muster._state.optimizers import UNFREEZE_ADVICE, OptimizerState, require_no_optimizer
@@ -86,7 +88,9 @@ class State:
         for scaler in scalers:
             # The scale is created lazily, but a rank may run an update before it sees a loss.
             scaler.scale(torch.zeros((), device=device))
-        self._find_tensors(_parameters_in(unfreeze))
+        self._find_tensors(_parameters_in(unfreeze) | _parameters_in(averaged_models(self.modules)))
+        self.extra_states = ExtraStates([] if self._appendix else self.submodules)
+        self._appendix = self._appendix or self.extra_states.appendix
         devices = {tensor.device for _, tensor in self.parameters or self.buffers.named}
         # The device on which gradients are summed.
         self.device = devices.pop() if len(devices) == 1 else torch.device("cpu")
@@ -364,6 +368,7 @@ class State:
         self.position.clear()
         self.position.update(saved.get("position", {}))
         self._load_parts(saved, read)
+        self.extra_states.load(self.device)
         toggled = set(saved["toggled"])
         for number, (_, parameter) in enumerate(self.parameters):
             was_trainable = self._was_trainable[number]

@@ -243,6 +243,9 @@ class Attributes:
 
 
 def _changes(before: dict[Path, Snapshot], attribute: Path, value: object) -> Iterator[Change]:
+    # A class that is created on first use, such as a named tuple for the outputs, does not depend on the samples.
+    if isinstance(value, type) and (attribute not in before or before[attribute].value is None):
+        return
     if attribute in before:
         yield from before[attribute].changes(value, attribute)
     else:
@@ -282,5 +285,5 @@ def _step_error(problem: str) -> RuntimeError:
     return RuntimeError(
         f"{problem}, but each rank runs it on only some of the samples; append to a list, update a torchmetrics metric"
         ' or use self.log(..., reduce_fx="sum") instead. For a cache or a timing, declare the attribute local:'
-        ' muster_local = ["name"] in its class'
+        ' set muster_local = ["name"] on its object'
     )

@@ -14,6 +14,11 @@ def datasets_of(trainer: Trainer) -> list[Any]:
     return [part for loader in _loaders(trainer) for part in unwrap_all(loader.dataset) if hasattr(part, "__dict__")]
 
 
+def validation_sets_of(trainer: Trainer) -> list[Any]:
+    """Return the dataset of each validation loader."""
+    return [loader.dataset for loader in _loaders(trainer)[1:]]
+
+
 def collators_of(trainer: Trainer) -> list[Any]:
     """Return the ``collate_fn`` of each loader."""
     return [loader.collate_fn for loader in _loaders(trainer)]

@@ -2,7 +2,6 @@
 
 import logging
 import os
-from functools import cache
 from typing import Any
 
 from lightning.pytorch.strategies import DDPStrategy, DeepSpeedStrategy, Strategy, StrategyRegistry
@@ -14,17 +13,34 @@ from muster.lightning import _internals as internals
 from muster.lightning._support import LIGHTNING_PACKAGES, refuse
 
 
+def count_processes(options: dict[str, Any]) -> int | None:
+    """Return the number of processes that a trainer's arguments ask for, or None if they take all devices."""
+    num_devices = _count_devices(options.get("devices", "auto"))
+    return num_devices * options.get("num_nodes", 1) if num_devices else None
+
+
+def warn_about_devices(num_requested: int | None, num_replicas: int, group_size: int) -> None:
+    """Warn if the job has another global batch than that of ``num_requested`` processes."""
+    if num_requested is None or num_requested == num_replicas * group_size or not launch_plan().is_first:
+        return
+    logging.getLogger("muster").warning(
+        f"warning: the trainer's devices x num_nodes is {num_requested}, but this job has the global batch of"
+        f" {num_replicas * group_size} (--shards {num_replicas}); to keep the script's global batch, start over with"
+        f" --fresh --shards {max(1, num_requested // group_size)}"
+    )
+
+
 def reduce_to_one_group(options: dict[str, Any], num_replicas: int) -> None:
     """Reduce a trainer's arguments to those of one replica group."""
     group_size = int(os.environ["WORLD_SIZE"])
-    num_devices, num_nodes = _take_devices(options, num_replicas, group_size)
+    num_devices, num_nodes = _take_devices(options)
     # `ModelParallelStrategy` derives the sizes that are "auto" from the number of nodes.
     options["num_nodes"] = max(1, group_size // num_devices if num_devices else num_nodes // num_replicas)
 
 
 def reduce_to_one_process(options: dict[str, Any], num_replicas: int) -> bool:
     """Reduce a trainer's arguments to those of one process. Returns whether Lightning would distribute the data."""
-    num_devices, num_nodes = _take_devices(options, num_replicas, group_size=1)
+    num_devices, num_nodes = _take_devices(options)
     strategy = options.get("strategy", "auto")
     is_distributed = max(num_replicas, (num_devices or 1) * num_nodes) > 1
     if strategy == "auto" and is_distributed:
@@ -37,14 +53,9 @@ def reduce_to_one_process(options: dict[str, Any], num_replicas: int) -> bool:
     return is_distributed
 
 
-def _take_devices(options: dict[str, Any], num_replicas: int, group_size: int) -> tuple[int | None, int]:
-    """Remove and return the numbers of devices per node and of nodes. Warns if the job has another global batch."""
-    num_devices = _count_devices(options.pop("devices", "auto"))
-    num_nodes = options.pop("num_nodes", 1)
-    num_requested = num_devices * num_nodes if num_devices else None
-    if num_requested and num_requested != num_replicas * group_size and launch_plan().is_first:
-        _warn_about_devices(num_requested, num_replicas, group_size)
-    return num_devices, num_nodes
+def _take_devices(options: dict[str, Any]) -> tuple[int | None, int]:
+    """Remove and return the numbers of devices per node and of nodes."""
+    return _count_devices(options.pop("devices", "auto")), options.pop("num_nodes", 1)
 
 
 def _remove_ddp(options: dict[str, Any], strategy: DDPStrategy) -> None:
@@ -74,12 +85,3 @@ def _count_devices(devices: Any) -> int | None:
     if isinstance(devices, str) and "," in devices:
         return len(devices.strip(", ").split(","))
     return int(devices) if isinstance(devices, int | str) else len(devices)
-
-
-@cache
-def _warn_about_devices(num_requested: int, num_replicas: int, group_size: int) -> None:
-    logging.getLogger("muster").warning(
-        f"warning: the trainer's devices x num_nodes is {num_requested}, but this job has the global batch of"
-        f" {num_replicas * group_size} (--shards {num_replicas}); to keep the script's global batch, start over with"
-        f" --fresh --shards {max(1, num_requested // group_size)}"
-    )

@@ -15,6 +15,9 @@ from lightning.pytorch.utilities.exceptions import SIGTERMException
 from lightning.pytorch.utilities.seed import isolate_rng
 from torch.utils.data import DataLoader, IterableDataset
 
+from muster._adapter import shard_rank
+from muster._adapter.dataset_cursor import DatasetCursor
+from muster._adapter.divided_data import check_division_by_rank
 from muster._adapter.run import AdapterRun
 from muster._data.phases import UNKNOWN_STEPS, Steps
 from muster._host.console import claim_progress_display
@@ -28,6 +31,7 @@ from muster.lightning import _internals as internals
 from muster.lightning._checkpoints import Checkpoints
 from muster.lightning._code import may_unfreeze, may_update_moving_average, references_name
 from muster.lightning._data import IndexedData, IterableData, Layout
+from muster.lightning._datasets import validation_sets_of
 from muster.lightning._effects import StepEffects
 from muster.lightning._outputs import Outputs
 from muster.lightning._progress import Progress
@@ -70,13 +74,16 @@ class Fit:
         self._is_stream = isinstance(loader.dataset, IterableDataset)
         self._has_printed_batch_size = False
         self._data = self._create_data(loader, limit)
+        self._cursor = DatasetCursor.of(self._data)
 
     def run(self) -> None:
         """Train until a limit is reached or a callback stops the run."""
         try:
             self._checkpoints.begin_training()
             self._start()
-            self._run_steps()
+            check_division_by_rank(self._data, self._seed, validation_sets_of(self._trainer))
+            with shard_rank.training():
+                self._run_steps()
             self._checkpoints.end_training()
             self._loop.on_run_end()
         finally:
@@ -125,7 +132,7 @@ class Fit:
         self._validation = self._create_validation(self._effects)
         self._progress = Progress(trainer, self._effects, self._checkpoints, self._validation)
         self._run = self._set_up_run(self._progress, self._validation)
-        self._training = self._training_type(trainer, self._run, self._data, self._effects)
+        self._training = self._training_type(trainer, self._run, self._data, self._effects, self._cursor)
 
     def _run_start_hooks(self) -> None:
         """Prepare Lightning's loops, and run the hooks up to ``on_train_start``."""

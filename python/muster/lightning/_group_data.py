@@ -84,6 +84,9 @@ class RoundValidation(Validation):
     def _find_loaders(self) -> list[Any]:
         return [group_loader(self._trainer, loader) for loader in super()._find_loaders()]
 
+    def _replica_of(self, chunk: int) -> int:
+        return self._trainer._launch_mode.replica_of(chunk % self._width, self._width)
+
     def _read(self, chunk: int) -> Iterator[Batch]:
         number, batch = self._chunks[chunk]
         starts = self._loaders[number].epoch(0).starts

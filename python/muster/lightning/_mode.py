@@ -3,6 +3,7 @@
 A replica group needs a recent Lightning, so its modules are imported only after its strategy has been checked.
 """
 
+import os
 from typing import Any
 
 from lightning.pytorch import Trainer
@@ -10,11 +11,18 @@ from lightning.pytorch.callbacks import OnExceptionCheckpoint
 from lightning.pytorch.trainer.states import TrainerFn
 
 from muster._host.relaunch import expect_run
+from muster._host.startup import process_view
+from muster._loop.barrier import BARRIER
 from muster._plan import launch_plan
 from muster.lightning import _internals as internals
 from muster.lightning._checkpoints import Checkpoints
 from muster.lightning._ddp_fit import AdaptedFit, DdpFit
-from muster.lightning._ddp_options import reduce_to_one_group, reduce_to_one_process
+from muster.lightning._ddp_options import (
+    count_processes,
+    reduce_to_one_group,
+    reduce_to_one_process,
+    warn_about_devices,
+)
 from muster.lightning._fit import Fit
 from muster.lightning._packages import PACKAGE, package_of
 from muster.lightning._strategy import AdaptedDdpStrategy, RankStrategy
@@ -63,6 +71,16 @@ class LaunchMode:
                 f" from muster.{package}, and all callbacks and loggers from {package}"
             )
 
+    def begin_fit(self) -> None:
+        """Warn about the trainer's arguments that matter only for training."""
+
+    def end_fit(self, trainer: Trainer) -> None:
+        """End this process if it takes no part in the rest of the program."""
+
+    def replica_of(self, part: int, num_parts: int) -> int:
+        """Return the stock process or replica group that computes one of the parts of a round."""
+        return 0
+
     def check_callback(self, callback: object) -> None:
         """Reject a callback or a plugin that only other modes support."""
 
@@ -88,12 +106,15 @@ class AdaptedMode(LaunchMode):
         self._num_replicas = num_replicas
         # Whether Lightning would distribute the data. `place` finds that out.
         self._is_distributed = False
+        # The product of the trainer's `devices` and `num_nodes`, unless it takes all devices that it finds.
+        self._num_requested: int | None = None
 
     def choose_shards(self, requested: int | None) -> int | None:
         return self._num_replicas
 
     def place(self, options: dict[str, Any]) -> None:
         expect_run()
+        self._num_requested = count_processes(options)
         self._is_distributed = reduce_to_one_process(options, self._num_replicas)
         check_placement(options, advises_on_ddp=False)
         options.update(devices=1, strategy="auto")
@@ -103,6 +124,19 @@ class AdaptedMode(LaunchMode):
 
     def check_module(self, module: object) -> None:
         """Leave the check to Lightning, because the script imports no trainer from Muster."""
+
+    def begin_fit(self) -> None:
+        warn_about_devices(self._num_requested, self._num_replicas, self._group_size())
+
+    def end_fit(self, trainer: Trainer) -> None:
+        view = process_view()
+        # Each rank would predict all samples, and write them as its share.
+        if view and view.shows_processes and not trainer.is_global_zero:
+            BARRIER.wait_for_exit()
+            raise SystemExit(0)
+
+    def replica_of(self, part: int, num_parts: int) -> int:
+        return part * self._num_replicas // num_parts
 
     def num_devices(self, trainer: Trainer, stock: int) -> int:
         return trainer.world_size // trainer.num_nodes
@@ -117,6 +151,9 @@ class AdaptedMode(LaunchMode):
         if self._is_distributed:
             return AdaptedDdpStrategy(trainer.strategy, checkpoints, world_size=self._num_replicas)
         return super()._create_strategy(trainer, checkpoints)
+
+    def _group_size(self) -> int:
+        return 1
 
 
 class GroupMode(LaunchMode):
@@ -157,6 +194,7 @@ class AdaptedGroupMode(GroupMode, AdaptedMode):
 
     def place(self, options: dict[str, Any]) -> None:
         expect_run()
+        self._num_requested = count_processes(options)
         reduce_to_one_group(options, self._num_replicas)
         super().place(options)
 
@@ -164,6 +202,12 @@ class AdaptedGroupMode(GroupMode, AdaptedMode):
         from muster.lightning._group_fit import AdaptedGroupFit
 
         return AdaptedGroupFit
+
+    def end_fit(self, trainer: Trainer) -> None:
+        """Continue in every group, whose members divide their predictions as the stock processes do."""
+
+    def _group_size(self) -> int:
+        return int(os.environ["WORLD_SIZE"])
 
 
 def choose_launch_mode() -> LaunchMode:

@@ -14,8 +14,10 @@ from lightning.pytorch.trainer.states import TrainerFn
 from lightning.pytorch.utilities.combined_loader import CombinedLoader
 from lightning.pytorch.utilities.model_helpers import is_overridden
 
+from muster._adapter import shard_rank
 from muster._checks.versions import warn_if_untested
-from muster._host.relaunch import require_ranks
+from muster._host.rank import Rank
+from muster._host.relaunch import require_ranks, second_call_error
 from muster._loop.barrier import BARRIER
 from muster._plan import launch_plan
 from muster._run import require_at_least
@@ -94,7 +96,12 @@ class Trainer(StockTrainer, metaclass=_TrainerType):
     @wraps(StockTrainer.fit)
     def fit(self, model: Any, *args: Any, **kwargs: Any) -> None:
         self._launch_mode.check_module(model)
+        if Rank.is_connected:
+            raise second_call_error("fit()", handover="save_checkpoint and load_from_checkpoint")
+        self._launch_mode.begin_fit()
         super().fit(model, *args, **kwargs)
+        if Rank.is_connected:
+            self._launch_mode.end_fit(self)
 
     def save_checkpoint(self, filepath: Any, weights_only: bool | None = None, storage_options: Any = None) -> None:
         """Save a Lightning checkpoint. Call this on all ranks; one of them writes the file."""
@@ -150,6 +157,7 @@ class Trainer(StockTrainer, metaclass=_TrainerType):
                 machine = socket.gethostname() if owner.prepare_data_per_node else "any machine"
                 key = f"prepare_data of {type(owner).__name__} on {machine}"
                 self._record.run_once(key, partial(call_hook, self, "prepare_data"))
+        shard_rank.initialize_group()
 
 
 class _NoOpFetcher:

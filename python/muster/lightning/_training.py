@@ -13,6 +13,8 @@ import torch
 from lightning.pytorch import Trainer
 from torch import Tensor
 
+from muster._adapter import shard_rank
+from muster._adapter.dataset_cursor import DatasetCursor
 from muster._adapter.run import AdapterRun
 from muster._adapter.splitting import SplitMode, Splitting
 from muster._loop.step import Step
@@ -41,12 +43,20 @@ class TrainingStep:
     """
 
     def __init__(
-        self, trainer: Trainer, run: AdapterRun, data: IndexedData | IterableData, effects: StepEffects
+        self,
+        trainer: Trainer,
+        run: AdapterRun,
+        data: IndexedData | IterableData,
+        effects: StepEffects,
+        cursor: DatasetCursor | None,
     ) -> None:
         self._trainer = trainer
         self._run = run
         self._data = data
         self._effects = effects
+        self._cursor = cursor
+        # The batches of the current step for the hooks, if they had to be read in sequence.
+        self._hook_batches: list[Batch] = []
         self._loop = trainer.fit_loop.epoch_loop
         self._optimization = self._loop.automatic_optimization
         self._needs_outputs, self._needs_batches = needs_outputs_and_batches(trainer, "train")
@@ -62,6 +72,9 @@ class TrainingStep:
                 "True), because Muster's own checkpoints have the whole state, or run without --shard-optimizer"
             )
         self._sizes = self._data.sizes()
+        if self._cursor and self._needs_batches:
+            numbers = range(len(self._sizes))
+            self._hook_batches = self._cursor.without_moving(lambda: [*map(self._data.read_batch, numbers)])
         self._begin_batch(step, 0)
 
     def splitting(self, step: Step) -> Splitting:
@@ -86,12 +99,15 @@ class TrainingStep:
         progress = self._loop.batch_progress
         for number, batch in self._effects.tracker.micro_batches(step):
             progress.is_last_batch = self._is_last_batch(step, number)
-            record = self._compute_micro_batch(step, number, first_index + number, batch)
+            with shard_rank.computing(self._trainer._launch_mode.replica_of(step.shard, step.num_shards)):
+                record = self._compute_micro_batch(step, number, first_index + number, batch)
             step.gather(records=[dumps(record)])
         progress.is_last_batch = self._is_last_batch(step, 0)
 
     def update(self, step: Step) -> bool:
         """Replay and end all batches, with the optimizer's step in the last one. Returns whether to validate."""
+        if self._cursor:
+            self._cursor.advance()
         records = [loads(data) for data in step.gathered["records"]]
         losses = []
         should_validate = False
@@ -118,7 +134,7 @@ class TrainingStep:
         progress.is_last_batch = self._is_last_batch(step, number)
         if self._needs_batches:
             with self._effects.tracker.reading():
-                batch = self._data.read_batch(number)
+                batch = self._hook_batches[number] if self._cursor else self._data.read_batch(number)
             self._batch = to_device(trainer, batch)
         progress.increment_ready()
         internals.logger_connector(trainer).on_batch_start(self._batch)

@@ -11,6 +11,7 @@ from lightning.pytorch import Trainer
 from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset
 
+from muster._adapter import shard_rank
 from muster._data.loader import Batches
 from muster._types import Batch
 from muster.lightning import _internals as internals
@@ -88,9 +89,14 @@ class Validation:
         stage = trainer.state.stage
         trainer.validating = True
         try:
-            return self._compute(chunk)
+            with shard_rank.computing(self._replica_of(chunk)):
+                return self._compute(chunk)
         finally:
             trainer.state.stage = stage
+
+    def _replica_of(self, chunk: int) -> int:
+        """Return the stock process or replica group that would compute a chunk."""
+        return 0
 
     def _compute(self, chunk: int) -> list[Record]:
         trainer = self._trainer

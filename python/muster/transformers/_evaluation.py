@@ -14,6 +14,7 @@ from torch.utils.data import IterableDataset
 from transformers.trainer_pt_utils import EvalLoopContainer
 from transformers.trainer_utils import denumpify_detensorize
 
+from muster._adapter import shard_rank
 from muster._data.loader import Batches
 from muster._serialize import dumps
 from muster.transformers import _internals as internals
@@ -64,6 +65,11 @@ class TrainerEvaluator:
         self.num_samples = sum(validation_set.batches.num_samples for validation_set in self._sets) or 1
 
     def compute(self, chunk: int) -> Any:
+        # The metrics are those of one stock process, whichever rank computes a batch.
+        with shard_rank.computing(0):
+            return self._compute(chunk)
+
+    def _compute(self, chunk: int) -> Any:
         if not self._chunks:
             return self._evaluate_locally()
         self._use_evaluation_weights()

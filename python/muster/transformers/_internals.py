@@ -74,3 +74,4 @@ OUTPUT_CONDITIONS = [TRANSFORMERS.patch(name, of=TrainingArguments) for name in 
 PROCESS_INDICES = [TRANSFORMERS.patch(name, of=TrainingArguments) for name in ("process_index", "local_process_index")]
 MAIN_PROCESS_FIRST = TRANSFORMERS.patch("main_process_first", of=TrainingArguments)
 POST_INIT = TRANSFORMERS.patch("__post_init__", of=TrainingArguments)
+COMPUTE_LOSS = TRANSFORMERS.patch("compute_loss", of=Trainer)

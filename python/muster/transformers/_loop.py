@@ -12,6 +12,9 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 from transformers import TrainerControl
 from transformers.trainer_utils import TrainOutput, speed_metrics
 
+from muster._adapter import shard_rank
+from muster._adapter.dataset_cursor import DatasetCursor
+from muster._adapter.divided_data import check_division_by_rank
 from muster._adapter.run import AdapterRun
 from muster._adapter.splitting import Splitting
 from muster._data.phases import create_source
@@ -94,22 +97,34 @@ class Loop:
         """Run the remaining steps."""
         trainer = self._trainer
         source = self._create_source()
+        cursor = DatasetCursor.of(source)
+        check_division_by_rank(source, self._args.seed, self._validation_sets())
         if self._setup.batching.num_processes > 1 and not self._args.average_tokens_across_devices:
             self._labels = PerProcessLabelCounter(trainer, source)
         start = time.time()
         epochs = self._setup.max_epochs(trainer.state.max_steps)
-        for step in self._run.steps(source, epochs=epochs, count=trainer.state.max_steps):
-            self._progress.attributes.begin_step()
-            self._compute(step)
-            if not self._num_steps and self._run.is_first:
-                self._print_batch_size(step)
-            self._num_steps += 1
-            self._num_samples += step.batch_size
-            if paths := step.gathered.get("resume"):
-                self._load_checkpoint(paths[0])
-            else:
-                self._apply(step)
+        with shard_rank.training():
+            for step in self._run.steps(source, epochs=epochs, count=trainer.state.max_steps):
+                self._step(step, cursor)
         return self._finish(speed_metrics("train", start, num_samples=self._num_samples, num_steps=self._num_steps))
+
+    def _step(self, step: Step, cursor: DatasetCursor | None) -> None:
+        self._progress.attributes.begin_step()
+        self._compute(step)
+        if not self._num_steps and self._run.is_first:
+            self._print_batch_size(step)
+        self._num_steps += 1
+        self._num_samples += step.batch_size
+        if paths := step.gathered.get("resume"):
+            self._load_checkpoint(paths[0])
+            return
+        if cursor:
+            cursor.advance()
+        self._apply(step)
+
+    def _validation_sets(self) -> list[Any]:
+        datasets = self._trainer.eval_dataset
+        return list(datasets.values()) if isinstance(datasets, dict) else [datasets]
 
     def _parts(self) -> list[object]:
         """Return the objects that make up the training state."""
@@ -150,7 +165,8 @@ class Loop:
                 if run.step == 0:
                     step.gather(ranks=[launch_plan().process_id], resume=[resume] if resume else [])
                 if not resume:
-                    self._backward(step, batch)
+                    with shard_rank.computing(step.shard // self._setup.batching.width):
+                        self._backward(step, batch)
                     if not self._ends_step(step) and self._args.gradient_accumulation_steps > 1:
                         self._call_event("on_substep_end")
         except RuntimeError:

@@ -14,6 +14,7 @@ from muster._adapter.overrides import overriding
 from muster._adapter.profile import Profile
 from muster._host import hang_limit
 from muster._host.rank import Rank
+from muster._host.relaunch import second_call_error
 from muster._plan import launch_plan
 from muster._replay.session import REPLAY
 from muster._run import require_at_least
@@ -25,6 +26,7 @@ from muster.transformers._loop import Loop
 from muster.transformers._methods import check_loop_methods, warn_about_unused_methods
 from muster.transformers._mode import choose_launch_mode
 from muster.transformers._options import check_class
+from muster.transformers._own_loss import divide_own_loss
 from muster.transformers._process import leave_torchrun_mode
 from muster.transformers._setup import prepare
 
@@ -78,7 +80,8 @@ class TrainerMixin(transformers.Trainer):
         self._loop: Loop | None = None
         self._resume_from_checkpoint: Any = None
         self._cached_num_parameters: Callable[..., int] | None = None
-        arguments = {**inspect.signature(super().__init__).bind_partial(*args, **kwargs).arguments, **kwargs}
+        # A decorator may accept names that the signature lacks, such as `tokenizer`.
+        arguments = {**inspect.signature(super().__init__).bind_partial(*args).arguments, **kwargs}
         if isinstance(arguments.get("args"), transformers.TrainingArguments):
             self._launch_mode.check_arguments(arguments["args"])
             batching = self._choose_batching(arguments["args"])
@@ -87,6 +90,7 @@ class TrainerMixin(transformers.Trainer):
                 leave_torchrun_mode(shards or batching.default_shards, is_default=shards is None)
         super().__init__(*args, **kwargs)
         self.callback_handler: Callbacks = Callbacks(self.callback_handler, self._profile)
+        divide_own_loss(self)
 
     def train(self, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> TrainOutput:
         """Train like the original trainer. ``resume_from_checkpoint`` applies only if the job has no state yet."""
@@ -133,10 +137,7 @@ class TrainerMixin(transformers.Trainer):
     ) -> TrainOutput:
         self._launch_mode.check_training(self, trial)
         if Rank.is_connected:
-            raise RuntimeError(
-                "train() can be called only once under `muster run`; run each stage or fold as a job of its own, and"
-                " pass the weights on with save_model and from_pretrained"
-            )
+            raise second_call_error("train()", handover="save_model and from_pretrained")
         batching = self._choose_batching(self.args)
         num_shards = self._shards or batching.default_shards
         leave_torchrun_mode(num_shards, is_default=self._shards is None)

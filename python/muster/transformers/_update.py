@@ -23,7 +23,7 @@ from muster.transformers._label_counts import CountedBatch
 _EPSILON = 1e-6
 
 
-class _Divisor(torch.Tensor):
+class Divisor(torch.Tensor):
     """A scalar tensor that records whether it was used in a computation."""
 
     is_used = False
@@ -101,8 +101,8 @@ def trial_backward(trainer: Trainer, model: nn.Module, batch: Batch, num_samples
 
 def training_step(trainer: Trainer, model: nn.Module, batch: Batch, count: Any) -> tuple[torch.Tensor, bool, bool]:
     """Return the loss, whether it ignored ``count``, and whether it was divided by the number of batches."""
-    num_items = None if count is None else torch.as_tensor(count, device=trainer.args.device).as_subclass(_Divisor)
-    num_batches = torch.ones((), dtype=torch.long, device=trainer.args.device).as_subclass(_Divisor)
+    num_items = None if count is None else torch.as_tensor(count, device=trainer.args.device).as_subclass(Divisor)
+    num_batches = torch.ones((), dtype=torch.long, device=trainer.args.device).as_subclass(Divisor)
     trainer.current_gradient_accumulation_steps = num_batches
     try:
         with _trl.hiding_router_divisor(trainer):

@@ -128,6 +128,7 @@ def python_path():
 def run(arguments):
     """Run ``-c CODE`` or a script as the main module."""
     names = vars(sys.modules["__main__"])
+    sys.orig_argv = [sys.executable, *arguments]
     if arguments[0] == "-c":
         source = arguments.pop(1)
         file = "<string>"

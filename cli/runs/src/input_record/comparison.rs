@@ -69,8 +69,8 @@ impl InputRecord {
             // The changed program may import other modules. It records its own again.
             entries.retain(|entry| !matches!(entry, Entry::File(file) if file.is_code));
         }
-        let written = self.written.iter().cloned();
-        entries.extend(written.map(|name| Entry::Written { name }));
+        let written = self.written.clone().into_iter();
+        entries.extend(written.map(|(name, phase)| Entry::Written { name, phase }));
         let limits = comparison.limits.iter().cloned();
         entries.extend(limits.map(|subject| Entry::Limit { subject }));
         comparison

@@ -23,9 +23,10 @@ pub(super) struct Header {
 }
 
 /// The part of a program in which it reads an input.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Phase {
+    #[default]
     Start,
     Loop,
     After,
@@ -46,6 +47,8 @@ pub(super) enum Entry {
     /// The program has written, moved or deleted a file, which is therefore not an input.
     Written {
         name: String,
+        #[serde(default)]
+        phase: Phase,
     },
     /// Some inputs were left out.
     Limit {

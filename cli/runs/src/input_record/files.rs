@@ -56,7 +56,7 @@ impl<'a> FileComparer<'a> {
                     .insert(path.extension().unwrap_or_default());
             }
         }
-        let written = record.written.iter();
+        let written = record.written.keys();
         Self {
             record,
             project,

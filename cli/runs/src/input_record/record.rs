@@ -27,7 +27,8 @@ pub struct InputRecord {
     pub(super) folders: BTreeMap<String, FolderEntry>,
     pub(super) libraries: Vec<LibrariesEntry>,
     pub(super) variables: BTreeMap<String, Phase>,
-    pub(super) written: BTreeSet<String>,
+    /// The latest phase in which each file was written. A restart keeps the files of training.
+    pub(super) written: BTreeMap<String, Phase>,
     /// The inputs that were left out, as phrases for the user.
     pub(super) limits: BTreeSet<String>,
     /// The files that the code after the loop has left, if it has exited without an exception.
@@ -56,7 +57,7 @@ impl InputRecord {
             folders: BTreeMap::new(),
             libraries: Vec::new(),
             variables: BTreeMap::new(),
-            written: BTreeSet::new(),
+            written: BTreeMap::new(),
             limits: BTreeSet::new(),
             outputs: None,
             loop_end: None,
@@ -133,7 +134,7 @@ impl InputRecord {
     /// Whether the job has written a file, or has moved a folder above it into place.
     pub(super) fn is_written(&self, name: &str) -> bool {
         let mut paths = Path::new(name).ancestors().filter_map(Path::to_str);
-        paths.any(|path| self.written.contains(path))
+        paths.any(|path| self.written.contains_key(path))
     }
 
     fn read_file(&mut self, name: &str, machine: Option<&str>) {
@@ -173,7 +174,10 @@ impl InputRecord {
                 *known = phase.min(*known);
             }
             Entry::Libraries(libraries) => self.libraries.push(libraries),
-            Entry::Written { name } => _ = self.written.insert(name),
+            Entry::Written { name, phase } => {
+                let latest = self.written.entry(name).or_insert(phase);
+                *latest = phase.max(*latest);
+            }
             Entry::Limit { subject } => _ = self.limits.insert(subject),
             Entry::Outputs { names } => self.outputs = Some(names),
             Entry::Trained => self.has_trained = true,

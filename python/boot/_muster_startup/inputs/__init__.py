@@ -5,6 +5,7 @@
 - ``reads``, ``writes`` and ``modules``: turn those into entries of the ``journal``.
 - ``places``: tells the user's files from all others.
 - ``results``: protects the results of a finished job whose program runs again.
+- ``restart``: protects the files of a running job from the set-up code of a restarted process.
 """
 
 from ..plan import LaunchPlan

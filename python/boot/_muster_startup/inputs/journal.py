@@ -44,8 +44,9 @@ class Journal:
         self.variables: set[str] = set()
         self.library_modules: set[str] = set()
         self.limits: set[str] = set()
-        # The files that the job has ever written, and those that this submission has, with the phase.
-        self.written: set[str] = set()
+        # The files that the job has ever written, with a phase other than the start if it has written them in one.
+        self.written: dict[str, str] = {}
+        # The files that this submission has written, with the last phase.
         self.written_now: dict[str, str] = {}
         self.earlier_outputs: list[str] = []
         self.has_trained = False
@@ -131,8 +132,8 @@ class Journal:
 
     def _apply(self, entry: "Entry", origin: str) -> None:
         kind = entry["kind"]
-        if kind == "written":
-            self.written.add(entry["name"])
+        if kind == "written" and self.written.get(entry["name"], START) == START:
+            self.written[entry["name"]] = entry.get("phase", START)
         if origin == _INHERITED_FILE:
             if kind == "outputs":
                 self.earlier_outputs = entry["names"]

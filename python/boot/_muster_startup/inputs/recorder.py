@@ -18,6 +18,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any
 
+    from .restart import EarlierFiles
     from .results import KeptCopies, UnchangedFiles
 
 # Tells the processes that the training process spawns, such as loader workers, in which phase it is.
@@ -47,6 +48,7 @@ class Recorder:
         self.has_entered_loop = False
         self._copies: KeptCopies | None = None
         self._unchanged: UnchangedFiles | None = None
+        self._earlier_files: EarlierFiles | None = None
         self._journal.refresh_all()
         hooks.install(self)
         if self._records_reads:
@@ -62,7 +64,7 @@ class Recorder:
         folder, _, phase = os.environ.get(_PHASE_VARIABLE, "").rpartition(":")
         if folder == self._inputs.folder:
             self._enter(phase)
-        elif self._journal.has_left_loop:
+        elif self._journal.has_left_loop and exits.may_follow_training(plan):
             # A wrapper runs another program after the training, such as an evaluation.
             self._enter(AFTER)
         if self._inputs.rerun == "missing_outputs":
@@ -71,7 +73,17 @@ class Recorder:
             self._unchanged = UnchangedFiles(self.writes)
         elif self._inputs.rerun and not self._journal.has_trained:
             self._keep_copies()
+        elif self._phase == START and self._records_reads and (plan.has_checkpoint or self._journal.has_trained):
+            from .restart import EarlierFiles
+
+            self._earlier_files = EarlierFiles(self._journal, self.places)
         atexit.register(call_unobserved, self._on_exit)
+
+    @property
+    def has_job_trained(self) -> bool:
+        """Whether any process of this submission has completed a step."""
+        call_unobserved(self._journal.refresh_all)
+        return self._journal.has_trained
 
     def note_late_start(self) -> None:
         """Records that the script has been running without this object."""
@@ -87,6 +99,7 @@ class Recorder:
 
     def complete_step(self) -> None:
         """Called after each step."""
+        self.writes.record_growth()
         if self._has_trained:
             return
         self._has_trained = True
@@ -133,7 +146,8 @@ class Recorder:
 
     def destination(self, path: "Any") -> "Any":
         """Returns the path that native code writes in place of ``path``."""
-        return self._unchanged.destination(path) if self._unchanged else path
+        protection = self._unchanged or self._earlier_files
+        return protection.destination(path) if protection else path
 
     def on_read(self, path: str, source: "str | None" = None) -> None:
         """Handles a file that is opened for reading. The program gets ``source`` in its place, if that is given."""
@@ -144,6 +158,8 @@ class Recorder:
         """Handles a file that is written, moved or deleted."""
         if self._copies and not keeps_contents:
             self._copies.before_change(path)
+        if self._earlier_files and not keeps_contents:
+            self._earlier_files.add_own(path)
         self.writes.add(path)
 
     def on_update(self, path: str) -> None:
@@ -185,9 +201,12 @@ class Recorder:
         self._copies = KeptCopies(self.writes, self.places.project, f"{self._plan.job}-{started}")
 
     def _end_start(self) -> None:
+        if self._earlier_files and (kept := self._earlier_files.finish()):
+            _report(f"note: the program tried to delete {_name_some(kept)} again, but a restart keeps the job's files")
         self._record_modules()
         self._journal.refresh_all()
         self.writes.record_updates()
+        self.writes.watch_open_files()
         names = self.reads.unrestored_names(runs_submitted_scripts=self._plan.snapshot is not None)
         if names:
             _report(

@@ -101,13 +101,33 @@ def _rename_if_first(source: str, destination: str) -> bool:
     return True
 
 
+class ScratchFolder:
+    """A temporary place for writes that are discarded."""
+
+    def __init__(self) -> None:
+        self._folder: str | None = None
+
+    def path_for(self, path: Any) -> str:
+        """Returns the file that stands for a real one."""
+        if self._folder is None:
+            self._folder = tempfile.mkdtemp(prefix="muster-discarded-")
+            atexit.register(self._delete, os.getpid())
+        diverted = os.path.join(self._folder, os.path.abspath(os.fsdecode(path)).lstrip("/"))
+        os.makedirs(os.path.dirname(diverted), exist_ok=True)
+        return diverted
+
+    def _delete(self, owner: int) -> None:
+        if self._folder and os.getpid() == owner:
+            shutil.rmtree(self._folder, ignore_errors=True)
+
+
 class UnchangedFiles:
     """Discards every change to an earlier file, so that the program only adds the outputs that are missing."""
 
     def __init__(self, writes: Writes) -> None:
         self._writes = writes
         self.is_active = True
-        self._scratch: str | None = None
+        self._scratch = ScratchFolder()
         # The folders that the program believes it has deleted.
         self._kept_folders: set[str] = set()
         replace_open(self._open)
@@ -123,11 +143,7 @@ class UnchangedFiles:
         """Returns the path to which a write goes: a temporary one if ``path`` has earlier contents."""
         if not self._is_kept(path):
             return path
-        if self._scratch is None:
-            self._scratch = tempfile.mkdtemp(prefix="muster-discarded-")
-            atexit.register(self._delete_scratch, os.getpid())
-        diverted = os.path.join(self._scratch, os.path.abspath(os.fsdecode(path)).lstrip("/"))
-        os.makedirs(os.path.dirname(diverted), exist_ok=True)
+        diverted = self._scratch.path_for(path)
         if keeps_contents and not os.path.exists(diverted):
             shutil.copyfile(path, diverted)
         return diverted
@@ -184,7 +200,3 @@ class UnchangedFiles:
     def _create_folder(self, original: Callable[..., Any], /, path: Any, *args: Any, **kwargs: Any) -> None:
         if resolve(path, kwargs.get("dir_fd")) not in self._kept_folders:
             original(path, *args, **kwargs)
-
-    def _delete_scratch(self, owner: int) -> None:
-        if self._scratch and os.getpid() == owner:
-            shutil.rmtree(self._scratch, ignore_errors=True)

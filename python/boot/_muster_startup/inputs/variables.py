@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 ALL = "*"
 
 # The modules through which any code reads a variable, such as with `os.getenv`.
-_ACCESSORS = frozenset(("os", "collections.abc", "posixpath"))
+_ACCESSORS = frozenset(("os", "collections.abc", "posixpath", "_muster_startup.process_view.variables"))
 
 # The libraries that read the variables which the user's code or configuration names. Dynamo does so for compiled code.
 _AGENTS = (

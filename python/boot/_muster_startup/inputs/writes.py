@@ -1,6 +1,8 @@
 """Records the files that a program writes. They are never inputs, and never replaced by a saved version."""
 
+import fcntl
 import os
+from contextlib import suppress
 
 from .journal import AFTER, START, Journal
 from .places import Places
@@ -20,6 +22,8 @@ class Writes:
         self.phase = START
         # The files that were opened for reading and writing, with their modification times. Many are only read.
         self._updatable: dict[str, int] = {}
+        # The sizes of the open files that the loop has not written yet.
+        self._open_sizes: dict[str, int] = {}
 
     def add(self, path: str) -> None:
         """Records a file that is about to be written, replaced or deleted."""
@@ -35,6 +39,20 @@ class Writes:
             journal.add({"kind": "written", "name": name, "phase": self.phase})
         elif self.phase == AFTER:
             journal.add_limit(f"outputs after the first {_MAX_RESULTS}")
+
+    def watch_open_files(self) -> None:
+        """Notes the files that the program has opened for writing before its loop, and keeps open, such as logs."""
+        with suppress(OSError):
+            paths = [path for path in _files_open_for_writing() if self._places.name_of(path) in self._journal.written]
+            self._open_sizes = {path: os.path.getsize(path) for path in paths}
+
+    def record_growth(self) -> None:
+        """Records those of the open files that have grown since."""
+        for path, size in list(self._open_sizes.items()):
+            with suppress(OSError):
+                if os.path.getsize(path) != size:
+                    del self._open_sizes[path]
+                    self.add(path)
 
     def add_updatable(self, path: str) -> None:
         """Notes a file that is opened with a mode such as ``r+``."""
@@ -66,3 +84,12 @@ class Writes:
         names.update(journal.earlier_outputs)
         existing = sorted(name for name in names if os.path.lexists(self._places.path_of(name)))
         journal.add({"kind": "outputs", "names": existing})
+
+
+def _files_open_for_writing() -> "list[str]":
+    paths = []
+    for name in os.listdir("/proc/self/fd"):
+        with suppress(OSError):
+            if fcntl.fcntl(int(name), fcntl.F_GETFL) & os.O_ACCMODE == os.O_WRONLY:
+                paths.append(os.readlink(f"/proc/self/fd/{name}"))
+    return [path for path in paths if os.path.isabs(path)]

@@ -4,7 +4,7 @@ use muster_cluster::job::JobSpec;
 use muster_cluster::job::program_settings::SEED_OF_SCRIPT;
 
 use super::allocator::{self, HeapUse};
-use crate::jobs::{ProgramSpec, is_adapted};
+use crate::jobs::{ProgramSpec, is_adapted, shows_processes};
 use crate::launch::plan::{KindPlan, LaunchPlan, RunPlan};
 use crate::launch::{DEFAULT_SHARDS_ENV_VAR, Launch};
 
@@ -31,6 +31,7 @@ impl RunLaunch {
             has_default_shards: chooses_shards(spec) || is_marked_as_default,
             seed: spec.program_seed().to_owned(),
             adapted_replicas: program.num_shards.filter(|_| program.is_adapted),
+            shows_processes: shows_processes(spec.table()),
             is_deterministic: program.numerics.is_deterministic,
             has_master_weights: program.numerics.has_master_weights,
             allocator_defaults,

@@ -1,6 +1,6 @@
 //! The job file key that makes a framework's own trainer fault tolerant. See ADR 61.
 
-use muster_cluster::job::{Affects, GroupSpec, Key, Kind, Resolved, Table};
+use muster_cluster::job::{Affects, GroupSpec, JobSpec, Key, Kind, Resolved, Table, source};
 
 use super::{AUTO_SHARDS_PATH, SHARDS_PATH};
 
@@ -17,6 +17,19 @@ pub(super) const KEY: Key = Key::of("adapt", Kind::Flag, "true").optional().abou
 #[must_use]
 pub fn is_adapted(table: &Table) -> bool {
     table.get(ADAPT_PATH) == Some("true")
+}
+
+/// Whether a job's program sees one process for each shard, rather than no process group.
+pub(crate) fn shows_processes(table: &Table) -> bool {
+    is_adapted(table) && table.source_value(source::SHOWS_PROCESSES).is_some()
+}
+
+/// Records that an adapted job shows its processes. That can change what a program trains, so jobs
+/// from before this default continue without it.
+#[must_use]
+pub fn with_process_view_of_new_job(spec: JobSpec) -> JobSpec {
+    let value = is_adapted(spec.table()).then_some("true");
+    spec.with_source_value(source::SHOWS_PROCESSES, value)
 }
 
 /// Gives an adapted job one shard per rank or replica group, unless its file has a number.

@@ -253,6 +253,24 @@ fn only_a_new_adapted_job_drops_master_weights_by_default() {
 }
 
 #[test]
+fn only_a_new_adapted_job_shows_its_processes() {
+    let spec = |keys: &str| parse_and_check(&format!("program.command = ['a']\n{keys}")).unwrap();
+    let earlier = spec("program.adapt = true");
+    let new = with_process_view_of_new_job(earlier.clone());
+    assert!(shows_processes(new.table()));
+    assert!(!shows_processes(earlier.table()));
+    assert!(!shows_processes(
+        with_process_view_of_new_job(spec("")).table()
+    ));
+
+    // A submission continues the view of its job.
+    assert!(shows_processes(
+        earlier.clone().continuing(new.table()).table()
+    ));
+    assert!(!shows_processes(new.continuing(earlier.table()).table()));
+}
+
+#[test]
 fn job_can_resume_without_determinism_but_not_with_another_precision() {
     let spec = |key: &str| {
         let text = format!("program.command = ['a']\ntrain.logical_shards = 2\n{key}");

@@ -87,6 +87,8 @@ pub struct RunPlan {
     pub seed: String,
     /// With `--adapt`, the number of processes or replica groups whose global batch the job has.
     pub adapted_replicas: Option<u32>,
+    /// Whether the program's own code sees those replicas as the processes of a process group.
+    pub shows_processes: bool,
     /// Whether to turn on deterministic algorithms. `None` leaves that to the program.
     pub is_deterministic: Option<bool>,
     /// Whether half-precision parameters get float32 master weights.
@@ -252,6 +254,7 @@ mod tests {
             has_default_shards: true,
             seed: "7".to_owned(),
             adapted_replicas: Some(2),
+            shows_processes: true,
             is_deterministic: Some(false),
             has_master_weights: false,
             allocator_defaults: None,

@@ -1,0 +1,197 @@
+"""The answers that a program gets when it asks about its processes.
+
+Each method takes the asking ``frame``, which belongs to the program. A result of None stands for the real answer.
+"""
+
+import os
+
+from ..plan import LaunchPlan
+from . import callers, seeds
+from .second_rank import SecondRank
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from types import FrameType
+    from typing import NoReturn
+
+TORCHRUN_ADVICE = "to keep it, run the command as a torchrun script, with `muster run --torchrun` in place of --adapt"
+
+BEFORE_TRAINING = "before"
+TRAINING = "training"
+AFTER_TRAINING = "after"
+
+
+class View:
+    """The progress of a process, and the lines in which its program has asked for its place."""
+
+    # Whether the job has recorded that its program sees its processes.
+    shows_processes = True
+
+    def __init__(self, plan: LaunchPlan) -> None:
+        self.num_replicas = plan.adapted_replicas or 1
+        self.is_first = plan.is_first
+        self.phase = BEFORE_TRAINING
+        # The shard that this process is computing, if any.
+        self.shard: int | None = None
+        self.second_rank = SecondRank(plan)
+        # The first line of the current phase that has read "rank", "device_rank" or "world_size".
+        self._reads: dict[str, str] = {}
+        self._warned: set[str] = set()
+
+    def is_program(self, frame: "FrameType") -> bool:
+        """Returns whether a frame gets this view."""
+        return callers.is_program(frame)
+
+    def is_program_module(self, module: str) -> bool:
+        """Returns whether a module's code gets this view."""
+        return callers.is_program_module(module)
+
+    def enter(self, phase: str) -> None:
+        """Records that training begins or ends."""
+        self.phase = phase
+        self._reads = {}
+
+    def initialize(self) -> None:
+        """Records that the stock program would have created its process group by now."""
+
+    def is_initialized(self, frame: "FrameType") -> "bool | None":
+        """Returns the result of ``dist.is_initialized``."""
+        return None
+
+    def rank(self, frame: "FrameType") -> "int | None":
+        """Returns the global rank."""
+        self._record("rank", frame)
+        return None
+
+    def device_rank(self, frame: "FrameType") -> "int | None":
+        """Returns a rank with which scripts also select their GPU, such as ``LOCAL_RANK``."""
+        self._record("device_rank", frame)
+        return None
+
+    def world_size(self, frame: "FrameType") -> "int | None":
+        """Returns the number of processes."""
+        self._record("world_size", frame)
+        return None
+
+    def variable(self, name: str, frame: "FrameType") -> "int | None":
+        """Returns the value of one of torchrun's variables."""
+        if name == "RANK":
+            return self.rank(frame)
+        if name == "LOCAL_RANK":
+            return self.device_rank(frame)
+        return self.world_size(frame)
+
+    def line_that_reads_rank(self) -> "str | None":
+        """Returns the line in which the program has learned enough to divide its data, if there is one."""
+        if "rank" in self._reads:
+            return self._reads["rank"]
+        return self._reads.get("device_rank") if "world_size" in self._reads else None
+
+    def line_of(self, frame: "FrameType") -> str:
+        """Returns the program's file and line."""
+        return callers.describe(frame)
+
+    def refuse(self, name: str, line: str, reason: str) -> "NoReturn":
+        """Ends the program. It could catch an ordinary exception, and train without the operation."""
+        raise SystemExit(f"error: --adapt does not support {name} at {line}: {reason}; {TORCHRUN_ADVICE}")
+
+    def warn(self, topic: str, message: str) -> None:
+        """Prints a warning on the first rank, once for its topic."""
+        if self.is_first and topic not in self._warned:
+            import logging
+
+            self._warned.add(topic)
+            logging.getLogger("muster").warning("warning: %s", message)
+
+    def _record(self, name: str, frame: "FrameType") -> None:
+        if name in self._reads or self.phase == TRAINING or self.num_replicas == 1:
+            return
+        self._reads[name] = callers.describe(frame)
+        line = self.line_that_reads_rank()
+        if self.phase == AFTER_TRAINING and line and "world_size" in self._reads:
+            self.warn(
+                "rank after training",
+                f"{line} reads the rank, but only rank 0 runs the code after training; if that code divides its work by"
+                " rank, the other parts are not done, so run it as a separate command",
+            )
+
+
+class ReplicaView(View):
+    """Each shard is a process. Outside a step, the first rank is process 0, and every other rank is process 1."""
+
+    def __init__(self, plan: LaunchPlan) -> None:
+        super().__init__(plan)
+        self._has_gpu = plan.has_gpu
+        self.has_group = False
+
+    def initialize(self) -> None:
+        # One process trains as under plain `python`, unless it calls `init_process_group` itself.
+        self.has_group |= self.num_replicas > 1
+
+    def is_initialized(self, frame: "FrameType") -> bool:
+        return self.has_group
+
+    def rank(self, frame: "FrameType") -> int:
+        super().rank(frame)
+        return self._current_rank()
+
+    def device_rank(self, frame: "FrameType") -> int:
+        super().device_rank(frame)
+        # A rank sees only its own GPU.
+        if self._has_gpu and self.second_rank.output_file is None:
+            return 0
+        return self._current_rank()
+
+    def world_size(self, frame: "FrameType") -> int:
+        super().world_size(frame)
+        return self.num_replicas
+
+    def _current_rank(self) -> int:
+        if self.shard is not None:
+            return self.shard
+        if self.is_first:
+            return 0
+        return seeds.other_rank() if self.phase == BEFORE_TRAINING else 1
+
+
+class GroupView(View):
+    """Each shard is a replica group. Outside a step, the members of every group have the ranks of the first."""
+
+    def __init__(self, plan: LaunchPlan) -> None:
+        super().__init__(plan)
+        self._position = int(os.environ["RANK"])
+        self._group_size = int(os.environ["WORLD_SIZE"])
+
+    def rank(self, frame: "FrameType") -> int:
+        return (self.shard or 0) * self._group_size + self._position
+
+    def device_rank(self, frame: "FrameType") -> None:
+        return None
+
+    def world_size(self, frame: "FrameType") -> int:
+        return self.num_replicas * self._group_size
+
+    def variable(self, name: str, frame: "FrameType") -> "int | None":
+        return None if name == "LOCAL_WORLD_SIZE" else super().variable(name, frame)
+
+
+class EarlierView(View):
+    """The view of a job from Muster 0.5.0 or earlier. It changes no answer, but warns where one is misleading."""
+
+    shows_processes = False
+
+    def is_initialized(self, frame: "FrameType") -> None:
+        if self.shard is not None:
+            self._warn_about("torch.distributed", frame, "its collectives do not reach the other shards")
+
+    def variable(self, name: str, frame: "FrameType") -> None:
+        if name == "WORLD_SIZE":
+            self._warn_about(name, frame, "that variable does not count the shards")
+
+    def _warn_about(self, name: str, frame: "FrameType", consequence: str) -> None:
+        if self.num_replicas > 1 and name not in self._warned:
+            self.warn(
+                name,
+                f"{callers.describe(frame)} uses {name}, but {consequence}, because an earlier version of Muster has"
+                " started this job; if the results depend on that, start over with --fresh",
+            )

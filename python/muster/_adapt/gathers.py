@@ -1,0 +1,69 @@
+"""Accelerate's collectives in the program's own training code, where they return the values of only one shard.
+
+Most such calls serve a log, and get a warning. The program is refused if the result enters its loss.
+"""
+
+import sys
+from collections.abc import Callable, Sequence
+from functools import partial, wraps
+from typing import Any, NoReturn
+
+import accelerate
+import torch
+from accelerate.utils import operations
+
+from muster._host.startup import ProcessView
+from muster._internals import frames
+from muster._scan.exclusions import instance_dict
+
+_METHODS = ("gather", "gather_for_metrics", "reduce")
+_FUNCTIONS = ("gather", "gather_object", "reduce")
+
+
+class _Gathered(torch.Tensor):
+    """The result of a collective, and all that is computed from it. It must not meet a tensor with a gradient."""
+
+    refuse: Callable[[], NoReturn]
+
+    @classmethod
+    def __torch_function__(
+        cls, func: Any, types: Sequence[type], args: Any = (), kwargs: dict[str, Any] | None = None
+    ) -> Any:
+        result = super().__torch_function__(func, types, args, kwargs)
+        if isinstance(result, cls) and result.grad_fn is not None:
+            _Gathered.refuse()
+        return result
+
+
+def install(view: ProcessView) -> None:
+    """Patch the collectives, also in the program's modules that have imported them."""
+    for name in _METHODS:
+        method = getattr(accelerate.Accelerator, name)
+        setattr(accelerate.Accelerator, name, _watching(method, view, f"accelerator.{name}"))
+    for name in _FUNCTIONS:
+        function = getattr(operations, name)
+        wrapper = _watching(function, view, f"accelerate.utils.{name}")
+        setattr(accelerate.utils, name, wrapper)
+        for names in _program_namespaces(view):
+            if names.get(name) is function:
+                names[name] = wrapper
+
+
+def _program_namespaces(view: ProcessView) -> list[dict[str, Any]]:
+    modules = [module for name, module in list(sys.modules.items()) if view.is_program_module(name)]
+    return [instance_dict(module) for module in modules]
+
+
+def _watching(original: Callable[..., Any], view: ProcessView, name: str) -> Callable[..., Any]:
+    @wraps(original)
+    def collective(*args: Any, **kwargs: Any) -> Any:
+        result = original(*args, **kwargs)
+        frame = frames.calling_frame()
+        if view.shard is None or not view.is_program(frame):
+            return result
+        line = view.line_of(frame)
+        view.warn(name, f"{name} at {line} returns the values of one shard, and not those of all processes")
+        _Gathered.refuse = partial(view.refuse, name, line, "the loss would use the values of only one shard")
+        return operations.recursively_apply(lambda tensor: tensor.detach().as_subclass(_Gathered), result)
+
+    return collective

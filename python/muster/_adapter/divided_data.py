@@ -1,0 +1,116 @@
+"""Finds an adapted program that gives each rank its own data. Muster would train on only one rank's part.
+
+A rank can reach the data in many ways, such as through a slice or a file name. So if the program has asked for its
+rank, its start runs again as rank 1, and the data of both is compared.
+"""
+
+import os
+import pickle
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from torch.utils.data import IterableDataset
+
+from muster._data.preview import SampleReader, spread
+from muster._data.sources import Source
+from muster._host import startup
+from muster._plan import launch_plan
+from muster._state.experiment import differing, sample_fingerprints
+from muster._state.fingerprints import Fingerprint, fingerprint
+
+_NUM_VALIDATION_SAMPLES = 4
+
+_RANK_NAMES = "process_index, global_rank, get_rank or RANK"
+
+
+@dataclass(frozen=True)
+class _Data:
+    """The data of one process. Only the samples that are equal in two reads have a fingerprint."""
+
+    seed: int
+    training: dict[str, Fingerprint]
+    validation: dict[str, Fingerprint]
+
+
+def check_division_by_rank(source: Source, seed: int, validation_sets: Sequence[Any]) -> None:
+    """Refuse a program whose data depends on its rank. In the trial of rank 1, this function ends the process."""
+    view = startup.process_view()
+    if view is None:
+        return
+    if path := view.second_rank.output_file:
+        Path(path).write_bytes(pickle.dumps(_describe(source, seed, validation_sets)))
+        # The program's `finally` blocks and exit handlers must not run, because it has not trained.
+        os._exit(0)
+    line = view.line_that_reads_rank()
+    if line is None or not _is_first_start(view):
+        return
+    try:
+        second: _Data = pickle.loads(view.second_rank.run())
+    except OSError as error:
+        view.warn(
+            "divided data",
+            f"{line} reads the rank, and a trial run as rank 1 failed ({error}); if the program divides its data by"
+            f" {_RANK_NAMES}, only a part of it is trained on",
+        )
+        return
+    _compare(view, line, _describe(source, seed, validation_sets), second)
+
+
+def _is_first_start(view: startup.ProcessView) -> bool:
+    """Return whether this process has to compare. The members of a replica group compare their data themselves."""
+    plan = launch_plan()
+    if not plan.is_first or plan.is_in_group or plan.sandbox_folder or startup.has_job_trained():
+        return False
+    # The first submission of a job from an earlier release has not compared.
+    return not (plan.has_checkpoint and view.shows_processes)
+
+
+def _compare(view: startup.ProcessView, line: str, first: _Data, second: _Data) -> None:
+    if first.seed != second.seed:
+        name = "a seed that depends on the rank"
+        reason = "Muster gives each shard its own random numbers, so leave the rank out of the seed"
+    elif differing(first.training, second.training):
+        name = f"training data that is divided by rank ({_RANK_NAMES})"
+        reason = "only one rank's part would be trained on, so give the trainer all of the data"
+    elif differing(first.validation, second.validation):
+        name = f"validation data that is divided by rank ({_RANK_NAMES})"
+        reason = "only one rank's part would be evaluated, so give the trainer all of the data"
+    else:
+        return
+    if view.shows_processes:
+        view.refuse(name, line, reason)
+    view.warn("divided data", f"--adapt does not support {name} at {line}: {reason}, and start over with --fresh")
+
+
+def _describe(source: Source, seed: int, validation_sets: Sequence[Any]) -> _Data:
+    training = _repeatable(_read_training(source), _read_training(source))
+    validation = _repeatable(_read_validation(validation_sets), _read_validation(validation_sets))
+    return _Data(int(seed), training, validation)
+
+
+def _repeatable(values: dict[str, Fingerprint], again: dict[str, Fingerprint]) -> dict[str, Fingerprint]:
+    changing = differing(values, again)
+    return {name: value for name, value in values.items() if name not in changing}
+
+
+def _read_training(source: Source) -> dict[str, Fingerprint]:
+    _, indices = source.indexed_data()
+    values = sample_fingerprints(source, on_error=lambda _: None)
+    values["order"] = fingerprint([source.num_samples, list(indices)])
+    values["stream"] = fingerprint(source.first_samples())
+    return values
+
+
+def _read_validation(datasets: Sequence[Any]) -> dict[str, Fingerprint]:
+    values = {}
+    for number, dataset in enumerate(datasets):
+        if isinstance(dataset, IterableDataset):
+            continue
+        # The dataset may need other indices than integers. Only an evaluation may fail on that.
+        with suppress(Exception):
+            indices = spread(range(len(dataset)), _NUM_VALIDATION_SAMPLES)
+            values[str(number)] = fingerprint([len(dataset), SampleReader(dataset).read(indices)])
+    return values

@@ -1,0 +1,135 @@
+"""Reproduces the epochs of a sampler that keeps state, such as one that shuffles in place with its own generator.
+
+Its order in an epoch depends on all earlier epochs. A process gets there by iterating over them, from a copy of the
+sampler's initial attributes.
+"""
+
+import copy
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import Any, TypeVar
+
+import numpy
+import torch
+
+from muster._data.samples import unwrap_all
+from muster._host.seeds import is_unseeded
+from muster._scan.exclusions import instance_dict
+from muster._scan.generators import GENERATORS, GLOBAL_GENERATORS, generator_state
+from muster._scan.graph import MISSING
+
+_Epoch = TypeVar("_Epoch")
+
+# The copied attributes of each sampler.
+_State = list[dict[str, Any]]
+
+# The samplers of these packages take their order from `set_epoch`, the global generators or the samplers they wrap.
+_FRAMEWORKS = ("accelerate", "builtins", "lightning", "lightning_fabric", "muster", "pytorch_lightning", "torch")
+
+_MAX_DEPTH = 3
+
+
+class SamplerReplay:
+    """The state of the program's own samplers among ``samplers``. Create it before they are iterated."""
+
+    def __init__(self, samplers: Sequence[object], dataset: object) -> None:
+        datasets = set(map(id, unwrap_all(dataset)))
+        others = [sampler for sampler in samplers if id(sampler) not in datasets]
+        self._samplers = [each for each in others if type(each).__module__.partition(".")[0] not in _FRAMEWORKS]
+        # The class that an error should name.
+        self.name = type((self._samplers or others or samplers)[-1]).__name__
+        self._initial = [
+            {key: value if id(value) in datasets else _copy(value) for key, value in instance_dict(sampler).items()}
+            for sampler in self._samplers
+        ]
+        # The state before some recent epochs, by their number.
+        self._known: dict[int, _State] = {}
+
+    def start(self) -> bool:
+        """Keep the attributes that iterating has changed. Returns False if one is a generator without a seed."""
+        pairs = zip(self._samplers, self._initial, strict=True)
+        self._initial = [_changed_attributes(sampler, saved) for sampler, saved in pairs]
+        values = [value for saved in self._initial for value in saved.values()]
+        return not any(isinstance(value, GENERATORS) and is_unseeded(value) for value in values)
+
+    def sample(self, number: int, iterate: Callable[[int], _Epoch]) -> _Epoch:
+        """Return ``iterate(number)``, as after all earlier epochs. The samplers then have their initial state again."""
+        start = max((known for known in self._known if known <= number), default=0)
+        self._assign(_copy_state(self._known.get(start, self._initial)))
+        for earlier in range(start, number):
+            iterate(earlier)
+        before = self._capture()
+        epoch = iterate(number)
+        self._known = {number: before, number + 1: self._capture()}
+        self._assign(self._initial)
+        return epoch
+
+    def _capture(self) -> _State:
+        pairs = zip(self._samplers, self._initial, strict=True)
+        return _copy_state([{key: vars(sampler).get(key, MISSING) for key in keys} for sampler, keys in pairs])
+
+    def _assign(self, state: _State) -> None:
+        for sampler, values in zip(self._samplers, state, strict=True):
+            for key, value in values.items():
+                vars(sampler)[key] = value
+                if value is MISSING:
+                    del vars(sampler)[key]
+
+
+def _changed_attributes(sampler: object, saved: dict[str, Any]) -> dict[str, Any]:
+    """Return the saved values of the attributes that have changed or were added."""
+    current = instance_dict(sampler)
+    return {key: saved.get(key, MISSING) for key in current if not _is_equal(saved.get(key, MISSING), current[key])}
+
+
+def _copy_state(state: _State) -> _State:
+    return [{key: _copy(value) for key, value in values.items()} for values in state]
+
+
+def _copy(value: Any, depth: int = _MAX_DEPTH) -> Any:
+    """Copy generators and nested containers of indices. Other objects are shared."""
+    if isinstance(value, torch.Generator):
+        return value if value in GLOBAL_GENERATORS else torch.Generator(value.device).set_state(value.get_state())
+    if isinstance(value, GENERATORS):
+        return value if value in GLOBAL_GENERATORS else _copy_generator(value)
+    if _is_index_array(value):
+        return value.clone() if isinstance(value, torch.Tensor) else value.copy()
+    if not depth or not isinstance(value, list | dict | set | deque):
+        return value
+    copied = copy.copy(value)
+    if isinstance(copied, list) and copied and not isinstance(copied[0], int):
+        copied[:] = [_copy(item, depth - 1) for item in copied]
+    elif isinstance(copied, dict):
+        copied.update({key: _copy(item, depth - 1) for key, item in copied.items()})
+    return copied
+
+
+def _copy_generator(generator: Any) -> Any:
+    try:
+        return copy.deepcopy(generator)
+    except NotImplementedError:
+        # A `SystemRandom` has no state.
+        return generator
+
+
+def _is_index_array(value: object) -> bool:
+    if type(value) is torch.Tensor:
+        return not value.is_floating_point()
+    return type(value) is numpy.ndarray and value.dtype.kind in "biu"
+
+
+def _is_equal(saved: Any, current: Any) -> bool:
+    """Return whether a value still equals the result of :func:`_copy`."""
+    if saved is current:
+        return True
+    if type(saved) is not type(current):
+        return False
+    if isinstance(saved, GENERATORS):
+        return _is_equal(generator_state(saved), generator_state(current))
+    if isinstance(saved, torch.Tensor | numpy.ndarray):
+        return saved.shape == current.shape and bool((saved == current).all())
+    if isinstance(saved, dict):
+        return list(saved) == list(current) and all(map(_is_equal, saved.values(), current.values()))
+    if isinstance(saved, list | tuple | deque):
+        return len(saved) == len(current) and all(map(_is_equal, saved, current))
+    return isinstance(saved, int | float | str | set) and saved == current

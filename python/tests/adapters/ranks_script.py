@@ -1,0 +1,84 @@
+"""An unchanged Transformers script that uses its processes: `ranks_script.py VARIATION...`."""
+
+import os
+import sys
+
+import torch
+import torch.distributed as dist
+from kills import kill_point
+from transformers import Trainer, TrainingArguments
+
+VARIATIONS = sys.argv[1:]
+accumulation = 4 // int(os.environ.get("WORLD_SIZE", 1))
+options = {"use_cpu": True, "report_to": "none", "save_strategy": "no", "disable_tqdm": True, "optim": "sgd"}
+sizes = {"per_device_train_batch_size": 2, "gradient_accumulation_steps": accumulation, "num_train_epochs": 2}
+args = TrainingArguments("out", learning_rate=0.1, max_grad_norm=0, remove_unused_columns=False, **options, **sizes)
+generator = torch.Generator().manual_seed(0)
+rows = [
+    {"x": x, "labels": torch.randint(-1, 3, (2,), generator=generator)}
+    for x in torch.randn(32, 2, 4, generator=generator)
+]
+for row in rows:
+    row["labels"][row["labels"] < 0] = -100
+torch.manual_seed(7 + (dist.get_rank() if "reads_rank" in VARIATIONS else 0))
+dist.barrier()
+
+
+class Model(torch.nn.Linear):
+    def forward(self, x, labels, **kwargs):
+        return super().forward(x)
+
+
+class Cursor(torch.utils.data.Dataset):
+    """Returns its rows in turn, whatever the index."""
+
+    position = 0
+
+    def __len__(self):
+        return len(rows)
+
+    def __getitem__(self, index):
+        self.position = (self.position + 1) % 13
+        return rows[self.position]
+
+
+class Divided(torch.utils.data.Dataset):
+    def __len__(self):
+        return 16
+
+    def __getitem__(self, index):
+        return rows[2 * index + args.process_index]
+
+
+class OwnLoss(Trainer):
+    def compute_loss(self, model, inputs, return_outputs=False, num_items_in_batch=None):
+        kill_point("forward", self.state.global_step, self.is_world_process_zero())
+        assert dist.is_initialized()
+        assert dist.get_rank() == args.process_index == self.accelerator.process_index
+        assert dist.get_world_size() == args.world_size == self.accelerator.num_processes
+        logits = model(**inputs)
+        if "logs_gathered" in VARIATIONS:
+            self.accelerator.gather_for_metrics(logits.mean()).mean().item()
+        if "gathers" in VARIATIONS:
+            logits = logits - self.accelerator.gather(logits).mean()
+        loss = torch.nn.functional.cross_entropy(logits.flatten(0, 1), inputs["labels"].flatten(), reduction="sum")
+        # Each process has another weight, so the result shows which rank a batch has had.
+        factor = dist.get_world_size() * (1 + dist.get_rank())
+        return loss / num_items_in_batch * factor
+
+
+datasets = {
+    "cursor": Cursor,
+    "divided": Divided,
+    "sliced": lambda: rows[int(os.environ["LOCAL_RANK"]) :: args.world_size],
+}
+dataset = next((datasets[name]() for name in VARIATIONS if name in datasets), rows)
+validation = rows[dist.get_rank() :: 2] if "sliced_validation" in VARIATIONS else None
+trainer = OwnLoss(Model(4, 3), args, train_dataset=dataset, eval_dataset=validation)
+output = trainer.train()
+dist.barrier()
+if dist.get_rank() == 0:
+    torch.save({"steps": output.global_step, **trainer.model.state_dict()}, "result")
+dist.destroy_process_group()
+if "twice" in VARIATIONS:
+    trainer.train()
