@@ -44,7 +44,8 @@ for step in run.steps(torch.randn(32, 4), batch_size=8, epochs=2):
     model[1].total += run.step
     for average in averages:
         average.update()
-print("result", model[1].get_extra_state(), [part[0].weight.tolist() for part in (model, *(a.ema_model for a in averages))])
+models = [model, *(average.ema_model for average in averages)]
+print("result", model[1].get_extra_state(), [each[0].weight.tolist() for each in models])
 """
 
 

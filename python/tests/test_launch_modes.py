@@ -19,7 +19,8 @@ MODE_FIELDS = ("adapted_replicas", "is_in_group")
 
 # The files that may read the mode, and how often they do.
 READERS = {
-    # These run when a trainer or an accelerator is constructed.
+    # These run when a trainer, its arguments or an accelerator are constructed.
+    "_adapt/deepspeed/arguments.py": 1,
     "accelerate/_options.py": 1,
     "lightning/_mode.py": 2,
     "transformers/_mode.py": 2,

@@ -11,7 +11,7 @@ PLAN_FILES = {"boot/_muster_startup/plan.py", "muster/_plan.py"}
 # The variables that users set, which docs/reference/environment.md lists.
 PUBLIC = {"CACHE", "COORDINATOR", "FORCE_RESUME", "GLOBAL_BATCH_SIZE", "INTERFACE", "MEASURE_SPLIT", "STATE"}
 # The marks that a program's process leaves for its own children.
-MARK_NAMES = ("CHILD", "GPUS_NOTED", "HINTED", "PHASE", "PYTHON_PID", "SEEDED", "TRAINING_PID")
+MARK_NAMES = ("CHILD", "GPUS_NOTED", "HIDDEN_", "HINTED", "PHASE", "PYTHON_PID", "SEEDED", "TRAINING_PID")
 MARKS = {f"PROGRAM_{name}" for name in MARK_NAMES}
 
 # Notes the fields in which the plan differs from the one that an earlier command's variables give.

@@ -12,7 +12,7 @@ from warm_python import warm_python
 BOOT = Path(__file__).resolve().parents[1] / "boot"
 
 HEADER = """\
-import os, sys, torch, torch.distributed as dist, torch.distributed.nn
+import os, sys, torch, torch.distributed as dist, torch.distributed.nn, torch.distributed._functional_collectives
 view = sys.modules["_muster_startup.process_view"].view
 def in_framework(expression): return eval(expression, {"__name__": "accelerate.state", "os": os, "dist": dist})
 """
@@ -43,7 +43,8 @@ def run(tmp_path):
 def test_program_sees_a_process_for_each_shard_and_the_frameworks_see_none(run):
     code = """
 from torch.distributed import get_rank
-def place(): return get_rank(), dist.get_world_size(), os.getenv("RANK"), os.environ["WORLD_SIZE"], os.getenv("LOCAL_RANK")
+def place():
+    return get_rank(), dist.get_world_size(), os.getenv("RANK"), os.environ["WORLD_SIZE"], os.getenv("LOCAL_RANK")
 print(dist.is_initialized(), *place())
 dist.init_process_group("nccl")
 view.shard = 3
@@ -59,12 +60,21 @@ print(os.environ["WORLD_SIZE"])
     assert run(code, is_first=False, has_gpu=True).splitlines()[:2] == ["False 1 4 1 4 0", "True 3 4 3 4 0"]
 
 
+def test_copy_of_the_environment_has_the_real_values_for_a_child_process(run):
+    code = """
+copies = dict(os.environ), os.environ.copy(), {**os.environ}, dict(os.environ.items())
+print(os.environ["WORLD_SIZE"], *(copy["WORLD_SIZE"] for copy in copies))
+"""
+    assert run(code, variables={"RANK": "0", "WORLD_SIZE": "2"}, kind="groups") == "8 2 2 2 2"
+
+
 @pytest.mark.parametrize(
     ("call", "name"),
     [
         ("dist.all_reduce(x)", "torch.distributed.all_reduce"),
         ("dist.nn.all_gather(x)", "torch.distributed.all_gather"),
         ("dist.all_gather_object([None] * 4, 1)", "torch.distributed.all_gather_object"),
+        ("dist._functional_collectives.all_reduce(x, 'sum', dist.group.WORLD)", "torch.distributed.all_reduce"),
         ("dist.broadcast(x, 0)", "torch.distributed.broadcast"),
         ("dist.new_group([0, 1])", "torch.distributed.new_group"),
         ("torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))", "DistributedDataParallel"),
@@ -118,7 +128,7 @@ def test_seed_with_the_rank_is_that_of_the_first_rank(run):
     code = """
 import pickle, random, numpy
 seed = 3 * dist.get_world_size() + 100 * dist.get_rank() - 1
-torch.manual_seed(seed), random.seed(seed), numpy.random.seed(seed=seed)
+torch.manual_seed(5 + dist.get_rank()), random.seed(seed), numpy.random.seed(seed=seed)
 print(torch.initial_seed(), random.random(), numpy.random.rand())
 print(seed, type(pickle.loads(pickle.dumps(seed))).__name__, dist.get_rank() * 0.5)
 """

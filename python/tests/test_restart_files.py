@@ -85,6 +85,29 @@ def test_result_that_is_opened_before_the_loop_and_written_after_it_is_replaced(
     assert contents(site) == {"result": "2"}
 
 
+@pytest.mark.parametrize("move", ["os.rename", "shutil.move"])
+def test_set_up_code_can_replace_its_own_folder_link_and_database(tmp_path, move):
+    code = f"""
+import shutil, sqlite3
+os.makedirs("partial/tokens")
+open("partial/tokens/data", "w").write("prepared")
+shutil.rmtree("prepared", ignore_errors=True)
+{move}("partial", "prepared")
+for name in ("latest", "index.db"):
+    if os.path.lexists(name):
+        os.remove(name)
+os.symlink("prepared", "latest")
+sqlite3.connect("index.db").execute("create table rows (number)")
+recorder.enter_loop()
+recorder.complete_step()
+"""
+    site = Site(tmp_path)
+    for _ in range(2):
+        site.run(code)
+    assert sorted(path.name for path in site.project.iterdir()) == ["index.db", "latest", "prepared"]
+    assert [path.name for path in (site.project / "prepared").rglob("*")] == ["tokens", "data"]
+
+
 def test_own_temporary_files_and_later_deletions_are_not_affected(site):
     code = """
 import shutil

@@ -5,9 +5,8 @@ import random
 import numpy
 import pytest
 import torch
-from torch.utils.data import DataLoader, Sampler
-
 from muster._data.loader import Batches
+from torch.utils.data import DataLoader, Sampler
 
 DATA = list(range(12))
 

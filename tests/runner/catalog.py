@@ -120,9 +120,7 @@ OTHER_SUITES: list[Suite] = [
         commands.kubernetes,
         ("tests/kubernetes/scenario.py",),
     ),
-    CommandSuite(
-        "wheel", Tier.FULL, "installing the wheel, or a given package", commands.wheel
-    ),
+    CommandSuite("wheel", Tier.FULL, "installing the wheel, or a given package", commands.wheel),
     CudaSuite(
         "cuda",
         Tier.FULL,

@@ -33,12 +33,8 @@ class Environment:
             "--no-annotate",
             f"--python-version={self.python_version}",
         ]
-        resolved = output(
-            tools.uv(), "pip", "compile", *options, SOURCES / f"{self.name}.in"
-        )
-        packages = [
-            line for line in resolved.splitlines() if not line.startswith(GPU_PACKAGES)
-        ]
+        resolved = output(tools.uv(), "pip", "compile", *options, SOURCES / f"{self.name}.in")
+        packages = [line for line in resolved.splitlines() if not line.startswith(GPU_PACKAGES)]
         return "".join(f"{package}\n" for package in (*packages, *self.bare_packages))
 
     def pin(self) -> None:
@@ -49,14 +45,8 @@ class Environment:
         """Install the environment if necessary, and return its interpreter."""
         folder = TARGET / "environments" / self.name
         python = folder / "bin/python"
-        requirements = [
-            line
-            for line in self.requirements().splitlines()
-            if not line.startswith("#")
-        ]
-        with installation(
-            folder, "\n".join([self.python_version, *requirements])
-        ) as is_needed:
+        requirements = [line for line in self.requirements().splitlines() if not line.startswith("#")]
+        with installation(folder, "\n".join([self.python_version, *requirements])) as is_needed:
             if is_needed:
                 run(
                     tools.uv(),
@@ -83,9 +73,7 @@ class Environment:
                 for torch in folder.glob("lib/python*/site-packages/torch"):
                     cuda_stubs.build(torch / "lib")
                 # This optional extension is built for CUDA.
-                for extension in folder.glob(
-                    "lib/python*/site-packages/torchaudio/lib/*.so"
-                ):
+                for extension in folder.glob("lib/python*/site-packages/torchaudio/lib/*.so"):
                     extension.unlink()
         return python
 
@@ -93,12 +81,7 @@ class Environment:
         if not shutil.which("micromamba"):
             # uv finds this version on the machine, or downloads it.
             return self.python_version
-        return (
-            tools.conda_packages(
-                f"python-{self.python_version}", f"python={self.python_version}"
-            )
-            / "python"
-        )
+        return tools.conda_packages(f"python-{self.python_version}", f"python={self.python_version}") / "python"
 
 
 class UnpinnedEnvironment(Environment):

@@ -70,9 +70,7 @@ class PythonSuite(Suite):
             tests.append(Test(test["file"], test["name"], tier))
         return tests
 
-    def _environments(
-        self, versions: Versions
-    ) -> Mapping[Environment, tuple[str, ...]]:
+    def _environments(self, versions: Versions) -> Mapping[Environment, tuple[str, ...]]:
         match versions:
             case Versions.NEWEST:
                 return {environments.NEWEST: ALL_FILES}
@@ -116,9 +114,7 @@ class PythonSuite(Suite):
         reports.check(report, environment.name, options)
 
     def _files(self, patterns: tuple[str, ...]) -> list[str]:
-        paths = [
-            path for pattern in patterns for path in (ROOT / self.folder).glob(pattern)
-        ]
+        paths = [path for pattern in patterns for path in (ROOT / self.folder).glob(pattern)]
         return [str(path.relative_to(ROOT)) for path in sorted(paths)]
 
     def _variables(self, python: Path) -> dict[str, str]:
@@ -146,10 +142,7 @@ class PythonSuite(Suite):
 def selects_files(arguments: Sequence[str], folder: str) -> bool:
     """Return whether pytest's arguments name files to run in ``folder``."""
     pairs = pairwise(["", *arguments])
-    return any(
-        argument.startswith(f"{folder}/") and before not in EXCLUDING_OPTIONS
-        for before, argument in pairs
-    )
+    return any(argument.startswith(f"{folder}/") and before not in EXCLUDING_OPTIONS for before, argument in pairs)
 
 
 class RecipeSuite(PythonSuite):
@@ -160,18 +153,14 @@ class RecipeSuite(PythonSuite):
             "LLAMAFACTORY_PYTHON": environments.LLAMAFACTORY,
             "AXOLOTL_PYTHON": environments.AXOLOTL,
         }
-        return super().prepare() | {
-            name: str(environment.python()) for name, environment in tools.items()
-        }
+        return super().prepare() | {name: str(environment.python()) for name, environment in tools.items()}
 
 
 class PublishedSuite(PythonSuite):
     """Programs that use published libraries, which have an environment of their own."""
 
     def prepare(self) -> dict[str, str]:
-        return super().prepare() | {
-            "PUBLISHED_PYTHON": str(environments.PUBLISHED.python())
-        }
+        return super().prepare() | {"PUBLISHED_PYTHON": str(environments.PUBLISHED.python())}
 
 
 class ImageSuite(PythonSuite):
@@ -180,6 +169,4 @@ class ImageSuite(PythonSuite):
     def run(self, options: Options) -> None:
         tools.add_to_path(tools.conda_packages("apptainer", "apptainer=1.4.5"))
         tools.add_debian_server_to_path("docker-registry")
-        super().run(
-            replace(options, arguments=["--numprocesses=0", *options.arguments])
-        )
+        super().run(replace(options, arguments=["--numprocesses=0", *options.arguments]))

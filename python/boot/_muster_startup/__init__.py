@@ -14,7 +14,9 @@
 - ``prompts`` makes ``input()`` and ``breakpoint()`` work in a local run.
 - ``gpus`` keeps a program that sets ``CUDA_VISIBLE_DEVICES`` on its assigned GPUs.
 - ``adapt`` connects the frameworks to the ``muster`` package for ``--adapt``, or suggests that option.
+- ``process_view`` shows an adapted program a process for each shard.
 - ``launchers`` makes a torchrun inside an adapted program start one process.
+- ``observer`` measures a stock or an adapted trainer, so that ``muster check`` can compare them.
 - ``watchdog`` samples a torchrun script, so that its rank can find a hang.
 
 Every Python that the program starts loads this package, so it avoids slow imports and recent syntax. Released versions
@@ -85,6 +87,10 @@ def start_late() -> None:
 def prepare_program(plan: LaunchPlan) -> None:
     """Prepares a process that is about to run its script."""
     _observe_program(plan)
+    if plan.check and sys.version_info >= _OLDEST_OBSERVED_PYTHON:
+        from . import observer
+
+        observer.install(plan)
     _install_hooks(plan)
     if plan.kind != "script":
         _seed_generators()

@@ -6,8 +6,9 @@ from types import ModuleType
 from torch import Tensor
 
 from muster._host.startup import when_imported
-from muster._internals.library import Field, Library
+from muster._internals.library import Field, Library, Patch
 
+ACCELERATE = Library("accelerate")
 AXOLOTL = Library("axolotl")
 TRANSFORMERS = Library("transformers")
 
@@ -40,3 +41,8 @@ def wrap_on_import(module: str, path: str, decorator: Callable[..., object]) -> 
         library.patch(name, of=owner).wrap(decorator)
 
     when_imported(module, wrap)
+
+
+def class_attribute(owner: type, name: str) -> Patch:
+    """Declare an attribute that Muster replaces in a class of any framework."""
+    return Library(owner.__module__.partition(".")[0]).patch(name, of=owner)

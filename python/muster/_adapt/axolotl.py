@@ -14,7 +14,6 @@ from muster._adapter.profile import Profile
 from muster._adapter.refusals import reject
 from muster._adapter.replacements import Replacement
 from muster._checks.versions import warn_if_untested
-from muster._plan import launch_plan
 from muster._trackers.job import JOB
 
 _TESTED_VERSION = "0.21.0"
@@ -109,9 +108,9 @@ def _replace_deepspeed(config: Any) -> None:
     if found is None:
         return
     config.deepspeed = None
-    if launch_plan().is_in_group:
+    if options := arguments.fsdp_options(found):
         config.fsdp_version = 2
-        config.fsdp_config = type(config)(arguments.fsdp_options(found))
+        config.fsdp_config = type(config)(options)
 
 
 def _option_problems(config: Any) -> Iterator[str]:

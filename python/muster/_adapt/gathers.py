@@ -12,6 +12,7 @@ import accelerate
 import torch
 from accelerate.utils import operations
 
+from muster._adapt._internals import ACCELERATE
 from muster._host.startup import ProcessView
 from muster._internals import frames
 from muster._scan.exclusions import instance_dict
@@ -38,12 +39,11 @@ class _Gathered(torch.Tensor):
 def install(view: ProcessView) -> None:
     """Patch the collectives, also in the program's modules that have imported them."""
     for name in _METHODS:
-        method = getattr(accelerate.Accelerator, name)
-        setattr(accelerate.Accelerator, name, _watching(method, view, f"accelerator.{name}"))
+        ACCELERATE.patch(name, of=accelerate.Accelerator).wrap(_watching, view=view, name=f"accelerator.{name}")
     for name in _FUNCTIONS:
         function = getattr(operations, name)
         wrapper = _watching(function, view, f"accelerate.utils.{name}")
-        setattr(accelerate.utils, name, wrapper)
+        ACCELERATE.patch(name, of=accelerate.utils).install(wrapper)
         for names in _program_namespaces(view):
             if names.get(name) is function:
                 names[name] = wrapper

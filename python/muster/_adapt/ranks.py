@@ -5,10 +5,9 @@ from functools import cache, partial, wraps
 from types import FrameType, ModuleType
 from typing import Any
 
-from muster._adapt._internals import wrap_on_import
+from muster._adapt._internals import class_attribute, wrap_on_import
 from muster._host.startup import ProcessView, when_imported
 from muster._internals import frames
-from muster._internals.library import Library
 
 # Returns the program's value, or None if it gets the real one.
 Answer = Callable[[FrameType], int | None]
@@ -103,9 +102,8 @@ def _in_trial_only(view: ProcessView) -> Answer:
 
 
 def _show(view: ProcessView, owner: type, answers: dict[str, Answer]) -> None:
-    library = Library(owner.__module__.partition(".")[0])
     for name, answer in answers.items():
-        library.patch(name, of=owner).wrap(_answering, view=view, answer=answer)
+        class_attribute(owner, name).wrap(_answering, view=view, answer=answer)
 
 
 def _answering(original: property, view: ProcessView, answer: Answer) -> property:

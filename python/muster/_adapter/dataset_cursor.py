@@ -13,7 +13,7 @@ from muster._adapter.rollback import Rollback
 from muster._data.preview import SampleReader
 from muster._data.samples import unwrap_all
 from muster._data.sources import LoaderSource, Source
-from muster._plan import launch_plan
+from muster._host.startup import process_view
 from muster._state.fingerprints import fingerprint, matches
 
 _Result = TypeVar("_Result")
@@ -35,7 +35,7 @@ class DatasetCursor:
     @staticmethod
     def of(source: Source) -> "DatasetCursor | None":
         """Return the cursor of an adapted program's dataset, if it has one. Call this before anything else reads."""
-        if not launch_plan().adapted_replicas or not isinstance(source, LoaderSource):
+        if process_view() is None or not isinstance(source, LoaderSource):
             return None
         dataset, indices = source.indexed_data()
         if not source.call_in_reader(lambda: _has_cursor(dataset, indices[0])):

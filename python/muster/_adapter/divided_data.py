@@ -15,8 +15,9 @@ from typing import Any
 from torch.utils.data import IterableDataset
 
 from muster._data.preview import SampleReader, spread
-from muster._data.sources import Source
+from muster._data.sources import LoaderSource, Source
 from muster._host import startup
+from muster._host.console import print_line
 from muster._plan import launch_plan
 from muster._state.experiment import differing, sample_fingerprints
 from muster._state.fingerprints import Fingerprint, fingerprint
@@ -44,9 +45,12 @@ def check_division_by_rank(source: Source, seed: int, validation_sets: Sequence[
         Path(path).write_bytes(pickle.dumps(_describe(source, seed, validation_sets)))
         # The program's `finally` blocks and exit handlers must not run, because it has not trained.
         os._exit(0)
-    line = view.line_that_reads_rank()
-    if line is None or not _is_first_start(view):
+    if view.num_replicas == 1 or not _is_first_start(view):
         return
+    line = view.line_that_reads_rank() or _line_in_data_that_reads_rank(view, source)
+    if line is None:
+        return
+    print_line(f"note: {line} reads the rank, so the program starts once more as rank 1 to compare its data")
     try:
         second: _Data = pickle.loads(view.second_rank.run())
     except OSError as error:
@@ -59,13 +63,29 @@ def check_division_by_rank(source: Source, seed: int, validation_sets: Sequence[
     _compare(view, line, _describe(source, seed, validation_sets), second)
 
 
+def have_equal_samples(first: object, second: object) -> bool:
+    """Return whether two map-style datasets have the same length, and agree in some of their samples."""
+    values = _read_validation([first])
+    return bool(values) and not differing(values, _read_validation([second]))
+
+
 def _is_first_start(view: startup.ProcessView) -> bool:
-    """Return whether this process has to compare. The members of a replica group compare their data themselves."""
+    """Return whether this process has to compare."""
     plan = launch_plan()
-    if not plan.is_first or plan.is_in_group or plan.sandbox_folder or startup.has_job_trained():
+    if not plan.is_first or not view.second_rank.can_run or startup.has_job_trained():
         return False
     # The first submission of a job from an earlier release has not compared.
     return not (plan.has_checkpoint and view.shows_processes)
+
+
+def _line_in_data_that_reads_rank(view: startup.ProcessView, source: Source) -> str | None:
+    """Read a batch, because a dataset or a collator may ask for the rank only then, and in a loader process."""
+
+    def read() -> str | None:
+        _read_first_batch(source)
+        return view.line_that_reads_rank()
+
+    return source.call_in_reader(read)
 
 
 def _compare(view: startup.ProcessView, line: str, first: _Data, second: _Data) -> None:
@@ -100,8 +120,21 @@ def _read_training(source: Source) -> dict[str, Fingerprint]:
     _, indices = source.indexed_data()
     values = sample_fingerprints(source, on_error=lambda _: None)
     values["order"] = fingerprint([source.num_samples, list(indices)])
-    values["stream"] = fingerprint(source.first_samples())
+    values["first batch"] = source.call_in_reader(lambda: _read_first_batch(source))
     return values
+
+
+def _read_first_batch(source: Source) -> Fingerprint:
+    # Only the step that needs a sample may fail on it.
+    with suppress(Exception):
+        if not isinstance(source, LoaderSource):
+            return fingerprint(source.first_samples())
+        loader = source.batches.loader
+        epoch = source.batches.epoch(0)
+        # This reader returns copies, and undoes the changes that a dataset makes to its rows.
+        samples = SampleReader(loader.dataset).read(epoch.indices[: epoch.starts[1]])
+        return fingerprint(samples if loader.batch_sampler is None else loader.collate_fn(samples))
+    return fingerprint(None)
 
 
 def _read_validation(datasets: Sequence[Any]) -> dict[str, Fingerprint]:

@@ -16,7 +16,7 @@ def reject(name: str | None, adapter: str = "muster.transformers", remedy: str |
 
 def reject_deepspeed(name: str) -> NoReturn:
     """Raise an error for a DeepSpeed configuration that is not translated."""
-    if launch_plan().adapted_replicas:
+    if _is_adapted():
         remedy = "pass it to the constructor of TrainingArguments and import the trainer from its own package"
     else:
         remedy = "import the trainer from its own package and use `muster run --adapt`, which translates it"
@@ -24,7 +24,7 @@ def reject_deepspeed(name: str) -> NoReturn:
 
 
 def _raise(name: str, adapter: str, remedy: str | None = None) -> NoReturn:
-    if launch_plan().adapted_replicas:
+    if _is_adapted():
         adapter = "--adapt"
         remedy = remedy or "change that setting"
         alternative = "use `muster run` without --adapt"
@@ -35,3 +35,7 @@ def _raise(name: str, adapter: str, remedy: str | None = None) -> NoReturn:
         f"{adapter} does not support {name}; {remedy}, or {alternative} as a replacement for torchrun, which restarts"
         " from your last checkpoint"
     )
+
+
+def _is_adapted() -> bool:
+    return launch_plan().adapted_replicas is not None

@@ -8,6 +8,7 @@ import torch
 from torch import Tensor
 
 from muster._checks.warnings import Warnings
+from muster._plan import launch_plan
 from muster._results import Results
 from muster._scan.digests import IncomparableError, digest
 from muster._scan.exclusions import Scope
@@ -79,10 +80,14 @@ class DuplicateCheck:
         else:
             finding = "have the same gradient"
             advice = "choose the samples by the shard number that the inner loop yields"
+        cause = "code that divides its data by RANK and WORLD_SIZE, which do not identify a shard"
+        if launch_plan().adapted_replicas:
+            cause = "a dataset that ignores its index, or that is divided by rank"
+            advice = "return the sample with the given index, or use --shards 1"
         self._warnings.warn(
             TOPIC,
-            f"all {len(shards)} shards of a step {finding}, so it trains on duplicates; the usual cause is code that"
-            f" divides its data by RANK and WORLD_SIZE, which do not identify a shard; {advice}",
+            f"all {len(shards)} shards of a step {finding}, so it trains on duplicates; the usual cause is {cause};"
+            f" {advice}",
         )
 
 

@@ -12,7 +12,7 @@ import torch
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 
 from muster._data.generators import OwnedGenerators
-from muster._data.sampler_replay import SamplerReplay
+from muster._data.sampler_replay import SamplerReplay, name_of
 from muster._data.samples import (
     BatchPosition,
     even_slice,
@@ -81,8 +81,8 @@ class Batches:
         limits = [number for number in (self._sampler_length, limit) if number is not None]
         if not limits:
             raise TypeError(
-                f"{type(self._sampler).__name__} has no length, so the number of steps in an epoch is unknown; give it"
-                " a __len__, or pass batches_per_epoch to run.steps"
+                f"{name_of(self._samplers, loader.dataset)} has no length, so the number of steps in an epoch is"
+                " unknown; give it a __len__, or pass batches_per_epoch to run.steps"
             )
         self.max_batches = min(limits)
         if not self.max_batches:
@@ -157,8 +157,8 @@ class Batches:
         if replay.start() and self._sample_epoch(0).digest == first.digest:
             return first
         raise ValueError(
-            f"{replay.name} yields another order each time, which a restarted rank could not reproduce; give it a seed,"
-            " or shuffle with the global generators of torch, random or numpy"
+            f"{name_of(self._samplers, self.loader.dataset)} yields another order each time, which a restarted rank"
+            " could not reproduce; give it a seed, or shuffle with the global generators of torch, random or numpy"
         )
 
     def _sample_epoch(self, number: int) -> Epoch:
@@ -178,8 +178,8 @@ class Batches:
             epoch.is_truncated = self.max_batches == self._sampler_length and next(batches, None) is not None
         if not epoch.num_batches:
             raise RuntimeError(
-                f"{type(self._sampler).__name__} yields no batch in epoch {number + 1}; it must start over each time"
-                " that it is iterated"
+                f"{name_of(self._samplers, self.loader.dataset)} yields no batch in epoch {number + 1}; it must start"
+                " over each time that it is iterated"
             )
         return epoch
 

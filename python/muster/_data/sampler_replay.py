@@ -34,10 +34,7 @@ class SamplerReplay:
 
     def __init__(self, samplers: Sequence[object], dataset: object) -> None:
         datasets = set(map(id, unwrap_all(dataset)))
-        others = [sampler for sampler in samplers if id(sampler) not in datasets]
-        self._samplers = [each for each in others if type(each).__module__.partition(".")[0] not in _FRAMEWORKS]
-        # The class that an error should name.
-        self.name = type((self._samplers or others or samplers)[-1]).__name__
+        self._samplers = _own_samplers(samplers, dataset)
         self._initial = [
             {key: value if id(value) in datasets else _copy(value) for key, value in instance_dict(sampler).items()}
             for sampler in self._samplers
@@ -74,6 +71,19 @@ class SamplerReplay:
                 vars(sampler)[key] = value
                 if value is MISSING:
                     del vars(sampler)[key]
+
+
+def name_of(samplers: Sequence[object], dataset: object) -> str:
+    """Return the class that an error about the order should name: the program's own sampler, if there is one."""
+    own = _own_samplers(samplers, dataset)
+    public = [each for each in samplers if not type(each).__module__.startswith("muster.")]
+    return type(own[-1] if own else (public or samplers)[0]).__name__
+
+
+def _own_samplers(samplers: Sequence[object], dataset: object) -> list[object]:
+    datasets = set(map(id, unwrap_all(dataset)))
+    others = [sampler for sampler in samplers if id(sampler) not in datasets]
+    return [each for each in others if type(each).__module__.partition(".")[0] not in _FRAMEWORKS]
 
 
 def _changed_attributes(sampler: object, saved: dict[str, Any]) -> dict[str, Any]:

@@ -83,8 +83,8 @@ def second_call_error(method: str, handover: str) -> BaseException:
         return second_loop_error()
     return RuntimeError(
         f"{method} can be called only once under `muster run`. The job keeps the weights of the first call, which"
-        f" `muster export {launch_plan().job}` writes to a file. Run each stage or fold as a job with its own --name,"
-        f" and pass the weights on with {handover}; or run the whole script with `muster run --torchrun`"
+        f" `muster export {launch_plan().job} weights.safetensors` writes. Run each stage or fold as a job with its own"
+        f" --name, and pass the weights on with {handover}; or run the whole script with `muster run --torchrun`"
     )
 
 

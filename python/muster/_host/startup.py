@@ -8,11 +8,13 @@ import runpy
 import sys
 from collections.abc import Callable
 from types import FrameType, ModuleType
-from typing import Literal, NoReturn, Protocol
+from typing import Literal, NoReturn, Protocol, TypeVar
 
 from muster._plan import launch_plan
 
 _PACKAGE = "_muster_startup"
+
+_Data = TypeVar("_Data")
 
 
 class InputRecorder(Protocol):
@@ -37,6 +39,7 @@ class SecondRank(Protocol):
 
     # Set in that trial.
     output_file: str | None
+    can_run: bool
 
     def run(self) -> bytes: ...
 
@@ -65,6 +68,8 @@ class ProcessView(Protocol):
     def world_size(self, frame: FrameType) -> int | None: ...
 
     def line_that_reads_rank(self) -> str | None: ...
+
+    def create_data(self, create: Callable[[], _Data], is_equal: Callable[[_Data, _Data], bool]) -> _Data: ...
 
     def line_of(self, frame: FrameType) -> str: ...
 

@@ -18,6 +18,7 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset
 from torchmetrics import Metric
 
+from muster._host.libraries import is_installed
 from muster._internals import pytorch
 from muster._scan.clocks import clock_of
 from muster._scan.exclusions import local_keys
@@ -136,7 +137,7 @@ class Attributes:
         found = [change for change in found if not clock_of(self._find(change[1][:2]), since=self._snapshot_time)]
         for kind, path, _ in found:
             if kind == "other":
-                raise _step_error(f"{hook} changed {_describe(path)}")
+                raise self._step_error(f"{hook} changed {_describe(path)}", path)
         return found
 
     def read_collections(self, additions: Sequence[Change], hook: str) -> list[str]:
@@ -173,7 +174,7 @@ class Attributes:
                 if kind == "append":
                     appended[path][number] = unpack_placed(data, device)
                 elif path[-1] in self._find(path[:-1]):
-                    raise _step_error(f"several micro-batches set {_describe(path)}")
+                    raise self._step_error(f"several micro-batches set {_describe(path)}", path)
                 else:
                     self._find(path[:-1])[path[-1]] = unpack_placed(data, device)
         for path, lists in appended.items():
@@ -217,6 +218,17 @@ class Attributes:
                 return merged
         self._is_per_sample.setdefault(name, True)
         return [item for items in lists for item in items]
+
+    def _step_error(self, problem: str, path: Path) -> RuntimeError:
+        declaration = f'set muster_local = ["{path[1]}"] on the object before fit'
+        if is_installed(type(self._owner(path[0])).__module__):
+            advice = f"if that is only a cache, {declaration}; otherwise use `muster run --torchrun` without an adapter"
+        else:
+            advice = (
+                'append to a list, update a torchmetrics metric or use self.log(..., reduce_fx="sum") instead. For a'
+                f" cache or a timing, {declaration}"
+            )
+        return RuntimeError(f"{problem}, but each rank runs it on only some of the samples; {advice}")
 
     def _attributes(self) -> Iterator[tuple[Path, Any]]:
         for name, owner in self.owners.items():
@@ -279,11 +291,3 @@ def _size(value: object) -> int:
 
 def _describe(path: Path) -> str:
     return f"{path[0]}.{path[1]}" + "".join(f"[{key!r}]" for key in path[2:])
-
-
-def _step_error(problem: str) -> RuntimeError:
-    return RuntimeError(
-        f"{problem}, but each rank runs it on only some of the samples; append to a list, update a torchmetrics metric"
-        ' or use self.log(..., reduce_fx="sum") instead. For a cache or a timing, declare the attribute local:'
-        ' set muster_local = ["name"] on its object'
-    )

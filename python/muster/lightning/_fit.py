@@ -74,7 +74,6 @@ class Fit:
         self._is_stream = isinstance(loader.dataset, IterableDataset)
         self._has_printed_batch_size = False
         self._data = self._create_data(loader, limit)
-        self._cursor = DatasetCursor.of(self._data)
 
     def run(self) -> None:
         """Train until a limit is reached or a callback stops the run."""
@@ -132,7 +131,8 @@ class Fit:
         self._validation = self._create_validation(self._effects)
         self._progress = Progress(trainer, self._effects, self._checkpoints, self._validation)
         self._run = self._set_up_run(self._progress, self._validation)
-        self._training = self._training_type(trainer, self._run, self._data, self._effects, self._cursor)
+        cursor = DatasetCursor.of(self._data)
+        self._training = self._training_type(trainer, self._run, self._data, self._effects, cursor)
 
     def _run_start_hooks(self) -> None:
         """Prepare Lightning's loops, and run the hooks up to ``on_train_start``."""

@@ -41,6 +41,8 @@ _LIGHTNING.require_fields(Trainer, "_data_connector", "_signal_connector")
 _LIGHTNING.require_fields(CombinedLoader, "_iterator", "_mode")
 
 FABRIC_CONSTRUCTOR = _LIGHTNING.patch("__init__", of=Fabric)
+# It calls a hook such as `test_dataloader`.
+LOADER_HOOK = _LIGHTNING.patch("dataloader", of=_LIGHTNING.find(f"{_CONNECTORS}.data_connector", "_DataLoaderSource"))
 STOCK_FIT = _LIGHTNING.patch("fit", of=Trainer)
 
 # The trainer.

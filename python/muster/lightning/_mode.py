@@ -24,6 +24,7 @@ from muster.lightning._ddp_options import (
     warn_about_devices,
 )
 from muster.lightning._fit import Fit
+from muster.lightning._later_data import compare_later_loaders
 from muster.lightning._packages import PACKAGE, package_of
 from muster.lightning._strategy import AdaptedDdpStrategy, RankStrategy
 from muster.lightning._support import check_group, check_placement, refuse
@@ -130,10 +131,13 @@ class AdaptedMode(LaunchMode):
 
     def end_fit(self, trainer: Trainer) -> None:
         view = process_view()
+        if view is None or not view.shows_processes:
+            return
         # Each rank would predict all samples, and write them as its share.
-        if view and view.shows_processes and not trainer.is_global_zero:
+        if not trainer.is_global_zero:
             BARRIER.wait_for_exit()
             raise SystemExit(0)
+        compare_later_loaders(view)
 
     def replica_of(self, part: int, num_parts: int) -> int:
         return part * self._num_replicas // num_parts

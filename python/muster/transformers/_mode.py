@@ -22,6 +22,8 @@ class LaunchMode:
 
     # The setting with which a user scales the global batch.
     batch_option = "global_batch_size"
+    # Whether a rank holds only a part of the model.
+    shards_model = False
 
     def check_trainer(self, trainer: "TrainerMixin") -> None:
         """Raise an error for a class of trainer that only other modes support. The trainer is not constructed yet."""
@@ -116,6 +118,7 @@ class AdaptedMode(LaunchMode):
 class GroupMode(LaunchMode):
     """``--group-size``: FSDP2 shards the model across a replica group, which Accelerate sees as its whole world."""
 
+    shards_model = True
     # Whether each member may divide its loss by its own labels, as with `average_tokens_across_devices=False`.
     _allows_own_label_counts = False
 

@@ -53,6 +53,9 @@ class Model(lightning.LightningModule):
     def predict_step(self, batch, index):
         return self.net(batch)
 
+    def predict_dataloader(self):
+        return DataLoader(rows[self.global_rank :: self.trainer.world_size], batch_size=4)
+
     def configure_optimizers(self):
         return torch.optim.SGD(self.parameters(), lr=0.1)
 
@@ -65,7 +68,8 @@ class Writer(lightning.pytorch.callbacks.BasePredictionWriter):
 shutil.rmtree("run", ignore_errors=True)
 best = lightning.pytorch.callbacks.ModelCheckpoint("run", monitor="error")
 quiet = {"logger": False, "enable_progress_bar": False, "enable_model_summary": False}
-trainer = lightning.Trainer(accelerator="cpu", devices=2, max_epochs=3, callbacks=[best, Writer("epoch")], **quiet)
+writer = Writer("epoch")
+trainer = lightning.Trainer(accelerator="cpu", devices=2, max_epochs=3, callbacks=[best, writer], **quiet)
 model = Model()
 trainer.fit(model, DataLoader(rows, batch_size=4, sampler=Shuffler()), DataLoader(rows, batch_size=4))
 trainer.predict(model, DataLoader(rows, batch_size=4))
@@ -74,4 +78,7 @@ if trainer.is_global_zero:
     # A trainer that does not train has no global batch.
     lightning.Trainer(accelerator="cpu", devices=1, **quiet).predict(model, DataLoader(rows))
 if "twice" in VARIATIONS:
+    # The warning about this loader needs no run of its own.
+    trainer.callbacks.remove(writer)
+    trainer.predict(model)
     trainer.fit(model, DataLoader(rows, batch_size=4))

@@ -67,6 +67,10 @@ class OwnLoss(Trainer):
         return loss / num_items_in_batch * factor
 
 
+def take_own_rows(batch):
+    return torch.utils.data.default_collate(batch[dist.get_rank() :: dist.get_world_size()])
+
+
 datasets = {
     "cursor": Cursor,
     "divided": Divided,
@@ -74,7 +78,9 @@ datasets = {
 }
 dataset = next((datasets[name]() for name in VARIATIONS if name in datasets), rows)
 validation = rows[dist.get_rank() :: 2] if "sliced_validation" in VARIATIONS else None
-trainer = OwnLoss(Model(4, 3), args, train_dataset=dataset, eval_dataset=validation)
+collator = take_own_rows if "collated" in VARIATIONS else None
+args.dataloader_num_workers = int("collated" in VARIATIONS)
+trainer = OwnLoss(Model(4, 3), args, data_collator=collator, train_dataset=dataset, eval_dataset=validation)
 output = trainer.train()
 dist.barrier()
 if dist.get_rank() == 0:

@@ -1,5 +1,6 @@
 """An unchanged Transformers script that asks for its rank trains what it would under torchrun, or is refused."""
 
+import re
 import subprocess
 from pathlib import Path
 
@@ -22,11 +23,13 @@ def train(folder, *variations, options=("--adapt", "--shards=2"), ranks=1, kills
 def test_script_matches_two_processes_and_survives_a_kill(tmp_path, variation):
     stock, _ = train(tmp_path / "stock", variation, options=["--torchrun", "--max-restarts=0"], ranks=2)
     adapted, output = train(tmp_path / "adapted", variation)
-    assert "warning:" not in output
+    assert [text for text in re.findall("warning: .*", output) if "trains on duplicates" not in text] == []
+    # Each stock process has a cursor of its own too.
+    assert ("trains on duplicates" in output) == (variation == "cursor")
     # Only the order of sums differs.
     torch.testing.assert_close(adapted, stock, atol=2e-6, rtol=0)
     killed, output = train(tmp_path / "killed", variation, options=["--adapt"], ranks=2, kills=[KILL])
-    assert "warning:" not in output
+    assert [text for text in re.findall("warning: .*", output) if "trains on duplicates" not in text] == []
     torch.testing.assert_close(killed, adapted, atol=0, rtol=0)
 
 
@@ -35,6 +38,7 @@ def test_script_matches_two_processes_and_survives_a_kill(tmp_path, variation):
     [
         ("sliced", "training"),
         pytest.param("divided", "training", marks=pytest.mark.full),
+        pytest.param("collated", "training", marks=pytest.mark.full),
         pytest.param("sliced_validation", "validation", marks=pytest.mark.full),
     ],
 )
@@ -53,18 +57,17 @@ def test_gathered_values_may_be_logged_but_not_enter_the_loss(tmp_path):
 
 def test_second_call_of_train_keeps_the_first_result(tmp_path):
     _, output = train(tmp_path, "twice", code=1)
-    assert "The job keeps the weights of the first call, which `muster export job` writes" in output
-    command = [MUSTER, "export", "job", "--output", "weights.safetensors"]
+    assert "The job keeps the weights of the first call, which `muster export job weights.safetensors` writes" in output
+    command = [MUSTER, "export", "job", "weights.safetensors"]
     subprocess.run(command, cwd=tmp_path, env={"MUSTER_STATE": str(tmp_path / "state")}, check=True)
     exported = pytest.importorskip("safetensors.torch").load_file(tmp_path / "weights.safetensors")
     assert torch.equal(exported["weight"], torch.load(tmp_path / "result")["weight"])
 
 
 def test_constructor_takes_a_name_that_only_its_decorator_knows(tmp_path):
+    from muster.transformers import TrainerMixin
     from transformers import Trainer, TrainingArguments
     from transformers.utils.deprecation import deprecate_kwarg
-
-    from muster.transformers import TrainerMixin
 
     class Renaming(Trainer):
         @deprecate_kwarg("earlier_name", new_name="train_dataset", version="99.0.0")

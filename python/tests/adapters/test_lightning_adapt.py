@@ -82,10 +82,12 @@ class OptionTest(LightningTest):
 
     def test_other_number_of_devices_is_reported_once(self):
         for devices in ("auto", -1, 2, "2", "1,3", [0, 1]):
-            self.trainer(devices=devices, strategy="ddp_find_unused_parameters_true")
-        for _ in range(2):
-            self.trainer(devices=4, num_nodes=2, strategy="ddp_spawn")
-        (message,) = self.messages
+            self.trainer(devices=devices, strategy="ddp_find_unused_parameters_true")._launch_mode.begin_fit()
+        # A trainer that only predicts has no global batch.
+        self.trainer(devices=4, num_nodes=2, strategy="ddp_spawn")
+        self.assertEqual(self.messages, [])
+        self.fit(Tagger(), devices=4, num_nodes=2, strategy="ddp_spawn", max_steps=1)
+        (message,) = [message for message in self.messages if "devices" in message]
         self.assertIn("--shards 8", message)
 
     def test_strategy_keeps_its_plugins(self):

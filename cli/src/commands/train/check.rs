@@ -4,7 +4,8 @@
 //! 1. `runner` and `recording`: one run, and the values that it recorded.
 //! 2. `interruptions`: the steps at which to kill and stop the program.
 //! 3. `difference` and `split`: the bitwise comparison, and the one between numbers of shards.
-//! 4. `scenarios`: the sequence of runs. `report` prints their results.
+//! 4. `stock`: the comparison of an adapted program with the stock command.
+//! 5. `scenarios`: the sequence of runs. `report` prints their results.
 
 mod difference;
 mod interruptions;
@@ -13,6 +14,7 @@ mod report;
 mod runner;
 mod scenarios;
 mod split;
+mod stock;
 
 use std::time::Duration;
 
@@ -30,7 +32,8 @@ use runner::{Replica, Runner, Shards};
 #[command(
     after_help = "Example: muster check -- python train.py --lr 0.1\n\nThe program must train with \
      muster.Run or one of Muster's framework adapters, or run with --adapt. Its first steps run \
-     undisturbed, on several ranks, with kills, with a stop and resume, and with one shard. The \
+     undisturbed, on several ranks, with kills, with a stop and resume, and with one shard. With \
+     --adapt, the last of these is replaced by a comparison with the stock command. The \
      files that it writes are discarded, and its uploads and trackers are turned off.\n\nExit \
      code: 0 no problem found, 1 a problem found, 2 the program could not be checked, 130 interrupted."
 )]

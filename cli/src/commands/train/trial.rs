@@ -32,6 +32,8 @@ pub(super) const NO_TRAINING: &str = "it exited without training with muster.Run
 #[derive(Debug)]
 pub(super) enum Abort {
     Interrupted,
+    /// The program recorded nothing for this long.
+    Stalled(Duration),
     Failed(String),
 }
 
@@ -42,6 +44,11 @@ impl Abort {
             Self::Failed(reason) => Err(Failure::bad_input(format!(
                 "cannot {task} the program: {reason}"
             ))),
+            Self::Stalled(timeout) => Self::Failed(format!(
+                "it made no step of a muster.Run for {} s; if it is only slow, raise --timeout",
+                timeout.as_secs()
+            ))
+            .into_outcome(task),
             Self::Interrupted => {
                 eprint_line(&format!("interrupted; the {task} is incomplete"));
                 Ok(ExitCode::from(INTERRUPTED))
@@ -121,6 +128,11 @@ impl Trials {
         deletion::delete_all(&self.state_folder())
     }
 
+    /// Returns a new folder in which a run can leave files for later ones.
+    pub(super) fn create_shared_folder(&self) -> io::Result<TemporaryFolder> {
+        TemporaryFolder::new_in(self.folder.path(), "shared-")
+    }
+
     /// Returns a `muster run` command, to which the caller adds options.
     pub(super) fn command(&self) -> Result<Command, Failure> {
         let mut command = ChildRun::command("run")?;
@@ -168,10 +180,7 @@ impl Trials {
                 "its muster package is older than this command; install the same version of both"
                     .to_owned()
             )),
-            () = wait_for_stall(records.path(), self.timeout) => Err(Abort::Failed(format!(
-                "it made no step of a muster.Run for {} s; if it is only slow, raise --timeout",
-                self.timeout.as_secs()
-            ))),
+            () = wait_for_stall(records.path(), self.timeout) => Err(Abort::Stalled(self.timeout)),
         };
         if ended.is_err() {
             stop.notify_one();

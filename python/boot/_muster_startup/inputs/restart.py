@@ -45,6 +45,9 @@ class EarlierFiles:
         self._deleted: dict[str, None] = {}
         # The open files whose writes are discarded, by the path of the real file.
         self._diverted: dict[str, Any] = {}
+        # The result of `_training_folders`, and the number of files that it covers.
+        self._folders: set[str] = set()
+        self._num_seen = 0
         replace_open(self._open)
         for name in ("rename", "replace"):
             replace_function(os, name, self._move)
@@ -53,6 +56,7 @@ class EarlierFiles:
         replace_function(os, "rmdir", self._remove_folder)
         replace_function(os, "mkdir", self._create_folder)
         replace_function(os, "system", self._run_command)
+        patch("shutil", {"move": self._move_into})
         patch("subprocess", {"call": self._run_command, "run": self._run_command})
 
     def destination(self, path: Any) -> Any:
@@ -94,17 +98,27 @@ class EarlierFiles:
     def _is_kept(self, path: str) -> bool:
         """Returns whether an existing file must survive its deletion."""
         name = self._places.name_of(path)
-        if name is None or not os.path.lexists(path):
+        if name is None or not os.path.isfile(path) or os.path.islink(path):
             return False
-        status = os.lstat(path)
+        status = os.stat(path)
         phase = self._phase_of(path)
         if path in self._own and phase in (None, START):
             return False
         if phase is None:
-            # Native code has written it, unless this process has just done so. An empty file may be a stale lock.
-            return status.st_ctime_ns < self._started_ns and status.st_size > 0
+            # Native code has written it, possibly in this process. An empty file may be a stale lock.
+            is_earlier = status.st_ctime_ns < self._started_ns and status.st_size > 0
+            return is_earlier and not self._training_folders().isdisjoint(_nearest_folders(name))
         # The set-up code of an earlier submission may have had other arguments. This one writes such a file again.
         return phase != START or (name in self._journal.written_now and status.st_size > 0)
+
+    def _training_folders(self) -> "set[str]":
+        """Returns the folders in or directly below which training has written."""
+        written = self._journal.written
+        if self._num_seen != len(written):
+            self._num_seen = len(written)
+            names = (name for name, phase in written.items() if phase != START)
+            self._folders = {folder for name in names for folder in _nearest_folders(name)}
+        return self._folders
 
     def _has_kept_files(self, folder: str) -> bool:
         name = self._places.name_of(folder)
@@ -141,8 +155,19 @@ class EarlierFiles:
             self._deleted[source] = None
         elif self._is_from_training(destination):
             call_unobserved(os.remove, source)
+        elif destination in self._deleted and os.path.isdir(source) and os.path.isdir(destination):
+            for name in os.listdir(source):
+                os.replace(os.path.join(source, name), os.path.join(destination, name))
+            call_unobserved(os.rmdir, source)
         else:
             original(src, dst, **kwargs)
+
+    def _move_into(self, original: Callable[..., Any], /, src: Any, dst: Any, *args: Any, **kwargs: Any) -> Any:
+        """Keeps ``shutil.move`` from moving a folder into one that the program believes it has deleted."""
+        if self._applies(dst) and resolve(dst, None) in self._deleted and os.path.isdir(src):
+            os.replace(src, dst)
+            return dst
+        return original(src, dst, *args, **kwargs)
 
     def _remove(self, original: Callable[..., Any], /, path: Any, *, dir_fd: "int | None" = None) -> None:
         if self._applies(path) and self._is_kept(absolute := resolve(path, dir_fd)):
@@ -203,7 +228,7 @@ class EarlierFiles:
                 break
             with suppress(OSError):
                 if path not in held and os.path.isfile(path) and self._is_kept(path):
-                    held[path] = stack.enter_context(open(path, "rb"))
+                    held[path] = stack.enter_context(open(path, "rb"))  # noqa: SIM115
         return held
 
     def _put_back(self, held: "dict[str, Any]") -> None:
@@ -218,6 +243,12 @@ class EarlierFiles:
                 shutil.copyfileobj(file, copy)
             os.replace(partial, path)
             self._deleted[path] = None
+
+
+def _nearest_folders(name: str) -> "list[str]":
+    """Returns a file's folder and the one above it. The program's own folder does not count."""
+    folder = os.path.dirname(name)
+    return [each for each in (folder, os.path.dirname(folder)) if each not in ("", "/")]
 
 
 def _continue_in(path: str, file: Any) -> None:

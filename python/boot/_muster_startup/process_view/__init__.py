@@ -9,7 +9,7 @@
 """
 
 from ..plan import LaunchPlan
-from . import distributed, variables
+from . import distributed, seeds, variables
 from .views import EarlierView, GroupView, ReplicaView, View
 
 # The view of this process, once it has one.
@@ -27,5 +27,7 @@ def install(plan: LaunchPlan) -> None:
         view = GroupView(plan)
     else:
         view = ReplicaView(plan)
+        if not plan.is_first:
+            seeds.install()
     variables.install(view)
     distributed.install(view)

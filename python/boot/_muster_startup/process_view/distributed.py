@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable
 from types import FrameType
-from typing import Any
+from typing import Any, NoReturn
 
 from ..patches import Substitute, patch
 from . import callers, one_process
@@ -21,6 +21,12 @@ _EXCHANGES = (
     *("all_reduce", "all_reduce_coalesced", "all_to_all", "all_to_all_single", "gather", "gather_object", "reduce"),
     *("reduce_scatter", "reduce_scatter_single", "reduce_scatter_tensor", "scatter", "scatter_object_list"),
     *("batch_isend_irecv", "irecv", "isend", "recv", "recv_object_list", "send", "send_object_list"),
+)
+_FUNCTIONAL_MODULE = "torch.distributed._functional_collectives"
+_FUNCTIONAL_EXCHANGES = (
+    *("all_gather_single", "all_gather_single_autograd", "all_gather_tensor", "all_gather_tensor_autograd"),
+    *("all_reduce", "all_to_all_single", "all_to_all_single_autograd", "broadcast"),
+    *("reduce_scatter_single", "reduce_scatter_tensor", "reduce_scatter_tensor_autograd"),
 )
 _GROUP_CONSTRUCTORS = ("new_group", "new_subgroups", "new_subgroups_by_enumeration")
 
@@ -78,6 +84,7 @@ def install(view: View) -> None:
         handlers.update(dict.fromkeys(_BROADCASTS, _broadcast))
         handlers.update(dict.fromkeys(_EXCHANGES, _exchange))
         handlers.update(dict.fromkeys(_GROUP_CONSTRUCTORS, _refuse_group))
+        patch(_FUNCTIONAL_MODULE, {name: _for_program(view, name, _refuse_exchange) for name in _FUNCTIONAL_EXCHANGES})
         wrapper = _for_program(view, "DistributedDataParallel", _refuse_wrapper)
         patch("torch.nn.parallel.distributed", {"DistributedDataParallel.__init__": wrapper})
     elif isinstance(view, GroupView):
@@ -140,6 +147,10 @@ def _exchange(view: ReplicaView, call: _Call) -> _CompletedWork | None:
     name = call.name.rpartition(".")[2]
     if view.num_replicas == 1 and one_process.run(name, list(call.arguments().values())):
         return call.completed()
+    _refuse_exchange(view, call)
+
+
+def _refuse_exchange(view: ReplicaView, call: _Call) -> NoReturn:
     view.refuse(call.name, callers.describe(call.frame), _reason(view))
 
 

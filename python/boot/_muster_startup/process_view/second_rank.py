@@ -23,6 +23,8 @@ class SecondRank:
     def __init__(self, plan: LaunchPlan) -> None:
         self._folder = os.getcwd()
         self._variables = dict(os.environ)
+        # The members of a replica group compare their data themselves, and a sandbox cannot hold another.
+        self.can_run = plan.kind == "run" and not plan.sandbox_folder
         # Set if this process is such a trial: the file for the description of its data.
         self.output_file = plan.second_rank_file
         if self.output_file:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import operator
 from collections.abc import Callable
-from functools import cache
 from typing import Any
 
 from ..patches import patch
@@ -47,9 +46,14 @@ class _RankDependent(int):
         return int, (int(self),)
 
 
+def install() -> None:
+    """Patches the seeding functions of a process that does not start as the first rank."""
+    for module, names in _SEEDING_FUNCTIONS.items():
+        patch(module, dict.fromkeys(names, _seed_as_first))
+
+
 def other_rank() -> int:
     """Returns 1, as a number that seeds like 0."""
-    _patch_seeding()
     return _create(value=1, on_first=0)
 
 
@@ -67,12 +71,6 @@ def _combine(operation: Callable[[int, int], int], left: Any, right: Any) -> Any
 
 def _on_first(value: Any) -> Any:
     return value.on_first if isinstance(value, _RankDependent) else value
-
-
-@cache
-def _patch_seeding() -> None:
-    for module, names in _SEEDING_FUNCTIONS.items():
-        patch(module, dict.fromkeys(names, _seed_as_first))
 
 
 def _seed_as_first(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:

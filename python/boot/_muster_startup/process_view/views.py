@@ -11,8 +11,11 @@ from .second_rank import SecondRank
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from collections.abc import Callable
     from types import FrameType
-    from typing import NoReturn
+    from typing import NoReturn, TypeVar
+
+    _Data = TypeVar("_Data")
 
 TORCHRUN_ADVICE = "to keep it, run the command as a torchrun script, with `muster run --torchrun` in place of --adapt"
 
@@ -37,6 +40,7 @@ class View:
         # The first line of the current phase that has read "rank", "device_rank" or "world_size".
         self._reads: dict[str, str] = {}
         self._warned: set[str] = set()
+        self._is_creating_data = False
 
     def is_program(self, frame: "FrameType") -> bool:
         """Returns whether a frame gets this view."""
@@ -87,6 +91,10 @@ class View:
             return self._reads["rank"]
         return self._reads.get("device_rank") if "world_size" in self._reads else None
 
+    def create_data(self, create: "Callable[[], _Data]", is_equal: "Callable[[_Data, _Data], bool]") -> "_Data":
+        """Returns the result of ``create``, which may read the rank without a warning if rank 1 gets equal data."""
+        return create()
+
     def line_of(self, frame: "FrameType") -> str:
         """Returns the program's file and line."""
         return callers.describe(frame)
@@ -107,12 +115,19 @@ class View:
         if name in self._reads or self.phase == TRAINING or self.num_replicas == 1:
             return
         self._reads[name] = callers.describe(frame)
-        line = self.line_that_reads_rank()
-        if self.phase == AFTER_TRAINING and line and "world_size" in self._reads:
+        if not self._is_creating_data:
+            self._warn_if_work_is_divided()
+
+    def _may_divide_work(self) -> bool:
+        """Returns whether the code after training has read both the rank and the number of processes."""
+        return self.phase == AFTER_TRAINING and "world_size" in self._reads and bool(self.line_that_reads_rank())
+
+    def _warn_if_work_is_divided(self) -> None:
+        if self._may_divide_work():
             self.warn(
                 "rank after training",
-                f"{line} reads the rank, but only rank 0 runs the code after training; if that code divides its work by"
-                " rank, the other parts are not done, so run it as a separate command",
+                f"{self.line_that_reads_rank()} reads the rank, but only rank 0 runs the code after training; if that"
+                " code divides its work by rank, the other parts are not done, so run it as a separate command",
             )
 
 
@@ -145,6 +160,32 @@ class ReplicaView(View):
     def world_size(self, frame: "FrameType") -> int:
         super().world_size(frame)
         return self.num_replicas
+
+    def create_data(self, create: "Callable[[], _Data]", is_equal: "Callable[[_Data, _Data], bool]") -> "_Data":
+        if not self.is_first or self._may_divide_work():
+            return create()
+        earlier_reads = dict(self._reads)
+        self._is_creating_data = True
+        try:
+            data = create()
+            if self._may_divide_work() and self._has_equal_data_as_second_rank(data, create, is_equal):
+                self._reads = earlier_reads
+        finally:
+            self._is_creating_data = False
+        self._warn_if_work_is_divided()
+        return data
+
+    def _has_equal_data_as_second_rank(
+        self, data: "_Data", create: "Callable[[], _Data]", is_equal: "Callable[[_Data, _Data], bool]"
+    ) -> bool:
+        self.is_first = False
+        try:
+            return is_equal(data, create())
+        except Exception:
+            # Rank 1 may need a file that only a real process would have.
+            return False
+        finally:
+            self.is_first = True
 
     def _current_rank(self) -> int:
         if self.shard is not None:

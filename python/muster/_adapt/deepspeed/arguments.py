@@ -45,8 +45,8 @@ def initialize(args: Any, post_init: Callable[[Any], None]) -> None:
         args.bf16 = True
     if "optimizer.type" in found.values and args.optim not in _PLAIN_OPTIMIZERS:
         args.optim = _PLAIN_OPTIMIZERS[0]
-    if launch_plan().is_in_group and not args.fsdp:
-        _shard(args, found)
+    if not args.fsdp and (options := fsdp_options(found)):
+        _shard(args, options)
     post_init(args)
     filled, contradictions = translation.fill(found, _counterparts(args))
     if launcher_precision == "bf16" and not args.bf16:
@@ -65,14 +65,17 @@ def config_of(args: Any) -> Config | None:
     return filled
 
 
-def fsdp_options(found: Config) -> dict[str, Any]:
-    """Return the options of FSDP2 that correspond to a ZeRO stage. Only stage 3 frees the weights between passes."""
+def fsdp_options(found: Config) -> dict[str, Any] | None:
+    """Return the options of FSDP2 that correspond to a ZeRO stage, or None outside a replica group."""
+    if not launch_plan().is_in_group:
+        return None
+    # Only stage 3 frees the weights between passes.
     return {"reshard_after_forward": found.stage == 3, **_FSDP_OPTIONS}
 
 
-def _shard(args: Any, found: Config) -> None:
+def _shard(args: Any, options: dict[str, Any]) -> None:
     args.fsdp = True
-    args.fsdp_config = {"version": 2, **fsdp_options(found)}
+    args.fsdp_config = {"version": 2, **options}
     # Early versions of Transformers 5 leave these options to Accelerate's variables.
     os.environ.update({f"FSDP_{name.upper()}": value for name, value in _FSDP_OPTIONS.items()})
 

@@ -17,7 +17,6 @@ from muster._adapt.deepspeed.translation import Adam, Schedule
 from muster._adapter.main_process import is_first, takes_part_in_saving, warn
 from muster._adapter.refusals import reject
 from muster._host.console import print_line
-from muster._plan import launch_plan
 from muster.transformers import TrainerMixin
 
 internals.TRANSFORMERS.require(Trainer, *internals.DEEPSPEED_METHODS)
@@ -50,7 +49,8 @@ class DeepSpeedMixin(TrainerMixin):
             self.lr_scheduler = create_scheduler(self._deepspeed_schedule, self.optimizer)
         if is_first():
             print_line(self._describe_deepspeed(config))
-            _warn_if_unsharded(config, self.model)
+            if not self._launch_mode.shards_model and self._launch_mode.num_stock_processes(None) != 1:
+                _warn_if_unsharded(config, self.model)
 
     def create_optimizer(self, *args: Any, **kwargs: Any) -> Any:
         adam = self._deepspeed_config and translation.optimizer(self._deepspeed_config)
@@ -104,7 +104,7 @@ class DeepSpeedMixin(TrainerMixin):
 
     def _describe_deepspeed(self, config: Config) -> str:
         layout = "a whole model on each rank"
-        if launch_plan().is_in_group:
+        if self._launch_mode.shards_model:
             layout = f"FSDP2 with reshard_after_forward={config.stage == 3}"
         adam = translation.optimizer(config)
         limit = self.args.max_grad_norm
@@ -122,7 +122,7 @@ class DeepSpeedMixin(TrainerMixin):
 
     def _prepare_for_saving(self) -> None:
         """Give the model the state that a script expects, which may save it on rank 0 alone."""
-        if not launch_plan().is_in_group:
+        if not self._launch_mode.shards_model:
             if self.args.bf16:
                 weights.drop_master_weights(self.model)
             return
@@ -168,10 +168,9 @@ def _factor(schedule: Schedule, max_lr: float, base_lr: float) -> Callable[[int]
 
 
 def _warn_if_unsharded(config: Config, model: torch.nn.Module) -> None:
-    plan = launch_plan()
     # Stages 1 and 2 shard only the state of trainable parameters, and adapters have few of those.
     saves_memory = config.stage == 3 or (config.stage > 0 and not hasattr(model, "peft_config"))
-    if plan.is_in_group or plan.adapted_replicas == 1 or not saves_memory:
+    if not saves_memory:
         return
     num_bytes = sum(
         each.numel() * (_BYTES_PER_TRAINABLE_PARAMETER if each.requires_grad else each.element_size())

@@ -18,7 +18,7 @@ _VARIABLES = {
     keys.OFFLOAD_DEVICES[1]: "ACCELERATE_DEEPSPEED_OFFLOAD_PARAM_DEVICE",
 }
 # The variables keep their values under this prefix, so that a child process is translated too.
-_PREFIX = "MUSTER_PROGRAM_"
+_PREFIX = "MUSTER_PROGRAM_HIDDEN_"
 
 
 def hide() -> None:

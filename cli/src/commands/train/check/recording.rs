@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use serde::Deserialize;
 
+use super::stock::Observation;
 use crate::commands::train::trial::Trial;
 use crate::step_values::{Stage, StepValues};
 
@@ -16,6 +17,7 @@ pub(super) struct Recording {
     /// A name appears once for each process that recorded it.
     pub(super) values: StepValues,
     pub(super) gradients: Vec<Gradient>,
+    pub(super) observations: Vec<Observation>,
     /// The number of steps that were complete when each process began to train.
     pub(super) starts: Vec<u64>,
     /// Muster's warnings about the program.
@@ -82,6 +84,7 @@ pub(super) enum Record {
         values: Vec<(String, String)>,
     },
     Gradient(Gradient),
+    Observed(Observation),
     Warning {
         text: String,
     },
@@ -124,6 +127,7 @@ impl Recording {
                 self.values.entry((step, stage)).or_default().extend(values);
             }
             Record::Gradient(gradient) => self.gradients.push(gradient),
+            Record::Observed(observation) => self.observations.push(observation),
             Record::Warning { text } => self.warnings.push(text),
             Record::Stopped {} => self.is_stopped = true,
         }

@@ -42,6 +42,8 @@ pub(super) enum Scenario {
     Kills,
     Resume,
     OneShard,
+    /// With `--adapt`, the command as it runs without Muster's adapters.
+    Stock,
 }
 
 #[derive(Debug, Serialize)]
@@ -123,10 +125,22 @@ impl Report {
                     format_count(self.steps, "step")
                 )
             } else {
-                "failed: the program's results depend on how it is run".to_owned()
+                format!("failed: {}", self.summarize_failures())
             }]);
         }
         ExitCode::from(u8::from(!self.passed))
+    }
+
+    pub(super) fn summarize_failures(&self) -> &'static str {
+        let mut names = self.scenarios.iter().map(|entry| entry.name);
+        let has_other = names.any(|name| name != Scenario::Stock && self.has_failed(name));
+        if !self.has_failed(Scenario::Stock) {
+            "the program's results depend on how it is run"
+        } else if has_other {
+            "the program's results depend on how it is run, and differ from the stock command's"
+        } else {
+            "with --adapt, the program trains differently from the stock command"
+        }
     }
 }
 

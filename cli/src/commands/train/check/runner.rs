@@ -1,6 +1,10 @@
 //! Runs the program under `muster run`, with a plan that tells its probe what to do.
 
+use std::io;
+use std::path::PathBuf;
+
 use muster_program::launch::DEFAULT_SHARDS_ENV_VAR;
+use muster_storage::TemporaryFolder;
 use serde::Serialize;
 
 use super::recording::{Program, Recording};
@@ -15,6 +19,8 @@ pub(super) struct Plan {
     pub(super) kills: Vec<u64>,
     /// Whether to record gradients for a comparison between numbers of shards.
     pub(super) measures_split: bool,
+    /// The instructions for a comparison with the stock command.
+    pub(super) observer: Option<ObserverPlan>,
     /// The number of ranks or replica groups, or `None` for one.
     #[serde(skip)]
     pub(super) num_replicas: Option<u32>,
@@ -24,6 +30,20 @@ pub(super) struct Plan {
     /// Whether the run continues the previous one.
     #[serde(skip)]
     pub(super) resumes: bool,
+}
+
+/// The instructions for `_muster_startup.observer`, which measures a stock or an adapted trainer.
+#[derive(Clone, Debug, Serialize)]
+pub(super) struct ObserverPlan {
+    /// The stock run's number of processes.
+    pub(super) num_processes: u32,
+    pub(super) group_size: u32,
+    /// The place of the batches of the first stock run.
+    pub(super) batches_folder: PathBuf,
+    /// Whether to train on those batches. The run still records its own.
+    pub(super) replaces_batches: bool,
+    /// Whether to change the random numbers that the observer cannot make equal in two runs.
+    pub(super) varies_noise: bool,
 }
 
 /// The processes that hold one copy of the model.
@@ -110,5 +130,26 @@ impl Runner {
         let recording = Recording::new(trial.await?);
         self.program = self.program.or(recording.program);
         Ok(recording)
+    }
+
+    /// Runs the program as a torchrun script, without adapters.
+    pub(super) async fn run_stock(
+        &mut self,
+        plan: &Plan,
+        num_processes: u32,
+    ) -> Result<Recording, Abort> {
+        self.trials.discard_state()?;
+        let mut command = self.trials.command()?;
+        command.args(["--torchrun", &format!("--nproc={num_processes}")]);
+        // An adapted program gets this default, which decides the order of a set of strings.
+        if std::env::var_os("PYTHONHASHSEED").is_none() {
+            command.env("PYTHONHASHSEED", "0");
+        }
+        let trial = self.trials.run(command, serde_json::json!(plan), |_| {});
+        Ok(Recording::new(trial.await?))
+    }
+
+    pub(super) fn create_shared_folder(&self) -> io::Result<TemporaryFolder> {
+        self.trials.create_shared_folder()
     }
 }

@@ -8,6 +8,7 @@ use super::recording::{Program, Recording};
 use super::report::{Report, Scenario, Verdict};
 use super::runner::{Plan, Replica, Runner, Shards};
 use super::split::{self, Comparison};
+use super::stock;
 use crate::commands::train::trial::{Abort, NO_TRAINING};
 use crate::step_values::Stage;
 
@@ -65,7 +66,8 @@ pub(super) async fn run_all(
     scenarios.interrupt(&interruptions).await?;
     if let Shards::Adapted(_) = scenarios.runner.shards {
         // No batch is split, and one shard would have another global batch.
-        return Ok(());
+        let is_repeatable = scenarios.is_repeatable != Some(false);
+        return stock::run(runner, is_repeatable, report).await;
     }
     let verdict = scenarios.one_shard().await?;
     report.add(Scenario::OneShard, "with one shard".to_owned(), verdict);

@@ -123,12 +123,12 @@ fn is_close(expected: f64, actual: f64, tolerance: f64) -> bool {
     (expected - actual).abs() <= tolerance * expected.abs()
 }
 
-fn norm(values: &[f64]) -> f64 {
+pub(super) fn norm(values: &[f64]) -> f64 {
     values.iter().map(|value| value * value).sum::<f64>().sqrt()
 }
 
 /// Returns the norm of `expected - factor * actual`.
-fn distance(expected: &[f64], actual: &[f64], factor: f64) -> f64 {
+pub(super) fn distance(expected: &[f64], actual: &[f64], factor: f64) -> f64 {
     let squares = expected
         .iter()
         .zip(actual)
