@@ -30,7 +30,7 @@ class _Gathered(torch.Tensor):
     def __torch_function__(
         cls, func: Any, types: Sequence[type], args: Any = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
-        result = super().__torch_function__(func, types, args, kwargs)
+        result = super().__torch_function__(func, types, args, kwargs)  # type: ignore[no-untyped-call]
         if isinstance(result, cls) and result.grad_fn is not None:
             _Gathered.refuse()
         return result

@@ -34,7 +34,8 @@ def averaged_models(models: Iterable[nn.Module]) -> list[nn.Module]:
     """Return the frozen copies in the ``ema_pytorch`` modules among the models' submodules."""
     modules = (module for model in models for module in model.modules())
     wrappers = [each for each in modules if any(_is_from_ema_pytorch(base) for base in type(each).__mro__)]
-    return [each.ema_model for each in wrappers if isinstance(getattr(each, "ema_model", None), nn.Module)]
+    copies = (getattr(each, "ema_model", None) for each in wrappers)
+    return [each for each in copies if isinstance(each, nn.Module)]
 
 
 def _is_from_ema_pytorch(cls: type) -> bool:

@@ -56,7 +56,10 @@ class ScriptTest(LightningTest):
         groups = SCRIPT.parents[1] / "groups"
         options = {"script": [groups / "fsdp_lightning.py", "stock"], "layout": [4, 1]}
         expected = self.train("--torchrun", "--max-restarts=0", ranks=4, **options)
-        actual = self.train("--adapt", "--shards=2", "--group-size=2", ranks=2, **options)
+        flags = ["--adapt", "--shards=2", "--group-size=2"]
+        self.train(*flags, ranks=2, code=1, **options)
+        self.assertRegex(self.output, "all_reduce at .* would reach only one of the replica groups")
+        actual = self.train(*flags, ranks=2, sums_in_step=False, **options)
         for result in (actual, expected):
             # `validate` runs in one group, whose sampler pads less.
             result["logs"].pop()

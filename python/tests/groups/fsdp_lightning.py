@@ -27,11 +27,12 @@ FAULTS = Faults(".")
 
 
 class Model(lightning.LightningModule):
-    def __init__(self, dropout, sgd):
+    def __init__(self, dropout, sgd, sums_in_step):
         super().__init__()
         self.layers = nn.Sequential(nn.Dropout(dropout), nn.Linear(6, 8), nn.Tanh(), nn.Linear(8, 4))
         self.total = SumMetric()
         self.sgd = sgd
+        self.sums_in_step = sums_in_step
         self.is_sharded = False
         self.history = []
 
@@ -59,7 +60,8 @@ class Model(lightning.LightningModule):
     def training_step(self, batch):
         FAULTS.reach("forward", self.global_step)
         # Unlike a hook, a step has only its own member's values, and may sum them.
-        dist.all_reduce(torch.ones(1))
+        if self.sums_in_step:
+            dist.all_reduce(torch.ones(1))
         return self.loss("loss", batch)
 
     def validation_step(self, batch, batch_idx):
@@ -101,7 +103,7 @@ def loader(count, shuffle):
     return DataLoader(TensorDataset(inputs, inputs[:, :4].argmax(1)), batch_size=2, shuffle=shuffle)
 
 
-def main(layout=(2, 1), dropout=0.0, sgd=False, distributed=True, resume=None, **changes):
+def main(layout=(2, 1), dropout=0.0, sgd=False, distributed=True, resume=None, sums_in_step=True, **changes):
     lightning.seed_everything(0)
     settings = {
         "strategy": ModelParallelStrategy(*layout, save_distributed_checkpoint=distributed),
@@ -114,7 +116,7 @@ def main(layout=(2, 1), dropout=0.0, sgd=False, distributed=True, resume=None, *
         "callbacks": ModelCheckpoint("out", "{step}", monitor="val_loss", save_top_k=2, save_last=True),
     }
     trainer = Trainer(accelerator="cpu", **settings | changes)
-    model = Model(dropout, sgd)
+    model = Model(dropout, sgd, sums_in_step)
     trainer.fit(model, loader(17, shuffle=True), loader(5, shuffle=False), ckpt_path=resume)
     weights = {name: value.full_tensor() for name, value in model.state_dict().items()}
     best = trainer.validate(model, loader(5, shuffle=False), ckpt_path="best", verbose=False)

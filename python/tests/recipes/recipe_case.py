@@ -43,6 +43,13 @@ def kill(point, step):
     return {"point": point, "step": step, "only_first": True, "whole_rank": False}
 
 
+def with_zero(recipe, stage):
+    """Add a DeepSpeed configuration that leaves the optimizer, the schedule and the clipping to the trainer."""
+    automatic = dict.fromkeys(("train_batch_size", "gradient_accumulation_steps", "gradient_clipping"), "auto")
+    precisions = {name: {"enabled": "auto"} for name in ("bf16", "fp16")}
+    return recipe | {"deepspeed": {**automatic, **precisions, "zero_optimization": {"stage": stage}}}
+
+
 def files(folder):
     paths = (str(path.relative_to(folder / "out")) for path in folder.glob("out/**/*"))
     return {path for path in paths if not PROCESS_FILES.search(path)}
@@ -193,6 +200,26 @@ class RecipeTest(unittest.TestCase):
         self.assertNotIn("falling back", output)
         self.assert_matches(killed, adapted, tolerance=0)
         return (adapted / "output").read_text()
+
+    def assert_deepspeed_matches_stock(self, recipe):
+        """Compare ZeRO-2 on replicas and ZeRO-3 in a group with DDP, whose arithmetic they have, and through a kill."""
+        expected = weights(self.run_stock(recipe, 2))
+        for stage, options in ((2, ["--nproc=2"]), (3, ["--nproc=2", "--group-size=2"])):
+            adapted = self.project(with_zero(recipe, stage))
+            self.assertEqual(self.adapt(adapted, *options).count(f"ZeRO stage {stage} as"), 1)
+            torch.testing.assert_close(weights(adapted), expected, atol=TOLERANCE, rtol=0)
+            killed = self.project(with_zero(recipe, stage))
+            self.adapt(killed, *options, kills=[kill("step", 3)])
+            self.assert_matches(killed, adapted, tolerance=0)
+
+    def assert_deepspeed_layouts_agree(self, recipe):
+        """Compare replicas with a group in bfloat16, in which both must save their weights."""
+        replicas = self.run_undisturbed(with_zero(recipe, 2), "--shards=2")
+        group = self.run_undisturbed(with_zero(recipe, 3), "--nproc=2", "--group-size=2")
+        self.assertEqual(weights(group).keys(), weights(replicas).keys())
+        self.assertLess(update_difference(group, replicas), MAX_UPDATE_DIFFERENCE)
+        for folder in (replicas, group):
+            self.assertEqual({tensor.dtype for tensor in weights(folder).values()}, {torch.bfloat16})
 
     def assert_refused(self, recipe, pattern, **variables):
         self.assertRegex(self.adapt(self.project(recipe), code=1, **variables), f"--adapt does not support .*{pattern}")

@@ -87,7 +87,13 @@ class AxolotlTest(RecipeTest):
         recipe = DEFAULTS | FSDP | {"fsdp_config": FSDP["fsdp_config"] | loading, "optimizer": "adamw_torch_fused"}
         self.assert_matches_stock_in_bfloat16(recipe, "--group-size=2")
 
+    def test_deepspeed(self):
+        self.assert_deepspeed_matches_stock(SFT | {"adapter": None})
+
+    def test_deepspeed_with_lora_in_bfloat16(self):
+        self.assert_deepspeed_layouts_agree(DEFAULTS)
+
     def test_unsupported_options_are_named(self):
-        zero = {"zero_optimization": {"stage": 3}}
-        self.assert_refused(SFT | {"deepspeed": zero}, "ZeRO stage 3 with .*fsdp_version: 2.*after_forward: true")
+        zero = {"zero_optimization": {"stage": 3, "offload_param": {"device": "cpu"}}}
+        self.assert_refused(SFT | {"deepspeed": zero}, "DeepSpeed's offloading")
         self.assert_refused(SFT | {"balance_labels": True}, "balance_labels")

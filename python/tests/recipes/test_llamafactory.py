@@ -97,6 +97,12 @@ class LlamaFactoryTest(RecipeTest):
             SFT | {"finetuning_type": "full"} | settings, FSDP_STATE_DICT_TYPE="FULL_STATE_DICT"
         )
 
+    def test_deepspeed(self):
+        self.assert_deepspeed_matches_stock(SFT | {"finetuning_type": "full"})
+
+    def test_deepspeed_with_lora_in_bfloat16(self):
+        self.assert_deepspeed_layouts_agree(SFT | {"bf16": True})
+
     def test_check_passes_and_leaves_the_output_folder_unchanged(self):
         folder = self.run_undisturbed(SFT | {"lora_dropout": 0.1})
         before = contents(folder)
@@ -105,8 +111,8 @@ class LlamaFactoryTest(RecipeTest):
         self.assertEqual(contents(folder), before)
 
     def test_unsupported_options_are_named(self):
-        zero = {"zero_optimization": {"stage": 2}}
-        self.assert_refused(SFT | {"deepspeed": zero}, "ZeRO stage 2 with FSDP2 .*reshard_after_forward: false")
+        zero = {"zero_optimization": {"stage": 2, "offload_optimizer": {"device": "cpu"}}}
+        self.assert_refused(SFT | {"deepspeed": zero}, "DeepSpeed's offloading")
         self.assert_refused(DPO | {"pref_bco_weight": 0.5}, "pref_bco_weight")
         self.assert_refused(SFT | {"stage": "kto"}, "stage: kto")
         self.assert_refused(SFT, "Ray", USE_RAY="1")

@@ -17,6 +17,7 @@ from muster._adapt.deepspeed.translation import Adam, Schedule
 from muster._adapter.main_process import is_first, takes_part_in_saving, warn
 from muster._adapter.refusals import reject
 from muster._host.console import print_line
+from muster._scan.exclusions import instance_dict
 from muster.transformers import TrainerMixin
 
 internals.TRANSFORMERS.require(Trainer, *internals.DEEPSPEED_METHODS)
@@ -134,8 +135,8 @@ class DeepSpeedMixin(TrainerMixin):
             return dict(state) if module in (model, self.model) else stock(module, *args, **kwargs)
 
         self.accelerator.get_state_dict = get_state_dict
-        vars(model)["state_dict"] = lambda *_, **__: dict(state)
-        vars(self.model)["state_dict"] = model.state_dict
+        for module in (model, self.model):
+            instance_dict(module)["state_dict"] = lambda *_, **__: dict(state)
         if self.args.bf16 and isinstance(model, PreTrainedModel):
             # `save_pretrained` writes this into config.json. The class is the one that FSDP has created.
             type(model).dtype = torch.bfloat16
