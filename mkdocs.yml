@@ -152,6 +152,7 @@ nav:
       - Training:
           - muster.Run: reference/pytorch.md
           - Frameworks: reference/frameworks.md
+          - DeepSpeed configurations: reference/deepspeed.md
           - GPUs and sharded models: reference/replica-groups.md
           - Traffic between machines: reference/traffic.md
           - Checkpoints: reference/checkpoints.md

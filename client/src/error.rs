@@ -44,6 +44,13 @@ impl Error {
     pub fn is_unsupported(&self) -> bool {
         matches!(self, Self::Refused { code, .. } if *code == Code::Unimplemented)
     }
+
+    /// Whether the coordinator has refused the caller's login or role.
+    #[must_use]
+    pub fn is_login_refused(&self) -> bool {
+        let codes = [Code::Unauthenticated, Code::PermissionDenied];
+        matches!(self, Self::Refused { code, .. } if codes.contains(code))
+    }
 }
 
 fn format_no_answer(timeout: Duration, attempts: &[(String, String)], hint: &str) -> String {

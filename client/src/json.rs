@@ -74,6 +74,7 @@ pub fn node(node: &v1::NodeView) -> Value {
         "capacity": node.capacity.map(capacity),
         "allocated": capacity(node.allocated.unwrap_or_default()),
         "labels": node.labels,
+        "temporary": node.is_temporary,
         "incarnation": node.incarnation,
         "last_seen_ms_ago": node.last_seen_ms_ago,
         "draining": node.draining,
@@ -158,7 +159,7 @@ fn machine(machine: &v1::MachineUse) -> Value {
 }
 
 /// Returns a job's state for display. A `running` job whose ranks are not known to be working is
-/// `waiting`, `unreachable` or `storing` instead.
+/// `waiting`, `unreachable`, `pulling` or `storing` instead.
 #[must_use]
 pub fn status(job: &v1::JobView) -> &str {
     if job.inactive_status.is_empty() {

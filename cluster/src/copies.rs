@@ -1,5 +1,6 @@
 //! Decides where the files of a checkpoint are kept if its folder is not shared: on two machines,
-//! for as long as the job lists the checkpoint. `cleanup` decides about all other files.
+//! for as long as the job lists the checkpoint. One of them must be a machine that lasts. `cleanup`
+//! decides about all other files.
 
 mod cleanup;
 
@@ -16,6 +17,9 @@ pub const NUM_COPIES: usize = 2;
 /// The name of the coordinators as a holder. No worker can have it.
 pub const COORDINATORS: &str = "(coordinators)";
 
+/// The only holder of a file whose copies are all gone. No worker can have this name either.
+pub const LOST: &str = "(lost)";
+
 /// An online worker, or the coordinators together, as a place for one job's files.
 #[derive(Clone, Debug, Default)]
 pub struct Holder {
@@ -29,12 +33,33 @@ pub struct Holder {
     pub accepts_copies: bool,
     /// Whether it is drained or shutting down. Its files can be copied, but do not count.
     pub is_leaving: bool,
+    /// Whether it may vanish with its disk, together with other such holders.
+    pub is_temporary: bool,
+    /// Whether copies to it have been failing, so that another holder is needed in the meantime.
+    pub is_failing: bool,
 }
 
 impl Holder {
     fn host(&self) -> Option<&str> {
         self.machine.split('/').next()
     }
+
+    /// Whether a copy on `other` adds nothing to one on this holder. A temporary worker's files go
+    /// with the worker, even if its machine stays.
+    #[must_use]
+    pub fn shares_fate_with(&self, other: &Self) -> bool {
+        self.machine == other.machine && self.is_temporary == other.is_temporary
+    }
+}
+
+fn has_lasting(holders: &[&Holder]) -> bool {
+    holders.iter().any(|holder| !holder.is_temporary)
+}
+
+/// Whether all copies of a file are gone.
+#[must_use]
+pub fn is_lost(holders: &[String]) -> bool {
+    holders == [LOST]
 }
 
 /// The changes that a job's files need.
@@ -84,16 +109,35 @@ pub fn destinations<'a>(
 ) -> impl Iterator<Item = &'a Holder> {
     let source = existing.first().map_or("", |holder| &holder.name);
     let (before, after) = holders.split_at(holders.partition_point(|it| *it.name <= *source));
+    let needs_lasting = !has_lasting(existing);
     let tiers = [(false, false), (false, true), (true, false), (true, true)];
-    tiers.into_iter().flat_map(move |tier| {
+    let tiers = [false, true].into_iter().flat_map(move |is_unsafe| {
+        tiers.map(|(shares_host, is_coordinators)| (is_unsafe, shares_host, is_coordinators))
+    });
+    tiers.flat_map(move |tier| {
         after.iter().chain(before).filter(move |holder| {
+            let is_unsafe = needs_lasting && holder.is_temporary;
             let shares_host = existing.iter().any(|it| it.host() == holder.host());
-            (shares_host, holder.name == COORDINATORS) == tier
+            (is_unsafe, shares_host, holder.name == COORDINATORS) == tier
                 && holder.accepts_copies
                 && !holder.is_leaving
-                && existing.iter().all(|it| it.machine != holder.machine)
+                && existing.iter().all(|it| !it.shares_fate_with(holder))
         })
     })
+}
+
+/// Returns the holders that must get a copy of a file, of which `counted` are not enough.
+fn next_copies<'a>(job: &Job, counted: &[&Holder], holders: &'a [Holder]) -> Vec<&'a Holder> {
+    let candidates = || destinations(counted, holders);
+    if has_lasting(counted) {
+        // Each new machine of a pool would otherwise fetch the files of all finished jobs.
+        let is_useful = |holder: &&Holder| job.has_world() || !holder.is_temporary;
+        return Vec::from_iter(candidates().find(is_useful));
+    }
+    let lasting = candidates().find(|holder| !holder.is_temporary);
+    let needs_substitute = counted.len() < NUM_COPIES && lasting.is_none_or(|it| it.is_failing);
+    let substitute = candidates().find(|holder| needs_substitute && holder.is_temporary);
+    lasting.into_iter().chain(substitute).collect()
 }
 
 /// Returns the copies, removals and records that a job's files in one folder need. `holders` are
@@ -110,10 +154,10 @@ pub fn plan(job: &Job, folder: FolderId, holders: &[Holder]) -> Plan {
         if sources.is_empty() {
             continue;
         }
-        sources.sort_by_key(|holder| !file.holders.contains(&holder.name));
+        sources.sort_by_key(|holder| (holder.is_temporary, !file.holders.contains(&holder.name)));
         let mut counted: Vec<&Holder> = Vec::new();
         for holder in sources.iter().filter(|holder| !holder.is_leaving) {
-            if counted.len() < NUM_COPIES && counted.iter().all(|it| it.machine != holder.machine) {
+            if counted.len() < NUM_COPIES && counted.iter().all(|it| !it.shares_fate_with(holder)) {
                 counted.push(holder);
             }
         }
@@ -122,21 +166,22 @@ pub fn plan(job: &Job, folder: FolderId, holders: &[Holder]) -> Plan {
             relieve_coordinators(&file.name, &mut counted, holders, &mut plan);
         }
         let mut names: Vec<String> = counted.iter().map(|holder| holder.name.clone()).collect();
-        if counted.len() < NUM_COPIES {
-            let destination = destinations(&counted, holders).next();
+        let is_complete = counted.len() == NUM_COPIES && has_lasting(&counted);
+        if !is_complete {
             plan.is_incomplete = true;
-            plan.copies
-                .extend(destination.map(|holder| (file.name.clone(), holder.name.clone())));
+            for holder in next_copies(job, &counted, holders) {
+                plan.copies.push((file.name.clone(), holder.name.clone()));
+            }
             // A holder that is offline may return with its copy.
             let has_lost = |name: &String| {
                 let online = holders.iter().find(|holder| holder.name == *name);
-                online.is_some_and(|holder| !has_file(&holder))
+                name == LOST || online.is_some_and(|holder| !has_file(&holder))
             };
             names.extend(file.holders.iter().filter(|name| !has_lost(name)).cloned());
         }
         names.sort();
         names.dedup();
-        if names == file.holders && counted.len() == NUM_COPIES && job.has_ended() {
+        if names == file.holders && is_complete && job.has_ended() {
             // Workers keep the files that their ranks have restored.
             let surplus = sources.iter().filter(|it| !names.contains(&it.name));
             plan.removals
@@ -164,8 +209,8 @@ fn rescue_abandoned(job: &Job, folder: FolderId, holders: &[Holder], plan: &mut 
     }
 }
 
-/// Moves the coordinators' copy of a file to a worker, if one is a better place for it. `counted`
-/// are the holders whose copies count.
+/// Moves the coordinators' copy of a file to a lasting worker, if one is a better place for it.
+/// `counted` are the holders whose copies count.
 fn relieve_coordinators<'a>(
     file: &str,
     counted: &mut [&'a Holder],
@@ -179,7 +224,7 @@ fn relieve_coordinators<'a>(
     let mut others = counted.to_vec();
     others.remove(position);
     let better = destinations(&others, holders).take_while(|it| it.name != COORDINATORS);
-    let better: Vec<&Holder> = better.collect();
+    let better: Vec<&Holder> = better.filter(|it| !it.is_temporary).collect();
     if let Some(worker) = better.iter().find(|it| it.files.contains(file)) {
         counted[position] = worker;
     } else {

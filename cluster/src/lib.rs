@@ -38,6 +38,7 @@ pub mod ids;
 pub mod job;
 pub mod partition;
 pub mod policy;
+pub mod pools;
 pub mod quantity;
 pub mod response;
 pub mod response_cache;

@@ -35,13 +35,16 @@ pub use job_files::{EarlierFolders, JobFiles, RecordedProgress, folder_name, is_
 pub use ledger::LedgerEntry;
 pub use manifest::{FileRef, FoundCheckpoints, Manifest, Provenance};
 pub use outcome::{Outcome, OutcomeKind, ProgramFailure, StopReason, StopSignal};
-pub use outputs::{JobOutputs, OUTPUTS_PREFIX, OutputsRecord, STORING_OUTPUTS, StoredOutputs};
+pub use outputs::{
+    JobOutputs, OUTPUTS_PREFIX, OutputsRecord, STORING_OUTPUTS, StoredOutputs,
+    generation_of_archive,
+};
 pub use queue::{Eviction, QueueState};
 pub use revision::Revision;
 pub(crate) use usage::Charge;
 pub use usage::{Account, Usage};
 pub use wall_clock::{ClockStep, Shift, WallClock};
-pub use work_folders::WorkFolderState;
+pub use work_folders::{EarlierOutputs, WorkFolderState};
 pub use world::{
     CatchUp, DeviceLocation, Placement, RankRecovery, RecoveryPlan, SuspectShards, World,
 };
@@ -51,6 +54,9 @@ pub use world::{
 pub struct ClusterState {
     /// The cluster's id, unless it is that of the coordinators' Raft group.
     pub cluster_id: Option<[u8; 16]>,
+    /// The wall-clock time at which the state was last restored from a backup. Each member of the
+    /// restored group has its own value, so no command may depend on it.
+    pub restored_ms: Option<u64>,
     /// The jobs by name. Clones of the state share unchanged jobs. The caller may remove ended
     /// jobs, but must restore a job before applying a command that refers to it.
     pub jobs: BTreeMap<JobName, Arc<Job>>,

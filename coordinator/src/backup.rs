@@ -273,7 +273,8 @@ pub fn restore(
     // new one, despite having different votes and log entries.
     identity.cluster_id = restored_cluster_id(identity.cluster_id, hash);
     let initial_members: Vec<ReplicaId> = identity.initial_members.keys().copied().collect();
-    let snapshot = snapshot.for_new_group(identity.cluster_id, &identity.initial_members);
+    let now_ms = crate::system::wall_ms();
+    let snapshot = snapshot.for_new_group(identity.cluster_id, &identity.initial_members, now_ms);
     snapshots::write(&snapshots, info.index, &snapshot, &Disk::default())?;
     let snapshot_meta = SnapshotMeta {
         index: info.index,

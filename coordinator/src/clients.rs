@@ -313,7 +313,7 @@ impl Clients for ClientsService {
     ) -> Result<Response<v1::ListNodesReply>, Status> {
         let caller = Principal::of(&request)?;
         let sees_all_jobs = caller.can_access_job_of("");
-        let (mut nodes, bucket, all_jobs, cluster_id) = self
+        let mut reply = self
             .driver
             .read(Consistency::of(&request), move |coordinator, now| {
                 let mut nodes = coordinator.node_views(now);
@@ -329,26 +329,32 @@ impl Clients for ClientsService {
                 }
                 lists::qualify_jobs(&mut nodes, coordinator, &caller);
                 let all_jobs = (!sees_all_jobs).then(|| lists::count_jobs(coordinator));
-                (
+                let cluster_id = (!coordinator.is_id_pending()).then(|| coordinator.cluster_id());
+                v1::ListNodesReply {
                     nodes,
-                    coordinator.checkpoint_bucket().map(str::to_owned),
                     all_jobs,
-                    (!coordinator.is_id_pending()).then(|| coordinator.cluster_id().to_vec()),
-                )
+                    cluster_id: cluster_id.map(Vec::from).unwrap_or_default(),
+                    checkpoint_bucket: coordinator
+                        .checkpoint_bucket()
+                        .unwrap_or_default()
+                        .to_owned(),
+                    restored_ms: coordinator.state().restored_ms,
+                    // The report names other users' jobs.
+                    pools: coordinator
+                        .pools_report()
+                        .filter(|_| sees_all_jobs)
+                        .cloned(),
+                    ..v1::ListNodesReply::default()
+                }
             })
             .await?;
         if sees_all_jobs {
-            self.records.add_unknown_files(&mut nodes);
+            self.records.add_unknown_files(&mut reply.nodes);
         }
-        Ok(Response::new(v1::ListNodesReply {
-            nodes,
-            all_jobs,
-            cluster_id: cluster_id.unwrap_or_default(),
-            coordinator_pid: std::process::id(),
-            now_ms: crate::system::wall_ms(),
-            hooks_told_ms: self.delivered.get(),
-            checkpoint_bucket: bucket.unwrap_or_default(),
-        }))
+        reply.coordinator_pid = std::process::id();
+        reply.now_ms = crate::system::wall_ms();
+        reply.hooks_told_ms = self.delivered.get();
+        Ok(Response::new(reply))
     }
 
     /// Makes a job's ranks write their stack traces to the job's log.

@@ -25,6 +25,9 @@ use crate::system::wall_ms;
 /// Maximum number of calls queued for the driver.
 const MAX_QUEUED_CALLS: usize = 1024;
 
+/// The number of lost files that may wait for the hooks. A hook's own queue is no longer.
+const MAX_QUEUED_LOSSES: usize = 1024;
+
 /// Maximum number of frames from other Raft members queued for the driver. They take priority over
 /// calls.
 const MAX_QUEUED_FRAMES: usize = 256;
@@ -221,6 +224,8 @@ pub(crate) struct Handle {
     pub(crate) wall_ms: Arc<AtomicU64>,
     /// Notified when a job starts to wait for its outputs to be stored.
     pub(crate) outputs_due: Arc<Notify>,
+    /// Receives each job that has lost files, with a description.
+    pub(crate) lost_files: broadcast::Sender<(String, String)>,
     pub(crate) disk: Disk,
 }
 
@@ -260,6 +265,7 @@ impl Handle {
             acks,
             wall_ms: Arc::new(AtomicU64::new(wall_ms())),
             outputs_due: Arc::default(),
+            lost_files: broadcast::Sender::new(MAX_QUEUED_LOSSES),
             disk,
         };
         (

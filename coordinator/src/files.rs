@@ -9,7 +9,8 @@
 //!    coordinators.
 //! 5. `records`: the manifests that workers keep beside the files, for a log that has lost them.
 //! 6. `outputs`: the leader's task that has the outputs of finished programs stored.
-//! 7. `only_copies`: the files that would be lost with some workers.
+//! 7. `only_copies`: the files that would be lost with some workers; `unlisted`: those that no job
+//!    lists. `losses`: the leader's task that reports the files that are gone.
 //!
 //! `disk_use` measures and removes jobs, and `deletions` has each machine delete their files.
 //! `retention_plan` chooses the jobs that retention removes. Before a removal, `inspection` looks
@@ -19,6 +20,7 @@ mod deletions;
 mod directory;
 mod disk_use;
 mod inspection;
+mod losses;
 mod mirror;
 mod only_copies;
 mod outputs;
@@ -27,6 +29,7 @@ mod records;
 mod repair;
 mod retention_plan;
 mod service;
+mod unlisted;
 mod upload;
 
 use std::path::Path;
@@ -73,6 +76,7 @@ pub(crate) fn open(
     };
     let outputs = outputs::run(driver.clone(), directory.clone(), logs.clone());
     let repair = repair::run(driver.clone(), directory.clone(), mirror.clone(), logs);
+    let losses = losses::run(driver.clone(), directory.clone(), mirror.clone());
     let maintenance = mirror.clone().maintain();
     let service = FilesService {
         disk_use,
@@ -82,6 +86,6 @@ pub(crate) fn open(
         gate,
     };
     (service, async {
-        tokio::join!(outputs, repair, maintenance, deletion);
+        tokio::join!(outputs, repair, losses, maintenance, deletion);
     })
 }

@@ -113,9 +113,13 @@ pub(crate) async fn watch(
     let mut conditions = Conditions::default();
     // Empty unless this coordinator is the leader.
     let mut queues = Vec::new();
+    let mut lost_files = driver.lost_files.subscribe();
     loop {
         let message = tokio::select! {
             Some(event) = hook_events.recv() => Message::from_event(&event),
+            Ok((job, text)) = lost_files.recv() => {
+                Some(Message::new(Trigger::FileLost, wall_ms(), &job, &text))
+            }
             _ = ticks.tick() => None,
         };
         if !driver.leadership().borrow().is_leader {
@@ -153,14 +157,18 @@ pub(crate) async fn watch(
                 coordinator.node_views(now),
                 (reachable.count() + 1, voters.len()),
                 coordinator.checkpoint_failures(),
+                coordinator
+                    .pools_report()
+                    .map(|it| it.kept_machines.clone()),
             )
         });
-        let Ok((nodes, members, failures)) = snapshot.await else {
+        let Ok((nodes, members, failures, kept)) = snapshot.await else {
             continue;
         };
         let free = free_bytes(&data_folder).unwrap_or(u64::MAX);
         let mut messages = conditions.check(&nodes, members, free, wall_ms());
         messages.extend(conditions.check_checkpoints(&failures));
+        messages.extend(conditions.check_kept_machines(&kept.unwrap_or_default(), wall_ms()));
         for message in messages {
             queues.iter().for_each(|queue| queue.push(&message));
         }

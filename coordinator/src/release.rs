@@ -3,15 +3,17 @@
 
 use std::sync::Arc;
 
+use muster_cluster::access::{AccessCommand, Actor, RevokeTarget, Role, short_id};
 use muster_cluster::command::{Command, RemovalCommand};
-use muster_cluster::copies;
 use muster_cluster::ids::{JobName, WorkerName};
 use muster_cluster::state::FileRef;
+use muster_cluster::{copies, pools};
+use muster_coordinator_core::{Coordinator, Input};
 use muster_proto::{convert, v1};
 use tonic::Status;
 
 use crate::access::Principal;
-use crate::driver_handle::Handle;
+use crate::driver_handle::{Call, Handle};
 use crate::{removal, replies};
 
 /// The maximum length of a drain's reason.
@@ -64,8 +66,18 @@ pub(crate) async fn remove_worker(
         let message = format!("worker {worker} is online; stop it before you remove it");
         return Err(Status::failed_precondition(message));
     }
+    let name = worker.clone();
+    let login = driver.read_local(move |it, _| login_of_destroyed_machine(it, &name));
+    let login = login.await?;
     let command = removal::command(RemovalCommand::Worker(worker.clone()));
     driver.apply(id, caller.actor(), command).await?;
+    if let Some(id) = login {
+        let command = Command::Access(AccessCommand::Revoke {
+            target: RevokeTarget::Id(id),
+            keeps_credentials: false,
+        });
+        driver.apply(None, caller.actor(), command).await?;
+    }
     // After a failover, the client's retry gets the cached response above and continues here.
     for jobs in jobs_held_by(driver, request.worker)
         .await?
@@ -78,6 +90,31 @@ pub(crate) async fn remove_worker(
         driver.apply(None, None, command).await?;
     }
     Ok(())
+}
+
+/// Passes an autoscaler's report to the leader.
+pub(crate) async fn report_pools(
+    driver: &Handle,
+    mut report: v1::PoolsReport,
+) -> Result<(), Status> {
+    driver.leadership().borrow().require_leader()?;
+    let waiting_jobs = std::mem::take(&mut report.waiting_jobs).into_iter();
+    let stored_name = |job: String| JobName::from_reference(&job).map_or(job, |it| it.to_string());
+    report.waiting_jobs = waiting_jobs
+        .map(|(job, note)| (stored_name(job), note))
+        .collect();
+    Ok(driver.call(Call::Input(Input::Pools(report))).await?)
+}
+
+/// Returns the id of the login of a pool's machine. A copy of its disk could otherwise join. A login
+/// from after the worker went offline belongs to the next machine with that name.
+fn login_of_destroyed_machine(coordinator: &Coordinator, worker: &WorkerName) -> Option<String> {
+    pools::pool_of(worker.as_str(), &coordinator.cluster_tag())?;
+    let state = coordinator.state();
+    let actor = Actor::new(Role::Worker, worker.as_str());
+    let credential = state.access.valid_credential(&actor)?;
+    let is_new = coordinator.age_ms(credential.created_ms) < coordinator.silence_ms(worker);
+    (!is_new).then(|| short_id(&credential.key))
 }
 
 /// Returns the jobs that list a worker among the holders of a file.

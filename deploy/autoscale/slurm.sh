@@ -2,7 +2,7 @@
 # A provider for `muster autoscale` whose machines are Slurm allocations of one node.
 #
 # Variables for the pool's `env`:
-#   SBATCH_ARGS  options for sbatch, such as "--partition=spot --gpus=8 --time=12:00:00"
+#   SBATCH_ARGS  options for sbatch, such as "--partition=spot --gpus=8 --exclusive --mem=0"
 #   MUSTER       the command to run on the nodes (default: muster)
 #   WORKER_ARGS  more options for `muster worker`
 set -euo pipefail
@@ -27,6 +27,10 @@ create() {
         return
     fi
     read -ra options <<<"${SBATCH_ARGS:-}"
+    # An autoscaler may itself run in an allocation, whose limits and CPU binding must not be inherited.
+    for variable in "${!SLURM_@}" "${!SRUN_@}"; do
+        [[ $variable == SLURM_CONF* || $variable == SLURM_JWT || $variable == SLURM_CLUSTERS ]] || unset "$variable"
+    done
     # Slurm allows duplicate names. If two hosts submit one at once, `singleton` holds the second
     # back, and `list` shows it when the first has ended. A requeued job would have a used token.
     sbatch --output=%x.log --open-mode=append --signal=TERM@120 "${options[@]}" \
@@ -36,7 +40,7 @@ disk=$(mktemp -d) || exit
 chmod 755 "$disk"
 read -ra options <<<"$MUSTER_WORKER_ARGS ${WORKER_ARGS:-}"
 # Only job steps are signalled at the start of a preemption's grace time.
-srun --ntasks=1 --cpus-per-task="$SLURM_CPUS_ON_NODE" \
+srun --ntasks=1 --cpus-per-task="$SLURM_CPUS_ON_NODE" --cpu-bind=none \
     "${MUSTER:-muster}" worker "${options[@]}" --state "$disk/state" &
 trap '' TERM
 if ! wait $!; then

@@ -116,3 +116,112 @@ fn provider_that_hangs_is_killed_and_its_errors_hide_the_token() {
             .success()
     );
 }
+
+#[test]
+fn budget_stops_the_queue_and_an_edit_of_the_file_lifts_it() {
+    let keys = format!("max = 1\nenv.MUSTER = '{BINARY}'\n");
+    let provider = format!("{PROVIDERS}/local.sh");
+    let mut cluster = cluster_with_pool(&provider, &keys);
+    let file = cluster.sandbox.path().join("pools.toml");
+    let unlimited = fs::read_to_string(&file).unwrap();
+    let wait = "touch started; until [ -e proceed ]; do sleep 0.1; done";
+    let _ = cluster.run_ok(&["submit", "--name=first", "--", "sh", "-c", wait]);
+    let _ = cluster.run_ok(&["submit", "--name=second", "--", "true"]);
+    start_autoscaler(&mut cluster);
+    eventually(TIMEOUT, "the first job", || {
+        cluster
+            .sandbox
+            .path()
+            .join("started")
+            .exists()
+            .then_some(())
+    });
+
+    fs::write(
+        &file,
+        format!("{unlimited}max_machine_hours_per_day = 1e-6"),
+    )
+    .unwrap();
+    wait_for_log(&cluster, "used up until 00:00 UTC");
+    fs::write(cluster.sandbox.path().join("proceed"), "").unwrap();
+    wait_for_log(&cluster, "remove worker");
+    let second = cluster.json(&["show", "second", "--json"]);
+    assert_eq!(second["state"], "queued");
+    assert!(
+        second["reason"]
+            .as_str()
+            .unwrap()
+            .contains("pool p: max_machine_hours_per_day"),
+        "{second}"
+    );
+    eventually(TIMEOUT, "the machine's login to end", || {
+        cluster.run_ok(&["audit"]).contains("revoke").then_some(())
+    });
+
+    fs::write(&file, unlimited).unwrap();
+    let _ = cluster.run_ok(&["wait", "second"]);
+}
+
+#[test]
+fn kept_machine_is_reported_and_one_command_releases_it() {
+    let keys = format!("max = 1\nboot_timeout = '20s'\nenv.MUSTER = '{BINARY}'");
+    let mut cluster = cluster_with_pool(&format!("{PROVIDERS}/local.sh"), &keys);
+    let _ = cluster.run_ok(&[
+        "submit",
+        "--name=j",
+        "--",
+        "sh",
+        "-c",
+        "touch started; sleep 600",
+    ]);
+    start_autoscaler(&mut cluster);
+    eventually(TIMEOUT, "the job", || {
+        cluster
+            .sandbox
+            .path()
+            .join("started")
+            .exists()
+            .then_some(())
+    });
+    let name = cluster.json(&["nodes", "--json"])["worker"]
+        .as_str()
+        .unwrap()
+        .to_owned();
+    let release = ["autoscale", "pools.toml", "--release", &name];
+    assert!(
+        !cluster.run(&release).status.success(),
+        "a busy machine was destroyed"
+    );
+
+    let _ = cluster.run_ok(&["token", "revoke", "--worker", &name]);
+    wait_for_log(
+        &cluster,
+        &format!("warning: keeping {name}: it has been offline"),
+    );
+    assert!(
+        cluster
+            .run_ok(&["nodes"])
+            .contains(&format!("--release {name}"))
+    );
+    let _ = cluster.run_ok(&["cancel", "j"]);
+    let _ = cluster.run_ok(&release);
+    wait_for_log(&cluster, "remove worker");
+}
+
+#[test]
+fn autoscaler_reads_a_new_login_and_exits_without_one() {
+    let mut cluster = cluster_with_pool("provider", "max = 1");
+    write_script(&cluster, "provider", "");
+    start_autoscaler(&mut cluster);
+    wait_for_log(&cluster, "pool p has 0 machines");
+    let _ = cluster.run_ok(&["token", "revoke", "--user", "scaler"]);
+    cluster.log_in("scaler", "autoscaler");
+    cluster.submit("small.toml", &[]);
+    wait_for_log(&cluster, "create p-");
+    let _ = cluster.run_ok(&["token", "revoke", "--user", "scaler"]);
+    let child = cluster.children.last_mut().unwrap();
+    let status = eventually(TIMEOUT, "the autoscaler to exit", || {
+        child.try_wait().unwrap()
+    });
+    assert_eq!(status.code(), Some(1));
+}

@@ -9,6 +9,7 @@ mod fleet;
 mod outputs;
 mod release;
 mod replacement;
+mod temporary;
 
 use std::fs;
 

@@ -6,7 +6,8 @@
 //! 3. `ranks`: the requests of this worker's ranks.
 //! 4. `holder`: the stream on which the worker lists its files and receives orders.
 //! 5. `outputs`: reading the files that a program wrote; `stored_outputs`: keeping them.
-//!    `job_files`: the orders to measure or delete a job's files.
+//!    `unstored`: the record of those that are not kept yet.
+//! 6. `job_files`: the orders to measure or delete a job's files.
 
 mod holder;
 mod job_files;
@@ -16,6 +17,7 @@ mod peers;
 mod ranks;
 mod stored_outputs;
 mod transfers;
+mod unstored;
 mod wire;
 
 use std::sync::Arc;
@@ -85,6 +87,7 @@ impl Files {
         let transfers = Arc::new(Transfers::new(
             &self.worker,
             self.store.clone(),
+            unstored::Unstored::new(&self.launch.state_folder),
             leader,
             self.max_output_bytes,
         ));

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use muster_client::Client;
+use muster_cluster::state::generation_of_archive;
 use muster_cluster::text::format_count;
 use muster_program::snapshot::{hash_file, name_some};
 use muster_proto::{convert, v1};
@@ -135,7 +136,16 @@ pub async fn collect(
         .worlds
         .last()
         .map_or(&[][..], |world| &world.ranks[..]);
-    let mut versions = Versions::new();
+    let mut last_generations = BTreeMap::new();
+    for world in &ledger.worlds {
+        last_generations.extend(
+            world
+                .ranks
+                .iter()
+                .map(|rank| (rank.worker.as_str(), world.generation)),
+        );
+    }
+    let mut directories = Vec::new();
     for (number, worker) in workers.into_iter().enumerate() {
         let report_missing = |problem: String, problems: &mut Vec<String>| {
             // A job on spot machines loses workers as a matter of course.
@@ -152,6 +162,8 @@ pub async fn collect(
             job,
             view: &view,
             worker,
+            last_generation: last_generations[worker],
+            program_folder: folder,
         };
         match source
             .fetch(is_online, &into, &mut collected.problems)
@@ -165,17 +177,14 @@ pub async fn collect(
                 Ok(()) => collected.shared_workers.push(worker.to_owned()),
                 Err(problem) => report_missing(problem, &mut collected.problems),
             },
-            Ok(Fetched::Files { files, .. }) => {
-                for (name, staged) in files {
-                    versions.entry(name).or_default().push((worker, staged));
-                }
-            }
+            Ok(Fetched::Files { files, summary }) => directories.push((worker, files, summary)),
             Err(error) => {
                 let problem = format!("cannot get the files on worker {worker}: {error}");
                 collected.problems.push(problem);
             }
         }
     }
+    let versions = newest_versions(&directories);
     durable::sync_tree(staging.path()).map_err(failed)?;
     for (name, staged) in merge(&versions).map_err(failed)? {
         match place(staged, destination, &name, may_overwrite) {
@@ -188,6 +197,26 @@ pub async fn collect(
     }
     durable::sync_names(destination, &collected.files).map_err(failed)?;
     Ok(collected)
+}
+
+/// Returns the copies of each file, without those that a script has taken along to another worker.
+fn newest_versions<'a>(directories: &[(&'a str, Staged, OutputsSummary)]) -> Versions<'a> {
+    let mut versions = Versions::new();
+    for (worker, files, summary) in directories {
+        let successors = directories
+            .iter()
+            .filter(|(other, _, it)| other != worker && it.continues(summary));
+        let successors = Vec::from_iter(successors.map(|(_, files, _)| files));
+        for (name, staged) in files {
+            if successors.iter().all(|files| !files.contains_key(name)) {
+                versions
+                    .entry(name.clone())
+                    .or_default()
+                    .push((*worker, staged.clone()));
+            }
+        }
+    }
+    versions
 }
 
 /// Creates a temporary folder on the destination's disk, but not the destination, which may stay
@@ -231,10 +260,10 @@ fn check_shared(summary: &OutputsSummary, worker: &str, folder: &str) -> Result<
 
 /// The reply of one worker.
 enum Fetched {
-    /// The files that were unpacked and verified, and the id of their working directory.
+    /// The files that were unpacked and verified.
     Files {
         files: Staged,
-        directory_id: u64,
+        summary: OutputsSummary,
     },
     NoWorkFolder(OutputsSummary),
     /// The worker is offline, and has stored nothing.
@@ -253,6 +282,9 @@ struct Source<'a> {
     job: &'a str,
     view: &'a v1::JobView,
     worker: &'a str,
+    /// The last world with a rank on the worker.
+    last_generation: u64,
+    program_folder: &'a str,
 }
 
 impl Source<'_> {
@@ -268,7 +300,12 @@ impl Source<'_> {
         let worker = self.worker;
         let entries = view.outputs.iter().rev().filter(|it| it.worker == worker);
         let entries: Vec<&v1::StoredOutputs> = entries.collect();
-        let is_current = view.outcome.is_some() && !view.is_storing_outputs;
+        // A suspended script has stored its outputs too.
+        let newest = entries
+            .first()
+            .and_then(|it| generation_of_archive(&it.file.as_ref()?.name));
+        let has_newest = newest.is_some_and(|generation| generation.0 >= self.last_generation);
+        let is_current = has_newest || view.outcome.is_some() && !view.is_storing_outputs;
         let is_stored = is_current && entries.first().is_some_and(|it| it.problem.is_empty());
         let mut result = if is_online {
             tokio::select! {
@@ -279,14 +316,19 @@ impl Source<'_> {
             Ok(Fetched::Offline)
         };
         let live_id = match &result {
-            Ok(Fetched::Files { directory_id, .. }) => Some(*directory_id),
+            Ok(Fetched::Files { summary, .. }) => Some(summary.directory_id),
             _ => None,
         };
+        if live_id.is_none()
+            && let Some(summary) = self.recorded_program_folder()
+        {
+            result = Ok(Fetched::NoWorkFolder(summary));
+        }
         // The job wrote no files on this worker.
         if is_stored && entries[0].file.is_none() && live_id.is_none() {
             result = Ok(Fetched::Files {
                 files: Staged::new(),
-                directory_id: entries[0].directory_id,
+                summary: OutputsSummary::default(),
             });
         }
         for (age, &stored) in entries.iter().enumerate() {
@@ -314,6 +356,19 @@ impl Source<'_> {
             }
         }
         result
+    }
+
+    /// Returns the worker's last report, if the job ran in the program's folder there. The worker's
+    /// name may belong to another machine by now.
+    fn recorded_program_folder(&self) -> Option<OutputsSummary> {
+        let origin = serde_json::from_str(self.view.program_folders.get(self.worker)?).ok()?;
+        let summary = OutputsSummary {
+            program_folder: ProgramFolder::Found(origin),
+            ..OutputsSummary::default()
+        };
+        check_shared(&summary, self.worker, self.program_folder)
+            .is_ok()
+            .then_some(summary)
     }
 
     /// Returns once the worker misses its heartbeats, long before a request to it would time out.
@@ -410,7 +465,7 @@ fn unpack(
     let files = names.iter().map(|name| (name.clone(), into.join(name)));
     Ok(Fetched::Files {
         files: files.collect(),
-        directory_id: summary.directory_id,
+        summary,
     })
 }
 

@@ -18,6 +18,9 @@ pub(crate) struct PackOutputs {
     /// The URL at which to store the archive
     #[arg(long)]
     bucket: Option<String>,
+    /// Include the files that the job has written to this machine's copy of its project
+    #[arg(long)]
+    include_project_copy: bool,
 }
 
 impl PackOutputs {
@@ -32,6 +35,7 @@ impl PackOutputs {
             prefix,
             max_bytes: self.max_bytes,
             bucket: self.bucket.as_deref(),
+            includes_project_copy: self.include_project_copy,
         };
         request.answer(out)
     }

@@ -12,7 +12,7 @@ use crate::failure::Failure;
 #[derive(Debug, Default, PartialEq, Args)]
 pub(crate) struct ImageOptions {
     /// Run in this container image, with Apptainer. It needs Python and PyTorch, but not Muster
-    #[arg(long, value_name = "NAME[:TAG]", conflicts_with = "requirements")]
+    #[arg(long, value_name = "NAME[:TAG]")]
     image: Option<ImageReference>,
     /// Make a path of the machine available in the image; may be repeated. The working directory is
     /// always mounted
@@ -23,6 +23,13 @@ pub(crate) struct ImageOptions {
 impl ImageOptions {
     pub(crate) fn is_set(&self) -> bool {
         self.image.is_some()
+    }
+
+    /// Returns these options for another `muster run`.
+    pub(crate) fn to_arguments(&self) -> Vec<String> {
+        let image = self.image.iter().map(|image| format!("--image={image}"));
+        let mounts = self.mount.iter().map(|mount| format!("--mount={mount}"));
+        image.chain(mounts).collect()
     }
 
     /// Returns an environment that consists of the image, if there is one.
@@ -42,7 +49,7 @@ pub(super) fn check_local_runtime(spec: &JobSpec) -> Result<(), Failure> {
     }
     Err(Failure::bad_input(format!(
         "an image needs {RUNTIME} on the PATH; install it, e.g. with `conda install -c conda-forge \
-         {RUNTIME}`"
+         {RUNTIME}`, or on Ubuntu 24.04 and later from its .deb package"
     )))
 }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use muster_cluster::copies;
 use muster_cluster::partition::format_bytes;
 use muster_cluster::state::STORING_OUTPUTS;
 use muster_proto::{JobState, v1};
@@ -16,7 +17,10 @@ pub(crate) fn lines(job: &v1::JobView) -> Vec<String> {
     }
     let archives = job.outputs.iter().filter_map(|stored| {
         let worker = &stored.worker;
-        let file = stored.file.as_ref()?;
+        let file = stored
+            .file
+            .as_ref()
+            .filter(|it| !copies::is_lost(&it.holders))?;
         let place = if file.holders.is_empty() {
             format!("in {}", stored.folder)
         } else {
@@ -28,22 +32,62 @@ pub(crate) fn lines(job: &v1::JobView) -> Vec<String> {
     archives.chain(warnings(job)).collect()
 }
 
-/// Returns a warning for each worker whose outputs would not all survive the loss of one machine.
+/// Returns a warning for each of a job's files that is lost, or could easily be.
 pub(crate) fn warnings(job: &v1::JobView) -> impl Iterator<Item = String> {
     let entries = job.outputs.iter().map(|stored| (&stored.worker, stored));
     let newest: BTreeMap<_, _> = entries.collect();
-    newest.into_values().filter_map(|stored| {
+    let outputs = newest.into_values().filter_map(|stored| {
         let name = &job.job;
         let worker = &stored.worker;
         let problem = match stored.file.as_ref().map(|file| &file.holders[..]) {
+            Some(holders) if copies::is_lost(holders) => {
+                let text = format!(
+                    "warning: the outputs of {worker} were lost with the machines that kept them"
+                );
+                return Some(escape_control_chars(&text));
+            }
             _ if !stored.problem.is_empty() => describe_problem(stored),
+            Some(holders @ [_, _, ..]) if are_temporary(holders, job) => {
+                format!("the outputs of {worker} are stored only on temporary machines")
+            }
             Some([only]) => format!("the outputs of {worker} are stored only on {only}"),
             _ => return None,
         };
         Some(escape_control_chars(&format!(
             "warning: {problem}; run `muster download {name}` while that machine is online"
         )))
-    })
+    });
+    outputs.chain(checkpoint_warnings(job))
+}
+
+/// Returns a warning for each lost checkpoint, and one if no checkpoint would outlast the job's machines.
+fn checkpoint_warnings(job: &v1::JobView) -> Vec<String> {
+    let is_lost =
+        |manifest: &&v1::Manifest| manifest.files.iter().any(|it| copies::is_lost(&it.holders));
+    let lost = job.manifests.iter().filter(is_lost);
+    let mut warnings = Vec::from_iter(lost.map(|manifest| {
+        format!(
+            "warning: the checkpoint of step {} was lost with the machines that kept it",
+            manifest.step
+        )
+    }));
+    let is_exposed = |file: &v1::FileRef| are_temporary(&file.holders, job);
+    if let Some(newest) = job
+        .manifests
+        .last()
+        .filter(|it| it.files.iter().any(is_exposed))
+    {
+        warnings.push(format!(
+            "warning: the checkpoint of step {} is only on temporary machines; check that the \
+             coordinators have free disk space, or keep checkpoints in a bucket",
+            newest.step
+        ));
+    }
+    warnings
+}
+
+fn are_temporary(holders: &[String], job: &v1::JobView) -> bool {
+    !holders.is_empty() && holders.iter().all(|it| job.temporary_holders.contains(it))
 }
 
 /// Extends a job's reason in `muster ps` while its machines are still needed.

@@ -98,6 +98,15 @@ impl Client {
         self.survey_copies(request).await
     }
 
+    /// Tells the leader the state of an autoscaler's pools.
+    pub async fn report_pools(&self, report: v1::PoolsReport) -> Result<(), Error> {
+        let call = self.coordinators.call_files(|mut rpc| {
+            let report = report.clone();
+            async move { rpc.report_pools(report).await.map(drop) }
+        });
+        call.await
+    }
+
     /// Removes a worker that is offline from the cluster's state.
     pub async fn remove_worker(&self, worker: &str) -> Result<(), Error> {
         let request = v1::RemoveWorkerRequest {

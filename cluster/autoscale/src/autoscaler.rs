@@ -2,9 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use muster_cluster::pools::pool_of;
+
 use crate::fleet::Fleet;
 use crate::growth::Growth;
-use crate::observation::Observation;
+use crate::observation::{Demand, Observation};
 use crate::pauses::Pauses;
 use crate::plan::{Decision, Plan};
 use crate::pool::Pool;
@@ -28,6 +30,16 @@ pub struct Autoscaler {
     pauses: BTreeMap<String, Pauses>,
 }
 
+/// The state of a pool after a pass.
+#[derive(Clone, Copy, Debug)]
+pub struct PoolStatus<'a> {
+    pub pool: &'a Pool,
+    pub num_machines: usize,
+    pub spending: Spending,
+    /// The reason why the pool creates no machine now, other than `max`.
+    pub obstacle: Option<&'a str>,
+}
+
 impl Autoscaler {
     /// Creates an autoscaler that prefers earlier pools.
     #[must_use]
@@ -41,6 +53,22 @@ impl Autoscaler {
         }
     }
 
+    /// Takes the pools of an edited file. One that is not new keeps its spending and its timers.
+    pub fn reconfigure(&mut self, pools: Vec<(Pool, Spending)>) {
+        let mut earlier = std::mem::take(&mut self.fleets);
+        for (position, (pool, spending)) in pools.into_iter().enumerate() {
+            let known = earlier
+                .extract_if(.., |it| it.pool.name == pool.name)
+                .next();
+            self.fleets.push(match known {
+                Some(fleet) => fleet.reconfigure(pool, position),
+                None => Fleet::new(pool, position, &self.cluster_tag, spending),
+            });
+        }
+        // These refer to pools by their positions.
+        self.pauses.clear();
+    }
+
     /// Decides what to do. The caller records the result of each decision before the next pass.
     pub fn decide(&mut self, seen: &Observation, now_ms: u64) -> Plan {
         let mut plan = Plan::default();
@@ -51,6 +79,15 @@ impl Autoscaler {
                 fleet.back_off(&cause, now_ms);
                 let pauses = self.pauses.entry(job).or_default();
                 pauses.start(Some(position), &cause, fleet.pool.idle_ms, now_ms);
+            }
+            let failed_jobs = std::mem::take(&mut fleet.failed_jobs);
+            let is_partial =
+                |it: &&Demand| failed_jobs.contains(&it.job) && it.placed_ranks < it.min_ranks;
+            for demand in seen.demands.iter().filter(is_partial) {
+                if fleet.has_machine_for(&demand.job) {
+                    let pauses = self.pauses.entry(demand.job.clone()).or_default();
+                    pauses.record_partial_launch(position, fleet.pool.idle_ms, now_ms);
+                }
             }
             if let Some(obstacle) = fleet.obstacle(now_ms) {
                 plan.notes
@@ -64,8 +101,7 @@ impl Autoscaler {
             offers: &mut offers,
             now_ms,
         };
-        plan.notes
-            .extend(growth.serve(&seen.demands, &mut self.pauses));
+        growth.serve(&seen.demands, &mut self.pauses, &mut plan);
 
         let mut claimed = BTreeSet::new();
         for offer in &offers {
@@ -87,19 +123,19 @@ impl Autoscaler {
 
     /// Returns the room on the workers outside all pools, and notes those of a deleted pool.
     fn outside_offers(&self, seen: &Observation, plan: &mut Plan) -> Vec<Offer> {
-        let infix = format!("-{}-", self.cluster_tag);
         let mut offers = Vec::new();
         for (name, worker) in &seen.workers {
             if self.fleets.iter().any(|it| it.index_of(name).is_some()) {
                 continue;
             }
             offers.extend(Offer::of_worker(name, worker, None));
-            if let Some((pool, _)) = name.rsplit_once(&infix)
+            if let Some(pool) = pool_of(name, &self.cluster_tag)
                 && self.fleets.iter().all(|it| it.pool.name != pool)
             {
-                plan.notes.push(format!(
-                    "keep {name}: the file has no pool {pool}; add it with max = 0 to release its machines"
-                ));
+                let reason = format!(
+                    "the file has no pool {pool}; add it with max = 0 to release its machines"
+                );
+                plan.kept_machines.insert(name.clone(), reason);
             }
         }
         offers
@@ -118,6 +154,16 @@ impl Autoscaler {
     /// Records that a pass was skipped because no leader responded.
     pub fn record_outage(&mut self) {
         self.fleets.iter_mut().for_each(Fleet::record_outage);
+    }
+
+    /// Iterates over the states of the pools, in order.
+    pub fn status(&self, now_ms: u64) -> impl Iterator<Item = PoolStatus<'_>> {
+        self.fleets.iter().map(move |fleet| PoolStatus {
+            pool: &fleet.pool,
+            num_machines: fleet.num_machines(),
+            spending: fleet.spending,
+            obstacle: fleet.obstacle(now_ms),
+        })
     }
 
     /// Iterates over the spending of the pools, in order.

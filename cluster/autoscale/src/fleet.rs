@@ -30,6 +30,8 @@ pub(crate) struct Fleet {
     /// The timers of the listed machines, by id.
     timers: BTreeMap<String, release::Timers>,
     backoff: Backoff,
+    /// The jobs whose launches have failed since the last pass.
+    pub(crate) failed_jobs: BTreeSet<String>,
 }
 
 #[derive(Debug)]
@@ -50,6 +52,23 @@ impl Fleet {
             launches: BTreeMap::new(),
             timers: BTreeMap::new(),
             backoff: Backoff::default(),
+            failed_jobs: BTreeSet::new(),
+        }
+    }
+
+    /// Takes the pool's settings from an edited file.
+    pub(crate) fn reconfigure(self, pool: Pool, position: usize) -> Self {
+        // The edit may have repaired the cause of a pause.
+        let backoff = if pool == self.pool {
+            self.backoff
+        } else {
+            Backoff::default()
+        };
+        Self {
+            pool,
+            position,
+            backoff,
+            ..self
         }
     }
 
@@ -93,6 +112,7 @@ impl Fleet {
                     self.back_off(&format!("{name} fails its health check"), now_ms);
                 }
                 None if !is_listed && !is_expected => {
+                    self.failed_jobs.insert(launch.job);
                     self.back_off(&format!("{name} vanished before it ran a job"), now_ms);
                 }
                 _ => {
@@ -132,12 +152,31 @@ impl Fleet {
         self.backoff.fail(cause, FIRST_PAUSE_MS, now_ms);
     }
 
+    fn record_failed_launch(&mut self, name: &str, cause: &str, now_ms: u64) {
+        let launch = self.launches.remove(name);
+        self.failed_jobs.extend(launch.map(|launch| launch.job));
+        self.back_off(cause, now_ms);
+    }
+
+    pub(crate) fn is_over_budget(&self) -> bool {
+        let limit_ms = self.pool.max_machine_ms_per_day;
+        limit_ms.is_some_and(|limit_ms| self.spending.machine_ms >= limit_ms)
+    }
+
+    pub(crate) fn num_machines(&self) -> usize {
+        self.listed.as_ref().map_or(0, Vec::len)
+    }
+
+    /// Whether the pool pays for a machine that waits for this job to start.
+    pub(crate) fn has_machine_for(&self, job: &str) -> bool {
+        self.launches.values().any(|launch| launch.job == job)
+    }
+
     /// Returns the reason why the pool creates no machine now, other than `max`.
     pub(crate) fn obstacle(&self, now_ms: u64) -> Option<&str> {
-        let limit_ms = self.pool.max_machine_ms_per_day;
         if self.listed.is_none() {
             Some("its machines cannot be listed")
-        } else if limit_ms.is_some_and(|limit_ms| self.spending.machine_ms >= limit_ms) {
+        } else if self.is_over_budget() {
             Some("max_machine_hours_per_day is used up until 00:00 UTC")
         } else {
             self.backoff.pause(now_ms)
@@ -146,6 +185,9 @@ impl Fleet {
 
     /// Returns the room on the pool's machines, and on those that it may create now.
     pub(crate) fn offers(&self, seen: &Observation, now_ms: u64) -> Vec<Offer> {
+        if self.is_over_budget() {
+            return Vec::new();
+        }
         let mut taken = BTreeSet::from_iter(self.launches.keys());
         taken.extend(self.listed.iter().flatten().map(|machine| &machine.name));
         for (name, worker) in &seen.workers {
@@ -228,8 +270,8 @@ impl Fleet {
 
     pub(crate) fn record_failure(&mut self, decision: &Decision, now_ms: u64) {
         if decision.action == Action::Create {
-            self.launches.remove(&decision.name);
-            self.back_off(&format!("{} could not be created", decision.name), now_ms);
+            let name = &decision.name;
+            self.record_failed_launch(name, &format!("{name} could not be created"), now_ms);
         }
     }
 }

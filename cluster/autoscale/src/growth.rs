@@ -7,6 +7,7 @@ use muster_cluster::text::format_count;
 use crate::fleet::Fleet;
 use crate::observation::Demand;
 use crate::pauses::Pauses;
+use crate::plan::Plan;
 use crate::supply::{Claim, Offer, Packing, Stage, pack};
 
 /// The latest stage of the machines to use, in each attempt. A job that has machines on the way in
@@ -34,12 +35,13 @@ struct Request<'a> {
 }
 
 impl Growth<'_> {
-    /// Claims offers, and returns a note for each job that gets fewer ranks than it would use.
+    /// Claims offers, and adds a note for each job that gets fewer ranks than it would use.
     pub(crate) fn serve(
         &mut self,
         demands: &[Demand],
         pauses: &mut BTreeMap<String, Pauses>,
-    ) -> Vec<String> {
+        plan: &mut Plan,
+    ) {
         let mut earlier = std::mem::take(pauses);
         let unmet = demands
             .iter()
@@ -55,19 +57,21 @@ impl Growth<'_> {
             request.pauses.observe(request.demand);
             self.serve_minimum(request);
         }
-        let mut notes = Vec::new();
         for mut request in requests {
             let demand = request.demand;
             let job = &demand.job;
+            if let Some(reason) = self.describe_boot(&request) {
+                plan.waiting_jobs.insert(job.clone(), reason);
+            }
             if request.num_ranks < demand.min_ranks {
-                notes.push(format!(
-                    "no machines for job {job}: {}",
-                    self.explain(&request)
-                ));
+                let reason = self.explain(&request);
+                plan.notes
+                    .push(format!("no machines for job {job}: {reason}"));
+                plan.waiting_jobs.insert(job.clone(), reason);
             } else if !demand.needs.resources.single_machine {
                 self.grow(&mut request);
                 if request.num_ranks < demand.wanted_ranks {
-                    notes.push(format!(
+                    plan.notes.push(format!(
                         "no more machines for job {job}: {}",
                         self.explain(&request)
                     ));
@@ -76,7 +80,18 @@ impl Growth<'_> {
             self.check_use(&mut request);
             pauses.insert(job.clone(), request.pauses);
         }
-        notes
+    }
+
+    /// Describes the new machines for which a job waits, if there are any.
+    fn describe_boot(&self, request: &Request<'_>) -> Option<String> {
+        let claimed = request
+            .claims
+            .iter()
+            .map(|position| &self.offers[*position]);
+        let booting = Vec::from_iter(claimed.filter(|offer| offer.stage >= Stage::Booting));
+        let pool = &self.fleets[booting.first()?.pool?].pool.name;
+        let machines = format_count(booting.len() as u64, "machine");
+        Some(format!("pool {pool}: starting {machines}"))
     }
 
     /// Claims all of the missing ranks or none. They come from one pool, because the machines of
@@ -199,8 +214,8 @@ impl Growth<'_> {
             format!("the job needs max = {num_machines}")
         } else if let Some(reason) = pause {
             reason.to_owned()
-        } else if fleet.obstacle(self.now_ms).is_some() {
-            "it creates nothing for now".to_owned()
+        } else if let Some(obstacle) = fleet.obstacle(self.now_ms) {
+            obstacle.to_owned()
         } else {
             format!("no room within max = {max}")
         }

@@ -21,7 +21,7 @@ mod shape;
 mod spending;
 mod supply;
 
-pub use autoscaler::Autoscaler;
+pub use autoscaler::{Autoscaler, PoolStatus};
 pub use observation::{Demand, Files, Machine, Observation, Service, Worker};
 pub use plan::{Action, Decision, Plan};
 pub use pool::Pool;

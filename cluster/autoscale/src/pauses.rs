@@ -11,6 +11,9 @@ const PLACEMENT_MS: u64 = 5 * 60_000;
 
 const FIRST_PAUSE_MS: u64 = 30 * 60_000;
 
+/// The number of times that a job's machines are requested before those that it has are released.
+const MAX_PARTIAL_LAUNCHES: u32 = 3;
+
 /// A pool's position, or `None` for the workers outside all pools.
 type Source = Option<usize>;
 
@@ -21,6 +24,8 @@ pub(crate) struct Pauses {
     /// The job's number of ranks when it last got room for more, and that time.
     offered: Option<(u32, u64)>,
     had_minimum: bool,
+    /// The number of passes in which a pool has supplied only a part of the job's minimum, by pool.
+    num_partial_launches: BTreeMap<usize, u32>,
 }
 
 impl Pauses {
@@ -32,6 +37,19 @@ impl Pauses {
             self.backoffs.clear();
         }
         self.had_minimum = has_minimum;
+        if has_minimum {
+            self.num_partial_launches.clear();
+        }
+    }
+
+    /// Records that a pool has failed to create a machine, while others wait for the same job.
+    pub(crate) fn record_partial_launch(&mut self, pool: usize, idle_ms: u64, now_ms: u64) {
+        let count = self.num_partial_launches.entry(pool).or_default();
+        *count += 1;
+        if *count >= MAX_PARTIAL_LAUNCHES {
+            let cause = "the provider cannot supply all of the job's machines";
+            self.start(Some(pool), cause, idle_ms, now_ms);
+        }
     }
 
     pub(crate) fn reason(&self, source: Source, now_ms: u64) -> Option<&str> {

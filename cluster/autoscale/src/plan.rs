@@ -1,6 +1,6 @@
 //! The output of a pass.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 /// The decisions of a pass, at most one for each name.
@@ -9,6 +9,11 @@ pub struct Plan {
     pub decisions: Vec<Decision>,
     /// The reasons for not acting. A note's text stays the same for as long as it applies.
     pub notes: Vec<String>,
+    /// The machines that stay until a person acts, because they may have the only copy of a file.
+    /// Each has the reason.
+    pub kept_machines: BTreeMap<String, String>,
+    /// The reason why a job has too few machines to start, by job.
+    pub waiting_jobs: BTreeMap<String, String>,
     /// The workers whose files the next observation must describe, which is costly.
     pub workers_to_examine: BTreeSet<String>,
 }

@@ -16,13 +16,15 @@ pub struct Observed {
     /// The workers without an open stream, with the time at which the leader lost contact.
     pub silent_since_ms: BTreeMap<WorkerName, u64>,
     /// The workers that get no new processes, because they are waiting for their ranks to leave,
-    /// are registering again, or are suspected of failing every job.
+    /// are registering again, are suspected of failing every job, or are over their pool's budget.
     pub leaving: BTreeSet<WorkerName>,
     /// The workers whose health check has failed. They get no new processes.
     pub unhealthy: BTreeSet<WorkerName>,
     /// The workers that wait for the result of a health check. They get no new processes either,
     /// but still count as capacity.
     pub checking: BTreeSet<WorkerName>,
+    /// The workers on which the last job has failed, each with the log timestamp of that failure.
+    pub last_failure_ms: BTreeMap<WorkerName, u64>,
     /// The observations of each job's newest world.
     pub worlds: BTreeMap<JobName, ObservedWorld>,
     /// The current log timestamp, for time limits and usage.

@@ -342,6 +342,7 @@ impl<'a> Pass<'a> {
             reason,
             since: waiting_for_ranks_since_ms(running),
             observed_world: running.observed_world,
+            last_failure_ms: &running.observed.last_failure_ms,
             suspect_shards,
             kind,
             max: (job.spec)

@@ -39,6 +39,8 @@ pub(super) struct WorldRequest<'a> {
     pub(super) since: Option<u64>,
     /// The observations of the job's last world.
     pub(super) observed_world: Option<&'a ObservedWorld>,
+    /// The workers on which the last job has failed, each with the time.
+    pub(super) last_failure_ms: &'a BTreeMap<WorkerName, u64>,
     /// The logical shards suspected of crashing ranks.
     pub(super) suspect_shards: Option<SuspectShards>,
     /// The kind of device to run on.
@@ -59,6 +61,8 @@ struct CandidateScore<'a> {
     keeps_class: bool,
     drawbacks: Option<Reverse<Drawbacks>>,
     num_ranks: u32,
+    /// The last failure on the best worker of a machine, for a job that must stay on one.
+    last_failure_ms: Reverse<Option<u64>>,
     class: Reverse<&'a NumericsClass>,
     machine: Reverse<Option<&'a str>>,
 }
@@ -140,6 +144,10 @@ pub(super) fn place_world(
         keeps_class: candidate.num_devices >= min && Some(candidate.class) == last_class,
         num_ranks: candidate.num_devices.min(max),
         drawbacks: candidate.drawbacks.map(Reverse),
+        last_failure_ms: Reverse(
+            (candidate.machine.and(candidate.workers.first()))
+                .and_then(|worker| request.last_failure_ms.get(worker.name).copied()),
+        ),
         class: Reverse(candidate.class),
         machine: Reverse(candidate.machine),
     });
@@ -221,9 +229,11 @@ impl<'a> WorldRequest<'a> {
                     .contains_key(&state.nodes[worker].host)
             })
         };
-        // A suspended script may have saved its state on the disks of its last workers.
-        let is_suspended_script = job.spec.is_script() && job.queue.eviction.is_some();
-        let previous = job.ledger.last().filter(|_| is_suspended_script);
+        // A script may have saved its state on the disks of its last workers.
+        let mut outputs = job.outputs.stored.iter();
+        let has_unstored_files = outputs.any(|it| !it.problem.is_empty() || !it.skipped.is_empty());
+        let may_have_state = job.queue.eviction.is_some() || has_unstored_files;
+        let previous = (job.ledger.last()).filter(|_| job.spec.is_script() && may_have_state);
         let previous_ranks = previous.iter().flat_map(|world| &world.ranks);
         let previous_workers: BTreeSet<_> =
             previous_ranks.map(|rank| &rank.location.worker).collect();
@@ -235,6 +245,10 @@ impl<'a> WorldRequest<'a> {
             is_new: !previous_workers.contains(worker.name),
         };
         for candidate in pools {
+            // A broken worker is always free, and would get every job that arrives alone.
+            if !self.last_failure_ms.is_empty() {
+                (candidate.workers).sort_by_key(|worker| self.last_failure_ms.get(worker.name));
+            }
             locality::pack(
                 &mut candidate.workers,
                 job.spec.usable_ranks(candidate.num_devices.min(self.max)),

@@ -46,6 +46,8 @@ pub struct StartFailures {
     evidence: BTreeMap<WorkerName, (CommandKey, WorkerName)>,
     /// The last time at which a job that got past its start ended on each worker.
     succeeded_ms: BTreeMap<WorkerName, u64>,
+    /// The workers on which the last job has failed, at its start or later, with the time.
+    last_failure_ms: BTreeMap<WorkerName, u64>,
 }
 
 /// The actions against suspect workers.
@@ -106,6 +108,19 @@ impl StartFailures {
         let started_ms = job.queue.running_since_ms.unwrap_or(now_ms);
         let num_attempts = u64::from(job.num_worlds_without_progress) + 1;
         let attempt_ms = now_ms.saturating_sub(started_ms) / num_attempts;
+        let blamed = match outcome.program_failure {
+            _ if outcome.kind != OutcomeKind::Failed => None,
+            Some(failure) => workers().nth(failure.rank.0 as usize),
+            None => (workers().next()).filter(|first| workers().all(|other| other == *first)),
+        };
+        if outcome.kind == OutcomeKind::Completed {
+            for worker in workers() {
+                self.last_failure_ms.remove(worker);
+            }
+        }
+        if let Some(worker) = blamed {
+            self.last_failure_ms.insert(worker.clone(), now_ms);
+        }
         if outcome.kind == OutcomeKind::Completed || has_steps || attempt_ms > START_MS {
             for worker in workers() {
                 self.succeeded_ms.insert(worker.clone(), now_ms);
@@ -118,13 +133,7 @@ impl StartFailures {
             }
             return;
         }
-        let blamed = match outcome.program_failure {
-            Some(failure) => workers().nth(failure.rank.0 as usize),
-            None => (workers().next()).filter(|first| workers().all(|other| other == *first)),
-        };
-        let Some(worker) = blamed.filter(|_| outcome.kind == OutcomeKind::Failed) else {
-            return;
-        };
+        let Some(worker) = blamed else { return };
         let record = self.commands.entry(command.clone()).or_default();
         *record.num_failures.entry(worker.clone()).or_default() += 1;
         record.last_failure_ms = now_ms;
@@ -144,10 +153,17 @@ impl StartFailures {
     /// Forgets the failures on a worker that an operator has returned to service.
     pub fn reset(&mut self, worker: &WorkerName) {
         self.streaks.remove(worker);
+        self.last_failure_ms.remove(worker);
         self.evidence.remove(worker);
         for record in self.commands.values_mut() {
             record.num_failures.remove(worker);
         }
+    }
+
+    /// Returns the workers on which the last job has failed, each with the time.
+    #[must_use]
+    pub fn last_failure_ms(&self) -> &BTreeMap<WorkerName, u64> {
+        &self.last_failure_ms
     }
 
     /// Whether the passing of time alone can change the result of [`Self::decide`].

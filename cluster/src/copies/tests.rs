@@ -40,7 +40,14 @@ fn holder(name: &str, machine: &str, files: &[&str]) -> Holder {
         machine: machine.to_owned(),
         files: files.iter().map(ToString::to_string).collect(),
         accepts_copies: true,
-        is_leaving: false,
+        ..Holder::default()
+    }
+}
+
+fn temporary(name: &str, files: &[&str]) -> Holder {
+    Holder {
+        is_temporary: true,
+        ..holder(name, name, files)
     }
 }
 
@@ -270,4 +277,57 @@ fn abandoned_checkpoint_is_copied_only_off_its_last_holders() {
     assert_eq!(plan(&job, FOLDER, &holders), Plan::default());
     holders[0].is_leaving = true;
     assert_eq!(summary(&job, &holders), ("c".into(), String::new()));
+}
+
+#[test]
+fn copy_on_the_coordinators_is_never_traded_for_temporary_ones() {
+    let mut job = job(&[COORDINATORS]);
+    job.end(testing::outcome(OutcomeKind::Completed, 100));
+    let coordinators = holder(COORDINATORS, "c/", &[FILE]);
+    let empty = [
+        coordinators.clone(),
+        temporary("a", &[]),
+        temporary("b", &[]),
+    ];
+    assert_eq!(summary(&job, &empty), ("".into(), "".into()));
+    let full = [
+        coordinators,
+        temporary("a", &[FILE]),
+        temporary("b", &[FILE]),
+    ];
+    assert_eq!(summary(&job, &full), ("".into(), "(coordinators) a".into()));
+}
+
+#[test]
+fn file_on_two_temporary_machines_gets_a_lasting_copy() {
+    let job = job(&["a", "b"]);
+    let mut holders = vec![
+        temporary("a", &[FILE]),
+        temporary("b", &[FILE]),
+        temporary("c", &[]),
+        holder(COORDINATORS, "a", &[]),
+        holder("lasting", "lasting", &[]),
+    ];
+    for expected in ["lasting", COORDINATORS, ""] {
+        assert_eq!(summary(&job, &holders).0, expected);
+        holders.pop();
+    }
+}
+
+#[test]
+fn temporary_machine_takes_the_second_copy_while_the_lasting_one_fails() {
+    let coordinators = Holder {
+        is_failing: true,
+        ..holder(COORDINATORS, "c/", &[])
+    };
+    let holders = [coordinators, temporary("a", &[FILE]), temporary("b", &[])];
+    let copies = plan(&job(&["a"]), FOLDER, &holders).copies;
+    let destinations = Vec::from_iter(copies.iter().map(|(_, holder)| holder));
+    assert_eq!(destinations, [COORDINATORS, "b"]);
+}
+
+#[test]
+fn file_that_returns_is_no_longer_lost() {
+    let holders = [holder("a", "a/", &[FILE])];
+    assert_eq!(summary(&job(&[LOST]), &holders), ("".into(), "a".into()));
 }

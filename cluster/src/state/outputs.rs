@@ -44,6 +44,9 @@ pub struct StoredOutputs {
     pub directory_id: u64,
     /// Names the outputs of a worker that stores none; otherwise empty.
     pub skipped: String,
+    /// If the worker has no working directory, identifies the program's folder there. Only clients
+    /// interpret this.
+    pub program_folder: String,
 }
 
 /// The result of storing a job's outputs, after one of its runs or for a drain.
@@ -55,6 +58,14 @@ pub struct OutputsRecord {
     pub stored: Vec<StoredOutputs>,
 }
 
+/// Returns the world after which an archive was made, given the start of its name.
+#[must_use]
+pub fn generation_of_archive(name: &str) -> Option<Generation> {
+    let name = name.strip_prefix(OUTPUTS_PREFIX)?;
+    let (number, _) = name.strip_prefix('g')?.split_once('-')?;
+    number.parse().ok().map(Generation)
+}
+
 impl StoredOutputs {
     /// Whether the entry belongs to the folder with this id.
     #[must_use]
@@ -62,12 +73,16 @@ impl StoredOutputs {
         FolderId::of_folder(&self.folder) == Some(folder)
     }
 
+    /// Whether the job has run in the program's own folder, so that there was nothing to store.
+    #[must_use]
+    pub fn is_in_program_folder(&self) -> bool {
+        !self.program_folder.is_empty()
+    }
+
     /// Returns the world after which the archive was made, which its name records.
     #[must_use]
     pub fn generation(&self) -> Option<Generation> {
-        let name = self.file.as_ref()?.name.strip_prefix(OUTPUTS_PREFIX)?;
-        let (number, _) = name.strip_prefix('g')?.split_once('-')?;
-        number.parse().ok().map(Generation)
+        generation_of_archive(&self.file.as_ref()?.name)
     }
 
     /// Whether this entry makes an older one unnecessary. `is_run_complete` says that no worker had
@@ -115,7 +130,7 @@ impl JobOutputs {
             let mut entries = record.stored.iter();
             if is_settled && entries.any(|new| new.replaces(&old, is_complete)) {
                 self.replaced.extend(old.file.is_some().then_some(old));
-            } else if archived.contains(&old.worker) {
+            } else if archived.contains(&old.worker) || old.is_in_program_folder() {
                 // An earlier failure matters only as the sign that an archive is outdated.
                 self.stored.push(old);
             }
@@ -145,7 +160,7 @@ mod tests {
             file,
             problem: if has_problem { "problem" } else { "" }.to_owned(),
             directory_id: u64::from(name.starts_with("reinstalled")),
-            skipped: String::new(),
+            ..StoredOutputs::default()
         }];
         let generation = Generation(generation);
         OutputsRecord { generation, stored }

@@ -41,6 +41,7 @@ mod options;
 mod output_counts;
 mod pacing;
 mod pending;
+mod pools;
 mod process_role;
 mod proposals;
 mod rank_failures;
@@ -345,7 +346,12 @@ impl Coordinator {
             Input::WorkerCalled { worker, member } => self.on_worker_call(worker, member),
             Input::Record(record) if self.is_leader => self.handle_record(record, outputs),
             Input::Printed(count) if self.is_leader => self.leader.observe_output(count),
+            Input::Pools(report) if self.is_leader => {
+                self.leader.pools = Some((report, now.monotonic_ms));
+                return true;
+            }
             Input::Hello { .. }
+            | Input::Pools(_)
             | Input::FromWorker { .. }
             | Input::Record(_)
             | Input::Printed(_) => {}

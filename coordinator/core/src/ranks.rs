@@ -62,6 +62,8 @@ pub struct WorldTracker {
     pub link_usage: BTreeMap<RankId, v1::LinkUsage>,
     /// The long-running activities that the ranks reported.
     pub busy_reports: BusyReports,
+    /// The time at which each process last reported that it is pulling the job's image.
+    pub pulling_ms: BTreeMap<ProcessId, u64>,
     /// The duration of the stall in this world's latest `stalled` event; 0 if there is none.
     pub published_stall_ms: u64,
     /// The latest report of a script's hang, and its arrival time on the monotonic clock.

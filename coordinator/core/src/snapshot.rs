@@ -137,6 +137,7 @@ impl Snapshot {
             .collect(),
             policy: (self.state.policy.text.is_some()).then(|| self.state.policy.as_ref().into()),
             usage: convert::usage_to_proto(&self.state.usage),
+            restored_ms: self.state.restored_ms,
         }
     }
 
@@ -169,6 +170,7 @@ impl Snapshot {
         archive.removal_round = message.removal_round;
         archive.removed_failures = RemovedFailures::from_proto(&message.removed_failures)?;
         state.cluster_id = message.logged_cluster_id.try_into().ok();
+        state.restored_ms = message.restored_ms;
         for node in message.nodes {
             let worker = convert::worker_name(&node.worker)?;
             state.nodes.insert(worker, convert::node(node)?);
@@ -228,7 +230,9 @@ impl Snapshot {
         mut self,
         cluster_id: [u8; 16],
         addresses: &BTreeMap<ReplicaId, String>,
+        wall_ms: u64,
     ) -> Self {
+        self.state.restored_ms = Some(wall_ms);
         self.state.access = Arc::new(self.state.access.for_new_group());
         self.state.mark_restored(self.cluster_id);
         Self {

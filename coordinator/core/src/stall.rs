@@ -140,6 +140,7 @@ mod tests {
                     step: *step,
                     duration_ms: 20_000,
                     is_waiting: *is_waiting,
+                    is_pulling: false,
                 };
                 (ProcessId(*process), (busy, 1000))
             });

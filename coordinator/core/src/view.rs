@@ -127,6 +127,7 @@ impl Coordinator {
         let busy_gpus = self.state().busy_gpus();
         let mut jobs = self.jobs_by_worker();
         let allocated = self.state().allocated();
+        let temporary = self.temporary_workers();
         nodes
             .map(|(worker, node)| {
                 let link: Option<&Link> = self.leader.worker_link(worker);
@@ -160,6 +161,7 @@ impl Coordinator {
                     machine: link.and_then(|link| link.machine.clone()),
                     version: link.and_then(|link| link.version.clone()),
                     labels: node.labels.clone(),
+                    is_temporary: temporary.contains(worker.as_str()),
                 }
             })
             .collect()
@@ -244,8 +246,14 @@ impl Coordinator {
                 let waiting = self.leader.wait_reason(name);
                 let health = waiting.as_ref().and_then(|_| self.leader.health_note());
                 let failing = waiting.as_ref().and_then(|_| self.failing_worker_note());
-                let cause = waiting.or_else(stall).or_else(|| self.offline_note(job));
-                let reasons = reasons.chain(cause).chain(health).chain(failing);
+                let pool = waiting.as_ref().and_then(|_| self.pool_note(name));
+                let cause = waiting.or_else(|| self.pulling_note(name, job));
+                let cause = cause.or_else(stall).or_else(|| self.offline_note(job));
+                let reasons = reasons
+                    .chain(cause)
+                    .chain(pool)
+                    .chain(health)
+                    .chain(failing);
                 reasons.collect::<Vec<_>>().join("; ")
             }
         };
@@ -297,6 +305,8 @@ impl Coordinator {
                 .map_or_else(String::new, |folder| folder.display().to_string()),
             is_storing_outputs: job.is_storing_outputs(),
             outputs: self.current_outputs(job),
+            program_folders: self.program_folders(job),
+            temporary_holders: self.temporary_holders(job),
             num_events: progress.num_events,
             num_output_lines: progress.num_output_lines,
             checkpoint_failure: progress.checkpoints.failure_view(job, self.now.wall_ms),

@@ -44,7 +44,8 @@ pub(super) fn rule(path: &str) -> Option<Rule> {
         // A coordinator's key creates the first admin, and replaces a lost one. The service limits
         // an autoscaler to tokens for new workers.
         ("Access", "CreateToken") => &[Admin, Autoscaler, Coordinator],
-        ("Clients", "DrainNode") | ("Files", "DrainIdleWorker" | "RemoveWorker" | "OnlyCopies") => {
+        ("Clients", "DrainNode")
+        | ("Files", "DrainIdleWorker" | "RemoveWorker" | "OnlyCopies" | "ReportPools") => {
             &[Admin, Autoscaler]
         }
         ("Clients", "SetPolicy")

@@ -34,6 +34,8 @@ pub(super) struct Directory {
     state: Arc<Mutex<State>>,
     /// Notified after every report.
     pub(super) changed: Arc<Notify>,
+    /// Notified when a worker was removed, or has connected without any checkpoint files.
+    pub(super) may_have_lost: Arc<Notify>,
 }
 
 #[derive(Debug, Default)]
@@ -91,6 +93,8 @@ pub(super) struct Worker {
     pub(super) stores_outputs: bool,
     /// Whether its build can name them without storing them.
     pub(super) lists_outputs: bool,
+    /// Whether its build keeps a record of the working directories that it has not stored.
+    pub(super) lists_work_folders: bool,
     name: String,
     address: String,
     secret: peer::Secret,
@@ -130,6 +134,11 @@ impl Worker {
 }
 
 impl State {
+    /// Whether copies to the coordinators have been failing.
+    pub(super) fn is_upload_failing(&self) -> bool {
+        (self.upload_failure.as_ref()).is_some_and(UploadFailure::is_recent)
+    }
+
     /// Whether this leader is so new that some workers may have yet to connect.
     pub(super) fn is_new(&self) -> bool {
         self.since.is_some_and(|it| it.elapsed() < RECONNECT_TIME)
@@ -224,6 +233,7 @@ impl Directory {
             is_leaving: false,
             stores_outputs: hello.stores_outputs,
             lists_outputs: hello.lists_outputs,
+            lists_work_folders: hello.lists_work_folders,
             name: hello.worker.clone(),
             address: hello.address,
             handles_job_files: hello.handles_job_files,
@@ -232,6 +242,10 @@ impl Directory {
             secret,
             orders: orders.clone(),
         };
+        if worker.files.keys().all(|it| names::is_inputs_folder(it)) {
+            // This may be a new machine with the name of a lost one.
+            self.may_have_lost.notify_one();
+        }
         let mut state = self.lock();
         state.since.get_or_insert_with(Instant::now);
         state.unsettle(&hello.worker);

@@ -1,6 +1,8 @@
 //! Lists the checkpoints and outputs that would be lost with some workers, for `muster drain --wait`
 //! and `muster nodes --remove`. Only a copy that an online machine has reported counts as safe.
 //!
+//! The log may lack a job, so each worker is also asked for the files that it holds.
+//!
 //! This changes nothing: `repair` and `outputs` move the files off drained workers.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,7 +19,7 @@ use tonic::Status;
 
 use super::directory::{Directory, State};
 use super::mirror::Mirror;
-use super::outputs;
+use super::{outputs, unlisted};
 use crate::driver_handle::Handle;
 
 /// The number of working directories that are examined at once.
@@ -52,6 +54,11 @@ struct Survey {
     survivors: BTreeSet<String>,
     /// The drained workers that have no process, and whose files are all known.
     vacated: BTreeSet<String>,
+    temporary: BTreeSet<String>,
+    /// The names of all jobs.
+    jobs: BTreeSet<String>,
+    /// The working directories that each worker has not stored, by its own record.
+    unstored: BTreeMap<String, BTreeSet<String>>,
     found: Vec<v1::OnlyCopy>,
     /// The working directories that may have outputs, on online workers.
     unclear: Vec<WorkFolder>,
@@ -102,15 +109,35 @@ pub(super) async fn list(
             drained,
             coordinator.snapshot(),
             resolve_job,
+            (
+                coordinator.temporary_workers(),
+                unlisted::removed_folders(coordinator),
+            ),
         )
     });
-    let (workers, survivors, drained, snapshot, resolve_job) = read.await?;
+    let (mut workers, survivors, mut drained, snapshot, resolve_job, (temporary, removed)) =
+        read.await?;
+    let mut unstored = BTreeMap::new();
+    for (worker, presence) in workers
+        .iter_mut()
+        .filter(|(_, it)| **it == Presence::Online)
+    {
+        if let Ok(names) = unlisted::unstored_work_folders(directory, worker.as_str()).await {
+            unstored.insert(worker.to_string(), &names - &removed);
+        } else {
+            *presence = Presence::Expected;
+            drained.remove(worker.as_str());
+        }
+    }
     let mut survey = Survey {
         directory: directory.clone(),
         mirror: mirror.clone(),
         workers,
         survivors,
         vacated: drained,
+        temporary,
+        jobs: BTreeSet::new(),
+        unstored,
         found: Vec::new(),
         unclear: Vec::new(),
     };
@@ -122,7 +149,9 @@ pub(super) async fn list(
             }
             survey.add_stored_files(&job);
             survey.add_work_folders(&job, folder);
+            survey.jobs.insert(job.spec.name.to_string());
         }
+        survey.add_unlisted_files(&removed);
         survey
     });
     let survey = examined
@@ -224,9 +253,32 @@ impl Survey {
         holders
     }
 
+    /// Adds the files that the workers report, but that no job lists. `removed` are the names of the
+    /// folders that are about to be deleted.
+    fn add_unlisted_files(&mut self, removed: &BTreeSet<String>) {
+        let search = unlisted::Search {
+            state: &self.directory.lock(),
+            mirror: &self.mirror,
+            jobs: &self.jobs,
+            survivors: &self.survivors,
+            removed,
+        };
+        for (worker, work_folders) in &self.unstored {
+            self.found.extend(search.only_copies(worker, work_folders));
+        }
+    }
+
     fn add_work_folders(&mut self, job: &Job, folder: FolderId) {
+        let folder_name = format!("{}-{folder}", job.spec.name);
         for (worker, presence) in &self.workers {
-            let state = job.work_folder_state(folder, worker);
+            let unstored = self.unstored.get(worker.as_str());
+            let state = match job.work_folder_state(folder, worker) {
+                // The log has lost the world that ran there.
+                WorkFolderState::Safe if unstored.is_some_and(|it| it.contains(&folder_name)) => {
+                    WorkFolderState::Unrecorded
+                }
+                state => state,
+            };
             let can_list = (self.directory.lock().workers.get(worker.as_str()))
                 .is_some_and(|it| it.lists_outputs && *presence == Presence::Online);
             let (files, problem) = match (state, presence) {
@@ -239,8 +291,9 @@ impl Survey {
                     (ANY_OUTPUTS.to_owned(), String::new())
                 }
                 _ if can_list => {
+                    let is_temporary = self.temporary.contains(worker.as_str());
                     self.unclear
-                        .push(WorkFolder::new(job, folder, worker, state));
+                        .push(WorkFolder::new(job, folder, worker, state, is_temporary));
                     continue;
                 }
                 (WorkFolderState::Unstored(entry), _) => {
@@ -263,9 +316,16 @@ impl Survey {
 }
 
 impl WorkFolder {
-    fn new(job: &Job, folder: FolderId, worker: &WorkerName, state: WorkFolderState<'_>) -> Self {
+    fn new(
+        job: &Job,
+        folder: FolderId,
+        worker: &WorkerName,
+        state: WorkFolderState<'_>,
+        is_temporary: bool,
+    ) -> Self {
         let store = v1::StoreOutputs {
             lists_only: true,
+            includes_project_copy: is_temporary,
             ..v1::StoreOutputs::default()
         };
         let folder = names::job_folder(job.spec.name.as_str(), folder);

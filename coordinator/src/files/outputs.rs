@@ -1,6 +1,6 @@
 //! The leader's task that has workers store the outputs of programs, and records the result. They
-//! are due when a program has ended, or has left a drained worker. The replicated state shows both,
-//! so a new leader starts them again.
+//! are due when a program has ended or has left a drained worker, and when a script has left any
+//! worker. The replicated state shows all of these, so a new leader starts them again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -102,7 +102,7 @@ fn due_jobs(
     busy: &BTreeMap<JobName, String>,
 ) -> Vec<(Arc<Job>, String)> {
     let waiting = coordinator.jobs_storing_outputs();
-    let waiting = waiting.chain(jobs_leaving_drained_workers(coordinator));
+    let waiting = waiting.chain(jobs_leaving_workers(coordinator));
     let mut due = Vec::new();
     let mut counts = BTreeMap::<String, usize>::new();
     for owner in busy.values() {
@@ -120,19 +120,25 @@ fn due_jobs(
     due
 }
 
-/// Iterates over the jobs that will continue, but have left outputs on a drained worker.
-fn jobs_leaving_drained_workers(coordinator: &Coordinator) -> impl Iterator<Item = &JobName> {
+/// Iterates over the jobs that will continue, but have left outputs on a drained worker. A script
+/// needs them wherever it continues, so for it any worker counts.
+fn jobs_leaving_workers(coordinator: &Coordinator) -> impl Iterator<Item = &JobName> {
     let drained = drained_workers(coordinator);
     coordinator
         .state()
         .open_jobs()
         .filter_map(move |(name, job)| {
-            if drained.is_empty() || job.is_storing_outputs() {
+            let is_script = job.spec.is_script();
+            if drained.is_empty() && !is_script || job.is_storing_outputs() {
+                return None;
+            }
+            let is_idle = job.has_world() && job.last_ended_generation() == job.generation;
+            if is_idle && !coordinator.have_ranks_exited(name, job) {
                 return None;
             }
             let mut workers = job.workers_with_due_outputs().into_iter();
             workers
-                .any(|it| drained.contains(it.as_str()))
+                .any(|it| is_script || drained.contains(it.as_str()))
                 .then_some(name)
         })
 }
@@ -154,6 +160,7 @@ pub(super) fn order(job: &Job, folder: &str, store: v1::StoreOutputs) -> v1::Sen
         job: job.spec.name.to_string(),
         owner: job.spec.owner.clone(),
         folder_suffix: suffix.to_owned(),
+        program_folder: (job.spec.table().get("program.folder").unwrap_or_default()).to_owned(),
         store: Some(store),
         ..v1::SendFile::default()
     }
@@ -187,6 +194,18 @@ pub(super) async fn free_to_leave(
         for job in names.filter_map(|name| coordinator.job(name)) {
             for rank in job.ledger.iter().flat_map(|world| &world.ranks) {
                 leaving.remove(rank.location.worker.as_str());
+            }
+        }
+        let temporary = coordinator.temporary_workers();
+        let jobs = coordinator.state().open_jobs().map(|(_, job)| job);
+        for job in jobs.filter(|job| job.spec.is_script() && job.outputs.is_enabled) {
+            let due = job.workers_with_due_outputs();
+            // The leader may not have decided yet where the script continues.
+            let current = job.locations().map(|it| &it.worker);
+            let current = current.filter(|worker| temporary.contains(worker.as_str()));
+            let is_running = job.last_ended_generation() < job.generation;
+            for worker in due.into_iter().chain(current.filter(|_| is_running)) {
+                leaving.remove(worker.as_str());
             }
         }
         leaving
@@ -229,6 +248,7 @@ impl Task {
                 || !it.problem.is_empty()
                 || !it.skipped.is_empty()
                 || it.directory_id != 0
+                || it.is_in_program_folder()
         });
         stored.sort_by(|a, b| a.worker.cmp(&b.worker));
         for StoredOutputs {
@@ -273,7 +293,11 @@ impl Task {
     /// Returns the workers whose outputs are due. Only those on which the program has ended count
     /// if they are offline: a job on spot machines loses workers as a matter of course.
     async fn workers(&self) -> Result<BTreeSet<WorkerName>, Status> {
-        let online = self.driver.read_local(|it, _| it.online_workers()).await?;
+        let mut online = self.driver.read_local(|it, _| it.online_workers()).await?;
+        // A worker that is shutting down sends no heartbeats.
+        let state = self.directory.lock();
+        let leaving = state.workers.iter().filter(|(_, worker)| worker.is_leaving);
+        online.extend(leaving.map(|(name, _)| name.clone()));
         let due = self.job.workers_with_due_outputs().into_iter();
         let online = due.filter(|it| online.contains(it.as_str()));
         let last = self
@@ -379,8 +403,10 @@ impl Task {
     /// Sends one order. Returns `NotFound` if the worker has no stream, or loses it.
     async fn request(&self, worker: &str) -> Result<v1::StoredOutputs, Status> {
         let owner = self.job.spec.owner.clone();
-        let available = (self.driver).read_local(move |it, _| available_workers(it, &owner));
-        let plan = self.plan(worker, &available.await?)?;
+        let read =
+            move |it: &Coordinator, _| (available_workers(it, &owner), it.temporary_workers());
+        let (available, temporary) = self.driver.read_local(read).await?;
+        let plan = self.plan(worker, &available, &temporary)?;
         let has_destination =
             is_url(&self.folder) || plan.has_remote_coordinators || !plan.peers.is_empty();
         if !has_destination && self.expects_workers().await {
@@ -391,6 +417,7 @@ impl Task {
         let generation = self.job.last_ended_generation().0;
         let mut store = v1::StoreOutputs {
             prefix: format!("{OUTPUTS_PREFIX}g{generation}-{}", &worker_hash[..8]),
+            includes_project_copy: temporary.contains(worker),
             ..v1::StoreOutputs::default()
         };
         if is_url(&self.folder) {
@@ -408,7 +435,12 @@ impl Task {
     }
 
     /// Chooses the machines that may take the second copy from `worker`.
-    fn plan(&self, worker: &str, available: &[String]) -> Result<v1::CheckpointPlan, Status> {
+    fn plan(
+        &self,
+        worker: &str,
+        available: &[String],
+        temporary: &BTreeSet<String>,
+    ) -> Result<v1::CheckpointPlan, Status> {
         let state = self.directory.lock();
         let source = state.workers.get(worker);
         let source = source.ok_or_else(|| Status::not_found("the worker is not connected"))?;
@@ -421,6 +453,7 @@ impl Task {
             name: name.to_owned(),
             machine: machine.to_owned(),
             accepts_copies: true,
+            is_temporary: temporary.contains(name),
             ..Holder::default()
         };
         let machine = peer::machine_id();
@@ -440,7 +473,7 @@ impl Task {
             job: self.job.spec.name.to_string(),
             folder,
             peers,
-            has_remote_coordinators: machine != source.machine,
+            has_remote_coordinators: !holders[0].shares_fate_with(&own),
             ..v1::CheckpointPlan::default()
         })
     }

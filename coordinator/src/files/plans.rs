@@ -86,13 +86,17 @@ pub(super) fn send(
         let source = Holder {
             name: worker_name.clone(),
             machine: worker.machine.clone(),
+            is_temporary: holders
+                .iter()
+                .any(|it| it.name == *worker_name && it.is_temporary),
             ..Holder::default()
         };
         let source = [&source];
         let peers = copies::destinations(&source, holders).take(NUM_PEERS);
         let peers = peers.map_while(|peer| state.workers.get(&peer.name));
         let peers = peers.map(|peer| peer.as_peer(folder)).collect();
-        let has_remote_coordinators = coordinators.is_some_and(|it| it.machine != worker.machine);
+        let has_remote_coordinators =
+            coordinators.is_some_and(|it| !it.shares_fate_with(source[0]));
         let Some(worker) = state.workers.get_mut(worker_name) else {
             continue;
         };

@@ -40,6 +40,8 @@ struct Cluster {
     jobs: BTreeMap<String, KnownJob>,
     /// The workers that are not draining, each with the only user whose jobs it accepts, if any.
     available: BTreeMap<String, Option<String>>,
+    /// The workers that may vanish with their disks.
+    temporary: BTreeSet<String>,
     /// The folders of removed jobs with those names, which are about to be deleted.
     removed: BTreeSet<String>,
 }
@@ -81,6 +83,7 @@ impl Cluster {
             removed: removed.map(|it| names::manifest_folder(it)).collect(),
             jobs: jobs.into_iter().filter_map(find).collect(),
             available: available.collect(),
+            temporary: coordinator.temporary_workers(),
         }
     }
 
@@ -255,7 +258,8 @@ impl Repair {
             machine: self.machine.clone(),
             files: files.remove(COORDINATORS).unwrap_or_default(),
             accepts_copies: true,
-            is_leaving: false,
+            is_failing: state.is_upload_failing(),
+            ..Holder::default()
         };
         let workers = self.online.iter().filter_map(|name| {
             let worker = state.workers.get(name)?;
@@ -267,6 +271,8 @@ impl Repair {
                     && worker.accepts_name(&job.spec.name)
                     && !has_failed_recently(worker),
                 is_leaving: worker.is_leaving || self.drained.contains(name),
+                is_temporary: cluster.temporary.contains(name),
+                is_failing: false,
             })
         });
         std::iter::once(coordinators).chain(workers).collect()

@@ -244,6 +244,9 @@ fn unavailable_file(job: &Job, key: &v1::FileKey) -> Status {
             "the cluster does not have the file {:?}; submit the job again",
             key.name
         ),
+        holders if copies::is_lost(holders) => {
+            format!("{} was lost with the machines that kept it", key.name)
+        }
         holders => format!(
             "no online machine has {}; it was kept on {}",
             key.name,
@@ -331,6 +334,7 @@ impl Files for FilesService {
         let has_lost = |name: &String| match state.workers.get(name) {
             Some(worker) => !worker.has(&key),
             // Another coordinator may be offline with a copy, so only a lone one can tell.
+            None if name == copies::LOST => true,
             None => {
                 name == COORDINATORS
                     && self.driver.access_view().members.iter().count() == 1
@@ -431,6 +435,12 @@ impl Files for FilesService {
         let caller = Principal::of(&request)?;
         let request = request.into_inner();
         release::remove_worker(&self.driver, &caller, request).await?;
+        self.directory.may_have_lost.notify_one();
+        Ok(Response::new(v1::FileDone {}))
+    }
+
+    async fn report_pools(&self, request: Request<v1::PoolsReport>) -> Reply<v1::FileDone> {
+        release::report_pools(&self.driver, request.into_inner()).await?;
         Ok(Response::new(v1::FileDone {}))
     }
 

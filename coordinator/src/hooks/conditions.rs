@@ -45,6 +45,8 @@ pub(super) struct Conditions {
     /// The jobs whose failing checkpoints were reported, each with the number of checks since it
     /// last had a failure.
     failing_jobs: BTreeMap<String, u32>,
+    /// The kept machines that were reported, each with the number of checks since it was last kept.
+    kept_machines: BTreeMap<String, u32>,
     /// The time of each job's recently reported spike.
     spike_times_ms: BTreeMap<String, u64>,
 }
@@ -102,6 +104,26 @@ impl Conditions {
             .filter(|(job, _)| self.failing_jobs.insert(job.clone(), 0).is_none())
             .map(|(job, view)| Message::from_checkpoint_failure(job, view))
             .collect()
+    }
+
+    /// Runs one check of the machines that an autoscaler cannot release, given the reason for each.
+    pub(super) fn check_kept_machines(
+        &mut self,
+        kept: &BTreeMap<String, String>,
+        now_ms: u64,
+    ) -> Vec<Message> {
+        self.kept_machines.retain(|_, num_checks| {
+            *num_checks += 1;
+            *num_checks <= CHECKS_TO_CLEAR
+        });
+        let mut messages = Vec::new();
+        for (name, reason) in kept {
+            if self.kept_machines.insert(name.clone(), 0).is_none() {
+                let text = format!("machine {name} is kept, and still costs money: {reason}");
+                messages.push(Message::new(Trigger::MachineKept, now_ms, name, &text));
+            }
+        }
+        messages
     }
 
     /// Returns whether to send the message for a job event.

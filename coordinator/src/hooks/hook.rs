@@ -7,7 +7,7 @@ use muster_proto::{JobState, v1};
 use serde_json::{Value, json};
 
 /// The conditions that a hook can subscribe to, by name.
-const CONDITION_NAMES: [(&str, Trigger); 7] = [
+const CONDITION_NAMES: [(&str, Trigger); 9] = [
     ("job-ended", Trigger::JobEnded),
     ("job-failed", Trigger::JobFailed),
     ("checkpoint-failed", Trigger::CheckpointFailed),
@@ -15,6 +15,8 @@ const CONDITION_NAMES: [(&str, Trigger); 7] = [
     ("no-spare", Trigger::NoSpare),
     ("disk", Trigger::Disk),
     ("spike", Trigger::Spike),
+    ("file-lost", Trigger::FileLost),
+    ("machine-kept", Trigger::MachineKept),
 ];
 
 /// A condition that triggers a hook.
@@ -34,6 +36,10 @@ pub enum Trigger {
     Disk,
     /// A job had a loss spike.
     Spike,
+    /// All copies of a job's checkpoint or stored outputs are gone.
+    FileLost,
+    /// An autoscaler cannot release a machine, because it may have the only copy of a file.
+    MachineKept,
 }
 
 /// A command or webhook URL, and the conditions that trigger it.

@@ -36,6 +36,10 @@ fn look_up(image: ImageReference) -> Result<ImageReference, Error> {
             ErrorKind::HostUnreachable => {
                 "; check the name, or skip the lookup with NAME@sha256:DIGEST"
             }
+            // Apptainer also knows Docker's credential helpers.
+            ErrorKind::PermissionDenied => {
+                "; if a credential helper has your login, skip the lookup with NAME@sha256:DIGEST"
+            }
             _ => "",
         };
         Error(format!("image {image}: {error}{advice}"))

@@ -2,7 +2,7 @@
 
 use muster_cluster::command::Command;
 use muster_cluster::ids::{Generation, JobName};
-use muster_cluster::state::{JobOutputs, OutputsRecord, StoredOutputs};
+use muster_cluster::state::{EarlierOutputs, JobOutputs, OutputsRecord, StoredOutputs};
 
 use super::error::BadMessage;
 use super::values::job_name;
@@ -49,6 +49,7 @@ impl From<&StoredOutputs> for v1::StoredOutputs {
             problem: stored.problem.clone(),
             directory_id: stored.directory_id,
             skipped: stored.skipped.clone(),
+            program_folder: stored.program_folder.clone(),
         }
     }
 }
@@ -62,6 +63,7 @@ impl From<v1::StoredOutputs> for StoredOutputs {
             problem: message.problem,
             directory_id: message.directory_id,
             skipped: message.skipped,
+            program_folder: message.program_folder,
         }
     }
 }
@@ -86,6 +88,17 @@ impl From<v1::JobOutputs> for JobOutputs {
             generation: Generation(message.generation),
             stored: message.stored.into_iter().map(Into::into).collect(),
             replaced: message.replaced.into_iter().map(Into::into).collect(),
+        }
+    }
+}
+
+impl From<EarlierOutputs<'_>> for v1::EarlierOutputs {
+    fn from(outputs: EarlierOutputs<'_>) -> Self {
+        Self {
+            previous_generation: outputs.previous_generation.0,
+            generation: outputs.generation.0,
+            archives: outputs.archives.into_iter().map(Into::into).collect(),
+            problems: outputs.problems,
         }
     }
 }

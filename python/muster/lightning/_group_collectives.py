@@ -16,6 +16,8 @@ _LOCAL_HOOKS = ("on_before_batch_transfer", "on_after_batch_transfer", "on_befor
 # The modules between those methods and the code that asked for the collective.
 _WRAPPERS = (
     __name__,
+    "_muster_startup.patches",
+    "_muster_startup.process_view.distributed",
     "torch.autograd.function",
     "torch.distributed.c10d_logger",
     "torch.distributed.distributed_c10d",

@@ -12,8 +12,10 @@ from launcher import MUSTER
 
 PROGRAMS = Path(__file__).with_name("programs")
 TIMEOUT_S = 900
-# The runs add gradients in another order, and Adam amplifies the rounding of small ones.
-TOLERANCE = 1e-4
+# The runs may add gradients in another order.
+TOLERANCE = 1e-6
+# The bias of attention keys has no effect. Its gradient consists of rounding errors, which Adam amplifies.
+NOISE = "key.bias"
 VARIABLES = {"HF_HUB_OFFLINE": "1", "GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1", "ACCELERATE_USE_CPU": "1"}
 
 
@@ -53,9 +55,10 @@ def assert_matches_stock_and_survives(train, program, processes):
     adapted, output = train("adapted", program, "--adapt", f"--shards={processes}")
     print(*re.findall(r"\bwarning: .*", output), sep="\n")
     stock, _ = train("stock", program, "--torchrun", "--max-restarts=0", f"--nproc={processes}")
-    difference = max(float((adapted[name] - stock[name]).abs().max()) for name in stock)
+    assert adapted.keys() == stock.keys()
+    difference = max(float((adapted[name] - stock[name]).abs().max()) for name in stock if not name.endswith(NOISE))
     print(f"{program}: the largest difference is {difference:.1e}")
-    torch.testing.assert_close(adapted, stock, atol=TOLERANCE, rtol=0)
+    assert difference <= TOLERANCE
     killed, _ = train("killed", program, "--adapt", f"--nproc={processes}")
     torch.testing.assert_close(killed, adapted, atol=0, rtol=0)
 
@@ -82,4 +85,4 @@ def test_dataset_with_a_cursor_matches_one_process_and_survives_a_kill(train):
 def test_option_is_refused_before_the_first_update(train, program, refusal):
     _, output = train("adapted", program, "--adapt", "--shards=2", code=1)
     assert re.search(f"--adapt does not support {refusal}", output), output
-    assert not re.search(r"step [1-9]", output), output
+    assert not re.search(r"step \d+/", output), output

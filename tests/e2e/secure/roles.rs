@@ -188,6 +188,7 @@ async fn every_rpc_admits_only_the_roles_of_its_rule() {
         /muster.v1.Files/Relay: worker
         /muster.v1.Files/RemoveJobs: submitter admin
         /muster.v1.Files/RemoveWorker: admin autoscaler
+        /muster.v1.Files/ReportPools: admin autoscaler
         /muster.v1.Operators/Backup: admin
         /muster.v1.Operators/ChangeGroup: admin
         /muster.v1.Operators/Group: viewer submitter admin autoscaler coordinator

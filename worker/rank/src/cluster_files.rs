@@ -44,11 +44,21 @@ impl ClusterFiles {
         receive(stream, into_result(reply)?.bytes, into)
     }
 
+    /// Has the daemon record that the program will write to this machine's disk.
+    pub(crate) fn use_work_folder(&self, usage: v1::WorkFolderUse) -> io::Result<()> {
+        let (_, reply) = self.call(Operation::UseWorkFolder(usage))?;
+        into_result(reply).map(drop)
+    }
+
     /// Requests a file, waiting for a daemon if there is none.
     pub(crate) fn get(&self, name: &str) -> io::Result<(TcpStream, v1::StoreReply)> {
+        self.call(Operation::Get(name.to_owned()))
+    }
+
+    fn call(&self, operation: Operation) -> io::Result<(TcpStream, v1::StoreReply)> {
         let stream = self.daemon.connections(Channel::Files).next(&self.key);
         let mut stream = stream.ok_or_else(|| io::Error::other("the worker daemon is down"))?;
-        let reply = call(&mut stream, &request(Operation::Get(name.to_owned())), None)?;
+        let reply = call(&mut stream, &request(operation), None)?;
         Ok((stream, reply))
     }
 }

@@ -4,6 +4,7 @@
 //! folder, the program runs there (see `muster_program::snapshot`). Otherwise it runs in a working
 //! directory of its own, from which `muster download` collects its outputs.
 
+mod earlier_outputs;
 mod job_files;
 mod outputs;
 mod stored_outputs;
@@ -27,6 +28,7 @@ use muster_storage::cache::{Cache, Entry};
 use muster_storage::{archive, is_network_file_system};
 
 use crate::shared::Shared;
+use earlier_outputs::Destination;
 pub use job_files::handle_job_files;
 pub use outputs::{OutputsSummary, ProgramFolder, write_outputs};
 pub use stored_outputs::{OutputsRequest, verify_outputs};
@@ -37,6 +39,15 @@ pub(crate) struct Code {
     /// The directory that has them. It is the program's own folder if they were not sent.
     pub(crate) source_dir: PathBuf,
     _entry: Option<Entry>,
+}
+
+/// The folder in which a program runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Place {
+    SubmittedFolder,
+    /// The machine's own copy of a folder that was too large to be sent.
+    ProjectCopy,
+    WorkFolder,
 }
 
 /// Fetches a job's snapshot, if it has one, and changes `program` so that it runs that code.
@@ -65,9 +76,27 @@ pub(crate) fn prepare(
     } else {
         folder.clone()
     };
-    let (is_in_place, finding) = examine(shared, spec, &index, &folder)?;
-    if is_in_place {
+    let (place, finding) = examine(shared, spec, &index, &folder)?;
+    // The name of the checkpoint folder ends with the job's folder id.
+    let folder_id = assignment
+        .checkpoint_folder
+        .rsplit('-')
+        .next()
+        .unwrap_or_default();
+    let locate = || WorkFolder::locate(&assignment.job, folder_id);
+    let is_launched = Node::from_env().is_ok_and(|node| node.is_some());
+    if place != Place::WorkFolder {
         tracing::info!("running in {shown}: {finding}");
+        if place == Place::ProjectCopy && !is_launched && !is_network_file_system(&folder) {
+            let work = locate().and_then(|work| work.use_project_copy(&folder).map(|()| work));
+            let work = work.map_err(|error| work_folder_error(&error))?;
+            let destination = Destination {
+                work: &work,
+                root: &folder,
+                index: &index,
+            };
+            begin_world(shared, assignment, &destination, Some(folder_id))?;
+        }
         let snapshot = SharedSnapshot {
             root,
             folder,
@@ -81,20 +110,22 @@ pub(crate) fn prepare(
              sent: {reason}"
         )));
     } else {
-        // The name of the checkpoint folder ends with the job's folder id.
-        let folder_id = assignment.checkpoint_folder.rsplit('-').next();
-        let work = WorkFolder::locate(&assignment.job, folder_id.unwrap_or_default());
-        let work = work.and_then(|work| {
-            let is_launched = Node::from_env().is_ok_and(|node| node.is_some());
-            let fresh_id = spec.input(FRESH_INPUT).filter(|_| is_launched);
-            work.fill(&source_dir, &index, fresh_id)?;
-            work.record_world(
-                History(assignment.history),
-                Generation(assignment.generation),
-            )?;
-            Ok(work.files())
-        });
-        let work = work.map_err(|error| work_folder_error(&error))?;
+        let fresh_id = spec.input(FRESH_INPUT).filter(|_| is_launched);
+        let work =
+            locate().and_then(|work| work.fill(&source_dir, &index, fresh_id).map(|()| work));
+        let work_folder = work.map_err(|error| work_folder_error(&error))?;
+        let work = work_folder.files();
+        let destination = Destination {
+            work: &work_folder,
+            root: &work,
+            index: &index,
+        };
+        begin_world(
+            shared,
+            assignment,
+            &destination,
+            Some(folder_id).filter(|_| !is_launched),
+        )?;
         tracing::info!(
             "this machine does not have {shown} ({finding}); running in {}",
             work.display()
@@ -109,15 +140,50 @@ pub(crate) fn prepare(
     })
 }
 
-/// Returns whether the program runs in `folder`, and the reason.
+/// Prepares a folder on this machine's own disk for a world. `folder_id` is absent for a local run,
+/// whose launcher collects the outputs.
+fn begin_world(
+    shared: &Shared,
+    assignment: &v1::Assignment,
+    destination: &Destination<'_>,
+    folder_id: Option<&str>,
+) -> Result<(), RankError> {
+    let work = destination.work;
+    let _lock = work
+        .create_and_lock()
+        .map_err(|error| work_folder_error(&error))?;
+    // A standby has no generation. Its outputs are stored only if it becomes a rank.
+    if let Some(folder_id) = folder_id.filter(|_| assignment.generation > 0) {
+        let usage = v1::WorkFolderUse {
+            folder_suffix: folder_id.to_owned(),
+            generation: assignment.generation,
+        };
+        let recorded = shared.files.use_work_folder(usage);
+        recorded
+            .map_err(|error| transfer_error("cannot record the job's working directory", &error))?;
+    }
+    if let Some(earlier) = &assignment.earlier_outputs {
+        let restored = destination.restore(shared, earlier);
+        restored.map_err(|error| {
+            transfer_error("cannot get the files of the script's last run", &error)
+        })?;
+    }
+    let recorded = work.record_world(
+        History(assignment.history),
+        Generation(assignment.generation),
+    );
+    recorded.map_err(|error| work_folder_error(&error))
+}
+
+/// Returns the place in which the program runs, and the reason.
 fn examine(
     shared: &Shared,
     spec: &JobSpec,
     index: &Index,
     folder: &Path,
-) -> Result<(bool, &'static str), RankError> {
+) -> Result<(Place, &'static str), RankError> {
     if !index.describes(folder) {
-        return Ok((false, "the submitted files are missing"));
+        return Ok((Place::WorkFolder, "the submitted files are missing"));
     }
     let origin = spec
         .input(ORIGIN_INPUT)
@@ -132,16 +198,22 @@ fn examine(
     let is_on_network = is_network_file_system(folder);
     Ok(
         if origin.is_some_and(|origin| origin.is(folder, is_on_network)) {
-            (true, "it is the submitter's folder")
+            (Place::SubmittedFolder, "it is the submitter's folder")
         } else if index.over_limit.is_none() {
-            (false, "the folder at that path is a separate copy")
+            (
+                Place::WorkFolder,
+                "the folder at that path is a separate copy",
+            )
         } else if snapshot::is_trusted(folder, origin) {
             (
-                true,
+                Place::ProjectCopy,
                 "it is a copy of the submitter's folder, which was too large to be sent",
             )
         } else {
-            (false, "another user controls the folder at that path")
+            (
+                Place::WorkFolder,
+                "another user controls the folder at that path",
+            )
         },
     )
 }
@@ -164,7 +236,11 @@ fn fetch(shared: &Shared, digest: &str, is_archive: bool) -> Result<(Entry, Inde
 }
 
 fn fetch_error(error: &io::Error) -> RankError {
-    let message = format!("cannot get the submitted code: {error}");
+    transfer_error("cannot get the submitted code", error)
+}
+
+fn transfer_error(problem: &str, error: &io::Error) -> RankError {
+    let message = format!("{problem}: {error}");
     match error.kind() {
         ErrorKind::StorageFull => RankError::DiskFull(message),
         ErrorKind::InvalidData | ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem => {

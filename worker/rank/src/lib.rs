@@ -78,7 +78,7 @@ pub use code::{
     OutputsRequest, OutputsSummary, ProgramFolder, handle_job_files, verify_outputs, write_outputs,
 };
 pub use exec::enter;
-pub use image::{image_bytes, release_images};
+pub use image::{image_bytes, release_images, try_container};
 pub use leave::leave;
 pub use muster_rank_engine::control::FAILURE_LOG_TARGET;
 pub use parent_watch::exit_with_tree_root;

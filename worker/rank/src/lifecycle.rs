@@ -47,7 +47,7 @@ pub(crate) fn run_lifecycle(
         Job::Program(program) => {
             let code = code::prepare(shared, assignment, &spec, program)?;
             environment::activate(program, &code.source_dir, assignment)?;
-            image::activate(program, assignment)?;
+            image::activate(Some(shared), program, assignment)?;
             Some(code)
         }
         Job::Model(_) => None,

@@ -48,7 +48,7 @@ pub(crate) fn wait_out<T, E>(
             activity: format!("has been waiting for the bucket ({})", *cause()),
             step: first_step,
             duration_ms: u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX),
-            is_waiting: false,
+            ..v1::Busy::default()
         };
         shared.update(|control| control.report_best_effort(Report::Busy(busy)));
         if is_done.recv_timeout(REPORT_INTERVAL) != Err(RecvTimeoutError::Timeout) {

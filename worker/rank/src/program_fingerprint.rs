@@ -75,8 +75,8 @@ fn mismatch(fingerprints: &[Vec<u8>], rank: usize) -> Option<RankError> {
     (are_comparable && state != first_state).then(|| {
         RankError::Failed(format!(
             "its program starts with a different model or optimizer than that of rank \
-             {first}; initialize them identically on every rank, and call \
-             torch.manual_seed(0) before creating the model"
+             {first}; initialize them identically on every rank, including buffers from \
+             torch.empty, and call torch.manual_seed(0) before creating the model"
         ))
     })
 }

@@ -171,7 +171,7 @@ fn prepare_program(
     program.variables.extend(plan.variables.iter().cloned());
     let folder = program.folder.clone();
     environment::activate(program, &folder, assignment)?;
-    image::activate(program, assignment)
+    image::activate(None, program, assignment)
 }
 
 /// Maps the files of a checkpoint into memory, and verifies their hashes.

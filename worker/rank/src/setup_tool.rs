@@ -3,7 +3,8 @@
 
 use std::io;
 use std::path::Path;
-use std::sync::mpsc::channel;
+use std::sync::mpsc::{RecvTimeoutError, channel};
+use std::time::Duration;
 
 use muster_program::failure::{log_length, log_since};
 use muster_program::keeper::{ExitReason, Program};
@@ -19,6 +20,17 @@ const MAX_LINE_CHARS: usize = 300;
 
 /// Runs a tool, and returns its exit and the end of its output.
 pub(crate) fn run(launch: Launch) -> Result<(ExitReason, String), RankError> {
+    let ended = run_while(launch, Duration::MAX, || true)?;
+    Ok(ended.expect("the tool is never stopped"))
+}
+
+/// Like [`run`], but calls `should_continue` at each `interval`. Returns `None` if that has stopped
+/// the tool.
+pub(crate) fn run_while(
+    launch: Launch,
+    interval: Duration,
+    mut should_continue: impl FnMut() -> bool,
+) -> Result<Option<(ExitReason, String)>, RankError> {
     let tool = launch.command[0].clone();
     let lost = |error: io::Error| RankError::Fault(format!("cannot supervise {tool}: {error}"));
     let (sender, exits) = channel();
@@ -28,9 +40,16 @@ pub(crate) fn run(launch: Launch) -> Result<(ExitReason, String), RankError> {
     let mut keeper = keeper.map_err(lost)?;
     let log_start = log_length();
     keeper.run_setup(launch).map_err(lost)?;
-    let exit_reason = exits.recv().map_err(io::Error::other).flatten();
+    let exit_reason = loop {
+        match exits.recv_timeout(interval) {
+            Err(RecvTimeoutError::Timeout) if should_continue() => {}
+            Err(RecvTimeoutError::Timeout) => break None,
+            received => break Some(received.map_err(io::Error::other).flatten()),
+        }
+    };
     keeper.finish();
-    Ok((exit_reason.map_err(lost)?, output_since(log_start)))
+    let exit_reason = exit_reason.transpose().map_err(lost)?;
+    Ok(exit_reason.map(|exit_reason| (exit_reason, output_since(log_start))))
 }
 
 /// Joins the last lines of the rank's log into one.

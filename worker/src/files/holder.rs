@@ -155,6 +155,7 @@ pub(super) async fn run(
                 machine: peer::machine_id(),
                 stores_outputs: true,
                 lists_outputs: true,
+                lists_work_folders: true,
                 folders: Vec::new(),
             };
             tokio::select! {
@@ -348,6 +349,12 @@ async fn open(
 ) -> io::Result<Box<dyn AsyncRead + Send + Unpin>> {
     if let Some(reply) = reply {
         return Ok(Box::new(io::Cursor::new(reply.to_vec())));
+    }
+    if order.lists_work_folders {
+        let unstored = transfers.unstored.clone();
+        let names = on_thread(move || unstored.names()).await?;
+        let list = v1::UnstoredWorkFolders { names };
+        return Ok(Box::new(io::Cursor::new(list.encode_to_vec())));
     }
     let Some(key) = &order.key else {
         return Ok(Box::new(outputs::open(order, launch).await?));

@@ -18,6 +18,7 @@ use prost::Message as _;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::Command;
 
+use super::unstored::Unstored;
 use crate::child::LaunchOptions;
 use crate::isolation::Refusal;
 use crate::probe::invoked_name;
@@ -157,6 +158,9 @@ fn handle_own_files(
         }
     }
     if deletes {
+        for folder in &files.folders {
+            Unstored::new(&launch.state_folder).remove(folder_name(folder), u64::MAX);
+        }
         // This fails if a later job with the same name has a log.
         let _ = fs::remove_dir(logs);
         store.remove_inputs(&files.owner, &files.inputs, Duration::ZERO)?;

@@ -59,6 +59,12 @@ pub(super) async fn serve(
                 let stored = describe(&transfers, status.plan(&job), metadata).await;
                 stored.map(|()| (v1::StoreReply::default(), None))
             }
+            Some(Operation::UseWorkFolder(usage)) => {
+                let unstored = transfers.unstored.clone();
+                let name = format!("{job}-{}", usage.folder_suffix);
+                let added = on_thread(move || unstored.add(&name, usage.generation));
+                added.await.map(|()| (v1::StoreReply::default(), None))
+            }
             Some(Operation::Probe(probe))
                 if probe.id.len() + probe.path.len() <= MAX_PROBE_BYTES =>
             {

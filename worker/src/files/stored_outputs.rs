@@ -5,6 +5,7 @@ use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::time::Duration;
 
+use muster_cluster::state::generation_of_archive;
 use muster_filestore::{names, on_thread};
 use muster_proto::v1;
 
@@ -21,6 +22,9 @@ const SKIP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The maximum length of a problem's description, which the coordinators store.
 const MAX_PROBLEM_CHARS: usize = 500;
+
+/// The maximum length of the identity of a program's folder, which they store too.
+const MAX_PROGRAM_FOLDER_BYTES: usize = 1000;
 
 /// Carries out the leader's order. Every failure becomes the reply's `problem`, unless nothing was
 /// to be stored.
@@ -43,11 +47,21 @@ pub(super) async fn store(
             reply.file = packed.file;
             reply.directory_id = packed.directory_id;
             reply.skipped = packed.skipped;
+            if packed.program_folder.len() <= MAX_PROGRAM_FOLDER_BYTES {
+                reply.program_folder = packed.program_folder;
+            }
             packed.problem
         }
         Ok(Err(error)) => transfers.explain(error).to_string(),
         Err(_) => format!("timed out after {} s", timeout.as_secs()),
     };
+    if problem.is_empty()
+        && reply.skipped.is_empty()
+        && let Some(generation) = generation_of_archive(&store.prefix)
+    {
+        let name = format!("{}-{}", order.job, order.folder_suffix);
+        transfers.unstored.remove(&name, generation.0);
+    }
     let masker = Masker::new(&Secrets(store.secrets.clone()));
     // The text may name the job's files, and becomes one line of its log.
     let sanitize = |text: &str| -> String {
@@ -62,6 +76,7 @@ pub(super) async fn store(
         };
         return v1::StoredOutputs {
             skipped: sanitize(&skipped),
+            program_folder: reply.program_folder,
             ..v1::StoredOutputs::default()
         };
     }
@@ -83,6 +98,9 @@ async fn try_store(
         format!("--store={}", store.prefix),
         format!("--max-bytes={max_bytes}"),
     ];
+    if store.includes_project_copy {
+        options.push("--include-project-copy".to_owned());
+    }
     if store.plan.is_none() {
         options.push(format!("--bucket={}", store.bucket));
     }

@@ -15,6 +15,7 @@ use tonic::{Code, Status};
 
 use super::leader::{Client, Leader};
 use super::peers;
+use super::unstored::Unstored;
 
 /// The time for which a transfer waits for a leader.
 const PATIENCE: Duration = Duration::from_secs(5);
@@ -32,6 +33,7 @@ type FileLock = tokio::sync::Mutex<()>;
 pub(super) struct Transfers {
     pub(super) worker: String,
     pub(super) store: FileStore,
+    pub(super) unstored: Unstored,
     pub(super) leader: Leader,
     /// The size limit of one job's stored outputs; 0 stores none.
     pub(super) max_output_bytes: u64,
@@ -45,12 +47,14 @@ impl Transfers {
     pub(super) fn new(
         worker: &str,
         store: FileStore,
+        unstored: Unstored,
         leader: Leader,
         max_output_bytes: u64,
     ) -> Self {
         Self {
             worker: worker.to_owned(),
             store,
+            unstored,
             leader,
             max_output_bytes,
             locks: Mutex::default(),

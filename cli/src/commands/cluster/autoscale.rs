@@ -2,7 +2,9 @@
 //! `muster_autoscale`.
 
 mod observe;
+mod pools_file;
 mod provider;
+mod release;
 mod session;
 mod spending_file;
 
@@ -11,16 +13,15 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
-use muster_autoscale::Pool;
 use muster_local::signals;
 use muster_runs::state::state_folder;
 
 use self::observe::Cluster;
-use self::provider::Provider;
+use self::pools_file::{PoolsFile, ProviderSettings};
 use self::session::Session;
 use crate::arguments::{parse_address, parse_duration};
 use crate::connect::ClusterArguments;
-use crate::failure::{Failure, Outcome};
+use crate::failure::Outcome;
 use crate::render::output::eprint_line;
 
 /// Create machines for waiting jobs, and destroy idle ones
@@ -28,8 +29,8 @@ use crate::render::output::eprint_line;
 #[command(
     after_help = "Each pool in the file names a provider, a script that lists, creates and destroys \
          machines:\n\n  [pool.h100]\n  provider = \"slurm.sh\"\n  gpus = 8\n  max = 16\n\nThe command \
-         runs until Ctrl-C, which leaves the machines running. On a secure cluster, it needs the \
-         autoscaler or admin role.\n\nExample: muster autoscale pools.toml --dry-run"
+         runs until Ctrl-C, which leaves the machines running, and follows edits of the file. On a \
+         secure cluster, it needs the autoscaler or admin role.\n\nExample: muster autoscale pools.toml --dry-run"
 )]
 pub(crate) struct Autoscale {
     /// The pools file
@@ -38,6 +39,9 @@ pub(crate) struct Autoscale {
     /// Print the decisions of one pass, and change nothing
     #[arg(long)]
     dry_run: bool,
+    /// Destroy this machine, which the autoscaler keeps, with any files on it; then exit
+    #[arg(long, value_name = "MACHINE", conflicts_with = "dry_run")]
+    release: Option<String>,
     /// Time between passes
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = parse_duration)]
     interval: Duration,
@@ -50,12 +54,8 @@ pub(crate) struct Autoscale {
 
 impl Autoscale {
     pub(crate) async fn run(self) -> Outcome {
-        let file_name = self.file.display().to_string();
-        let text = std::fs::read_to_string(&self.file)
-            .map_err(|error| Failure::bad_input(format!("cannot read {file_name}: {error}")))?;
-        let pools = Pool::parse_all(&text, &file_name)?;
-        let client = self.cluster.client_for_persistent_cluster()?;
-        let cluster = Cluster::connect(client).await?;
+        let (file, pools) = PoolsFile::read(&self.file)?;
+        let cluster = Cluster::connect(self.cluster).await?;
         if !self.dry_run {
             cluster.check_role()?;
         }
@@ -64,18 +64,17 @@ impl Autoscale {
         } else {
             self.join
         };
-        let state = std::path::absolute(state_folder(None)?.join("autoscale"))?;
-        let mut providers = Vec::new();
-        for pool in pools {
-            providers.push(Provider::new(
-                pool,
-                &self.file,
-                &cluster.tag,
-                &join,
-                &state,
-            )?);
+        let settings = ProviderSettings {
+            cluster_tag: cluster.tag.clone(),
+            join,
+            state: std::path::absolute(state_folder(None)?.join("autoscale"))?,
+        };
+        let providers = file.providers(pools, &settings)?;
+        if let Some(name) = &self.release {
+            Box::pin(release::release(&cluster, &providers, name)).await?;
+            return Ok(ExitCode::SUCCESS);
         }
-        let mut session = Session::new(cluster, providers)?;
+        let mut session = Session::new(cluster, file, settings, providers)?;
         let shutdown = signals::shutdown(false)?;
         let work = async {
             if self.dry_run {

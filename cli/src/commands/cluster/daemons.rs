@@ -7,6 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use muster_cluster::error_chain;
 use muster_cluster::job::queue::{Labels, MAX_LABELS, parse_label};
+use muster_cluster::pools::TEMPORARY_LABEL;
 use muster_cluster::quantity::{parse_memory_bytes, parse_millicpus};
 use muster_local::identity::machine_name;
 use muster_local::signals;
@@ -77,6 +78,10 @@ pub(crate) struct Worker {
     /// rack=NAME to keep a job within one rack if it does not fit on one host
     #[arg(long, value_name = "KEY=VALUE", value_delimiter = ',', value_parser = parse_label)]
     label: Vec<(String, String)>,
+    /// Declare that this machine may vanish with its disk, as a spot instance does. Its checkpoints
+    /// and outputs then get a copy on a machine that lasts
+    #[arg(long)]
+    temporary: bool,
     /// Host name or address at which other machines reach this one [default: the local address used
     /// to reach the coordinators]
     #[arg(long, value_name = "HOST")]
@@ -145,8 +150,10 @@ impl Worker {
         if let Err(error) = muster_cluster::ids::WorkerName::new(&name) {
             return Err(Failure::bad_input(format!("--name {name}: {error}")));
         }
-        let mut labels = label_map(self.label)?;
-        if has_runtime() && labels.len() < MAX_LABELS {
+        let temporary = (self.temporary).then(|| (TEMPORARY_LABEL.to_owned(), "true".to_owned()));
+        let mut labels = label_map(self.label.into_iter().chain(temporary).collect())?;
+        // A local run has no other worker, and reports the runtime's error itself.
+        if has_runtime() && labels.len() < MAX_LABELS && (self.tree || can_run_containers()) {
             // Another value keeps jobs with an image away from this worker.
             labels.entry(RUNTIME_LABEL.into()).or_insert(RUNTIME.into());
         }
@@ -215,6 +222,18 @@ impl Worker {
                 _ => Failure::failed(error_chain(&error)),
             })
     }
+}
+
+/// Tries the container runtime, so that a job does not pull a whole image only to fail.
+fn can_run_containers() -> bool {
+    let result = muster_rank::try_container();
+    if let Err(error) = &result {
+        tracing::warn!(
+            "taking no jobs with an image, because {RUNTIME} cannot start a container: {error}; on \
+             Ubuntu 24.04 and later, install its .deb package, which has the AppArmor profile"
+        );
+    }
+    result.is_ok()
 }
 
 fn label_map(pairs: Vec<(String, String)>) -> Result<Labels, Failure> {

@@ -51,7 +51,7 @@ impl Nodes {
             }
         }
         let client = self.cluster.client()?;
-        let nodes = client.nodes().await?.nodes;
+        let v1::ListNodesReply { nodes, pools, .. } = client.nodes().await?;
         if self.json {
             let status = release_status(&client, &nodes).await;
             print_lines(
@@ -64,6 +64,7 @@ impl Nodes {
             print_lines(nodes.iter().filter_map(drain_note));
             print_lines(nodes.iter().filter_map(health_note));
             print_lines(nodes.iter().filter_map(unknown_files));
+            print_lines(pools.iter().flat_map(pool_notes));
         }
         Ok(ExitCode::SUCCESS)
     }
@@ -121,6 +122,18 @@ fn to_json(node: &v1::NodeView, status: Option<&v1::OnlyCopiesReply>) -> Value {
         own.map(json::only_copy).collect()
     });
     value
+}
+
+/// Describes the pools that create no machines, and the machines that an autoscaler must keep.
+fn pool_notes(report: &v1::PoolsReport) -> Vec<String> {
+    let blocked = report.pools.iter().filter(|pool| !pool.obstacle.is_empty());
+    let blocked = blocked.map(|pool| format!("pool {}: {}", pool.name, pool.obstacle));
+    let kept = report.kept_machines.iter();
+    let kept = kept.map(|(name, reason)| format!("warning: the autoscaler keeps {name}: {reason}"));
+    blocked
+        .chain(kept)
+        .map(|line| escape_control_chars(&line))
+        .collect()
 }
 
 /// Explains why a worker is unhealthy.

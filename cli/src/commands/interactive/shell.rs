@@ -47,7 +47,7 @@ const PLACEHOLDER: [&str; 2] = ["sleep", "2147483647"];
 pub(crate) struct Shell {
     /// Use a virtual environment that the worker builds with uv from this requirements file or uv
     /// project
-    #[arg(long, value_name = "PATH")]
+    #[arg(long, value_name = "PATH", conflicts_with = "image")]
     requirements: Option<String>,
     #[command(flatten)]
     image: ImageOptions,

@@ -20,6 +20,7 @@ use serde_json::json;
 use super::trial::{Abort, Trials};
 use crate::commands::sandbox::SandboxOptions;
 use crate::failure::{Failure, Outcome};
+use crate::jobfile::image::ImageOptions;
 use crate::render::output::{eprint_line, print_lines};
 use profile::Profile;
 
@@ -44,6 +45,8 @@ pub(crate) struct Bench {
     /// Maximum time that the program may take to start, or for one step or evaluation
     #[arg(long, value_name = "SECONDS", default_value_t = 600, value_parser = value_parser!(u64).range(1..))]
     timeout: u64,
+    #[command(flatten)]
+    image: ImageOptions,
     #[command(flatten)]
     sandbox: SandboxOptions,
     /// Print the results as one JSON object
@@ -113,6 +116,7 @@ impl Bench {
             program,
             timeout,
             &self.sandbox,
+            &self.image,
         )?;
         eprint_line(&format!(
             "running {} warm-up steps and measuring the next {}; changes to files are discarded",

@@ -23,6 +23,7 @@ use clap::{Args, value_parser};
 use super::trial::Trials;
 use crate::commands::sandbox::SandboxOptions;
 use crate::failure::{Failure, Outcome};
+use crate::jobfile::image::ImageOptions;
 use crate::render::output::eprint_line;
 use report::Report;
 use runner::{Replica, Runner, Shards};
@@ -62,6 +63,8 @@ pub(crate) struct Check {
     #[arg(long, value_name = "SECONDS", default_value_t = 600, value_parser = value_parser!(u64).range(1..))]
     timeout: u64,
     #[command(flatten)]
+    image: ImageOptions,
+    #[command(flatten)]
     sandbox: SandboxOptions,
     /// Print the results as one JSON object
     #[arg(long)]
@@ -95,6 +98,7 @@ impl Check {
             self.command,
             timeout,
             &self.sandbox,
+            &self.image,
         )?;
         let shards = match self.shards {
             _ if self.adapt => Shards::Adapted(self.shards.unwrap_or(num_replicas)),

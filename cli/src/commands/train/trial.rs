@@ -16,6 +16,7 @@ use super::run::program::{Environment, ProgramKind, resolve_command};
 use crate::child_run::ChildRun;
 use crate::commands::sandbox::SandboxOptions;
 use crate::failure::{Failure, INTERRUPTED, Outcome};
+use crate::jobfile::image::ImageOptions;
 use crate::render::output::eprint_line;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -83,6 +84,7 @@ pub(super) struct Trials {
     name: &'static str,
     plan_variable: &'static str,
     program: Vec<String>,
+    image_arguments: Vec<String>,
     timeout: Duration,
     folder: TemporaryFolder,
     sandbox: Sandbox,
@@ -96,14 +98,15 @@ impl Trials {
         program: Vec<String>,
         timeout: Duration,
         options: &SandboxOptions,
+        image: &ImageOptions,
     ) -> Result<Self, Failure> {
         let program_folder = std::env::current_dir()?;
-        resolve_command(
-            &program,
-            ProgramKind::Detect,
-            &program_folder,
-            Environment::Machine,
-        )?;
+        let environment = if image.is_set() {
+            Environment::Image
+        } else {
+            Environment::Machine
+        };
+        resolve_command(&program, ProgramKind::Detect, &program_folder, environment)?;
         let mut writable = options.writable_folders()?;
         let folder = TemporaryFolder::new(&format!("muster-{name}-")).map_err(|error| {
             Failure::bad_input(format!(
@@ -116,6 +119,7 @@ impl Trials {
             name,
             plan_variable,
             program,
+            image_arguments: image.to_arguments(),
             timeout,
             folder,
             signals: Signals::new()?,
@@ -140,6 +144,7 @@ impl Trials {
             .env("MUSTER_STATE", self.state_folder())
             .arg(format!("--name=muster-{}", self.name))
             .args(["--standalone", "--max-restarts=0"])
+            .args(&self.image_arguments)
             // A busy machine must not add failures that were not planned.
             .arg("--detect-ms=20000");
         Ok(command)

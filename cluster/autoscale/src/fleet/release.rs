@@ -2,6 +2,8 @@
 //!
 //! A machine with a worker is drained first, and destroyed once a later observation shows that its
 //! files are safe. Its drain is never undone, because another autoscaler may be destroying it.
+//!
+//! Only the machine's own report shows that. A silent machine is kept, unless it never joined.
 
 use std::collections::BTreeSet;
 
@@ -15,11 +17,17 @@ use crate::plan::{Action, Plan};
 /// booted while there was no leader, is about to register.
 const REGISTER_MS: u64 = 60_000;
 
+const SAFE: &str = "it is drained, and its files are safe";
+
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Timers {
     idle_since_ms: Option<u64>,
     unregistered_since_ms: Option<u64>,
     pub(super) destroyed_ms: Option<u64>,
+    /// Whether its worker has been online.
+    has_joined: bool,
+    /// Whether its drained worker has reported that it holds nothing unique.
+    is_cleared: bool,
 }
 
 impl Fleet {
@@ -41,6 +49,12 @@ impl Fleet {
             let timers = self.timers.entry(machine.id.clone()).or_default();
             let idle_ms = time(&mut timers.idle_since_ms, is_idle, now_ms);
             let unregistered_ms = time(&mut timers.unregistered_since_ms, worker.is_none(), now_ms);
+            if let Some(worker) = worker.filter(|it| it.offline_ms.is_none()) {
+                timers.has_joined = true;
+                timers.is_cleared = worker.service == Service::Released
+                    && !worker.is_busy
+                    && worker.files == Files::Safe;
+            }
             if timers
                 .destroyed_ms
                 .is_some_and(|ms| now_ms < ms + LIST_DELAY_MS)
@@ -53,7 +67,7 @@ impl Fleet {
                 None => unregistered_ms >= Some(REGISTER_MS.min(timeout_ms)),
             };
             if is_absent && machine.age_ms >= timeout_ms {
-                self.release_absent(machine, worker, now_ms, plan);
+                self.release_absent(machine, seen, now_ms, plan);
             } else if let Some(worker) = worker.filter(|it| it.offline_ms.is_none()) {
                 self.release_online(machine, worker, idle_ms, plan);
             }
@@ -86,19 +100,15 @@ impl Fleet {
                 plan.notes
                     .push(format!("keep {name} until its ranks have left"));
             } else if *examine(name, worker, plan) == Files::Safe {
-                self.destroy(machine, "it is drained, and its files are safe", plan);
+                self.destroy(machine, SAFE, plan);
             }
         } else if self.is_surplus(name) {
             let reason = format!("it is beyond max = {}", self.pool.max);
             plan.decisions
                 .push(self.decision(name, Action::Drain, &reason));
-        } else if idle_ms >= Some(self.pool.idle_ms) {
+        } else if let Some(reason) = idle_ms.and_then(|ms| self.reason_to_release(ms)) {
             // A machine that has to stay should stay in service.
             if let Files::Safe | Files::Movable = examine(name, worker, plan) {
-                let reason = format!(
-                    "it has been idle for {}",
-                    format_duration_ms(self.pool.idle_ms)
-                );
                 // Only a plain drain replaces that of an operator.
                 let action = if is_drained(worker) {
                     Action::Drain
@@ -114,32 +124,45 @@ impl Fleet {
         }
     }
 
+    fn reason_to_release(&self, idle_ms: u64) -> Option<String> {
+        if self.is_over_budget() {
+            return Some("it is idle, and the pool's budget is used up".to_owned());
+        }
+        let limit_ms = self.pool.idle_ms;
+        (idle_ms >= limit_ms)
+            .then(|| format!("it has been idle for {}", format_duration_ms(limit_ms)))
+    }
+
     fn release_absent(
         &mut self,
         machine: &Machine,
-        worker: Option<&Worker>,
+        seen: &Observation,
         now_ms: u64,
         plan: &mut Plan,
     ) {
         let name = &machine.name;
         let timeout = format_duration_ms(self.pool.boot_timeout_ms);
+        let timers = self.timers[&machine.id];
         // The files of an earlier worker with this name are not on this machine.
-        let Some(worker) = worker.filter(|it| !predates(it, machine.age_ms)) else {
-            self.back_off(&format!("{name} did not join"), now_ms);
-            self.destroy(machine, &format!("it did not join within {timeout}"), plan);
-            return;
-        };
-        if *examine(name, worker, plan) != Files::Safe {
-            return;
-        }
-        let reason = format!("it has been offline for {timeout}");
-        if worker.service == Service::Released {
-            self.destroy(machine, &reason, plan);
+        let worker = seen
+            .workers
+            .get(name)
+            .filter(|it| !predates(it, machine.age_ms));
+        let is_released = worker.is_some_and(|it| it.service == Service::Released);
+        let reason = if timers.is_cleared && is_released {
+            return self.destroy(machine, SAFE, plan);
+        } else if worker.is_some() {
+            format!("it has been offline for {timeout}")
+        } else if seen.restored_ms_ago.is_some_and(|ms| ms <= machine.age_ms) {
+            "the backup from which the cluster was restored does not know it".to_owned()
+        } else if timers.has_joined {
+            "it has joined, but the cluster no longer has a record of it".to_owned()
         } else {
-            // If it returns now, it must get no work.
-            plan.decisions
-                .push(self.decision(name, Action::Drain, &reason));
-        }
+            self.record_failed_launch(name, &format!("{name} did not join"), now_ms);
+            return self.destroy(machine, &format!("it did not join within {timeout}"), plan);
+        };
+        let reason = format!("{reason}, and its disk may have the only copy of a file");
+        plan.kept_machines.insert(name.clone(), reason);
     }
 
     /// Cleans up after a worker whose machine is not listed.
@@ -175,7 +198,7 @@ impl Fleet {
 fn examine<'w>(name: &str, worker: &'w Worker, plan: &mut Plan) -> &'w Files {
     plan.workers_to_examine.insert(name.to_owned());
     match &worker.files {
-        Files::Stuck(files) => plan.notes.push(format!("keep {name}: {files}")),
+        Files::Stuck(files) => drop(plan.kept_machines.insert(name.to_owned(), files.clone())),
         Files::Movable if worker.service == Service::Released => {
             plan.notes
                 .push(format!("keep {name} until its files are copied"));

@@ -1,7 +1,9 @@
 //! The decisions and explanations of single passes.
 
 use expect_test::{Expect, expect};
-use muster_autoscale::{Autoscaler, Demand, Files, Machine, Observation, Pool, Service, Worker};
+use muster_autoscale::{
+    Action, Autoscaler, Demand, Files, Machine, Observation, Pool, Service, Spending, Worker,
+};
 use muster_cluster::device::DeviceSpec;
 
 use crate::{HOUR_MS, MINUTE_MS, autoscaler, demand};
@@ -49,11 +51,13 @@ impl Case {
         for decision in &plan.decisions {
             self.autoscaler.record_success(decision, minute * MINUTE_MS);
         }
+        let kept = plan.kept_machines.iter();
         let lines = plan
             .decisions
             .iter()
             .map(ToString::to_string)
-            .chain(plan.notes);
+            .chain(plan.notes)
+            .chain(kept.map(|(name, reason)| format!("keep {name}: {reason}")));
         expected.assert_eq(&Vec::from_iter(lines).join("\n"));
     }
 }
@@ -183,9 +187,9 @@ fn daily_limit_stops_launches_until_midnight() {
     case.at_minute(
         24 * 60 - 1,
         &expect![[r#"
+            drain a-c-0: it is idle, and the pool's budget is used up
             pool a: max_machine_hours_per_day is used up until 00:00 UTC
-            no machines for job j: pool a: it creates nothing for now
-            keep a-c-0 until it has been idle for 10m"#]],
+            no machines for job j: pool a: max_machine_hours_per_day is used up until 00:00 UTC"#]],
     );
     case.at_minute(24 * 60 + 1, &expect!["create a-c-1: job j needs 2 ranks"]);
 }
@@ -207,10 +211,10 @@ fn only_the_pools_own_machines_are_released() {
         &expect![[r#"
             drain a-c-0: it has been idle for 0s
             destroy a-c-2: it is drained, and its files are safe
-            drain a-c-4: it has been offline for 20m
             drain a-c-6: it is beyond max = 6
-            keep deleted-c-0: the file has no pool deleted; add it with max = 0 to release its machines
-            keep a-c-1: it has large outputs"#]],
+            keep a-c-1: it has large outputs
+            keep a-c-4: it has been offline for 20m, and its disk may have the only copy of a file
+            keep deleted-c-0: the file has no pool deleted; add it with max = 0 to release its machines"#]],
     );
 }
 
@@ -234,4 +238,74 @@ fn job_that_could_not_grow_gets_a_machine_when_it_loses_its_own() {
     case.at_minute(5, &expect![""]);
     case.seen = Case::new(&["max = 1"], &[demand("j", 1..=1)]).seen;
     case.at_minute(6, &expect!["create a-c-0: job j needs 1 rank"]);
+}
+
+#[test]
+fn machine_without_a_record_is_kept_unless_it_cannot_have_joined() {
+    let mut case = Case::new(&["max = 3"], &[]);
+    case.join("a-c-0").is_busy = true;
+    case.at_minute(0, &expect![""]);
+    case.seen.workers.clear();
+    case.at_minute(1, &expect![""]);
+    case.at_minute(2, &expect!["keep a-c-0: it has joined, but the cluster no longer has a record of it, and its disk may have the only copy of a file"]);
+
+    let mut case = Case::new(&["max = 3"], &[]);
+    case.list("a-c-0");
+    case.seen.restored_ms_ago = Some(MINUTE_MS);
+    case.at_minute(0, &expect![""]);
+    case.at_minute(1, &expect!["keep a-c-0: the backup from which the cluster was restored does not know it, and its disk may have the only copy of a file"]);
+    case.seen.restored_ms_ago = Some(2 * HOUR_MS);
+    case.at_minute(2, &expect!["destroy a-c-0: it did not join within 20m"]);
+}
+
+#[test]
+fn quota_below_a_jobs_minimum_costs_a_small_part_of_the_day() {
+    let mut case = Case::new(&["max = 3"], &[demand("j", 3..=3)]);
+    let mut machine_minutes = 0;
+    for minute in 0..24 * 60 {
+        let now_ms = minute * MINUTE_MS;
+        for decision in case.autoscaler.decide(&case.seen, now_ms).decisions {
+            let name = &decision.name;
+            match &decision.action {
+                Action::Create if case.seen.workers.len() == 2 => {
+                    case.autoscaler.record_failure(&decision, now_ms);
+                    continue;
+                }
+                Action::Create => drop(case.join(name)),
+                Action::Destroy { .. } => {
+                    case.seen.workers.remove(name);
+                    case.seen
+                        .machines
+                        .get_mut("a")
+                        .unwrap()
+                        .retain(|it| it.name != *name);
+                }
+                _ => case.seen.workers.get_mut(name).unwrap().service = Service::Released,
+            }
+            case.autoscaler.record_success(&decision, now_ms);
+        }
+        machine_minutes += case.seen.workers.len();
+    }
+    assert!(
+        (20..2 * 24 * 60 / 10).contains(&machine_minutes),
+        "{machine_minutes}"
+    );
+}
+
+#[test]
+fn edited_file_takes_effect_and_waiting_jobs_get_a_reason() {
+    let mut case = Case::new(&["max = 2"], &[demand("j", 2..=2)]);
+    let plan = case.autoscaler.decide(&case.seen, 0);
+    assert_eq!(plan.waiting_jobs["j"], "pool a: starting 2 machines");
+    case.join("a-c-0");
+    case.join("a-c-1");
+    let pools = Pool::parse_all("pool.a = { provider = 'p', max = 1 }", "pools.toml").unwrap();
+    case.autoscaler
+        .reconfigure(vec![(pools[0].clone(), Spending::default())]);
+    let plan = case.autoscaler.decide(&case.seen, MINUTE_MS);
+    assert_eq!(
+        plan.decisions[0].to_string(),
+        "drain a-c-1: it is beyond max = 1"
+    );
+    assert_eq!(plan.waiting_jobs["j"], "pool a: the job needs max = 2");
 }

@@ -1,10 +1,14 @@
-//! Tests of the autoscaler's decisions: single cases, and a seeded simulation.
+//! Tests of the autoscaler's decisions: single cases, and two seeded simulations.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod decisions;
 mod pools_file;
 mod simulation;
+mod stored_results;
+#[expect(dead_code, reason = "the other fixtures serve the planner")]
+#[path = "../../../src/testing.rs"]
+mod testing;
 
 use muster_autoscale::{Autoscaler, Demand, Needs, Pool, Spending};
 use muster_cluster::device::DeviceSpec;

@@ -65,10 +65,12 @@ impl Process {
                     machines,
                     workers: world.workers(&self.to_examine),
                     demands: world.demands(),
+                    restored_ms_ago: None,
                 };
                 bug(&mut seen);
                 let plan = self.autoscaler.decide(&seen, world.now_ms);
                 self.to_examine = plan.workers_to_examine;
+                world.release_by_hand(&seen.machines, plan.kept_machines.keys());
                 self.phase = Phase::Act(plan.decisions);
             }
             Phase::Act(decisions) => decisions.iter().for_each(|it| self.act(it, world)),

@@ -85,6 +85,7 @@ impl Cluster {
         let mut observed = self.observed.clone();
         let suspects = self.failures.decide(&self.state, &observed, self.now_ms);
         observed.leaving = suspects.avoided;
+        observed.last_failure_ms = self.failures.last_failure_ms().clone();
         observed.wall_ms = self.now_ms;
         let plan = plan(&self.state, &observed, Timeouts::default(), self.now_ms);
         for command in suspects.command.into_iter().chain(plan.commands) {
@@ -225,4 +226,24 @@ fn worker_that_fails_the_different_commands_of_several_users_is_avoided_but_not_
         "one user's failures prove nothing"
     );
     assert_eq!(run(&["ada", "bob"], &["w0", "w1", "w2"]), 30);
+}
+
+#[test]
+fn jobs_that_arrive_alone_avoid_the_worker_of_the_last_failure() {
+    let mut cluster = Cluster::new(2);
+    let mut run_alone = |name: &str, bad| {
+        cluster.submit(name, 1, &[]);
+        cluster.run(fails_on(bad));
+        cluster.num_failed()
+    };
+    assert_eq!(
+        ["a", "b", "c"].map(|name| run_alone(name, &["w0"])),
+        [1, 1, 1]
+    );
+    // A job with a bug fails on the healthy worker, which loses its preference only once.
+    assert_eq!(run_alone("bug", &["w0", "w1"]), 2);
+    assert_eq!(
+        ["d", "e", "f"].map(|name| run_alone(name, &["w0"])),
+        [3, 3, 3]
+    );
 }

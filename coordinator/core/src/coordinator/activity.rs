@@ -10,6 +10,9 @@ use muster_planner::CloseDirective;
 
 use super::{Coordinator, Output, ProposalKind};
 
+/// The time after which the report of a pull expires. A rank repeats it every second.
+const PULLING_TTL_MS: u64 = 3_000;
+
 impl Coordinator {
     /// Returns the value of `JobView.inactive_status`.
     pub(crate) fn inactive_status(&self, name: &JobName, job: &Job) -> &'static str {
@@ -24,8 +27,26 @@ impl Coordinator {
             Phase::Storing(_) if job.phase.as_str() == Phase::Running.as_str() => "storing",
             Phase::Running if is_waiting || job.queue.idle_since_ms.is_some() => "waiting",
             Phase::Running if is_unreachable() => "unreachable",
+            Phase::Running if self.pulling_note(name, job).is_some() => "pulling",
             _ => "",
         }
+    }
+
+    /// Returns a clause about a worker that is pulling the job's image, if there is one.
+    pub(crate) fn pulling_note(&self, name: &JobName, job: &Job) -> Option<String> {
+        let pulling_ms = &self.leader.worlds.get(name)?.pulling_ms;
+        let is_recent = |ms: &u64| self.now.monotonic_ms.saturating_sub(*ms) <= PULLING_TTL_MS;
+        let rank = placements(job).find(|it| pulling_ms.get(&it.process).is_some_and(is_recent))?;
+        Some(format!("pulling the image on {}", rank.location.worker))
+    }
+
+    /// Whether all ranks of a job's world are known to have exited. A rank whose worker is offline
+    /// may still return.
+    #[must_use]
+    pub fn have_ranks_exited(&self, name: &JobName, job: &Job) -> bool {
+        let world = self.leader.worlds.get(name).map(|it| &it.observed);
+        let world = world.filter(|world| world.generation == job.generation);
+        world.is_some_and(|world| world.exits.len() == placements(job).count())
     }
 
     /// Returns the number of a job's ranks that have exited, or whose workers are offline.

@@ -1,7 +1,7 @@
 //! Tells ranks, holders and clients about a job's checkpoints: their folder, the metadata that is
 //! stored beside them, and the commits that decide which files are retired.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use muster_cluster::ids::{History, JobName, Step, StorageIds, WorkerName};
 use muster_cluster::job::is_url;
@@ -37,6 +37,12 @@ impl Coordinator {
         since_ms.map_or(0, |since_ms| self.now.monotonic_ms.saturating_sub(since_ms))
     }
 
+    /// Returns the time since a log timestamp.
+    #[must_use]
+    pub fn age_ms(&self, stamp_ms: u64) -> u64 {
+        self.stamp_ms(self.now).saturating_sub(stamp_ms)
+    }
+
     /// Returns the folder that a job's new outputs belong to, which is that of its checkpoints.
     #[must_use]
     pub fn outputs_folder(&self, job: &Job) -> String {
@@ -48,8 +54,18 @@ impl Coordinator {
         let stored = job.outputs.stored.iter();
         let current = stored.filter(|it| it.is_in(self.storage_ids(job).folder));
         // Clients would take a skipped worker's entry to mean that it has no outputs.
-        let current = current.filter(|it| it.skipped.is_empty());
+        let current = current.filter(|it| it.skipped.is_empty() && !it.is_in_program_folder());
         current.map(Into::into).collect()
+    }
+
+    /// Returns the identity of the program's folder on each worker that ran the job there.
+    pub(crate) fn program_folders(&self, job: &Job) -> BTreeMap<String, String> {
+        let stored = job.outputs.stored.iter();
+        let current = stored.filter(|it| it.is_in(self.storage_ids(job).folder));
+        let current = current.filter(|it| it.is_in_program_folder());
+        current
+            .map(|it| (it.worker.clone(), it.program_folder.clone()))
+            .collect()
     }
 
     /// Returns the manifests of a job's checkpoints. Each includes the job's current checkpoint

@@ -32,6 +32,7 @@ impl Coordinator {
         self.observe(now);
         self.yield_to_reachable_member(outputs);
         self.avoid_failing_workers(outputs);
+        self.enforce_budgets();
         self.register_workers(outputs);
         let awaiting_health_checks = self.review_rank_failures();
         self.propose_from_reports(outputs);

@@ -73,6 +73,8 @@ pub enum Input {
     Record(v1::StepRecord),
     /// This coordinator has numbered and stored more lines of a job's output.
     Printed(v1::OutputCount),
+    /// An autoscaler has completed a pass.
+    Pools(v1::PoolsReport),
     /// The writes of an [`Output::Persist`] are durable.
     Persisted {
         /// The batch number from that output.

@@ -26,6 +26,8 @@ pub(crate) struct LeaderState {
     pub(super) stranded: StrandedWorkers,
     pub(super) start_failures: StartFailures,
     pub(super) worlds: BTreeMap<JobName, WorldTracker>,
+    /// An autoscaler's latest report, and its arrival time on the monotonic clock.
+    pub(super) pools: Option<(v1::PoolsReport, u64)>,
     /// The planner's input, which each decision derives from the fields above.
     pub(super) observed: Observed,
     // The results of the latest plan.

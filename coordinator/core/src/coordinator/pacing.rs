@@ -74,7 +74,8 @@ impl Coordinator {
             Some(Deadline::At(stamp_ms)) => self.stamp_ms(self.now) >= stamp_ms,
             Some(Deadline::Never) => false,
         };
-        let is_due = is_outdated || self.has_changed_connectivity();
+        let is_due =
+            is_outdated || self.has_changed_connectivity() || self.has_expired_pools_report();
         if is_due {
             self.pacing.num_ticks = 0;
         }

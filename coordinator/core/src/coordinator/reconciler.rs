@@ -255,6 +255,11 @@ impl Reconciler<'_> {
         let key = rank_key(self.name, self.world, rank, placement.process);
         let is_new = |sent: &mut Option<Generation>| sent.replace(generation) != Some(generation);
         if sent.assigned != Some(generation) {
+            let is_stopping =
+                matches!(self.job.phase, Phase::Stopping(_)) || self.closing.is_some();
+            if !is_stopping && self.job.awaits_earlier_outputs(&placement.location.worker) {
+                return;
+            }
             let (assignment, num_bytes) = self.assignment.get_or_init(|| {
                 let assignment = self.assignment(true);
                 let num_bytes = assignment.num_bytes();
@@ -428,6 +433,7 @@ impl Reconciler<'_> {
             committed_step: job.committed_step().0,
             is_configurable: is_rank && job.is_configurable(),
             can_correct_kind: job.can_correct_kind(),
+            earlier_outputs: job.earlier_outputs(self.ids.folder).map(Into::into),
             branch_step: job.branches.last().map(|it| it.branch.from_step.0),
             job_spec: Some(convert::job_to_proto(&job.spec)),
             class: class.map(Into::into),

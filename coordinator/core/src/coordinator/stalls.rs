@@ -52,6 +52,11 @@ impl Coordinator {
         outputs: &mut Vec<Output>,
     ) {
         let now_ms = self.now.monotonic_ms;
+        if busy.is_pulling {
+            let pulling_ms = &mut self.tracker_mut(name).pulling_ms;
+            pulling_ms.insert(ProcessId(key.process), now_ms);
+            return;
+        }
         let is_script = self.state.jobs[name].spec.is_script();
         let step = busy.step.saturating_add(1);
         let duration_ms = busy.duration_ms;

@@ -73,6 +73,8 @@ impl Coordinator {
         let suspects =
             (self.leader.start_failures).decide(&self.state, &self.leader.observed, now_ms);
         self.leader.observed.leaving.extend(suspects.avoided);
+        let last_failure_ms = self.leader.start_failures.last_failure_ms();
+        (self.leader.observed.last_failure_ms).clone_from(last_failure_ms);
         self.failing_workers = suspects.failing_for_several_users;
         if let Some(command) = suspects.command {
             self.propose_once(ProposalKind::AutoDrain, command, outputs);

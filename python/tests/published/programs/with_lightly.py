@@ -15,6 +15,8 @@ class SimCLR(pytorch_lightning.LightningModule):
         self.backbone = torch.nn.Linear(8, 8)
         self.head = SimCLRProjectionHead(8, 8, 4)
         self.criterion = NTXentLoss(gather_distributed="gather" in sys.argv)
+        # The library leaves this buffer uninitialized. Unlike DDP, Muster refuses ranks whose initial states differ.
+        self.criterion.memory_bank.bank_ptr.zero_()
 
     def training_step(self, batch, index):
         return self.criterion(*(self.head(self.backbone(view)) for view in batch))

@@ -64,6 +64,13 @@ impl Origin {
         })
     }
 
+    /// Returns an identity that is short enough for the cluster's log.
+    #[must_use]
+    pub fn shortened(mut self) -> Self {
+        self.files.truncate(3);
+        self
+    }
+
     /// Whether `folder` is the submitted folder itself. `is_on_network` tells whether this machine
     /// reaches it through a network file system.
     #[must_use]

@@ -24,6 +24,9 @@ const MAX_SUMMARY_BYTES: u64 = 256 << 10;
 /// The number of unreadable files above which the whole download fails, so that the summary fits.
 const MAX_UNREAD_FILES: usize = 50;
 
+/// The number of changed submitted files that a summary lists.
+const MAX_ORIGINALS: usize = 200;
+
 /// The number of entries of the submitter's folder that are read to identify it.
 const MAX_ENTRIES: usize = 1000;
 
@@ -41,6 +44,15 @@ pub struct OutputsSummary {
     /// Distinguishes that directory from earlier ones at its path. Older releases send none.
     #[serde(default)]
     pub directory_id: u64,
+    /// The last world that has run there; 0 from older releases.
+    #[serde(default)]
+    pub generation: u64,
+    /// The directories that this one continues: the id of each, with its last world.
+    #[serde(default)]
+    pub ancestors: BTreeMap<u64, u64>,
+    /// The submitted files that the job has changed, each with its submitted hash.
+    #[serde(default)]
+    pub originals: BTreeMap<String, String>,
     /// The path at which a working directory was looked for in vain.
     pub missing_folder: Option<String>,
     /// The submitter's folder on a machine without a working directory.
@@ -77,7 +89,7 @@ pub enum ProgramFolder {
 }
 
 impl ProgramFolder {
-    fn examine() -> Self {
+    pub(super) fn examine() -> Self {
         let Some(folder) = std::env::var_os(FOLDER_ENV_VAR).filter(|path| !path.is_empty()) else {
             return Self::Unknown;
         };
@@ -92,7 +104,50 @@ impl ProgramFolder {
     }
 }
 
+/// The folder in which a job has written its outputs on this machine.
+pub(super) struct OutputsFolder {
+    work: WorkFolder,
+    pub(super) root: PathBuf,
+    /// The time of the job's first start, if `root` is the machine's own copy of the project. The
+    /// files that have changed since then count as outputs.
+    changed_since: Option<(i64, i64)>,
+}
+
+impl OutputsFolder {
+    pub(super) fn locate(
+        job: &str,
+        folder_id: &str,
+        includes_project_copy: bool,
+    ) -> io::Result<Self> {
+        let work = WorkFolder::locate(job, folder_id)?;
+        let files = work.files();
+        let copy = work.project_copy()?;
+        let (root, changed_since) = match copy.filter(|_| includes_project_copy && !files.exists())
+        {
+            Some((folder, since)) => (folder, Some(since)),
+            None => (files, None),
+        };
+        Ok(Self {
+            work,
+            root,
+            changed_since,
+        })
+    }
+
+    /// Returns a folder of Muster's own, for temporary files.
+    pub(super) fn scratch(&self) -> &Path {
+        self.work.path()
+    }
+}
+
 impl OutputsSummary {
+    /// Whether a script has continued with the files of `other` in this directory.
+    #[must_use]
+    pub fn continues(&self, other: &Self) -> bool {
+        let generation = self.ancestors.get(&other.directory_id);
+        generation.is_some_and(|generation| *generation >= other.generation)
+    }
+
     /// Removes the summary from the result of [`write_outputs`], and rewinds to the archive.
     ///
     /// # Errors
@@ -119,47 +174,60 @@ impl OutputsSummary {
 /// # Errors
 /// Returns an error if `out` fails. Any other error is part of the summary.
 pub fn write_outputs(job: &str, cluster: &str, out: impl Write) -> io::Result<()> {
-    write_within(job, cluster, u64::MAX, out).map(drop)
+    let folder = OutputsFolder::locate(job, cluster, false);
+    write_within(folder.as_ref(), u64::MAX, out).map(drop)
 }
 
 /// Like [`write_outputs`], but leaves out the largest files until the rest fit into `max_bytes`.
 pub(super) fn write_within(
-    job: &str,
-    cluster: &str,
+    folder: Result<&OutputsFolder, &io::Error>,
     max_bytes: u64,
     out: impl Write,
 ) -> io::Result<OutputsSummary> {
     let mut out = BufWriter::with_capacity(1 << 18, out);
     let mut summary = OutputsSummary::default();
-    let work = WorkFolder::locate(job, cluster);
-    let packed = work.and_then(|work| pack(&work, max_bytes, &mut summary, &mut out));
-    summary.error = packed.err().map(|error| error.to_string());
+    summary.error = match folder {
+        Ok(folder) => pack(folder, max_bytes, &mut summary, &mut out)
+            .err()
+            .map(|error| error.to_string()),
+        Err(error) => Some(error.to_string()),
+    };
     write!(out, "\n{}", serde_json::to_string(&summary)?)?;
     out.flush().map(|()| summary)
 }
 
 /// Combines a directory's inode number, which may be reused, with its creation time, which some file
 /// systems lack.
-fn directory_id(metadata: &fs::Metadata) -> u64 {
+pub(super) fn directory_id(work: &WorkFolder, root: &Path) -> io::Result<u64> {
+    // The machines of one image have equal copies of a project, with equal inode numbers.
+    let folder = if root.starts_with(work.path()) {
+        root
+    } else {
+        work.path()
+    };
+    let metadata = folder.metadata()?;
     let created = metadata.created().unwrap_or(UNIX_EPOCH);
     let created = created.duration_since(UNIX_EPOCH).unwrap_or_default();
-    metadata.ino() ^ u64::try_from(created.as_nanos()).unwrap_or_default()
+    Ok(metadata.ino() ^ u64::try_from(created.as_nanos()).unwrap_or_default())
 }
 
 fn pack(
-    work: &WorkFolder,
+    folder: &OutputsFolder,
     max_bytes: u64,
     summary: &mut OutputsSummary,
     out: impl Write,
 ) -> io::Result<()> {
-    let root = work.files();
+    let work = &folder.work;
+    let root = folder.root.clone();
     if !root.exists() {
         summary.missing_folder = Some(root.display().to_string());
         summary.program_folder = ProgramFolder::examine();
         return Ok(());
     }
     summary.folder = Some(root.display().to_string());
-    summary.directory_id = directory_id(&root.metadata()?);
+    summary.directory_id = directory_id(work, &root)?;
+    summary.generation = work.last_world()?.map_or(0, |(_, generation)| generation.0);
+    summary.ancestors = work.ancestors()?;
     let submitted = work.submitted()?.files;
     let is_submitted = |name: &Path| {
         let hash = name.to_str().and_then(|name| submitted.get(name));
@@ -178,7 +246,15 @@ fn pack(
                 true
             })
     };
+    let is_new = |it: &fs::Metadata| {
+        folder
+            .changed_since
+            .is_none_or(|since| (it.ctime(), it.ctime_nsec()) >= since)
+    };
     for (name, metadata) in archive::list(&root, is_skipped)? {
+        if !is_new(&metadata) {
+            continue;
+        }
         if !metadata.is_file() && !metadata.is_dir() {
             skipped.push(name.display().to_string());
         } else if metadata.is_file() && !is_submitted(&name) {
@@ -196,6 +272,11 @@ fn pack(
     summary.over_limit = excess.map(|(_, it)| it.display().to_string()).collect();
     let mut outputs: Vec<PathBuf> = outputs.into_iter().map(|(_, name)| name).collect();
     outputs.sort();
+    let originals = outputs
+        .iter()
+        .filter_map(|name| submitted.get_key_value(name.to_str()?));
+    let originals = originals.map(|(name, hash)| (name.clone(), hash.clone()));
+    summary.originals = originals.take(MAX_ORIGINALS).collect();
     summary.skipped = (!skipped.is_empty()).then(|| name_some(&skipped));
     let mut unread = unread.into_inner();
     let packed = archive::pack_readable(&root, &outputs, out)?;

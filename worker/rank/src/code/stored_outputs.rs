@@ -9,8 +9,7 @@ use muster_program::snapshot::name_some;
 use muster_proto::{frame, v1};
 use muster_trainer::checkpoint::{self, FileRef};
 
-use super::outputs::write_within;
-use super::work_folder::WorkFolder;
+use super::outputs::{OutputsFolder, ProgramFolder, write_within};
 
 /// A worker's request to store the outputs of a job.
 #[derive(Debug)]
@@ -25,6 +24,8 @@ pub struct OutputsRequest<'a> {
     pub max_bytes: u64,
     /// The job's checkpoint folder, if it is a URL.
     pub bucket: Option<&'a str>,
+    /// Whether the outputs include those in the machine's own copy of the job's project.
+    pub includes_project_copy: bool,
 }
 
 impl OutputsRequest<'_> {
@@ -46,8 +47,8 @@ impl OutputsRequest<'_> {
     }
 
     /// Names some of the outputs, largest first. Returns an empty text if there are none.
-    fn name_outputs(&self) -> io::Result<String> {
-        let summary = write_within(self.job, self.folder_id, 0, io::sink())?;
+    fn name_outputs(folder: &OutputsFolder) -> io::Result<String> {
+        let summary = write_within(Ok(folder), 0, io::sink())?;
         if let Some(error) = summary.error {
             return Err(io::Error::other(error));
         }
@@ -62,16 +63,19 @@ impl OutputsRequest<'_> {
 
     /// Returns the archive if the worker has to store it.
     fn pack(&self, reply: &mut v1::StoredOutputs) -> io::Result<Option<File>> {
-        let root = WorkFolder::locate(self.job, self.folder_id)?.files();
-        if !root.exists() {
+        let folder = OutputsFolder::locate(self.job, self.folder_id, self.includes_project_copy)?;
+        if !folder.root.exists() {
+            if let ProgramFolder::Found(origin) = ProgramFolder::examine() {
+                reply.program_folder = serde_json::to_string(&origin.shortened())?;
+            }
             return Ok(None);
         }
         if self.max_bytes == 0 {
-            reply.skipped = self.name_outputs()?;
+            reply.skipped = Self::name_outputs(&folder)?;
             return Ok(None);
         }
-        let mut archive = tempfile::tempfile_in(root.parent().unwrap_or(&root))?;
-        let summary = write_within(self.job, self.folder_id, self.max_bytes, &archive)?;
+        let mut archive = tempfile::tempfile_in(folder.scratch())?;
+        let summary = write_within(Ok(&folder), self.max_bytes, &archive)?;
         if let Some(error) = summary.error {
             return Err(io::Error::other(error));
         }

@@ -4,7 +4,7 @@
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::env;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -15,6 +15,8 @@ use muster_cluster::ids::{Generation, History, JobName};
 use muster_program::node::Node;
 use muster_program::snapshot::{FileKind, Index, hash_file};
 use muster_storage::{archive, deletion, durable};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 /// The file that lists the submitted files which have been copied and synced.
 const SUBMITTED_FILE: &str = "submitted.json";
@@ -24,6 +26,17 @@ const SYNCED_FILE: &str = "synced";
 
 /// The file with the history and the generation of the last world that a rank was started for.
 const WORLD_FILE: &str = "world";
+
+/// The file with the path of the machine's copy of the project, if the job runs there. Its
+/// modification time is the job's first start.
+const PROJECT_COPY_FILE: &str = "project-copy.json";
+
+/// The file with the directory's [`Ancestors`].
+const ANCESTORS_FILE: &str = "ancestors.json";
+
+/// The working directories whose files were copied into another one, directly or through others.
+/// Maps the id of each to the last world that had run there.
+pub(super) type Ancestors = BTreeMap<u64, u64>;
 
 /// The directory in which Python caches bytecode.
 const BYTECODE_DIR: &str = "__pycache__";
@@ -96,11 +109,48 @@ impl WorkFolder {
 
     /// Returns the files that came from the last snapshot.
     pub(super) fn submitted(&self) -> io::Result<Index> {
-        match fs::read(self.0.join(SUBMITTED_FILE)) {
+        self.read(SUBMITTED_FILE)
+    }
+
+    pub(super) fn ancestors(&self) -> io::Result<Ancestors> {
+        self.read(ANCESTORS_FILE)
+    }
+
+    pub(super) fn record_ancestors(&self, ancestors: &Ancestors) -> io::Result<()> {
+        self.write(ANCESTORS_FILE, ancestors)
+    }
+
+    /// Records that the job runs in the machine's own copy of a project, unless it has done so before.
+    pub(super) fn use_project_copy(&self, folder: &Path) -> io::Result<()> {
+        let _lock = self.create_and_lock()?;
+        if self
+            .project_copy()?
+            .is_some_and(|(known, _)| known == folder)
+        {
+            return Ok(());
+        }
+        self.write(PROJECT_COPY_FILE, &folder)
+    }
+
+    /// Returns that copy, and the time of the job's first start there in seconds and nanoseconds.
+    pub(super) fn project_copy(&self) -> io::Result<Option<(PathBuf, (i64, i64))>> {
+        let Some(folder) = self.read::<Option<PathBuf>>(PROJECT_COPY_FILE)? else {
+            return Ok(None);
+        };
+        let record = self.0.join(PROJECT_COPY_FILE).metadata()?;
+        Ok(Some((folder, (record.mtime(), record.mtime_nsec()))))
+    }
+
+    fn read<T: DeserializeOwned + Default>(&self, name: &str) -> io::Result<T> {
+        match fs::read(self.0.join(name)) {
             Ok(bytes) => Ok(serde_json::from_slice(&bytes)?),
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(Index::default()),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(T::default()),
             Err(error) => Err(error),
         }
+    }
+
+    fn write(&self, name: &str, value: &impl Serialize) -> io::Result<()> {
+        durable::write(&self.0.join(name), &serde_json::to_vec(value)?)
     }
 
     /// Records the world for which the directory is used. A log that has lost this world then
@@ -145,7 +195,7 @@ impl WorkFolder {
         fill().map_err(|error| with_path(&self.0, &error))
     }
 
-    fn create_and_lock(&self) -> io::Result<File> {
+    pub(super) fn create_and_lock(&self) -> io::Result<File> {
         let own = self.0.parent().unwrap_or(&self.0);
         durable::create_folder(own.parent().unwrap_or(own), 0o777)?;
         durable::create_folder(own, 0o700)?;
@@ -254,7 +304,7 @@ impl WorkFolder {
     }
 
     fn record(&self, index: &Index) -> io::Result<()> {
-        durable::write(&self.0.join(SUBMITTED_FILE), &serde_json::to_vec(index)?)
+        self.write(SUBMITTED_FILE, index)
     }
 }
 

@@ -69,6 +69,38 @@ impl RunningContainer {
     }
 }
 
+/// Starts a container that consists of the machine's own system folders, and waits for its end.
+///
+/// # Errors
+/// Returns the runtime's message if it cannot do so, for example without user namespaces.
+pub fn try_container() -> io::Result<()> {
+    let root = tempfile::tempdir()?;
+    let mut mounts = Vec::new();
+    for name in ["bin", "lib", "lib64", "nix", "usr"] {
+        let path = Path::new("/").join(name);
+        if path.exists() {
+            fs::create_dir(root.path().join(name))?;
+            mounts.push(Mount {
+                source: path.clone(),
+                target: path,
+                is_read_only: true,
+            });
+        }
+    }
+    let mut command = command(root.path(), &mounts, &Cache::for_user()?);
+    let output = command
+        .stdin(Stdio::null())
+        .stderr(Stdio::piped())
+        .output()?;
+    if String::from_utf8_lossy(&output.stdout).contains(SHELL_NAME) {
+        return Ok(());
+    }
+    let message = String::from_utf8_lossy(&output.stderr);
+    Err(io::Error::other(
+        Vec::from_iter(message.lines().map(str::trim)).join(" | "),
+    ))
+}
+
 /// Returns a folder for Apptainer's settings, unless the account has one. It may have no home.
 pub(super) fn config_variable(cache: &Cache) -> Option<(String, String)> {
     let has_default = env::home_dir().is_some_and(|home| home.join(".apptainer").is_dir());

@@ -16,8 +16,23 @@ use serde::Deserialize;
 /// The paths that Apptainer mounts by default.
 const SYSTEM_PATHS: [&str; 4] = ["/tmp", "/var/tmp", "/etc/hosts", "/etc/localtime"];
 
-/// The variables with the caches of downloaded models.
-const CACHE_VARIABLES: [&str; 3] = ["XDG_CACHE_HOME", "HF_HOME", "TORCH_HOME"];
+/// The variables with the caches of downloaded models and data, and of compiled kernels.
+const CACHE_VARIABLES: &[&str] = &[
+    "XDG_CACHE_HOME",
+    "HF_HOME",
+    "HF_HUB_CACHE",
+    "HF_DATASETS_CACHE",
+    "HF_XET_CACHE",
+    "HUGGINGFACE_HUB_CACHE",
+    "TRANSFORMERS_CACHE",
+    "SENTENCE_TRANSFORMERS_HOME",
+    "TORCH_HOME",
+    "TORCH_EXTENSIONS_DIR",
+    "TORCHINDUCTOR_CACHE_DIR",
+    "TRITON_CACHE_DIR",
+    "WANDB_CACHE_DIR",
+    "WANDB_DIR",
+];
 
 /// The folders that the sandbox of a replay lets a program write to; see `cli/runs/src/sandbox`.
 #[derive(Deserialize)]
@@ -163,7 +178,11 @@ fn state_folder(program: &ProgramSpec) -> Option<PathBuf> {
 
 fn user_folders(program: &ProgramSpec) -> Vec<PathBuf> {
     let path = |name| path_variable(program, name);
-    let mut folders = Vec::from_iter(CACHE_VARIABLES.into_iter().filter_map(path));
+    let mut folders = Vec::from_iter(CACHE_VARIABLES.iter().copied().filter_map(path));
+    for folder in &folders {
+        // Only a folder that exists can be mounted. The program reports one that it cannot create.
+        let _ = fs::create_dir_all(folder);
+    }
     if let Some(home) = path("HOME") {
         folders.extend([home.join(".cache"), home]);
     }

@@ -3,20 +3,19 @@
 use std::fs;
 use std::io::{self, ErrorKind, Write as _};
 use std::path::Path;
-use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
-use muster_cluster::partition::format_bytes;
 use muster_program::container::RUNTIME;
 use muster_program::keeper::ExitReason;
 use muster_program::launch::Launch;
 use muster_proto::v1;
 use muster_rank_engine::RankError;
-use muster_storage::cache::{Cache, Entry, used_bytes};
+use muster_storage::cache::{Cache, Entry};
 use muster_storage::deletion;
 use muster_storage::registry::{self, ImageReference};
 
 use super::apptainer::config_variable;
+use super::progress::{self, Progress};
 use crate::setup_tool::{self, spare_running_job};
 
 pub(super) const CACHE_KIND: &str = "images";
@@ -28,7 +27,25 @@ pub(super) const ROOT_DIR: &str = "root";
 const LAYERS_DIR: &str = "layers";
 const TEMPORARY_DIR: &str = "tmp";
 
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
+/// The pauses between attempts, in seconds. Registries limit the rate of a site's requests.
+const RETRY_DELAYS_S: [u64; 5] = [2, 4, 8, 16, 32];
+
+/// The number of attempts that may stall, each of which takes minutes.
+const MAX_STALLS: usize = 2;
+
+/// The failure of one attempt.
+enum AttemptError {
+    /// Another attempt may succeed. The text is the cause.
+    Temporary(String),
+    Stalled,
+    Final(RankError),
+}
+
+impl From<RankError> for AttemptError {
+    fn from(error: RankError) -> Self {
+        Self::Final(error)
+    }
+}
 
 /// Returns the cache entry of an image. One rank pulls it, while the machine's other ranks wait.
 pub(super) fn cached(
@@ -74,39 +91,76 @@ pub(super) fn cache_error(error: &io::Error) -> RankError {
 }
 
 fn pull(image: &ImageReference, folder: &Path, cache: &Cache) -> Result<(), RankError> {
+    let start = Instant::now();
+    let mut delays_s = RETRY_DELAYS_S.into_iter();
+    let mut num_stalls = 0;
+    loop {
+        let cause = match attempt(image, folder, cache) {
+            Ok(()) => break,
+            Err(AttemptError::Final(error)) => return Err(error),
+            Err(AttemptError::Temporary(cause)) => cause,
+            Err(AttemptError::Stalled) => {
+                num_stalls += 1;
+                format!(
+                    "it made no progress for {} s",
+                    progress::STALL_TIMEOUT.as_secs()
+                )
+            }
+        };
+        let Some(delay_s) = delays_s.next().filter(|_| num_stalls < MAX_STALLS) else {
+            return Err(RankError::Failed(format!("cannot pull {image}: {cause}")));
+        };
+        let _ = writeln!(
+            io::stderr(),
+            "the pull failed ({cause}); trying again in {delay_s} s"
+        );
+        std::thread::sleep(Duration::from_secs(delay_s));
+        // The complete layers stay.
+        deletion::delete_all(&folder.join(ROOT_DIR)).map_err(|error| cache_error(&error))?;
+    }
+    let seconds = start.elapsed().as_secs_f64();
+    let _ = writeln!(io::stderr(), "pulled the image in {seconds:.1} s");
+    Ok(())
+}
+
+fn attempt(image: &ImageReference, folder: &Path, cache: &Cache) -> Result<(), AttemptError> {
     // Apptainer may succeed where this fails, through a mirror or a credential helper.
     let info = registry::inspect(image);
     if let Ok(info) = &info {
         check_platform(image, &info.platforms)?;
     }
-    let start = Instant::now();
     let _ = writeln!(io::stderr(), "pulling {image}");
-    let (exit_reason, output) = std::thread::scope(|scope| {
-        let (_pulling, ended) = channel();
-        scope.spawn(move || print_progress(folder, &ended));
-        setup_tool::run(launch(image, folder, cache))
-    })?;
-    match exit_reason {
-        ExitReason::Code(0) => {
-            let seconds = start.elapsed().as_secs_f64();
-            let _ = writeln!(io::stderr(), "pulled the image in {seconds:.1} s");
-            Ok(())
-        }
+    let mut watch = Progress::new(Instant::now());
+    let should_continue = || watch.measure(folder, &folder.join(LAYERS_DIR));
+    let launch = launch(image, folder, cache);
+    let ended = setup_tool::run_while(launch, progress::INTERVAL, should_continue)?;
+    let (exit_reason, output) = ended.ok_or(AttemptError::Stalled)?;
+    let is_refusal = |error: &io::Error| {
+        matches!(
+            error.kind(),
+            ErrorKind::NotFound | ErrorKind::PermissionDenied
+        )
+    };
+    Err(AttemptError::Final(match (exit_reason, info) {
+        (ExitReason::Code(0), _) => return Ok(()),
         // Apptainer removes its partial files, so the disk does not stay full.
-        ExitReason::Code(_) if is_out_of_space(&output) => {
-            Err(RankError::DiskFull(format!("{image} does not fit")))
+        (ExitReason::Code(_), _) if is_out_of_space(&output) => {
+            RankError::DiskFull(format!("{image} does not fit"))
         }
-        ExitReason::Code(_) => {
+        (ExitReason::Code(_), Err(error)) if is_refusal(&error) => {
+            RankError::Failed(format!("cannot pull {image}: {error}"))
+        }
+        (ExitReason::Code(_), info) => {
             let cause = info.map_or_else(|error| error.to_string(), |_| output);
-            Err(RankError::Failed(format!("cannot pull {image}: {cause}")))
+            return Err(AttemptError::Temporary(cause));
         }
-        ExitReason::Signal(signal) => Err(RankError::Fault(format!(
+        (ExitReason::Signal(signal), _) => RankError::Fault(format!(
             "{RUNTIME} was killed by signal {signal} while it pulled {image}"
-        ))),
-        ExitReason::NotStarted(reason) => Err(RankError::HostUnusable(format!(
+        )),
+        (ExitReason::NotStarted(reason), _) => RankError::HostUnusable(format!(
             "program.image needs {RUNTIME} on the PATH, where the job's account can run it: {reason}"
-        ))),
-    }
+        )),
+    }))
 }
 
 /// Whether a Go program's output has the message of `ENOSPC` or `EDQUOT`.
@@ -160,22 +214,5 @@ fn launch(image: &ImageReference, folder: &Path, cache: &Cache) -> Launch {
         folder: folder.to_owned(),
         variables,
         plan: None,
-    }
-}
-
-/// Prints a line periodically, until the sender of `ended` is dropped.
-fn print_progress(folder: &Path, ended: &Receiver<()>) {
-    while ended.recv_timeout(PROGRESS_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-        // A measurement fails if a file is renamed meanwhile.
-        if let Ok(downloaded) = used_bytes(&folder.join(LAYERS_DIR))
-            && let Ok(total) = used_bytes(folder)
-        {
-            let _ = writeln!(
-                io::stderr(),
-                "pulling: {} downloaded, {} unpacked",
-                format_bytes(downloaded),
-                format_bytes(total.saturating_sub(downloaded))
-            );
-        }
     }
 }

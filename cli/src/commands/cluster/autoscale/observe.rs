@@ -6,8 +6,10 @@ use std::net::SocketAddr;
 
 use muster_autoscale::{Demand, Files, Needs, Service, Shape, Worker};
 use muster_client::{Client, Error};
+use muster_cluster::pools::cluster_tag;
 use muster_proto::{convert, v1};
 
+use crate::connect::ClusterArguments;
 use crate::failure::Failure;
 use crate::render::stored_outputs::only_copy;
 
@@ -22,10 +24,12 @@ pub(super) struct Cluster {
     /// `None` on an open cluster.
     pub(super) login: Option<v1::Actor>,
     id: Vec<u8>,
+    arguments: ClusterArguments,
 }
 
 impl Cluster {
-    pub(super) async fn connect(client: Client) -> Result<Self, Failure> {
+    pub(super) async fn connect(arguments: ClusterArguments) -> Result<Self, Failure> {
+        let client = arguments.client_for_persistent_cluster()?;
         let id = client.nodes().await?.cluster_id;
         if id.is_empty() {
             return Err(Failure::bad_input(
@@ -33,11 +37,32 @@ impl Cluster {
             ));
         }
         Ok(Self {
-            tag: format!("{:.8}", hex::encode(&id)),
+            tag: cluster_tag(&id),
             login: client.who_am_i().await?.actor,
             client,
             id,
+            arguments,
         })
+    }
+
+    /// Reads the login again if the cluster refuses it. Returns the refusal if the new one fails too.
+    pub(super) async fn renew_login(&mut self) -> Option<Error> {
+        let refusal = self
+            .client
+            .nodes()
+            .await
+            .err()
+            .filter(Error::is_login_refused)?;
+        let Ok(client) = self.arguments.client_for_persistent_cluster() else {
+            return Some(refusal);
+        };
+        match client.nodes().await {
+            Ok(reply) if reply.cluster_id == self.id => {
+                self.client = client;
+                None
+            }
+            _ => Some(refusal),
+        }
     }
 
     pub(super) fn check_role(&self) -> Result<(), Failure> {
@@ -81,13 +106,18 @@ impl Cluster {
         Ok(jobs.into_iter().filter_map(demand).collect())
     }
 
-    /// Returns all workers, with the state of the files of those in `to_examine`.
+    /// Returns all workers, with the state of the files of those in `to_examine`, and the time since
+    /// the cluster was restored from a backup.
     pub(super) async fn workers(
         &self,
         to_examine: &BTreeSet<String>,
-    ) -> Result<BTreeMap<String, Worker>, Failure> {
+    ) -> Result<(BTreeMap<String, Worker>, Option<u64>), Failure> {
         let v1::ListNodesReply {
-            nodes, cluster_id, ..
+            nodes,
+            cluster_id,
+            restored_ms,
+            now_ms,
+            ..
         } = self.client.nodes().await?;
         // Another cluster knows none of the workers, so all machines would seem never to have joined.
         if cluster_id != self.id {
@@ -99,7 +129,7 @@ impl Cluster {
             BTreeMap::from_iter(nodes.iter().map(|it| (it.worker.clone(), worker(it))));
         self.examine(&mut workers, to_examine).await?;
 
-        Ok(workers)
+        Ok((workers, restored_ms.map(|ms| now_ms.saturating_sub(ms))))
     }
 
     async fn examine(
@@ -134,12 +164,7 @@ impl Cluster {
 fn files(worker: &String, copies: &[v1::OnlyCopy], is_safe: bool) -> Files {
     let is_stuck = |it: &&v1::OnlyCopy| it.workers.contains(worker) && !it.problem.is_empty();
     match copies.iter().find(is_stuck) {
-        Some(copy) => Files::Stuck(format!(
-            "{}; {}; save what you need, then run `muster rm {}`",
-            only_copy(copy),
-            copy.problem,
-            copy.job
-        )),
+        Some(copy) => Files::Stuck(format!("{}; {}", only_copy(copy), copy.problem)),
         None if is_safe => Files::Safe,
         None => Files::Movable,
     }

@@ -4,18 +4,28 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use futures_util::future::join_all;
-use muster_autoscale::{Action, Autoscaler, Decision, Machine, Observation};
+use muster_autoscale::{Action, Autoscaler, Decision, Machine, Observation, Plan, Pool, Spending};
 use muster_cluster::text::format_count;
+use muster_proto::v1;
 
 use super::observe::{Cluster, DRAIN_REASON};
+use super::pools_file::{PoolsFile, ProviderSettings};
 use super::provider::Provider;
 use super::spending_file;
 use crate::commands::access::format_time;
 use crate::failure::Failure;
 use crate::render::output::{escape_control_chars, print_lines};
 
+/// The number of consecutive passes with a refused login after which the command fails.
+const MAX_REFUSED_PASSES: u32 = 30;
+
+/// The time for which a report outlasts the calls of a pass and the interval after it.
+const REPORT_MARGIN_MS: u64 = 60_000;
+
 pub(super) struct Session {
     cluster: Cluster,
+    file: PoolsFile,
+    settings: ProviderSettings,
     providers: Vec<Provider>,
     autoscaler: Autoscaler,
     workers_to_examine: BTreeSet<String>,
@@ -30,13 +40,16 @@ struct Journal {
 }
 
 impl Session {
-    pub(super) fn new(cluster: Cluster, providers: Vec<Provider>) -> Result<Self, Failure> {
-        let mut pools = Vec::new();
-        for provider in &providers {
-            pools.push((provider.pool.clone(), spending_file::read(&provider.state)?));
-        }
+    pub(super) fn new(
+        cluster: Cluster,
+        file: PoolsFile,
+        settings: ProviderSettings,
+        providers: Vec<Provider>,
+    ) -> Result<Self, Failure> {
         Ok(Self {
-            autoscaler: Autoscaler::new(pools, &cluster.tag),
+            autoscaler: Autoscaler::new(with_spending(&providers)?, &cluster.tag),
+            file,
+            settings,
             cluster,
             providers,
             workers_to_examine: BTreeSet::new(),
@@ -63,43 +76,65 @@ impl Session {
             ));
         }
         lines.extend(plan.decisions.iter().map(|it| format!("would {it}")));
-        lines.extend(plan.notes);
+        lines.extend(self.notes(&plan));
         print_lines(lines.iter().map(|line| escape_control_chars(line)));
         Ok(())
     }
 
-    /// Runs passes until it is dropped. Fails only before the first.
+    /// Runs passes until it is dropped, or until the cluster keeps refusing the login.
     pub(super) async fn run(&mut self, interval: Duration) -> Result<(), Failure> {
-        for Provider { state, .. } in &self.providers {
-            std::fs::create_dir_all(state).map_err(|error| {
-                Failure::bad_input(format!(
-                    "cannot create {}: {error}; set MUSTER_STATE to a writable folder",
-                    state.display()
-                ))
-            })?;
-        }
+        create_state_folders(&self.providers)?;
+        let mut num_refused_passes = 0;
         loop {
-            if let Err(failure) = self.pass().await {
+            if let Err(failure) = self.reload() {
+                self.journal
+                    .warn(&format!("keeping the previous pools: {}", failure.text));
+            }
+            let mut refusal = None;
+            if let Err(failure) = self.pass(interval).await {
                 self.autoscaler.record_outage();
                 self.journal.warn(&format!("not scaling: {}", failure.text));
+                refusal = self.cluster.renew_login().await;
+            }
+            num_refused_passes = if refusal.is_some() {
+                num_refused_passes + 1
+            } else {
+                0
+            };
+            if let Some(refusal) = refusal.filter(|_| num_refused_passes >= MAX_REFUSED_PASSES) {
+                return Err(Failure::failed(format!(
+                    "{refusal}; any machines keep running until `muster autoscale` runs with a valid login"
+                )));
             }
             self.journal.end_pass();
             tokio::time::sleep(interval).await;
         }
     }
 
-    async fn pass(&mut self) -> Result<(), Failure> {
+    /// Applies the edits of the pools file.
+    fn reload(&mut self) -> Result<(), Failure> {
+        let Some((file, pools)) = self.file.read_edited()? else {
+            return Ok(());
+        };
+        let providers = file.providers(pools, &self.settings)?;
+        create_state_folders(&providers)?;
+        self.autoscaler.reconfigure(with_spending(&providers)?);
+        self.journal
+            .print(format!("reloaded {}", file.path.display()));
+        self.providers = providers;
+        self.file = file;
+        Ok(())
+    }
+
+    async fn pass(&mut self, interval: Duration) -> Result<(), Failure> {
         let seen = self.observe().await?;
         let plan = self.autoscaler.decide(&seen, now_ms());
-        self.workers_to_examine = plan.workers_to_examine;
-        for line in plan
-            .decisions
-            .iter()
-            .map(Decision::to_string)
-            .chain(plan.notes)
-        {
+        self.report(&plan, interval).await;
+        let decisions = plan.decisions.iter().map(Decision::to_string);
+        for line in decisions.chain(self.notes(&plan)) {
             self.journal.print(line);
         }
+        self.workers_to_examine = plan.workers_to_examine;
         for (provider, spending) in self.providers.iter().zip(self.autoscaler.spending()) {
             if let Err(error) = spending_file::write(&provider.state, spending) {
                 self.journal.warn(&error);
@@ -115,6 +150,55 @@ impl Session {
             }
         }
         Ok(())
+    }
+
+    fn notes(&self, plan: &Plan) -> Vec<String> {
+        let kept = self.kept_machines(plan);
+        let kept = kept.map(|(name, reason)| format!("warning: keeping {name}: {reason}"));
+        plan.notes.iter().cloned().chain(kept).collect()
+    }
+
+    /// Iterates over the machines that cannot be released, each with the reason and the remedy.
+    fn kept_machines(&self, plan: &Plan) -> impl Iterator<Item = (String, String)> {
+        plan.kept_machines.iter().map(|(name, reason)| {
+            let mut text = reason.clone();
+            if self.providers.iter().any(|it| name.starts_with(&it.prefix)) {
+                let file = self.file.path.display();
+                text += &format!(
+                    "; save what you need, then run `muster autoscale {file} --release {name}`"
+                );
+            }
+            (name.clone(), text)
+        })
+    }
+
+    /// Tells the leader about the pools. It enforces their budgets, alerts, and explains waits.
+    async fn report(&mut self, plan: &Plan, interval: Duration) {
+        let pools = self
+            .autoscaler
+            .status(now_ms())
+            .map(|status| v1::PoolStatus {
+                name: status.pool.name.clone(),
+                num_machines: status.num_machines as u32,
+                max_machines: status.pool.max as u32,
+                machine_ms: status.spending.machine_ms,
+                max_machine_ms: status.pool.max_machine_ms_per_day,
+                obstacle: status.obstacle.unwrap_or_default().to_owned(),
+            });
+        let timeouts_ms = self.providers.iter().map(|it| it.pool.provider_timeout_ms);
+        // The calls of this pass, and the next pass's `list`, may each take that long.
+        let calls_ms = 2 * timeouts_ms.max().unwrap_or_default();
+        let report = v1::PoolsReport {
+            pools: pools.collect(),
+            kept_machines: self.kept_machines(plan).collect(),
+            waiting_jobs: plan.waiting_jobs.clone(),
+            lifetime_ms: calls_ms + interval.as_millis() as u64 + REPORT_MARGIN_MS,
+        };
+        if let Err(error) = self.cluster.client.report_pools(report).await {
+            self.journal.warn(&format!(
+                "the cluster cannot enforce budgets or send alerts: {error}"
+            ));
+        }
     }
 
     async fn observe(&mut self) -> Result<Observation, Failure> {
@@ -140,7 +224,8 @@ impl Session {
 
     /// Reads the workers first. A job that starts in between would otherwise seem to need a machine.
     async fn observe_cluster(&self, seen: &mut Observation) -> Result<(), Failure> {
-        seen.workers = self.cluster.workers(&self.workers_to_examine).await?;
+        (seen.workers, seen.restored_ms_ago) =
+            self.cluster.workers(&self.workers_to_examine).await?;
         seen.demands = self.cluster.demands().await?;
         Ok(())
     }
@@ -198,6 +283,23 @@ impl Journal {
     fn end_pass(&mut self) {
         self.previous = std::mem::take(&mut self.current);
     }
+}
+
+fn with_spending(providers: &[Provider]) -> Result<Vec<(Pool, Spending)>, Failure> {
+    let read = |it: &Provider| Ok((it.pool.clone(), spending_file::read(&it.state)?));
+    providers.iter().map(read).collect()
+}
+
+fn create_state_folders(providers: &[Provider]) -> Result<(), Failure> {
+    for Provider { state, .. } in providers {
+        std::fs::create_dir_all(state).map_err(|error| {
+            Failure::bad_input(format!(
+                "cannot create {}: {error}; set MUSTER_STATE to a writable folder",
+                state.display()
+            ))
+        })?;
+    }
+    Ok(())
 }
 
 fn describe_size(provider: &Provider, listed: &[Machine]) -> String {

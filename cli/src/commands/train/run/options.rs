@@ -51,7 +51,7 @@ pub(super) struct ProgramOptions {
     pub(super) threads: Option<NonZero<u32>>,
     /// Run the program in a virtual environment that each machine builds with uv from this
     /// requirements file or uv project
-    #[arg(long, value_name = "PATH")]
+    #[arg(long, value_name = "PATH", conflicts_with = "image")]
     requirements: Option<String>,
     #[command(flatten)]
     image: ImageOptions,

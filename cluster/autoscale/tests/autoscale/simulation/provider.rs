@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use muster_autoscale::{Action, Decision, Machine};
 
-use super::world::{Call, Instance, World};
+use super::world::{Call, FAULTS_END_MS, Instance, World};
 use crate::{HOUR_MS, MINUTE_MS};
 
 const MAX_LIST_DELAY_MS: u64 = 90_000;
@@ -74,6 +74,25 @@ impl World {
                 self.instances[id].reachable_ms = u64::MAX;
             } else if self.is_registered(id) && self.fault("partition", 2_000) {
                 self.instances[id].reachable_ms = self.after(15 * MINUTE_MS);
+            }
+        }
+    }
+
+    /// In the end, an operator answers the alerts about kept machines with `--release`.
+    pub(super) fn release_by_hand<'a>(
+        &mut self,
+        lists: &BTreeMap<String, Vec<Machine>>,
+        kept: impl Iterator<Item = &'a String>,
+    ) {
+        if self.now_ms < FAULTS_END_MS + HOUR_MS {
+            return;
+        }
+        for name in kept {
+            let machine = lists.values().flatten().find(|it| it.name == *name);
+            let id = machine.unwrap().id.parse::<usize>().unwrap();
+            if self.instances[id].exists {
+                self.count("released by hand");
+                self.delete(id);
             }
         }
     }

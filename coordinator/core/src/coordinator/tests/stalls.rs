@@ -8,6 +8,7 @@ fn busy(activity: &str, duration_ms: u64, is_waiting: bool) -> Report {
         step: 1,
         duration_ms,
         is_waiting,
+        is_pulling: false,
     })
 }
 

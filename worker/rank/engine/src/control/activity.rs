@@ -110,6 +110,7 @@ impl Activity {
                 kind,
                 ActivityKind::Connecting | ActivityKind::Reducing | ActivityKind::Transferring
             ),
+            is_pulling: false,
         })
     }
 }

@@ -99,7 +99,7 @@ fn documented_difference_is_a_note_and_the_update_is_still_compared() {
     assert!(matches!(comparison.finding, Finding::Equal));
     assert!(comparison.note.unwrap().contains("augmentation"));
     let wrong = edited(replaced(adapted()), 2, |step| {
-        step.tensors[0].gradient[0] = 0.0
+        step.tensors[0].gradient[0] = 0.0;
     });
     assert_eq!(problem(&stock, &wrong).step, 2);
     let finding = compare(&stock, &adapted()).finding;

@@ -1,0 +1,160 @@
+//! Temporary machines vanish together, and scripts continue on other machines.
+
+use std::fs;
+
+use muster_tests::{Network, Signal, eventually};
+use serde_json::json;
+
+use super::fleet::{Fleet, SUBMITTER, TIMEOUT};
+use super::outputs::{download, show, submit, wait};
+use super::{EXTENSIBLE, assert_undisturbed};
+
+/// Appends a letter to `model` at each start, and runs until it has started `NUM_STARTS` times.
+const COUNTER: &str =
+    "x >> model; cat model; echo; [ $(wc -c < model) -ge NUM_STARTS ] || sleep 600 #";
+
+fn add_temporary(fleet: &mut Fleet, name: &str) {
+    fleet.add_worker_with(name, &["--temporary"]);
+}
+
+#[track_caller]
+fn wait_for_output(fleet: &Fleet, line: &str) {
+    eventually(TIMEOUT, line, || {
+        let log = fleet.cluster.run_ok(&["logs", "p"]);
+        log.lines().any(|it| it.ends_with(line)).then_some(())
+    });
+}
+
+#[test]
+fn results_and_training_survive_the_loss_of_all_machines() {
+    let Some(network) = Network::enter("results_and_training_survive_the_loss_of_all_machines")
+    else {
+        return;
+    };
+    let mut fleet = Fleet::new(network, &[]);
+    add_temporary(&mut fleet, "w1");
+    add_temporary(&mut fleet, "w2");
+    fleet.cluster.wait_for_workers(2);
+    submit(&fleet, "older", &[]);
+    assert_eq!(wait(&fleet), "");
+    assert_eq!(
+        show(&fleet)["outputs"][0]["holders"],
+        json!(["(coordinators)", "w1"])
+    );
+
+    let settings = [
+        EXTENSIBLE[0],
+        "train.steps=1500",
+        "workers.max=2",
+        "checkpoint.every=20",
+    ];
+    fleet.submit("small.toml", &settings);
+    eventually(TIMEOUT, "a checkpoint", || fleet.holders("digits").pop());
+    for worker in ["w1", "w2"] {
+        fleet.destroy(worker);
+    }
+    assert_eq!(
+        fleet.cluster.json(&["show", "digits", "--json"])["state"],
+        "running"
+    );
+    // A pool gives its next machines the same names.
+    for worker in ["w1", "w2"] {
+        add_temporary(&mut fleet, worker);
+    }
+    assert_undisturbed(&fleet, 1500);
+    let worlds = fleet.cluster.events_of_kind("digits", "generation");
+    assert!(worlds.iter().any(|it| it["from_step"] != 0), "{worlds:?}");
+    assert_eq!(download(&fleet), "older");
+}
+
+#[test]
+fn lost_outputs_are_shown_and_fire_a_hook() {
+    let Some(network) = Network::enter("lost_outputs_are_shown_and_fire_a_hook") else {
+        return;
+    };
+    let folder = tempfile::tempdir().unwrap();
+    let received = folder.path().join("received");
+    let hook = format!("--hook=file-lost=cat >> {}", received.display());
+    let mut fleet = Fleet::new(network, &[&hook]);
+    fleet.add_worker("w1");
+    fleet.add_worker("w2");
+    fleet.cluster.wait_for_workers(2);
+    submit(&fleet, "first", &[]);
+    assert_eq!(wait(&fleet), "");
+    for worker in ["w1", "w2"] {
+        fleet.cluster.sandbox.kill(fleet.pid(worker), Signal::STOP);
+    }
+    fleet.destroy("w1");
+    fleet.destroy("w2");
+    fleet.cluster.wait_for_workers(0);
+    let _ = fleet.cluster.run_ok(&["nodes", "--remove", "w1", "w2"]);
+    eventually(TIMEOUT, "the loss to be reported", || {
+        let message = fs::read_to_string(&received).ok()?;
+        let shown = fleet.cluster.run_ok(&["show", "p"]);
+        (message.contains("job p has lost the outputs of w1") && shown.contains("were lost"))
+            .then_some(())
+    });
+}
+
+#[test]
+fn script_continues_with_its_files_after_a_hold_and_a_preemption() {
+    let Some(network) =
+        Network::enter("script_continues_with_its_files_after_a_hold_and_a_preemption")
+    else {
+        return;
+    };
+    let mut fleet = Fleet::new(network, &[]);
+    add_temporary(&mut fleet, "w1");
+    submit(&fleet, &COUNTER.replace("NUM_STARTS", "3"), &[]);
+    wait_for_output(&fleet, " x");
+    let _ = fleet.cluster.run_ok(&["hold", "p"]);
+    eventually(TIMEOUT, "the outputs of the held job", || {
+        show(&fleet)["outputs"][0]["file"].is_string().then_some(())
+    });
+    fleet.destroy("w1");
+    fleet.cluster.wait_for_workers(0);
+    assert_eq!(download(&fleet), "x");
+
+    add_temporary(&mut fleet, "w2");
+    let _ = fleet.cluster.run_ok(&["release", "p"]);
+    wait_for_output(&fleet, " xx");
+    // The notice of a spot instance arrives while no other machine exists.
+    fleet.cluster.sandbox.kill(fleet.pid("w2"), Signal::TERM);
+    eventually(TIMEOUT, "the outputs of the preempted worker", || {
+        (show(&fleet)["outputs"][1]["worker"] == "w2").then_some(())
+    });
+    fleet.destroy("w2");
+    add_temporary(&mut fleet, "w3");
+    let _ = fleet.cluster.run_ok(&["wait", "p"]);
+    assert_eq!(download(&fleet), "xxx");
+    assert!(!fleet.disk_of(SUBMITTER).join("saved/by-worker").exists());
+}
+
+#[test]
+fn worker_with_unstored_outputs_of_an_unknown_job_is_not_safe() {
+    let Some(network) =
+        Network::enter("worker_with_unstored_outputs_of_an_unknown_job_is_not_safe")
+    else {
+        return;
+    };
+    let mut fleet = Fleet::new(network, &[]);
+    fleet.add_worker_with("w1", &["--max-stored-outputs=0"]);
+    fleet.cluster.wait_for_workers(1);
+    let _ = fleet.cluster.run_ok(&["coordinator", "backup", "backup"]);
+    submit(&fleet, "first", &[]);
+    let _ = fleet.cluster.run_ok(&["wait", "p"]);
+    fleet.cluster.kill_coordinator();
+    let data = fleet.cluster.data().display().to_string();
+    fs::remove_dir_all(&data).unwrap();
+    let _ = fleet
+        .cluster
+        .run_ok(&["coordinator", "restore", "backup", "--data", &data]);
+    fleet.cluster.start_coordinator();
+    fleet.cluster.wait_for_workers(1);
+    let output = fleet.cluster.run(&["drain", "w1", "--wait"]);
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(
+        !output.status.success() && error.contains("working directory p-"),
+        "{output:?}"
+    );
+}
