@@ -193,7 +193,10 @@ fn kept_machine_is_reported_and_one_command_releases_it() {
         "a busy machine was destroyed"
     );
 
-    let _ = cluster.run_ok(&["token", "revoke", "--worker", &name]);
+    let option = format!("--name={name}");
+    let mut processes = list_processes(&cluster.sandbox).into_iter();
+    let (worker, _) = processes.find(|(_, it)| it.contains(&option)).unwrap();
+    cluster.sandbox.kill(worker, Signal::STOP);
     wait_for_log(
         &cluster,
         &format!("warning: keeping {name}: it has been offline"),

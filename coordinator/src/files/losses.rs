@@ -153,7 +153,11 @@ impl Search {
             holder == COORDINATORS
                 || self.registered.contains(holder) && !state.workers.contains_key(holder)
         };
-        let has_file = |holder: &String| state.workers.get(holder).is_some_and(|it| it.has(&key));
+        // The stream of a machine that vanished may still seem to be open.
+        let has_file = |holder: &String| {
+            self.registered.contains(holder)
+                && state.workers.get(holder).is_some_and(|it| it.has(&key))
+        };
         // The recorded holders come first, because a large cluster has many other workers.
         !file.holders.iter().any(|it| may_return(it) || has_file(it))
             && !state.workers.keys().any(has_file)

@@ -102,7 +102,8 @@ fn due_jobs(
     busy: &BTreeMap<JobName, String>,
 ) -> Vec<(Arc<Job>, String)> {
     let waiting = coordinator.jobs_storing_outputs();
-    let waiting = waiting.chain(jobs_leaving_workers(coordinator));
+    let drained = drained_workers(coordinator);
+    let waiting = waiting.chain(coordinator.jobs_leaving_workers(drained));
     let mut due = Vec::new();
     let mut counts = BTreeMap::<String, usize>::new();
     for owner in busy.values() {
@@ -118,29 +119,6 @@ fn due_jobs(
         }
     }
     due
-}
-
-/// Iterates over the jobs that will continue, but have left outputs on a drained worker. A script
-/// needs them wherever it continues, so for it any worker counts.
-fn jobs_leaving_workers(coordinator: &Coordinator) -> impl Iterator<Item = &JobName> {
-    let drained = drained_workers(coordinator);
-    coordinator
-        .state()
-        .open_jobs()
-        .filter_map(move |(name, job)| {
-            let is_script = job.spec.is_script();
-            if drained.is_empty() && !is_script || job.is_storing_outputs() {
-                return None;
-            }
-            let is_idle = job.has_world() && job.last_ended_generation() == job.generation;
-            if is_idle && !coordinator.have_ranks_exited(name, job) {
-                return None;
-            }
-            let mut workers = job.workers_with_due_outputs().into_iter();
-            workers
-                .any(|it| is_script || drained.contains(it.as_str()))
-                .then_some(name)
-        })
 }
 
 /// Returns the online workers that an operator has drained, and may therefore destroy.

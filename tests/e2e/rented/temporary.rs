@@ -146,9 +146,10 @@ fn worker_with_unstored_outputs_of_an_unknown_job_is_not_safe() {
     fleet.cluster.kill_coordinator();
     let data = fleet.cluster.data().display().to_string();
     fs::remove_dir_all(&data).unwrap();
-    let _ = fleet
-        .cluster
-        .run_ok(&["coordinator", "restore", "backup", "--data", &data]);
+    let mut restore = fleet.cluster.sandbox.muster();
+    restore.args(["coordinator", "restore", "backup", "--data", &data]);
+    let output = restore.output().unwrap();
+    assert!(output.status.success(), "{output:?}");
     fleet.cluster.start_coordinator();
     fleet.cluster.wait_for_workers(1);
     let output = fleet.cluster.run(&["drain", "w1", "--wait"]);

@@ -15,15 +15,17 @@ use crate::testing;
 
 impl World {
     pub(super) fn store_outputs(&mut self) {
-        let jobs = self.leader.core.jobs_storing_outputs();
-        let jobs = Vec::from_iter(jobs.filter_map(|name| self.leader.core.job(name)));
+        let core = &self.leader.core;
+        let ended = core.jobs_storing_outputs();
+        let names = ended.chain(core.jobs_leaving_workers(BTreeSet::new()));
+        let jobs = Vec::from_iter(names.filter_map(|name| core.job(name)));
         for job in jobs {
             let workers = job.workers_with_due_outputs().into_iter();
             let stored = Vec::from_iter(workers.filter_map(|worker| self.store(&job, worker)));
             let names = stored.iter().flat_map(|it| &it.file);
             self.reported.extend(names.map(|file| file.name.clone()));
             let record = OutputsRecord {
-                generation: job.generation,
+                generation: job.last_ended_generation(),
                 stored,
             };
             let job = job.spec.name.clone();
