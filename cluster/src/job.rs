@@ -21,6 +21,7 @@ pub(crate) mod inputs;
 pub mod key;
 mod kind;
 mod kind_guess;
+pub(crate) mod lookalikes;
 pub mod program_settings;
 pub mod queue;
 pub mod resolve;

@@ -7,6 +7,7 @@ use toml_edit::{Document, Item};
 use crate::job::Error;
 use crate::job::closest_match::closest_match;
 use crate::job::error::{escaped, quoted};
+use crate::job::lookalikes::syntax_problem;
 
 const MAX_BYTES: usize = 1 << 20;
 
@@ -47,7 +48,7 @@ impl Reader<'_> {
         }
         let document = Document::parse(text).map_err(|error| {
             let location = reader.location(error.span().map(|span| span.start));
-            Error::new(&location, format!("invalid TOML: {}", error.message()))
+            Error::new(&location, syntax_problem(text, &error))
         })?;
         let root = Entry {
             key: "",

@@ -14,6 +14,7 @@ use toml_edit::Document;
 
 use self::reader::{DraftReader, format_location};
 use super::error::{Error, escaped, quoted};
+use super::lookalikes::syntax_problem;
 use super::schema::Schema;
 
 pub use self::overrides::Override;
@@ -111,7 +112,7 @@ impl JobDraft {
         }
         let document = Document::parse(text).map_err(|error| {
             let location = format_location(&file_name, text, error.span());
-            Error::new(&location, format!("invalid TOML: {}", error.message()))
+            Error::new(&location, syntax_problem(text, &error))
         })?;
         let keys: Vec<&str> = document.iter().map(|(key, _)| key).collect();
         let mut draft = JobDraft {

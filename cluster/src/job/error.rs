@@ -6,6 +6,8 @@
 
 use std::fmt;
 
+use super::lookalikes::escape_note;
+
 /// The problems in a job file, in the order in which they were found.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Error {
@@ -33,7 +35,9 @@ impl Error {
 
     pub(crate) fn push(&mut self, location: &str, message: impl fmt::Display) {
         if !self.is_full() {
-            self.lines.push(one_line(&format!("{location}: {message}")));
+            let line = one_line(&format!("{location}: {message}"));
+            let note = escape_note(&line).unwrap_or_default();
+            self.lines.push(line + &note);
         }
     }
 
@@ -101,7 +105,8 @@ mod tests {
         let mut error = Error::new("a\nb.toml", quoted("\u{1b}[2J\u{202e}\n"));
         error.push("c", escaped(&"x".repeat(1_000_000)));
         let expected = format!(
-            "a\\nb.toml: \"\\u{{1b}}[2J\\u{{202e}}\\n\"\nc: {}...",
+            "a\\nb.toml: \"\\u{{1b}}[2J\\u{{202e}}\\n\" (\\u{{202e}} is an invisible formatting \
+             character)\nc: {}...",
             "x".repeat(60)
         );
         assert_eq!(error.to_string(), expected);

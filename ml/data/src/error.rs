@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 #[derive(Debug, thiserror::Error)]
 pub enum DataError {
     /// Reading the file failed, or a compressed file is corrupt.
-    #[error("could not read data file {}", path.display())]
+    #[error("could not read data file {}", describe_path(path))]
     Io {
         /// The data file.
         path: PathBuf,
@@ -118,6 +118,25 @@ impl DataError {
             line,
             problem,
         }
+    }
+}
+
+/// Formats a path for a message, and names any character in it that the reader cannot see.
+fn describe_path(path: &Path) -> String {
+    let text = path.display().to_string();
+    let is_invisible = |character: &char| {
+        !character.is_ascii() && character.is_whitespace()
+            || matches!(
+                character,
+                '\u{ad}' | '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}'
+            )
+    };
+    match text.chars().find(is_invisible) {
+        Some(character) => format!(
+            "{text:?}, whose name has the invisible character U+{:04X}",
+            u32::from(character)
+        ),
+        None => text,
     }
 }
 

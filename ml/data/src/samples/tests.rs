@@ -259,6 +259,8 @@ fn corrupt_and_missing_files_are_reported_by_name() {
         .expect_err("missing")
         .to_string();
     assert_eq!(text, "could not read data file /nowhere/rows.csv");
+    let error = digest_file(Path::new("/nowhere/my\u{a0}rows.csv")).expect_err("missing");
+    assert!(error.to_string().ends_with("invisible character U+00A0"));
 }
 
 #[test]
