@@ -42,7 +42,8 @@ impl BinaryTable {
         let mut head = [0; 5];
         file.read_exact_at(&mut head, 0).ok()?;
         match &head {
-            b"PAR1\x15" => Some(Self::Parquet),
+            // A page or the footer follows the magic, or else the page index of an empty table.
+            b"PAR1\x15" | b"PAR1\x19" => Some(Self::Parquet),
             b"\xd0\xcf\x11\xe0\xa1" => Some(Self::Workbook(Format::Xls)),
             [b'P', b'K', 3, 4, _] => {
                 let archive = zip::ZipArchive::new(BufReader::new(file)).ok()?;

@@ -48,6 +48,8 @@ pub struct Inspection {
     pub count: u64,
     /// The columns of a table.
     pub columns: Vec<Column>,
+    /// The 0-based indices of the columns that share their name with another one in the file.
+    pub repeated_columns: Vec<usize>,
     /// The name and row count of each class of a table.
     pub classes: Vec<(String, u64)>,
     /// The 0-based indices of columns that a job must exclude: identifiers, such as names, or

@@ -40,6 +40,9 @@ pub struct Preprocessing {
     /// The layout of the training file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub layout: Option<Layout>,
+    /// The names that were given to each group of columns that share a name in the training file.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub repeated_names: Vec<Vec<String>>,
     /// The sheet of new data that the user asked for.
     #[serde(skip)]
     pub requested_sheet: Option<String>,
@@ -81,6 +84,9 @@ pub struct Field {
     /// Whether the training file declared durations, which are in seconds.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_duration: bool,
+    /// Whether the categories or classes are codes, so that `1.10` is not `1.1`, nor `007` `7`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_codes: bool,
 }
 
 /// The handling of missing values.

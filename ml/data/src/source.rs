@@ -19,6 +19,9 @@ pub struct Layout {
     /// The parts that are read as they are stored.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub keep: Vec<Keep>,
+    /// Whether columns of the same name are told apart, as they are from parser version 5 on.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub distinguishes_repeated_names: bool,
 }
 
 /// A part of a table that is left out or reinterpreted, unless it is in `data.keep`.
@@ -58,6 +61,7 @@ impl<'a> Source<'a> {
         self.layout.map_or(Rules::Stored, |layout| Rules::Declared {
             sheet: layout.sheet.as_deref(),
             fills_merged_cells: !layout.keeps(Keep::Merged),
+            distinguishes_repeated_names: layout.distinguishes_repeated_names,
         })
     }
 }

@@ -15,6 +15,8 @@ pub enum Rules<'a> {
         sheet: Option<&'a str>,
         /// Whether each row of a merged range gets the range's value.
         fills_merged_cells: bool,
+        /// Whether Parquet columns of the same name each have their own Arrow type.
+        distinguishes_repeated_names: bool,
     },
 }
 

@@ -39,8 +39,11 @@ pub fn to_csv(file: File, rules: Rules<'_>, out: &mut dyn Write) -> Result<Decla
     let page_budget = Arc::new(Budget::for_file(&file));
     let text_budget = Budget::for_file(&file);
     let part = Part::open(file, rules)?;
-    if part.is_empty() {
+    if part.columns.is_empty() {
         return Err(no_values());
+    }
+    if part.is_empty() {
+        return Err(no_rows());
     }
     let declarations = part.write_header(&[], out)?;
     part.write_rows("", &page_budget, &text_budget, out)?;
@@ -129,6 +132,11 @@ impl Part {
         }
         Ok(())
     }
+}
+
+fn no_rows() -> Error {
+    let problem = "the table has columns, but no rows; check the query or filter that exported it";
+    Error::Unsuitable(problem.to_owned())
 }
 
 fn no_values() -> Error {

@@ -111,3 +111,12 @@ with xlsxwriter.Workbook(FOLDER / "houses.xlsx", {"default_date_format": "[h]:mm
     report.merge_range("A2:A21", "north", book.add_format())
     report.write_formula("C9", "=AVERAGE(C2:C2)", book.add_format({"num_format": "[h]:mm"}), 0)
     report.write("D42", "=AVERAGE(D2:D41)")
+
+codes = pa.array(np.array(["1.10", "1.1", "2", "2.0"])[np.arange(40) % 4])
+columns = [
+    codes.dictionary_encode(),
+    pa.array(np.arange(40) * 7 % 23 + 0.5),
+    codes.cast(pa.large_string()),
+    codes.cast(pa.string_view()),
+]
+pq.write_table(pa.table(columns, names=["x", "x", "large", "view"]), FOLDER / "codes.parquet")

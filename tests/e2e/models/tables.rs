@@ -275,3 +275,19 @@ fn init_records_how_a_workbook_is_read_and_other_commands_follow() {
         "expected COLUMN=category",
     );
 }
+
+#[test]
+fn repeated_column_names_work_from_init_to_predict() {
+    let sandbox = sandbox_with_table("x,x,x", |row| {
+        format!("{},{}.5,{}.25", ["oak", "fir"][row % 2], row % 7, row % 11)
+    });
+    run_ok(&sandbox, "init rows.csv --label 1");
+    train(&sandbox, "rows.toml", 1, "train.steps=5");
+    write(&sandbox, "repeated.csv", "x,x\n0.5,0.25\n1.5,1.25\n");
+    write(&sandbox, "numbered.csv", "x.2,x.1\n0.25,0.5\n1.25,1.5\n");
+    let expected = run_ok(&sandbox, "predict rows rows.csv");
+    for file in ["repeated.csv", "numbered.csv"] {
+        let predictions = run_ok(&sandbox, &format!("predict rows {file}"));
+        assert_eq!(column(&predictions, 1), column(&expected, 1)[..2]);
+    }
+}

@@ -186,7 +186,7 @@ pub(crate) fn label_value(report: &Inspection) -> Option<String> {
     let name = label.name.as_str();
     let is_position = name.parse::<f64>().is_ok() || ["first", "last"].contains(&name);
     Some(
-        if is_position {
+        if is_position || report.repeated_columns.contains(&index) {
             json!(number)
         } else {
             json!(name)

@@ -1,6 +1,7 @@
 //! Reads tables that pandas and other libraries wrote, with `ml/tables/testdata/generate.py`.
 
 mod declared;
+mod text;
 
 use super::*;
 use crate::formats::csv::{self, MissingValues, ParserVersion};
@@ -77,7 +78,7 @@ fn one_table_gives_the_same_samples_in_every_format() {
         "trees.xls",
         "trees.ods",
     ] {
-        for version in [ParserVersion::V3, ParserVersion::V4] {
+        for version in [ParserVersion::V3, ParserVersion::V4, ParserVersion::V5] {
             let hints = DataHints {
                 parser_version: Some(version),
                 ..latest_hints()

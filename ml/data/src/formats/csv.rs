@@ -6,6 +6,7 @@
 //! [`Preprocessing`], which `inference_rows` applies to new tables at inference time, and
 //! `fine_tuning` to a job that starts from the model. `time` checks the order of a time series.
 //! `survey` finds the totals, notes and errors that a reader's `cleanup` removes.
+//! `repeated_names` tells apart columns of the same name, and `units` recognizes `12 kg`.
 //!
 //! A *hint* is an optional job key that guides the inspection, such as `data.label`.
 
@@ -19,6 +20,7 @@ mod inspect;
 mod names;
 mod options;
 mod records;
+mod repeated_names;
 mod rows;
 mod series_ids;
 mod settings;
@@ -26,6 +28,7 @@ mod survey;
 mod table_hints;
 mod thousands;
 mod time;
+mod units;
 mod write;
 
 use std::path::Path;
@@ -147,10 +150,10 @@ const KEYS: [Key; 20] = [
         "parser_version",
         1,
         ParserVersion::LATEST as u64,
-        "4",
+        "5",
     ))
     .about(
-        "The version of the rules for reading the table. Use 4 in new jobs; default: 1, so that \
+        "The version of the rules for reading the table. Use 5 in new jobs; default: 1, so that \
          existing jobs keep their results.",
     ),
     Key::positive("scale", "1.0")
@@ -233,6 +236,7 @@ fn parse_hints(draft: &JobDraft, hints: &mut DataHints) -> Vec<KeyError> {
         Some(Value::Integer(2)) => Some(ParserVersion::V2),
         Some(Value::Integer(3)) => Some(ParserVersion::V3),
         Some(Value::Integer(4)) => Some(ParserVersion::V4),
+        Some(Value::Integer(5)) => Some(ParserVersion::V5),
         _ => None,
     };
     match TableHints::parse(draft) {

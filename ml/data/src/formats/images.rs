@@ -82,10 +82,10 @@ const KEYS: [Key; 5] = [
         "parser_version",
         1,
         ParserVersion::LATEST as u64,
-        "4",
+        "5",
     ))
     .about(
-        "The version of the rules for reading the images. Use 4 in new jobs; default: 1, so that \
+        "The version of the rules for reading the images. Use 5 in new jobs; default: 1, so that \
          existing jobs keep their results.",
     ),
 ];

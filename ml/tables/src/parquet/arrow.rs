@@ -1,8 +1,6 @@
 //! Reads the types that Parquet lacks from the Arrow schema in a file's metadata. The schema is a
 //! FlatBuffer, whose slots are defined in Arrow's `Message.fbs` and `Schema.fbs`.
 
-use std::collections::HashMap;
-
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
@@ -30,8 +28,8 @@ pub(super) enum ArrowType {
     Period(Period),
 }
 
-/// Returns the types by column name, or `None` if the schema is malformed.
-pub(super) fn read_types(base64: &str) -> Option<HashMap<String, ArrowType>> {
+/// Returns the name and type of each top-level field, or `None` if the schema is malformed.
+pub(super) fn read_types(base64: &str) -> Option<Vec<(String, Option<ArrowType>)>> {
     let framed = STANDARD.decode(base64).ok()?;
     // An optional marker and a length precede the message.
     let bytes = framed
@@ -40,9 +38,9 @@ pub(super) fn read_types(base64: &str) -> Option<HashMap<String, ArrowType>> {
         .get(4..)?;
     let message = Cursor { bytes, position: 0 }.follow()?;
     let fields = message.child(MESSAGE_HEADER)?.child(SCHEMA_FIELDS)?;
-    let types = fields.items()?.filter_map(|field| {
-        let kind = field_type(field)?;
-        Some((field.string(FIELD_NAME)?.to_owned(), kind))
+    let types = fields.items()?.map(|field| match field.string(FIELD_NAME) {
+        Some(name) => (name.to_owned(), field_type(field)),
+        None => (String::new(), None),
     });
     Some(types.collect())
 }

@@ -1,6 +1,6 @@
 //! A table that is stored as a folder of Parquet files, with partitions such as `region=north/`.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 use std::fs::{self, File};
 use std::io::Write;
 use std::os::unix::fs::FileExt as _;
@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use percent_encoding::percent_decode_str;
 
-use super::{Part, no_values};
+use super::{Part, no_rows, no_values};
 use crate::budget::Budget;
 use crate::declarations::{Declarations, Rules};
 use crate::error::Error;
@@ -83,6 +83,7 @@ pub fn to_csv(root: &Path, rules: Rules<'_>, out: &mut dyn Write) -> Result<Decl
         text_budget: Budget::for_bytes(num_bytes),
         names: Vec::new(),
         declarations: None,
+        has_columns: false,
     };
     for name in &files {
         let file =
@@ -93,7 +94,11 @@ pub fn to_csv(root: &Path, rules: Rules<'_>, out: &mut dyn Write) -> Result<Decl
             other => Error::Unsuitable(format!("{name:?}: {other}")),
         })?;
     }
-    joined.declarations.ok_or_else(no_values)
+    match joined.declarations {
+        Some(declarations) => Ok(declarations),
+        None if joined.has_columns => Err(no_rows()),
+        None => Err(no_values()),
+    }
 }
 
 /// The table so far. The first file with rows defines its columns.
@@ -102,16 +107,29 @@ struct Joined {
     text_budget: Budget,
     names: Vec<String>,
     declarations: Option<Declarations>,
+    /// Whether any file has a column that can be read.
+    has_columns: bool,
 }
 
 impl Joined {
     fn append(&mut self, mut part: Part, path: &Path, out: &mut dyn Write) -> Result<(), Error> {
+        self.has_columns |= !part.columns.is_empty();
         if part.is_empty() {
             return Ok(());
         }
-        let order: HashMap<&String, usize> = self.names.iter().zip(0..).collect();
-        part.columns
-            .sort_by_key(|column| order.get(&column.name).copied());
+        // Columns of the same name keep their order.
+        let mut positions = HashMap::<&String, VecDeque<usize>>::new();
+        for (position, name) in self.names.iter().enumerate() {
+            positions.entry(name).or_default().push_back(position);
+        }
+        let mut placed = Vec::from_iter(part.columns.drain(..).map(|column| {
+            let position = positions
+                .get_mut(&column.name)
+                .and_then(VecDeque::pop_front);
+            (position, column)
+        }));
+        placed.sort_by_key(|(position, _)| *position);
+        part.columns = placed.into_iter().map(|(_, column)| column).collect();
         let stored = Vec::from_iter(part.columns.iter().map(|column| column.name.clone()));
         let (keys, fields): (Vec<String>, String) = partitions(path)
             .filter(|(key, _)| !stored.contains(key))

@@ -73,9 +73,12 @@ pub(super) fn select_columns(
     let pandas_columns: HashMap<&str, &Value> = list("columns")
         .filter_map(|column| Some((column["field_name"].as_str()?, column)))
         .collect();
-    let arrow_types = entry("ARROW:schema")
+    let arrow_fields = entry("ARROW:schema")
         .and_then(arrow::read_types)
         .unwrap_or_default();
+    let arrow_types: HashMap<&str, ArrowType> = (arrow_fields.iter())
+        .filter_map(|(name, kind)| Some((name.as_str(), (*kind)?)))
+        .collect();
     let mut columns = Vec::new();
     let mut skipped = Vec::new();
     for (position, column) in metadata.schema_descr().columns().iter().enumerate() {
@@ -94,13 +97,18 @@ pub(super) fn select_columns(
                 is_index,
             },
         };
-        if rules != Rules::Stored {
+        if let Rules::Declared {
+            distinguishes_repeated_names,
+            ..
+        } = rules
+        {
+            let root = metadata.schema_descr().get_column_root_idx(position);
+            let arrow_type = match arrow_fields.get(root) {
+                Some((other, kind)) if distinguishes_repeated_names && other == name => *kind,
+                _ => arrow_types.get(name).copied(),
+            };
             let in_pandas = pandas_columns.get(name).copied().unwrap_or(&Value::Null);
-            selected.declare(
-                column.converted_type(),
-                arrow_types.get(name).copied(),
-                in_pandas,
-            );
+            selected.declare(column.converted_type(), arrow_type, in_pandas);
         }
         columns.push(selected);
     }

@@ -53,10 +53,10 @@ pub struct ModelCard {
 impl ModelCard {
     /// The card's key in the safetensors metadata.
     pub(super) const KEY: &str = muster_training::checkpoint::raw::CARD_KEY;
-    /// Version 2 adds regression, unsupervised models, time series and images. Versions 3 and 4 add
+    /// Version 2 adds regression, unsupervised models, time series and images. Versions 3 to 5 add
     /// the preprocessing of those parser versions. A model is written with the lowest version that
     /// describes it, so that earlier builds can read it.
-    const VERSION: u32 = 4;
+    const VERSION: u32 = 5;
 
     /// Creates the card of a job before its first step. Returns `None` if the job has no
     /// `model.family`.
@@ -79,16 +79,12 @@ impl ModelCard {
             .is_some_and(Preprocessing::needs_parser_version_3)
             || images.is_some_and(|images| images.range.is_some());
         Some(Self {
-            version: match (is_version_3, is_version_1) {
-                _ if inputs
-                    .as_ref()
-                    .is_some_and(|inputs| inputs.layout.is_some()) =>
-                {
-                    4
-                }
-                (true, _) => 3,
-                (false, true) => 1,
-                (false, false) => 2,
+            version: match inputs.as_ref().and_then(|inputs| inputs.layout.as_ref()) {
+                Some(layout) if layout.distinguishes_repeated_names => 5,
+                Some(_) => 4,
+                None if is_version_3 => 3,
+                None if is_version_1 => 1,
+                None => 2,
             },
             family: table.get("model.family")?.to_owned(),
             // A saved model is the same wherever its job and its inputs came from.

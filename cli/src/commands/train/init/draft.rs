@@ -258,10 +258,13 @@ fn objective_settings(report: &Inspection, window: Option<u32>) -> String {
             &format!("label = {label}"),
         );
     } else if !report.labels.is_empty() {
-        let names = report
-            .labels
-            .iter()
-            .map(|index| quoted(&report.columns[*index].name));
+        let names = report.labels.iter().map(|index| {
+            if report.repeated_columns.contains(index) {
+                quoted(&(index + 1).to_string())
+            } else {
+                quoted(&report.columns[*index].name)
+            }
+        });
         text += &with_comment(
             &format!("The target columns, {role}."),
             &format!("targets = [{}]", names.collect::<Vec<_>>().join(", ")),

@@ -77,7 +77,7 @@ impl Preprocessing {
                 )));
             }
             let categories = settings.categories.remove(&position).unwrap_or_default();
-            let known = NameIndex::new(&saved.categories);
+            let known = NameIndex::for_field(&saved.categories, saved);
             if let Some(unknown) = categories.iter().find(|text| known.find(text).is_none()) {
                 return Err(to_error(format!(
                     "{quoted_name} contains {}, for which the model in model.from has no input; \

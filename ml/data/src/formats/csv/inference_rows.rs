@@ -21,6 +21,7 @@ use super::names::NameIndex;
 use super::records::{Record, Records};
 use super::settings::Separator;
 use super::time::BLANK_LINE_PROBLEM;
+use super::units;
 use crate::error::{DataError, quoted, quoted_list};
 use crate::forecast::Reference;
 use crate::humanize::format_count;
@@ -98,11 +99,14 @@ impl<'a> InferenceRows<'a> {
         Ok(Self {
             path,
             preprocessing,
-            classes: NameIndex::new(classes),
+            classes: match &preprocessing.label {
+                Some(label) => NameIndex::for_field(classes, label),
+                None => NameIndex::new(classes),
+            },
             categories: preprocessing
                 .columns
                 .iter()
-                .map(|column| NameIndex::new(&column.categories))
+                .map(|column| NameIndex::for_field(&column.categories, column))
                 .collect(),
             positions,
             records,
@@ -275,11 +279,11 @@ impl<'a> InferenceRows<'a> {
             };
             let value = value.filter(|value| (*value as f32).is_finite());
             let value = value.ok_or_else(|| {
-                let problem = format!(
-                    "the target {} is {}, expected a finite number; fix the value",
-                    target.display_name(),
-                    quoted(text)
-                );
+                let name = target.display_name();
+                let problem = units::target_problem(&name, text).unwrap_or_else(|| {
+                    let text = quoted(text);
+                    format!("the target {name} is {text}, expected a finite number; fix the value")
+                });
                 DataError::row(self.path, self.record.line, problem)
             })?;
             values.push(value);

@@ -15,9 +15,11 @@ mod leaks;
 mod problems;
 mod scan;
 mod series;
+mod spellings;
 mod summary;
 mod targets;
 mod task;
+mod text_columns;
 mod types;
 pub(super) mod unsupported;
 mod warnings;
@@ -26,15 +28,17 @@ use std::path::Path;
 
 use encoding_rs::Encoding;
 
-use self::columns::Table;
+use self::columns::{Table, Typing};
 use self::dialect::{Dialect, MAX_COLUMNS};
 use self::evidence::Evidence;
 use self::interpretation::Interpretation;
 use self::label::Candidates;
 use self::problems::width_problem;
+use self::text_columns::TextColumns;
 use self::types::Types;
 use super::options::{Label, Options, ParserVersion};
 use super::records::MAX_FIELDS;
+use super::repeated_names;
 use super::settings::ParseSettings;
 use super::survey::{Finding, survey};
 use crate::binary_table::{BinaryTable, declarations, sheet_layouts};
@@ -85,14 +89,17 @@ pub(super) fn choose_layout(
 ) -> Result<Option<Layout>, DataError> {
     if options.version < ParserVersion::V4 {
         let problem = "data.sheet, header_line, keep, types, unlabelled, gaps and linear_path need \
-                       data.parser_version = 4; set it, or remove those keys";
+                       data.parser_version = 4 or later; set it, or remove those keys";
         return if options.table.is_default() {
             Ok(None)
         } else {
             Err(DataError::unsuitable(path, problem))
         };
     }
-    let layout = &options.table.layout;
+    let layout = &Layout {
+        distinguishes_repeated_names: options.version >= ParserVersion::V5,
+        ..options.table.layout.clone()
+    };
     let is_workbook = matches!(BinaryTable::detect(path), Some(BinaryTable::Workbook(_)));
     if layout.sheet.is_some() && !is_workbook && path.exists() {
         let problem = "this is not a workbook; remove data.sheet (--sheet)";
@@ -128,6 +135,7 @@ pub(super) fn inspect(head: &FileHead<'_>, options: &Options<'_>) -> Result<Insp
     let declared = &declarations(source)?;
     let encoding = detect_encoding(source)?;
     let dialect = &detect_dialect(source, encoding, options)?;
+    check_has_rows(path, dialect, options)?;
     let mut settings = ParseSettings {
         encoding: (encoding != encoding_rs::UTF_8).then(|| encoding.name().to_lowercase()),
         separator: dialect.separator,
@@ -153,10 +161,16 @@ pub(super) fn inspect(head: &FileHead<'_>, options: &Options<'_>) -> Result<Insp
     if options.version >= ParserVersion::V3 {
         settings.thousands = table.thousands_separators(dialect.separator);
     }
-    let type_warnings = if options.version >= ParserVersion::V4 {
-        types.add_declared(declared, dialect, &table, candidates, options)
-    } else {
-        Vec::new()
+    let profile =
+        |types: &Types| profile_columns(path, dialect, &settings, candidates, types, options);
+    let type_warnings = match options.version {
+        ParserVersion::V1 | ParserVersion::V2 | ParserVersion::V3 => Vec::new(),
+        ParserVersion::V4 => types.add_declared(declared, dialect, &table, candidates, options),
+        ParserVersion::V5 => {
+            let thousands = &settings.thousands;
+            let text = TextColumns::new(declared, dialect, &table, thousands, candidates, options);
+            types.add_declared_text(&text, dialect, candidates, profile)?
+        }
     };
     settings
         .thousands
@@ -177,6 +191,9 @@ pub(super) fn inspect(head: &FileHead<'_>, options: &Options<'_>) -> Result<Insp
         options,
     };
     let mut interpretation = Interpretation::choose(&evidence, settings)?;
+    if let Some(index) = guessed_text_target(&evidence, &interpretation.settings) {
+        return inspect_with_guess(head, options, dialect, index);
+    }
     let mut problem = interpretation.problem();
     let mut num_rows = table.num_rows;
     if interpretation.settings.drops_rows() && problem.is_none() {
@@ -200,6 +217,55 @@ pub(super) fn inspect(head: &FileHead<'_>, options: &Options<'_>) -> Result<Insp
     Ok(inspection)
 }
 
+/// Rejects a file that has only a header.
+fn check_has_rows(path: &Path, dialect: &Dialect, options: &Options<'_>) -> Result<(), DataError> {
+    // Earlier versions read such a line as the only sample of an unsupervised job.
+    let is_sample = options.version < ParserVersion::V5 && options.allows(Objective::Unsupervised);
+    let problem = "the table has a header, but no rows below it; add the rows, or check the query \
+                   or filter that exported it";
+    match dialect.lone_header {
+        Some(line) if !is_sample => Err(DataError::row(path, line, problem)),
+        _ => Ok(()),
+    }
+}
+
+/// Returns a guessed regression target that must be read as classes, because the file declares text.
+fn guessed_text_target(evidence: &Evidence<'_>, settings: &ParseSettings) -> Option<usize> {
+    let options = evidence.options;
+    let index = *settings.targets.first()?;
+    let is_text = options.version >= ParserVersion::V5
+        && options.label.is_none()
+        && options.allows(Objective::Classification)
+        && evidence.table.columns[index].typing == Typing::Detected
+        && text_columns::is_text(evidence.declared, index);
+    is_text.then_some(index)
+}
+
+/// Inspects a table again, with the column at `index` as its guessed label.
+fn inspect_with_guess(
+    head: &FileHead<'_>,
+    options: &Options<'_>,
+    dialect: &Dialect,
+    index: usize,
+) -> Result<Inspection, DataError> {
+    let label = Label::Number(index + 1);
+    let options = Options {
+        label: Some(&label),
+        ..options.clone()
+    };
+    let guess = format!("guessed that the label is {}", dialect.column_name(index));
+    match inspect(head, &options) {
+        Ok(inspection) => Ok(Inspection {
+            label_guess: Some(guess),
+            ..inspection
+        }),
+        Err(DataError::BadLabel { path, problem }) => {
+            Err(DataError::label(&path, format!("{guess}; {problem}")))
+        }
+        Err(error) => Err(error),
+    }
+}
+
 /// Detects the dialect, by the rules of the job's parser version.
 fn detect_dialect(
     source: Source<'_>,
@@ -217,7 +283,12 @@ fn detect_dialect(
     match options.version {
         ParserVersion::V1 => {}
         ParserVersion::V2 => dialect.accept_likely_header(),
-        ParserVersion::V3 | ParserVersion::V4 => dialect.accept_any_header(),
+        ParserVersion::V3 | ParserVersion::V4 | ParserVersion::V5 => dialect.accept_any_header(),
+    }
+    if options.version >= ParserVersion::V5
+        && let Some(names) = &mut dialect.names
+    {
+        dialect.repeated = repeated_names::rename(names);
     }
     Ok(dialect)
 }

@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::collections::HashMap;
 
 use super::cell::{class_name, normalize_nfc, parse_any_number, parse_cell};
+use crate::preprocessing::Field;
 
 /// Returns a key that is equal for all spellings of one name. Tools rewrite `1` as `1.0` or `+1`,
 /// and `True` as `TRUE`. Other differences are significant, such as those between the codes `01`
@@ -26,6 +27,8 @@ pub(super) struct NameIndex<'a> {
     pub(super) names: &'a [String],
     by_name: HashMap<&'a str, u32>,
     by_key: HashMap<Cow<'a, str>, u32>,
+    /// Whether the names are codes, so that no other spelling of a number matches them.
+    has_codes: bool,
 }
 
 impl<'a> NameIndex<'a> {
@@ -34,13 +37,26 @@ impl<'a> NameIndex<'a> {
             names,
             by_name: names.iter().map(String::as_str).zip(0..).collect(),
             by_key: names.iter().map(|name| name_key(name)).zip(0..).collect(),
+            has_codes: false,
+        }
+    }
+
+    /// Returns the index of the categories or classes in a model's column.
+    pub(super) fn for_field(names: &'a [String], field: &Field) -> Self {
+        Self {
+            has_codes: field.has_codes,
+            ..Self::new(names)
         }
     }
 
     /// Returns the position of the name that matches a field.
     pub(super) fn find(&self, text: &str) -> Option<u32> {
         let by_name = |name: &str| self.by_name.get(name).copied();
-        by_name(&normalize_nfc(text))
+        let exact = by_name(&normalize_nfc(text));
+        if self.has_codes && parse_any_number(text).is_some() {
+            return exact;
+        }
+        exact
             .or_else(|| self.by_key.get(&*name_key(text)).copied())
             // Parser version 1 stores `01` as `1`.
             .or_else(|| by_name(&class_name(parse_cell(text, text.contains(',')))?))

@@ -7,7 +7,7 @@ use crate::objective::Objective;
 use crate::preprocessing::MissingValues;
 
 /// The optional settings that apply to a table. See [`crate::DataHints`] for the fields.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Options<'a> {
     pub(super) objectives: &'a [Objective],
     pub(super) regression_rule: RegressionRule,
@@ -96,11 +96,14 @@ pub enum ParserVersion {
     /// Follows the types and ranges that a file declares, and leaves out totals, notes and
     /// identifiers.
     V4 = 4,
+    /// Reads a label that the file declares as text as classes, keeps the spelling of codes, and
+    /// tells apart columns of the same name.
+    V5 = 5,
 }
 
 impl ParserVersion {
     /// The version for new jobs.
-    pub const LATEST: Self = Self::V4;
+    pub const LATEST: Self = Self::V5;
 
     /// The version for jobs that need more than version 1 but do not set one. It never changes, so
     /// that those jobs keep their results.

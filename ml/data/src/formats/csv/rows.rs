@@ -157,6 +157,7 @@ impl<'a> RowReader<'a> {
             offset: self.settings.offsets.get(&index).copied(),
             thousands: self.settings.thousands.get(&index).copied(),
             is_duration: false,
+            has_codes: self.settings.codes.contains(&index),
         };
         let columns: Vec<Field> = fields
             .filter(|field| self.settings.series.is_some() || !self.labels.contains(field))
@@ -180,6 +181,7 @@ impl<'a> RowReader<'a> {
             index: *index,
             offset: self.settings.target_offsets.get(index).copied(),
             thousands: self.settings.thousands.get(index).copied(),
+            has_codes: self.settings.codes.contains(index),
             ..Field::default()
         };
         let objective = self.conversion.objective;

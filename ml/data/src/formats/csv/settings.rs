@@ -96,6 +96,9 @@ pub(super) struct ParseSettings {
     /// Whether the linear paths of the forecast are fitted to this table.
     #[serde(skip_serializing_if = "is_false")]
     pub(super) fits_linear_paths: bool,
+    /// The 0-based indices of the fields whose numbers are codes, which keep their spelling.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) codes: Vec<usize>,
 }
 
 impl ParseSettings {

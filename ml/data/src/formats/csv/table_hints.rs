@@ -46,6 +46,7 @@ impl TableHints {
                     _ => None,
                 },
                 keep: parse_list(draft, "keep", parse_keep, "totals, notes, errors or merged")?,
+                ..Layout::default()
             },
             types: parse_list(
                 draft,

@@ -6,11 +6,13 @@
 
 mod dialects;
 mod forecasts;
+mod headers;
 mod labels;
 mod objectives;
 mod preprocessing;
 mod reports;
 mod series;
+mod spellings;
 mod versions;
 
 use super::settings::ParseSettings;

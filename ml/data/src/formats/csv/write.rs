@@ -10,6 +10,7 @@ use muster_tables::DeclaredType;
 
 use super::inspect::dialect;
 use super::records::{MAX_FIELDS, Record};
+use super::repeated_names;
 use super::rows::{RowReader, open_records};
 use super::settings::ParseSettings;
 use crate::binary_table::declarations;
@@ -210,7 +211,13 @@ fn add_column_names(preprocessing: &mut Preprocessing, path: &Path, settings: &P
         }
         dialect.names
     });
-    let names = names.unwrap_or_default();
+    let mut names = names.unwrap_or_default();
+    if (source.layout).is_some_and(|layout| layout.distinguishes_repeated_names) {
+        let groups = repeated_names::rename(&mut names).into_iter();
+        preprocessing.repeated_names = groups
+            .map(|group| group.iter().map(|index| names[*index].clone()).collect())
+            .collect();
+    }
     let fields = preprocessing.columns.iter_mut();
     let labels = preprocessing
         .label

@@ -11,6 +11,7 @@ use crate::formats::csv::inspect::dialect::{self, MAX_COLUMNS};
 use crate::formats::csv::inspect::unsupported;
 use crate::formats::csv::names::NameIndex;
 use crate::formats::csv::records::{Record, Records};
+use crate::formats::csv::repeated_names;
 use crate::formats::csv::rows::open_records;
 use crate::formats::csv::settings::{ParseSettings, Separator};
 use crate::humanize::format_count;
@@ -278,6 +279,7 @@ fn find_header(mut records: Records, model: &Preprocessing) -> Option<(u64, Posi
 }
 
 fn match_by_name(names: &[String], model: &Preprocessing) -> Result<Positions, String> {
+    let names = &repeated_names::as_trained(names, model);
     let mut by_folded_name: HashMap<String, Vec<usize>> = HashMap::new();
     for (position, name) in names
         .iter()
@@ -327,7 +329,7 @@ fn match_by_name(names: &[String], model: &Preprocessing) -> Result<Positions, S
         labels: model.label_fields().map(first_match).collect(),
         time: model.time.as_ref().and_then(first_match),
         series: model.series_columns().filter_map(first_match).collect(),
-        names: Some(names.to_vec()),
+        names: Some(names.clone()),
         width: names.len(),
     })
 }

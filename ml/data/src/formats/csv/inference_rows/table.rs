@@ -82,7 +82,7 @@ fn search(
     let default = Layout {
         sheet: requested,
         header_line: None,
-        keep: trained.keep.clone(),
+        ..trained.clone()
     };
     attempt(&same)
         .or_else(|_| attempt(&default))

@@ -341,3 +341,34 @@ fn timestamps_give_the_same_features_as_small_numbers() {
     let fine_tuned = build_samples(&text, MissingValues::Mean, Some(&large)).unwrap();
     assert_eq!(all_rows(&fine_tuned), all_rows(&large));
 }
+
+#[test]
+fn repeated_names_are_matched_in_their_order() {
+    let text = "x,y,x,x\n1,5,2,oak\n2,6,4,fir\n3,5,7,oak\n9,8,1,fir\n5,9,3,oak\n2,1,8,fir\n";
+    let trained = build_samples(text, MissingValues::Mean, None).unwrap();
+    assert_eq!(
+        read_for_inference(&trained, text).unwrap(),
+        all_rows(&trained)
+    );
+    let first = all_rows(&trained).0[..3].to_vec();
+    for text in [
+        "y,x,x\n5,1,2\n",
+        "x.1,y,x\n2,5,1\n",
+        "x\tz\tx\ty\n1\t0\t2\t5\n",
+    ] {
+        assert_eq!(
+            read_for_inference(&trained, text).unwrap().0,
+            first,
+            "{text}"
+        );
+    }
+    for text in ["x,y\n1,5\n", "x,y,x,x,x\n1,5,2,3,4\n"] {
+        assert!(read_for_inference(&trained, text).is_err(), "{text}");
+    }
+    let trees = build_samples(TREES, MissingValues::Mean, None).unwrap();
+    let error = read_for_inference(&trees, "height,soil,height\n1,clay,2\n").unwrap_err();
+    assert!(
+        error.to_string().contains("several columns are named"),
+        "{error}"
+    );
+}

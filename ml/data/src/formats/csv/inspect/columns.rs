@@ -1,5 +1,6 @@
 //! Column profiles: statistics gathered in one pass over all rows of a table.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap};
 use std::net::Ipv4Addr;
 use std::path::Path;
@@ -17,6 +18,7 @@ use crate::formats::csv::rows::open_records;
 use crate::formats::csv::settings::{ParseSettings, Separator};
 use crate::formats::csv::thousands::{find_separator, ungroup};
 use crate::formats::csv::time::calendar::is_calendar_date;
+use crate::formats::csv::units::find_unit;
 
 /// The maximum number of distinct strings in a feature. A column with more is assumed to hold
 /// identifiers, such as names, ticket numbers or addresses.
@@ -25,6 +27,8 @@ pub(super) const MAX_DISTINCT_STRINGS: usize = 1000;
 /// values.
 const MAX_MIXED_CATEGORIES: usize = 20;
 pub(super) const MAX_CLASSES: usize = 1 << 16;
+/// Classes usually have at least this many rows each, on average.
+pub(super) const MIN_ROWS_PER_CLASS: u64 = 5;
 
 /// The profile of a column. The `num_*` fields count rows.
 #[derive(Clone, Debug, Default)]
@@ -55,7 +59,13 @@ pub(super) struct ColumnProfile {
     pub(super) is_row_counter: bool,
     /// Whether the values are dates. Parser versions before 3 do not check this.
     pub(super) holds_dates: bool,
+    /// Whether the first string is a number with a sign such as `$` or `%`, and so is not a date.
+    /// Parser versions before 5 do not check this.
+    pub(super) has_unit_sign: bool,
     pub(super) typing: Typing,
+    /// Whether the column has numbers that are codes, which differ if their spellings do. Parser
+    /// versions before 5 read `2` and `2.0` as one category.
+    pub(super) has_codes: bool,
 }
 
 /// The type of a column, as far as it is known before its values are read.
@@ -150,6 +160,8 @@ pub(super) fn profile(
                 parsed = Cell::Number(value);
             }
             if column.typing.is_text() && parsed != Cell::Missing {
+                column.has_codes |=
+                    version >= ParserVersion::V5 && matches!(parsed, Cell::Number(_));
                 parsed = Cell::Text(text);
             }
             if matches!(parsed, Cell::Number(_)) {
@@ -165,6 +177,9 @@ pub(super) fn profile(
             && column.typing != Typing::Category
             && column.num_strings > column.num_numbers
             && column.most_strings_are(is_calendar_date);
+        let unit = (column.first_text.as_ref()).and_then(|(_, text)| find_unit(text));
+        column.has_unit_sign = version >= ParserVersion::V5
+            && unit.is_some_and(|unit| !unit.starts_with(char::is_alphabetic));
     }
     Ok(Table {
         num_rows,
@@ -300,7 +315,7 @@ impl ColumnProfile {
         }
         let name = match version {
             ParserVersion::V1 => class_name(parsed),
-            _ => (parsed != Cell::Missing).then(|| name_key(raw_text)),
+            _ => (parsed != Cell::Missing).then(|| self.key(raw_text)),
         };
         let Some(name) = name else {
             return;
@@ -334,6 +349,15 @@ impl ColumnProfile {
             self.values.insert(name.into_owned(), value);
         }
         self.partition_hash = fold_hash(self.partition_hash, order as u64);
+    }
+
+    /// Returns the key of a field in `values`.
+    pub(super) fn key<'a>(&self, text: &'a str) -> Cow<'a, str> {
+        if self.has_codes && parse_any_number(text).is_some() {
+            Cow::Borrowed(text)
+        } else {
+            name_key(text)
+        }
     }
 
     /// Classifies ambiguous placeholders as strings or missing values. `None` is a string if the
@@ -386,7 +410,7 @@ impl ColumnProfile {
     }
 
     /// Whether nine in ten of the strings pass a test, which allows for totals and typos.
-    fn most_strings_are(&self, test: impl Fn(&str) -> bool) -> bool {
+    pub(super) fn most_strings_are(&self, test: impl Fn(&str) -> bool) -> bool {
         let mut num_passed = 0;
         let mut num_failed = 0;
         for (text, value) in &self.values {
@@ -441,6 +465,21 @@ impl ColumnProfile {
     pub(super) fn has_mostly_unique_values(&self) -> bool {
         let num_values = self.values.len() as u64;
         num_values > 5 && num_values * 2 > self.num_numbers + self.num_strings
+    }
+
+    /// Whether all distinct values are known, and they repeat as often as classes do.
+    pub(super) fn has_repeating_values(&self) -> bool {
+        (1..=MAX_DISTINCT_STRINGS).contains(&self.values.len())
+            && self.values.len() as u64 * MIN_ROWS_PER_CLASS <= self.num_numbers + self.num_strings
+    }
+
+    /// Finds two values that spell the same number, such as `1.1` and `1.10`.
+    pub(super) fn find_equal_numbers(&self) -> Option<[&str; 2]> {
+        let mut seen = HashMap::new();
+        self.values_in_order().into_iter().find_map(|(name, _)| {
+            let earlier = seen.insert(parse_any_number(name)?.to_bits(), name)?;
+            Some([earlier, name])
+        })
     }
 
     /// Whether the column has many distinct strings, most of which occur once.

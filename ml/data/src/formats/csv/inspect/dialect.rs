@@ -51,6 +51,11 @@ pub(in crate::formats::csv) struct Dialect {
     /// Whether only numbers with thousands separators distinguish the table from prose.
     pub(super) resembles_prose: bool,
     pub(in crate::formats::csv) heading: Heading,
+    /// The indices of each group of columns that share a name in the file. Empty before parser
+    /// version 5.
+    pub(super) repeated: Vec<Vec<usize>>,
+    /// The line of the file's only row, if that has no numbers and so appears to be a header.
+    pub(super) lone_header: Option<u64>,
 }
 
 impl Dialect {
@@ -73,7 +78,13 @@ impl Dialect {
         let names = self.names.iter().flatten().enumerate();
         let mut matches = names.filter(|(_, other)| other.eq_ignore_ascii_case(name));
         let (index, _) = matches.next()?;
-        matches.next().is_none().then_some(index)
+        (matches.next().is_none() && self.namesakes(index).is_none()).then_some(index)
+    }
+
+    /// Returns the group of columns whose shared name this column has kept.
+    pub(super) fn namesakes(&self, index: usize) -> Option<&[usize]> {
+        let mut groups = self.repeated.iter();
+        groups.find(|group| group[0] == index).map(Vec::as_slice)
     }
 
     /// Lists the first few of these columns for use in messages.
@@ -205,7 +216,7 @@ pub(in crate::formats::csv) fn detect(
         resembles_prose: split.is_prose() && binary_table.is_none(),
         ..find_title_and_header(&split, text_start)
     };
-    Ok(match (binary_table, &split.rows[..]) {
+    let mut dialect = match (binary_table, &split.rows[..]) {
         // A Parquet file always has names, even if they look like data.
         (Some(BinaryTable::Parquet), [(_, names), rows @ ..]) if names.len() == split.width => {
             Dialect {
@@ -234,7 +245,20 @@ pub(in crate::formats::csv) fn detect(
             heading::apply(source, &split.rows[first..], found)?
         }
         _ => dialect,
-    })
+    };
+    let has_no_header = source
+        .layout
+        .is_some_and(|layout| layout.header_line == Some(0));
+    dialect.lone_header = find_lone_header(&split).filter(|_| is_entire_file && !has_no_header);
+    Ok(dialect)
+}
+
+/// Returns the line of the last row, if it has no numbers and only titles precede it.
+fn find_lone_header(split: &SplitRows) -> Option<u64> {
+    let ((line, names), before) = split.rows.split_last()?;
+    let is_title = |fields: &[String]| trim_empty_fields(fields).len() <= 1;
+    let is_header = !is_title(names) && !names.iter().any(|name| is_number(name));
+    (is_header && before.iter().all(|(_, fields)| is_title(fields))).then_some(*line)
 }
 
 /// Completes the dialect of split rows, by finding where the title ends and the data starts. Lines

@@ -53,7 +53,10 @@ impl<'a> Interpretation<'a> {
             options,
             ..
         } = evidence;
-        let task = evidence.choose(&settings)?;
+        let task = evidence.choose(&settings).map_err(|error| {
+            let cause = evidence.units_error().filter(|_| error.concerns_label());
+            cause.unwrap_or(error)
+        })?;
         let listed = features::listed(path, dialect, options)?;
         let mut timeline = None;
         if task.objective == Objective::Regression && options.allows_series() {
@@ -268,6 +271,8 @@ impl<'a> Interpretation<'a> {
             .chain(warnings::filled_gaps(table, settings))
             .chain(leaks)
             .chain(label_warning)
+            .chain(self.evidence.spelling_warning(task))
+            .chain(warnings::repeated_names(dialect))
             .chain(self.features.warnings.clone())
             .chain(time_warnings)
             .chain(warnings::thousands(dialect, settings))
@@ -329,6 +334,7 @@ impl<'a> Interpretation<'a> {
                     summary::describe_column(dialect, table, index, task, features, settings)
                 })
                 .collect(),
+            repeated_columns: dialect.repeated.concat(),
             unsuitable_columns: features::unsuitable(dialect, table, features, &self.labels),
             max_pixel_value: features::max_pixel_value(table, features),
             classes: self.task.classes.counts,
@@ -377,4 +383,8 @@ fn record_columns(
         Objective::Unsupervised => settings.label = label,
     }
     settings.classes.clone_from(&task.classes.names);
+    let used = task.predicted().iter().chain(features).copied();
+    settings.codes = used
+        .filter(|index| table.columns[*index].has_codes)
+        .collect();
 }

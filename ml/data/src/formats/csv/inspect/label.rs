@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::path::Path;
 
-use super::columns::{ColumnProfile, MAX_CLASSES, Table, ValueStats};
+use super::columns::{ColumnProfile, MAX_CLASSES, Table, Typing, ValueStats};
 use super::dialect::Dialect;
 use super::header::LABEL_NAMES;
 use crate::error::{DataError, quoted};
@@ -11,6 +11,7 @@ use crate::formats::csv::cell::{self, fold_case};
 use crate::formats::csv::names::name_key;
 use crate::formats::csv::options::{Label, Options, ParserVersion};
 use crate::formats::csv::settings::Separator;
+use crate::humanize::format_count;
 
 /// Less reliable names for the label column. They are used only for JSON Lines, where the label
 /// cannot be chosen by position.
@@ -46,7 +47,7 @@ impl Candidates {
         let has_order = dialect.separator != Separator::JsonLines;
         let last = dialect.last_filled.min(dialect.width.saturating_sub(2));
         if let Some(label) = options.label {
-            let position = explicit_column(names, dialect.width, label);
+            let position = explicit_column(dialect, label);
             let preferred = vec![position.map_err(|problem| DataError::label(path, problem))?];
             return Ok(Self {
                 preferred,
@@ -66,6 +67,7 @@ impl Candidates {
                 .next()
                 .filter(|_| matches.next().is_none())
                 .map(|(index, _)| index)
+                .filter(|index| dialect.namesakes(*index).is_none())
         };
         let weak_match = if has_order {
             None
@@ -126,7 +128,7 @@ pub(in crate::formats::csv) fn find_column(
     if let (Some((first, _)), Some((second, _))) = (duplicates.next(), duplicates.next()) {
         let problem = format!(
             "{key} refers to column {}, but columns {first} and {second} both have that \
-             name; make the names unique",
+             name; use a column's number, or make the names unique",
             quoted(name)
         );
         return Err(problem);
@@ -173,12 +175,29 @@ pub(in crate::formats::csv) fn find_column(
     Err(problem)
 }
 
-fn explicit_column(names: Option<&[String]>, width: usize, label: &Label) -> Result<usize, String> {
+/// Like [`find_column`], for a column to predict. A name that several columns share is ambiguous.
+pub(super) fn find_label(dialect: &Dialect, key: &str, name: &str) -> Result<usize, String> {
+    let index = find_column(dialect.names.as_deref(), dialect.width, key, name)?;
+    match dialect.namesakes(index) {
+        Some(&[first, second, ..]) if name.parse() != Ok(index + 1) => Err(format!(
+            "{key} refers to column {}, but columns {} and {} both have that name; select the \
+             first by its number, or the second as {}",
+            quoted(name),
+            first + 1,
+            second + 1,
+            dialect.column_name(second)
+        )),
+        _ => Ok(index),
+    }
+}
+
+fn explicit_column(dialect: &Dialect, label: &Label) -> Result<usize, String> {
+    let width = dialect.width;
     match label {
         Label::First => Ok(0),
         Label::Last => Ok(width - 1),
         Label::Number(number) => find_column(None, width, "data.label", &number.to_string()),
-        Label::Name(name) => find_column(names, width, "data.label", name),
+        Label::Name(name) => find_label(dialect, "data.label", name),
     }
 }
 
@@ -300,6 +319,15 @@ pub(super) fn extract_classes(
         && column.has_mostly_unique_values();
     if values.len() > MAX_CLASSES || (column.num_strings == 0 && !column.is_integer) || is_rejected
     {
+        if column.has_codes && column.typing == Typing::Codes {
+            return Err(bad_label(format!(
+                "the file stores the label as text, so it is read as classes, but it has {} in {}; \
+                 to predict a number, set data.objective = \"regression\" (--objective \
+                 regression), or else select the label column with data.label",
+                describe(column),
+                format_count(column.num_strings, "row")
+            )));
+        }
         return Err(bad_label(format!(
             "the label has {} rather than classes; select the label column with data.label, or \
              set data.objective = \"regression\" to predict a number",
@@ -320,16 +348,18 @@ pub(super) fn extract_classes(
         )));
     }
     let as_number = |name: &str| cell::parse_any_number(name).unwrap_or(f64::MAX);
-    if column.num_strings == 0 {
+    if column.num_strings == 0 || column.has_codes {
         // Numeric classes are ordered by value rather than by first appearance.
         values.sort_by(|(a, _), (b, _)| as_number(a).total_cmp(&as_number(b)));
-        if let Some(count) = count_indexed_classes(column, &values, options) {
-            return Ok(Classes {
-                names: Vec::new(),
-                count,
-                counts: row_counts(&values),
-            });
-        }
+    }
+    if column.num_strings == 0
+        && let Some(count) = count_indexed_classes(column, &values, options)
+    {
+        return Ok(Classes {
+            names: Vec::new(),
+            count,
+            counts: row_counts(&values),
+        });
     }
     check_classes(path, column, &values, options)?;
     let names = values.iter().map(|(name, _)| (*name).to_owned()).collect();

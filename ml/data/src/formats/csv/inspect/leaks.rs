@@ -7,7 +7,6 @@ use super::columns::{ColumnProfile, Table};
 use super::dialect::Dialect;
 use crate::error::DataError;
 use crate::formats::csv::cell::parse_any_number;
-use crate::formats::csv::names::name_key;
 use crate::formats::csv::records::Record;
 use crate::formats::csv::rows::open_records;
 use crate::formats::csv::settings::ParseSettings;
@@ -60,7 +59,7 @@ impl Sample {
                     0 => parse_any_number(&ungroup(text, settings.thousands.get(&index).copied())),
                     _ => column
                         .values
-                        .get(&*name_key(text))
+                        .get(&*column.key(text))
                         .map(|value| value.order as f64),
                 };
                 rows[*slot][index] = value.unwrap_or(f64::NAN);

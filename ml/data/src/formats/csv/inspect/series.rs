@@ -49,8 +49,9 @@ pub(super) fn find_time_column(
     targets: &[usize],
 ) -> Option<usize> {
     let holds_dates = |index: usize| {
-        let first = table.columns[index].first_text.as_ref();
-        first.is_some_and(|(_, text)| is_date(text))
+        let column = &table.columns[index];
+        let first = column.first_text.as_ref();
+        !column.has_unit_sign && first.is_some_and(|(_, text)| is_date(text))
     };
     // Categories such as the age group `10-19` also look like dates, but they repeat.
     let min_distinct = table.num_rows.min(MAX_DISTINCT_STRINGS as u64) / 2;

@@ -1,18 +1,19 @@
 //! Finds and checks the target columns of a regression.
 
-use super::columns::Table;
+use super::columns::{MIN_ROWS_PER_CLASS, Table};
 use super::dialect::Dialect;
 use super::guess::ColumnKind;
 use super::header::LABEL_NAMES;
-use super::label::find_column;
+use super::label::find_label;
 use super::series::find_time_column;
 use crate::error::quoted;
 use crate::formats::csv::options::{Options, ParserVersion};
 use crate::formats::csv::settings::Separator;
+use crate::formats::csv::units;
 use crate::humanize::format_rounded;
 
 /// Common names for a quantity that is predicted, most reliable first.
-const TARGET_NAMES: [&str; 12] = [
+pub(super) const TARGET_NAMES: [&str; 12] = [
     "y",
     "response",
     "price",
@@ -29,9 +30,6 @@ const TARGET_NAMES: [&str; 12] = [
 
 /// The names that identify a column of class codes, even if the codes are not consecutive.
 const CLASS_NAMES: [&str; 4] = ["label", "labels", "class", "classes"];
-
-/// Classes usually have at least this many rows each, on average.
-const MIN_ROWS_PER_CLASS: u64 = 5;
 
 /// Whether a column holds numbers, apart from a few strings that may be typos.
 fn is_numeric(table: &Table, index: usize) -> bool {
@@ -117,12 +115,7 @@ pub(super) fn last_numeric(dialect: &Dialect, table: &Table) -> Option<usize> {
 pub(super) fn find(dialect: &Dialect, names: &[String]) -> Result<Vec<usize>, String> {
     let mut targets = Vec::new();
     for name in names {
-        let index = find_column(
-            dialect.names.as_deref(),
-            dialect.width,
-            "data.targets",
-            name,
-        )?;
+        let index = find_label(dialect, "data.targets", name)?;
         if targets.contains(&index) {
             let name = dialect.column_name(index);
             return Err(format!(
@@ -150,6 +143,9 @@ pub(super) fn problem(
         _ => "remove it from data.targets",
     };
     if let Some((line, text)) = &column.first_text {
+        if let Some(problem) = units::target_problem(&name, text) {
+            return Some((*line, problem));
+        }
         let advice = if is_numeric(table, index) {
             "fix the value".to_owned()
         } else {

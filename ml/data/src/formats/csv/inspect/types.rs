@@ -9,9 +9,13 @@ use super::columns::{Table, Typing};
 use super::dialect::Dialect;
 use super::label::{Candidates, find_column};
 use super::targets;
+use super::text_columns::TextColumns;
 use crate::error::{DataError, quoted};
 use crate::formats::csv::options::Options;
 use crate::formats::csv::table_hints::ColumnType;
+
+/// A text column with at most this many distinct decimals holds codes, if they repeat.
+const MAX_DECIMAL_CODES: usize = 20;
 
 /// The known types, by column index.
 #[derive(Default)]
@@ -83,6 +87,46 @@ impl Types {
                 _ => {}
             }
         }
+        self.warnings(dialect, &amounts)
+    }
+
+    /// Like [`Self::add_declared`], by the rules of parser version 5. A label is read as text unless
+    /// the job asks for a regression. `profile` reads the table again with other types.
+    pub(super) fn add_declared_text(
+        &mut self,
+        text_columns: &TextColumns,
+        dialect: &Dialect,
+        candidates: &Candidates,
+        profile: impl FnOnce(&Self) -> Result<Table, DataError>,
+    ) -> Result<Vec<String>, DataError> {
+        let unlisted = |columns: &[usize]| -> BTreeSet<usize> {
+            let columns = columns.iter().copied();
+            columns
+                .filter(|index| !self.listed.contains_key(index))
+                .collect()
+        };
+        let mut amounts = unlisted(&text_columns.targets);
+        let undecided = unlisted(&text_columns.undecided);
+        self.declared_categories = &unlisted(&text_columns.codes) | &undecided;
+        if !undecided.is_empty() {
+            let as_text = profile(self)?;
+            for index in undecided {
+                let column = &as_text.columns[index];
+                let has_codes = column.has_repeating_values()
+                    && (column.values.len() <= MAX_DECIMAL_CODES
+                        || column.find_equal_numbers().is_some()
+                        || candidates.preferred.contains(&index));
+                if !has_codes {
+                    self.declared_categories.remove(&index);
+                    amounts.insert(index);
+                }
+            }
+        }
+        amounts.retain(|index| !text_columns.mixed.contains(index));
+        Ok(self.warnings(dialect, &amounts))
+    }
+
+    fn warnings(&self, dialect: &Dialect, amounts: &BTreeSet<usize>) -> Vec<String> {
         let warning = |columns: &BTreeSet<usize>, reading: &str, other: &str| {
             Some(format!(
                 "read {} {reading}; to undo this, set {}",
@@ -96,7 +140,7 @@ impl Types {
             "number",
         );
         let amounts = warning(
-            &amounts,
+            amounts,
             "as numbers, although the file stores text",
             "category",
         );

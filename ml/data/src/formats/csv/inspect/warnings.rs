@@ -163,6 +163,21 @@ pub(super) fn names(
     columns.filter_map(warning).take(MAX_WARNINGS).collect()
 }
 
+/// Reports the names that were given to the columns that share one.
+pub(super) fn repeated_names(dialect: &Dialect) -> Option<String> {
+    let first = dialect.repeated.first()?;
+    let others = match dialect.repeated.len() as u64 - 1 {
+        0 => String::new(),
+        count => format!(", and likewise for {}", format_count(count, "other name")),
+    };
+    Some(format!(
+        "{} columns have the name {}, and are read as {}{others}",
+        first.len(),
+        dialect.column_name(first[0]),
+        dialect.column_names(first.iter().copied())
+    ))
+}
+
 /// Finds two values that differ only in case, a final period or leading zeros.
 fn find_lookalikes(column: &ColumnProfile) -> Option<[&str; 2]> {
     let mut seen = HashMap::new();

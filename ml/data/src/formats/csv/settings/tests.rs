@@ -35,6 +35,7 @@ fn default_is_empty_and_other_settings_round_trip() {
         },
         drops_unlabelled: true,
         fits_linear_paths: true,
+        codes: vec![5],
     };
     assert_eq!(deserialize(&serialize(&settings)), Ok(settings));
 }

@@ -128,7 +128,7 @@ fn ambiguous_values_cause_a_warning() {
     assert_eq!(
         inspect_with(&clean_table(), &latest_hints()),
         Inspection {
-            parse_settings: r#"{"layout":{}}"#.to_owned(),
+            parse_settings: r#"{"layout":{"distinguishes_repeated_names":true}}"#.to_owned(),
             ..inspect(&clean_table())
         }
     );
