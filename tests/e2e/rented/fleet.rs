@@ -71,6 +71,7 @@ impl Fleet {
     fn muster(&self) -> Command {
         let mut command = self.cluster.sandbox.muster();
         command
+            .env("MUSTER_WORK", self.on_disk("state"))
             .envs(self.cluster.environment.clone())
             .env("HOME", self.on_disk(""))
             .env("XDG_STATE_HOME", self.on_disk("state"))

@@ -103,7 +103,24 @@ fn script_continues_with_its_files_after_a_hold_and_a_preemption() {
     else {
         return;
     };
+    continue_on_three_workers(Fleet::new(network, &[]));
+}
+
+#[test]
+fn newest_outputs_of_a_shared_working_directory_are_downloaded() {
+    let Some(network) =
+        Network::enter("newest_outputs_of_a_shared_working_directory_are_downloaded")
+    else {
+        return;
+    };
     let mut fleet = Fleet::new(network, &[]);
+    let shared = fleet.cluster.sandbox.path().display().to_string();
+    let environment = &mut fleet.cluster.environment;
+    environment.push(("MUSTER_WORK".to_owned(), shared));
+    continue_on_three_workers(fleet);
+}
+
+fn continue_on_three_workers(mut fleet: Fleet) {
     add_temporary(&mut fleet, "w1");
     submit(&fleet, &COUNTER.replace("NUM_STARTS", "3"), &[]);
     wait_for_output(&fleet, " x");

@@ -144,6 +144,10 @@ impl OutputsSummary {
     /// Whether a script has continued with the files of `other` in this directory.
     #[must_use]
     pub fn continues(&self, other: &Self) -> bool {
+        // Workers may share a working directory, for example in a home on a network file system.
+        if self.directory_id == other.directory_id {
+            return self.generation > other.generation;
+        }
         let generation = self.ancestors.get(&other.directory_id);
         generation.is_some_and(|generation| *generation >= other.generation)
     }

@@ -74,7 +74,7 @@ impl RunningContainer {
 /// # Errors
 /// Returns the runtime's message if it cannot do so, for example without user namespaces.
 pub fn try_container() -> io::Result<()> {
-    let root = tempfile::tempdir()?;
+    let root = muster_storage::TemporaryFolder::new("muster-container-")?;
     let mut mounts = Vec::new();
     for name in ["bin", "lib", "lib64", "nix", "usr"] {
         let path = Path::new("/").join(name);
