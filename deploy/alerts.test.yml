@@ -77,3 +77,15 @@ tests:
             exp_annotations:
               summary: new cannot write checkpoints
               description: "If all of its ranks fail, the job loses the steps since its last good checkpoint. `muster show new` names the cause."
+  - interval: 1m
+    input_series:
+      - { series: 'muster_pool_kept_machine{machine="spot-0",reason="it is offline"}', values: "1x6" }
+    alert_rule_test:
+      - { eval_time: 2m, alertname: MusterMachineKept, exp_alerts: [] }
+      - eval_time: 6m
+        alertname: MusterMachineKept
+        exp_alerts:
+          - exp_labels: { severity: warning, machine: spot-0 }
+            exp_annotations:
+              summary: The autoscaler cannot release spot-0
+              description: The machine keeps costing money. `muster nodes` gives the reason and the command that releases it.

@@ -43,6 +43,13 @@ groups:
         annotations:
           summary: "Worker {{ $labels.worker }} has {{ $value | humanizePercentage }} of its disk space left"
           description: When the disk is full, the worker's ranks cannot write logs or checkpoints.
+      - alert: MusterMachineKept
+        expr: max without (reason) (muster_pool_kept_machine) == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: The autoscaler cannot release {{ $labels.machine }}
+          description: The machine keeps costing money. `muster nodes` gives the reason and the command that releases it.
       - alert: MusterJobFailed
         expr: delta(muster_jobs{state="failed"}[10m]) > 0
         labels: { severity: warning }

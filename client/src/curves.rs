@@ -141,7 +141,8 @@ impl Curves {
         let curves: serde_json::Map<String, Value> = changes.curves.iter().map(curve).collect();
         let marks = changes.marks.iter();
         let marks = marks.map(|mark| {
-            json!({ "time": mark.time, "kind": mark.kind, "step": mark.step, "text": mark.text })
+            let text = crate::json::mark_text(mark);
+            json!({ "time": mark.time, "kind": mark.kind, "step": mark.step, "text": text })
         });
         json!({ "curves": curves, "marks": marks.collect::<Vec<_>>() })
     }

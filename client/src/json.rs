@@ -1,6 +1,7 @@
 //! JSON representations of events and views, as `muster` prints them for scripts. They contain the
 //! same information as the human-readable output, without truncation. Fields are only ever added.
 
+mod dashboard;
 mod usage;
 
 use muster_cluster::job::source;
@@ -9,6 +10,7 @@ use muster_proto::event::{Event, RankTime};
 use muster_proto::v1;
 use serde_json::{Value, json};
 
+pub use self::dashboard::{job_page, job_row, job_settings, mark_text, pools};
 pub use self::usage::usage;
 use crate::group::GroupStatus;
 use crate::ledger::{Span, spans};

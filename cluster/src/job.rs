@@ -12,6 +12,7 @@
 //! the schema. This crate defines only the control plane's keys and knows nothing about models,
 //! optimizers or data formats. It opens no files: the caller supplies the text.
 
+pub mod arguments;
 mod checkpoint;
 pub(crate) mod closest_match;
 pub mod draft;

@@ -208,7 +208,11 @@ fn kept_machine_is_reported_and_one_command_releases_it() {
     );
     let _ = cluster.run_ok(&["cancel", "j"]);
     let _ = cluster.run_ok(&release);
-    wait_for_log(&cluster, "remove worker");
+    let log = wait_for_log(&cluster, "its machine is gone");
+
+    for line in ["warning: keeping", "no machines for job j"] {
+        assert!(log.matches(line).count() <= 1, "{log}");
+    }
 }
 
 #[test]

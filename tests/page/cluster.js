@@ -50,6 +50,23 @@ export function gpuWorker(addr, state) {
   };
 }
 
+/** Starts a command that runs until it is interrupted, such as a worker. Returns a function that stops it. */
+export function daemon(state, ...args) {
+  const child = spawn(MUSTER, args, { cwd: state, env: environment(state), stdio: ["ignore", "ignore", "inherit"] });
+  const exited = new Promise((resolve) => child.on("exit", resolve));
+  return () => {
+    child.kill("SIGINT");
+    return exited;
+  };
+}
+
+export function launchBrowser() {
+  return chromium.launch({
+    executablePath: CHROMIUM,
+    args: ["--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking", "--disable-component-update", "--disable-sync"],
+  });
+}
+
 export async function cluster() {
   const state = mkdtempSync(join(tmpdir(), "muster-page-"));
   const [up, ready] = await start(["up", "--workers", "3", "--coordinators", "3", "--json"], state);
@@ -57,10 +74,7 @@ export async function cluster() {
   const to = ["--coordinator", coordinators.map(({ addr }) => addr).join(",")];
   const [served, address] = await start(["dashboard", ...to], state);
   const muster = (...args) => execFileSync(MUSTER, [...args, ...to], { cwd: ROOT, env: environment(state) }).toString();
-  const browser = await chromium.launch({
-    executablePath: CHROMIUM,
-    args: ["--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking", "--disable-component-update", "--disable-sync"],
-  });
+  const browser = await launchBrowser();
   const end = async () => {
     await browser.close();
     const ended = [served, up].map((child) => new Promise((resolve) => child.on("exit", resolve)));

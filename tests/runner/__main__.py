@@ -34,7 +34,7 @@ def pin() -> None:
 TIERS = {"ci": Tier.CI, "full": Tier.FULL}
 TASKS = {
     "tiers": (inventory.check, "count the tests per tier, and check that none is left out"),
-    "lint": (lint.check, "run ruff, mypy, shellcheck and oxlint"),
+    "lint": (lint.check, "run ruff, mypy, shellcheck, oxlint and tsc"),
     "install": (install, "install the packages of the CI tier in advance"),
     "pin": (pin, "update the pinned versions in tests/environments"),
 }

@@ -39,6 +39,7 @@ def dashboard(options: Options) -> None:
         "node",
         "--test",
         "--test-force-exit",
+        "--test-concurrency=1",
         *options.arguments,
         variables={"CHROMIUM": browser, "MUSTER": str(rust.binary())},
         folder=folder,

@@ -11,6 +11,7 @@ from .system import ROOT, TARGET, Failure, run
 
 CONFIG = "python/pyproject.toml"
 OXLINT = "oxlint@1.100.0"
+TYPESCRIPT = "typescript@7.1.2"
 SHELL_SHEBANG = re.compile(rb"#!.*\b(ba|da)?sh\b")
 
 # In these patterns, `*` also matches `/`. Name source files exactly, so that a new file beside them is checked.
@@ -61,6 +62,7 @@ def check() -> None:
 
     javascript_files = sources.files("*.js", "*.cjs", "*.mjs")
     run("npx", "--yes", OXLINT, "--deny-warnings", *select(javascript_files, OXLINT_EXCLUSIONS))
+    run("npx", "--yes", f"--package={TYPESCRIPT}", "tsc", "--project", "client/dashboard/page")
 
     mypy_options = [
         f"--config-file={CONFIG}",

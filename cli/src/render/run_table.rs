@@ -1,10 +1,9 @@
 //! Formats runs as a table of their results and the settings that differ between them.
 
-mod arguments;
-
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
+use muster_cluster::job::arguments;
 use muster_inference::Score;
 use muster_proto::JobState;
 use muster_runs::settings::Settings;

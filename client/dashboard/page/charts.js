@@ -3,8 +3,11 @@
 
 // Of a chart.
 const HEIGHT = 180;
-const COLORS = ["--a", "--b", "--c", "--d", "--e"];
+const COLORS = ["--a", "--b", "--c", "--d", "--e", "--f", "--g", "--h"];
 const css = (name) => getComputedStyle(document.documentElement).getPropertyValue(name).trim();
+
+// A logarithmic axis passes null for the grid lines that have no label.
+const tickLabel = (value) => (value && (Math.abs(value) < 1e-3 || Math.abs(value) >= 1e6) ? Number(value.toPrecision(3)).toExponential() : number(value, 6));
 
 // The mean over some steps, which forgets those before.
 function smoothed(points) {
@@ -28,11 +31,19 @@ function grow(curves, news) {
 
 class Chart {
   // `isTime`: over seconds since the epoch. `marks`: where lines are drawn. `detail`: brings the points between two places.
-  constructor(name, { isTime = false, marks = () => [], detail }) {
-    Object.assign(this, { name, isTime, marks, detail });
+  constructor(name, { isTime = false, hasTitle = isTime, marks = () => [], detail }) {
+    Object.assign(this, { name, isTime, hasTitle, marks, detail });
     this.caption = el("figcaption");
-    this.plot = el("div");
-    this.figure = el("figure", { role: "img" }, this.caption, this.plot);
+    this.plot = el("div", { role: "img" });
+    this.isLogarithmic = false;
+    const scale = el("button", { type: "button", "aria-pressed": "false", "aria-label": `Logarithmic scale for ${name}`, hidden: name === "ranks" }, "log");
+    scale.addEventListener("click", () => {
+      this.isLogarithmic = !this.isLogarithmic;
+      scale.setAttribute("aria-pressed", this.isLogarithmic);
+      this.isZoomed = false;
+      this.build(this.curves);
+    });
+    this.figure = el("figure", {}, this.caption, scale, this.plot);
     // Other charts come beside it.
     this.observer = new ResizeObserver(() => this.chart?.setSize({ width: this.width(), height: HEIGHT }));
     this.observer.observe(this.plot);
@@ -52,8 +63,8 @@ class Chart {
   draw(curves) {
     this.curves = curves;
     const latest = curves.map(([name, points]) => `${name} ${number(points.at(-1)?.[1], 4)}`);
-    this.figure.setAttribute("aria-label", `${this.name} over ${this.isTime ? "time" : "steps"}: ${latest.join(", ")}`);
-    this.caption.replaceChildren(...(this.isTime ? [el("b", {}, this.name)] : []), ...latest.map((text, at) => el("span", { style: `--color: var(${COLORS[at % COLORS.length]})` }, text)));
+    this.plot.setAttribute("aria-label", `${this.name} over ${this.isTime ? "time" : "steps"}: ${latest.join(", ")}`);
+    this.caption.replaceChildren(...(this.hasTitle ? [el("b", {}, this.name)] : []), ...latest.map((text, at) => el("span", { style: `--color: var(${COLORS[at % COLORS.length]})` }, text)));
     if (this.isZoomed) return;
     const names = curves.map(([name]) => name).join("\n");
     if (this.chart && this.names === names) {
@@ -65,7 +76,8 @@ class Chart {
   }
 
   data(curves) {
-    return uPlot.join(curves.map(([, points]) => [points.map(([at]) => at), points.map(([, value]) => value)]));
+    const shown = (value) => (this.isLogarithmic && value <= 0 ? null : value);
+    return uPlot.join(curves.map(([, points]) => [points.map(([at]) => at), points.map(([, value]) => shown(value))]));
   }
 
   build(curves) {
@@ -74,8 +86,8 @@ class Chart {
     const isSteps = this.name === "ranks";
     this.chart = new uPlot({
       width: this.width(), height: HEIGHT,
-      scales: { x: { time: this.isTime }, y: isSteps ? { range: (_, _min, max) => [0, max + 1] } : {} },
-      axes: [{ ...axis, size: this.isTime ? 40 : 26 }, { ...axis, size: 56 }],
+      scales: { x: { time: this.isTime }, y: isSteps ? { range: (_, _min, max) => [0, max + 1] } : { distr: this.isLogarithmic ? 3 : 1 } },
+      axes: [{ ...axis, size: this.isTime ? 40 : 26 }, { ...axis, size: 56, values: (_, ticks) => ticks.map(tickLabel) }],
       cursor: { y: false },
       series: [{}, ...curves.map(([name, points], at) => ({
         label: name, stroke: css(COLORS[at % COLORS.length]), width: 1.5, spanGaps: true, dash: name.includes(": ") ? [5, 4] : undefined, points: { show: points.length < 2 },

@@ -4,7 +4,7 @@
 const MAX_MARKS = 500;
 // Between two looks at the jobs that this one is compared with.
 const OTHERS_MS = 5000;
-const MAX_LINES = 2000;
+const TABS = { "": "Overview", logs: "Logs", settings: "Settings" };
 
 // Which curves share a chart, and its name.
 function chartOf(curve) {
@@ -30,8 +30,9 @@ function outputWarningsOf({ outputs }) {
 }
 
 class Job {
-  constructor(name) {
+  constructor(name, tab) {
     this.name = name;
+    this.tab = Object.hasOwn(TABS, tab) ? tab : "";
     this.query = `job=${encodeURIComponent(name)}`;
     this.curves = new Map();
     this.marks = [];
@@ -51,20 +52,27 @@ class Job {
     this.compare.addEventListener("change", () => this.addOther(this.compare.value.trim()));
     this.compared = el("span", { class: "actions" });
     this.timer = setInterval(() => document.hidden || this.refresh(), OTHERS_MS);
-    this.lines = [];
-    this.search = el("input", { type: "search", placeholder: "search rank output", "aria-label": "Search output" });
-    this.search.addEventListener("input", () => this.print([]));
+    this.logs = new Logs(name, (rank) => {
+      this.query = `job=${encodeURIComponent(name)}${rank && `&rank=${rank}`}`;
+      listen();
+    });
+    this.logs.place.hidden = this.tab !== "logs";
+    this.results = el("div");
+    this.settings = el("div");
     const ranks = () => {
       const max = Number(prompt("Maximum number of ranks:", this.max));
       return max > 0 ? { max } : undefined;
     };
-    this.actions = el("p", { class: "actions", hidden: !key },
+    this.actions = el("p", { class: "actions", hidden: true },
       action("Scale", ({ max }) => `Scale ${name} to at most ${max} ranks?`, `api/${path("jobs", name, "scale")}`, ranks),
       action("Cancel", `Save a checkpoint and cancel ${name}?`, `api/${path("jobs", name, "cancel")}`, {}));
-    this.output = el("pre", { class: "scroll output", tabindex: "0", "aria-label": "Output" });
-    main.replaceChildren(el("h1", {}, name), this.top, this.actions,
+    this.metrics = el("section", { hidden: true }, el("h2", {}, "Metrics"),
       el("p", { class: "option" }, el("label", { for: "smooth" }, this.smooth, " smooth curves"), this.compare, this.names, this.compared),
-      this.charts.place, this.events, this.rest, el("h2", {}, "Output"), this.search, this.output);
+      this.charts.place);
+    const tabs = Object.entries(TABS).map(([part, title]) =>
+      el("a", { href: `#${path("job", name, ...(part ? [part] : []))}`, "aria-current": part === this.tab && "page" }, title));
+    const content = { "": [this.results, this.logs.place, this.metrics, this.rest, this.events], logs: [this.logs.place], settings: [this.settings] };
+    main.replaceChildren(el("h1", {}, name), this.top, this.actions, el("nav", { class: "tabs" }, ...tabs), ...content[this.tab]);
   }
 
   end() {
@@ -75,7 +83,7 @@ class Job {
   // All is told anew.
   begin() {
     this.marks = [];
-    this.lines = [];
+    this.logs.clear();
   }
 
   cluster({ jobs }) {
@@ -112,44 +120,68 @@ class Job {
   }
 
   print(lines) {
-    this.lines.push(...lines);
-    this.lines.splice(0, this.lines.length - MAX_LINES);
-    const wanted = this.search.value.toLowerCase();
-    const found = this.lines.filter((line) => line.missing || line.text.toLowerCase().includes(wanted));
-    const isAtEnd = this.output.scrollTop + this.output.clientHeight >= this.output.scrollHeight - 30;
-    this.output.textContent = found.map((line) => `${clock(line.time)}  ${line.missing ? "warning:" : `[${line.rank}]`} ${line.text}`).join("\n") || "no output";
-    if (isAtEnd) this.output.scrollTop = this.output.scrollHeight;
+    this.logs.append(lines);
+  }
+
+  // A new submission changes the settings, and the job's end adds its results.
+  async loadSettings(job) {
+    const version = settingsVersion(job);
+    if (version === this.settingsVersion) return;
+    this.settingsVersion = version;
+    const about = await ask(`api/${path("jobs", this.name, "settings")}`).catch(() => undefined);
+    if (version !== this.settingsVersion) return;
+    if (!about) {
+      this.settingsVersion = undefined;
+      return;
+    }
+    this.about = about;
+    this.show(this.job);
   }
 
   show(job) {
+    this.job = job;
     if (job.error) {
       replace(this.top, [el("p", { class: "fault" }, job.error)]);
       return;
     }
+    this.loadSettings(job);
+    const isScript = this.about?.kind === "script";
+    const isOpen = ["running", "queued"].includes(job.state);
+    this.logs.offerRanks(job.worlds.reduce((most, world) => Math.max(most, world.world_size), 0));
+    // The logs are all that a script reports, and they explain a failure.
+    if (this.logs.place.hidden && job.worlds.length && (isScript || job.state === "failed")) {
+      this.logs.place.hidden = false;
+      this.logs.scrollIfFollowing();
+    }
     this.max = job.workers.max;
-    this.actions.hidden = !key || !["running", "queued"].includes(job.state);
+    this.actions.hidden = !key || !isOpen;
     const time = job.rank_time;
     const total = Object.values(time).reduce((all, part) => all + part, 0);
     const parts = Object.entries(time).filter(([, part]) => total && part / total >= 0.005)
       .map(([name, part]) => `${name.replace(/_s$/, "").replace("healing", "recovery").replace("world", "ranks").replaceAll("_", " ")} ${percent(part / total)}`);
     replace(this.top, [
-      job.total_steps ? el("progress", { max: job.total_steps, value: job.step, "aria-label": `step ${job.step} of ${job.total_steps}` }) : undefined,
-      facts([
-        ["State", job.status, job.status],
-        ["Step", job.total_steps ? `${number(job.step)} of ${number(job.total_steps)}` : job.step ? number(job.step) : ""],
-        ["Ranks", `${job.live_ranks} of ${job.workers.max}`],
-        ["Generation", number(job.generation)],
-        ["Goodput", total ? percent(job.goodput) : ""],
-        ["Checkpoint", lastCheckpointOf(job), job.checkpoint_failure ? "fault" : undefined],
-        ...queueFields([job]).map(([title, text]) => [title.replace("#", ""), text(job)]),
-        job.array && ["Array", job.array],
-      ]),
+      stateNotice(job),
       job.checkpoint_failure ? el("p", { class: "fault" }, job.checkpoint_failure.message) : undefined,
       ...outputWarningsOf(job),
-      reasonOf(job) ? el("p", { class: "why" }, reasonOf(job)) : undefined,
-      job.partition ? el("p", { class: "why" }, `Partition: ${job.partition.name} (${job.partition.reason})`) : undefined,
-      parts.length ? el("p", { class: "why" }, `Rank time: ${parts.join(", ")}`) : undefined,
+      jobDescription(job, this.about),
+      job.total_steps && isOpen ? el("progress", { max: job.total_steps, value: job.step, "aria-label": `step ${job.step} of ${job.total_steps}` }) : undefined,
+      facts([
+        ["State", job.status, job.status],
+        ["Step", formatSteps(job)],
+        ["Duration", job.run_time_s ? duration(job.run_time_s) : ""],
+        ["Time left", timeLeft(job)],
+        ["Ranks", isOpen ? `${job.live_ranks} of ${job.workers.max}` : ""],
+        ["Goodput", total && job.step ? percent(job.goodput) : ""],
+        ["Checkpoint", job.step || job.checkpoint_failure ? lastCheckpointOf(job) : "", job.checkpoint_failure ? "fault" : undefined],
+        ...queueFields([job]).map(([title, text]) => [title.replace("#", ""), text(job)]),
+      ].filter(([, value]) => value)),
     ]);
+    replace(this.results, resultsSection(job, this.about));
+    replace(this.settings, settingsSection(job, this.about));
+    const notes = [
+      job.partition ? el("p", { class: "why" }, `Partition: ${job.partition.name} (${job.partition.reason})`) : undefined,
+      parts.length && job.step ? el("p", { class: "why" }, `Rank time: ${parts.join(", ")}`) : undefined,
+    ].filter(Boolean);
     const hasGroups = job.ranks.some((rank) => rank.group);
     const membership = ({ group }) => (group ? `${group.index}, position ${group.position} (${group.state})` : "");
     const ranks = job.ranks.map((rank) => {
@@ -160,13 +192,15 @@ class Job {
         hasGroups ? membership(rank) : `${rank.shards[0]} to ${rank.shards[1] - 1}`, job.step_us && rank.shard_us ? bar(spent) : "",
         el("td", { class: "why" }, rank.busy ?? (rank.slow ? `straggler (${rank.slow.in}): ${rank.slow.percent} % of the other ranks' time` : ""))];
     });
-    const worlds = [...job.worlds].reverse().slice(0, 50).map((world) => [String(world.generation), String(world.first_step),
-      String(world.world_size), el("td", { class: "why" }, world.reason)]);
+    const heads = ["Rank", "Worker", "Device", "State", hasGroups ? "Replica group" : "Shards", "Step time", "Notes"];
+    // A script has neither shards nor steps.
+    const columns = (cells) => (isScript ? cells.slice(0, 4) : cells);
     replace(this.rest, [
-      el("h2", {}, "Ranks"), table("Ranks", ["Rank", "Worker", "Device", "State", hasGroups ? "Replica group" : "Shards", "Step time", "Notes"], ranks, "No ranks are running"),
-      ranks.length ? el("p", { class: "legend" }, "Step time:", ...[["compute", "--a"], ["update", "--c"], ["blocking other ranks", "--bad"]]
+      ranks.length || notes.length ? el("h2", {}, "Ranks") : undefined,
+      ranks.length ? table("Ranks", columns(heads), ranks.map(columns), "") : undefined,
+      ranks.length && !isScript ? el("p", { class: "legend" }, "Step time:", ...[["compute", "--a"], ["update", "--c"], ["blocking other ranks", "--bad"]]
         .map(([name, color]) => el("span", { style: `--color: var(${color})` }, name))) : undefined,
-      el("h2", {}, "Generations"), table("Generations", ["#Generation", "#From step", "#Ranks", "Reason"], worlds, "Not started yet"),
+      ...notes,
     ]);
   }
 
@@ -180,7 +214,7 @@ class Job {
     this.marks = this.marks.slice(-MAX_MARKS);
     this.draw();
     if (marks.length) {
-      replace(this.events, [el("h2", {}, "Events"), told([...this.marks].reverse(), (mark) => [mark.kind === "world" ? mark.text : `step ${mark.step}: ${mark.text}`])]);
+      replace(this.events, [el("h2", {}, "Events"), told([...this.marks].reverse(), (mark) => [mark.kind === "world" || !mark.step ? mark.text : `step ${mark.step}: ${mark.text}`])]);
     }
   }
 
@@ -195,7 +229,8 @@ class Job {
     for (const [job, curves] of this.others) {
       for (const name of names) if (curves.has(name)) add(name, `${job}: ${labelOf(name)}`, curves.get(name));
     }
-    this.charts.draw(groups);
+    this.metrics.hidden = !groups.size;
+    if (!this.tab) this.charts.draw(groups);
   }
 
   // What a chart is to show of its curves between two steps.

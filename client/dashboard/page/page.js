@@ -1,7 +1,7 @@
 "use strict";
 // Which view is open, and what the cluster tells it.
 
-const VIEWS = { job: Job, worker: Worker, submit: Submit };
+const VIEWS = { job: Job, sweep: Sweep, compare: SearchResults, worker: Worker, submit: Submit };
 let source, view;
 
 // The cluster tells a page of all that changes, from the beginning on.
@@ -44,9 +44,9 @@ function listen() {
 
 function open() {
   if (isLoggedOut) return;
-  const [kind, name] = location.hash.slice(1).split("/").map(decodeURIComponent);
+  const [kind, name, part] = location.hash.slice(1).split("/").map(decodeURIComponent);
   view?.end?.();
-  view = new (VIEWS[kind] ?? Cluster)(name);
+  view = new (VIEWS[kind] ?? Cluster)(name, part);
   const title = VIEWS[kind] ? name ?? "New job" : undefined;
   document.title = title ? `${title} · Muster` : "Muster";
   listen();

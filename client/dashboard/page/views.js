@@ -61,14 +61,19 @@ function usageTables({ teams, users, half_life_s: halfLife }) {
 
 class Cluster {
   constructor() {
-    this.filter = el("input", { type: "search", placeholder: "name, owner, team, state or label", "aria-label": "Filter jobs and workers" });
-    this.filter.addEventListener("input", () => this.cluster(this.last));
+    this.filter = el("input", { type: "search", placeholder: "search by name, user, team or state", "aria-label": "Search jobs and workers" });
+    this.filter.value = sessionStorage.getItem("search") ?? "";
+    this.filter.addEventListener("input", () => {
+      sessionStorage.setItem("search", this.filter.value);
+      this.cluster(this.last);
+    });
+    this.pools = el("div");
     this.top = el("div");
     this.jobs = el("div");
     this.rest = el("div");
     this.usage = el("div");
     this.events = el("div");
-    main.replaceChildren(el("h1", {}, "Cluster"), this.top, this.filter, el("h2", {}, "Jobs"), this.jobs, this.rest, this.usage, this.events);
+    main.replaceChildren(el("h1", {}, "Cluster"), this.top, this.filter, el("h2", {}, "Jobs"), this.jobs, this.pools, this.rest, this.usage, this.events);
     this.timer = setInterval(() => this.tell(), TIMELINE_MS);
     this.tell();
   }
@@ -84,14 +89,15 @@ class Cluster {
     const marks = await ask("api/timeline").catch(() => undefined);
     if (!marks) return;
     replace(this.events, [el("h2", {}, "Events"),
-      marks.length ? told(marks, (mark) => (mark.job ? [LINK("job", mark.job), mark.kind === "world" ? `: ${mark.text}` : ` step ${mark.step}: ${mark.text}`] : [mark.text])) : el("div", { class: "scroll empty" }, "No events yet")]);
+      marks.length ? told(marks, (mark) => (mark.job ? [LINK("job", mark.job), mark.kind === "world" || !mark.step ? `: ${mark.text}` : ` step ${mark.step}: ${mark.text}`] : [mark.text])) : el("div", { class: "scroll empty" }, "No events yet")]);
   }
 
   cluster(now) {
     if (!now) return;
     // While nobody leads, jobs and workers are those of before.
     this.last = { jobs: [], workers: [], ...this.last, ...now };
-    const { jobs, workers, group } = this.last;
+    const { jobs, workers, group, autoscaler } = this.last;
+    const numKept = Object.keys(autoscaler?.kept_machines ?? {}).length;
     const count = (state) => jobs.filter((job) => job.status === state).length;
     const heard = workers.filter((worker) => worker.connected).length;
     const failing = jobs.filter((job) => job.checkpoint_failure).length;
@@ -99,6 +105,8 @@ class Cluster {
     replace(this.top, [facts([
       ["Running", String(count("running"))],
       ["Queued", String(count("queued")), count("queued") ? "queued" : undefined],
+      count("failed") && ["Failed", String(count("failed")), "failed"],
+      numKept && ["Machines kept", String(numKept), "fault"],
       failing && ["Checkpoints failing", `${failing} ${failing === 1 ? "job" : "jobs"}`, "fault"],
       ["Devices in use", devicesInUse(workers)],
       ["Workers online", `${heard} of ${workers.length}`, heard < workers.length ? "gone" : undefined],
@@ -106,25 +114,9 @@ class Cluster {
     ])]);
     const words = this.filter.value.toLowerCase().split(/\s+/).filter(Boolean);
     const has = (...texts) => words.every((word) => texts.join(" ").toLowerCase().includes(word));
-    const order = { running: 0, queued: 1 };
-    const found = jobs
-      .filter((job) => has(job.job, job.owner, job.team, job.state, job.status))
-      .sort((a, b) => (order[a.state] ?? 2) - (order[b.state] ?? 2) || (a.state === "queued" ? byPosition(a, b) : b.submitted_ms - a.submitted_ms));
-    const fields = queueFields(found.slice(0, MAX_ROWS));
-    const rows = found.slice(0, MAX_ROWS).map((job) => [
-      LINK("job", job.job),
-      el("td", { class: job.status }, job.status),
-      job.total_steps ? `${number(job.step)} of ${number(job.total_steps)}` : job.step ? number(job.step) : "",
-      `${job.live_ranks} of ${job.workers.max}`,
-      job.step ? number(job.loss) : "",
-      job.owner,
-      ...fields.map(([, text]) => text(job)),
-      since(job.submitted_ms),
-      el("td", { class: "why" }, reasonOf(job), job.checkpoint_failure && el("div", { class: "fault" }, job.checkpoint_failure.message)),
-    ]);
-    const more = (all) => (all > MAX_ROWS ? el("p", { class: "empty" }, `${all - MAX_ROWS} more: filter by name to see them`) : undefined);
-    replace(this.jobs, [table("Jobs", ["Job", "State", "#Steps", "#Ranks", "#Loss", "Owner", ...fields.map(([title]) => title), "#Submitted", "Reason"], rows,
-      "No jobs. Submit one with: muster submit JOB.toml"), more(found.length)]);
+    replace(this.jobs, jobsSection(jobs, this.filter.value));
+    replace(this.pools, poolsSection(autoscaler, workers));
+    const more = (all) => (all > MAX_ROWS ? el("p", { class: "empty" }, `${all - MAX_ROWS} more: search to see them`) : undefined);
     // Those that need somebody first.
     const place = (worker) => (worker.connected ? (worker.draining || worker.health_reason ? 1 : 2) : 0);
     const wanted = workers.filter((worker) => has(worker.worker, stateOf(worker)[1], worker.host, labelsOf(worker), ...worker.jobs));
@@ -144,7 +136,7 @@ class Cluster {
     replace(this.rest, [
       el("h2", {}, "Workers"),
       table("Workers", ["Worker", "State", "#In use", "#CPU", "#Memory", "Devices", "Jobs", "Address", ...(hasLabels ? ["Labels"] : []), ...(key ? [""] : [])], machines,
-        "No workers. Add one with: muster worker --join HOST:PORT"),
+        workers.length ? "No worker matches the search" : "No workers. Add one with: muster worker --join HOST:PORT"),
       more(wanted.length),
       el("h2", {}, "Coordinators"),
       table("Coordinators", ["ID", "State", "Address", "#Lag (entries)", "#Disk free"], members, ""),

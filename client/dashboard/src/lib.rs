@@ -9,7 +9,7 @@
 //! 4. [`overview`]: the current jobs, workers and coordinators, polled once per second while a
 //!    browser is connected. `updates`: live updates, as server-sent events.
 //! 5. [`metrics`]: metrics in the Prometheus text format.
-//! 6. `page/`: the browser code, which loads no external resources.
+//! 6. `page/`: the browser code, which loads no external resources. `page.js` picks the view.
 
 mod access;
 mod actions;

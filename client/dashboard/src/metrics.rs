@@ -3,6 +3,7 @@
 
 mod gauges;
 mod gpus;
+mod pools;
 mod usage;
 
 use muster_client::event::RankTime;
@@ -51,7 +52,7 @@ const CHECKPOINT_METRICS: [Metric<v1::JobView>; 3] = [
 /// Returns an error if the Prometheus library cannot encode the metrics.
 pub fn render(
     jobs: Option<&[v1::JobView]>,
-    nodes: Option<&[v1::NodeView]>,
+    nodes: Option<&v1::ListNodesReply>,
     usage: Option<&v1::UsageReply>,
     group: &GroupStatus,
 ) -> Result<String, prometheus::Error> {
@@ -60,7 +61,10 @@ pub fn render(
         add_jobs(&mut gauges, jobs);
     }
     if let Some(nodes) = nodes {
-        add_workers(&mut gauges, nodes);
+        add_workers(&mut gauges, &nodes.nodes);
+    }
+    if let Some(report) = nodes.and_then(|nodes| nodes.pools.as_ref()) {
+        pools::add_pools(&mut gauges, report);
     }
     if let Some(usage) = usage {
         usage::add_usage(&mut gauges, usage);

@@ -131,8 +131,9 @@ pub async fn current(client: &Client) -> Result<Value, Error> {
     });
     match (jobs, nodes) {
         (Ok(jobs), Ok(nodes)) => {
-            current["jobs"] = jobs.iter().map(json::job_summary).collect();
+            current["jobs"] = jobs.iter().map(json::job_row).collect();
             current["workers"] = nodes.nodes.iter().map(worker).collect();
+            current["autoscaler"] = json!(nodes.pools.as_ref().map(json::pools));
         }
         (Err(error), _) | (_, Err(error)) => current["error"] = error.to_string().into(),
     }
@@ -194,7 +195,8 @@ pub async fn timeline(client: &Client) -> Result<Value, Error> {
     }
     events.sort_by(|(a, _), (b, _)| b.time.total_cmp(&a.time));
     let events = events.into_iter().take(MAX_TIMELINE_EVENTS).map(|(mark, job)| {
-        json!({ "time": mark.time, "job": job, "kind": mark.kind, "step": mark.step, "text": mark.text })
+        let text = json::mark_text(&mark);
+        json!({ "time": mark.time, "job": job, "kind": mark.kind, "step": mark.step, "text": text })
     });
     Ok(events.collect())
 }

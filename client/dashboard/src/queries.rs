@@ -12,7 +12,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use crate::access::Caller;
-use crate::error::ApiError;
+use crate::error::{ApiError, bad_request};
 use crate::{metrics, overview};
 
 /// The lifetime of the cached timeline.
@@ -29,7 +29,19 @@ pub(crate) async fn job(
     Extension(caller): Extension<Caller>,
     Path(job): Path<String>,
 ) -> Result<Json<Value>, ApiError> {
-    Ok(Json(json::job(&caller.session.client.job(&job).await?)))
+    let view = caller.session.client.job(&job).await?;
+    Ok(Json(json::job_page(&view)))
+}
+
+pub(crate) async fn job_settings(
+    Extension(caller): Extension<Caller>,
+    Path(job): Path<String>,
+) -> Result<Json<Value>, ApiError> {
+    let ledger = caller.session.client.ledger(&job).await?;
+    let settings = json::job_settings(&ledger).map(Json);
+    settings.ok_or_else(|| {
+        bad_request("this build cannot read the job's settings; use the coordinator's build")
+    })
 }
 
 pub(crate) async fn usage(Extension(caller): Extension<Caller>) -> Result<Json<Value>, ApiError> {
@@ -118,9 +130,9 @@ pub(crate) async fn prometheus(Extension(caller): Extension<Caller>) -> Result<R
     // Ignore these errors, so that the coordinator metrics are still served without a leader. An
     // older coordinator does not report usage.
     let jobs = jobs.ok();
-    let nodes = nodes.ok().map(|reply| reply.nodes);
+    let nodes = nodes.ok();
     let usage = usage.ok();
-    let text = metrics::render(jobs.as_deref(), nodes.as_deref(), usage.as_ref(), &group?);
+    let text = metrics::render(jobs.as_deref(), nodes.as_ref(), usage.as_ref(), &group?);
     let text =
         text.map_err(|error| ApiError(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
     Ok(([(header::CONTENT_TYPE, METRICS_CONTENT_TYPE)], text).into_response())

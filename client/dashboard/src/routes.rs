@@ -34,6 +34,7 @@ pub fn routes() -> Vec<Route> {
         get("/api/cluster", Read, queries::cluster),
         get("/api/jobs/{job}", Read, queries::job),
         get("/api/jobs/{job}/curves", Read, queries::job_curves),
+        get("/api/jobs/{job}/settings", Read, queries::job_settings),
         get("/api/workers/{worker}/curves", Read, queries::worker_curves),
         get("/api/timeline", Read, queries::timeline),
         get("/api/usage", Read, queries::usage),
@@ -78,46 +79,38 @@ fn post<T: 'static>(path: &'static str, rule: Rule, handler: impl Handler<T, App
     }
 }
 
+/// Embeds a file of the page, and returns its entry in [`ASSETS`].
+macro_rules! asset {
+    ($name:literal, $content_type:expr) => {
+        (
+            concat!("/", $name),
+            $content_type,
+            include_str!(concat!("../page/", $name)),
+        )
+    };
+}
+
 /// The static files embedded in the binary: path, content type and contents.
-const ASSETS: [(&str, &str, &str); 10] = [
+const ASSETS: [(&str, &str, &str); 15] = [
     (
         "/",
         "text/html; charset=utf-8",
         include_str!("../page/index.html"),
     ),
-    (
-        "/page.css",
-        CSS_CONTENT_TYPE,
-        include_str!("../page/page.css"),
-    ),
-    (
-        "/uplot.css",
-        CSS_CONTENT_TYPE,
-        include_str!("../page/uplot.css"),
-    ),
-    (
-        "/uplot.js",
-        JS_CONTENT_TYPE,
-        include_str!("../page/uplot.js"),
-    ),
-    ("/base.js", JS_CONTENT_TYPE, include_str!("../page/base.js")),
-    (
-        "/charts.js",
-        JS_CONTENT_TYPE,
-        include_str!("../page/charts.js"),
-    ),
-    ("/job.js", JS_CONTENT_TYPE, include_str!("../page/job.js")),
-    (
-        "/views.js",
-        JS_CONTENT_TYPE,
-        include_str!("../page/views.js"),
-    ),
-    ("/page.js", JS_CONTENT_TYPE, include_str!("../page/page.js")),
-    (
-        "/login.js",
-        JS_CONTENT_TYPE,
-        include_str!("../page/login.js"),
-    ),
+    asset!("page.css", CSS_CONTENT_TYPE),
+    asset!("uplot.css", CSS_CONTENT_TYPE),
+    asset!("uplot.js", JS_CONTENT_TYPE),
+    asset!("base.js", JS_CONTENT_TYPE),
+    asset!("charts.js", JS_CONTENT_TYPE),
+    asset!("job.js", JS_CONTENT_TYPE),
+    asset!("views.js", JS_CONTENT_TYPE),
+    asset!("page.js", JS_CONTENT_TYPE),
+    asset!("login.js", JS_CONTENT_TYPE),
+    asset!("job-details.js", JS_CONTENT_TYPE),
+    asset!("job-list.js", JS_CONTENT_TYPE),
+    asset!("logs.js", JS_CONTENT_TYPE),
+    asset!("pools.js", JS_CONTENT_TYPE),
+    asset!("sweep.js", JS_CONTENT_TYPE),
 ];
 
 const CSS_CONTENT_TYPE: &str = "text/css";

@@ -33,6 +33,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 #[derive(Debug, Default, Deserialize)]
 pub(crate) struct Subscription {
     job: Option<String>,
+    /// Limits the job's output to one rank.
+    rank: Option<u32>,
     worker: Option<String>,
 }
 
@@ -53,6 +55,7 @@ pub(crate) async fn updates(
         let browser = sender.clone();
         let request = v1::LogsRequest {
             job: job.clone(),
+            rank: subscription.rank,
             ..v1::LogsRequest::default()
         };
         tasks.spawn(async move { send_lines(&client, request, &browser).await });
@@ -108,7 +111,7 @@ async fn send_job(client: &Client, job: &str, browser: &mpsc::Sender<Event>) -> 
     let mut last = Value::Null;
     while !browser.is_closed() {
         let view = match client.job(job).await {
-            Ok(view) => json::job(&view),
+            Ok(view) => json::job_page(&view),
             Err(error) => json!({ "error": error.to_string() }),
         };
         if view != last {

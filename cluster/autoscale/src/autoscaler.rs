@@ -6,7 +6,7 @@ use muster_cluster::pools::pool_of;
 
 use crate::fleet::Fleet;
 use crate::growth::Growth;
-use crate::observation::{Demand, Observation};
+use crate::observation::{Demand, Machine, Observation};
 use crate::pauses::Pauses;
 use crate::plan::{Decision, Plan};
 use crate::pool::Pool;
@@ -34,7 +34,7 @@ pub struct Autoscaler {
 #[derive(Clone, Copy, Debug)]
 pub struct PoolStatus<'a> {
     pub pool: &'a Pool,
-    pub num_machines: usize,
+    pub machines: &'a [Machine],
     pub spending: Spending,
     /// The reason why the pool creates no machine now, other than `max`.
     pub obstacle: Option<&'a str>,
@@ -160,7 +160,7 @@ impl Autoscaler {
     pub fn status(&self, now_ms: u64) -> impl Iterator<Item = PoolStatus<'_>> {
         self.fleets.iter().map(move |fleet| PoolStatus {
             pool: &fleet.pool,
-            num_machines: fleet.num_machines(),
+            machines: fleet.machines(),
             spending: fleet.spending,
             obstacle: fleet.obstacle(now_ms),
         })

@@ -163,8 +163,8 @@ impl Fleet {
         limit_ms.is_some_and(|limit_ms| self.spending.machine_ms >= limit_ms)
     }
 
-    pub(crate) fn num_machines(&self) -> usize {
-        self.listed.as_ref().map_or(0, Vec::len)
+    pub(crate) fn machines(&self) -> &[Machine] {
+        self.listed.as_deref().unwrap_or_default()
     }
 
     /// Whether the pool pays for a machine that waits for this job to start.
@@ -220,14 +220,21 @@ impl Fleet {
         if timers.is_some_and(|timers| timers.destroyed_ms.is_some()) {
             return None;
         }
-        let age_ms = machine.map_or(0, |machine| machine.age_ms);
         match worker {
-            Some(worker) if !predates(worker, age_ms) || is_drained(worker) => {
+            Some(worker) if !self.predates(worker, machine) || is_drained(worker) => {
                 Offer::of_worker(name, worker, Some(self.position))
             }
             // A machine that is overdue counts until its failure has paused the pool.
             _ => Some(self.new_offer(name.to_owned(), Stage::Booting)),
         }
+    }
+
+    /// Whether a worker went offline before the machine with its name was created.
+    fn predates(&self, worker: &Worker, machine: Option<&Machine>) -> bool {
+        // Ages are rounded down, so they decide only if the machine was not seen to join.
+        let timers = machine.and_then(|machine| self.timers.get(&machine.id));
+        let has_joined = timers.is_some_and(|timers| timers.has_joined);
+        !has_joined && worker.offline_ms >= Some(machine.map_or(0, |machine| machine.age_ms))
     }
 
     fn new_offer(&self, name: String, stage: Stage) -> Offer {
@@ -278,9 +285,4 @@ impl Fleet {
 
 fn is_drained(worker: &Worker) -> bool {
     matches!(worker.service, Service::Drained | Service::Released)
-}
-
-/// Whether a worker went offline before the machine with its name was created.
-fn predates(worker: &Worker, machine_age_ms: u64) -> bool {
-    worker.offline_ms >= Some(machine_age_ms)
 }

@@ -29,6 +29,9 @@ pub const INPUT_RECORD: &str = "input_record";
 /// Present if the job had finished, and only the code after its loop is expected to run.
 pub const RERUN: &str = "rerun";
 
+/// The name of the sweep with which the job was submitted.
+pub const SWEEP: &str = "sweep";
+
 /// The size limit of all keys and values together.
 const MAX_BYTES: usize = 32 << 10;
 

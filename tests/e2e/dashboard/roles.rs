@@ -74,6 +74,7 @@ fn every_route_checks_every_role() {
         401 200 200 200 200 401 401 GET /api/cluster
         401 200 200 403 200 401 401 GET /api/jobs/{job}
         401 200 200 403 200 401 401 GET /api/jobs/{job}/curves
+        401 200 200 403 200 401 401 GET /api/jobs/{job}/settings
         401 200 200 200 200 401 401 GET /api/workers/{worker}/curves
         401 200 200 200 200 401 401 GET /api/timeline
         401 200 200 200 200 401 401 GET /api/usage
@@ -95,6 +96,11 @@ fn every_route_checks_every_role() {
         200 200 200 200 200 200 200 GET /views.js
         200 200 200 200 200 200 200 GET /page.js
         200 200 200 200 200 200 200 GET /login.js
+        200 200 200 200 200 200 200 GET /job-details.js
+        200 200 200 200 200 200 200 GET /job-list.js
+        200 200 200 200 200 200 200 GET /logs.js
+        200 200 200 200 200 200 200 GET /pools.js
+        200 200 200 200 200 200 200 GET /sweep.js
     "#]]
     .assert_eq(&statuses(&callers, &json!({}), |_| true));
 

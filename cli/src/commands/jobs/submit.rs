@@ -93,6 +93,9 @@ pub(crate) struct Submit {
     /// The values that each job's source has if its kind is a guess.
     #[arg(skip)]
     kind_guess: Source,
+    /// The common start of the jobs' names, if they form a sweep.
+    #[arg(skip)]
+    sweep: Option<String>,
 }
 
 /// A job that is ready to be submitted.
@@ -122,7 +125,8 @@ impl Submit {
         let mut requests = match &self.array {
             Some(array) => array.jobs(&self.job)?,
             None if sweep::is_sweep(&self.job) => {
-                let (_, variants) = sweep::variants(&self.job, Path::new(""))?;
+                let (name, variants) = sweep::variants(&self.job, Path::new(""))?;
+                self.sweep = Some(name);
                 variants.into_iter().map(|job| job.request).collect()
             }
             None => vec![prepare(&self.job, |_| Ok(None))?],

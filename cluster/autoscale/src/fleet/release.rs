@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 
 use muster_cluster::quantity::format_duration_ms;
 
-use super::{Fleet, LIST_DELAY_MS, is_drained, predates};
+use super::{Fleet, LIST_DELAY_MS, is_drained};
 use crate::observation::{Files, Machine, Observation, Service, Worker};
 use crate::plan::{Action, Plan};
 
@@ -25,7 +25,7 @@ pub(super) struct Timers {
     unregistered_since_ms: Option<u64>,
     pub(super) destroyed_ms: Option<u64>,
     /// Whether its worker has been online.
-    has_joined: bool,
+    pub(super) has_joined: bool,
     /// Whether its drained worker has reported that it holds nothing unique.
     is_cleared: bool,
 }
@@ -147,7 +147,7 @@ impl Fleet {
         let worker = seen
             .workers
             .get(name)
-            .filter(|it| !predates(it, machine.age_ms));
+            .filter(|it| !self.predates(it, Some(machine)));
         let is_released = worker.is_some_and(|it| it.service == Service::Released);
         let reason = if timers.is_cleared && is_released {
             return self.destroy(machine, SAFE, plan);

@@ -1,10 +1,11 @@
 //! The autoscaler's loop: observe, decide, explain and act.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use futures_util::future::join_all;
 use muster_autoscale::{Action, Autoscaler, Decision, Machine, Observation, Plan, Pool, Spending};
+use muster_cluster::job::arguments::mask_text;
 use muster_cluster::text::format_count;
 use muster_proto::v1;
 
@@ -29,7 +30,15 @@ pub(super) struct Session {
     providers: Vec<Provider>,
     autoscaler: Autoscaler,
     workers_to_examine: BTreeSet<String>,
+    /// The last failure of each pool's provider, by pool name.
+    provider_errors: BTreeMap<String, ProviderError>,
     journal: Journal,
+}
+
+#[derive(Clone, Default)]
+struct ProviderError {
+    message: String,
+    time_ms: u64,
 }
 
 /// Prints each line unless the previous pass had it too.
@@ -53,6 +62,7 @@ impl Session {
             cluster,
             providers,
             workers_to_examine: BTreeSet::new(),
+            provider_errors: BTreeMap::new(),
             journal: Journal::default(),
         })
     }
@@ -144,6 +154,11 @@ impl Session {
         for (decision, result) in plan.decisions.iter().zip(results) {
             if let Err(error) = result {
                 self.journal.warn(&error);
+                if matches!(decision.action, Action::Create | Action::Destroy { .. }) {
+                    let pool = self.providers[decision.pool].pool.name.clone();
+                    self.provider_errors
+                        .insert(pool, ProviderError::new(&error));
+                }
                 self.autoscaler.record_failure(decision, now_ms());
             } else {
                 self.autoscaler.record_success(decision, now_ms());
@@ -174,17 +189,22 @@ impl Session {
 
     /// Tells the leader about the pools. It enforces their budgets, alerts, and explains waits.
     async fn report(&mut self, plan: &Plan, interval: Duration) {
-        let pools = self
-            .autoscaler
-            .status(now_ms())
-            .map(|status| v1::PoolStatus {
+        let statuses = self.autoscaler.status(now_ms());
+        let pools = statuses.map(|status| {
+            let error = self.provider_errors.get(&status.pool.name);
+            let error = error.cloned().unwrap_or_default();
+            v1::PoolStatus {
                 name: status.pool.name.clone(),
-                num_machines: status.num_machines as u32,
+                num_machines: status.machines.len() as u32,
                 max_machines: status.pool.max as u32,
                 machine_ms: status.spending.machine_ms,
                 max_machine_ms: status.pool.max_machine_ms_per_day,
                 obstacle: status.obstacle.unwrap_or_default().to_owned(),
-            });
+                machines: status.machines.iter().map(|it| it.name.clone()).collect(),
+                last_error: error.message,
+                last_error_ms: error.time_ms,
+            }
+        });
         let timeouts_ms = self.providers.iter().map(|it| it.pool.provider_timeout_ms);
         // The calls of this pass, and the next pass's `list`, may each take that long.
         let calls_ms = 2 * timeouts_ms.max().unwrap_or_default();
@@ -211,7 +231,12 @@ impl Session {
                     self.journal.print(describe_size(provider, &machines));
                     seen.machines.insert(provider.pool.name.clone(), machines);
                 }
-                Err(error) => self.journal.warn(&error),
+                Err(error) => {
+                    self.journal.warn(&error);
+                    let pool = provider.pool.name.clone();
+                    self.provider_errors
+                        .insert(pool, ProviderError::new(&error));
+                }
             }
         }
         self.observe_cluster(&mut seen).await?;
@@ -261,6 +286,16 @@ impl Session {
             .await;
         let reply = reply.map_err(|error| format!("cannot create a token for {name}: {error}"))?;
         provider.create(name, Some(&reply.token)).await
+    }
+}
+
+impl ProviderError {
+    /// Masks the message, because every viewer of the cluster can read it.
+    fn new(message: &str) -> Self {
+        Self {
+            message: mask_text(message),
+            time_ms: now_ms(),
+        }
     }
 }
 

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use muster_client::{Client, Code, Error, json};
+use muster_cluster::job::source::SWEEP;
 use muster_proto::v1;
 use muster_runs::job_record::JobRecord;
 use muster_runs::request::inputs;
@@ -139,6 +140,9 @@ impl<'a> Sender<'a> {
         let spec = &request.job.spec;
         source.extend(item.changes.start_record(item.store.as_ref(), spec));
         source.extend(self.command.kind_guess.clone());
+        if let Some(sweep) = &self.command.sweep {
+            source.insert(SWEEP.to_owned(), sweep.clone());
+        }
         Ok(v1::Submit {
             inputs: inputs::upload(self.client, request).await?,
             source,

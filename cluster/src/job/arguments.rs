@@ -1,7 +1,15 @@
-//! Splits a program's command into settings, so that a table can show only the arguments that differ.
+//! Reads a program's arguments for display: splits them into settings, so that a table can show
+//! only those that differ, and masks those that look like secrets.
 
-use muster_cluster::job::{Affects, Table};
-use muster_runs::settings::Settings;
+mod secrets;
+
+use std::collections::BTreeMap;
+
+pub use self::secrets::{mask_command, mask_text};
+use super::{Affects, Table};
+
+/// The values of a job's settings, by key.
+type Settings = BTreeMap<String, String>;
 
 const COMMAND_KEY: &str = "program.command";
 
@@ -9,7 +17,7 @@ const COMMAND_KEY: &str = "program.command";
 const POSITION_PREFIX: &str = "ARG ";
 
 /// Replaces the command with one entry for each option, assignment and other word.
-pub(super) fn split_command(settings: &mut Settings) {
+pub fn split_command(settings: &mut Settings) {
     let mut table = Table::default();
     table.set(
         COMMAND_KEY,
@@ -19,7 +27,7 @@ pub(super) fn split_command(settings: &mut Settings) {
     let command = table.strings(COMMAND_KEY).unwrap_or_default();
     let mut option = None;
     let mut positions = 0..;
-    let mut values = std::collections::BTreeMap::<String, Vec<&str>>::new();
+    let mut values = BTreeMap::<String, Vec<&str>>::new();
     for word in &command {
         let is_option = word.starts_with('-') && word.parse::<f64>().is_err();
         let assignment = word
@@ -51,7 +59,8 @@ pub(super) fn split_command(settings: &mut Settings) {
 }
 
 /// Whether [`split_command`] has made a key.
-pub(super) fn is_argument(key: &str) -> bool {
+#[must_use]
+pub fn is_argument(key: &str) -> bool {
     key.starts_with('-') || key.ends_with('=') || key.starts_with(POSITION_PREFIX)
 }
 

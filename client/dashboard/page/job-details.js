@@ -1,0 +1,185 @@
+// @ts-check
+"use strict";
+// The sections of a job's page that say what it runs, why it failed or waits, and where its results are.
+
+/** The holder of a file whose copies have all vanished. */
+const LOST_HOLDER = "(lost)";
+
+const MAX_GENERATIONS = 50;
+
+/**
+ * Joins words into a command that a POSIX shell splits into the same words.
+ * @param {string[]} words
+ * @returns {string}
+ */
+function shellCommand(words) {
+  const quoted = words.map((word) => (/^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`));
+  return quoted.join(" ");
+}
+
+/**
+ * @param {number} bytes
+ * @returns {string}
+ */
+function formatBytes(bytes) {
+  const units = ["B", "KiB", "MiB", "GiB", "TiB"];
+  const power = Math.min(Math.floor(Math.log2(Math.max(bytes, 1)) / 10), units.length - 1);
+  return `${number(bytes / 1024 ** power)} ${units[power]}`;
+}
+
+/**
+ * @param {number} count
+ * @param {string} noun
+ * @returns {string}
+ */
+function formatCount(count, noun) {
+  return `${number(count)} ${noun}${count === 1 ? "" : "s"}`;
+}
+
+/**
+ * Returns the error of a failed job, or the reason for any other state.
+ * @param {JobDetails} job
+ * @returns {HTMLElement | undefined}
+ */
+function stateNotice(job) { // oxlint-disable-line no-unused-vars -- job.js uses it.
+  const reason = reasonOf(job);
+  if (!reason) return undefined;
+  if (job.state === "failed") return el("div", { class: "notice error" }, el("b", {}, "Failed: "), reason);
+  const isWaiting = ["queued", "waiting", "unreachable", "pulling"].includes(job.status);
+  if (isWaiting) return el("div", { class: "notice warning" }, el("b", {}, "Waiting: "), reason);
+  return el("div", { class: "notice" }, reason);
+}
+
+/**
+ * Estimates the time until a running job ends, from its recent steps and its time limit. Returns "" if both are unknown.
+ * @param {JobDetails} job
+ * @returns {string}
+ */
+function timeLeft(job) { // oxlint-disable-line no-unused-vars -- job.js uses it.
+  if (job.status !== "running") return "";
+  let stepsSeconds = Infinity;
+  if (job.total_steps && job.step_us) stepsSeconds = (Math.max(0, job.total_steps - job.step) * job.step_us) / 1e6;
+  const limitSeconds = Math.max(0, (job.time_limit_s ?? Infinity) - (job.run_time_s ?? 0));
+  if (stepsSeconds < limitSeconds) return `about ${duration(stepsSeconds)}`;
+  return limitSeconds < Infinity ? `at most ${duration(limitSeconds)}` : "";
+}
+
+/**
+ * @param {JobDetails} job
+ * @returns {string}
+ */
+function describeRequests({ workers, resources, demand }) {
+  const ranks = workers.min === workers.max ? formatCount(workers.max, "rank") : `${workers.min} to ${workers.max} ranks`;
+  const perRank = [];
+  if (resources?.gpus) perRank.push(formatCount(resources.gpus, "GPU"));
+  if (resources?.cpus) perRank.push(formatCount(resources.cpus, "CPU"));
+  if (resources?.memory_bytes) perRank.push(`${formatBytes(resources.memory_bytes)} of memory`);
+  const parts = [perRank.length ? `${ranks}, each with ${perRank.join(", ")}` : ranks];
+  if (resources?.single_machine) parts.push("on one machine");
+  if (demand?.gpu_model) parts.push(demand.gpu_model);
+  const labels = Object.entries(demand?.labels ?? {}).map(([name, value]) => `${name}=${value}`);
+  return [...parts, ...labels].join("; ");
+}
+
+/**
+ * Lists who runs what, and with which resources.
+ * @param {JobDetails} job
+ * @param {JobSettings | undefined} about
+ * @returns {HTMLElement}
+ */
+function jobDescription(job, about) { // oxlint-disable-line no-unused-vars -- job.js uses it.
+  const group = groupOf(job);
+  const settings = about?.settings ?? {};
+  const entries = {
+    Owner: job.owner,
+    Command: about?.command && el("code", {}, shellCommand(about.command)),
+    Model: about?.kind === "built-in" && `${settings["model.family"]} on ${settings["data.source"]}`,
+    Image: job.image,
+    Project: job.project,
+    Requests: describeRequests(job),
+    Submitted: moment(job.submitted_ms / 1000),
+    [job.array ? "Array" : "Sweep"]: group && groupLink(group, job.owner),
+  };
+  const known = Object.entries(entries).filter(([, value]) => value);
+  return el("dl", { class: "description" }, ...known.flatMap(([name, value]) => [el("dt", {}, name), el("dd", {}, value)]));
+}
+
+/**
+ * Returns a table cell with the machines that keep some files, or else with their folder.
+ * @param {string[]} holders
+ * @param {string} folder
+ * @returns {HTMLElement}
+ */
+function locationCell(holders, folder) {
+  if (holders.includes(LOST_HOLDER)) return el("td", { class: "fault" }, "lost with the machines that kept it");
+  const machines = [...new Set(holders)].map((holder) => (holder === "(coordinators)" ? "the coordinators" : holder));
+  return el("td", { class: "why" }, machines.join(", ") || folder);
+}
+
+/**
+ * @param {string} purpose
+ * @param {string[]} words
+ * @returns {HTMLElement}
+ */
+function commandHint(purpose, words) {
+  return el("p", {}, `${purpose} `, el("code", { class: "command" }, shellCommand(words)));
+}
+
+/**
+ * Lists a job's checkpoints and outputs, with the commands that fetch them.
+ * @param {JobDetails} job
+ * @param {JobSettings | undefined} about
+ * @returns {Content}
+ */
+function resultsSection(job, about) { // oxlint-disable-line no-unused-vars -- job.js uses it.
+  /** @type {Content} */
+  const content = [];
+  const results = Object.entries(about?.results ?? {});
+  if (results.length) content.push(facts(results.map(([name, value]) => [resultTitle(name), number(value, 4) || "not finite"])));
+
+  const checkpoints = job.checkpoints.toReversed().map(({ step, folder, files }) => [
+    `checkpoint of step ${number(step)}`,
+    formatBytes(files.reduce((total, file) => total + file.bytes, 0)),
+    locationCell(files.flatMap((file) => file.holders), folder),
+  ]);
+  const outputs = job.outputs.filter((stored) => stored.file).map(({ worker, bytes, holders, folder }) => [
+    `outputs from ${worker}`, formatBytes(bytes), locationCell(holders, folder),
+  ]);
+  if (checkpoints.length) content.push(commandHint("To get the model, run", ["muster", "export", job.job, `${job.job}.safetensors`]));
+  if (job.shared_folder_workers.length) {
+    content.push(el("p", {}, `On ${job.shared_folder_workers.join(", ")}, the program wrote its files to `, el("code", {}, job.project), "."));
+  }
+  const hasOnlySharedOutputs = job.shared_folder_workers.length > 0 && !job.outputs.length;
+  if (about?.command && job.worlds.length && !hasOnlySharedOutputs) {
+    content.push(commandHint("To get the files that the program wrote, run", ["muster", "download", job.job]));
+  }
+  const files = [...checkpoints, ...outputs];
+  if (files.length) content.push(table("Stored files", ["Files", "#Size", "Location"], files.slice(0, MAX_ROWS), ""));
+  return content.length ? [el("h2", {}, "Results"), ...content] : [];
+}
+
+/**
+ * Lists a job's settings, the revisions of its code and settings, and the changes to its ranks.
+ * @param {JobDetails} job
+ * @param {JobSettings | undefined} about
+ * @returns {Content}
+ */
+function settingsSection(job, about) { // oxlint-disable-line no-unused-vars -- job.js uses it.
+  const settings = Object.entries(about?.settings ?? {}).map(([name, value]) => [name, el("td", { class: "value" }, value)]);
+  const revisions = job.revisions.map((revision) => [
+    `${number(revision.first_step)} to ${number(revision.last_step)}`,
+    revision.code?.slice(0, 12) ?? "",
+    el("td", { class: "value" }, shellCommand(revision.command ?? [])),
+    el("td", { class: "why" }, revision.changes.join("; ")),
+  ]);
+  const generations = job.worlds.toReversed().slice(0, MAX_GENERATIONS).map((world) => [
+    String(world.generation), String(world.first_step), String(world.world_size), el("td", { class: "why" }, world.reason),
+  ]);
+  const content = [el("h2", {}, "Settings"), table("Settings", ["Key", "Value"], settings, "Loading")];
+  if (revisions.length) content.push(el("h2", {}, "Revisions"), table("Revisions", ["Steps", "Code", "Command", "Changes"], revisions, ""));
+  if (job.untrained_changes.length) {
+    content.push(el("p", { class: "why" }, `No step was trained with the last changes: ${job.untrained_changes.join("; ")}`));
+  }
+  const heads = ["#Generation", "#From step", "#Ranks", "Reason"];
+  return [...content, el("h2", {}, "Starts and restarts"), table("Starts and restarts", heads, generations, "Not started yet")];
+}

@@ -1,0 +1,107 @@
+//! The JSON that only the dashboard serves. Commands in it are masked, because pages are shared.
+
+use std::collections::BTreeMap;
+
+use muster_cluster::job::arguments::{mask_command, mask_text, split_command};
+use muster_cluster::job::{JobKind, Table, source};
+use muster_proto::{convert, v1};
+use serde_json::{Value, json};
+
+use super::{job, job_summary, seconds};
+
+const COMMAND_KEY: &str = "program.command";
+const MS_PER_HOUR: f64 = 3_600_000.0;
+
+/// Returns [`job_summary`] with the name of the job's sweep.
+#[must_use]
+pub fn job_row(view: &v1::JobView) -> Value {
+    let mut row = job_summary(view);
+    row["sweep"] = json!(view.source.get(source::SWEEP));
+    row
+}
+
+/// Returns [`job`] with the job's sweep, and with the workers that write to its project's folder.
+#[must_use]
+pub fn job_page(view: &v1::JobView) -> Value {
+    let mut view = view.clone();
+    let mask = |text: &mut String| *text = mask_text(text);
+    for revision in &mut view.revisions {
+        revision.command = mask_command(&revision.command);
+        revision.changes.iter_mut().for_each(mask);
+    }
+    view.untrained_changes.iter_mut().for_each(mask);
+    for world in &mut view.ledger {
+        mask(&mut world.reason);
+    }
+    let mut page = job(&view);
+    page["sweep"] = json!(view.source.get(source::SWEEP));
+    page["shared_folder_workers"] = json!(Vec::from_iter(view.program_folders.keys()));
+    page
+}
+
+/// Returns the text of a job's notable event. That of a new world may quote the job's command.
+#[must_use]
+pub fn mark_text(mark: &v1::Mark) -> String {
+    if mark.kind == "world" {
+        mask_text(&mark.text)
+    } else {
+        mark.text.clone()
+    }
+}
+
+/// Returns what a job runs, and its final metrics. `hyperparameters` has the settings that affect
+/// its results, and one entry for each argument. Returns `None` if the spec cannot be read.
+#[must_use]
+pub fn job_settings(ledger: &v1::LedgerReply) -> Option<Value> {
+    let spec = convert::job_from_proto(ledger.job_spec.clone()?).ok()?;
+    let table = spec.table();
+    let command = table.strings(COMMAND_KEY).ok();
+    let command = command.as_deref().map(mask_command);
+    let mut hyperparameters = masked_values(&table.settings());
+    if let Some(command) = &command {
+        // A JSON list of strings is also valid TOML.
+        hyperparameters.insert(COMMAND_KEY.to_owned(), json!(command).to_string());
+        split_command(&mut hyperparameters);
+    }
+    let kind = match spec.kind() {
+        JobKind::BuiltIn => "built-in",
+        JobKind::Script => "script",
+        JobKind::Run | JobKind::Groups => "run",
+    };
+    Some(json!({
+        "kind": kind,
+        "command": command,
+        "settings": masked_values(table),
+        "hyperparameters": hyperparameters,
+        "results": ledger.outcome.as_ref().map(|outcome| &outcome.metrics),
+    }))
+}
+
+/// Returns a table's values, without the command and the source.
+fn masked_values(table: &Table) -> BTreeMap<String, String> {
+    let entries = table.iter();
+    let shown = entries.filter(|(key, _)| *key != COMMAND_KEY && !key.starts_with(source::PREFIX));
+    let masked = shown.map(|(key, entry)| (key.to_owned(), mask_text(&entry.text)));
+    masked.collect()
+}
+
+/// Converts an autoscaler's report to JSON.
+#[must_use]
+pub fn pools(report: &v1::PoolsReport) -> Value {
+    let pool = |pool: &v1::PoolStatus| {
+        let error = json!({ "message": pool.last_error, "time": seconds(pool.last_error_ms) });
+        json!({
+            "pool": pool.name,
+            "machines": pool.machines,
+            "max_machines": pool.max_machines,
+            "machine_hours": pool.machine_ms as f64 / MS_PER_HOUR,
+            "max_machine_hours": pool.max_machine_ms.map(|ms| ms as f64 / MS_PER_HOUR),
+            "obstacle": (!pool.obstacle.is_empty()).then_some(&pool.obstacle),
+            "last_error": (!pool.last_error.is_empty()).then_some(error),
+        })
+    };
+    json!({
+        "pools": Vec::from_iter(report.pools.iter().map(pool)),
+        "kept_machines": report.kept_machines,
+    })
+}
