@@ -89,7 +89,7 @@ class OtherBatchSizeTest(unittest.TestCase):
     def test_smaller_batches_drop_fewer_samples(self):
         before, after = (in_batches_of(size, drop_last=True) for size in (8, 4))
         self.assertEqual(run_program(before, [4], after)[0], [before()[0], after()[0], []])
-        with self.assertRaisesRegex(RuntimeError, "started with a DataLoader with 28 samples in 4 steps"):
+        with self.assertRaisesRegex(RuntimeError, "started with a DataLoader with 28 samples in 4 steps.*batch size"):
             run_program(after, [5], before)
 
     def test_other_step_size_is_an_error_even_with_as_many_steps(self):

@@ -90,7 +90,9 @@ class EndingTest(unittest.TestCase):
         for policy in ("stop", "skip"):
             model, optimizer, run = start(not_finite=policy)
             if policy == "stop":
-                pattern = r"step 2 was not applied: .* shard \d .*\(NaN in 1.bias, element 2\); .*\[.*\b5\b.*\]"
+                pattern = (
+                    r"step 2 was not applied: .* shard \d .*\(NaN in 1.bias, element 2\); its samples are .*\b5\b.* of"
+                )
                 with self.assertRaisesRegex(FloatingPointError, pattern):
                     train(model, optimizer, run, inner=self.poison(model, run))
             else:

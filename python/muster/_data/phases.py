@@ -149,6 +149,9 @@ class PhaseSchedule:
             len(phase.rounds) == 1 and phase.source.can_continue(saved, self._cursor)
         )
         if step > self._start and not is_same and not (saved is None and is_plain):
+            if isinstance(phase.source, LoaderSource):
+                # The description is stored in checkpoints, and does not name the batch size.
+                advice = f"if you changed its batch size, dataset or seed, {advice}"
             raise RuntimeError(
                 f"this run started with {saved or 'a dataset'}, but now has {phase.description}, so steps would read"
                 f" different samples; {advice}"

@@ -47,14 +47,15 @@ class NotFinite:
         """Describe where the values come from."""
         cause = f"the sum of the shards' gradients overflows ({self.description})"
         if self.shard is not None:
-            ellipsis = " ..." if len(self.rows) > _MAX_LISTED_SAMPLES else ""
-            samples = (
-                f"its samples are {self.rows[:_MAX_LISTED_SAMPLES]}{ellipsis} of the dataset, and " if self.rows else ""
-            )
-            cause = (
-                f"the gradient of shard {self.shard} is not finite ({self.description}); {samples}{self.num_others}"
-                " other shards are affected"
-            )
+            cause = f"the gradient of shard {self.shard} is not finite ({self.description})"
+            if self.rows:
+                listed = ", ".join(map(str, self.rows[:_MAX_LISTED_SAMPLES]))
+                ellipsis = " ..." if len(self.rows) > _MAX_LISTED_SAMPLES else ""
+                cause += f"; its samples are {listed}{ellipsis} of the dataset"
+            if self.num_others == 1:
+                cause += "; 1 other shard is also affected"
+            elif self.num_others > 1:
+                cause += f"; {self.num_others} other shards are also affected"
         return cause
 
     def to_error(self, step: int) -> FloatingPointError:
