@@ -39,7 +39,7 @@ train() {
     # The output is shown at once, in case the run hangs.
     "$muster" run --fresh --name groups --nproc "$num_ranks" --group-size "$size" --shards 2 --device "$device" "$@" \
         -- python3 "$root/tests/gpu/group_program.py" "$device" 2>&1 | tee output
-    hashes=$(grep '^hashes' output) || hashes=
+    hashes=$("$muster" logs groups --local --events | tail -n 1 | grep -oE '"(arena_hash|trace)":"[0-9a-f]+"' | xargs)
     grep -q '^groups completed' output || fail "the job did not complete"
 }
 

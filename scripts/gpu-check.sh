@@ -179,8 +179,8 @@ kill -9 "$(pgrep -n -P "$job_process,$(pgrep -d, -P $job_process)" -f "muster ra
 wait $job_process
 status=$?
 cat "$3"
-grep -q "(generation 2," "$3" && exit $status
-echo "no second world began"
+grep -qE "now 1 rank|resuming|joined|falling back" "$3" && exit $status
+echo "the job did not recover"
 exit 1
 SH
 part killed 120 env MUSTER_STATE="$work/state/killed" sh "$work/killed.sh" "$muster" "$work/digits/job.toml" "$out/killed.out" "$device" \

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use muster_client::local_clusters::{self, Purpose};
+use muster_client::local_clusters::{self, LocalCluster, Purpose};
 use muster_client::{Client, Connector, Options};
 use muster_security::logins;
 
@@ -16,6 +16,19 @@ pub(crate) const DEFAULT_TIMEOUT_S: u64 = 10;
 /// Returns the default address of a coordinator.
 fn default_address() -> String {
     format!("127.0.0.1:{DEFAULT_PORT}")
+}
+
+/// Returns the job of a local run, or `None` for a long-running cluster.
+fn job_of(cluster: &LocalCluster) -> Option<&str> {
+    let (_, job) = cluster.what.split_once(' ')?;
+    cluster.is_running_job(job).then_some(job)
+}
+
+fn describe(cluster: &LocalCluster) -> String {
+    match job_of(cluster) {
+        Some(job) => format!("the local run {job} at {}", cluster.coordinators.join(",")),
+        None => cluster.to_string(),
+    }
 }
 
 /// The options that select the coordinators to connect to.
@@ -129,10 +142,14 @@ impl ClusterArguments {
                 login.map_or_else(|| vec![default_address()], |login| login.coordinators());
             return Ok(Client::new(addresses, options)?);
         };
-        // Print to stderr, because scripts read stdout.
-        eprint_once(&format!("using {first}"));
-        for other in others {
-            eprint_once(&format!("also found {other}; select it with --coordinator"));
+        // A command that names a local run leaves no doubt about its cluster.
+        if !matches!(purpose, Purpose::Job(job) if first.is_running_job(job)) {
+            // Print to stderr, because scripts read stdout.
+            eprint_once(&format!("using {}", describe(first)));
+            for other in others {
+                let other = describe(other);
+                eprint_once(&format!("also found {other}; select it with --coordinator"));
+            }
         }
         Ok(first.client(first.coordinators.clone(), options)?)
     }
@@ -170,6 +187,14 @@ impl ReadArguments {
     /// Returns a client for the specified coordinators, or else for the user's local cluster.
     pub(crate) fn client(&self) -> Result<Client, Failure> {
         self.cluster.client_for(Purpose::Any, self.stale)
+    }
+
+    /// Returns the local run whose temporary cluster [`Self::client`] would choose.
+    pub(crate) fn default_local_run(&self) -> Option<String> {
+        if self.has_explicit_coordinator() {
+            return None;
+        }
+        job_of(local_clusters::find(Purpose::Any).first()?).map(str::to_owned)
     }
 
     /// Like [`Self::client`], but prefers a long-running cluster to that of a local run.

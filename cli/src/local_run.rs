@@ -116,6 +116,8 @@ fn reporter(job: &LocalJob<'_>) -> Reporter {
         JobKind::Run | JobKind::Groups => EventFormatter::for_attached_program(),
         JobKind::BuiltIn => EventFormatter::with_classes(data.map_or(0, |data| data.num_classes)),
     };
+    let command = job.request.job.spec.table().strings("program.command");
+    formatter.is_help_request = command.is_ok_and(|words| words.iter().any(|it| it == "--help"));
     formatter.resume_advice = job.request.branch.as_ref().map(|it| it.resume_advice());
     let default_state = std::env::var_os("MUSTER_STATE").map(PathBuf::from);
     if let Some(state) = job

@@ -4,18 +4,33 @@ use std::io::IsTerminal as _;
 
 use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::filter::LevelFilter;
-use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
+use tracing_subscriber::fmt::FmtContext;
+use tracing_subscriber::fmt::format::{DefaultFields, FormatEvent, FormatFields, Writer};
 use tracing_subscriber::layer::SubscriberExt as _;
+use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, Layer as _};
 
 use crate::failure::Failure;
 use crate::render::output::escape_lines;
 
+/// The reader of a process's log records.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Audience {
+    DaemonLog,
+    /// The log of a command that may serve for a long time.
+    CommandLog,
+    /// A person who watches a job. Records look like the command's other warnings.
+    Person,
+}
+
 /// Sets up logging at INFO level for daemons and WARN for other commands. `MUSTER_LOG` overrides
 /// this with a filter such as `debug` or `muster_worker=trace`.
-pub(crate) fn log_to_stderr(is_daemon: bool) -> Result<(), Failure> {
-    let default = if is_daemon { "info" } else { "warn" };
+pub(crate) fn log_to_stderr(audience: Audience) -> Result<(), Failure> {
+    let default = match audience {
+        Audience::DaemonLog => "info",
+        Audience::CommandLog | Audience::Person => "warn",
+    };
     let directives = std::env::var_os("MUSTER_LOG").filter(|text| !text.is_empty());
     let directives = directives.map(|text| text.to_string_lossy().into_owned());
     let directives = directives.as_deref().unwrap_or(default);
@@ -36,6 +51,7 @@ pub(crate) fn log_to_stderr(is_daemon: bool) -> Result<(), Failure> {
         filter = filter.add_directive(directive);
     }
     let is_in_rank = std::env::var_os("MUSTER_RANK_JOB").is_some();
+    let is_plain = audience == Audience::Person && !muster_local::rank_log::is_verbose();
     let to_stderr = tracing_subscriber::fmt::layer()
         .fmt_fields(EscapedFields)
         .with_writer(move || {
@@ -48,13 +64,37 @@ pub(crate) fn log_to_stderr(is_daemon: bool) -> Result<(), Failure> {
         .with_ansi(std::io::stderr().is_terminal())
         // Drop lines that cannot be written. Reporting the error would also go to stderr, and
         // panic.
-        .log_internal_errors(false)
-        .with_filter(filter);
+        .log_internal_errors(false);
+    let to_stderr = if is_plain {
+        to_stderr.event_format(PlainRecord).boxed()
+    } else {
+        to_stderr.boxed()
+    };
     tracing_subscriber::registry()
         .with(muster_telemetry::logs())
-        .with(to_stderr)
+        .with(to_stderr.with_filter(filter))
         .init();
     Ok(())
+}
+
+/// An event formatter that omits the time and the module.
+struct PlainRecord;
+
+impl<S> FormatEvent<S, EscapedFields> for PlainRecord
+where
+    S: tracing::Subscriber + for<'a> LookupSpan<'a>,
+{
+    fn format_event(
+        &self,
+        _: &FmtContext<'_, S, EscapedFields>,
+        mut writer: Writer<'_>,
+        event: &tracing::Event<'_>,
+    ) -> std::fmt::Result {
+        let is_error = *event.metadata().level() == tracing::Level::ERROR;
+        writer.write_str(if is_error { "error: " } else { "warning: " })?;
+        EscapedFields.format_fields(writer.by_ref(), event)?;
+        writer.write_str("\n")
+    }
 }
 
 /// A field formatter that escapes control characters. The default formatter escapes only the
@@ -121,6 +161,18 @@ mod tests {
                 failure.text
             );
         }
+    }
+
+    #[test]
+    fn plain_record_has_no_time_and_no_module() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let subscriber = tracing_subscriber::fmt()
+            .fmt_fields(EscapedFields)
+            .event_format(PlainRecord)
+            .with_writer(file.reopen().unwrap());
+        tracing::subscriber::with_default(subscriber.finish(), || tracing::warn!("lost"));
+        let log = std::fs::read_to_string(file.path()).unwrap();
+        assert_eq!(log, "warning: lost\n");
     }
 
     #[test]

@@ -26,6 +26,7 @@ use std::process::ExitCode;
 
 use commands::{Arguments, Command};
 use failure::Failure;
+use logging::Audience;
 use muster_collective::ports::PortRange;
 
 fn main() -> ExitCode {
@@ -48,11 +49,17 @@ fn run() -> ExitCode {
     };
     // Keep this guard until exit, so that remaining telemetry is flushed.
     let telemetry = service.map_or(Ok(None), muster_telemetry::start);
-    let is_daemon = matches!(
-        arguments.command,
-        Command::Coordinator(_) | Command::Worker(_) | Command::Rank(_)
-    );
-    let log_setup = logging::log_to_stderr(is_daemon);
+    let log_setup = logging::log_to_stderr(match arguments.command {
+        Command::Coordinator(_) | Command::Worker(_) | Command::Rank(_) => Audience::DaemonLog,
+        Command::Run(_)
+        | Command::Train(_)
+        | Command::Rewind(_)
+        | Command::Fork(_)
+        | Command::Show(_)
+        | Command::Ps(_)
+        | Command::Logs(_) => Audience::Person,
+        _ => Audience::CommandLog,
+    });
     if let Err(reason) = &telemetry {
         tracing::warn!("{reason}");
     }

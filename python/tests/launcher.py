@@ -1,6 +1,7 @@
 """Runs ``muster run`` in the background, for tests that signal its processes or watch its output."""
 
 import contextlib
+import json
 import os
 import subprocess
 import sys
@@ -11,6 +12,16 @@ from pathlib import Path
 
 MUSTER = os.environ.get("MUSTER", "")
 TIMEOUT_S = 120
+
+
+def final_hashes(folder: Path) -> tuple[str, str] | None:
+    """Return the hashes of the parameters and of the samples with which the last run in a folder has ended."""
+    files = sorted(folder.glob("state/train/job/*/events/job.jsonl"), key=os.path.getmtime)
+    lines = files[-1].read_text().splitlines() if files else []
+    ends = [json.loads(line) for line in lines if '"event":"finished"' in line]
+    if not ends or not ends[-1]["arena_hash"]:
+        return None
+    return ends[-1]["arena_hash"], ends[-1]["trace"]
 
 
 class Launcher:

@@ -149,7 +149,7 @@ class FinishedRunTest(EverydayCase):
         self.assertNotRegex(self.muster("ps"), r"0\.0000|NaN")
         self.assertIn("rank time", self.muster("show", "a"))
         self.assertIn("arguments --size=8 --lr 0.1", self.muster("logs", "a"))
-        self.assertEqual(self.muster("logs", "script", "--rank=0", "--tail=1"), "[g1 rank 0] hello\n")
+        self.assertEqual(self.muster("logs", "script", "--rank=0", "--tail=1"), "[rank 0] hello\n")
         self.muster("rm", "--yes", "script")
         self.assertRegex(self.muster("runs"), r"STEPS +--lr\nb .* 0.003\na .* 0.1\n")
         sizes = {job["job"]: job["checkpoint_bytes"] for job in json.loads(self.muster("du", "--json"))["jobs"]}

@@ -145,8 +145,11 @@ class SignalTest(LauncherTest):
         # py-spy, if it is installed, formats frames differently.
         frame = rf"main\.py\D+{source_line('# hangs')}\b"
         launcher = self.launch(self.folder(main=PROGRAM), *OPTIONS, HANG=phase)
-        launcher.wait_until(lambda: re.search(f"stack: .*{frame}", launcher.read()))
-        launcher.wait_until(lambda: "no step" in launcher.read())
+        launcher.wait_until(lambda: "details: muster stacks job" in launcher.read())
+        logs = [MUSTER, "logs", "job", "--rank=0"]
+        launcher.wait_until(
+            lambda: re.search(f"stack: .*{frame}", subprocess.check_output(logs, env=launcher.environment, text=True))
+        )
         reason = f"step 5 is stalled: rank 0 on worker-0 has been {activity} for "
         self.assertIn(reason, launcher.read())
         self.assertIn(reason, self.events(launcher, "stalled")[0]["reason"])

@@ -49,6 +49,7 @@ mod phases; // rank failures at specific points of a step
 mod poison; // samples that repeatedly crash ranks
 mod programs; // user programs under `muster run`
 mod queue; // priorities, preemption, dependencies, arrays and teams
+mod quiet; // the default output for people
 mod recovery; // restores, rollbacks, rebuilt clusters and power losses
 mod redundancy; // sharding and replication of optimizer state
 mod released; // backward compatibility

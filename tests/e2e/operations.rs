@@ -225,17 +225,13 @@ fn job_logs_contain_events_and_rank_output() {
             .contains("completed")
     );
     let full_log = cluster.run_ok(&["logs", "digits-mlp"]);
-    let first = full_log.find("job started (generation 1, 1 rank)");
+    let first = full_log.find("running on 1 rank\n");
     let last = full_log.find("digits-mlp completed at step 40");
     assert!(first.is_some() && first < last, "{full_log}");
     // `--rank` shows only that rank's lines.
     let rank_lines = cluster.run_ok(&["logs", "digits-mlp", "--rank", "0"]);
     assert!(rank_lines.contains(RANK_OUTPUT), "{rank_lines}");
-    assert!(
-        rank_lines
-            .lines()
-            .all(|line| line.starts_with("[g1 rank 0]"))
-    );
+    assert!(rank_lines.lines().all(|line| line.starts_with("[rank 0]")));
     for line in rank_lines.lines() {
         assert!(full_log.contains(line), "{line}: {full_log}");
     }
@@ -257,7 +253,7 @@ fn ps_without_address_lists_local_runs() {
     running.wait_for_step(10, TIMEOUT);
     let output_text = ps();
     assert!(
-        output_text.contains("using `muster train digits-mlp` at 127.0.0.1:"),
+        output_text.starts_with("JOB ") && job_line(&output_text).contains(" 1 of "),
         "{output_text}"
     );
     assert!(job_line(&output_text).contains("running"), "{output_text}");

@@ -1,11 +1,12 @@
 //! Prepares the lines of a rank's log for display. The log has the program's output, snapshots of
 //! its progress bars, and the records of the rank's own logger.
 
-use muster_program::failure::{LOOP_END_LOG_TARGET, RESTART_LOG_TARGET};
 use muster_program::input::PROMPT_END;
 use muster_proto::v1;
 use muster_rank::FAILURE_LOG_TARGET;
 use muster_runs::notice::{self, Notice};
+
+use crate::rank_log::{Record, is_stack_dump, is_verbose, split_loop_end};
 
 /// The start of the note that a rank prints when it skips a breakpoint.
 const BREAKPOINT_NOTE: &str = "note: only the first rank stops";
@@ -17,7 +18,7 @@ const CURSOR_UP: &str = "\x1b[A";
 /// Sends log lines to the user as notices.
 #[derive(Debug, Default)]
 pub(crate) struct Console {
-    /// Whether the rank's own records are shown unchanged.
+    /// Whether the rank's own records and stack dumps are shown unchanged.
     is_verbose: bool,
     /// The previous line, if it was a progress bar.
     last_bar: Option<String>,
@@ -37,9 +38,8 @@ enum Line {
 
 impl Console {
     pub(crate) fn new() -> Self {
-        let is_verbose = std::env::var_os("MUSTER_LOG").is_some_and(|filter| !filter.is_empty());
         Self {
-            is_verbose,
+            is_verbose: is_verbose(),
             last_bar: None,
             is_at_prompt: false,
         }
@@ -65,6 +65,10 @@ impl Console {
         if self.is_at_prompt && text.starts_with(BREAKPOINT_NOTE) {
             return Line::Hidden;
         }
+        // The event of the stall names the command that prints the stacks.
+        if is_stack_dump(text) && !self.is_verbose {
+            return Line::Hidden;
+        }
         self.is_at_prompt = text.ends_with(PROMPT_END);
         if let Some(prompt) = text.strip_suffix(PROMPT_END) {
             return Line::Prompt(prompt.to_owned());
@@ -86,13 +90,13 @@ impl Console {
         if self.last_bar.is_some() && !text.contains("100%|") {
             return Line::Bar(text);
         }
-        match rank_record(&text).filter(|_| !self.is_verbose) {
+        match Record::parse(&text).filter(|_| !self.is_verbose) {
             // The job's events report the same changes, and the same failure.
-            Some(("INFO", ..) | (_, FAILURE_LOG_TARGET, _)) => Line::Hidden,
-            // Like the event for a lost rank, this asks nothing of the user.
-            Some((_, RESTART_LOG_TARGET, message)) => Line::Text(message.to_owned()),
-            Some(("WARN", _, message)) => Line::Text(format!("warning: {message}")),
-            _ => Line::Text(text),
+            Some(record) if record.level == "INFO" || record.target == FAILURE_LOG_TARGET => {
+                Line::Hidden
+            }
+            Some(record) => Line::Text(record.text()),
+            None => Line::Text(text),
         }
     }
 }
@@ -108,27 +112,10 @@ fn is_progress_bar(text: &str) -> bool {
     })
 }
 
-/// If a line ends with the record with which a rank ends its program's loop, returns the text before
-/// that: an unfinished line of the program, or nothing.
-pub(crate) fn split_loop_end(text: &str) -> Option<&str> {
-    const TIME_LENGTH: usize = "2000-01-01T00:00:00.000000Z".len();
-    let (start, _) = text.split_once(&format!("  INFO {LOOP_END_LOG_TARGET}: "))?;
-    start.get(..start.len().saturating_sub(TIME_LENGTH))
-}
-
-/// Returns the level, target and message of a line in the format of the binary's logger.
-fn rank_record(text: &str) -> Option<(&str, &str, &str)> {
-    let (header, message) = text.split_once(": ")?;
-    match header.split_whitespace().collect::<Vec<_>>()[..] {
-        [time, level, target] if time.ends_with('Z') && target.starts_with("muster_") => {
-            Some((level, target, message))
-        }
-        _ => None,
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use muster_program::failure::LOOP_END_LOG_TARGET;
+
     use super::*;
 
     #[test]
@@ -147,6 +134,8 @@ mod tests {
             (full, text(full)),
             (full, Line::Hidden),
             (&failure, Line::Hidden),
+            ("stack: process 7: python", Line::Hidden),
+            ("12:00Z ERROR muster_rank: a", text("error: a")),
             ("12:00Z  INFO muster_rank: joined", Line::Hidden),
             (
                 "12:00Z  WARN muster_rank::code: a: b",

@@ -12,8 +12,8 @@
 //!
 //! 1. [`allocation`] and [`gpu_pool`]: the number of ranks, and their devices.
 //! 2. [`local_job`]: the setup and teardown of a run. `run` drives the job in between.
-//! 3. [`supervisor`], [`coordinator_group`] and [`signals`]: the child processes.
-//! 4. [`output`]: the lines that a program writes.
+//! 3. [`supervisor`], [`coordinator_group`], [`signals`] and [`suspension`]: the child processes.
+//! 4. [`output`] and [`rank_log`]: the lines that a program writes.
 //! 5. [`tasks`]: the rendezvous of several launchers, under Slurm, over SSH or with `--nnodes`.
 
 #![deny(clippy::print_stdout, clippy::print_stderr)]
@@ -32,6 +32,7 @@ pub mod memory_limit;
 pub mod output;
 mod previous_run;
 mod queue_reporter;
+pub mod rank_log;
 mod repeated_errors;
 mod reporter;
 mod requests;
@@ -41,6 +42,7 @@ mod revision;
 mod run;
 pub mod signals;
 pub mod supervisor;
+pub mod suspension;
 pub mod tasks;
 mod unsaved_steps;
 

@@ -114,6 +114,7 @@ impl LocalJob<'_> {
         }
 
         let mut signals = Signals::new()?;
+        crate::suspension::explain_ctrl_z()?;
         for warning in &self.warnings {
             notice::warn(warning);
         }

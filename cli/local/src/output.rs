@@ -12,7 +12,8 @@ use muster_proto::v1;
 use muster_runs::notice;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::console::{Console, split_loop_end};
+use crate::console::Console;
+use crate::rank_log::split_loop_end;
 use crate::repeated_errors::{RepeatedErrors, TRACEBACK_HEADER};
 
 /// The maximum number of traceback lines that are repeated.

@@ -23,6 +23,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::identity::TOKEN_ENV_VAR;
+use crate::rank_log::Record;
 use crate::restart_backoff::{RestartBackoff, restart_limit_message};
 use crate::signals::PARENT_SIGNAL;
 
@@ -88,6 +89,7 @@ fn describe_exit(spec: &ChildSpec, status: Option<ExitStatus>, log_start: u64) -
         |status| status.to_string(),
     );
     let last_log_line = last_line(&spec.log, log_start)
+        .map(|line| Record::parse(&line).map_or_else(|| line.clone(), |record| record.text()))
         .map(|line| format!(": {line}"))
         .unwrap_or_default();
     format!(

@@ -16,12 +16,14 @@
 //!    and what its program has read.
 //! 4. [`job_record`]: the stored facts about one job, wherever it ran.
 //! 5. [`sandbox`], [`replay`] and [`review`]: recomputing steps, and judging changes by them.
+//!    [`changes`] puts changed settings into words.
 //! 6. [`branch`]: rewinds and forks.
 //! 7. [`request`] and [`outputs`]: sending a job's files, and fetching those that it has written.
 
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
 pub mod branch;
+pub mod changes;
 pub mod failure;
 pub mod input_record;
 pub mod job_record;

@@ -334,7 +334,7 @@ fn warn_untrained(job: &str, changes: &[String]) {
         notice::warn(&format!(
             "nothing was trained, because job {job} had already finished before {}; to \
              train again, pass --fresh or choose another name",
-            escape_control_chars(&changes.join(", "))
+            escape_control_chars(&crate::changes::describe_all(changes))
         ));
     }
 }

@@ -7,7 +7,7 @@ use muster_cluster::text::format_count;
 use muster_proto::{JobState, v1};
 use serde_json::Value;
 
-use super::gpu_use;
+use super::{gpu_use, reasons};
 
 /// A column of the job list.
 #[derive(Debug)]
@@ -88,7 +88,7 @@ pub(crate) fn reason(job: &Value) -> String {
     let reason = job["reason"].as_str().filter(|reason| !reason.is_empty());
     let failure = job["checkpoint_failure"]["message"].as_str();
     let parts = [
-        reason.map(str::to_owned),
+        reason.map(reasons::plain),
         rank_limit(job),
         failure.map(str::to_owned),
     ];

@@ -2,21 +2,27 @@
 //! JSON and the final summary go to stdout, everything else to stderr.
 
 mod learning_check;
+mod membership;
 mod progress;
 mod spikes;
+mod stalls;
 mod summary;
 
 use std::collections::BTreeMap;
 use std::io::IsTerminal as _;
 use std::os::unix::fs::FileTypeExt as _;
 
+use muster_proto::JobState;
 use muster_proto::event::{Event, EventKind};
 
 use self::learning_check::LearningCheck;
 pub(crate) use self::learning_check::forecast_problem;
+use self::membership::Membership;
 use self::progress::Progress;
 use self::spikes::ReportedSpikes;
+use self::stalls::FirstStep;
 use crate::render::output::{eprint_line, escape_control_chars, has_cursor_control, print_lines};
+use crate::render::reasons;
 use crate::render::status_bar::StatusBar;
 
 /// The format in which events are reported.
@@ -76,10 +82,10 @@ pub(crate) struct EventFormatter {
     /// Whether the job trains with `muster.Run`. A world that differs from the previous one only by
     /// the ranks reported lost is then omitted.
     is_attached_program: bool,
-    /// The history of the current world, and the number of its ranks that have not been lost.
-    world: (u64, u32),
-    /// Whether the current world has lost a rank.
-    has_lost_rank: bool,
+    membership: Membership,
+    first_step: FirstStep,
+    /// Whether the program was only asked for its help text, so that its completion is no news.
+    pub(crate) is_help_request: bool,
     /// The way to resume the job, if the same command would not.
     pub(crate) resume_advice: Option<&'static str>,
     /// The options with which another command finds the job, each after a space.
@@ -134,19 +140,49 @@ impl EventFormatter {
         lines
     }
 
-    /// Records an event, and returns whether it only says that the survivors of a loss continue.
-    fn track_world(&mut self, event: &Event) -> bool {
-        match event.what {
-            EventKind::Lost { .. } => {
-                self.world.1 = self.world.1.saturating_sub(1);
-                self.has_lost_rank = true;
-                false
+    /// Returns the line for a new world, if it needs one.
+    fn world_line(&mut self, history: u64, num_ranks: u32, reason: &str) -> Option<String> {
+        let is_reported =
+            self.is_attached_program && self.membership.is_survivors(history, num_ranks);
+        // Except for a rewind or a fork, the command has already named a program's changed settings.
+        let shows_settings = !self.is_attached_program || self.resume_advice.is_some();
+        let line = (self.membership).start_world(history, num_ranks, reason, shows_settings);
+        line.filter(|_| !is_reported)
+    }
+
+    /// Returns the last line of a program whose steps are not visible.
+    fn program_outcome(&self, job: &str, state: &str, reason: &str) -> Option<String> {
+        if self.is_help_request && *state == JobState::Completed {
+            return None;
+        }
+        let reason = reasons::plain_for_ranks(reason, self.membership.max_ranks);
+        let separator = if reason.is_empty() { "" } else { ": " };
+        Some(format!("{job} {state}{separator}{reason}"))
+    }
+
+    /// Updates what is known about the current submission.
+    fn track(&mut self, kind: &EventKind) {
+        self.learning_check.record(kind);
+        match kind {
+            EventKind::Submitted { from_step, .. } => {
+                self.from_step = *from_step;
+                // Earlier progress belongs to another submission, which may have reached a later step.
+                self.progress = Progress::default();
+                self.membership = Membership::submitted_at(*from_step);
+                self.first_step = FirstStep::Running;
+                self.num_lost = 0;
             }
-            EventKind::Generation { world_size, .. } => {
-                let survivors = std::mem::replace(&mut self.world, (event.history, world_size));
-                std::mem::take(&mut self.has_lost_rank) && self.world == survivors
+            EventKind::Step { .. } => self.first_step = FirstStep::Completed,
+            EventKind::Evaluated { step, .. } => self.last_evaluated_step = Some(*step),
+            EventKind::Lost {
+                rank,
+                worker,
+                reason,
+            } => {
+                self.membership.record_loss(*rank, worker, reason);
+                self.num_lost += 1;
             }
-            _ => false,
+            _ => {}
         }
     }
 
@@ -189,16 +225,7 @@ impl EventFormatter {
     }
 
     fn event_lines(&mut self, event: &Event) -> Vec<String> {
-        self.learning_check.record(&event.what);
-        if let EventKind::Submitted { from_step, .. } = event.what {
-            self.from_step = from_step;
-            // Earlier progress belongs to another submission, which may have reached a later step.
-            self.progress = Progress::default();
-            self.num_lost = 0;
-        }
-        if self.track_world(event) && self.is_attached_program {
-            return Vec::new();
-        }
+        self.track(&event.what);
         if let EventKind::Spike {
             shards,
             skipped: false,
@@ -215,27 +242,28 @@ impl EventFormatter {
                 ..
             } => vec![format!("skipped the update of step {step}: {reason}")],
             EventKind::Finished { state, reason, .. } if self.is_program => {
-                let separator = if reason.is_empty() { "" } else { ": " };
-                vec![format!("{} {state}{separator}{reason}", event.job)]
+                Vec::from_iter(self.program_outcome(&event.job, state, reason))
             }
             EventKind::Finished { .. } => self.summary(event),
-            // The first start of a program needs no message.
-            EventKind::Generation { generation: 1, .. } if self.is_program => Vec::new(),
-            // Except for a rewind or a fork, the command has already named the changed settings.
-            EventKind::Generation { .. }
-                if self.is_attached_program && self.resume_advice.is_none() =>
-            {
-                let mut kind = event.what.clone();
-                if let EventKind::Generation { reason, .. } = &mut kind {
-                    reason.truncate(start_of_changed_settings(reason));
-                }
-                describe(&kind).into_iter().collect()
+            EventKind::Generation {
+                generation,
+                world_size,
+                reason,
+                ..
+            } => {
+                let line = self.world_line(event.history, *world_size, reason);
+                // The first start of a program needs no message.
+                Vec::from_iter(line.filter(|_| !self.is_program || *generation > 1))
+            }
+            EventKind::Stalled {
+                step: 1..,
+                stalled_s,
+                reason,
+            } => {
+                let command = format!("muster stacks {}{}", event.job, self.locator_options);
+                Vec::from_iter(self.first_step.describe_stall(*stalled_s, reason, &command))
             }
             kind => {
-                self.num_lost += u64::from(matches!(kind, EventKind::Lost { .. }));
-                if let EventKind::Evaluated { step, .. } = kind {
-                    self.last_evaluated_step = Some(*step);
-                }
                 match (kind, &mut self.last_evaluation_s) {
                     (EventKind::Evaluated { .. }, _) if self.has_own_validation => {
                         return Vec::new();
@@ -250,7 +278,7 @@ impl EventFormatter {
                     }
                     _ => {}
                 }
-                describe(kind).into_iter().collect()
+                Vec::from_iter(describe(kind).map(|line| reasons::plain(&line)))
             }
         }
     }
@@ -342,38 +370,16 @@ impl muster_local::Reporter for Reporter {
     }
 }
 
-/// Returns the position of the list of a program's changed settings in the reason of a world, or the
-/// reason's length. The list comes last, and its wording is a stored format.
-fn start_of_changed_settings(reason: &str) -> usize {
-    let is_list = |position: &usize| {
-        let (key, rest) = reason[position + 2..].split_once(' ').unwrap_or_default();
-        let is_setting = key.starts_with("program.") || key.starts_with("train.");
-        is_setting && rest.starts_with("was ") && rest.ends_with(" now")
-    };
-    let mut separators = reason.match_indices("; ").map(|(position, _)| position);
-    separators.find(is_list).unwrap_or(reason.len())
-}
-
-/// Describes an event in one line, or returns `None` if it is not shown.
+/// Describes an event that needs no context in one line, or returns `None` if it is not shown.
 fn describe(kind: &EventKind) -> Option<String> {
     match kind {
         EventKind::Submitted { from_step: 0, .. }
         | EventKind::Step { .. }
         | EventKind::Rank { .. }
+        | EventKind::Generation { .. }
+        | EventKind::Stalled { step: 1.., .. }
         | EventKind::Finished { .. } => None,
         EventKind::Submitted { from_step, .. } => Some(format!("resuming from step {from_step}")),
-        EventKind::Generation {
-            generation,
-            world_size,
-            reason,
-            ..
-        } => {
-            let ranks = if *world_size == 1 { "rank" } else { "ranks" };
-            // The reason is a complete sentence that already names the step.
-            Some(format!(
-                "{reason} (generation {generation}, {world_size} {ranks})"
-            ))
-        }
         EventKind::Partition { name, reason, .. } => Some(format!("partition: {name} ({reason})")),
         // A program runs its own evaluation.
         EventKind::Evaluated { metrics, .. } if metrics.is_empty() => None,
@@ -406,9 +412,6 @@ fn describe(kind: &EventKind) -> Option<String> {
             "warning: no progress for {stalled_s} s: {}",
             escape_control_chars(reason)
         )),
-        EventKind::Stalled {
-            stalled_s, reason, ..
-        } => Some(format!("no step for {stalled_s} s; {reason}")),
         // A torchrun script has no steps.
         EventKind::Suspended { step: 0, reason } => {
             Some(format!("{reason}; the job is queued again"))

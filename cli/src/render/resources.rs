@@ -80,8 +80,10 @@ pub(crate) fn peak_memory(bytes: &[u64]) -> String {
     }
 }
 
-/// Describes the memory that the ranks of a finished job have used.
+/// Describes the memory that the ranks of a finished built-in model have used. A program is a
+/// separate process, whose memory is not measured.
 pub(crate) fn memory_use(job: &v1::JobView) -> Option<String> {
     let bytes = &job.outcome.as_ref()?.peak_memory_bytes;
-    (!bytes.is_empty()).then(|| format!("memory: {}, excluding any program", peak_memory(bytes)))
+    let is_built_in = job.revisions.last()?.command.is_empty();
+    (is_built_in && !bytes.is_empty()).then(|| format!("memory: {}", peak_memory(bytes)))
 }

@@ -1,6 +1,7 @@
 //! Formats a job's project and revisions for `muster show`.
 
 use muster_proto::v1;
+use muster_runs::changes;
 use muster_runs::project::Project;
 
 use super::output::escape_control_chars;
@@ -18,7 +19,7 @@ pub(super) fn lines(job: &v1::JobView) -> Vec<String> {
         lines.push(format!("image {}", escape_control_chars(&job.image)));
     }
     if !job.untrained_changes.is_empty() {
-        let changes = escape_control_chars(&job.untrained_changes.join(", "));
+        let changes = escape_control_chars(&changes::describe_all(&job.untrained_changes));
         lines.push(format!("warning: no step was trained after {changes}"));
     }
     lines
@@ -27,7 +28,7 @@ pub(super) fn lines(job: &v1::JobView) -> Vec<String> {
 /// Formats the revisions, each with the steps that it trained and its changes.
 pub(super) fn revision_table(revisions: &[v1::RevisionView]) -> String {
     let row = |(number, revision): (u32, &v1::RevisionView)| {
-        let mut notes = revision.changes.clone();
+        let mut notes = Vec::from_iter(revision.changes.iter().map(|it| changes::describe(it)));
         if number == 1 && !revision.command.is_empty() {
             notes.push(revision.command.join(" "));
         }

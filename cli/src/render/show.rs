@@ -2,13 +2,17 @@
 
 mod workers;
 
+use std::sync::LazyLock;
+
 use muster_client::json;
 use muster_cluster::partition::format_bytes;
+use muster_local::rank_log;
 use muster_proto::event::RankTime;
-use muster_proto::v1;
+use muster_proto::{JobState, v1};
+use muster_runs::changes::split_reason;
 
 use crate::render::output::escape_control_chars;
-use crate::render::{queue, resources, revisions};
+use crate::render::{queue, reasons, resources, revisions};
 pub(crate) use workers::nodes;
 
 /// Formats rows as a table whose columns are as wide as their widest cell. Control characters are
@@ -61,7 +65,7 @@ pub(crate) fn jobs(jobs: &[v1::JobView], now_s: u64, width: Option<usize>) -> St
             job.job.clone(),
             json::status(job).to_owned(),
             progress(job),
-            workers(job),
+            workers(job).unwrap_or_else(|| "-".to_owned()),
             loss(job),
         ];
         row.extend(columns.iter().map(|column| column.cells[index].clone()));
@@ -110,13 +114,17 @@ fn progress(job: &v1::JobView) -> String {
     }
 }
 
-fn workers(job: &v1::JobView) -> String {
+/// Formats a job's current and allowed numbers of ranks, unless it has ended or they are unknown.
+fn workers(job: &v1::JobView) -> Option<String> {
+    if job.workers_max == 0 || JobState::parse(&job.state).is_some_and(JobState::has_ended) {
+        return None;
+    }
     let range = if job.workers_min == job.workers_max {
         job.workers_max.to_string()
     } else {
         format!("{}-{}", job.workers_min, job.workers_max)
     };
-    format!("{} of {range}", json::num_live_ranks(job))
+    Some(format!("{} of {range}", json::num_live_ranks(job)))
 }
 
 fn loss(job: &v1::JobView) -> String {
@@ -160,25 +168,33 @@ fn checkpoint_status(job: &v1::JobView, now_s: u64) -> Option<String> {
     Some(format!("last checkpoint: step {}, {age} ago", last.step))
 }
 
+/// Formats a job's status and progress.
+fn heading(job: &v1::JobView) -> String {
+    let mut text = format!("job {}: {}", job.job, json::status(job));
+    if !job.reason.is_empty() {
+        let reason = reasons::plain_for_ranks(&job.reason, max_ranks(job));
+        text += &format!(" ({reason})");
+    }
+    // A script has no steps.
+    let has_steps = job.step > 0 || job.total_steps > 0;
+    let step = has_steps.then(|| format!("step {}", progress(job)));
+    let ranks = workers(job).map(|ranks| format!("ranks {ranks}"));
+    let parts: Vec<String> = step.into_iter().chain(ranks).collect();
+    if !parts.is_empty() {
+        text += &format!("\n{}", parts.join(", "));
+    }
+    text
+}
+
+fn max_ranks(job: &v1::JobView) -> u32 {
+    let sizes = job.ledger.iter().map(|entry| entry.world_size);
+    sizes.max().unwrap_or_default()
+}
+
 /// Formats one job with its ranks, standbys (processes waiting to join), checkpoints and membership
-/// changes (its ledger). The job's identity is a fingerprint of the settings that affect its
-/// results.
+/// changes (its ledger).
 pub(crate) fn job(job: &v1::JobView, now_s: u64) -> String {
-    let mut text = format!(
-        "job {}: {}{}\nstep {}, history {}, generation {}, ranks {}\nidentity {}",
-        job.job,
-        json::status(job),
-        if job.reason.is_empty() {
-            String::new()
-        } else {
-            format!(" ({})", job.reason)
-        },
-        progress(job),
-        job.history,
-        job.generation,
-        workers(job),
-        job.identity,
-    );
+    let mut text = heading(job);
     if !job.owner.is_empty() {
         // The owner is an arbitrary string supplied by the client.
         text += &format!("\nsubmitted by {}", job.owner.escape_debug());
@@ -196,7 +212,8 @@ pub(crate) fn job(job: &v1::JobView, now_s: u64) -> String {
     for line in super::stored_outputs::lines(job) {
         text += &format!("\n{line}");
     }
-    if let Some(time) = job.rank_time {
+    // All of a script's time would appear to be wasted, because it reports no steps.
+    if let Some(time) = job.rank_time.filter(|time| time.useful_s > 0.0) {
         text += &format!("\nrank time {}", rank_time(&time.into()));
     }
     text.extend(resources::memory_use(job).map(|line| format!("\n{line}")));
@@ -231,7 +248,7 @@ pub(crate) fn job(job: &v1::JobView, now_s: u64) -> String {
         text += &format!("\n\n{}", revisions::revision_table(&job.revisions));
     }
     if !job.ledger.is_empty() {
-        text += &format!("\n\n{}", ledger_table(&job.ledger));
+        text += &format!("\n\n{}", ledger_table(job));
     }
     text
 }
@@ -336,21 +353,24 @@ fn checkpoint_table(manifests: &[v1::Manifest]) -> String {
     table(&["CHECKPOINT", "BYTES", "HASH", "FOLDER"], &rows)
 }
 
-fn ledger_table(ledger: &[v1::LedgerView]) -> String {
+fn ledger_table(job: &v1::JobView) -> String {
+    let max_ranks = max_ranks(job);
     let row = |entry: &v1::LedgerView| {
-        vec![
-            entry.generation.to_string(),
-            entry.history.to_string(),
+        let (cause, settings) = split_reason(&entry.reason);
+        let cause = reasons::without_program_settings(cause)?;
+        let mut reason = reasons::plain_for_ranks(cause, max_ranks);
+        // The table of revisions lists the changed settings.
+        if let Some(settings) = settings.filter(|_| job.revisions.is_empty()) {
+            reason += &format!("; {settings}");
+        }
+        Some(vec![
             entry.first_step.to_string(),
             entry.world_size.to_string(),
-            entry.reason.clone(),
-        ]
+            reason,
+        ])
     };
-    let rows: Vec<Vec<String>> = ledger.iter().map(row).collect();
-    table(
-        &["GENERATION", "HISTORY", "FROM STEP", "RANKS", "REASON"],
-        &rows,
-    )
+    let rows: Vec<Vec<String>> = job.ledger.iter().filter_map(row).collect();
+    table(&["FROM STEP", "RANKS", "REASON"], &rows)
 }
 
 /// Formats the parallel layout of a partitioned model: the sections (groups of layers) on each
@@ -374,14 +394,16 @@ fn arrangement(arrangement: &v1::Arrangement) -> String {
     text + &table(&["RANK", "SECTIONS", "MEMORY NEEDED", "AVAILABLE"], &rows)
 }
 
-/// Formats the total time of a job's ranks and its breakdown.
+/// Formats the total time of a job's ranks, and the categories that have any of it.
 pub(crate) fn rank_time(time: &RankTime) -> String {
     let total_s = time.total_s();
-    let to_percent = |seconds: f64| 100.0 * seconds / total_s.max(f64::MIN_POSITIVE);
-    let parts = time.parts().map(|(name, seconds)| {
-        let percent = to_percent(seconds);
-        format!("{name} {percent:.1} % ({seconds:.1} s)")
-    });
+    let describe = |(name, seconds): (&str, f64)| {
+        // Most of that time is a program's imports and setup.
+        let name = name.replace("waiting for ranks", "starting ranks");
+        let percent = 100.0 * seconds / total_s;
+        (seconds > 0.0).then(|| format!("{name} {percent:.1} % ({seconds:.1} s)"))
+    };
+    let parts: Vec<String> = time.parts().into_iter().filter_map(describe).collect();
     format!("{total_s:.1} s: {}", parts.join(", "))
 }
 
@@ -429,15 +451,22 @@ fn worker_with_device(worker: &str, device: &str) -> String {
     }
 }
 
-/// Formats one line of a rank's output, or a notice about missing lines.
-pub(crate) fn log(line: &v1::LogRecord) -> String {
+/// Formats one line of a rank's output, or a notice about missing lines. Returns `None` for a line
+/// that is hidden by default.
+pub(crate) fn log(line: &v1::LogRecord, is_beside_events: bool) -> Option<String> {
+    static IS_VERBOSE: LazyLock<bool> = LazyLock::new(rank_log::is_verbose);
     if line.num_missing > 0 {
-        return format!("warning: {}", line.text);
+        return Some(format!("warning: {}", line.text));
     }
     let text = line
         .text
         .trim_end_matches(muster_program::input::PROMPT_END);
-    format!("[g{} rank {}] {text}", line.generation, line.rank)
+    let text = if *IS_VERBOSE {
+        text.to_owned()
+    } else {
+        rank_log::display(text, is_beside_events)?
+    };
+    Some(format!("[rank {}] {text}", line.rank))
 }
 
 #[cfg(test)]

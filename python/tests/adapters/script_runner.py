@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from launcher import MUSTER
+from launcher import MUSTER, final_hashes
 from warm_python import warm_python
 
 TIMEOUT_S = 240
@@ -17,11 +17,12 @@ TIMEOUT_S = 240
 
 @dataclass(frozen=True)
 class RunResult:
-    """The exit code and output of a run, and the number of kills that happened."""
+    """The exit code and output of a run, the number of kills that happened, and its final hashes."""
 
     code: int
     output: str
     num_kills: int
+    hashes: tuple[str, str] | None
 
     def events(self, name):
         """Return the events with this name, from a run with ``--json``."""
@@ -78,7 +79,7 @@ class ScriptRunner:
             log.seek(0)
             output = log.read()
             assert code is not None, f"the run did not end within {TIMEOUT_S} s:\n{output}"
-            return RunResult(code, output, len(os.listdir(markers)))
+            return RunResult(code, output, len(os.listdir(markers)), final_hashes(Path(folder)))
 
 
 def _launchers(ranks):

@@ -57,4 +57,5 @@ class DeviceCase(unittest.TestCase):
 
     def state_hashes(self, outcome):
         """Return Muster's hashes of the parameters, the optimizer's state and the samples."""
-        return re.search(r"^hashes.*", outcome.output, re.M)[0]
+        self.assertIsNotNone(outcome.hashes, outcome.output)
+        return outcome.hashes

@@ -9,7 +9,7 @@ import torch
 import torch.distributed as dist
 from faults import Faults
 from group_support import HERE, GroupTest
-from launcher import MUSTER
+from launcher import MUSTER, final_hashes
 from muster._groups.ordered_sums import summing_in_order
 from other_order import OtherOrder
 from test_files import in_group, mesh_of
@@ -17,10 +17,6 @@ from torch.distributed.tensor import DTensor, Partial
 
 ROUNDING = r"results may differ by rounding from step (\d+) on"
 STRICT = "--strict-reduction-order"
-
-
-def hashes(output):
-    return re.search(r"^hashes.*", output, re.M)[0]
 
 
 def reordered_steps(folder):
@@ -47,9 +43,12 @@ class OrderTest(GroupTest):
         ledger = subprocess.check_output(command, cwd=launcher.folder, env=launcher.environment, text=True)
         return launcher.read(), ledger
 
-    def assert_undisturbed(self, output):
+    def assert_undisturbed(self, folder, output):
         self.assertNotRegex(output, ROUNDING)
-        self.assertEqual(hashes(output), hashes(self.finish(self.start(self.prepare()))[0]))
+        undisturbed = self.prepare()
+        self.finish(self.start(undisturbed))
+        self.assertIsNotNone(final_hashes(folder), output)
+        self.assertEqual(final_hashes(folder), final_hashes(undisturbed))
 
     def test_lone_group_continues_and_reports_the_step_once(self):
         folder = self.prepare("other-after-failure", kill_at=3)
@@ -67,7 +66,7 @@ class OrderTest(GroupTest):
         output, ledger = self.finish(self.start(folder, groups=2))
         self.assertEqual(ledger.count("replica group 1 stays idle"), 1, ledger)
         self.assertEqual((len(Faults(folder).victims()), reordered_steps(folder)), (1, []))
-        self.assert_undisturbed(output)
+        self.assert_undisturbed(folder, output)
 
     def test_groups_with_two_orders_keep_identical_states(self):
         folder = self.prepare("other-when-late", "any-order")
@@ -98,7 +97,7 @@ class OrderTest(GroupTest):
         launcher = self.start(folder, STRICT)
         launcher.wait_until(lambda: "waiting for suitable devices" in launcher.read())
         (folder / "other-after-failure").unlink()
-        self.assert_undisturbed(self.finish(launcher)[0])
+        self.assert_undisturbed(folder, self.finish(launcher)[0])
         self.assertEqual(reordered_steps(folder), [])
 
     @pytest.mark.full

@@ -2,7 +2,6 @@
 
 import json
 import os
-import re
 import tempfile
 from unittest import mock
 
@@ -11,6 +10,7 @@ import pytest
 import torch
 from faults import Faults
 from group_support import HERE, VARIABLES, GroupTest, group_python
+from launcher import final_hashes
 
 
 class TrainerCase(GroupTest):
@@ -57,7 +57,8 @@ class TrainerCase(GroupTest):
             with self.subTest(groups=groups):
                 actual = self.train(dropout=0.1, groups=groups, kills=kills)
                 self.assert_same(actual, expected, tolerance=0)
-                self.assertEqual(hashes(actual), hashes(expected))
+                self.assertIsNotNone(final_hashes(expected))
+                self.assertEqual(final_hashes(actual), final_hashes(expected))
 
     def assert_refused(self, message, *flags, **options):
         with self.subTest(message):
@@ -136,7 +137,3 @@ class LightningTest(TrainerCase):
 
 def checkpoint_files(folder):
     return {path.relative_to(folder) for path in (folder / "out").rglob("*") if path.name != "muster_state.bin"}
-
-
-def hashes(folder):
-    return re.search(r"hashes +(parameters .*)", (folder / "output").read_text())[1]

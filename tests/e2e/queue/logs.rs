@@ -41,9 +41,9 @@ fn tail_prints_the_last_lines_and_follow_continues_from_them() {
     let mut lines = BufReader::new(follower.stdout.take().unwrap())
         .lines()
         .map(Result::unwrap);
-    assert_eq!(lines.next().unwrap(), "[g1 rank 0] 1500");
+    assert_eq!(lines.next().unwrap(), "[rank 0] 1500");
     end_script(&cluster, "j", 0);
-    assert_eq!(lines.next().unwrap(), "[g1 rank 0] last");
+    assert_eq!(lines.next().unwrap(), "[rank 0] last");
     run_ok(&cluster, "wait j");
 
     for options in ["", "--rank 1", "--json", "--events"] {

@@ -127,7 +127,7 @@ pub(crate) fn prepare(
             Some(folder_id).filter(|_| !is_launched),
         )?;
         tracing::info!(
-            "this machine does not have {shown} ({finding}); running in {}",
+            "using the submitted copy of {shown}, because {finding}; running in {}",
             work.display()
         );
         // The files here have other times than the submitter's, with which they would be compared.
@@ -183,7 +183,10 @@ fn examine(
     folder: &Path,
 ) -> Result<(Place, &'static str), RankError> {
     if !index.describes(folder) {
-        return Ok((Place::WorkFolder, "the submitted files are missing"));
+        return Ok((
+            Place::WorkFolder,
+            "no folder at that path has the same files",
+        ));
     }
     let origin = spec
         .input(ORIGIN_INPUT)

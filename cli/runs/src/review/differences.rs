@@ -11,8 +11,6 @@ use crate::input_record::{Comparison, InputChange, InputRecord};
 use crate::job_record::{JobRecord, SKIPS_KEY};
 use crate::sources::Sources;
 
-const COMMAND_KEY: &str = "program.command";
-
 /// The differences between a command and an earlier submission.
 #[derive(Debug, Default)]
 pub(crate) struct Differences {
@@ -100,61 +98,6 @@ fn describe_settings(earlier: &JobSpec, spec: &JobSpec) -> Vec<String> {
     let mut changes = old.changed(&new);
     // A resumed job keeps the steps that it skips.
     changes.retain(|change| change.key != SKIPS_KEY || change.new.is_some());
-    let describe = |change: &Change| match (old.strings(COMMAND_KEY), new.strings(COMMAND_KEY)) {
-        (Ok(old), Ok(new)) if change.key == COMMAND_KEY => describe_command(&old, &new),
-        _ => change.to_string(),
-    };
+    let describe = |change: &Change| crate::changes::describe(&change.to_string());
     changes.iter().map(describe).collect()
-}
-
-/// Describes the words in which two commands differ.
-fn describe_command(old: &[String], new: &[String]) -> String {
-    let mut start = old.iter().zip(new).take_while(|(a, b)| a == b).count();
-    let ends = old[start..].iter().rev().zip(new[start..].iter().rev());
-    let num_last = ends.take_while(|(a, b)| a == b).count();
-    let is_replaced = start + num_last < old.len().min(new.len());
-    // A value means little without its option.
-    if is_replaced && start > 0 && old[start - 1].starts_with('-') && !old[start].starts_with('-') {
-        start -= 1;
-    }
-    let removed = old[start..old.len() - num_last].join(" ");
-    let added = new[start..new.len() - num_last].join(" ");
-    if is_replaced {
-        format!("the command changed from `{removed}` to `{added}`")
-    } else if new.len() > old.len() {
-        format!("`{added}` was added to the command")
-    } else {
-        format!("`{removed}` was removed from the command")
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_the_changed_words_of_a_command_are_shown() {
-        let words = |text: &str| Vec::from_iter(text.split(' ').map(str::to_owned));
-        let old = words("python a.py --lr 1 --seed 1");
-        for (new, expected) in [
-            (
-                "python a.py --lr 2 --seed 1",
-                "the command changed from `--lr 1` to `--lr 2`",
-            ),
-            (
-                "python b.py --lr 1 --seed 1",
-                "the command changed from `a.py` to `b.py`",
-            ),
-            (
-                "python a.py --lr 1 --seed 1 -v",
-                "`-v` was added to the command",
-            ),
-            (
-                "python a.py --seed 1",
-                "`--lr 1` was removed from the command",
-            ),
-        ] {
-            assert_eq!(describe_command(&old, &words(new)), expected);
-        }
-    }
 }

@@ -43,7 +43,12 @@ impl Ps {
             self.print(&local_runs);
             return Ok(ExitCode::SUCCESS);
         }
-        let client = cluster.client()?;
+        // The table lists all local runs, so it does not matter which of them answers.
+        let answering_run = cluster.default_local_run().filter(|_| !self.json);
+        let client = match &answering_run {
+            Some(job) => cluster.client_for_local_run(job)?,
+            None => cluster.client()?,
+        };
         let mut jobs = if self.json {
             client.jobs_with_details().await?
         } else {
@@ -54,6 +59,9 @@ impl Ps {
         local_runs.retain(|run| {
             run.state != JobState::Running || jobs.iter().all(|it| it.job != run.job)
         });
+        if answering_run.is_some() {
+            jobs.append(&mut local_runs);
+        }
         let shows_local_runs = !self.json && !local_runs.is_empty();
         if !jobs.is_empty() || !shows_local_runs {
             self.print(&jobs);

@@ -12,6 +12,7 @@ use crate::connect::ClusterArguments;
 use crate::failure::{Failure, Outcome, exit_code_for_state};
 use crate::job_handle::JobLookup;
 use crate::render::output::{eprint_line, print_lines};
+use crate::render::reasons;
 use crate::render::stored_outputs;
 
 /// Wait for a job to finish
@@ -73,7 +74,7 @@ impl Wait {
         } else if end.reason.is_empty() {
             format!("job {job}: {}", end.state)
         } else {
-            format!("job {job}: {}: {}", end.state, end.reason)
+            format!("job {job}: {}: {}", end.state, reasons::plain(&end.reason))
         }]);
         code
     }

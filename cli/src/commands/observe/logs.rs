@@ -1,5 +1,4 @@
-//! `muster logs`: prints a job's events and the output of its ranks. Rank output is labelled with
-//! its generation, a number that increases whenever the job's set of ranks changes.
+//! `muster logs`: prints a job's events and the output of its ranks.
 
 mod merged_log;
 
@@ -26,7 +25,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Debug, Args)]
 #[command(
     after_help = "Events are formatted as in `muster train`. Each line of rank output starts with its \
-         generation and rank, such as [g1 rank 0].\n\nExamples: muster logs digits --until-end; \
+         rank, such as [rank 0]. --rank also prints the stacks that were saved when a step stalled.\n\nExamples: muster logs digits --until-end; \
          muster logs digits --rank 0 --tail 20; muster logs digits --events"
 )]
 #[expect(clippy::struct_excessive_bools, reason = "command-line flags")]

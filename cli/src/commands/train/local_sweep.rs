@@ -51,6 +51,7 @@ impl Train {
             .fold(jobs.len(), usize::min);
         eprint_line(&format!("{} runs, {concurrency} at a time", jobs.len()));
         let mut signals = Signals::new()?;
+        muster_local::suspension::explain_ctrl_z()?;
         let stop = CancellationToken::new();
         let mut summaries = vec![
             RunSummary {

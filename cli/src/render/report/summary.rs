@@ -1,4 +1,5 @@
-//! The summary at the end of a run. That of a program is short, and `muster show` has the rest.
+//! The summary at the end of a run. Only a local run of a built-in model has the details, which
+//! `muster show` has for every job.
 //!
 //! `arena_hash` is the hash of all parameters, and `trace` is a running hash of the samples that
 //! the job has read.
@@ -13,6 +14,7 @@ use muster_proto::JobState;
 use muster_proto::event::{Event, EventKind};
 
 use super::{EventFormatter, format_metrics};
+use crate::render::reasons;
 use crate::render::resources::peak_memory;
 use crate::render::show::{self, short_hash};
 
@@ -79,7 +81,6 @@ impl EventFormatter {
             arena_hash,
             trace,
             metrics,
-            goodput,
             rank_time,
             wall_s,
             peak_memory_bytes,
@@ -100,18 +101,20 @@ impl EventFormatter {
         let is_failed = *state == JobState::Failed;
         let mut headline = match failed_step {
             Some(step) => format!("{job} {state} at step {step}"),
-            None if is_failed && last_step == 0 => format!("{job} {state}"),
+            // A script has no steps.
+            None if last_step == 0 && (is_failed || !self.is_built_in) => format!("{job} {state}"),
             None if is_failed => format!("{job} {state} after step {last_step}"),
             None => format!("{job} {state} at step {last_step}"),
         };
         if !reason.is_empty() {
+            let reason = reasons::plain_for_ranks(reason, self.membership.max_ranks);
             headline += &format!(": {reason}");
         }
         let lost = match self.num_lost {
             0 => String::new(),
             num_lost => format!(", {} lost", format_count(num_lost, "rank")),
         };
-        let has_details = !self.is_attached_program;
+        let has_details = self.is_built_in;
         if !has_details && !is_failed {
             headline += &format!(" ({wall_s:.1} s{lost}); details: muster show {job}");
         }
@@ -121,7 +124,9 @@ impl EventFormatter {
             #[expect(clippy::cast_precision_loss, reason = "the rate is only displayed")]
             let rate = *steps_run as f64 / wall_s.max(f64::MIN_POSITIVE);
             let decimals = if rate < 10.0 { 2 } else { 0 };
-            lines.push(format!("time        {wall_s:.1} s, {steps_run} steps run, {rate:.decimals$} steps/s, goodput {goodput:.2}{lost}"));
+            lines.push(format!(
+                "time        {wall_s:.1} s, {steps_run} steps run, {rate:.decimals$} steps/s{lost}"
+            ));
             if rank_time.total_s() > 0.0 {
                 lines.push(format!("rank time   {}", show::rank_time(rank_time)));
             }
@@ -132,13 +137,9 @@ impl EventFormatter {
             num => lines.push(format!("skipped     {num} updates")),
         }
         if has_details && !peak_memory_bytes.is_empty() {
-            let mut line = format!("memory      {}", peak_memory(peak_memory_bytes));
-            if !self.is_built_in {
-                line += ", excluding any program";
-            }
-            lines.push(line);
+            lines.push(format!("memory      {}", peak_memory(peak_memory_bytes)));
         }
-        if !arena_hash.is_empty() && (has_details || !is_failed) {
+        if has_details && !arena_hash.is_empty() {
             lines.push(format!(
                 "hashes      parameters {}, samples {}",
                 short_hash(arena_hash),
@@ -146,12 +147,15 @@ impl EventFormatter {
             ));
         }
         match (path.is_empty(), last_step == *step) {
-            (false, true) => lines.push(format!("checkpoint  {path}")),
-            (false, false) => lines.push(format!("checkpoint  {path} (step {step})")),
+            (false, true) if has_details => lines.push(format!("checkpoint  {path}")),
+            (false, false) if has_details => {
+                lines.push(format!("checkpoint  {path} (step {step})"));
+            }
+            (false, false) => lines.push(format!("checkpoint  step {step}")),
             (true, false) => {
                 lines.push("checkpoint  none; a rerun starts from the beginning".to_owned());
             }
-            (true, true) => {}
+            (_, true) => {}
         }
         let had_no_steps_left = *steps_run == 0 && *step > 0 && *step == self.from_step;
         if self.is_attached_program && *state == JobState::Completed && had_no_steps_left {

@@ -16,17 +16,16 @@ fn summary_shows_the_final_state_and_results() {
     let mut formatter = EventFormatter {
         num_lost: 1,
         last_evaluated_step: Some(100),
-        ..EventFormatter::default()
+        ..EventFormatter::with_classes(0)
     };
     let text = formatter.lines(&event).join("\n");
     assert_eq!(
         text,
         "digits interrupted at step 100\n\
          validation  accuracy 97.50 %, loss 0.1000\n\
-         time        2.0 s, 110 steps run, 55 steps/s, goodput 0.90, 1 rank lost\n\
+         time        2.0 s, 110 steps run, 55 steps/s, 1 rank lost\n\
          rank time   4.0 s: useful 90.0 % (3.6 s), recovery 7.5 % (0.3 s), \
-         waiting for ranks 2.5 % (0.1 s), waiting for a checkpoint 0.0 % (0.0 s), \
-         data 0.0 % (0.0 s), queued 0.0 % (0.0 s)\n\
+         starting ranks 2.5 % (0.1 s)\n\
          hashes      parameters 0123456789ab, samples fedcba987654\n\
          checkpoint  /c\n\
          run the same command to resume"
@@ -67,13 +66,26 @@ fn rerun_of_a_finished_program_says_that_nothing_was_trained() {
 }
 
 #[test]
-fn peak_memory_of_a_program_is_not_presented_as_its_total() {
-    let finished = completed(5);
-    let line = "memory      peak 4 MiB per rank".to_owned();
-    let unknown = EventFormatter::default().summary(&finished);
-    assert!(unknown.contains(&format!("{line}, excluding any program")));
+fn only_a_built_in_model_has_details_in_its_summary() {
+    let mut finished = completed(5);
+    if let EventKind::Finished {
+        arena_hash, path, ..
+    } = &mut finished.what
+    {
+        "abc".clone_into(arena_hash);
+        "/c".clone_into(path);
+    }
+    for formatter in [
+        EventFormatter::default(),
+        EventFormatter::for_attached_program(),
+    ] {
+        assert_eq!(
+            formatter.summary(&finished),
+            ["digits completed at step 5 (1.0 s); details: muster show digits"]
+        );
+    }
     let built_in = EventFormatter::with_classes(2).summary(&finished);
-    assert!(built_in.contains(&line));
+    assert!(built_in.contains(&"memory      peak 4 MiB per rank".to_owned()));
 }
 
 /// Builds an event from these JSON fields.
@@ -93,7 +105,7 @@ fn step(number: u64) -> String {
 
 /// Returns the line printed for the event with these fields.
 fn event_line(fields: &str) -> Option<String> {
-    describe(&event(fields).what)
+    EventFormatter::default().lines(&event(fields)).pop()
 }
 
 #[test]
@@ -105,11 +117,11 @@ fn notable_events_get_one_line_each() {
         ),
         (
             r#""event":"generation","generation":1,"world_size":1,"from_step":0,"reason":"job started""#,
-            "job started (generation 1, 1 rank)",
+            "running on 1 rank",
         ),
         (
             r#""event":"generation","generation":2,"world_size":3,"from_step":50,"reason":"worker-1 joined at step 50""#,
-            "worker-1 joined at step 50 (generation 2, 3 ranks)",
+            "worker-1 joined at step 50 (now 3 ranks)",
         ),
         (
             r#""event":"evaluated","step":50,"metrics":{"loss":0.25,"accuracy":0.5}"#,
@@ -139,11 +151,7 @@ fn notable_events_get_one_line_each() {
 
 #[test]
 fn lost_program_is_one_line_unless_the_job_rolls_back() {
-    let world = |size: u32| {
-        event(&format!(
-            r#""event":"generation","generation":2,"world_size":{size},"from_step":5,"reason":"a""#
-        ))
-    };
+    let world = |size: u32| event(&world(size, "a"));
     let lost = || event(r#""event":"lost","rank":1,"worker":"worker-1","reason":"signal 9""#);
     let rollback = Event {
         history: 9,
@@ -191,7 +199,7 @@ fn skipped_steps_are_counted() {
             "steps_run":9,"steps_skipped":{skipped},"arena_hash":"","optimizer_hash":"","trace":"",
             "metrics":{{}},"goodput":1.0,"wall_s":1.0,"reason":"","path":""}}"#
         );
-        EventFormatter::default().lines(&serde_json::from_str(&json).unwrap())
+        EventFormatter::with_classes(0).lines(&serde_json::from_str(&json).unwrap())
     };
     assert_eq!(lines(0).len(), 2);
     assert_eq!(lines(1)[2], "skipped     1 update");
@@ -203,7 +211,7 @@ fn failed_run_shows_only_the_reason_and_time() {
     let json = r#"{"time":1.0,"job":"digits","history":1,"event":"finished","state":"failed","step":3,
         "steps_run":3,"arena_hash":"","optimizer_hash":"","trace":"","metrics":{},"goodput":1.0,
         "wall_s":0.0,"reason":"the loss is not finite","path":""}"#;
-    let lines = EventFormatter::default().lines(&serde_json::from_str(json).unwrap());
+    let lines = EventFormatter::with_classes(0).lines(&serde_json::from_str(json).unwrap());
     assert_eq!(
         lines[0],
         "digits failed after step 3: the loss is not finite"
@@ -217,7 +225,7 @@ fn failed_run_shows_only_the_reason_and_time() {
 
 #[test]
 fn earlier_evaluation_is_shown_with_its_step() {
-    let mut formatter = EventFormatter::default();
+    let mut formatter = EventFormatter::with_classes(0);
     let mut lines = |fields: &str| formatter.lines(&event(fields));
     lines(r#""event":"evaluated","step":50,"metrics":{"accuracy":0.86}"#);
     let summary = lines(
@@ -248,7 +256,7 @@ fn failure_to_learn_is_reported_only_for_completed_runs() {
 
 #[test]
 fn run_that_fails_after_its_last_checkpoint_shows_both_steps() {
-    let mut formatter = EventFormatter::default();
+    let mut formatter = EventFormatter::with_classes(0);
     let mut lines = |fields: &str| formatter.lines(&event(fields));
     lines(&step(12));
     let summary = lines(
@@ -261,7 +269,7 @@ fn run_that_fails_after_its_last_checkpoint_shows_both_steps() {
 
 #[test]
 fn resubmission_resets_progress_and_lost_ranks() {
-    let mut formatter = EventFormatter::default();
+    let mut formatter = EventFormatter::with_classes(0);
     let mut lines = |fields: &str| formatter.lines(&event(fields));
     lines(&step(99));
     lines(r#""event":"lost","rank":0,"worker":"a","reason":"it was killed""#);
@@ -282,7 +290,7 @@ fn program_reports_restarts_but_not_its_first_start() {
         )))
     };
     assert!(lines(1).is_empty());
-    assert_eq!(lines(2), ["why (generation 2, 2 ranks)"]);
+    assert_eq!(lines(2), ["why (now 2 ranks)"]);
 }
 
 #[test]
@@ -301,4 +309,82 @@ fn spike_is_printed_again_only_for_other_samples_or_a_far_higher_loss() {
     assert_eq!(print(40, [3, 7]), "");
     assert_eq!(print(50, [2, 3]), warning);
     assert_eq!(print(5000, [4, 7]), warning);
+}
+
+/// Returns the JSON fields of the event for a new world.
+fn world(size: u32, reason: &str) -> String {
+    format!(
+        r#""event":"generation","generation":2,"world_size":{size},"from_step":5,"reason":{reason:?}"#
+    )
+}
+
+/// Returns the messages for the events with these fields.
+fn messages(mut formatter: EventFormatter, events: &[&str]) -> Vec<String> {
+    let lines = |fields: &&str| formatter.message_lines(&event(fields));
+    events.iter().flat_map(lines).collect()
+}
+
+#[test]
+fn resume_and_loss_are_reported_once() {
+    let events = [
+        r#""event":"submitted","from_step":5"#,
+        &world(2, "resuming from the checkpoint at step 5"),
+        r#""event":"lost","rank":1,"worker":"b","reason":"signal 9""#,
+        &world(1, "rank 1 on b failed (signal 9); resuming at step 7"),
+        &world(1, "resuming from the checkpoint at step 5"),
+    ];
+    assert_eq!(
+        messages(EventFormatter::default(), &events),
+        [
+            "resuming from step 5",
+            "running on 2 ranks",
+            "lost rank 1 on b: signal 9",
+            "resuming at step 7 (now 1 rank)",
+            "resuming from the checkpoint at step 5",
+        ]
+    );
+}
+
+#[test]
+fn programs_own_settings_need_no_line() {
+    let events = [
+        &world(2, "job started")[..],
+        &world(2, "the program uses shards=8, seed=6312"),
+    ];
+    let lines = messages(EventFormatter::for_attached_program(), &events);
+    assert_eq!(lines, ["running on 2 ranks"]);
+}
+
+#[test]
+fn slow_first_step_gets_one_line_until_it_looks_like_a_hang() {
+    let reason = "step 1 is stalled: rank 0 on a has been computing shard 0 for long";
+    let stalled = |seconds: u64| {
+        format!(r#""event":"stalled","step":1,"stalled_s":{seconds},"reason":"{reason}""#)
+    };
+    let events = [
+        &stalled(10)[..],
+        &stalled(30),
+        &stalled(810),
+        &step(1),
+        &stalled(10),
+    ];
+    let stall = format!("{reason}; details: muster stacks digits");
+    assert_eq!(
+        messages(EventFormatter::default(), &events),
+        [
+            "the first step is still running after 10 s; details: muster stacks digits",
+            &stall,
+            &stall,
+        ]
+    );
+}
+
+#[test]
+fn job_that_is_cancelled_in_the_queue_says_so() {
+    let cancelled = r#""event":"finished","state":"cancelled","step":0,"steps_run":0,"arena_hash":"",
+        "optimizer_hash":"","trace":"","metrics":{},"goodput":0.0,"wall_s":1.0,
+        "reason":"it had no world","path":"""#;
+    let lines = messages(EventFormatter::default(), &[cancelled]).concat();
+    let expected = "digits cancelled: it was waiting in the queue";
+    assert!(lines.starts_with(expected), "{lines}");
 }

@@ -15,7 +15,7 @@ fn columns_are_as_wide_as_their_widest_cell() {
 }
 
 #[test]
-fn job_is_shown_with_its_ranks_checkpoints_and_generations() {
+fn job_is_shown_with_its_ranks_checkpoints_and_membership_changes() {
     let file = |bytes| v1::FileRef {
         bytes,
         ..Default::default()
@@ -71,12 +71,9 @@ fn job_is_shown_with_its_ranks_checkpoints_and_generations() {
     assert_eq!(
         job(&view, 0),
         "job digits: running\n\
-         step 50/200, history 1, generation 2, ranks 1 of 1\n\
-         identity abc\n\
+         step 50/200, ranks 1 of 1\n\
          submitted by ada\n\
-         rank time 10.0 s: useful 75.0 % (7.5 s), recovery 0.0 % (0.0 s), \
-         waiting for ranks 0.0 % (0.0 s), waiting for a checkpoint 0.0 % (0.0 s), \
-         data 0.0 % (0.0 s), queued 25.0 % (2.5 s)\n\
+         rank time 10.0 s: useful 75.0 % (7.5 s), queued 25.0 % (2.5 s)\n\
          worker b is excluded from the job: rank 1 computed wrong results\n\
          \n\
          RANK  WORKER  PID  STATE    SHARDS  COMPUTE  BLOCKING OTHERS\n\
@@ -86,8 +83,8 @@ fn job_is_shown_with_its_ranks_checkpoints_and_generations() {
          CHECKPOINT  BYTES  HASH          FOLDER\n\
          25          123    0123456789ab  /c\n\
          \n\
-         GENERATION  HISTORY  FROM STEP  RANKS  REASON\n\
-         2           1        25         1      rank 1 is gone"
+         FROM STEP  RANKS  REASON\n\
+         25         1      rank 1 is gone"
     );
 }
 
@@ -284,4 +281,49 @@ fn failing_checkpoints_replace_the_age_of_the_last_one() {
     for text in [job(&view, 135), jobs(&[view], 135, None)] {
         assert!(text.ends_with(r" denied\n\u{1b}[2J"), "{text}");
     }
+}
+
+#[test]
+fn finished_program_is_shown_without_ranks_memory_or_lists() {
+    let change = r#"program.command changed from ["a", "1"] to ["a", "2"]"#;
+    let world = |reason: &str| v1::LedgerView {
+        world_size: 1,
+        reason: reason.to_owned(),
+        ..Default::default()
+    };
+    let view = v1::JobView {
+        job: "a".to_owned(),
+        state: "completed".to_owned(),
+        step: 4,
+        workers_min: 1,
+        workers_max: 2,
+        outcome: Some(v1::Finish {
+            peak_memory_bytes: vec![5 << 20],
+            ..Default::default()
+        }),
+        revisions: vec![v1::RevisionView {
+            first_step: 1,
+            last_step: 4,
+            command: vec!["a".to_owned()],
+            changes: vec![change.to_owned()],
+            ..Default::default()
+        }],
+        ledger: vec![
+            world(r#"job started; program.command was ["a", "1"] and is ["a", "2"] now"#),
+            world("the program uses shards=8"),
+        ],
+        ..Default::default()
+    };
+    assert_eq!(
+        job(&view, 0),
+        "job a: completed\n\
+         step 4\n\
+         \n\
+         REVISION  STEPS  CODE  COMMAND OR CHANGES\n\
+         1         1..4   -     the command changed from `1` to `2`; a\n\
+         \n\
+         FROM STEP  RANKS  REASON\n\
+         0          1      job started"
+    );
+    assert!(!jobs(&[view], 0, None).contains(" of "));
 }

@@ -61,7 +61,7 @@ pub(super) struct MergedLog<'a> {
     job: &'a str,
     contents: Contents,
     pub(super) position: Position,
-    /// The number of lines of rank output that were read.
+    /// The number of lines of rank output that were shown.
     num_output_lines: usize,
 }
 
@@ -211,10 +211,12 @@ impl<'a> MergedLog<'a> {
 
     /// Advances past a record, and returns its lines.
     fn format(&mut self, record: Record) -> Vec<Line> {
-        if matches!(record, Record::Line(_)) {
-            self.num_output_lines += 1;
+        let is_output = matches!(record, Record::Line(_));
+        let lines = self.position.advance(record, self.contents);
+        if is_output {
+            self.num_output_lines += lines.len();
         }
-        self.position.advance(record, self.contents)
+        lines
     }
 }
 
@@ -232,11 +234,15 @@ impl Position {
 impl Contents {
     fn format(self, record: Record, formatter: &mut EventFormatter) -> Vec<Line> {
         match record {
-            Record::Line(line) => vec![match self {
-                Self::Output { .. } if line.num_missing > 0 => Line::Notice(show::log(&line)),
-                Self::Output { is_json: true, .. } => Line::Json(json::log(&line).to_string()),
-                _ => Line::Text(show::log(&line)),
-            }],
+            Record::Line(line) => Vec::from_iter(match self {
+                Self::Output { .. } if line.num_missing > 0 => {
+                    show::log(&line, false).map(Line::Notice)
+                }
+                Self::Output { is_json: true, .. } => {
+                    Some(Line::Json(json::log(&line).to_string()))
+                }
+                _ => show::log(&line, self == Self::Merged).map(Line::Text),
+            }),
             Record::Event(record) if self == Self::Events => vec![Line::Json(record.json)],
             Record::Event(record) => {
                 let event = json::event(&record);
