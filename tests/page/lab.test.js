@@ -74,7 +74,7 @@ test("why did my job fail?", OPTIONS, async () => {
 test("why does my job wait?", OPTIONS, async () => {
   submitScript(lab, "large", "true", { numRanks: 5, options: ["--cpus=0.5"] });
   await clickFromOverview("large");
-  await page.locator("h1 + div > :first-child", { hasText: /^Waiting: .*\b5\b/ }).waitFor();
+  await page.locator("h1 + div > :first-child", { hasText: /^Not running: .*\b5\b/ }).waitFor();
   await page.getByText("5 ranks, each with 0.5 CPUs").waitFor();
   lab.muster("cancel", "large");
 });
@@ -118,7 +118,7 @@ test("where are the files of my array, and how do I find its jobs?", OPTIONS, as
   const folder = submitScript(lab, "folds", "echo > model-$MUSTER_ARRAY_INDEX", { options: ["--array=0-2"] });
   lab.muster("wait", "folds");
   await clickFromOverview("folds", "folds-1");
-  await page.getByText(`the program wrote its files to ${folder}`).waitFor();
+  await page.getByText(`The program's files are in ${folder}`).waitFor();
 
   await clickFromOverview();
   await page.getByRole("searchbox").fill("folds-2 completed");

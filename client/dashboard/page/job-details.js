@@ -46,7 +46,7 @@ function stateNotice(job) { // oxlint-disable-line no-unused-vars -- job.js uses
   if (!reason) return undefined;
   if (job.state === "failed") return el("div", { class: "notice error" }, el("b", {}, "Failed: "), reason);
   const isWaiting = ["queued", "waiting", "unreachable", "pulling"].includes(job.status);
-  if (isWaiting) return el("div", { class: "notice warning" }, el("b", {}, "Waiting: "), reason);
+  if (isWaiting) return el("div", { class: "notice warning" }, el("b", {}, "Not running: "), reason);
   return el("div", { class: "notice" }, reason);
 }
 
@@ -147,7 +147,8 @@ function resultsSection(job, about) { // oxlint-disable-line no-unused-vars -- j
   ]);
   if (checkpoints.length) content.push(commandHint("To get the model, run", ["muster", "export", job.job, `${job.job}.safetensors`]));
   if (job.shared_folder_workers.length) {
-    content.push(el("p", {}, `On ${job.shared_folder_workers.join(", ")}, the program wrote its files to `, el("code", {}, job.project), "."));
+    const workers = job.shared_folder_workers.join(", ");
+    content.push(el("p", {}, "The program's files are in ", el("code", {}, job.project), `, where it ran on ${workers}.`));
   }
   const hasOnlySharedOutputs = job.shared_folder_workers.length > 0 && !job.outputs.length;
   if (about?.command && job.worlds.length && !hasOnlySharedOutputs) {
@@ -165,7 +166,9 @@ function resultsSection(job, about) { // oxlint-disable-line no-unused-vars -- j
  * @returns {Content}
  */
 function settingsSection(job, about) { // oxlint-disable-line no-unused-vars -- job.js uses it.
-  const settings = Object.entries(about?.settings ?? {}).map(([name, value]) => [name, el("td", { class: "value" }, value)]);
+  // The keys `input.*` are the digests of uploaded files.
+  const entries = Object.entries(about?.settings ?? {}).filter(([name]) => !name.startsWith("input."));
+  const settings = entries.map(([name, value]) => [name, el("td", { class: "value" }, value)]);
   const revisions = job.revisions.map((revision) => [
     `${number(revision.first_step)} to ${number(revision.last_step)}`,
     revision.code?.slice(0, 12) ?? "",

@@ -27,6 +27,12 @@ const ESCAPE = /\x1b\[([0-?]*)[ -/]*([@-~])|\x1b\][^\x07\x1b]*(?:\x07|\x1b\\)?|\
 /** The percentage and the bar of tqdm, which most training libraries use. */
 const TQDM_BAR = /(\d{1,3})%\|[^|]*\|/;
 
+/** The time, level and module that start Muster's own lines. */
+const LOG_PREFIX = /^\d{4}-[\d-]+T[\d:.]+Z +(INFO|WARN|ERROR) muster[\w:]*: /;
+
+/** @type {Record<string, string>} */
+const LEVEL_PREFIXES = { INFO: "", WARN: "warning: ", ERROR: "error: " };
+
 const ANSI_COLORS = [
   "#7d848b", "#ff8a80", "#6fd08c", "#e3b341", "#7fb0ff", "#d9a5ff", "#67d4e5", "#d5d8da",
   "#9aa0a6", "#ffab9f", "#95e6ab", "#f5d072", "#a6c8ff", "#e6c4ff", "#9be5f0", "#ffffff",
@@ -202,7 +208,8 @@ class Logs { // oxlint-disable-line no-unused-vars -- job.js uses it.
    * @returns {ShownLine}
    */
   render({ time, text, rank, missing }) {
-    const parts = parseEscapes(text, this.styles.get(rank) ?? {});
+    const message = text.replace(LOG_PREFIX, (_, level) => LEVEL_PREFIXES[level]);
+    const parts = parseEscapes(message, this.styles.get(rank) ?? {});
     this.styles.set(rank, parts[parts.length - 1].style);
     const plainText = parts.map((part) => part.text).join("");
     const bar = parseProgressBar(plainText);

@@ -75,7 +75,6 @@ class Cluster {
     this.events = el("div");
     main.replaceChildren(el("h1", {}, "Cluster"), this.top, this.filter, el("h2", {}, "Jobs"), this.jobs, this.pools, this.rest, this.usage, this.events);
     this.timer = setInterval(() => this.tell(), TIMELINE_MS);
-    this.tell();
   }
 
   end() {
@@ -94,6 +93,8 @@ class Cluster {
 
   cluster(now) {
     if (!now) return;
+    // The events wait for the jobs, which they would slow down.
+    if (!this.last) this.tell();
     // While nobody leads, jobs and workers are those of before.
     this.last = { jobs: [], workers: [], ...this.last, ...now };
     const { jobs, workers, group, autoscaler } = this.last;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use muster_client::group::GroupStatus;
 use muster_client::{Client, Error, JobState, json, v1};
@@ -13,10 +13,14 @@ use tokio::task::JoinSet;
 /// The interval between polls of the cluster.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The age up to which a new subscriber gets the last poll's result.
+const MAX_SNAPSHOT_AGE: Duration = Duration::from_secs(3);
+
 /// The latest poll result, as JSON.
 #[derive(Clone, Debug, Default)]
 pub struct Snapshot {
     sequence: u64,
+    polled_at: Option<Instant>,
     /// The full cluster state.
     pub full: Arc<str>,
     /// The changes since the previous poll. With thousands of jobs, most rows are unchanged.
@@ -65,7 +69,12 @@ impl Overview {
     /// Subscribes to the current state and all later updates.
     #[must_use]
     pub fn subscribe(&self) -> watch::Receiver<Snapshot> {
-        let latest = self.latest.subscribe();
+        let mut latest = self.latest.subscribe();
+        // With thousands of jobs, the next poll would keep a new page empty for seconds.
+        let polled_at = latest.borrow().polled_at;
+        if polled_at.is_some_and(|time| time.elapsed() < MAX_SNAPSHOT_AGE) {
+            latest.mark_changed();
+        }
         self.has_subscriber.notify_one();
         latest
     }
@@ -84,6 +93,7 @@ impl Overview {
             sequence += 1;
             latest.send_replace(Snapshot {
                 sequence,
+                polled_at: Some(Instant::now()),
                 full: state.to_string().into(),
                 changes: changes(&previous, &state).to_string().into(),
             });
@@ -100,7 +110,9 @@ impl Overview {
 /// Returns `state` with only the jobs and workers that changed since `previous`, plus the names of
 /// those that were removed.
 fn changes(previous: &Value, state: &Value) -> Value {
-    let mut changes = state.clone();
+    let fields = state.as_object().into_iter().flatten();
+    let others = fields.filter(|(key, _)| !matches!(key.as_str(), "jobs" | "workers"));
+    let mut changes: Value = others.map(|(key, value)| (key, value.clone())).collect();
     for (rows, name) in [("jobs", "job"), ("workers", "worker")] {
         let Some(current_rows) = state[rows].as_array() else {
             continue;
@@ -220,6 +232,7 @@ mod tests {
 
         let latest = Snapshot {
             sequence: 7,
+            polled_at: None,
             full: "all".into(),
             changes: "new".into(),
         };
