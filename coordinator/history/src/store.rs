@@ -33,6 +33,22 @@ const MAX_BUFFERED_SAMPLES: usize = 30;
 const JOB_TAG: u8 = b'j';
 const WORKER_TAG: u8 = b'w';
 
+/// Waits briefly for the lock of a store that was just dropped, which sled's threads release later.
+fn wait_until_unlocked(folder: &Path) {
+    const NUM_ATTEMPTS: u32 = 500;
+    let Ok(file) = std::fs::File::open(folder.join("db")) else {
+        return;
+    };
+    for _ in 0..NUM_ATTEMPTS {
+        if !matches!(file.try_lock(), Err(std::fs::TryLockError::WouldBlock)) {
+            // A child that is being started may share the descriptor, so closing it is not enough.
+            let _ = file.unlock();
+            return;
+        }
+        std::thread::sleep(std::time::Duration::from_millis(10));
+    }
+}
+
 /// Whether an IO error indicates a corrupt file.
 fn is_corruption(error: &io::Error) -> bool {
     use io::ErrorKind::{InvalidData, InvalidInput, UnexpectedEof};
@@ -106,6 +122,7 @@ impl MetricsStore {
     /// # Errors
     /// Returns an error if the folder cannot be accessed.
     pub fn open(folder: &Path) -> Result<Self, Error> {
+        wait_until_unlocked(folder);
         let open = || {
             let config = sled::Config::new().path(folder);
             let config = config.cache_capacity(CACHE_BYTES);
