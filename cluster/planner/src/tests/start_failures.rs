@@ -113,8 +113,7 @@ fn fails_on(bad: &'static [&'static str]) -> impl Fn(&str, &str, u64) -> Run {
 
 #[test]
 fn bad_worker_is_drained_after_three_jobs() {
-    // With a limit of one job at a time, the command runs elsewhere only if the worker is avoided.
-    for settings in [&["array=a"][..], &["array=a", "array_limit=1"], &[]] {
+    for settings in [&["array=a"][..], &[]] {
         let mut cluster = Cluster::new(3);
         cluster.submit("a", 12, settings);
         cluster.run(fails_on(&["w0"]));
@@ -122,6 +121,14 @@ fn bad_worker_is_drained_after_three_jobs() {
         let reason = &cluster.state.auto_drains[&worker("w0")].reason;
         assert!(reason.starts_with("3 jobs in a row failed"), "{reason}");
     }
+}
+
+#[test]
+fn array_that_runs_one_job_at_a_time_loses_only_one_to_a_bad_worker() {
+    let mut cluster = Cluster::new(3);
+    cluster.submit("a", 12, &["array=a", "array_limit=1"]);
+    cluster.run(fails_on(&["w0"]));
+    assert_eq!((cluster.drained(), cluster.num_failed()), (vec![], 1));
 }
 
 #[test]
