@@ -96,10 +96,11 @@ fn find_suspect(line: &str) -> Option<(usize, char)> {
             '#' => break,
             '=' => is_in_key = false,
             '"' | '\'' => {
-                if !skip_string(&mut characters, character) {
-                    let rest = (1..).zip(line.chars()).skip(column);
-                    return rest.filter(|(_, other)| is_closing_quote(*other)).last();
+                if skip_string(&mut characters, character) {
+                    continue;
                 }
+                let rest = (1..).zip(line.chars()).skip(column);
+                return rest.filter(|(_, other)| is_closing_quote(*other)).last();
             }
             _ if Lookalike::of(character).is_some() || is_in_key && !character.is_ascii() => {
                 return Some((column, character));
