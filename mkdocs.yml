@@ -110,6 +110,7 @@ nav:
           - Examples: repository/examples/README.md
       - Daily work:
           - Runs and resuming: guides/resume.md
+          - Project layout and Hydra: guides/projects.md
           - Seeds and sweeps: guides/sweeps.md
           - Trackers: guides/trackers.md
           - Check and profile: guides/check.md
@@ -119,6 +120,7 @@ nav:
           - Slurm and SSH: guides/slurm.md
           - Cluster tutorial: getting-started/tutorial.md
           - Submit jobs: guides/submit.md
+          - Shards and spares: guides/sizing.md
           - Monitor jobs: guides/monitoring.md
           - Container images: guides/containers.md
           - Shells and notebooks: guides/interactive.md
@@ -130,6 +132,7 @@ nav:
           - Model parallelism: guides/partitions.md
   - Administration:
       - Set up a cluster: guides/cluster.md
+      - Networks and firewalls: guides/networks.md
       - Access and secrets: guides/security.md
       - Teams and quotas: guides/teams.md
       - Kubernetes: guides/kubernetes.md

@@ -11,7 +11,7 @@
 # MUSTER_KERNELS says: a second run begins with them, and gets further.
 #
 # MUSTER_CHECK_ONLY="gpt2 torch-gpt2-eager" runs these parts alone, each as long as there is time, and
-# MUSTER_CHECK_SECONDS says how long that is altogether [540, and 300 more for replica groups on several GPUs].
+# MUSTER_CHECK_SECONDS says how long that is altogether [540, and 300 more with PyTorch].
 #
 # With MUSTER_CHECK_DEVICE=cpu the small jobs run on processors instead, which tries the script itself
 # where there is no GPU.
@@ -69,7 +69,7 @@ part() {
             failed=1
             ;;
     esac
-    if [ "$status" -ne 0 ] || [ "$name" = groups ]; then
+    if [ "$status" -ne 0 ]; then
         attached="$attached $name"
     fi
     [ "$status" -eq 0 ]
@@ -108,17 +108,11 @@ say "| part | |"
 say "|---|---|"
 
 part doctor 60 "$muster" doctor
-if [ "$device" = cpu ] || python3 -c 'import torch; assert torch.cuda.device_count() > 1' 2>/dev/null; then
+if [ "$device" = cuda ] && python3 -c 'import torch; assert torch.cuda.is_available()' 2>/dev/null; then
     [ -n "${MUSTER_CHECK_SECONDS:-}" ] || budget=$((budget + 300))
-    part groups 300 env NCCL_DEBUG="${NCCL_DEBUG:-WARN}" sh "$root/scripts/gpu-check-groups.sh" "$muster" "$device"
+    part pytorch 600 env PYTHONPATH="$root/python" PYTHON_EXEC=python3 "$muster" doctor --pytorch "$out/pytorch.md"
 else
-    skipped groups "there is no PyTorch that sees two GPUs"
-fi
-if [ "$device" = cpu ] || python3 -c 'import torch; assert torch.cuda.is_available()' 2>/dev/null; then
-    part programs 150 sh "$root/scripts/gpu-check-programs.sh" "$muster" "$device"
-    part speed 150 sh "$root/scripts/gpu-check-speed.sh" "$muster" "$device"
-else
-    skipped "programs and speed" "there is no PyTorch that sees a GPU"
+    skipped pytorch "there is no PyTorch that sees a GPU"
 fi
 part operations 150 "$muster" doctor --compute
 part nccl 60 "$muster" doctor --nccl 2
@@ -267,12 +261,9 @@ if [ "$device" = cuda ]; then
 fi
 train digits-fast "$device" 2 60 --set train.reduction=fast
 
-if [ -f "$out/speed.log" ]; then
-    say ""
-    say "\`speed\`:"
-    say '```'
-    say "$(cat "$out/speed.log")"
-    say '```'
+if [ -f "$out/pytorch.md" ]; then
+    printf '\n' >>"$report"
+    cat "$out/pytorch.md" >>"$report"
 fi
 for log in torch-gpt2-eager torch-gpt2-compile gpt2 gpt2-two gpt2-stages gpt2-two-fast torch-resnet18-eager torch-resnet18-compile resnet18; do
     [ -f "$out/$log.log" ] || continue

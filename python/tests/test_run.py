@@ -21,7 +21,7 @@ from launcher import MUSTER
 from torch import nn
 from torch.utils.data import IterableDataset, TensorDataset
 
-JOB = Path(__file__).parent / "job.py"
+JOB = Path(__file__).parents[1] / "muster/_gpu_check/programs/classifier.py"
 
 
 def state_hashes(output: str) -> set[str]:

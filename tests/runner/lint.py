@@ -25,7 +25,6 @@ MYPY_EXCLUSIONS = (
     "tests/systemd/*",
     "tests/team/*",
     # Older scripts without annotations.
-    "benches/peers/torch_gpu.py",
     "ml/models/testdata/record_torch_families.py",
     "ml/models/testdata/record_torch_step.py",
 )

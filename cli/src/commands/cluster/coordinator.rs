@@ -142,7 +142,8 @@ struct Coordinator {
     #[arg(long, value_name = "HOST:PORT")]
     dashboard: Option<String>,
     /// Run a command or call a webhook on job-ended, job-failed, checkpoint-failed, worker-gone,
-    /// no-spare, disk, spike or all; may be repeated. Test with `muster coordinator test-hooks`
+    /// no-spare, disk, spike, file-lost, machine-kept or all; may be repeated. Test with `muster
+    /// coordinator test-hooks`
     #[arg(long, value_name = "WHEN,...=COMMAND")]
     hook: Vec<Hook>,
     /// Print one JSON line with the address and process id when ready

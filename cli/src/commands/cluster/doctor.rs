@@ -1,6 +1,6 @@
 //! `muster doctor`: checks this machine and suggests a fix for each problem. [`gather`] collects
 //! the [`machine_info`], and [`checks`] evaluates it without any IO. With `--compute`, [`compute`]
-//! also compares GPU results with CPU results.
+//! also compares GPU results with CPU results. With `--pytorch`, [`pytorch`] runs programs instead.
 
 mod access;
 mod checks;
@@ -10,6 +10,7 @@ mod gather;
 mod machine_info;
 #[cfg(feature = "cuda")]
 pub(crate) mod nccl;
+mod pytorch;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -32,7 +33,7 @@ use muster_cluster::Device;
 #[command(
     after_help = "Examples: muster doctor\n          muster doctor --coordinator 10.0.0.1:4600 --peer \
      10.0.0.2:4600 --peer 10.0.0.3:4600\n          muster doctor --json\n          muster doctor \
-     --compute --nccl 2\n\nCUDA's math library (libdevice.10.bc) is loaded from \
+     --compute --nccl 2\n          muster doctor --pytorch\n\nCUDA's math library (libdevice.10.bc) is loaded from \
      $CUDA_PATH/nvvm/libdevice if CUDA_PATH is set, or else from the same subdirectory of \
      /usr/local/cuda, /opt/cuda, /usr/lib/cuda or /usr. To use a copy in a Python package \
      (site-packages/nvidia/...) or another toolkit, set CUDA_PATH to the directory that contains \
@@ -57,6 +58,17 @@ pub(crate) struct Doctor {
     /// there are too few
     #[arg(long, value_name = "RANKS", value_parser = clap::value_parser!(u32).range(1..=64))]
     nccl: Option<u32>,
+    /// Train PyTorch programs on this machine's GPUs, and write a report to this file: their results
+    /// after a kill, and their speed and memory beside DDP's. It works in any build of Muster
+    /// [default: muster-gpu-report.md]
+    #[arg(
+        long,
+        value_name = "FILE",
+        num_args = 0..=1,
+        default_missing_value = "muster-gpu-report.md",
+        conflicts_with_all = ["coordinator", "peer", "compute", "nccl", "json"]
+    )]
+    pytorch: Option<PathBuf>,
     /// Print one JSON object
     #[arg(long)]
     json: bool,
@@ -64,6 +76,9 @@ pub(crate) struct Doctor {
 
 impl Doctor {
     pub(crate) async fn run(self) -> Outcome {
+        if let Some(report) = &self.pytorch {
+            return pytorch::run(report);
+        }
         let folder = state_folder(self.state.as_deref())?;
         let info = gather::gather(&folder, &self.coordinator, &self.peer).await?;
         let mut findings = run_checks(&info);

@@ -12,7 +12,7 @@ mod flags;
 mod groups;
 mod launch;
 mod options;
-pub(super) mod program;
+pub(crate) mod program;
 mod ranks;
 pub(crate) mod submitted;
 mod torchrun;
@@ -46,8 +46,11 @@ use torchrun::{Launchers, Torchrun};
      PET_NNODES. If a rank fails, all ranks restart from the program's own checkpoint. A program \
      that fails before the rendezvous completes is not restarted. Ctrl-C stops all ranks, and a \
      second Ctrl-C stops them immediately. To run a program on a cluster, use \
-     `muster submit -- COMMAND`.\n\nExit code: 0 all ranks exited \
-     with 0, 2 invalid input, 130 interrupted; otherwise the exit code of the failed program."
+     `muster submit -- COMMAND`.\n\nExit codes:\n  0      The job completed, or had already completed.\n  \
+     1      The job failed for another reason than its program's exit, or that exited with 130.\n  \
+     2      The input is invalid.\n  \
+     130    The job was interrupted. Run the same command to resume it.\n  \
+     other  The exit code of the program that failed, or 128 plus the number of its signal."
 )]
 pub(crate) struct Run {
     /// Number of ranks: N, MIN:MAX, cpu, gpu or auto; per node with --nnodes. MIN:MAX makes the job

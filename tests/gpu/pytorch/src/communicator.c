@@ -161,6 +161,11 @@ Communicator *create_communicator(const char *name, int rank, int size) {
         fail("the stand-in has too few communicators or ranks");
     }
     write_uuid(standin_current_gpu(), communicator->uuid);
+    // NCCL takes processes with different values of this variable for different hosts, whose GPUs are never the same.
+    const char *host = getenv("NCCL_HOSTID");
+    for (size_t index = 0; host && host[index]; index++) {
+        communicator->uuid[index % UUID_BYTES] ^= (unsigned char)host[index];
+    }
     pthread_mutex_init(&communicator->lock, NULL);
     pthread_cond_init(&communicator->has_work, NULL);
     pthread_t thread;

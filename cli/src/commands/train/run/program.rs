@@ -93,7 +93,7 @@ fn find(program: &str, folder: &Path) -> Option<PathBuf> {
 }
 
 /// Returns the interpreter for scripts and modules.
-fn python(folder: &Path) -> Result<String, Failure> {
+pub(crate) fn python(folder: &Path) -> Result<String, Failure> {
     let exists = |program: &str| find(program, folder).is_some();
     match std::env::var("PYTHON_EXEC")
         .ok()

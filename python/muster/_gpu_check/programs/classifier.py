@@ -3,13 +3,16 @@
 import hashlib
 import os
 import random
+import sys
 
-import muster
 import numpy as np
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.utils.data import Dataset, TensorDataset
+
+import muster
+from muster._gpu_check.programs.failures import fail_if_planned
 
 torch.manual_seed(3)
 device = os.environ.get("DEVICE", "cpu")
@@ -50,12 +53,15 @@ for step in run.steps(Augmented(), batch_size=16, epochs=5, workers=int(os.envir
         run.log(loss=loss)
         if run.step == 12:
             print("halfway", os.getpid(), flush=True)
+        fail_if_planned("program", run.step)
     optimizer.step()
     schedule.step(run.means["loss"] + run.evaluation.get("validation loss", 0))
 
-optimizer_state = [value for parameter in model.parameters() for _, value in sorted(optimizer.state[parameter].items())]
-state = [*model.parameters(), *model.buffers(), *optimizer_state]
+state = [*model.parameters(), *model.buffers()]
+# A program cannot read the state of a sharded optimizer.
+if "--weights-only" not in sys.argv:
+    state += [value for parameter in model.parameters() for _, value in sorted(optimizer.state[parameter].items())]
 digest = hashlib.sha256(b"".join(torch.as_tensor(value).detach().cpu().numpy().tobytes() for value in state))
 digest.update(repr((run.means, run.evaluation)).encode())
-# test_run.py and scripts/gpu-check-programs.sh match the "bits" prefix.
+# The check and test_run.py match the "bits" prefix.
 print("bits", digest.hexdigest(), optimizer.param_groups[0]["lr"], run.means, run.evaluation, flush=True)
