@@ -47,7 +47,7 @@ use torchrun::{Launchers, Torchrun};
      that fails before the rendezvous completes is not restarted. Ctrl-C stops all ranks, and a \
      second Ctrl-C stops them immediately. To run a program on a cluster, use \
      `muster submit -- COMMAND`.\n\nExit codes:\n  0      The job completed, or had already completed.\n  \
-     1      The job failed for another reason than its program's exit, or that exited with 130.\n  \
+     1      The job failed for another reason, or its program exited with 130.\n  \
      2      The input is invalid.\n  \
      130    The job was interrupted. Run the same command to resume it.\n  \
      other  The exit code of the program that failed, or 128 plus the number of its signal."
