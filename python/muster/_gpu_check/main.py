@@ -52,9 +52,7 @@ def _check_machine(commands: Commands, report: Path) -> int:
         results.append(result)
         # The next check may hang the machine.
         write_report(report, machine, machine_transcript, results)
-    print(
-        f"The results are in {report}. It has addresses and paths of this machine, so read it before you share it."
-    )
+    print(f"The results are in {report}. It has addresses and paths of this machine, so read it before you share it.")
     has_failure = any(result.status == "FAIL" for result in results)
     return _FAILED if has_failure else 0
 

@@ -128,7 +128,7 @@ def prepare(
     is_cuda = device.type == "cuda"
     model, data, per_sample = build(options, device)
     if options.channels_last and options.model == "resnet18":
-        model = model.to(memory_format=torch.channels_last)  # type: ignore[call-overload]
+        model = model.to(memory_format=torch.channels_last)
         data = data[0].to(memory_format=torch.channels_last), data[1]
     groups = [
         {"params": [p for p in model.parameters() if p.dim() >= 2], "weight_decay": 0.1},
