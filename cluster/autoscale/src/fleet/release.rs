@@ -17,6 +17,9 @@ use crate::plan::{Action, Plan};
 /// booted while there was no leader, is about to register.
 const REGISTER_MS: u64 = 60_000;
 
+/// The amount by which a listed age may be too low. It is rounded, and from the provider's clock.
+const AGE_MARGIN_MS: u64 = 60_000;
+
 const SAFE: &str = "it is drained, and its files are safe";
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -153,7 +156,7 @@ impl Fleet {
             return self.destroy(machine, SAFE, plan);
         } else if worker.is_some() {
             format!("it has been offline for {timeout}")
-        } else if seen.restored_ms_ago.is_some_and(|ms| ms <= machine.age_ms) {
+        } else if may_predate_restore(machine, seen) {
             "the backup from which the cluster was restored does not know it".to_owned()
         } else if timers.has_joined {
             "it has joined, but the cluster no longer has a record of it".to_owned()
@@ -192,6 +195,12 @@ impl Fleet {
         plan.decisions
             .push(self.decision(&machine.name, Action::Destroy { id }, reason));
     }
+}
+
+/// Whether a machine may be older than the last restore, so that the cluster may have forgotten it.
+fn may_predate_restore(machine: &Machine, seen: &Observation) -> bool {
+    let max_age_ms = machine.age_ms + AGE_MARGIN_MS;
+    seen.restored_ms_ago.is_some_and(|ms| ms <= max_age_ms)
 }
 
 /// Returns the state of a worker's files, asks for it again, and notes any that keep the machine.

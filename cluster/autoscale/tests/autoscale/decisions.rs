@@ -254,6 +254,9 @@ fn machine_without_a_record_is_kept_unless_it_cannot_have_joined() {
     case.seen.restored_ms_ago = Some(MINUTE_MS);
     case.at_minute(0, &expect![""]);
     case.at_minute(1, &expect!["keep a-c-0: the backup from which the cluster was restored does not know it, and its disk may have the only copy of a file"]);
+    // The provider rounds the age of a machine that was created just before the restore.
+    case.seen.restored_ms_ago = Some(HOUR_MS + 900);
+    case.at_minute(2, &expect!["keep a-c-0: the backup from which the cluster was restored does not know it, and its disk may have the only copy of a file"]);
     case.seen.restored_ms_ago = Some(2 * HOUR_MS);
     case.at_minute(2, &expect!["destroy a-c-0: it did not join within 20m"]);
 }
