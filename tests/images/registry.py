@@ -1,6 +1,9 @@
 """Builds images from this machine's files, and serves them with the reference implementation of a registry."""
 
+import contextlib
 import hashlib
+import http.client
+import http.server
 import io
 import json
 import platform
@@ -10,6 +13,7 @@ import socket
 import subprocess
 import sys
 import tempfile
+import threading
 from pathlib import Path
 from urllib.request import ProxyHandler, Request, build_opener
 
@@ -42,6 +46,34 @@ def start_registry(folder, is_private):
     file.write_text(json.dumps(config))
     with open(folder / f"{address}.log", "w") as log:
         return subprocess.Popen(["docker-registry", "serve", file], stdout=log, stderr=log), address
+
+
+@contextlib.contextmanager
+def unreliable_registry(address):
+    """Yield the address of a proxy for a registry, and an event. While that is set, downloads end halfway."""
+    is_dropping = threading.Event()
+
+    class Handler(http.server.BaseHTTPRequestHandler):
+        def do_GET(self):
+            with contextlib.closing(http.client.HTTPConnection(address)) as connection:
+                connection.request(self.command, self.path, headers=dict(self.headers))
+                reply = connection.getresponse()
+                body = reply.read()
+            self.send_response_only(reply.status)
+            for name, value in reply.getheaders():
+                self.send_header(name, value)
+            self.end_headers()
+            is_cut = is_dropping.is_set() and "/blobs/" in self.path
+            self.wfile.write(body[: len(body) // 2] if is_cut else body)
+
+        do_HEAD = do_GET
+
+    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        try:
+            yield f"127.0.0.1:{server.server_port}", is_dropping
+        finally:
+            server.shutdown()
 
 
 def write_base(root):

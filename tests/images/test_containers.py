@@ -6,7 +6,7 @@ import signal
 
 import pytest
 from machine import UID, wait_until
-from registry import LOGIN, push
+from registry import LOGIN, push, unreliable_registry
 
 SHOW_FILE = ["cat", "/etc/only-in-image"]
 
@@ -65,7 +65,9 @@ def test_job_keeps_its_digest_and_its_image_is_cached_until_the_last_job_is_remo
     assert first in machine.muster("show", "one")
 
     def image_bytes(name):
-        return json.loads(machine.muster("du", "--json", name))["jobs"][0]["image_bytes"]
+        # A notice on standard error may come first.
+        report = machine.muster("du", "--json", name).splitlines()[-1]
+        return json.loads(report)["jobs"][0]["image_bytes"]
 
     share = image_bytes("two")
     machine.muster("rm", "--yes", "one")
@@ -77,6 +79,25 @@ def test_job_keeps_its_digest_and_its_image_is_cached_until_the_last_job_is_remo
     assert second in machine.cached_images() and image_bytes("here") > 1e6
     machine.muster("rm", "--yes", "--local", "here")
     assert second not in machine.cached_images()
+
+
+def test_pull_is_repeated_after_a_dropped_connection(machine):
+    push(machine.registry, "dropped", ["KIND=dropped"])
+    with unreliable_registry(machine.registry) as (address, is_dropping):
+        machine.muster("submit", "--name=dropped", "--hold", f"--image={address}/dropped", "--", *SHOW_FILE)
+        is_dropping.set()
+        machine.muster("release", "dropped")
+        wait_until(lambda: "trying again in" in machine.muster("logs", "dropped"))
+        is_dropping.clear()
+        machine.muster("wait", "dropped")
+    assert "in the image" in machine.muster("logs", "dropped")
+
+
+@pytest.mark.parametrize("variable", ["HF_HOME", "HF_HUB_CACHE"])
+def test_cache_that_does_not_exist_yet_is_writable(machine, image, variable):
+    cache = machine.create_folder(f"outside-{variable}") / "new/cache"
+    machine.muster("run", image, "--", "sh", "-c", f"echo cached > ${variable}/file", **{variable: str(cache)})
+    assert (cache / "file").read_text() == "cached\n"
 
 
 def test_private_registry_takes_credentials_from_secrets(machine):

@@ -57,6 +57,15 @@ def test_replay_runs_in_the_image_and_changes_no_file(machine, image):
     assert (data / "starts").read_text() == "\n"
 
 
+@pytest.mark.parametrize("command", [["check"], ["bench", "--warmup=2", "--steps=2"]])
+def test_check_and_bench_run_in_the_image(machine, image, command):
+    data = machine.create_folder(f"{command[0]}-data")
+    header = "import os; assert os.system('cat /etc/only-in-image > written; echo > /data/written') == 0\n"
+    (machine.project / "checked.py").write_text(header + QUICKSTART)
+    machine.muster(*command, image, f"--mount={data}:/data", "checked.py", "model.safetensors")
+    assert [path.name for path in [*machine.project.iterdir(), *data.iterdir()]] == ["checked.py"]
+
+
 def test_stacks_show_the_program_but_not_the_runtime(machine, image):
     source = "import time\nimport torch\ndef wait_here():\n    print('awake')\n    time.sleep(600)\nwait_here()"
     (machine.project / "stuck.py").write_text(source)

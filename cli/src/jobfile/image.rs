@@ -25,6 +25,11 @@ impl ImageOptions {
         self.image.is_some()
     }
 
+    /// Iterates over the paths of this machine that are mounted in the image.
+    pub(crate) fn mounted_paths(&self) -> impl Iterator<Item = String> {
+        self.mount.iter().map(|it| it.source.display().to_string())
+    }
+
     /// Returns these options for another `muster run`.
     pub(crate) fn to_arguments(&self) -> Vec<String> {
         let image = self.image.iter().map(|image| format!("--image={image}"));

@@ -114,8 +114,15 @@ impl Trials {
             ))
         })?;
         writable.push(folder.path().to_owned());
+        // Landlock would keep the container runtime from mounting anything.
+        let guard = if image.is_set() {
+            WriteGuard::Container
+        } else {
+            WriteGuard::Landlock
+        };
+        let words = Vec::from_iter(program.iter().cloned().chain(image.mounted_paths()));
         Ok(Self {
-            sandbox: Sandbox::new(&program_folder, &program, &writable, WriteGuard::Landlock)?,
+            sandbox: Sandbox::new(&program_folder, &words, &writable, guard)?,
             name,
             plan_variable,
             program,
