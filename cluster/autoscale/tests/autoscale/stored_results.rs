@@ -27,6 +27,9 @@ use crate::{HOUR_MS, MINUTE_MS};
 const TICK_MS: u64 = 5_000;
 const FAULTS_END_MS: u64 = HOUR_MS;
 const END_MS: u64 = FAULTS_END_MS + 40 * MINUTE_MS;
+const MAX_END_MS: u64 = 6 * HOUR_MS;
+/// The time within which a machine must be released or reported after its last job.
+const RELEASE_MS: u64 = 15 * MINUTE_MS;
 
 /// A fault of an earlier release, which the simulation must find.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -119,6 +122,10 @@ impl World {
         }
     }
 
+    fn num_open_jobs(&self) -> usize {
+        self.leader.core.state().open_jobs().count()
+    }
+
     /// Returns true once in `odds` calls, while faults last.
     fn occurs(&mut self, event: &'static str, odds: u64) -> bool {
         let occurs = self.now_ms < FAULTS_END_MS && self.rng.below(odds) == 0;
@@ -148,8 +155,14 @@ fn run(seeds: Range<u64>, bug: PlantedBug) -> BTreeMap<&'static str, u64> {
     let mut totals = BTreeMap::new();
     for seed in seeds {
         let mut world = World::new(seed, bug);
-        while world.now_ms < END_MS {
+        // If most of the pool's machines are kept, the others take longer to finish the queue.
+        let mut end_ms = END_MS;
+        while world.now_ms < end_ms.min(MAX_END_MS) {
+            let num_jobs = world.num_open_jobs();
             world.tick();
+            if world.num_open_jobs() < num_jobs || world.machines.iter().any(Machine::has_rank) {
+                end_ms = end_ms.max(world.now_ms + RELEASE_MS);
+            }
         }
         world.check_alerts();
         for (event, count) in world.counts {

@@ -31,6 +31,10 @@ pub(super) struct Machine {
 }
 
 impl Machine {
+    pub(super) fn has_rank(&self) -> bool {
+        self.rank.is_some()
+    }
+
     /// Restarts the worker after the restore of a backup from `backup_ms`.
     pub(super) fn lose_leader(&mut self, backup_ms: u64) {
         self.session = None;

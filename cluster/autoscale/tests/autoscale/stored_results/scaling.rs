@@ -55,9 +55,10 @@ impl World {
             .clone();
         let left = self.machines.iter().filter(|it| it.exists);
         for name in Vec::from_iter(left.map(|it| it.name.clone())) {
+            let worker = self.observe().workers.remove(&name);
             self.require(
                 kept.contains_key(&name),
-                &format!("{name} stays without an alert"),
+                &format!("{name} stays without an alert: {worker:?}"),
             );
             self.count("kept");
         }
