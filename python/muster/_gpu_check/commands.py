@@ -9,7 +9,7 @@ from pathlib import Path
 
 PROGRAMS = Path(__file__).with_name("programs")
 
-# The longest command takes about a minute.
+# A command that takes longer counts as hanging.
 _TIMEOUT_S = 300
 _STOP_TIMEOUT_S = 20
 
