@@ -152,20 +152,59 @@ fn plain_command_is_not_described_as_training() {
 
 #[test]
 fn ctrl_z_says_that_training_continues() {
+    check_ctrl_z(|_, command| command, |pid| pid);
+}
+
+/// There, the IDs of the session and the process group are 0.
+#[test]
+fn ctrl_z_works_in_a_pid_namespace() {
+    let in_namespace = || {
+        let mut command = Command::new("unshare");
+        command.args("--user --map-root-user --pid --fork --kill-child --mount-proc".split(' '));
+        command
+    };
+    let probe = in_namespace().arg("true").status();
+    if !probe.is_ok_and(|status| status.success()) {
+        eprintln!("SKIPPED: process namespaces are unavailable");
+        return;
+    }
+    let wrap = |sandbox: &Sandbox, command: Command| {
+        let mut wrapped = in_namespace();
+        // Process 1 cannot suspend itself, so a shell takes that place.
+        wrapped.args(["sh", "-c", r#""$@"; exit"#, "sh", BINARY]);
+        wrapped.args(command.get_args()).current_dir(sandbox.path());
+        for (name, value) in command.get_envs() {
+            match value {
+                Some(value) => wrapped.env(name, value),
+                None => wrapped.env_remove(name),
+            };
+        }
+        wrapped
+    };
+    check_ctrl_z(wrap, |unshare| only_child(only_child(unshare)));
+}
+
+fn only_child(pid: u32) -> u32 {
+    let children = fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).unwrap();
+    children.trim().parse().unwrap()
+}
+
+/// `find_muster` gets the ID of the process that was started, and returns that of `muster train`.
+fn check_ctrl_z(wrap: impl Fn(&Sandbox, Command) -> Command, find_muster: impl Fn(u32) -> u32) {
     let sandbox = Sandbox::new(BINARY);
     let failpoints = Failpoints::new();
     let pause = failpoints.pause_at(0, 10);
     let later = failpoints.pause_at(0, 30);
-    let mut command = train(&sandbox, "--nproc=1 --set=train.steps=40", &failpoints);
-    let session = Session::start(&sandbox, "run", &mut command);
+    let command = train(&sandbox, "--nproc=1 --set=train.steps=40", &failpoints);
+    let session = Session::start(&sandbox, "run", &mut wrap(&sandbox, command));
     let paused_rank = pause.wait("the rank to finish step 10", TIMEOUT);
-    let pid = session.child.id();
+    let pid = find_muster(session.child.id());
     sandbox.kill(pid, Signal::TSTP);
+    session.wait_for("training continues after Ctrl-Z; to stop it, run `fg`");
     eventually(TIMEOUT, "the command to be suspended", || {
         let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
         status.contains("(stopped)").then_some(())
     });
-    session.wait_for("training continues after Ctrl-Z; to stop it, run `fg`");
     drop(paused_rank);
     drop(later.wait("training to continue", TIMEOUT));
     sandbox.kill(pid, Signal::CONT);

@@ -5,7 +5,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use muster_runs::failure::Failure;
 use muster_runs::notice::{self, Notice};
-use rustix::process::{Signal, getpgrp, getpid, getsid, kill_process};
+use nix::unistd::{getpgrp, getsid};
+use rustix::process::{Signal, getpid, kill_process};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::signals::is_ignored;
@@ -31,7 +32,7 @@ pub fn explain_ctrl_z() -> Result<(), Failure> {
 fn suspend() {
     // No shell can continue the group of a session's leader, as under `ssh -t`. The kernel's
     // default is to ignore Ctrl-Z there too.
-    if getsid(None).is_ok_and(|session| session == getpgrp()) {
+    if is_in_session_leaders_group() {
         notice::send(Notice::RunWarning(
             "training continues after Ctrl-Z; press Ctrl-C to stop it",
         ));
@@ -42,4 +43,9 @@ fn suspend() {
     ));
     // The handler has replaced the default action, for which the shell is waiting.
     let _ = kill_process(getpid(), Signal::STOP);
+}
+
+fn is_in_session_leaders_group() -> bool {
+    // An ID is 0 if its leader is outside this PID namespace, which rustix's `Pid` cannot hold.
+    getsid(None).is_ok_and(|session| session.as_raw() != 0 && session == getpgrp())
 }

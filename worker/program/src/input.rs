@@ -41,7 +41,10 @@ impl SharedInput {
     /// Returns an error if a file or a thread cannot be created.
     pub fn new() -> io::Result<Option<Self>> {
         let foreground = rustix::termios::tcgetpgrp(io::stdin());
-        if foreground.is_ok_and(|group| group != rustix::process::getpgrp()) {
+        // This is 0 if the group's leader is outside this PID namespace, which rustix's `Pid`
+        // cannot hold.
+        let own_group = nix::unistd::getpgrp().as_raw();
+        if foreground.is_ok_and(|group| group.as_raw_pid() != own_group) {
             return Ok(None);
         }
         let prompts = memfd_create("muster-prompts", MemfdFlags::CLOEXEC)?.into();

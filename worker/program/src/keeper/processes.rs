@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::fs;
 use std::path::Path;
 
-use rustix::process::{Pid, Signal, WaitOptions, getpgid, getpid, kill_process, waitpid};
+use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process, waitpid};
 
 /// Bounds the search for a handler in a program that creates orphans all the time.
 const MAX_SEARCH_ROUNDS: usize = 16;
@@ -66,7 +66,7 @@ pub(super) fn group_handles(keeper: Pid, group: Pid, signal: i32) -> bool {
 /// children of wrappers such as shell scripts. It skips the children of a Python process, because
 /// PyTorch's data loaders handle SIGTERM even if their script does not.
 fn tree_handles(process: Pid, group: Pid, signal: i32) -> bool {
-    if getpgid(Some(process)) == Ok(group) {
+    if is_in_group(process, group) {
         let folder = format!("/proc/{}", process.as_raw_pid());
         let status = fs::read(format!("{folder}/status")).unwrap_or_default();
         if has_handler(&String::from_utf8_lossy(&status), signal) {
@@ -78,6 +78,13 @@ fn tree_handles(process: Pid, group: Pid, signal: i32) -> bool {
         }
     }
     (children(process).into_iter()).any(|child| tree_handles(child, group, signal))
+}
+
+fn is_in_group(process: Pid, group: Pid) -> bool {
+    // The result is 0 if the group's leader is outside this PID namespace, which rustix's `Pid`
+    // cannot hold.
+    let process = nix::unistd::Pid::from_raw(process.as_raw_pid());
+    nix::unistd::getpgid(Some(process)).is_ok_and(|found| found.as_raw() == group.as_raw_pid())
 }
 
 /// Whether a file has the name of a Python interpreter, such as `python3.12`.
