@@ -47,3 +47,21 @@ impl Default for Timeouts {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn collective_waits_for_20_steps_and_at_least_600_detection_periods() {
+        const SECOND_US: u32 = 1_000_000;
+        let default = Timeouts::default();
+        assert_eq!(default.collective_timeout_ms(SECOND_US), 600_000);
+        assert_eq!(default.collective_timeout_ms(60 * SECOND_US), 1_200_000);
+        let quick = Timeouts {
+            detect_ms: 100,
+            ..default
+        };
+        assert_eq!(quick.collective_timeout_ms(SECOND_US), 60_000);
+    }
+}

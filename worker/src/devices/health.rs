@@ -29,7 +29,10 @@ const RESET_REQUIRED: &str = "the GPU must be reset";
 /// Describes an Xid error if it means that the GPU is faulty, according to NVIDIA's Xid catalog.
 /// Other Xids are informational, or an application can cause them on any GPU, such as 13 (graphics
 /// engine exception), 31 (page fault), 43 (stopped processing) and 109 (context switch timeout).
-fn describe_xid(xid: u64, device: &Device<'_>) -> Option<String> {
+fn describe_xid(
+    xid: u64,
+    recovery_action: impl FnOnce() -> Option<&'static str>,
+) -> Option<String> {
     let description = match xid {
         48 | 94 | 95 | 140 => ECC_ERROR,
         62 => "internal micro-controller halt",
@@ -40,7 +43,7 @@ fn describe_xid(xid: u64, device: &Device<'_>) -> Option<String> {
         143 => "GPU initialization error",
         46 | 110 | 136 | 155 | 156 | 158 => RESET_REQUIRED,
         // These NVLink 5 errors may be recoverable, and 154 only announces a recovery action.
-        144..=150 | 154 => recovery_action(device)?,
+        144..=150 | 154 => recovery_action()?,
         _ => return None,
     };
     Some(format!("{description} (Xid {xid})"))
@@ -141,13 +144,15 @@ impl<'a> WatchedGpu<'a> {
         let pending = pending.filter(|event| self.parent.is_none() || !is_instance_error(event));
         let gpu = self.parent.as_ref().unwrap_or(&self.device);
         let faults = pending.filter_map(|event| match event.event_data {
-            Some(XidError::Value(xid)) => describe_xid(xid, gpu).or_else(|| {
-                tracing::warn!(
-                    "GPU {} reported Xid {xid}, and stays in service",
-                    self.index
-                );
-                None
-            }),
+            Some(XidError::Value(xid)) => {
+                describe_xid(xid, || recovery_action(gpu)).or_else(|| {
+                    tracing::warn!(
+                        "GPU {} reported Xid {xid}, and stays in service",
+                        self.index
+                    );
+                    None
+                })
+            }
             _ => (event.event_type.contains(EventTypes::DOUBLE_BIT_ECC_ERROR))
                 .then(|| ECC_ERROR.to_owned()),
         });
@@ -176,4 +181,25 @@ fn is_instance_error(event: &EventData<'_>) -> bool {
 fn count_ecc_errors(device: &Device<'_>) -> Option<u64> {
     let count = device.total_ecc_errors(MemoryError::Uncorrected, EccCounter::Volatile);
     count.ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn fatal_xids(recovery_action: Option<&'static str>) -> Vec<u64> {
+        let is_fatal = |xid: &u64| describe_xid(*xid, || recovery_action).is_some();
+        (0..1000).filter(is_fatal).collect()
+    }
+
+    #[test]
+    fn fatal_xids_are_those_of_the_manual() {
+        let always = [
+            46, 48, 62, 64, 74, 79, 94, 95, 110, 119, 120, 136, 140, 143, 155, 156, 158,
+        ];
+        assert_eq!(fatal_xids(None), always);
+        let mut after_request = fatal_xids(Some(RESET_REQUIRED));
+        after_request.retain(|xid| !always.contains(xid));
+        assert_eq!(after_request, [144, 145, 146, 147, 148, 149, 150, 154]);
+    }
 }

@@ -4,7 +4,10 @@
 //! The tests count the job's worlds and standbys (replacement processes waiting to join) to see
 //! where the leader tries again.
 
+use muster_cluster::ids::{Generation, Step};
+
 use super::*;
+use crate::ranks::WorldTracker;
 
 const OOM_REASON: &str = "the ranks on worker a reached its memory limit of 560 MB";
 
@@ -151,4 +154,21 @@ fn job_waits_for_a_full_disk_without_using_up_its_attempts() {
         harness.advance(3_000, &sessions);
         ranks = start_world_on(&mut harness, sessions);
     }
+}
+
+#[test]
+fn machine_is_given_up_only_after_a_second_kill_within_100_steps() {
+    let is_given_up_at = |second_step: u64| {
+        let mut tracker = WorldTracker::default();
+        tracker.observed.progressed = true;
+        for (generation, step) in [(1, 7), (2, second_step)] {
+            assert!(tracker.observed.unusable_hosts.is_empty());
+            tracker.observed.generation = Generation(generation);
+            tracker.observed.applied_steps = Some(Step(step));
+            tracker.record_host_failure("a", OOM_REASON.to_owned(), false);
+        }
+        tracker.observed.unusable_hosts.contains_key("a")
+    };
+    assert!(is_given_up_at(106));
+    assert!(!is_given_up_at(107));
 }
