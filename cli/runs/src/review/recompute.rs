@@ -52,12 +52,16 @@ pub(super) async fn recompute(job: &JobRecord, spec: &JobSpec) -> Result<Finding
     } else {
         1
     };
-    notice::status(&format!(
-        "job {} has finished; recomputing step {} to see whether your changes affect training",
-        job.name,
-        start + 1
-    ));
     let steps = start + 1..=last_step.min(start + num_steps);
+    let recomputed = if steps.start() == steps.end() {
+        format!("step {}", steps.start())
+    } else {
+        format!("steps {} to {}", steps.start(), steps.end())
+    };
+    notice::status(&format!(
+        "job {} has finished; recomputing {recomputed} to see whether your changes affect training",
+        job.name
+    ));
     let (replayed, failure) = Box::pin(try_steps(job, spec, steps)).await?;
     let new_length = replayed.last.and_then(|it| known_length(it.total_steps));
     let is_extended = match length.zip(new_length) {

@@ -48,7 +48,8 @@ impl MissingReplicas {
             format!(
                 "steps take about twice as long, because the job has {} for its {num_shards} \
                  shards, so a {noun} computes two; add a machine, keep a spare ready \
-                 (workers.spares), or give a new job several shards per {noun} ({shards_setting})",
+                 (workers.spares, in a job file), or give a new job several shards per {noun} \
+                 ({shards_setting})",
                 format_count(current.into(), noun)
             )
         })
