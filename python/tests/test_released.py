@@ -34,6 +34,10 @@ class FifthReleaseTest(SecondReleaseTest):
     recording = RECORDINGS / "0.5.0"
 
 
+class SixthReleaseTest(SecondReleaseTest):
+    recording = RECORDINGS / "0.6.0"
+
+
 class ProgramTest(ReleasedTest):
     def assert_replays(self, folder: str, job: str, events: list[Json], step: int, *options: str) -> None:
         """Check that a replay of the steps since the last checkpoint ends with the recorded samples and loss."""

@@ -34,6 +34,7 @@ const RECORDED_ADDRESS: &str = "127.0.0.1:4611";
 const THIRD_RELEASE: &str = "97a48961";
 const FOURTH_RELEASE: &str = "35e5dfb1";
 const FIFTH_RELEASE: &str = "0.5.0";
+const SIXTH_RELEASE: &str = "0.6.0";
 
 const RECORDINGS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/released");
 
@@ -120,7 +121,13 @@ fn every_recorded_key_of_a_program_job_is_known() {
         .output()
         .unwrap();
     let current_keys = keys(&String::from_utf8(output.stdout).unwrap());
-    for release in ["3d7cfbf", THIRD_RELEASE, FOURTH_RELEASE, FIFTH_RELEASE] {
+    for release in [
+        "3d7cfbf",
+        THIRD_RELEASE,
+        FOURTH_RELEASE,
+        FIFTH_RELEASE,
+        SIXTH_RELEASE,
+    ] {
         let reference = format!("{RECORDINGS}/{release}/program-reference.toml");
         let recorded = keys(&fs::read_to_string(reference).unwrap());
         assert!(recorded.contains("program.command"), "{recorded:?}");

@@ -1,11 +1,17 @@
-//! Models that read their data with parser version 3 (the fourth release) or 4 (the fifth).
+//! Models that read their data with parser version 3 (the fourth release), 4 (the fifth) or 5 (the
+//! sixth).
 
 use serde_json::Value;
 
 use super::models::{StoppedJob, sandbox_with_recorded_state, unpack_models};
-use super::{FIFTH_RELEASE, FOURTH_RELEASE, RECORDED_DIR, distance, json_lines};
+use super::{FIFTH_RELEASE, FOURTH_RELEASE, RECORDED_DIR, SIXTH_RELEASE, distance, json_lines};
 
-const JOBS: [&str; 3] = ["sales", "meters", "scans"];
+/// Each release with its recorded jobs.
+const RELEASES: [(&str, &[&str]); 3] = [
+    (FOURTH_RELEASE, &["sales", "meters", "scans"]),
+    (FIFTH_RELEASE, &["sales", "meters", "scans"]),
+    (SIXTH_RELEASE, &["sales", "meters", "scans", "parts"]),
+];
 
 fn stopped_job(release: &str, name: &str) -> StoppedJob {
     StoppedJob::new(release, name, &format!("parser/{name}.toml"), &[])
@@ -23,10 +29,10 @@ fn assert_same_prediction(row: &Value, expected: &Value) {
     }
 }
 
-fn assert_recorded_predictions(release: &str) {
+fn assert_recorded_predictions(release: &str, jobs: &[&str]) {
     let _unpacked = unpack_models(release);
     let sandbox = sandbox_with_recorded_state();
-    for name in JOBS {
+    for &name in jobs {
         let recorded = stopped_job(release, name).recorded;
         let data = recorded["data"].as_str().unwrap();
         let expected = recorded["predictions"].as_array().unwrap();
@@ -47,10 +53,10 @@ fn assert_recorded_predictions(release: &str) {
     }
 }
 
-fn assert_runs_resume(release: &str) {
+fn assert_runs_resume(release: &str, jobs: &[&str]) {
     let _unpacked = unpack_models(release);
     let sandbox = sandbox_with_recorded_state();
-    for name in JOBS {
+    for &name in jobs {
         let job = stopped_job(release, name);
         let outcome = job.train(&sandbox).start().finish();
         outcome.assert_completed(&sandbox, name);
@@ -60,12 +66,14 @@ fn assert_runs_resume(release: &str) {
 
 #[test]
 fn stored_and_exported_models_give_the_recorded_predictions() {
-    assert_recorded_predictions(FOURTH_RELEASE);
-    assert_recorded_predictions(FIFTH_RELEASE);
+    for (release, jobs) in RELEASES {
+        assert_recorded_predictions(release, jobs);
+    }
 }
 
 #[test]
 fn interrupted_runs_resume() {
-    assert_runs_resume(FOURTH_RELEASE);
-    assert_runs_resume(FIFTH_RELEASE);
+    for (release, jobs) in RELEASES {
+        assert_runs_resume(release, jobs);
+    }
 }

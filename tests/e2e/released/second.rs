@@ -38,6 +38,11 @@ macro_rules! test_each_release {
             fn release_5() {
                 super::$test(crate::released::FIFTH_RELEASE);
             }
+
+            #[test]
+            fn release_6() {
+                super::$test(crate::released::SIXTH_RELEASE);
+            }
         }
     )+};
 }
