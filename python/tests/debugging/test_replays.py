@@ -3,7 +3,10 @@
 import random
 import shutil
 import sys
+import tempfile
+from pathlib import Path
 
+import gpu_standin
 import pytest
 from replay_case import TESTS, ReplayCase
 
@@ -53,13 +56,26 @@ class ReplaysTest(ReplayCase):
         self.assertIn(str(samples[32:]), output)
         self.assertIn("bitwise identical", output)
 
-    def test_trainers_in_a_group(self):
-        for name in ("fsdp_lightning.py", "fsdp_transformers.py"):
-            with self.subTest(name):
-                script = TESTS / "groups" / name, "muster"
-                self.train("--nproc=2", "--group-size=2", "--shards=2", script=script, dropout=0.1)
-                self.assertIn("training_step()", self.replay(3, "--pdb", "--shard=1", typed="c\n"))
-                self.assert_exact(6)
+    def assert_trainer_in_a_group_replays(self, name, python=None):
+        script = TESTS / "groups" / name, "muster"
+        self.train("--nproc=2", "--group-size=2", "--shards=2", script=script, python=python, dropout=0.1)
+        self.assertIn("training_step()", self.replay(3, "--pdb", "--shard=1", typed="c\n"))
+        self.assert_exact(6)
+
+    def test_lightning_in_a_group(self):
+        self.assert_trainer_in_a_group_replays("fsdp_lightning.py")
+
+    def test_transformers_in_a_group(self):
+        # Transformers enables FSDP only on GPUs.
+        machine = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        variables = gpu_standin.variables(machine)
+        # The debugger would take the stand-in's kernels for the user's code unless they are installed.
+        packages = machine / "site-packages"
+        packages.mkdir()
+        (packages / "gpu_standin").symlink_to(Path(gpu_standin.__file__).parent)
+        path = f"{packages}:{self.environment['PYTHONPATH']}:{variables['PYTHONPATH']}"
+        self.environment |= variables | {"PYTHONPATH": path}
+        self.assert_trainer_in_a_group_replays("fsdp_transformers.py", python=sys.executable)
 
     def test_adapters_stop_in_the_users_code(self):
         shutil.copytree(EXAMPLES / "digits", self.directory / "digits")

@@ -9,7 +9,7 @@ from types import ModuleType
 
 from . import library
 
-_REPOSITORY = os.path.abspath(os.path.join(__file__, "../../../../.."))
+_REPOSITORY = os.path.realpath(os.path.join(__file__, "../../../../.."))
 _IMPORT_HOOKS = os.path.join(_REPOSITORY, "python/boot/_muster_startup/imports.py")
 
 when_imported = runpy.run_path(_IMPORT_HOOKS)["when_imported"]
