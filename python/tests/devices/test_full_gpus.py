@@ -9,7 +9,8 @@ from gpu_case import GpuCase, kill
 NO_MASTER_WEIGHTS = "--set=train.master_weights=false"
 OFFLOADING = "those are summed in host memory"
 
-# After its second step, each process may reserve only 3% more than it has so far.
+# After its second step, each process may reserve only 3% more than it has so far. A replica group gets that limit
+# one step earlier, because it decides during its second step whether it has room for an overlap.
 FULL_LOOP = """
     dtype = getattr(torch, os.environ.get("DTYPE", "float32"))
     is_in_group = "MUSTER_GROUP" in os.environ
@@ -29,7 +30,7 @@ FULL_LOOP = """
             kill_point("forward", run.step + 1)
             model(rows.to("cuda", dtype)).float().square().mean().backward()
         optimizer.step()
-        if run.step == 1:
+        if run.step == (0 if is_in_group else 1):
             limit = 1.03 * torch.cuda.max_memory_reserved()
             torch.cuda.set_per_process_memory_fraction(limit / torch.cuda.mem_get_info()[1])
     if run.is_first:
