@@ -144,7 +144,7 @@ class SurvivorTest(FirstNodeCase):
         site.wait_until(lambda: 8 in computed_steps(site))
         second.reconnect()
         (site.folder / "hold-8").unlink()
-        self.assertEqual(first.wait(), 0, site.logs())
+        self.assertEqual((first.wait(), second.wait()), (0, 0), site.logs())
         self.assertEqual(saved_files(site), [])
 
     @pytest.mark.full

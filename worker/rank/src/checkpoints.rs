@@ -38,7 +38,7 @@ use file_stores::FileStores;
 use folder::Folder;
 pub use folder::folder_of;
 use launcher::Launcher;
-pub(crate) use rescue::watch_first_node;
+pub(crate) use rescue::{is_state_superseded, watch_first_node};
 pub use server::{CHECKPOINT_SERVER_ENV_VAR, CheckpointServer};
 pub(crate) use store::CheckpointStore;
 

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::Duration;
 
+use crate::checkpoints;
 use crate::shared::Shared;
 
 /// The interval at which a leaving rank checks whether its grace period has expired.
@@ -20,6 +21,10 @@ pub fn leave() {
     let Some(shared) = rank else {
         std::process::exit(0);
     };
+    if checkpoints::is_state_superseded(&shared) {
+        tracing::info!("the job has a newer checkpoint than this rank's state");
+        std::process::exit(0);
+    }
     let now = shared.now();
     let mut grace = shared.update(|control| control.leave(now));
     loop {

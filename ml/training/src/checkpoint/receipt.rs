@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use muster_cluster::ids::{History, JobName, Step};
+use muster_cluster::ids::{Generation, History, JobName, Step};
 use muster_cluster::state::{FileRef, Manifest};
 use muster_storage::{Object, Store};
 use serde::{Deserialize, Serialize};
@@ -102,6 +102,13 @@ impl Receipts {
         let assembled = self.assemble(|_| true, |_, _| true);
         let mut all = self.described.iter().chain(&assembled);
         all.any(|it| (it.manifest.history, it.manifest.step) >= (history, step))
+    }
+
+    /// Whether a later generation has trained on from this state, and has committed a checkpoint.
+    #[must_use]
+    pub fn is_superseded(&self, history: History, generation: Generation, step: Step) -> bool {
+        let mut manifests = self.described.iter().map(|it| &it.manifest);
+        manifests.any(|it| it.history == history && it.generation > generation && it.step > step)
     }
 
     /// Returns the newest checkpoint that the accepted receipts make up from intact files, if it is

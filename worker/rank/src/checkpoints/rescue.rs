@@ -5,12 +5,12 @@ use std::fs::{self, File};
 use std::io::{self, Read as _};
 use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::thread;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use muster_cluster::error_chain;
-use muster_cluster::ids::{History, Step};
+use muster_cluster::ids::{Generation, History, Step};
 use muster_cluster::job::JobSpec;
 use muster_cluster::segments::{NUM_SEGMENTS, optimizer_hash};
 use muster_cluster::state::Provenance;
@@ -34,6 +34,9 @@ const LOST_AFTER: Duration = Duration::from_secs(5);
 
 /// The longest pause between attempts. It must let the grace period of a leaving rank expire.
 const MAX_BACKOFF: Duration = Duration::from_secs(16);
+
+/// The folder in which this process has found or saved its state without a coordinator.
+static RESCUE_FOLDER: OnceLock<PathBuf> = OnceLock::new();
 
 struct Rescuer {
     shared: Arc<Shared>,
@@ -63,6 +66,19 @@ pub(crate) fn watch_first_node(
     let thread = thread::Builder::new().name("rescue".to_owned());
     let spawned = thread.spawn(move || rescuer.run(coordinator)).map(drop);
     spawned.map_err(|error| RankError::Fault(format!("cannot spawn the rescue thread: {error}")))
+}
+
+/// Whether the run went on without this rank while it was cut off. Saving the rank's state would then
+/// leave files that no later commit may remove, because the run may have finished.
+pub(crate) fn is_state_superseded(shared: &Shared) -> bool {
+    let Some(folder) = RESCUE_FOLDER.get() else {
+        return false;
+    };
+    let key = shared.key();
+    let history = History(key.history);
+    let generation = Generation(key.generation);
+    let step = Step(shared.update(|control| control.machine().step()));
+    Receipts::read(folder).is_ok_and(|it| it.is_superseded(history, generation, step))
 }
 
 impl Rescuer {
@@ -105,6 +121,7 @@ impl Rescuer {
             }
         }
         tracing::info!("the first node does not answer; step {step} is saved for the next start");
+        RESCUE_FOLDER.get_or_init(|| self.folder.clone());
         Ok(Rescue::Complete(step))
     }
 

@@ -2,7 +2,6 @@
 
 use std::fs;
 
-use muster_cluster::ids::Generation;
 use muster_cluster::job::Table;
 use muster_cluster::retirement::Commits;
 use muster_cluster::state::Provenance;
@@ -101,4 +100,21 @@ fn recorded_receipt_of_version_1_is_read() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/receipts");
     let receipts = Receipts::read(&folder).unwrap();
     assert!(receipts.has_reached(History(1), Step(5)));
+}
+
+#[test]
+fn state_is_superseded_only_by_a_later_commit_of_a_later_generation() {
+    let folder = tempfile::tempdir().unwrap();
+    let folder = folder.path();
+    let is_superseded = |history, generation, step| {
+        let receipts = Receipts::read(folder).unwrap();
+        receipts.is_superseded(History(history), Generation(generation), Step(step))
+    };
+    let later = save(folder, 1, 8, &[0, 1]);
+    assert!(!is_superseded(1, 0, 7), "a receipt is not a commit");
+    describe(folder, &later.checkpoint).unwrap();
+    assert!(is_superseded(1, 0, 7));
+    assert!(!is_superseded(1, 0, 8));
+    assert!(!is_superseded(1, 1, 7));
+    assert!(!is_superseded(2, 0, 7));
 }
