@@ -4,17 +4,22 @@ import json
 import os
 import shutil
 import subprocess
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
+import torch
 from warm_python import warm_python
 
 BOOT = Path(__file__).resolve().parents[1] / "boot"
 
-HEADER = """\
-import os, sys, torch, torch.distributed as dist, torch.distributed.nn, torch.distributed._functional_collectives
+HAS_FUNCTIONAL_COLLECTIVES = find_spec("torch.distributed._functional_collectives") is not None
+FUNCTIONAL_IMPORT = ", torch.distributed._functional_collectives" if HAS_FUNCTIONAL_COLLECTIVES else ""
+
+HEADER = f"""\
+import os, sys, torch, torch.distributed as dist, torch.distributed.nn{FUNCTIONAL_IMPORT}
 view = sys.modules["_muster_startup.process_view"].view
-def in_framework(expression): return eval(expression, {"__name__": "accelerate.state", "os": os, "dist": dist})
+def in_framework(expression): return eval(expression, dict(__name__="accelerate.state", os=os, dist=dist))
 """
 
 
@@ -74,7 +79,11 @@ print(os.environ["WORLD_SIZE"], *(copy["WORLD_SIZE"] for copy in copies))
         ("dist.all_reduce(x)", "torch.distributed.all_reduce"),
         ("dist.nn.all_gather(x)", "torch.distributed.all_gather"),
         ("dist.all_gather_object([None] * 4, 1)", "torch.distributed.all_gather_object"),
-        ("dist._functional_collectives.all_reduce(x, 'sum', dist.group.WORLD)", "torch.distributed.all_reduce"),
+        pytest.param(
+            "dist._functional_collectives.all_reduce(x, 'sum', dist.group.WORLD)",
+            "torch.distributed.all_reduce",
+            marks=pytest.mark.skipif(not HAS_FUNCTIONAL_COLLECTIVES, reason="no functional collectives"),
+        ),
         ("dist.broadcast(x, 0)", "torch.distributed.broadcast"),
         ("dist.new_group([0, 1])", "torch.distributed.new_group"),
         ("torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))", "DistributedDataParallel"),
@@ -86,6 +95,7 @@ def test_collective_is_refused_with_its_line_even_if_errors_are_caught(run, call
     assert "muster run --torchrun" in output
 
 
+@pytest.mark.skipif(torch.__version__ < "2", reason="gloo has no all_gather_into_tensor")
 def test_collectives_of_one_process_equal_those_of_gloo(run):
     code = """
 if "REAL" in os.environ:

@@ -126,6 +126,7 @@ class LocalTest(RepetitionCase):
         self.assertIn("the environment variable EPOCHS, run.sh changed", self.muster(*command, EPOCHS="2"))
 
     @pytest.mark.full
+    @pytest.mark.skipif(not hasattr(torch, "compile"), reason="no torch.compile")
     def test_compiled_code_that_reads_a_variable_has_no_graph_break(self):
         compiled = "torch.compile(lambda x: x * float(os.environ.get('SCALE', 1)), backend='eager', fullgraph=True)"
         self.edit("train.py", "curve = []", f"curve = []\nscale = {compiled}")

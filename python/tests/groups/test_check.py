@@ -69,9 +69,15 @@ class CheckTest(GroupTest):
         self.assertEqual(scenarios["ranks"]["result"], "skipped")
         self.assertIn("the loss is a sum over samples", scenarios["one_shard"]["cause"])
 
+    def assert_trainer_passes(self, case):
+        scenarios = self.check(script=[HERE / case.SCRIPT, "muster", '{"dropout": 0.1}'], modules=case.MODULES)
+        self.assertEqual([scenarios[name]["result"] for name in ("ranks", "kills", "resume")], ["passed"] * 3)
+
     @pytest.mark.full
-    def test_trainers_pass(self):
-        for case in (test_trainers.TransformersTest, test_trainers.LightningTest):
-            with self.subTest(case.SCRIPT):
-                scenarios = self.check(script=[HERE / case.SCRIPT, "muster", '{"dropout": 0.1}'], modules=case.MODULES)
-                self.assertEqual([scenarios[name]["result"] for name in ("ranks", "kills", "resume")], ["passed"] * 3)
+    def test_lightning_passes(self):
+        self.assert_trainer_passes(test_trainers.LightningTest)
+
+    @pytest.mark.full
+    def test_transformers_passes(self):
+        self.enterContext(test_trainers.simulated_gpus())
+        self.assert_trainer_passes(test_trainers.TransformersTest)

@@ -3,6 +3,7 @@
 import json
 import os
 import tempfile
+from contextlib import contextmanager
 from unittest import mock
 
 import gpu_standin
@@ -11,6 +12,16 @@ import torch
 from faults import Faults
 from group_support import HERE, VARIABLES, GroupTest, group_python
 from launcher import final_hashes
+
+
+@contextmanager
+def simulated_gpus():
+    """Run programs on the stand-in, because Transformers enables FSDP only on GPUs."""
+    with tempfile.TemporaryDirectory() as folder:
+        variables = gpu_standin.variables(folder)
+        path = f"{VARIABLES['PYTHONPATH']}:{variables['PYTHONPATH']}"
+        with mock.patch.dict(os.environ, variables), mock.patch.dict(VARIABLES, PYTHONPATH=path):
+            yield
 
 
 class TrainerCase(GroupTest):
@@ -73,11 +84,7 @@ class TransformersTest(TrainerCase):
 
     @classmethod
     def setUpClass(cls):
-        variables = gpu_standin.variables(cls.enterClassContext(tempfile.TemporaryDirectory()))
-        cls.enterClassContext(mock.patch.dict(os.environ, variables))
-        cls.enterClassContext(
-            mock.patch.dict(VARIABLES, PYTHONPATH=f"{VARIABLES['PYTHONPATH']}:{variables['PYTHONPATH']}")
-        )
+        cls.enterClassContext(simulated_gpus())
 
     @pytest.mark.full
     def test_matches_stock_and_either_resumes_from_the_other(self):
