@@ -28,6 +28,10 @@ class InPlace(Sampler):
 class Counting(Sampler):
     epoch = 0
 
+    def __init__(self):
+        # In PyTorch 1.13, the inherited constructor requires an argument.
+        pass
+
     def __len__(self):
         return len(DATA)
 

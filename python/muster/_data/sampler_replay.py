@@ -39,6 +39,8 @@ class SamplerReplay:
             {key: value if id(value) in datasets else _copy(value) for key, value in instance_dict(sampler).items()}
             for sampler in self._samplers
         ]
+        # A copy cannot tell this, because NumPy 1 gives it a new seed sequence.
+        self._unseeded = [_unseeded_generators(sampler) for sampler in self._samplers]
         # The state before some recent epochs, by their number.
         self._known: dict[int, _State] = {}
 
@@ -46,8 +48,7 @@ class SamplerReplay:
         """Keep the attributes that iterating has changed. Returns False if one is a generator without a seed."""
         pairs = zip(self._samplers, self._initial, strict=True)
         self._initial = [_changed_attributes(sampler, saved) for sampler, saved in pairs]
-        values = [value for saved in self._initial for value in saved.values()]
-        return not any(isinstance(value, GENERATORS) and is_unseeded(value) for value in values)
+        return all(names.isdisjoint(changed) for names, changed in zip(self._unseeded, self._initial, strict=True))
 
     def sample(self, number: int, iterate: Callable[[int], _Epoch]) -> _Epoch:
         """Return ``iterate(number)``, as after all earlier epochs. The samplers then have their initial state again."""
@@ -84,6 +85,12 @@ def _own_samplers(samplers: Sequence[object], dataset: object) -> list[object]:
     datasets = set(map(id, unwrap_all(dataset)))
     others = [sampler for sampler in samplers if id(sampler) not in datasets]
     return [each for each in others if type(each).__module__.partition(".")[0] not in _FRAMEWORKS]
+
+
+def _unseeded_generators(sampler: object) -> set[str]:
+    """Return the names of the attributes that are generators without a seed."""
+    attributes = instance_dict(sampler).items()
+    return {name for name, value in attributes if isinstance(value, GENERATORS) and is_unseeded(value)}
 
 
 def _changed_attributes(sampler: object, saved: dict[str, Any]) -> dict[str, Any]:
