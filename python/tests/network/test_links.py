@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 from hosts import DATA, Host
-from phased_job import DEVICE, HOST, ONE_GROUP, TWO_GROUPS, JobTest
+from phased_job import DEVICE, ENDLESS, HOST, ONE_GROUP, SOURCE, TWO_GROUPS, Job, JobTest
 
 PATIENT = "--detect-ms=5000"
 
@@ -55,6 +55,19 @@ class DeadLinkTest(JobTest):
     @pytest.mark.full
     def test_host_state_with_a_wrong_mtu(self):
         self.break_link(HOST, Host.drop_jumbo_frames, 0)
+
+    @pytest.mark.full
+    def test_last_piece_is_lost_while_heartbeats_arrive_on_another_stream(self):
+        # Two ranks have several TCP streams, and change the stream after each full piece. This gradient has two pieces.
+        source = SOURCE.replace("WIDTH = 700", "WIDTH = 256").replace("(WIDTH, WIDTH)", "(WIDTH, WIDTH, bias=False)")
+        mode = replace(HOST, options=("--shards=2", "--state-location=host"))
+        job = Job(self.site(2, main=source), mode, ENDLESS, [PATIENT], {"COMPUTE_S": "2"})
+        job.launch(*job.hosts, nodes=1)
+        job.wait_for_step(6, job.hosts)
+        interrupted = job.step()
+        job.hosts[1].drop_jumbo_frames(DATA)
+        job.wait_until(lambda: job.step() > interrupted + 1, timeout_s=110)
+        job.assert_no_step_was_lost()
 
     @pytest.mark.full
     def test_link_dies_while_a_dial_waits_for_a_busy_rank(self):

@@ -28,6 +28,11 @@ const MAX_BATCH_FRAMES: usize = 64;
 /// The size of the read buffer for headers and small payloads. Larger payloads bypass it.
 const READ_BUFFER_BYTES: usize = 16 * 1024;
 
+/// The bytes that must arrive on another stream to excuse the active stream's silence. The heartbeats
+/// of one failure detection timeout are fewer. They must not count, because a sender that has
+/// written a piece to a dead stream sends its heartbeats on the next one.
+const MIN_TRAFFIC_BYTES: u64 = 1024;
+
 /// Creates the halves of a link. `ciphers` is empty, or has one cipher for each socket.
 pub(super) fn new_halves(
     sockets: &[Arc<Socket>],
@@ -185,15 +190,19 @@ struct Reader {
 struct Source {
     socket: Arc<Socket>,
     has_received: bool,
-    /// The number of unread bytes in the kernel at the last check.
+    /// The number of unread bytes in the kernel that have already counted as traffic.
     num_unread: u64,
 }
 
 impl Source {
-    /// Returns whether more unread bytes have arrived since the last check.
+    /// Returns whether more than heartbeats has arrived since this last returned `true`.
     fn has_grown(&mut self) -> bool {
         let num_unread = rustix::io::ioctl_fionread(&self.socket).unwrap_or(0);
-        std::mem::replace(&mut self.num_unread, num_unread) < num_unread
+        let has_grown = num_unread >= self.num_unread + MIN_TRAFFIC_BYTES;
+        if has_grown {
+            self.num_unread = num_unread;
+        }
+        has_grown
     }
 }
 
@@ -267,7 +276,7 @@ mod tests {
     use crate::frame::Body;
 
     #[test]
-    fn bytes_on_an_inactive_stream_count_as_activity_once() {
+    fn data_on_an_inactive_stream_counts_as_activity_once_and_heartbeats_do_not() {
         let pair =
             |_| Socket::pair(Domain::UNIX, Type::STREAM.nonblocking(), None).expect("sockets");
         let (local, remote): (Vec<_>, Vec<_>) = (0..2)
@@ -283,9 +292,18 @@ mod tests {
             body: Body::Heartbeat,
         };
         let (_, mut recv_half) = new_halves(&local, Vec::new(), heartbeat, Pool::default());
+        let send = |num_bytes| {
+            let bytes = vec![0; num_bytes];
+            remote[1].send(&bytes).expect("the queue has space");
+        };
         for _ in 0..2 {
-            assert!(!recv_half.has_received());
-            remote[1].send(b"MS").expect("the queue has space");
+            // These are the heartbeats of two failure detection timeouts.
+            for _ in 0..8 {
+                send(HEADER_BYTES);
+                assert!(!recv_half.has_received());
+            }
+            // This is the payload of one Ethernet frame.
+            send(1448);
             assert!(matches!(recv_half.receive(), Ok(None)));
             assert!(recv_half.has_received());
         }
