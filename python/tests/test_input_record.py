@@ -34,9 +34,10 @@ class Site:
         for name, text in files.items():
             (self.project / name.replace("_", ".")).write_text(text)
 
-    def run(self, code, rerun=None, kind="run", **variables):
+    def run(self, code, rerun=None, kind="run", submission_id="first", **variables):
         plan = dict.fromkeys(("sandbox_folder", "exits_folder", "relaunch_file", "input_file", "answers_file"))
         plan |= {"kind": kind, "job": "job", "is_first": True, "is_preloading": False, "gpus": None, "rank_gpus": None}
+        plan["submission_id"] = submission_id
         plan["snapshot"] = self.snapshot
         plan["inputs"] = {"folder": str(self.record), "project": str(self.project), "rerun": rerun, "submitted_s": 0}
         variables |= {"MUSTER_PROGRAM_PLAN": json.dumps(plan), "PYTHONPATH": f"{self.boot}:{self.outside}"}
@@ -186,6 +187,17 @@ def test_rerun_keeps_a_copy_of_each_result_that_it_changes(site):
     (copies,) = site.project.glob("muster-replaced/job-*")
     assert texts(copies) == {"a.txt": "old", "b.txt": "old", "out/c.txt": "old"}
     assert texts(site.project)["a.txt"] == "new"
+
+
+def test_reruns_within_one_second_keep_separate_copies(site):
+    site.write(a_txt="trained")
+    for name in ("first", "second"):
+        code = f"recorder.enter_loop(), recorder.leave_loop(1)\nprint({name!r}, end='', file=open('a.txt', 'w'))"
+        site.run(code, rerun="after_loop", submission_id=name)
+        # Each submission has a record of its own.
+        for journal in site.record.glob("*.jsonl"):
+            journal.unlink()
+    assert sorted(copy.read_text() for copy in site.project.glob("muster-replaced/*/a.txt")) == ["first", "trained"]
 
 
 def test_rerun_for_missing_outputs_changes_no_file(site):

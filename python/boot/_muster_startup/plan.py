@@ -37,6 +37,7 @@ class LaunchPlan:
         # One of "script", "run" and "groups".
         self.kind: str = values["kind"]
         self.job: str | None = values["job"]
+        self.submission_id: str | None = values.get("submission_id")
         self.is_first: bool = values["is_first"]
         self.is_preloading: bool = values["is_preloading"]
         self.adapted_replicas: int | None = values.get("adapted_replicas")

@@ -198,7 +198,9 @@ class Recorder:
         from .results import KeptCopies
 
         started = time.strftime("%Y-%m-%d-%H%M%S", time.gmtime(self._inputs.submitted_s))
-        self._copies = KeptCopies(self.writes, self.places.project, f"{self._plan.job}-{started}")
+        # Two commands may start within one second, and must not share a folder.
+        suffix = f"-{self._plan.submission_id[:6]}" if self._plan.submission_id else ""
+        self._copies = KeptCopies(self.writes, self.places.project, f"{self._plan.job}-{started}{suffix}")
 
     def _end_start(self) -> None:
         if self._earlier_files and (kept := self._earlier_files.finish()):
