@@ -8,6 +8,7 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch.optim.lr_scheduler import OneCycleLR
 
 # Types allowed in addition to numbers, strings and built-in containers.
 _ALLOWED_TYPES = {
@@ -64,6 +65,14 @@ class Unpickler(pickle.Unpickler):
         raise pickle.UnpicklingError(
             f"{module}.{name} is not allowed in training state; use numbers, strings, tensors, lists and dicts"
         )
+
+
+def state_dict_of(part: Any) -> Any:
+    """Return an object's ``state_dict()``, without the methods that older versions of ``OneCycleLR`` put there."""
+    state = part.state_dict()
+    if not isinstance(part, OneCycleLR):
+        return state
+    return {key: value for key, value in state.items() if getattr(value, "__self__", None) is not part}
 
 
 def dumps(value: object) -> bytes:

@@ -11,7 +11,7 @@ from muster._scan.findings import Findings, Problem
 from muster._scan.graph import Kind, kind_of, set_field
 from muster._scan.owners import CONTENTS, Attribute, data_owners, root_owner
 from muster._scan.scanner import Scanner
-from muster._serialize import dumps
+from muster._serialize import dumps, state_dict_of
 from muster._state.state import State
 
 _MAX_TESTED_ITEMS = 16
@@ -101,7 +101,7 @@ class UnsavedState:
             set_field(owner.value, key, value)
 
     def _digest_state_dicts(self) -> int:
-        state_dicts = [part.state_dict() for part in self._state.others]
+        state_dicts = [state_dict_of(part) for part in self._state.others]
         return zlib.crc32(dumps([state_dicts, self._state.extra_states.values()]))
 
 

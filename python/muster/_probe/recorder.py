@@ -7,6 +7,7 @@ from typing import Any
 
 from muster._probe.records import Records
 from muster._probe.values import describe_all
+from muster._serialize import state_dict_of
 from muster._state.settings import groups_of
 from muster._state.state import State
 from muster._types import Batch
@@ -38,7 +39,7 @@ class Recorder:
         parts = [(part, "param_groups", groups_of(part)) for part in state.optimizers]
         # An adapter's own state has the paths of output folders, which may differ in every run.
         others = [part for part in state.others if not type(part).__module__.startswith("muster.")]
-        parts += [(part, "state_dict()", part.state_dict()) for part in others]
+        parts += [(part, "state_dict()", state_dict_of(part)) for part in others]
         for number, (part, member, value) in enumerate(parts):
             name = type(part).__name__
             if num_earlier := sum(type(other).__name__ == name for other, _, _ in parts[:number]):

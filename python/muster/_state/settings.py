@@ -12,7 +12,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from muster._internals import pytorch
-from muster._serialize import dumps, loads
+from muster._serialize import dumps, loads, state_dict_of
 
 # Settings by their path in the `state_dict` of a scheduler, or in the parameter groups of an optimizer.
 Settings = dict[tuple[str | int, ...], Any]
@@ -76,7 +76,7 @@ def groups_of(optimizer: Optimizer) -> list[dict[str, Any]]:
 
 def settings_of(part: Any) -> tuple[str, Settings]:
     """Return the class name and the current settings of an optimizer or scheduler."""
-    values = groups_of(part) if isinstance(part, Optimizer) else part.state_dict()
+    values = groups_of(part) if isinstance(part, Optimizer) else state_dict_of(part)
     settings = {path: parent[path[-1]] for path, parent in _leaves(loads(dumps(values)))}
     if isinstance(part, Optimizer):
         states = (state for state in part.state.values() if isinstance(state, dict))

@@ -23,7 +23,7 @@ from torch.optim import Optimizer
 
 from muster._internals import pytorch
 from muster._scan.schedule import ScanSchedule
-from muster._serialize import dumps, dumps_loadable, loads, require_serializable
+from muster._serialize import dumps, dumps_loadable, loads, require_serializable, state_dict_of
 from muster._state.appendix import Appendix
 from muster._state.bitsandbytes import is_from_bitsandbytes, prepare_layers
 from muster._state.buffers import Buffers
@@ -489,7 +489,7 @@ class State:
         saved["values"] = place_like(saved["values"], self.values, self.device)
         # An adapter places its own tensors.
         saved["others"] = [
-            state_dict if _is_adapter(other) else place_like(state_dict, other.state_dict(), self.device)
+            state_dict if _is_adapter(other) else place_like(state_dict, state_dict_of(other), self.device)
             for other, state_dict in zip(self.others, saved["others"], strict=True)
         ]
 
@@ -500,7 +500,7 @@ class State:
             "groups": [groups_of(optimizer) for optimizer in self.optimizers],
             "added_groups": [state.added_groups() for state in self.optimizer_states],
             "optimizer_state": [state.scalars for state in self.optimizer_states],
-            "others": [other.state_dict() for other in self.others],
+            "others": [state_dict_of(other) for other in self.others],
             "has_state": b"".join(state.is_present for state in self.optimizer_states),
             "order": self.order,
             # The buffers that float32 cannot hold are added when the state is copied to the host.
@@ -526,7 +526,7 @@ class State:
         """Raise an error that names the part and the key of any value that could not be restored."""
         require_serializable("run.state", self.values)
         for other in self.others:
-            require_serializable(f"{type(other).__name__}.state_dict()", other.state_dict())
+            require_serializable(f"{type(other).__name__}.state_dict()", state_dict_of(other))
         for state in self.optimizer_states:
             name = type(state.optimizer).__name__
             require_serializable(f"{name}.param_groups", groups_of(state.optimizer))
