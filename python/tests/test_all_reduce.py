@@ -46,7 +46,8 @@ class QueueGroup(Group):
     def exchange(self, outputs, inputs):
         peers = set(range(self.size)) - {self.rank}
         assert all(tensor is None or tensor.is_contiguous() for tensor in [*outputs, *inputs])
-        self.bytes_sent += sum(inputs[peer].nbytes for peer in peers if inputs and inputs[peer] is not None)
+        sent = [inputs[peer] for peer in peers if inputs and inputs[peer] is not None]
+        self.bytes_sent += sum(tensor.numel() * tensor.element_size() for tensor in sent)
         for peer in peers:
             self._queues[self.rank][peer].put(inputs[peer].clone() if inputs and inputs[peer] is not None else None)
         for peer in peers:

@@ -5,7 +5,9 @@ import os
 import subprocess
 from pathlib import Path
 
+import pytest
 from launcher import MUSTER, TIMEOUT_S, LauncherTest
+from muster._reduction.gradient_area import HAS_GRADIENT_HOOK
 from warm_python import warm_python
 
 TESTS = Path(__file__).resolve().parent
@@ -45,6 +47,7 @@ class BenchTest(LauncherTest):
         # The model is smaller than a bucket.
         self.assertEqual(report["traffic"]["late_bytes"], report["traffic"]["gradient_bytes"])
 
+    @pytest.mark.skipif(not HAS_GRADIENT_HOOK, reason="no hook after the accumulation of a gradient")
     def test_traffic_that_is_not_hidden_is_reported_with_its_remedy(self):
         (script := self.folder() / "main.py").write_text(LAYERS)
         text = self.bench("--nproc=2", "--state-location=device", script)
