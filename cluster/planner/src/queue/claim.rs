@@ -149,9 +149,10 @@ impl Claim<'_> {
         } else {
             let own = &allocation.accounts[self.account];
             let other = &allocation.accounts[victim.account];
+            // A job that is being assigned its devices may not hold a whole step yet.
+            let num_left = (other.num_held + 1).saturating_sub(num_lost);
             other.num_held > other.quota
-                && own.share(own.num_held + self.num_devices)
-                    < other.share(other.num_held + 1 - num_lost)
+                && own.share(own.num_held + self.num_devices) < other.share(num_left)
         };
         is_fair.then_some(Cause::FairShare(claimant.name))
     }
