@@ -237,6 +237,25 @@ impl Mirror {
         deleted.await.map_err(|error| chunks::to_status(&error))
     }
 
+    /// Deletes a file that has just arrived if its job is being deleted, because this coordinator's
+    /// part of that deletion may be done already. Returns whether it did so.
+    pub(super) async fn discard_if_removed(&self, key: &v1::FileKey) -> Result<bool, Status> {
+        let folder = key.folder.clone();
+        let read = self.driver.read_local(move |coordinator, _| {
+            let deletions = coordinator.state().deletions.values();
+            let mut folders = deletions.flat_map(|files| &files.folders);
+            folders.any(|it| names::manifest_folder(it) == folder)
+        });
+        if !read.await? {
+            return Ok(false);
+        }
+        let store = self.store.clone();
+        let folder = key.folder.clone();
+        let removed = on_thread(move || store.remove_folder(&folder)).await;
+        removed.map_err(|error| chunks::to_status(&error))?;
+        Ok(true)
+    }
+
     /// Keeps this coordinator's files in step with the others' and with the jobs.
     pub(super) async fn maintain(self) {
         loop {

@@ -21,6 +21,9 @@ pub(super) async fn upload(
     let copied = async {
         let content = directory.request_file(&worker, &key).await?;
         mirror.receive(&key, bytes, content).await?;
+        if mirror.discard_if_removed(&key).await? {
+            return Ok(());
+        }
         mirror.replicate(&key).await
     };
     let result = copied.await;
