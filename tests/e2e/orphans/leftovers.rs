@@ -40,8 +40,9 @@ pub(crate) fn kill_supervisors(cluster: &Cluster, victims: &[&str]) {
     // because the kernel resumes a stopped process group whose parent dies.
     processes.sort_by_key(|(_, line)| !line.ends_with("keep"));
     for (pid, _) in &processes {
-        cluster.sandbox.kill(*pid, Signal::STOP);
         eventually(TIMEOUT, "a supervisor to stop", || {
+            // A worker that has just been killed may still die after this, which resumes its rank.
+            cluster.sandbox.kill(*pid, Signal::STOP);
             is_stopped(*pid).then_some(())
         });
     }
