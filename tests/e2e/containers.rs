@@ -14,7 +14,7 @@ const BINARY: &str = env!("CARGO_BIN_EXE_muster");
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the children of all threads of a process, including zombies.
-fn children(pid: u32) -> Vec<u32> {
+pub(crate) fn children(pid: u32) -> Vec<u32> {
     let tasks = fs::read_dir(format!("/proc/{pid}/task")).unwrap().flatten();
     let lists = tasks.filter_map(|task| fs::read_to_string(task.path().join("children")).ok());
     let list: String = lists.collect();
@@ -23,20 +23,27 @@ fn children(pid: u32) -> Vec<u32> {
         .collect()
 }
 
-#[test]
-fn worker_as_process_1_leaves_no_zombies() {
-    let in_namespace = || {
+/// Returns a command that runs its arguments as process 1, or says why the test is skipped.
+pub(crate) fn in_pid_namespace() -> Option<Command> {
+    let unshare = || {
         let mut command = Command::new("unshare");
         command.args("--user --map-root-user --pid --fork --kill-child --mount-proc".split(' '));
         command
     };
-    let probe = in_namespace().arg("true").status();
+    let probe = unshare().arg("true").status();
     if !probe.is_ok_and(|status| status.success()) {
         eprintln!("SKIPPED: process namespaces are unavailable");
-        return;
+        return None;
     }
+    Some(unshare())
+}
+
+#[test]
+fn worker_as_process_1_leaves_no_zombies() {
+    let Some(mut unshare) = in_pid_namespace() else {
+        return;
+    };
     let mut cluster = Cluster::with(BINARY, &["--gather-ms", "0"]);
-    let mut unshare = in_namespace();
     unshare
         .args([BINARY, "worker", "--name", "w", "--join", &cluster.address])
         .env("MUSTER_STATE", cluster.sandbox.state_dir())

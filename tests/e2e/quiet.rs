@@ -9,6 +9,8 @@ use std::time::Duration;
 
 use muster_tests::{Failpoints, Sandbox, Signal, eventually};
 
+use crate::containers::{children, in_pid_namespace};
+
 const BINARY: &str = env!("CARGO_BIN_EXE_muster");
 const TIMEOUT: Duration = Duration::from_secs(90);
 
@@ -158,18 +160,10 @@ fn ctrl_z_says_that_training_continues() {
 /// There, the IDs of the session and the process group are 0.
 #[test]
 fn ctrl_z_works_in_a_pid_namespace() {
-    let in_namespace = || {
-        let mut command = Command::new("unshare");
-        command.args("--user --map-root-user --pid --fork --kill-child --mount-proc".split(' '));
-        command
-    };
-    let probe = in_namespace().arg("true").status();
-    if !probe.is_ok_and(|status| status.success()) {
-        eprintln!("SKIPPED: process namespaces are unavailable");
+    let Some(mut wrapped) = in_pid_namespace() else {
         return;
-    }
+    };
     let wrap = |sandbox: &Sandbox, command: Command| {
-        let mut wrapped = in_namespace();
         // Process 1 cannot suspend itself, so a shell takes that place.
         wrapped.args(["sh", "-c", r#""$@"; exit"#, "sh", BINARY]);
         wrapped.args(command.get_args()).current_dir(sandbox.path());
@@ -181,16 +175,11 @@ fn ctrl_z_works_in_a_pid_namespace() {
         }
         wrapped
     };
-    check_ctrl_z(wrap, |unshare| only_child(only_child(unshare)));
-}
-
-fn only_child(pid: u32) -> u32 {
-    let children = fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).unwrap();
-    children.trim().parse().unwrap()
+    check_ctrl_z(wrap, |unshare| children(children(unshare)[0])[0]);
 }
 
 /// `find_muster` gets the ID of the process that was started, and returns that of `muster train`.
-fn check_ctrl_z(wrap: impl Fn(&Sandbox, Command) -> Command, find_muster: impl Fn(u32) -> u32) {
+fn check_ctrl_z(wrap: impl FnOnce(&Sandbox, Command) -> Command, find_muster: impl Fn(u32) -> u32) {
     let sandbox = Sandbox::new(BINARY);
     let failpoints = Failpoints::new();
     let pause = failpoints.pause_at(0, 10);
