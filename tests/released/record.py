@@ -68,7 +68,7 @@ class Muster:
         return subprocess.Popen(command, cwd=self.folder, env=environment, stdout=subprocess.PIPE, text=True)
 
     def interrupt(self, *arguments: str, after_step: int) -> int:
-        """Press Ctrl-C once a run has applied a step, and return the step at which it stops."""
+        """Press Ctrl-C during the step after ``after_step``, and return the step at which it stops."""
         with Pause(after_step) as pause:
             threading.Thread(target=pause.serve_forever, daemon=True).start()
             process = self.start(*arguments, MUSTER_RANK_HALT=f"127.0.0.1:{pause.server_address[1]}")
@@ -82,7 +82,7 @@ class Muster:
 
 
 class Pause(socketserver.ThreadingTCPServer):
-    """Holds the first rank after a step until it is asked to stop. See worker/rank/src/failpoints.rs."""
+    """Holds the first rank after an all-reduce until it is asked to stop. See worker/rank/src/failpoints.rs."""
 
     daemon_threads = True
     on_pause: Callable[[], None]

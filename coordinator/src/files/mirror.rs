@@ -237,8 +237,8 @@ impl Mirror {
         deleted.await.map_err(|error| chunks::to_status(&error))
     }
 
-    /// Deletes a file that has just arrived if its job is being deleted, because this coordinator's
-    /// part of that deletion may be done already. Returns whether it did so.
+    /// Deletes the folder of a file that has just arrived, if its job is being deleted. This
+    /// coordinator may have deleted that folder once already. Returns whether the file is gone.
     pub(super) async fn discard_if_removed(&self, key: &v1::FileKey) -> Result<bool, Status> {
         let folder = key.folder.clone();
         let read = self.driver.read_local(move |coordinator, _| {

@@ -41,7 +41,7 @@ pub(crate) fn kill_supervisors(cluster: &Cluster, victims: &[&str]) {
     processes.sort_by_key(|(_, line)| !line.ends_with("keep"));
     for (pid, _) in &processes {
         eventually(TIMEOUT, "a supervisor to stop", || {
-            // A worker that has just been killed may still die after this, which resumes its rank.
+            // Repeat the signal, because the kernel resumes a stopped rank when its worker dies.
             cluster.sandbox.kill(*pid, Signal::STOP);
             is_stopped(*pid).then_some(())
         });

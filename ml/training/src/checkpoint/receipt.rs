@@ -104,7 +104,7 @@ impl Receipts {
         all.any(|it| (it.manifest.history, it.manifest.step) >= (history, step))
     }
 
-    /// Whether a later generation has trained on from this state, and has committed a checkpoint.
+    /// Whether a later generation of this history has committed a checkpoint of a later step.
     #[must_use]
     pub fn is_superseded(&self, history: History, generation: Generation, step: Step) -> bool {
         let mut manifests = self.described.iter().map(|it| &it.manifest);

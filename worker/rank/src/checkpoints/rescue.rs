@@ -68,8 +68,8 @@ pub(crate) fn watch_first_node(
     spawned.map_err(|error| RankError::Fault(format!("cannot spawn the rescue thread: {error}")))
 }
 
-/// Whether the run went on without this rank while it was cut off. Saving the rank's state would then
-/// leave files that no later commit may remove, because the run may have finished.
+/// Whether the run has committed a later checkpoint while this rank was cut off. The rank must then
+/// not save its state: if the run has finished, nothing would delete those files.
 pub(crate) fn is_state_superseded(shared: &Shared) -> bool {
     let Some(folder) = RESCUE_FOLDER.get() else {
         return false;
