@@ -13,6 +13,7 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Component, Path, PathBuf};
 
+use rustix::io::Errno;
 use tar::{EntryType, Header};
 
 pub use self::select::{Selection, is_generated, select};
@@ -25,14 +26,34 @@ const SHRANK: &str = "the file shrank while it was read; try again";
 /// # Errors
 /// Returns an error that names the file if it leaves `root`, cannot be read, or shrinks meanwhile.
 pub fn pack(root: &Path, files: &[PathBuf], out: impl Write) -> io::Result<()> {
+    match pack_existing(root, files, out)?.first() {
+        Some(name) => Err(with_path(&root.join(name), &Errno::NOENT.into())),
+        None => Ok(()),
+    }
+}
+
+/// Like [`pack`], for a folder in which other programs may delete files meanwhile. Returns the
+/// names that no longer exist, which the archive omits.
+///
+/// # Errors
+/// Returns the errors of [`pack`], and an error if `root` itself no longer exists.
+pub fn pack_existing(root: &Path, files: &[PathBuf], out: impl Write) -> io::Result<Vec<PathBuf>> {
     let mut names: Vec<&PathBuf> = files.iter().collect();
     names.sort();
     names.dedup();
     let mut builder = tar::Builder::new(out);
+    let mut missing = Vec::new();
     for name in names {
-        append(&mut builder, root, name).map_err(|error| with_path(&root.join(name), &error))?;
+        match append(&mut builder, root, name) {
+            Ok(()) => {}
+            Err(error) if error.kind() == ErrorKind::NotFound && root.exists() => {
+                missing.push(name.clone());
+            }
+            Err(error) => return Err(with_path(&root.join(name), &error)),
+        }
     }
-    builder.into_inner()?.flush()
+    builder.into_inner()?.flush()?;
+    Ok(missing)
 }
 
 /// The result of [`pack_readable`].
@@ -346,6 +367,22 @@ mod tests {
         assert_ne!(digest(root, &[]).unwrap(), result.digest);
         fs::write(root.join("a"), "next").unwrap();
         assert_ne!(digest(root, &names[2..]).unwrap(), result.digest);
+    }
+
+    #[test]
+    fn deleted_files_are_omitted_and_returned_unless_the_whole_folder_is_gone() {
+        let root = tempfile::tempdir().unwrap();
+        let root = root.path();
+        fs::write(root.join("b"), "text").unwrap();
+        let names = ["a", "b", "c", "c/d"].map(PathBuf::from);
+        let mut archive = Vec::new();
+        let missing = pack_existing(root, &names, &mut archive).unwrap();
+        assert_eq!(missing, ["a", "c", "c/d"].map(PathBuf::from));
+        assert_eq!(archive, packed(root, &["b"]).unwrap());
+
+        let error = packed(root, &["a", "b"]).unwrap_err().to_string();
+        assert!(error.contains("/a: No such file"), "{error}");
+        assert!(pack_existing(&root.join("gone"), &names, io::sink()).is_err());
     }
 
     #[test]

@@ -11,6 +11,7 @@ mod shared;
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
+use std::thread;
 use std::time::Duration;
 
 use muster_client::{Client, Options};
@@ -273,6 +274,34 @@ fn separate_copy_of_the_folder_runs_only_if_the_folder_was_too_large() {
         start_worker(&mut cluster, "w");
         wait_for_log(&cluster, expected);
     }
+}
+
+#[test]
+fn files_that_are_deleted_during_a_submission_do_not_fail_it() {
+    let cluster = cluster();
+    write(&cluster, &[("job.toml", JOB), ("run.sh", "echo ran")]);
+    let folder = project(&cluster);
+    // Keeps its newest files, as a job does with its checkpoints.
+    let rotate_files = |is_finished: &dyn Fn() -> bool| {
+        let path = |number: u32| folder.join(format!("state-{number}.yaml"));
+        for number in (0..).take_while(|_| !is_finished()) {
+            fs::write(path(number), "step: 1").unwrap();
+            if let Some(old) = number.checked_sub(20) {
+                fs::remove_file(path(old)).unwrap();
+            }
+        }
+    };
+    thread::scope(|scope| {
+        let submitter = scope.spawn(|| {
+            for (limit, is_over_limit) in [("100MB", false), ("1kB", true)] {
+                for _ in 0..3 {
+                    let notices = submit(&cluster, &["--max-snapshot", limit]);
+                    assert_eq!(notices.contains("is not sent"), is_over_limit, "{notices}");
+                }
+            }
+        });
+        rotate_files(&|| submitter.is_finished());
+    });
 }
 
 #[test]

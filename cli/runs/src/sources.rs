@@ -235,8 +235,11 @@ fn pack(root: &Path, command: &[String], excluded: &[PathBuf]) -> io::Result<(Ve
         // The script may lie among more data files than the walk has read. Names alone are cheap.
         for entry in fs::read_dir(root)?.flatten().take(MAX_NAMES) {
             let name = PathBuf::from(entry.file_name());
-            if kind(&name).is_code() && entry.file_type()?.is_file() {
-                files.push((name, entry.metadata()?.len()));
+            if kind(&name).is_code()
+                && let Ok(metadata) = entry.metadata()
+                && metadata.is_file()
+            {
+                files.push((name, metadata.len()));
             }
         }
     }

@@ -2,7 +2,7 @@
 //! was at submission.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::env;
 use std::io::{self, BufWriter, Write as _};
 use std::path::{Path, PathBuf};
@@ -117,7 +117,7 @@ async fn take(
     } else {
         archive::select(root, &own_paths(request), options.max_snapshot)
     };
-    let selection = match selection {
+    let mut selection = match selection {
         Ok(selection) => selection,
         Err(error) => {
             unsent(&error.to_string());
@@ -137,10 +137,8 @@ async fn take(
         inputs.insert(INDEX_INPUT.to_owned(), upload.digest);
         return Ok(inputs);
     }
+    write_archive(root, &mut selection, file.as_file()).map_err(failed)?;
     warn_of_omissions(&request.job.spec, root, &selection);
-    let mut names = selection.folders;
-    names.extend(selection.files.iter().map(|(name, _)| name.clone()));
-    archive::pack(root, &names, BufWriter::new(file.as_file())).map_err(failed)?;
     let upload = client.upload(file.path()).await?;
     let count = format_count(selection.files.len() as u64, "file");
     let size = format_bytes(upload.bytes);
@@ -244,6 +242,21 @@ fn describe_excess(selection: &Selection, max_bytes: u64) -> String {
     )
 }
 
+/// Writes the archive of the selected files. An editor or a running job may have deleted some of
+/// them since the selection, and those count as skipped.
+fn write_archive(root: &Path, selection: &mut Selection, out: &std::fs::File) -> io::Result<()> {
+    let mut names = selection.folders.clone();
+    names.extend(selection.files.iter().map(|(name, _)| name.clone()));
+    let deleted = archive::pack_existing(root, &names, BufWriter::new(out))?;
+    let deleted = BTreeSet::from_iter(deleted);
+    selection.files.retain(|(name, _)| !deleted.contains(name));
+    for name in deleted {
+        let reason = "it was deleted during the submission".to_owned();
+        selection.skipped.push((name, reason));
+    }
+    Ok(())
+}
+
 /// Writes the hashes of a folder's source files.
 fn write_index(
     root: &Path,
@@ -257,10 +270,18 @@ fn write_index(
         let is_setting = *bytes <= MAX_CONFIG_BYTES && name.extension() != Some("json".as_ref());
         kind.is_code() || kind == FileKind::Config && is_setting
     });
-    let index = Index {
+    let mut index = Index {
         over_limit: Some(reason),
-        ..Index::of(root, sources.map(|(name, _)| name.as_path()))?
+        ..Index::default()
     };
+    for (name, _) in sources {
+        match Index::of(root, [name.as_path()]) {
+            Ok(hashed) => index.files.extend(hashed.files),
+            // An editor or a running job has deleted it since the selection.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => return Err(error),
+        }
+    }
     let mut out = BufWriter::new(out);
     serde_json::to_writer(&mut out, &index)?;
     out.flush()
