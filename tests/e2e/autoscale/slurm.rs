@@ -38,7 +38,8 @@ const ISOLATE: &str = "mount -t tmpfs none disk && mount -t tmpfs none project &
     mount --bind disk/id /proc/sys/kernel/random/boot_id &&
     MUSTER_WORK=$PWD/disk/work exec \"$@\"";
 
-const STEPS: &str = "train.steps=6000";
+/// The job must outlast two replacements of a machine, which take Slurm about 15 seconds on any CPU.
+const STEPS: &str = "train.steps=24000";
 
 /// Returns a command that belongs to the sandbox, and so ends with it.
 fn command(cluster: &Cluster, line: &str) -> Command {
@@ -155,8 +156,8 @@ fn elastic_job_survives_scancel_and_preemption() {
     run(&cluster, "sbatch --partition=urgent --wrap=true");
     wait_for_worlds(&cluster, &[1, 3, 2, 3, 2, 3]);
     assert_eq!(history(), first_history, "the job rolled back");
-    let hashes = cluster.hashes("digits");
     let _ = cluster.run_ok(&["wait", "report"]);
+    let hashes = cluster.hashes("digits");
 
     eventually(TIMEOUT, "the cluster to shrink to zero", || {
         let left = run(&cluster, "squeue --noheader") + &cluster.run_ok(&["nodes", "--json"]);
