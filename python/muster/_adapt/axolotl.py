@@ -85,6 +85,7 @@ def install(num_replicas: int) -> None:
     wrap_on_import("axolotl.utils.tee", "prepare_debug_log", _appending)
     wrap_on_import("axolotl.utils.logging", "is_main_process", _only_on_first_rank)
     wrap_on_import("axolotl.train", "save_initial_configs", _only_on_first_rank)
+    wrap_on_import("axolotl.integrations.expert_parallel.shard", "save_fsdp2_lora_adapter", _unless_gathered)
     wrap_on_import("transformers.modelcard", "make_markdown_table", _filling_columns)
     # Its handler would save a partly trained model, and exit as if training had ended.
     wrap_on_import("axolotl.train", "setup_signal_handler", lambda _: lambda *_: None)
@@ -152,6 +153,17 @@ def _appending(original: Callable[..., str]) -> Callable[..., str]:
         return original(type(config)(output_dir=config.output_dir, auto_resume_from_checkpoints=True), *args, **kwargs)
 
     return prepare_debug_log
+
+
+def _unless_gathered(original: Callable[..., bool]) -> Callable[..., bool]:
+    """Leave the final adapter of a DeepSpeed recipe to the trainer, which has gathered it in DeepSpeed's dtype."""
+
+    @wraps(original)
+    def save_fsdp2_lora_adapter(model: torch.nn.Module, *args: Any, **kwargs: Any) -> bool:
+        is_gathered = "state_dict" in vars(model)
+        return not is_gathered and original(model, *args, **kwargs)
+
+    return save_fsdp2_lora_adapter
 
 
 def _filling_columns(original: Callable[..., str]) -> Callable[..., str]:
