@@ -135,7 +135,9 @@ class RecipeTest(unittest.TestCase):
     def run_stock(self, recipe, processes, **variables):
         folder = self.project(recipe)
         launcher = ["torchrun", "--standalone", "--local-addr=127.0.0.1", f"--nproc-per-node={processes}"]
-        self.execute(folder, [*launcher, *self.torchrun_arguments, "tune.yaml"], **variables)
+        # A lone process of Axolotl would spread its model over all visible GPUs.
+        visible = {"CUDA_VISIBLE_DEVICES": "0"} if processes == 1 else {}
+        self.execute(folder, [*launcher, *self.torchrun_arguments, "tune.yaml"], **(visible | variables))
         return folder
 
     def adapt(self, folder, *options, **settings):

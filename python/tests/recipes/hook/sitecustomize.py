@@ -35,6 +35,8 @@ def report_setup(model):
 
 if "STANDIN_FOLDER" in os.environ:
     gpu_standin.install()
+    # The stand-in cannot run Triton. Without this kernel, TRL computes the same values with PyTorch.
+    when_imported("trl.trainer.utils", lambda module: setattr(module, "_fused_logprob_entropy", None))
 when_imported("transformers.trainer_callback", add_kill_points)
 # Axolotl collects garbage very often, which takes most of a short run.
 when_imported("axolotl.utils.config", lambda _: gc.freeze())
