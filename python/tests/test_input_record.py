@@ -200,6 +200,22 @@ def test_reruns_within_one_second_keep_separate_copies(site):
     assert sorted(copy.read_text() for copy in site.project.glob("muster-replaced/*/a.txt")) == ["first", "trained"]
 
 
+def test_last_process_to_exit_lists_the_outputs_of_one_that_exited_meanwhile(site):
+    loop = "recorder.enter_loop(); recorder.leave_loop(1)"
+    first_rank = f"{HEADER}{loop}; open('weights', 'w').close()"
+    site.run(f"""
+import subprocess
+{loop}
+record_outputs = recorder.writes.record_outputs
+def record_outputs_late():
+    subprocess.run([sys.executable, "-B", "-c", {first_rank!r}], env=variables, check=True)
+    record_outputs()
+variables = dict(item.split("=", 1) for item in open("/proc/self/environ").read().split("\\0") if item)
+recorder.writes.record_outputs = record_outputs_late
+""")
+    assert [entry["names"] for entry in site.entries("outputs")] == [["weights"], ["weights"]]
+
+
 def test_rerun_for_missing_outputs_changes_no_file(site):
     write_results(site)
     before = texts(site.project)

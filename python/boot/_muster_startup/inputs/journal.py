@@ -8,9 +8,11 @@ import fcntl
 import hmac
 import json
 import os
+from contextlib import contextmanager, suppress
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from collections.abc import Iterator
     from typing import Any
 
     Entry = dict[str, Any]
@@ -94,6 +96,17 @@ class Journal:
             self._read(self.own_file, self._descriptor)
         except OSError:
             self._is_broken = True
+
+    @contextmanager
+    def locked(self) -> "Iterator[None]":
+        """Makes this machine's other processes wait at their own call of this, if the file system has locks."""
+        with suppress(OSError):
+            fcntl.lockf(self._descriptor, fcntl.LOCK_EX)
+        try:
+            yield
+        finally:
+            with suppress(OSError):
+                fcntl.lockf(self._descriptor, fcntl.LOCK_UN)
 
     def refresh_all(self) -> None:
         """Reads what all other processes have added."""

@@ -80,10 +80,13 @@ class Writes:
     def record_outputs(self) -> None:
         """Records the files that the code after the loop has written, and has not deleted."""
         journal = self._journal
-        names = {name for name, phase in journal.written_now.items() if phase == AFTER}
-        names.update(journal.earlier_outputs)
-        existing = sorted(name for name in names if os.path.lexists(self._places.path_of(name)))
-        journal.add({"kind": "outputs", "names": existing})
+        # The machine's last entry counts, so it must include the files of every process that has exited before.
+        with journal.locked():
+            journal.refresh()
+            names = {name for name, phase in journal.written_now.items() if phase == AFTER}
+            names.update(journal.earlier_outputs)
+            existing = sorted(name for name in names if os.path.lexists(self._places.path_of(name)))
+            journal.add({"kind": "outputs", "names": existing})
 
 
 def _files_open_for_writing() -> "list[str]":
