@@ -38,7 +38,7 @@ const ISOLATE: &str = "mount -t tmpfs none disk && mount -t tmpfs none project &
     mount --bind disk/id /proc/sys/kernel/random/boot_id &&
     MUSTER_WORK=$PWD/disk/work exec \"$@\"";
 
-/// The job must outlast two replacements of a machine, which take Slurm about 15 seconds on any CPU.
+/// The job must still be running after Slurm has replaced two machines, even on a fast CPU.
 const STEPS: &str = "train.steps=24000";
 
 /// Returns a command that belongs to the sandbox, and so ends with it.

@@ -99,7 +99,7 @@ class Journal:
 
     @contextmanager
     def locked(self) -> "Iterator[None]":
-        """Makes this machine's other processes wait at their own call of this, if the file system has locks."""
+        """Holds an exclusive lock on this machine's file. Does nothing if the file system has no locks."""
         with suppress(OSError):
             fcntl.lockf(self._descriptor, fcntl.LOCK_EX)
         try:
