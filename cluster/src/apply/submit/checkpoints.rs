@@ -4,6 +4,10 @@ use crate::ids::{Generation, JobId, Step, StorageIds};
 use crate::job::JobSpec;
 use crate::state::{EarlierFolders, FoundCheckpoints, Job, Manifest, Provenance};
 
+/// The number of replaced checkpoints that one failed fresh start passes on to the next. The files
+/// of an older one stay until the job is deleted, if no rank has deleted them in time.
+const MAX_PENDING_REMOVALS: usize = 16;
+
 /// Checkpoints that replace those in an existing job's record.
 pub(super) enum Import {
     /// The job's own newer checkpoints, whose commits the log has lost.
@@ -57,12 +61,18 @@ impl Job {
 
     /// Removes the checkpoints of a fresh start that has failed or was stopped before it had a
     /// periodic one. Another fresh start replaces these, and not the ones that are set aside.
+    ///
+    /// The result begins with the checkpoints that this start has replaced itself, because it may
+    /// have ended before a rank could delete their files.
     pub(super) fn take_checkpoints_of_short_start(&mut self) -> Vec<Manifest> {
-        if self.previous_checkpoints.is_some() {
-            std::mem::take(&mut self.manifests)
-        } else {
-            Vec::new()
+        if self.previous_checkpoints.is_none() {
+            return Vec::new();
         }
+        let mut checkpoints = std::mem::take(&mut self.replaced_checkpoints);
+        let num_excess = checkpoints.len().saturating_sub(MAX_PENDING_REMOVALS);
+        checkpoints.drain(..num_excess);
+        checkpoints.append(&mut self.manifests);
+        checkpoints
     }
 
     /// Restarts the job from scratch for `owner`, in new folders if the submission has an id.

@@ -155,6 +155,18 @@ fn checkpoint_of_a_failure_does_not_replace_those_from_before_a_fresh_start() {
 }
 
 #[test]
+fn fresh_start_that_commits_nothing_leaves_its_removals_to_the_next() {
+    let mut cluster = Cluster::with_checkpoint();
+    let steps = |manifests: &[Manifest]| Vec::from_iter(manifests.iter().map(|it| it.step.0));
+    cluster.start_over(ALICE);
+    cluster.commit_with(3, true);
+    cluster.start_over(ALICE);
+    cluster.start_over(ALICE);
+    cluster.commit(10);
+    assert_eq!(steps(&cluster.job().replaced_checkpoints), [3, 100]);
+}
+
+#[test]
 fn abandoned_fresh_start_returns_to_the_old_folder() {
     let mut cluster = Cluster::with_checkpoint();
     cluster.start_over(ALICE);

@@ -1,8 +1,8 @@
 //! A rank's work after a commit: describing the checkpoint beside its files, and removing the files
 //! that it retires. Only the rank that receives the checkpoint's metadata does either.
 //!
-//! The engine learns of a commit only once the checkpoint is described. A job therefore neither ends
-//! nor lets its last rank leave before a new cluster could resume from the store alone.
+//! The engine learns of a commit only after both. A job therefore neither ends nor lets its last rank
+//! leave before a new cluster could resume from the store alone, or while retired files remain.
 
 use std::io;
 use std::sync::Arc;
@@ -74,13 +74,12 @@ impl Commits {
     pub(crate) fn handle(&mut self, message: Message) {
         match self {
             Self::Inline(cleaner) => {
-                let commit = commit_in(&message).cloned();
-                // A failure is only logged, because the replicated log has the same information.
-                let _ = commit.as_ref().map(|commit| cleaner.describe(commit));
-                deliver(&cleaner.shared, message);
-                if let Some(commit) = commit {
-                    cleaner.clean_up(&commit);
+                if let Some(commit) = commit_in(&message) {
+                    // A failure is only logged, because the replicated log has the same information.
+                    let _ = cleaner.describe(commit);
+                    cleaner.clean_up(commit);
                 }
+                deliver(&cleaner.shared, message);
             }
             // An order to exit must not overtake a commit.
             Self::Background(shared, sender) => match directive_in(&message) {
