@@ -28,12 +28,13 @@ pub(super) fn removed_folders(coordinator: &Coordinator) -> BTreeSet<String> {
 }
 
 /// Asks a worker for the working directories whose outputs it has not stored. Earlier builds keep no
-/// such record.
+/// such record. Returns `NotFound` if the worker has no stream.
 pub(super) async fn unstored_work_folders(
     directory: &Directory,
     worker: &str,
 ) -> Result<BTreeSet<String>, Status> {
-    let has_record = (directory.lock().workers.get(worker)).is_some_and(|it| it.lists_work_folders);
+    let has_record = (directory.lock().workers.get(worker)).map(|it| it.lists_work_folders);
+    let has_record = has_record.ok_or_else(|| Status::not_found("the worker is not connected"))?;
     if !has_record {
         return Ok(BTreeSet::new());
     }

@@ -1,8 +1,9 @@
 //! Temporary machines vanish together, and scripts continue on other machines.
 
 use std::fs;
+use std::process::Stdio;
 
-use muster_tests::{Network, Signal, eventually};
+use muster_tests::{Failpoints, Network, Signal, eventually};
 use serde_json::json;
 
 use super::fleet::{Fleet, SUBMITTER, TIMEOUT};
@@ -32,6 +33,8 @@ fn results_and_training_survive_the_loss_of_all_machines() {
         return;
     };
     let mut fleet = Fleet::new(network, &[]);
+    let failpoints = Failpoints::bind(Network::HOST);
+    fleet.cluster.use_failpoints(&failpoints);
     add_temporary(&mut fleet, "w1");
     add_temporary(&mut fleet, "w2");
     fleet.cluster.wait_for_workers(2);
@@ -48,11 +51,14 @@ fn results_and_training_survive_the_loss_of_all_machines() {
         "workers.max=2",
         "checkpoint.every=20",
     ];
+    let failpoint = failpoints.pause_at(0, 30);
     fleet.submit("small.toml", &settings);
+    let _paused = failpoint.wait("step 30", TIMEOUT);
     eventually(TIMEOUT, "a checkpoint", || fleet.holders("digits").pop());
     for worker in ["w1", "w2"] {
         fleet.destroy(worker);
     }
+    failpoints.close();
     assert_eq!(
         fleet.cluster.json(&["show", "digits", "--json"])["state"],
         "running"
@@ -169,7 +175,17 @@ fn worker_with_unstored_outputs_of_an_unknown_job_is_not_safe() {
     assert!(output.status.success(), "{output:?}");
     fleet.cluster.start_coordinator();
     fleet.cluster.wait_for_workers(1);
-    let output = fleet.cluster.run(&["drain", "w1", "--wait"]);
+    // The command begins while the worker cannot be asked.
+    fleet.cluster.sandbox.kill(fleet.pid("w1"), Signal::STOP);
+    fleet.cluster.wait_for_workers(0);
+    let mut drain = fleet.command_on(SUBMITTER, &["drain", "w1", "--wait"]);
+    let drain = drain.stdout(Stdio::piped()).stderr(Stdio::piped());
+    let drain = drain.spawn().unwrap();
+    eventually(TIMEOUT, "the drain", || {
+        (fleet.node("w1")["draining"] == true).then_some(())
+    });
+    fleet.cluster.sandbox.kill(fleet.pid("w1"), Signal::CONT);
+    let output = drain.wait_with_output().unwrap();
     let error = String::from_utf8_lossy(&output.stderr);
     assert!(
         !output.status.success() && error.contains("working directory p-"),

@@ -2,7 +2,7 @@
 //! then the checkpoints and outputs that no other machine has.
 
 use std::process::ExitCode;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clap::Args;
 use muster_client::{Client, json};
@@ -52,6 +52,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The polling interval while files are being moved. Each poll reads every job.
 const MOVE_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The time for which a worker may fail to list its files. It may be restarting, or the leader may be
+/// new.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Drain {
     pub(crate) async fn run(self) -> Outcome {
@@ -144,20 +148,34 @@ impl Drain {
         Ok(left)
     }
 
+    /// Returns the files that would be lost. The log may lack some, so an empty list needs the
+    /// worker's own report.
     async fn only_copies(&self, client: &Client) -> Result<Vec<v1::OnlyCopy>, Failure> {
-        let request = v1::OnlyCopiesRequest {
-            workers: vec![self.worker.clone()],
-            is_drain: true,
-        };
-        match client.only_copies(request).await {
-            Err(error) if error.is_unsupported() => {
-                eprint_line(
-                    "warning: the coordinator is too old to move checkpoints and outputs off a worker; upgrade it",
-                );
-                Ok(Vec::new())
+        let deadline = Instant::now() + REPORT_TIMEOUT;
+        loop {
+            let status = match client.release_status(vec![self.worker.clone()]).await {
+                Err(error) if error.is_unsupported() => {
+                    eprint_line(
+                        "warning: the coordinator is too old to move checkpoints and outputs off a worker; upgrade it",
+                    );
+                    return Ok(Vec::new());
+                }
+                // The drain has been recorded, so exit code 2 would be wrong.
+                result => result.map_err(|error| Failure::failed(error.to_string()))?,
+            };
+            if !status.copies.is_empty() || status.safe_workers.contains(&self.worker) {
+                return Ok(status.copies);
             }
-            // The drain has been recorded, so exit code 2 would be wrong.
-            result => result.map_err(|error| Failure::failed(error.to_string())),
+            let node = self.node(client).await?;
+            let silence = Duration::from_millis(node.last_seen_ms_ago);
+            if silence >= REPORT_TIMEOUT || Instant::now() >= deadline {
+                eprint_line(&format!(
+                    "warning: worker {} has not listed its files, so only those that the cluster has recorded were checked",
+                    self.worker
+                ));
+                return Ok(Vec::new());
+            }
+            tokio::time::sleep(MOVE_POLL_INTERVAL).await;
         }
     }
 
