@@ -271,23 +271,45 @@ impl Task {
     /// Returns the workers whose outputs are due. Only those on which the program has ended count
     /// if they are offline: a job on spot machines loses workers as a matter of course.
     async fn workers(&self) -> Result<BTreeSet<WorkerName>, Status> {
-        let mut online = self.driver.read_local(|it, _| it.online_workers()).await?;
-        // A worker that is shutting down sends no heartbeats.
-        let state = self.directory.lock();
-        let leaving = state.workers.iter().filter(|(_, worker)| worker.is_leaving);
-        online.extend(leaving.map(|(name, _)| name.clone()));
-        let due = self.job.workers_with_due_outputs().into_iter();
-        let online = due.filter(|it| online.contains(it.as_str()));
         let last = self
             .job
             .ledger
             .last()
             .filter(|_| self.job.is_storing_outputs());
         let last = last.iter().flat_map(|world| &world.ranks);
-        Ok(online
-            .chain(last.map(|rank| &rank.location.worker))
-            .cloned()
-            .collect())
+        let mut workers = BTreeSet::from_iter(last.map(|rank| rank.location.worker.clone()));
+        let deadline = Instant::now() + RECONNECT_TIMEOUT;
+        for worker in self.job.workers_with_due_outputs() {
+            if !workers.contains(worker) && self.is_reachable(worker, deadline).await? {
+                workers.insert(worker.clone());
+            }
+        }
+        Ok(workers)
+    }
+
+    /// Whether a worker can be asked for its outputs. Waits while that is unclear: the worker may be
+    /// about to announce its shutdown, to send a late heartbeat, or to connect to a new leader.
+    async fn is_reachable(&self, worker: &WorkerName, deadline: Instant) -> Result<bool, Status> {
+        loop {
+            let name = worker.clone();
+            let read = move |it: &Coordinator, _| (it.is_online(&name), it.silence_ms(&name));
+            let (is_online, silence_ms) = self.driver.read_local(read).await?;
+            let (is_leaving, may_return) = {
+                let state = self.directory.lock();
+                let stream = state.workers.get(worker.as_str());
+                let is_leaving = stream.is_some_and(|it| it.is_leaving);
+                (is_leaving, stream.is_some() || state.is_new())
+            };
+            // A worker that is shutting down sends no heartbeats.
+            if is_online || is_leaving {
+                return Ok(true);
+            }
+            let is_overdue = Duration::from_millis(silence_ms) >= RECONNECT_TIMEOUT;
+            if !may_return || is_overdue || Instant::now() >= deadline {
+                return Ok(false);
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
     }
 
     /// Ends a job that waits for its outputs if the cluster has only one machine, on which an
