@@ -7,6 +7,9 @@ use super::provider::Provider;
 use crate::failure::Failure;
 use crate::render::output::eprint_line;
 
+/// The silence below which a worker may only be slow, so that its jobs still count as running.
+const MAX_STALL_MS: u64 = 10_000;
+
 /// Destroys a machine with any files on it, unless a job is running there.
 pub(super) async fn release(
     cluster: &Cluster,
@@ -28,7 +31,7 @@ pub(super) async fn release(
     let (workers, _) = cluster.workers(&BTreeSet::new()).await?;
     // The drain also lets the autoscaler remove the worker at once.
     match workers.get(name) {
-        Some(worker) if worker.offline_ms.is_none() => {
+        Some(worker) if worker.offline_ms.is_none_or(|ms| ms < MAX_STALL_MS) => {
             cluster.client.drain_if_idle(name, DRAIN_REASON).await?;
         }
         Some(_) => drop(
