@@ -130,7 +130,7 @@ impl LocalJob<'_> {
             reporter
                 .message("starting over; the previous run is kept until this one completes or has a periodic checkpoint");
         }
-        let mut supervisor = Supervisor::new(if self.shows_output() {
+        let mut supervisor = Supervisor::new(if request.job.is_program() {
             OUTPUT_TIMEOUT
         } else {
             SHUTDOWN_TIMEOUT
