@@ -28,14 +28,14 @@ class LocalTest(RepetitionCase):
         self.assertEqual(self.files(), before)
 
     def test_changed_input_of_a_finished_job_is_named_once_and_refused(self):
-        self.start(PENALTY="0.125")
+        self.start(PENALTY="1.25e-1")
         before = self.files()
         self.assertEqual(self.start(PENALTY="0.5", code=2).count("the environment variable PENALTY changed"), 1)
         self.edit("../src/lab/losses.py", "pow(2)", "abs()")
-        self.assertEqual(self.start(PENALTY="0.125", code=2).count("losses.py changed"), 1)
+        self.assertEqual(self.start(PENALTY="1.25e-1", code=2).count("losses.py changed"), 1)
         self.assertEqual(self.files(), before)
         stored = [path.read_bytes() for path in (self.root / "state/train/train/inputs").rglob("*") if path.is_file()]
-        self.assertTrue(stored and all(b"0.125" not in contents for contents in stored))
+        self.assertTrue(stored and all(b"1.25e-1" not in contents for contents in stored))
 
         self.edit("labels.txt", "1", "2")
         output = self.start(epochs=2)

@@ -219,10 +219,13 @@ fn kept_machine_is_reported_and_one_command_releases_it() {
 fn autoscaler_reads_a_new_login_and_exits_without_one() {
     let mut cluster = cluster_with_pool("provider", "max = 1");
     write_script(&cluster, "provider", "");
-    start_autoscaler(&mut cluster);
+    let autoscaler = start_autoscaler(&mut cluster);
     wait_for_log(&cluster, "pool p has 0 machines");
+    // It would give up if the new login took too long.
+    cluster.sandbox.kill(autoscaler, Signal::STOP);
     let _ = cluster.run_ok(&["token", "revoke", "--user", "scaler"]);
     cluster.log_in("scaler", "autoscaler");
+    cluster.sandbox.kill(autoscaler, Signal::CONT);
     cluster.submit("small.toml", &[]);
     wait_for_log(&cluster, "create p-");
     let _ = cluster.run_ok(&["token", "revoke", "--user", "scaler"]);

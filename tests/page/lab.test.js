@@ -16,7 +16,8 @@ let page;
 
 before(async () => {
   browser = await launchBrowser();
-  lab = await coordinator();
+  // A rank that the browser starves of CPU time must not restart, and repeat its log.
+  lab = await coordinator("--detect-ms=10000");
   stopWorker = daemon(lab.state, "worker", "--name=w", "--devices=2", "--join", lab.addr);
   page = await browser.newPage();
   page.setDefaultTimeout(TIMEOUT_MS);
@@ -117,7 +118,9 @@ test("which trial won, and where is its model?", OPTIONS, async () => {
 test("where are the files of my array, and how do I find its jobs?", OPTIONS, async () => {
   const folder = submitScript(lab, "folds", "echo > model-$MUSTER_ARRAY_INDEX", { options: ["--array=0-2"] });
   lab.muster("wait", "folds");
-  await clickFromOverview("folds", "folds-1");
+  await clickFromOverview("folds");
+  // The table moves until the settings have loaded.
+  await row("Trials", "MUSTER_ARRAY_INDEX=1").getByRole("link", { name: "folds-1", exact: true }).click();
   await page.getByText(`The program's files are in ${folder}`).waitFor();
 
   await clickFromOverview();
