@@ -6,8 +6,9 @@ from dataclasses import dataclass
 from typing import Any
 
 import torch
+from accelerate.utils import send_to_device
 from torch.utils.data import DataLoader
-from transformers import TrainingArguments
+from transformers import Trainer, TrainingArguments
 
 from muster._adapter.splitting import SplitMode
 from muster._types import Batch
@@ -115,6 +116,11 @@ def plain_loader(loader: Any) -> DataLoader[Any]:
     if not isinstance(plain, DataLoader):
         raise TypeError(f"muster.transformers needs a DataLoader, but the trainer returned {type(plain).__name__}")
     return plain
+
+
+def to_device(trainer: Trainer, batch: Batch) -> Batch:
+    """Move a batch of the plain loader to the device, as Accelerate's wrapper would have."""
+    return send_to_device(batch, trainer.args.device)
 
 
 def count_labels(batch: Batch) -> int | None:

@@ -19,7 +19,7 @@ from muster._data.loader import Batches
 from muster._serialize import dumps
 from muster.transformers import _internals as internals
 from muster.transformers import _trl
-from muster.transformers._batches import plain_loader
+from muster.transformers._batches import plain_loader, to_device
 from muster.transformers._history import is_timing
 from muster.transformers._methods import needed
 from muster.transformers._process import warn
@@ -128,7 +128,7 @@ class TrainerEvaluator:
 
     def _predict(self, batches: Batches, index: int) -> dict[str, Any]:
         trainer = self._trainer
-        inputs = batches.read(index)
+        inputs = to_device(trainer, batches.read(index))
         starts = batches.epoch(0).starts
         if is_seq2seq := isinstance(trainer, transformers.Seq2SeqTrainer):
             # `Seq2SeqTrainer.evaluate` passes its settings to `prediction_step` in this attribute.

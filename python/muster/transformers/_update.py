@@ -16,7 +16,7 @@ from muster._tensors.dtensor import whole
 from muster._types import Batch
 from muster.transformers import _internals as internals
 from muster.transformers import _trl
-from muster.transformers._batches import Batching, count_labels
+from muster.transformers._batches import Batching, count_labels, to_device
 from muster.transformers._label_counts import CountedBatch
 
 # The value that `clip_grad_norm_` adds to the norm.
@@ -106,7 +106,7 @@ def training_step(trainer: Trainer, model: nn.Module, batch: Batch, count: Any) 
     trainer.current_gradient_accumulation_steps = num_batches
     try:
         with _trl.hiding_router_divisor(trainer):
-            loss = trainer.training_step(model, batch, num_items)
+            loss = trainer.training_step(model, to_device(trainer, batch), num_items)
     finally:
         trainer.current_gradient_accumulation_steps = 1
     return loss, num_items is None or not num_items.is_used, num_batches.is_used

@@ -98,6 +98,25 @@ class TrainerTest(unittest.TestCase):
             self.assertEqual(torch.get_deterministic_debug_mode(), mode)
             self.assertEqual(torch.backends.cudnn.benchmark, deterministic is False)
 
+    def test_transformers_steps_receive_batches_on_the_device(self):
+        seen = set()
+
+        class Trainer(muster.transformers.Trainer):
+            def training_step(self, model, inputs, num_items_in_batch):
+                seen.add(("training", inputs["rows"].device.type))
+                return super().training_step(model, inputs, num_items_in_batch)
+
+            def prediction_step(self, model, inputs, *args, **kwargs):
+                seen.add(("evaluation", inputs["rows"].device.type))
+                return model(**inputs)["loss"], None, None
+
+        schedule = {"max_steps": 1, "eval_strategy": "steps", "eval_steps": 1, "save_strategy": "no"}
+        args = transformers.TrainingArguments(self.folder, optim="sgd", report_to=[], disable_tqdm=True, **schedule)
+        args._n_gpu = 1
+        rows = [{"rows": torch.ones(2)}] * 8
+        Trainer(Module(), args, train_dataset=rows, eval_dataset=rows, shards=1).train()
+        self.assertEqual(seen, {("training", "cuda"), ("evaluation", "cuda")})
+
     def test_transformers_is_deterministic_unless_that_is_turned_off(self):
         for options, mode in [({"deterministic": False}, 0), ({}, 2)]:
             torch.use_deterministic_algorithms(False)
