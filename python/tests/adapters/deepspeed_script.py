@@ -59,8 +59,11 @@ def main():
         args = dataclasses.replace(args, run_name="copy")
     draw = random.Random(1)
     rows = [[draw.randrange(20) for _ in range(12)] for _ in range(64)]
-    # The samples have unequal numbers of labels.
-    data = [{"input_ids": row, "labels": [-100] * (n % 7) + row[n % 7 :]} for n, row in enumerate(rows)]
+    # The samples have unequal numbers of labels. None has the first one, which only older trainers count.
+    data = []
+    for number, row in enumerate(rows):
+        start = max(1, number % 7)
+        data.append({"input_ids": row, "labels": [-100] * start + row[start:]})
     trainer = transformers.Trainer(model=create_model(), args=args, train_dataset=data, callbacks=[Kills()])
     trainer.train(args.resume_from_checkpoint)
     trainer.save_model()
