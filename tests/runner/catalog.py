@@ -38,6 +38,7 @@ PACKAGE_SUITES: list[Suite] = [
                 "test_trl.py",
                 "test_grpo.py",
                 "test_quantization.py",
+                "test_deepspeed.py",
             ),
         },
     ),
