@@ -171,7 +171,8 @@ test("a secure dashboard asks for a token, and asks again after logout and revoc
   await other.getByRole("button", { name: "Log out" }).click();
   await logIn(token, "Workers online");
   muster("token", "revoke", token);
-  await other.getByText("was revoked").waitFor();
+  // The status line may show the reason a moment before the form replaces the page.
+  await other.locator("form.login").getByText("was revoked").waitFor();
   assert.equal(await other.getByText("Workers online").count(), 0);
   await other.close();
 });
