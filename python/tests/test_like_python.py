@@ -33,6 +33,17 @@ def report():
 report()
 """
 
+CYCLE = """
+import os
+
+class Cycle:
+    def __del__(self, write=os.write):
+        write(1, b"finalized\\n")
+
+cycle = Cycle()
+cycle.itself = cycle
+"""
+
 
 class LikePythonTest(LauncherTest):
     def setUp(self):
@@ -81,6 +92,14 @@ class LikePythonTest(LauncherTest):
     def test_console_script(self):
         self.write("bin/tool", f"#!{sys.executable}\n{PROBE}").chmod(0o755)
         self.compare("tool", "argument", PATH=f"{self.project / 'bin'}:{os.environ['PATH']}")
+
+    def test_cycles_of_a_preloaded_module_are_finalized_at_exit(self):
+        (self.library / "torch.py").write_text(CYCLE)
+        self.write("train.py", "import torch")
+        command = (sys.executable, "train.py")
+        launcher = self.launch(self.project, "--preload=torch", command=command, PYTHONPATH=str(self.library))
+        self.assertEqual(launcher.wait(), 0, launcher.read())
+        self.assertIn("finalized", launcher.read())
 
     def test_traceback_has_only_the_frames_of_the_script(self):
         self.write("train.py", "import torch\nraise ValueError('own')")

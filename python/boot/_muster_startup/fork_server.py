@@ -6,6 +6,7 @@ Events go to standard output: the program's pid, then its exit status. The progr
 which is its rank's log.
 """
 
+import atexit
 import contextlib
 import faulthandler
 import gc
@@ -142,6 +143,8 @@ def main() -> None:
     gc.freeze()
     request = serve(requests, events)
 
+    # The interpreter would not finalize frozen cycles, and libraries such as Triton would report them as leaks.
+    atexit.register(gc.unfreeze)
     requests.close()
     serve_stack_dumps()
     # The keeper starts this interpreter with the stop signals blocked.
