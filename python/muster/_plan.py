@@ -6,6 +6,7 @@ earlier set separate variables instead, from which this module derives the same 
 
 import json
 import os
+from collections.abc import Sequence
 from dataclasses import dataclass, fields
 from functools import lru_cache
 from typing import Any, Literal
@@ -39,6 +40,8 @@ class LaunchPlan:
     # The value of CUDA_VISIBLE_DEVICES that Muster has given to this rank, if any.
     rank_gpus: str | None = None
     has_gpu: bool = False
+    # The names of the refusals that the user has turned into warnings.
+    allowed: Sequence[str] = ()
 
     # The rank's socket. This and the following fields apply only to the kinds "run" and "groups".
     socket: str | None = None
@@ -136,6 +139,7 @@ def _from_separate_variables() -> LaunchPlan:
         boot_file=get("MUSTER_PROGRAM_STARTUP"),
         rank_gpus=get("MUSTER_RANK_GPUS"),
         has_gpu=get("MUSTER_RANK_CUDA") is not None,
+        allowed=get("MUSTER_ALLOW", "").split(","),
         socket=socket,
         num_shards=number("MUSTER_NUM_SHARDS"),
         max_ranks=number("MUSTER_PROGRAM_MAX_RANKS"),

@@ -1,8 +1,9 @@
 """Prints the warnings about a training loop."""
 
-import logging
 import re
 from collections.abc import Iterable
+
+from muster._warnings import Kind, require_allowed, warn
 
 # Names of metrics that are not means over samples.
 _NOT_A_MEAN = re.compile(
@@ -21,13 +22,18 @@ class Warnings:
         self.advice: dict[str, str] = {}
         self._checked_names: set[str] = set()
 
-    def warn(self, topic: str, message: str) -> None:
+    def warn(self, topic: str, message: str, *, kind: Kind = "unknowable") -> None:
         """Print a warning on rank 0, at most once per topic."""
         if topic not in self.topics and self.is_printing:
-            if topic in self.advice:
-                message = f"{message.rpartition('; ')[0]}; {self.advice[topic]}"
-            logging.getLogger("muster").warning("warning: %s", message)
+            warn(self._with_advice(topic, message), kind=kind)
         self.topics.add(topic)
+
+    def refuse(self, name: str, message: str) -> None:
+        """Stop the program. With ``--allow name``, print one warning on rank 0 instead."""
+        accepted = require_allowed(name, self._with_advice(name, message))
+        if name not in self.topics and self.is_printing:
+            warn(accepted, kind="accepted")
+        self.topics.add(name)
 
     def check_metric_names(self, names: Iterable[str], advice: str) -> None:
         """Warn about averaging a metric whose name suggests that it is not a mean, such as F1."""
@@ -37,3 +43,6 @@ class Warnings:
                     problem = "is averaged over micro-batches, which differs from computing it over all samples"
                     self.warn(f"metric {name}", f"the metric {name!r} {problem}; {advice}")
                 self._checked_names.add(name)
+
+    def _with_advice(self, topic: str, message: str) -> str:
+        return f"{message.rpartition('; ')[0]}; {self.advice[topic]}" if topic in self.advice else message
