@@ -12,7 +12,7 @@ from muster._adapter.splitting import SplitMode, Splitting, choose_mode
 from muster._checks.monitor import LOSS_TOPICS
 from muster._loop.evaluation import Evaluator
 from muster._loop.step import Step
-from muster._run import DEFAULT_SHARDS, Run
+from muster._run import Run
 from muster._serialize import loads
 from muster._state.protection import Baseline
 from muster._tensors.memory import release_freed_memory, reserve_heap
@@ -38,7 +38,7 @@ class AdapterRun(Run):
         advice: dict[str, str],
         is_stop_pending: Callable[[], bool],
         settings: dict[str, Any],
-        default_shards: int = DEFAULT_SHARDS,
+        default_shards: int,
         **options: Any,
     ) -> None:
         self._default_shards = default_shards
