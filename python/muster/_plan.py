@@ -49,7 +49,11 @@ class LaunchPlan:
     num_shards: int | None = None
     # The number of ranks that the user has asked for, while the program may choose the number of shards.
     max_ranks: int | None = None
+    # The number of shards of a `muster.Run` that names none, while the program may choose.
+    default_shards: int | None = None
     has_default_shards: bool = False
+    # Whether the user has passed `--shards`, or set `train.logical_shards`.
+    has_explicit_shards: bool = False
     seed: str = SEED_OF_SCRIPT
     # With `--adapt`, the number of processes or replica groups whose global batch the job has.
     adapted_replicas: int | None = None

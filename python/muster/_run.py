@@ -20,7 +20,7 @@ from muster._data.sources import LoaderSource
 from muster._host import startup
 from muster._host.determinism import choose_determinism
 from muster._host.drawn_seeds import SEED_WATCH
-from muster._host.relaunch import expect_run, is_relaunch_expected, require_ranks
+from muster._host.relaunch import default_shards, expect_run, is_relaunch_expected, require_ranks
 from muster._host.seeds import seed_of_job, seed_of_script
 from muster._internals import frames
 from muster._loop.backend import Backend
@@ -36,8 +36,6 @@ from muster._state.optimizers import reject_wrappers
 from muster._state.state import State, Unfreezable
 from muster._tensors.clipping import clip_gradients
 
-DEFAULT_SHARDS = 8
-
 
 class Run:
     """Training state that survives a process crash.
@@ -46,8 +44,9 @@ class Run:
         *parts: The models, their optimizers, and any other objects with a ``state_dict``, such as schedulers.
         seed: The seed for the sample order and for randomness within a step, such as dropout. The default is the one
             that the script has passed to ``torch.manual_seed``, or else 0. A job keeps the seed that it started with.
-        shards: The number of shards that each batch is split into, unless ``muster run --shards`` sets it. The
-            default is 8, or the number that a resumed job has. Results are bitwise identical only for the same number.
+        shards: The number of shards that each batch is split into, unless ``muster run --shards`` sets it. Each is
+            like one process of DDP. The default is one per rank of the job's first launch, and 1 under plain
+            ``python``. Set it to get bitwise-identical results from any number of ranks up to this one.
         not_finite: The action when a gradient contains NaN or infinity, unless the job sets ``train.not_finite``:
             ``"stop"`` with an error, or ``"skip"`` the update. With a ``GradScaler``, the scaler decides.
         reserve_bytes: Additional space for :attr:`state` and other Python objects that grow during training.
@@ -62,7 +61,8 @@ class Run:
 
     # The class of the state outside a replica group. An adapter may replace it.
     _state_type: ClassVar[type[State]] = State
-    _default_shards = DEFAULT_SHARDS
+    # An adapter's own default for the number of shards.
+    _default_shards: int | None = None
 
     def __init__(
         self,
@@ -79,11 +79,11 @@ class Run:
             raise ValueError(f'not_finite must be "stop" or "skip", got {not_finite!r}')
         require_at_least(1, shards=shards)
         require_at_least(0, reserve_bytes=reserve_bytes)
-        num_shards = shards or self._default_shards
+        chosen_shards = shards or self._default_shards
         expect_run()
         if is_relaunch_expected():
             # Do not wait for the loop, so that the code after this call runs only once.
-            require_ranks(num_shards)
+            require_ranks(chosen_shards)
         startup.record_exit("training")
         own_seed = seed_of_script()
         seed_notice = SEED_WATCH.finish(own_seed)
@@ -118,7 +118,7 @@ class Run:
         settings = RunSettings(
             seed=seed_of_job(own_seed) if seed is None else seed,
             has_explicit_seed=seed is not None,
-            num_shards=num_shards,
+            num_shards=chosen_shards or default_shards(),
             has_explicit_shards=shards is not None,
             not_finite=not_finite,
             is_deterministic=is_deterministic,
@@ -314,7 +314,7 @@ class Run:
         source = create_source(dataset, seed, batch_size=batch_size, num_workers=num_workers, keep_whole=False, **sizes)
         # An adapter passes a source, and its stock trainer leaves out the same batches.
         if isinstance(source, LoaderSource) and source is not dataset:
-            source.on_truncated = self._warn_about_truncation
+            source.on_truncated = self._refuse_truncation
         limits = [count, None if epochs is None else source.num_batches(epochs)]
         num_batches = min((limit for limit in limits if limit is not None), default=None)
         self._schedule.phases.append(Phase(source, epochs, num_batches, rounds, begin))
@@ -324,11 +324,11 @@ class Run:
     def _current(self) -> Step | None:
         return self._loop.current
 
-    def _warn_about_truncation(self, epoch: int) -> None:
-        self._warnings.warn(
-            "truncated",
-            f"the DataLoader's sampler yields more batches than its length in epoch {epoch + 1}, and those are left"
-            " out; to read them all, return an upper bound from its __len__",
+    def _refuse_truncation(self, epoch: int) -> None:
+        self._warnings.refuse(
+            "truncated-epoch",
+            f"the DataLoader's sampler yields more batches than its length in epoch {epoch + 1}, and those would be"
+            " left out; to read them all, return an upper bound from its __len__",
         )
 
 

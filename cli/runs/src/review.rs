@@ -14,6 +14,7 @@ use muster_cluster::job::JobSpec;
 use muster_cluster::job::program_settings::{LEFT_LOOP_REASON, NO_TRAINING_REASON};
 use muster_cluster::job::source::{CODE, EDITED, INPUT_RECORD, RERUN, Source};
 use muster_cluster::job::spec::StopSpec;
+use muster_cluster::text::format_count;
 use muster_program::input_record::Rerun;
 use muster_program::jobs::ProgramSpec;
 use muster_program::snapshot::name_some;
@@ -128,6 +129,19 @@ impl Changes {
     }
 }
 
+/// Says so if a job continues with fewer ranks than were `requested`.
+fn warn_about_idle_ranks(requested: &JobSpec, continued: &JobSpec) {
+    let num_requested = requested.workers.max;
+    let num_used = continued.workers.max;
+    if num_used < num_requested {
+        let shards = format_count(continued.num_shards.into(), "shard");
+        notice::warn(&format!(
+            "using only {num_used} of the {num_requested} ranks, because the job keeps the {shards} \
+             of its first launch; to use them all, start over with --fresh"
+        ));
+    }
+}
+
 impl Reviewer {
     /// Reports how `spec` differs from the job that it continues, and decides what it does.
     ///
@@ -140,7 +154,11 @@ impl Reviewer {
         sources: Option<&Sources>,
         is_rerun_requested: bool,
     ) -> Result<Changes, Failure> {
+        let requested = spec;
         let spec = &Box::new(spec.clone().continuing(job.spec.table()));
+        if job.checkpoint_step() > 0 {
+            warn_about_idle_ranks(requested, spec);
+        }
         let (mut changes, trained) = Box::pin(self.compare(job, spec, sources)).await;
         let step = job.checkpoint_step();
         // The events of a built-in model report its changes, and a script resumes by itself.

@@ -2,7 +2,7 @@
 //! See ADR 73.
 //!
 //! The job's source records the guess. A correction yields the spec that the same command would have
-//! given with the right guess.
+//! given with the right guess, once its program has chosen the number of shards.
 
 use super::program_settings::{AUTO_SHARDS_PATH, DEFAULT_SHARDS, SHARDS_PATH, program_identity};
 use super::source::Source;

@@ -11,7 +11,7 @@ pub const SHARDS_PATH: &str = "train.logical_shards";
 /// The key that lets the program replace that number.
 pub const AUTO_SHARDS_PATH: &str = "train.auto_shards";
 
-/// The number of shards of a `muster.Run` that does not specify one.
+/// The default number of shards of a stored job that has not recorded one.
 pub const DEFAULT_SHARDS: u32 = 8;
 
 /// The value in place of a seed that makes each process use the seed of its script.
@@ -37,6 +37,13 @@ impl JobSpec {
     #[must_use]
     pub fn has_auto_shards(&self) -> bool {
         self.table().get(AUTO_SHARDS_PATH) == Some("true")
+    }
+
+    /// Returns the recorded number of shards for a program that names none.
+    #[must_use]
+    pub fn default_shards(&self) -> Option<u32> {
+        let text = self.table().source_value(source::DEFAULT_SHARDS)?;
+        text.parse().ok()
     }
 
     /// Returns the recorded seed, which is a number or [`SEED_OF_SCRIPT`].

@@ -22,6 +22,9 @@ pub const SEED: &str = "seed";
 pub const MASTER_WEIGHTS: &str = "master_weights";
 /// Present if an adapted job shows its program one process for each shard. See ADR 75.
 pub const SHOWS_PROCESSES: &str = "shows_processes";
+/// The number of shards of a program that names none: one for each rank or replica group of the
+/// job's first submission. A job without it has eight. See ADR 77.
+pub const DEFAULT_SHARDS: &str = "default_shards";
 /// Present if the job only holds resources for `muster shell`.
 pub const SHELL: &str = "shell";
 /// The folder in which the program records what it reads during this submission. See ADR 74.

@@ -79,6 +79,7 @@ fn resolve(submission: &Submission, existing: Option<&JobSpec>) -> Result<JobSpe
         Some(earlier) => spec.continuing_kind(&earlier.source()),
         None => spec,
     };
+    let spec = programs::with_default_shards(spec, &draft, existing);
     Ok(with_program_settings(spec, submission, existing))
 }
 

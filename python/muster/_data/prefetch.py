@@ -6,7 +6,6 @@ previous step, so the readers prefetch those.
 
 import atexit
 import ctypes
-import logging
 import os
 import signal
 import struct
@@ -29,6 +28,7 @@ import torch
 from muster._data.transfer import Message, receive, receive_exactly
 from muster._host.signals import STOP_SIGNALS, install_noop_handler
 from muster._tensors.memory import reuse_freed_memory
+from muster._warnings import warn
 
 # The step and shard that identify a batch.
 BatchKey = tuple[int, int]
@@ -249,9 +249,7 @@ class Prefetcher:
                 f"the process reading samples {indices} crashed {_MAX_CRASHES} times in a row, last with {cause};"
                 " signal 9 usually means out of memory: lower num_workers, or set it to 0 to read in the main process"
             )
-        logging.getLogger("muster").warning(
-            "the process reading samples %s crashed with %s; restarting", indices, cause
-        )
+        warn(f"the process reading samples {indices} crashed with {cause}; restarting", kind="speed")
         self._start(reader)
 
     def close(self) -> None:

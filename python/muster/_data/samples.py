@@ -96,8 +96,9 @@ class Samples(IndexedDataset):
 
     def positions(self, step: int, shard: int, num_shards: int) -> list[tuple[int, int]]:
         """Return the ``(epoch, index)`` pair of each sample in a shard."""
-        size = self.batch_size // num_shards
-        first = step * self.batch_size + shard * size
+        rows = even_slice(self.batch_size, shard, num_shards)
+        size = rows.stop - rows.start
+        first = step * self.batch_size + rows.start
         positions: list[tuple[int, int]] = []
         while len(positions) < size:
             epoch, offset = divmod(first + len(positions), self.length)

@@ -230,16 +230,6 @@ class DatasetSource(IndexedSource):
     def num_batches(self, epochs: float) -> int:
         return math.ceil(epochs * self.num_samples / self.samples.batch_size)
 
-    def check_shards(self, num_shards: int) -> None:
-        super().check_shards(num_shards)
-        batch_size = self.samples.batch_size
-        if batch_size % num_shards:
-            nearest = max(1, round(batch_size / num_shards)) * num_shards
-            raise SystemExit(
-                f"batch_size={batch_size} is not divisible into {num_shards} shards; the nearest valid batch size is"
-                f" {nearest}"
-            )
-
     def indexed_data(self) -> tuple[Any, Sequence[Any]]:
         return self.samples.dataset, range(self.num_samples)
 

@@ -2,7 +2,6 @@
 
 import copy
 import hashlib
-import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
@@ -16,6 +15,7 @@ from muster._data.samples import set_epoch, single_threaded, unwrap_all
 from muster._random import seed_for
 from muster._serialize import dumps, loads
 from muster._types import Sample
+from muster._warnings import warn
 
 # A position in an epoch: the number of groups (see `Reader`) read so far, a digest of the next group, and the stream's
 # serialized `state_dict` or None. The digest is empty at the end of an epoch, and None at its start.
@@ -123,11 +123,10 @@ class Reader:
             return False
         self._read_group()
         if self.digest(count) != digest:
-            logging.getLogger("muster").warning(
-                "warning: the state_dict of %s does not restore its position exactly;"
-                " reading and skipping %s batches instead",
-                type(self._stream).__name__,
-                count,
+            warn(
+                f"the state_dict of {type(self._stream).__name__} does not restore its position exactly; reading and"
+                f" skipping {count} batches instead",
+                kind="speed",
             )
             self._is_state_dict_reliable = False
             self._epoch = -1

@@ -5,7 +5,6 @@ to be started again.
 """
 
 import json
-import logging
 import os
 import sys
 import time
@@ -17,6 +16,7 @@ import torch
 from muster._internals import frames
 from muster._plan import launch_plan
 from muster._types import JsonObject
+from muster._warnings import warn
 
 # The maximum time to wait for the restart. A local run reads only the reports of the ranks on its first node.
 _RELAUNCH_TIMEOUT_S = 3600
@@ -40,23 +40,39 @@ def is_relaunch_expected() -> bool:
     return torchrun_world_size() > 1 or not has_process_group()
 
 
-def require_ranks(num_shards: int, is_default: bool = False) -> None:
+def num_requested_ranks() -> int:
+    """Return the number of ranks that the command asks for, while the program may choose its shards."""
+    plan = launch_plan()
+    # `muster check` begins with one rank, but needs work for those of its later runs.
+    return json.loads(plan.check or "{}").get("default_shards") or plan.max_ranks or torchrun_world_size()
+
+
+def default_shards() -> int:
+    """Return the number of shards of a ``muster.Run`` that names none. A job records it when it is submitted."""
+    plan = launch_plan()
+    return num_requested_ranks() if plan.check or not plan.default_shards else plan.default_shards
+
+
+def require_ranks(num_shards: int | None, is_default: bool = False) -> None:
     """Ensure that this process is not one of several that would each run the whole loop.
 
     Returns in a plain single process. In a program that Muster has taken for a torchrun script, asks to be started
     again with ``num_shards``, and does not return. Under any other launcher of several processes, exits with advice.
-    ``is_default`` means that the user has not chosen the number.
+    ``is_default`` means that an adapter has chosen the number. Without a number, the job's default applies.
     """
+    world_size = torchrun_world_size()
+    advised = num_shards or world_size
     if is_relaunch_expected():
         report = {"num_shards": num_shards, "is_default": is_default, "has_process_group": has_process_group()}
-        _request_relaunch(report, advice=f"pass --shards {num_shards}")
-    world_size = torchrun_world_size()
+        _request_relaunch(report, advice=f"pass --shards {advised}")
     if world_size <= 1:
         if launch_plan().job is not None:
-            _warn_about_unmanaged_state(num_shards)
+            _warn_about_unmanaged_state(advised)
         return
     if launch_plan().job is not None:
-        advice = f"set train.logical_shards = {num_shards} in the job file, or submit with --shards {num_shards}"
+        advice = (
+            f"set train.logical_shards = {advised} in the job file, or submit with --shards {advised}"
+        )
     else:
         advice = "start the program with `muster run` instead of torchrun, or unset WORLD_SIZE for a single process"
     if has_process_group():
@@ -128,9 +144,10 @@ def _on_update_without_run(*_: object) -> None:
 
 @cache
 def _warn_about_unmanaged_state(num_shards: int) -> None:
-    logging.getLogger("muster").warning(
-        "warning: this job runs as a torchrun script, so Muster does not save the state of its muster.Run; remove any"
-        f" init_process_group, and pass --shards {num_shards} or set train.auto_shards = true"
+    warn(
+        "this job runs as a torchrun script, so Muster does not save the state of its muster.Run, and a failure starts"
+        f" it over; remove any init_process_group, and pass --shards {num_shards} or set train.auto_shards = true",
+        kind="speed",
     )
 
 

@@ -8,15 +8,14 @@ mod adapt;
 mod groups;
 mod image;
 mod numerics;
+mod shards;
 
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use muster_cluster::job::program_settings::{
-    AUTO_SHARDS_PATH, DEFAULT_SHARDS, SHARDS_PATH, program_identity,
-};
-use muster_cluster::job::spec::{MAX_SHARDS, MAX_STEPS, StopSpec, sections, top_level};
+use muster_cluster::job::program_settings::{SHARDS_PATH, program_identity};
+use muster_cluster::job::spec::{MAX_STEPS, StopSpec, sections, top_level};
 use muster_cluster::job::{
     Affects, Error, JobDraft, JobSpec, Key, Kind, Resolved, Schema, Section, Table, TableError,
 };
@@ -33,6 +32,8 @@ pub use groups::group_conflict;
 pub use image::{IMAGE_PATH, ImageSpec, MOUNTS_PATH, Mount};
 pub use muster_training::spike::parse_range;
 pub use numerics::{DETERMINISTIC_PATH, Numerics, with_precision_of_new_job};
+pub(crate) use shards::chooses_shards;
+pub use shards::with_default_shards;
 
 /// The program that a job's ranks run.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -168,19 +169,15 @@ const PROGRAM_KEYS: [Key; 13] = [
 
 const HANG_TIMEOUT_PATH: &str = "program.hang_timeout";
 
-const SHARDS_KEY: Key = Key::integer("logical_shards", 1, MAX_SHARDS as u64, "8")
-    .optional()
-    .about(
-        "Number of shards of a step's batch to distribute among ranks, for a program that \
-         trains with muster.Run; default: the program manages its own state.",
-    );
+/// The path of the key that `--allow` sets.
+pub const ALLOW_PATH: &str = "train.allow";
 
-const AUTO_SHARDS_KEY: Key = Key::of("auto_shards", Kind::Flag, "true")
+const ALLOW_KEY: Key = Key::of("allow", Kind::TextList, "[\"truncated-epoch\"]")
     .optional()
     .affects(Affects::Nothing)
     .about(
-        "Let a program that trains with muster.Run choose logical_shards when the job first \
-         starts; default: false.",
+        "Names of refusals that become warnings, because the program is meant to train that way. \
+         Each refusal states its name.",
     );
 
 const NOT_FINITE_KEY: Key = Key::choice(
@@ -237,17 +234,11 @@ pub fn schema() -> &'static Schema {
         };
         let train = Section {
             name: "train",
-            keys: [
-                SHARDS_KEY,
-                AUTO_SHARDS_KEY,
-                NOT_FINITE_KEY,
-                AUDIT_KEY,
-                REDUCTION_KEY,
-            ]
-            .into_iter()
-            .chain(numerics::KEYS)
-            .chain(spike::KEYS)
-            .collect(),
+            keys: (shards::KEYS.into_iter())
+                .chain([NOT_FINITE_KEY, ALLOW_KEY, AUDIT_KEY, REDUCTION_KEY])
+                .chain(numerics::KEYS)
+                .chain(spike::KEYS)
+                .collect(),
             choice: None,
         };
         let program_sections = [top_level(), program, train].into_iter();
@@ -289,6 +280,7 @@ pub fn check(draft: &JobDraft, base_dir: &Path) -> Result<JobSpec, Error> {
     if resolved.is_valid() {
         adapt::resolve(&mut resolved);
         groups::resolve(&mut resolved);
+        shards::resolve(&mut resolved.table);
     }
     let table = &mut resolved.table;
     if table.get("program.folder").is_none() {
@@ -297,11 +289,6 @@ pub fn check(draft: &JobDraft, base_dir: &Path) -> Result<JobSpec, Error> {
     let number = |table: &Table, key| table.optional::<u32>(key).ok().flatten();
     let num_ranks = number(table, "workers.max").or(number(table, "workers.min"));
     let restarts = number(table, "program.restarts");
-    if table.get(AUTO_SHARDS_PATH) == Some("true") && table.get(SHARDS_PATH).is_none() {
-        // This number holds until the program has chosen another.
-        let initial = DEFAULT_SHARDS.max(num_ranks.unwrap_or(1));
-        table.set(SHARDS_PATH, initial, Affects::State);
-    }
     let num_shards = number(table, SHARDS_PATH);
     if let Some(threads) = table.remove("program.threads") {
         // The number of threads affects floating-point sums.
@@ -451,6 +438,7 @@ impl ProgramSpec {
             container: None,
             plan: LaunchPlan {
                 record: RecordPlan::from_table(table),
+                allowed: optional_strings(table, ALLOW_PATH)?.unwrap_or_default(),
                 ..LaunchPlan::default()
             },
             variables: pairs.ok_or_else(|| table.unknown("program.variables", "NAME=value"))?,

@@ -2,6 +2,8 @@
 //! that a job's trace (the running hash of the samples read) can be recomputed without running the
 //! program.
 
+use std::ops::Range;
+
 use muster_training::Progress;
 use rand_mt::Mt;
 use sha2::{Digest as _, Sha256};
@@ -41,14 +43,19 @@ impl SampleOrder {
 
     /// Returns the sample indices of a shard, in the next step after `num_steps` completed steps.
     pub(crate) fn shard_samples(self, num_steps: u64, shard: u32, num_shards: u32) -> Vec<u64> {
-        let size = self.batch_size / u64::from(num_shards.max(1));
-        let first =
-            (num_steps.saturating_mul(self.batch_size)).saturating_add(u64::from(shard) * size);
         let mut replay = Replay::new(self, num_shards);
-        let indices = first..first.saturating_add(size);
-        indices
+        self.positions(num_steps, shard, num_shards.max(1))
             .map(|index| replay.sample(index).unsigned_abs())
             .collect()
+    }
+
+    /// Returns the positions of those samples among all that the job reads. The sizes of a step's
+    /// shards differ by at most 1.
+    fn positions(self, num_steps: u64, shard: u32, num_shards: u32) -> Range<u64> {
+        let first = num_steps.saturating_mul(self.batch_size);
+        let start_of =
+            |shard: u64| first.saturating_add(self.batch_size * shard / u64::from(num_shards));
+        start_of(shard.into())..start_of(u64::from(shard) + 1)
     }
 
     /// Returns the sample indices of an epoch, in order.
@@ -134,12 +141,11 @@ impl Replay {
 
     /// Advances by one step.
     pub fn advance(&mut self) {
-        let size = self.order.batch_size / u64::from(self.num_shards);
-        let first = self.num_read();
-        let digests: Vec<[u8; 32]> = (0..u64::from(self.num_shards))
+        let num_steps = self.progress.step.0;
+        let digests: Vec<[u8; 32]> = (0..self.num_shards)
             .map(|shard| {
                 let mut digest = Sha256::new();
-                for index in first + shard * size..first + (shard + 1) * size {
+                for index in self.order.positions(num_steps, shard, self.num_shards) {
                     digest.update(self.sample(index).to_le_bytes());
                 }
                 digest.finalize().into()
@@ -188,6 +194,12 @@ mod tests {
         assert_eq!(order.shard_samples(0, 1, 2), [1, 3]);
         let next_epoch = order.permutation(1)[0].unsigned_abs();
         assert_eq!(order.shard_samples(1, 0, 2), [2, next_epoch]);
+    }
+
+    #[test]
+    fn shards_of_unequal_sizes_cover_the_batch() {
+        let shards = [0, 1, 2].map(|shard| order(5, 0).shard_samples(0, shard, 3));
+        assert_eq!(shards, [vec![4], vec![0], vec![1, 3]]);
     }
 
     #[test]

@@ -55,10 +55,13 @@ pub(crate) struct Check {
     /// Make the program's trainer fault tolerant without changing its code, as in muster run
     #[arg(long)]
     adapt: bool,
-    /// Number of shards, as in muster run [default: the program's own, or with --adapt one
-    /// per rank or replica group]
+    /// Number of shards, as in muster run [default: the program's own, or one per rank or replica
+    /// group of --nproc]
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..))]
     shards: Option<u32>,
+    /// Continue with a warning in place of this refusal, as in muster run
+    #[arg(long, value_name = "NAME")]
+    allow: Vec<String>,
     /// Maximum time that the program may take to start, or for one step or evaluation
     #[arg(long, value_name = "SECONDS", default_value_t = 600, value_parser = value_parser!(u64).range(1..))]
     timeout: u64,
@@ -103,9 +106,12 @@ impl Check {
         let shards = match self.shards {
             _ if self.adapt => Shards::Adapted(self.shards.unwrap_or(num_replicas)),
             Some(number) => Shards::Requested(number),
-            None => Shards::OfProgram,
+            None if replica == Replica::Rank => Shards::OfProgram {
+                default: num_replicas,
+            },
+            None => Shards::Requested(num_replicas),
         };
-        let mut runner = Runner::new(trials, replica, shards);
+        let mut runner = Runner::new(trials, replica, shards, self.allow);
         eprint_line(&format!(
             "running up to {} steps of the program several times; its changes to files are discarded",
             self.steps

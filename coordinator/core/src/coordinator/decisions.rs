@@ -129,7 +129,7 @@ impl Coordinator {
         let job = match command {
             Command::AbandonState { job } => job,
             Command::Submit { submission, spec } => {
-                return match self.resolve_submission(submission, spec.take()) {
+                return match self.resolve_proposal(submission, spec.take()) {
                     Ok(resolved) => {
                         // A job must not adopt a checkpoint that it has rejected.
                         let job = self.job(&resolved.name);

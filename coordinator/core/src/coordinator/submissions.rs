@@ -5,7 +5,8 @@
 //! The leader also counts the submissions in flight, which the limit on a user's jobs includes.
 
 use muster_cluster::command::{Command, Submission};
-use muster_cluster::job::{Error, JobSpec};
+use muster_cluster::job::{Error, JobKind, JobSpec};
+use muster_cluster::state::Job;
 
 use super::Coordinator;
 
@@ -24,6 +25,27 @@ impl Coordinator {
             let job = (proposal, spec.owner.clone());
             self.leader.proposed_jobs.insert(spec.name.clone(), job);
         }
+    }
+
+    /// Like [`Self::resolve_submission`], for a submission that is not in the log yet. It becomes a
+    /// fresh start if it asks for other shards than a job that has nothing to resume.
+    pub(super) fn resolve_proposal(
+        &self,
+        submission: &mut Submission,
+        spec: Option<Box<JobSpec>>,
+    ) -> Result<Box<JobSpec>, Error> {
+        let spec = match spec {
+            Some(spec) => spec,
+            None => Box::new((self.options.resolve_job)(submission, None)?),
+        };
+        if submission.branch.is_none() && submission.found.is_none() {
+            let existing = self.job(&spec.name).filter(|_| !submission.fresh);
+            if existing.is_none_or(|job| can_replace_shards(&job, &spec)) {
+                require_default_shards(&spec)?;
+                submission.fresh |= self.job(&spec.name).is_some();
+            }
+        }
+        self.resolve_submission(submission, Some(spec))
     }
 
     /// Returns the `JobSpec` for a submission. Pass `spec` if the submission is already resolved.
@@ -62,4 +84,31 @@ impl Coordinator {
             None => Ok(spec),
         }
     }
+}
+
+/// Whether `spec` asks for other shards than a program's job that has ended without any state, as
+/// one does that runs out of memory in its first step. See ADR 77.
+fn can_replace_shards(job: &Job, spec: &JobSpec) -> bool {
+    let has_shards = |spec: &JobSpec| matches!(spec.kind(), JobKind::Run | JobKind::Groups);
+    let has_state =
+        !job.manifests.is_empty() || job.previous_checkpoints.is_some() || !job.branches.is_empty();
+    let is_different = if spec.has_auto_shards() {
+        let recorded = job.spec.default_shards();
+        spec.default_shards()
+            .is_some_and(|requested| recorded != Some(requested))
+    } else {
+        spec.num_shards != job.spec.num_shards
+    };
+    let is_replaceable = job.has_ended() && !has_state && job.spec.owner == spec.owner;
+    is_replaceable && has_shards(&job.spec) && has_shards(spec) && is_different
+}
+
+/// Refuses a new job whose number of shards would follow a number of ranks that it does not state.
+fn require_default_shards(spec: &JobSpec) -> Result<(), Error> {
+    if spec.has_auto_shards() && spec.default_shards().is_none() {
+        let message = "a new job with train.auto_shards gets one shard for each rank; set \
+             workers.max to the number of ranks";
+        return Err(Error::new("the submitted job", message));
+    }
+    Ok(())
 }

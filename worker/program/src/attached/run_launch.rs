@@ -1,10 +1,10 @@
 //! Builds the launches of a program that trains with `muster.Run`.
 
 use muster_cluster::job::JobSpec;
-use muster_cluster::job::program_settings::SEED_OF_SCRIPT;
+use muster_cluster::job::program_settings::{DEFAULT_SHARDS, SEED_OF_SCRIPT};
 
 use super::allocator::{self, HeapUse};
-use crate::jobs::{ProgramSpec, is_adapted, shows_processes};
+use crate::jobs::{ProgramSpec, chooses_shards, shows_processes};
 use crate::launch::plan::{KindPlan, LaunchPlan, RunPlan};
 use crate::launch::{DEFAULT_SHARDS_ENV_VAR, Launch};
 
@@ -28,7 +28,9 @@ impl RunLaunch {
             socket: socket.to_owned(),
             num_shards: Some(spec.num_shards),
             max_ranks: None,
+            default_shards: None,
             has_default_shards: chooses_shards(spec) || is_marked_as_default,
+            has_explicit_shards: !spec.has_auto_shards() && !is_marked_as_default,
             seed: spec.program_seed().to_owned(),
             adapted_replicas: program.num_shards.filter(|_| program.is_adapted),
             shows_processes: shows_processes(spec.table()),
@@ -48,6 +50,7 @@ impl RunLaunch {
         if chooses_shards(spec) {
             self.run.num_shards = None;
             self.run.max_ranks = Some(spec.workers.max);
+            self.run.default_shards = Some(spec.default_shards().unwrap_or(DEFAULT_SHARDS));
         }
     }
 
@@ -56,6 +59,7 @@ impl RunLaunch {
         spec.program_seed().clone_into(&mut self.run.seed);
         self.run.num_shards = Some(spec.num_shards);
         self.run.max_ranks = None;
+        self.run.default_shards = None;
         // A program that has reached its loop is of the right kind.
         self.program.plan.relaunch_file = None;
     }
@@ -98,9 +102,4 @@ impl RunLaunch {
             }),
         }
     }
-}
-
-/// Whether the program chooses the number of shards. That of an adapted job follows from its ranks.
-pub(super) fn chooses_shards(spec: &JobSpec) -> bool {
-    spec.has_auto_shards() && !is_adapted(spec.table())
 }

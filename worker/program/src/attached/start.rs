@@ -8,9 +8,8 @@ use muster_cluster::job::{JobSpec, ProgramSettings};
 use muster_training::Error;
 
 use super::process::Process;
-use super::run_launch::chooses_shards;
 use super::wire::Hello;
-use crate::jobs::ProgramSpec;
+use crate::jobs::{ProgramSpec, chooses_shards};
 
 /// The error for an adapted program that has exited successfully before training.
 const NO_TRAINER_MESSAGE: &str = "the program exited without training with a trainer \

@@ -12,6 +12,10 @@ use crate::keeper::ExitReason;
 /// The maximum number of samples that an error lists.
 const MAX_LISTED_SAMPLES: usize = 16;
 
+const MEMORY_ADVICE: &str = "turn on activation checkpointing, or else use smaller micro-batches \
+    with the same global batch size (micro_batch_size of run.steps, or a trainer's gradient \
+    accumulation), and run the job again to resume";
+
 /// The samples that a program was computing when it failed.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -53,13 +57,12 @@ pub(crate) fn describe_run(
     if let Some((GpuError::OutOfMemory, _)) = gpu_error(exit_reason, log) {
         let place = batch.map(|batch| format!(" {batch}")).unwrap_or_default();
         let description = describe_exit(exit_reason, log);
-        return format!(
-            "the GPU is out of memory{place}: {description}; turn on activation checkpointing, or \
-             else use smaller micro-batches with the same global batch size, and run the job again \
-             to resume"
-        );
+        return format!("the GPU is out of memory{place}: {description}; {MEMORY_ADVICE}");
     }
     let description = describe(exit_reason, log);
+    if batch.is_some() && description.contains("DefaultCPUAllocator") {
+        return format!("{description}; {MEMORY_ADVICE}");
+    }
     // PyTorch, FlashAttention and others each have their own wording.
     let is_about_determinism = description.to_lowercase().contains("deterministic");
     if is_about_determinism && numerics.is_deterministic != Some(false) {
@@ -99,6 +102,16 @@ mod tests {
         assert_eq!(start(Vec::new()), place);
         assert_eq!(start(vec![37, 2]), format!("{place} (samples 37, 2)"));
         assert!(start((0..20).collect()).ends_with("14, 15, and 4 more)"));
+    }
+
+    #[test]
+    fn out_of_memory_error_names_the_size_of_a_micro_batch() {
+        for log in [
+            "torch.OutOfMemoryError: CUDA out of memory.\n",
+            "RuntimeError: DefaultCPUAllocator: can't allocate memory: you tried to allocate 9 bytes.\n",
+        ] {
+            assert!(describe_error(log, None, Vec::new()).contains("micro_batch_size"));
+        }
     }
 
     #[test]

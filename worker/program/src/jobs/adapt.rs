@@ -1,8 +1,6 @@
 //! The job file key that makes a framework's own trainer fault tolerant. See ADR 61.
 
-use muster_cluster::job::{Affects, GroupSpec, JobSpec, Key, Kind, Resolved, Table, source};
-
-use super::{AUTO_SHARDS_PATH, SHARDS_PATH};
+use muster_cluster::job::{JobSpec, Key, Kind, Resolved, Table, source};
 
 /// The path of the key that `--adapt` sets.
 pub const ADAPT_PATH: &str = "program.adapt";
@@ -32,21 +30,13 @@ pub fn with_process_view_of_new_job(spec: JobSpec) -> JobSpec {
     spec.with_source_value(source::SHOWS_PROCESSES, value)
 }
 
-/// Gives an adapted job one shard per rank or replica group, unless its file has a number.
+/// Validates the key.
 pub(super) fn resolve(resolved: &mut Resolved<'_>) {
     let table = &mut resolved.table;
     if !is_adapted(table) {
         // `adapt = false` describes the same job as no key.
         table.remove(ADAPT_PATH);
         return;
-    }
-    if table.get(SHARDS_PATH).is_none() {
-        let number = |key| table.optional::<u32>(key).ok().flatten();
-        let num_ranks = number("workers.max").or(number("workers.min")).unwrap_or(1);
-        let group_size = GroupSpec::from_table(table).map_or(1, |groups| groups.size);
-        table.set(SHARDS_PATH, num_ranks.div_ceil(group_size), Affects::State);
-        // A later submission with other ranks then keeps this number.
-        table.set(AUTO_SHARDS_PATH, true, Affects::Nothing);
     }
     if table.get("program.env").is_some() {
         let message = "adapt applies only to PyTorch trainers; remove adapt or env";

@@ -3,8 +3,8 @@
 use muster_cluster::job::spec::MAX_SHARDS;
 use muster_cluster::job::{Affects, GroupSpec, Key, Kind, Resolved};
 
+use super::LOCATION_PATH;
 use super::numerics::MASTER_WEIGHTS_PATH;
-use super::{AUTO_SHARDS_PATH, DEFAULT_SHARDS, LOCATION_PATH, SHARDS_KEY, SHARDS_PATH, is_adapted};
 
 pub(super) const KEYS: [Key; 4] = [
     Key::integer("group_size", 1, MAX_SHARDS as u64, "8")
@@ -38,16 +38,11 @@ pub(super) const KEYS: [Key; 4] = [
 ];
 
 /// The settings that replica groups do not support: the key, its values, and the reason.
-const CONFLICTS: [(&str, &[&str], &str); 6] = [
+const CONFLICTS: [(&str, &[&str], &str); 5] = [
     (
         MASTER_WEIGHTS_PATH,
         &["true"],
         "the program chooses the precision of its shards",
-    ),
-    (
-        AUTO_SHARDS_PATH,
-        &["true"],
-        "groups are formed before their programs start",
     ),
     (
         "workers.redundancy",
@@ -94,10 +89,6 @@ pub(super) fn resolve(resolved: &mut Resolved<'_>) {
         return;
     };
     for (path, ..) in CONFLICTS {
-        // The number of shards of an adapted job does not depend on its program.
-        if path == AUTO_SHARDS_PATH && is_adapted(&resolved.table) {
-            continue;
-        }
         if let Some(reason) = resolved
             .table
             .get(path)
@@ -120,12 +111,5 @@ pub(super) fn resolve(resolved: &mut Resolved<'_>) {
     } else {
         let min = min.next_multiple_of(groups.size_in(min));
         resolved.table.set("workers.min", min, Affects::Nothing);
-    }
-    if resolved.table.get(SHARDS_PATH).is_none() {
-        // A job file that asks for more groups than the default allows must stay valid.
-        let num_shards = DEFAULT_SHARDS.max(max.unwrap_or(min).div_ceil(size));
-        resolved
-            .table
-            .set(SHARDS_PATH, num_shards, SHARDS_KEY.affects);
     }
 }

@@ -166,27 +166,6 @@ fn each_invalid_group_setting_gets_one_error() {
 }
 
 #[test]
-fn adapted_job_keeps_one_shard_per_replica_of_its_first_submission() {
-    let job = |keys: &str| {
-        let text = format!("program.command = ['a']\nprogram.adapt = true\n{keys}");
-        parse_and_check(&text).unwrap()
-    };
-    for (group_size, keys) in [(1, ""), (2, "program.group_size = 2")] {
-        let with_ranks = |num_ranks: u32| job(&format!("{keys}\nworkers.max = {num_ranks}"));
-        let first = with_ranks(4);
-        assert_eq!(first.num_shards, 4 / group_size);
-        for num_ranks in [2, 8] {
-            let later = with_ranks(num_ranks).continuing(first.table());
-            assert_eq!(later.work.identity, first.work.identity);
-            assert_eq!(later.num_shards, first.num_shards);
-            assert_eq!(later.workers.max, num_ranks.min(4));
-        }
-    }
-    assert_eq!(job("").num_shards, 1);
-    assert_eq!(job("train.logical_shards = 3").num_shards, 3);
-}
-
-#[test]
 fn adapt_changes_the_identity_only_if_it_is_on() {
     let identity = |key: &str| {
         let text = format!("program.command = ['a']\n{key}\ntrain.logical_shards = 2");

@@ -37,6 +37,8 @@ pub struct LaunchPlan {
     pub record: RecordPlan,
     /// The file for a [`super::relaunch::KindReport`], if the job's kind is only a guess.
     pub relaunch_file: Option<PathBuf>,
+    /// The names of the refusals that the user has turned into warnings.
+    pub allowed: Vec<String>,
     /// The submission to which the launch belongs. A torchrun script does not need it.
     #[serde(flatten)]
     pub submission: SubmissionPlan,
@@ -81,8 +83,12 @@ pub struct RunPlan {
     pub num_shards: Option<u32>,
     /// The job's largest number of ranks, if the program is about to choose the number of shards.
     pub max_ranks: Option<u32>,
-    /// Whether the user has not passed `--shards`.
+    /// The number of shards of a `muster.Run` that names none, if the program is about to choose.
+    pub default_shards: Option<u32>,
+    /// Whether the program has chosen the number of shards, or is about to.
     pub has_default_shards: bool,
+    /// Whether the user has passed `--shards`, or set `train.logical_shards`.
+    pub has_explicit_shards: bool,
     /// The seed of a run that has no `seed` argument: a number, or `script` for the script's own.
     pub seed: String,
     /// With `--adapt`, the number of processes or replica groups whose global batch the job has.
@@ -251,7 +257,9 @@ mod tests {
             socket: "socket".to_owned(),
             num_shards: Some(8),
             max_ranks: None,
+            default_shards: None,
             has_default_shards: true,
+            has_explicit_shards: false,
             seed: "7".to_owned(),
             adapted_replicas: Some(2),
             shows_processes: true,

@@ -26,8 +26,8 @@ pub enum KindReport {
 /// The run that a program was about to create.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunReport {
-    /// The `shards` argument of its `muster.Run`.
-    pub num_shards: u32,
+    /// The number of shards that it has chosen, or `None` for the job's default.
+    pub num_shards: Option<u32>,
     /// Whether it has also called `init_process_group`.
     pub has_process_group: bool,
     /// Whether the number is a trainer adapter's default, rather than the user's choice.
@@ -49,10 +49,20 @@ impl KindReport {
     #[must_use]
     pub fn notice(&self) -> String {
         match self {
-            Self::Run(RunReport { num_shards, .. }) => format!(
-                "the program was started as a torchrun script, but trains with muster.Run; starting \
-                 it again with --shards {num_shards}. Pass that option to start it only once"
-            ),
+            Self::Run(report) => {
+                let cause =
+                    "the program was started as a torchrun script, but trains with muster.Run";
+                match report.num_shards {
+                    Some(num_shards) => format!(
+                        "{cause}; starting it again with --shards {num_shards}. Pass that option \
+                         to start it only once"
+                    ),
+                    None => format!(
+                        "{cause}; starting it again. Pass --shards with the number of ranks to \
+                         start it only once"
+                    ),
+                }
+            }
             Self::Script { reason } => format!(
                 "{reason}; starting the program again as a torchrun script, as --torchrun does"
             ),

@@ -6,7 +6,7 @@ use muster_cluster::job::spec::ENCRYPT_PATH;
 use muster_cluster::job::{GroupSpec, KindGuess};
 use toml_edit::{Array, Value};
 
-use crate::jobs::{ADAPT_PATH, DETERMINISTIC_PATH, IMAGE_PATH, MOUNTS_PATH, Mount};
+use crate::jobs::{ADAPT_PATH, ALLOW_PATH, DETERMINISTIC_PATH, IMAGE_PATH, MOUNTS_PATH, Mount};
 
 /// A program and the options of its job. An option that is not set gets the job file's default.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -40,6 +40,8 @@ pub struct ProgramRequest {
     pub copy_state: Option<String>,
     /// The longest time that the job may run, as typed.
     pub time_limit: Option<String>,
+    /// The names of the refusals that become warnings.
+    pub allowed: Vec<String>,
     /// The options that a script's job ignores.
     pub run: RunOptions,
 }
@@ -59,8 +61,8 @@ pub enum RequestedKind {
     Groups {
         /// The groups.
         groups: GroupSpec,
-        /// The number of shards.
-        num_shards: u32,
+        /// The number of shards. By default, each group of the job's first start has one.
+        num_shards: Option<u32>,
     },
     /// A stock trainer, to which Muster adds its adapter.
     Adapted {
@@ -133,6 +135,9 @@ impl ProgramRequest {
         keys.set_optional("program.hang_timeout", self.hang_timeout.as_deref());
         keys.set_optional("program.copy_state", self.copy_state.as_deref());
         keys.set_optional("queue.time_limit", self.time_limit.as_deref());
+        if !self.allowed.is_empty() {
+            keys.set(ALLOW_PATH, Array::from_iter(&self.allowed));
+        }
         if self.kind != RequestedKind::Script {
             self.run.add_keys(&mut keys);
         }
@@ -168,7 +173,7 @@ impl RequestedKind {
                 }
                 (None, num_shards)
             }
-            Self::Groups { groups, num_shards } => (Some(groups), Some(num_shards)),
+            Self::Groups { groups, num_shards } => (Some(groups), num_shards),
             Self::Adapted { groups, num_shards } => {
                 keys.set(ADAPT_PATH, true);
                 (groups, num_shards)

@@ -72,7 +72,10 @@ impl Replica {
 /// The number of shards of a check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Shards {
-    OfProgram,
+    /// The number that the program names, or else `default`.
+    OfProgram {
+        default: u32,
+    },
     Requested(u32),
     /// With `--adapt`, the number also sets the global batch.
     Adapted(u32),
@@ -83,16 +86,24 @@ pub(super) struct Runner {
     trials: Trials,
     pub(super) replica: Replica,
     pub(super) shards: Shards,
+    /// The values of `--allow`.
+    allowed: Vec<String>,
     /// The program's settings in the first run. The later runs must have the same.
     program: Option<Program>,
 }
 
 impl Runner {
-    pub(super) fn new(trials: Trials, replica: Replica, shards: Shards) -> Self {
+    pub(super) fn new(
+        trials: Trials,
+        replica: Replica,
+        shards: Shards,
+        allowed: Vec<String>,
+    ) -> Self {
         Self {
             trials,
             replica,
             shards,
+            allowed,
             program: None,
         }
     }
@@ -103,8 +114,14 @@ impl Runner {
             self.trials.discard_state()?;
         }
         let mut command = self.trials.command()?;
+        command.args(self.allowed.iter().map(|name| format!("--allow={name}")));
+        let mut instructions = serde_json::json!(plan);
         let requested = match self.shards {
-            Shards::OfProgram => None,
+            Shards::OfProgram { default } => {
+                // The first run has one rank, but the later ones need work for all of theirs.
+                instructions["default_shards"] = default.into();
+                None
+            }
             Shards::Requested(number) => Some(number),
             Shards::Adapted(number) => {
                 command.arg("--adapt");
@@ -126,7 +143,7 @@ impl Runner {
             .arg(format!("--nproc={num_ranks}"))
             .args(shards.map(|shards| format!("--shards={shards}")))
             .envs(is_default.then_some((DEFAULT_SHARDS_ENV_VAR, "1")));
-        let trial = self.trials.run(command, serde_json::json!(plan), |_| {});
+        let trial = self.trials.run(command, instructions, |_| {});
         let recording = Recording::new(trial.await?);
         self.program = self.program.or(recording.program);
         Ok(recording)

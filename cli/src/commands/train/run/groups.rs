@@ -2,11 +2,9 @@
 
 use clap::{Args, value_parser};
 use muster_cluster::job::GroupSpec;
-use muster_cluster::job::program_settings::DEFAULT_SHARDS;
 
 use super::ranks::Ranks;
 use crate::failure::Failure;
-use crate::render::output::eprint_line;
 
 #[derive(Debug, Default, PartialEq, Args)]
 pub(super) struct GroupFlags {
@@ -51,15 +49,12 @@ impl GroupFlags {
     }
 }
 
-/// Checks that the ranks form groups, and returns the number of shards: the `requested` one, the
-/// one of the `saved` checkpoint, or the default. The program cannot report its own number, because
-/// it runs only in a group. Lowers `ranks` if the default has too few shards for them.
-pub(super) fn choose_shards(
+/// Checks that the ranks form groups, and that the `requested` number of shards is enough for them.
+pub(super) fn check_ranks(
     groups: GroupSpec,
-    ranks: &mut Ranks,
+    ranks: Ranks,
     requested: Option<u32>,
-    saved: Option<u32>,
-) -> Result<u32, Failure> {
+) -> Result<(), Failure> {
     let size = groups.size;
     let max = ranks.max;
     let num_groups = max.div_ceil(size);
@@ -70,53 +65,12 @@ pub(super) fn choose_shards(
             num_groups.saturating_mul(size)
         )));
     }
-    let shards = requested.or(saved).unwrap_or(DEFAULT_SHARDS);
-    if requested.is_none() && num_groups > shards {
-        eprint_line(&format!(
-            "warning: using only {shards} of the {num_groups} replica groups, because each needs a \
-             shard; pass --shards {num_groups} to start or resume a job with that many"
-        ));
-        ranks.max = shards * size;
-        ranks.min = ranks.min.min(ranks.max);
-    }
-    if ranks.min.div_ceil(size) > shards {
+    if let Some(shards) = requested.filter(|shards| ranks.min.div_ceil(size) > *shards) {
         return Err(Failure::bad_input(format!(
             "{} replica groups are more than --shards {shards}, and each group needs a shard; \
              start fewer ranks, or raise --shards",
             ranks.min.div_ceil(size)
         )));
     }
-    if requested.is_none() {
-        eprint_line(&format!(
-            "note: using --shards {shards}; with --group-size, a number of shards in the program \
-             has no effect, and one shard per group needs the least memory for gradients"
-        ));
-    }
-    Ok(shards)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn default_number_of_shards_does_not_depend_on_the_ranks() {
-        let flags = GroupFlags {
-            group_size: Some(2),
-            ..GroupFlags::default()
-        };
-        let groups = flags.resolve().unwrap().unwrap();
-        for (num_ranks, saved, expected) in [
-            (2, None, (8, 2)),
-            (20, None, (8, 16)),
-            (20, Some(10), (10, 20)),
-        ] {
-            let mut ranks = Ranks {
-                min: num_ranks,
-                max: num_ranks,
-            };
-            let shards = choose_shards(groups, &mut ranks, None, saved).unwrap();
-            assert_eq!((shards, ranks.max), expected);
-        }
-    }
+    Ok(())
 }

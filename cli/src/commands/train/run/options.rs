@@ -25,8 +25,9 @@ pub(super) struct ProgramOptions {
     #[arg(long)]
     pub(super) name: Option<String>,
     /// Split each step's batch into this many shards, for a program that trains with muster.Run.
-    /// Results are bitwise identical for any number of ranks [default: the shards argument of
-    /// muster.Run, 8 with --group-size, or with --adapt the first launch's ranks or groups]
+    /// Each shard is like one process of DDP. Results are bitwise identical on any number of ranks
+    /// up to this one [default: the shards argument of muster.Run, or one per rank or replica group
+    /// of the job's first launch]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub(super) shards: Option<u32>,
     /// Make the program's trainer fault tolerant without changing its code: Transformers, TRL,
@@ -34,6 +35,10 @@ pub(super) struct ProgramOptions {
     /// --shards processes
     #[arg(long, conflicts_with_all = ["torchrun", "env"])]
     pub(super) adapt: bool,
+    /// Continue with a warning where Muster would refuse a program's way of training. Each refusal
+    /// states its name; may be repeated
+    #[arg(long, value_name = "NAME", value_delimiter = ',', env = "MUSTER_ALLOW")]
+    allow: Vec<String>,
     /// Start the program with torchrun's variables, although its code imports muster.Run or an
     /// adapter
     #[arg(long, conflicts_with_all = ["shards", "group_size"])]
@@ -159,6 +164,7 @@ impl ProgramOptions {
             },
             hang_timeout: self.hang_timeout.clone(),
             copy_state: self.copy_state.clone(),
+            allowed: self.allow.clone(),
             run: RunOptions {
                 state_location: self.state_location.clone(),
                 shards_optimizer: self.shard_optimizer,
@@ -170,21 +176,16 @@ impl ProgramOptions {
         }
     }
 
-    /// Returns the kind of a job that has a number of shards.
+    /// Returns the kind of a job that has shards, with this number or the default.
     pub(super) fn kind_with_shards(
         &self,
         groups: Option<GroupSpec>,
-        num_shards: u32,
+        num_shards: Option<u32>,
     ) -> RequestedKind {
         match groups {
-            _ if self.adapt => RequestedKind::Adapted {
-                groups,
-                num_shards: Some(num_shards),
-            },
+            _ if self.adapt => RequestedKind::Adapted { groups, num_shards },
             Some(groups) => RequestedKind::Groups { groups, num_shards },
-            None => RequestedKind::Run {
-                num_shards: Some(num_shards),
-            },
+            None => RequestedKind::Run { num_shards },
         }
     }
 }

@@ -7,7 +7,7 @@ use muster_cluster::device::DeviceSpec;
 use muster_cluster::job::program_settings::{AUTO_SHARDS_PATH, SHARDS_PATH};
 use muster_cluster::job::source::Source;
 use muster_cluster::job::{KindGuess, Override};
-use muster_program::jobs::{ADAPT_PATH, quoted};
+use muster_program::jobs::{ADAPT_PATH, ALLOW_PATH, quoted};
 use muster_program::launch::hint::Prediction;
 use muster_program::launch::request::{RequestedKind, RunOptions};
 
@@ -90,8 +90,8 @@ impl CommandOptions {
             None => {}
         }
 
-        let mut ranks = self.nproc.unwrap_or(NumRanks::Exact(1)).resolve(0);
-        let chosen = self.chosen_kind(&mut ranks, &request.run, &job.set)?;
+        let ranks = self.nproc.unwrap_or(NumRanks::Exact(1)).resolve(0);
+        let chosen = self.chosen_kind(ranks, &request.run, &job.set)?;
         request.max_ranks = ranks.max;
         if matches!(self.nproc, Some(NumRanks::Range(..))) {
             request.min_ranks = Some(ranks.min);
@@ -106,27 +106,20 @@ impl CommandOptions {
         Ok(source)
     }
 
-    /// Returns the job's kind, if an option decides it. Leaves out the ranks that it cannot use.
+    /// Returns the job's kind, if an option decides it.
     fn chosen_kind(
         &self,
-        ranks: &mut Ranks,
+        ranks: Ranks,
         run: &RunOptions,
         set: &[String],
     ) -> Result<Option<RequestedKind>, Failure> {
         let program = &self.program;
         let groups = program.resolve_groups()?;
-        if program.adapt && program.shards.is_none() {
-            return Ok(Some(RequestedKind::Adapted {
-                groups,
-                num_shards: None,
-            }));
+        if let Some(groups) = groups {
+            groups::check_ranks(groups, ranks, program.shards)?;
         }
-        let num_shards = match groups {
-            Some(spec) => Some(groups::choose_shards(spec, ranks, program.shards, None)?),
-            None => program.shards,
-        };
-        if let Some(num_shards) = num_shards {
-            return Ok(Some(program.kind_with_shards(groups, num_shards)));
+        if program.adapt || groups.is_some() || program.shards.is_some() {
+            return Ok(Some(program.kind_with_shards(groups, program.shards)));
         }
         if KIND_KEYS.iter().any(|key| setting(set, key).is_some()) {
             return Ok(Some(RequestedKind::FromSettings));
@@ -181,7 +174,7 @@ fn setting<'a>(set: &'a [String], key: &str) -> Option<&'a str> {
 fn is_only_for_run(setting: &str) -> bool {
     let (key, value) = setting.split_once('=').unwrap_or_default();
     match key.trim() {
-        "train.not_finite" => false,
+        "train.not_finite" | ALLOW_PATH => false,
         "train.reduction" => !value.contains("canonical"),
         "workers.redundancy" => !value.contains("full"),
         key => key.starts_with("train."),

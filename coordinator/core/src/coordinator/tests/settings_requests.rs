@@ -1,7 +1,7 @@
 //! Programs that choose their job's number of shards and its seed, or report its kind.
 
 use muster_cluster::job::KindGuess;
-use muster_cluster::job::source::Source;
+use muster_cluster::job::source::{DEFAULT_SHARDS, Source};
 
 use super::*;
 
@@ -16,6 +16,9 @@ fn start_program_with(source: Source) -> (Harness, [(Session, v1::RankKey); 2]) 
     let mut submission = submission();
     submission.draft += "[train]\nauto_shards = true\n[program]\ncommand = train\n";
     submission.source = source;
+    submission
+        .source
+        .insert(DEFAULT_SHARDS.to_owned(), 2.to_string());
     harness.request(1, Command::submit(submission));
     harness.advance(3_000, &sessions);
     let ranks = sessions.map(|session| {

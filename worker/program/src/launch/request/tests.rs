@@ -42,18 +42,16 @@ fn each_requested_kind_gives_a_job_of_that_kind() {
         is_elastic: false,
         has_strict_order: true,
     };
-    let num_shards = 6;
+    let grouped = |num_shards| RequestedKind::Groups { groups, num_shards };
     let adapted = |groups| RequestedKind::Adapted {
         groups,
         num_shards: None,
     };
     for (kind, expected) in [
         (RequestedKind::Script, (JobKind::Script, 4)),
-        (RUN, (JobKind::Run, 8)),
-        (
-            RequestedKind::Groups { groups, num_shards },
-            (JobKind::Groups, 6),
-        ),
+        (RUN, (JobKind::Run, 4)),
+        (grouped(Some(6)), (JobKind::Groups, 6)),
+        (grouped(None), (JobKind::Groups, 2)),
         (adapted(None), (JobKind::Run, 4)),
         (adapted(Some(groups)), (JobKind::Groups, 2)),
     ] {
@@ -101,6 +99,7 @@ fn corrected_job_equals_the_one_with_the_right_guess() {
                 let corrected = guessed(wrong, set).with_corrected_kind();
                 assert!(!corrected.has_guessed_kind());
                 let expected = resolve(right, set);
+                let corrected = corrected.with_program_shards(expected.num_shards);
                 assert_eq!(without_source(corrected), expected, "{wrong:?} {set:?}");
             }
         }

@@ -37,20 +37,11 @@ impl Launch<'_> {
     pub(in super::super) async fn run(mut self, rendezvous: Option<&Rendezvous>) -> Outcome {
         let options = self.options;
         let runs_dir = options.local.runs_dir(true)?;
-        if options.program.adapt {
-            let name = self.name(true)?;
-            let saved = saved_shards(&runs_dir, &name).filter(|_| !options.is_fresh);
-            let shards = self.choose_adapted_shards(saved)?;
-            return local_run::run(self.job_with_shards(&name, shards, rendezvous)?).await;
-        }
+        let shards = options.program.shards;
         if let Some(spec) = options.groups {
-            let name = self.name(true)?;
-            let saved = saved_shards(&runs_dir, &name).filter(|_| !options.is_fresh);
-            let shards =
-                groups::choose_shards(spec, &mut self.ranks, options.program.shards, saved)?;
-            return local_run::run(self.job_with_shards(&name, shards, rendezvous)?).await;
+            groups::check_ranks(spec, self.ranks, shards)?;
         }
-        if let Some(shards) = options.program.shards {
+        if options.program.adapt || options.groups.is_some() || shards.is_some() {
             let name = self.name(true)?;
             return local_run::run(self.job_with_shards(&name, shards, rendezvous)?).await;
         }
@@ -91,29 +82,6 @@ impl Launch<'_> {
         }
     }
 
-    /// Returns the number of ranks or replica groups whose global batch an adapted job has, and
-    /// leaves out any ranks beyond the `saved` number.
-    fn choose_adapted_shards(&mut self, saved: Option<u32>) -> Result<u32, Failure> {
-        let requested = self.options.program.shards;
-        let group_size = self.options.groups.map_or(1, |groups| groups.size);
-        let num_replicas = self.ranks.max.div_ceil(group_size);
-        let shards = requested.or(saved).unwrap_or(num_replicas);
-        if requested.is_none() && num_replicas > shards {
-            let max_ranks = shards * group_size;
-            eprint_line(&format!(
-                "warning: using only {max_ranks} of the {} ranks, because the job keeps the global \
-                 batch of its first launch; to use them all, start over with --fresh",
-                self.ranks.max
-            ));
-            self.ranks.max = max_ranks;
-            self.ranks.min = self.ranks.min.min(max_ranks);
-        }
-        match self.options.groups {
-            Some(spec) => groups::choose_shards(spec, &mut self.ranks, Some(shards), saved),
-            None => Ok(shards),
-        }
-    }
-
     async fn start_as_run(
         &mut self,
         name: &str,
@@ -121,14 +89,17 @@ impl Launch<'_> {
     ) -> Result<Attempt, Failure> {
         let runs_dir = self.options.local.runs_dir(true)?;
         let file = self.expect_report(&runs_dir.join(name))?;
-        // A job that was first started as a torchrun script has `MUSTER_DEFAULT_SHARDS` among its
-        // variables. Leaving it out would count as a changed setting.
-        let saved = saved_settings(&runs_dir, name).filter(|_| !self.options.is_fresh);
-        self.has_default_shards = saved.is_some_and(|it| it.contains_key(variables::KEY));
-        let kind = RequestedKind::Run { num_shards: None };
-        let job = self.managed_job(name, self.ranks, kind, rendezvous)?;
+        self.has_default_shards = self.has_stored_default_mark(name)?;
+        let job = self.job_with_shards(name, None, rendezvous)?;
         self.has_default_shards = false;
         Ok(attempt(job, &file).await)
+    }
+
+    /// Whether the job has `MUSTER_DEFAULT_SHARDS` among its variables, because it was first started
+    /// as a torchrun script. Leaving it out would count as a changed setting.
+    fn has_stored_default_mark(&self, name: &str) -> Result<bool, Failure> {
+        let saved = saved_settings(&self.options.local.runs_dir(true)?, name);
+        Ok(!self.options.is_fresh && saved.is_some_and(|it| it.contains_key(variables::KEY)))
     }
 
     async fn start_as_script(
@@ -175,9 +146,12 @@ impl Launch<'_> {
         let mut num_shards = report.num_shards;
         // The default follows the batch size, which may change when a job resumes.
         if report.is_default && !self.options.is_fresh {
-            num_shards = saved_shards(&runs_dir, &name).unwrap_or(num_shards);
+            num_shards = saved_shards(&runs_dir, &name).or(num_shards);
         }
-        self.has_default_shards = report.is_default;
+        self.has_default_shards = match num_shards {
+            Some(_) => report.is_default,
+            None => self.has_stored_default_mark(&name)?,
+        };
         let corrected = RunReport {
             num_shards,
             ..report
@@ -207,7 +181,7 @@ impl Launch<'_> {
     fn job_with_shards<'r>(
         &self,
         name: &str,
-        shards: u32,
+        shards: Option<u32>,
         rendezvous: Option<&'r Rendezvous>,
     ) -> Result<LocalJob<'r>, Failure> {
         if self.has_local_rank_macro() {
@@ -216,6 +190,17 @@ impl Launch<'_> {
                  while they run; remove it from the arguments"
             )));
         }
+        if self.node.log_files.is_some() {
+            eprint_line("note: --log-dir, --redirects and --tee have no effect with muster.Run");
+        }
+        let ranks = shards.map_or(Ok(self.ranks), |shards| self.ranks_with_work(shards))?;
+        let program = &self.options.program;
+        let kind = program.kind_with_shards(self.options.groups, shards);
+        self.job(name, ranks, kind, rendezvous)
+    }
+
+    /// Returns the requested ranks, without those that would have no shard.
+    fn ranks_with_work(&self, shards: u32) -> Result<Ranks, Failure> {
         let mut ranks = self.ranks;
         if ranks.min > shards && self.has_default_shards {
             eprint_line(&format!(
@@ -234,22 +219,7 @@ impl Launch<'_> {
             )));
         }
         ranks.max = ranks.max.min(max_ranks);
-        let program = &self.options.program;
-        let kind = program.kind_with_shards(self.options.groups, shards);
-        self.managed_job(name, ranks, kind, rendezvous)
-    }
-
-    fn managed_job<'r>(
-        &self,
-        name: &str,
-        ranks: Ranks,
-        kind: RequestedKind,
-        rendezvous: Option<&'r Rendezvous>,
-    ) -> Result<LocalJob<'r>, Failure> {
-        if self.node.log_files.is_some() {
-            eprint_line("note: --log-dir, --redirects and --tee have no effect with muster.Run");
-        }
-        self.job(name, ranks, kind, rendezvous)
+        Ok(ranks)
     }
 
     fn has_local_rank_macro(&self) -> bool {
