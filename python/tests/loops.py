@@ -27,7 +27,8 @@ CLASS_WEIGHTS = torch.tensor([1.0, 0.5, 9.0])
 def captured_warnings():
     """Collect the messages of the ``muster`` logger."""
     messages = []
-    with mock.patch.object(logging.getLogger("muster"), "warning", lambda text, *args: messages.append(text % args)):
+    logger = logging.getLogger("muster")
+    with mock.patch.object(logger, "warning", lambda text, *args, **_: messages.append(text % args)):
         yield messages
 
 
