@@ -154,12 +154,54 @@ def test_dividing_work_after_training_gets_a_warning(run):
     assert "warning: train.py:5 reads the rank, but only rank 0 runs the code after training" in output
 
 
-def test_job_of_an_earlier_release_keeps_its_answers_with_a_warning(run):
-    assert run("print(dist.is_initialized(), os.getenv('RANK'))", shows_processes=False) == "False None"
-    output = run("view.shard = 0\nprint(dist.is_initialized(), os.getenv('WORLD_SIZE'))", shows_processes=False)
-    assert output.startswith("False None")
-    assert "warning: train.py:5 uses torch.distributed" in output
-    assert "warning: train.py:5 uses WORLD_SIZE" in output
+def test_job_of_an_earlier_release_sees_its_processes_and_skips_no_collective(run):
+    code = "view.initialize()\nprint(os.getenv('WORLD_SIZE'))\nif dist.is_initialized(): dist.all_reduce(torch.ones(1))"
+    output = run(code, exit_code=1, shows_processes=False)
+    assert output.startswith("4\n")
+    assert "does not support torch.distributed.all_reduce" in output
+
+
+def torchrun(count):
+    return (
+        f"from torch.distributed.run import main\nmain(['--nproc-per-node={count}', '--no-python', 'echo', 'started'])"
+    )
+
+
+def test_launcher_with_another_number_of_processes_is_refused_unless_the_shards_are_chosen(run):
+    output = run(torchrun(8), exit_code=1)
+    assert "--fresh --shards 8, or pass --shards 4 " in output
+    assert "started" not in output
+    assert "--fresh --shards 2 --nproc 2," in run(torchrun(2), exit_code=1, is_first=False)
+    assert "warning: the command's" not in run(torchrun(4))
+    for reason in ("has_explicit_shards", "has_checkpoint"):
+        output = run(torchrun(8), **{reason: True})
+        assert output.startswith("started")
+        assert "warning: the command's launcher asks for 8 processes" in output
+
+
+def test_launcher_counts_the_members_of_all_groups(run):
+    groups = {"kind": "groups", "variables": {"RANK": "0", "WORLD_SIZE": "2"}}
+    assert run(torchrun(8), **groups).startswith("started")
+    assert "--fresh --shards 2 --nproc 4," in run(torchrun(4), exit_code=1, **groups)
+
+
+@pytest.mark.skipif(find_spec("accelerate") is None, reason="no Accelerate")
+def test_accelerate_launch_is_checked_although_a_rank_sees_one_gpu(run):
+    code = """
+from accelerate.commands import launch
+launch.launch_command(launch.launch_command_parser().parse_args(["--num_processes=8", "--no_python", "true"]))
+"""
+    assert "asks for 8 processes" in run(code, exit_code=1, has_gpu=True)
+    # On CPUs, it starts one process.
+    assert "asks for" not in run(code)
+
+
+def test_refusal_has_an_opt_out(run):
+    code = (
+        "from _muster_startup import warnings\nwarnings.warn(warnings.require_allowed('x', 'wrong'), kind='accepted')"
+    )
+    assert run(code, exit_code=1) == "error: wrong. If this is intended, run with --allow x"
+    assert run(code, allowed=["x"]) == "warning: wrong (--allow x)"
 
 
 def test_member_of_one_of_several_groups_sees_all_and_cannot_reach_them(run):

@@ -10,11 +10,13 @@
 - ``main_module`` runs a script or a module as ``python`` does.
 - ``exits`` records how the training process ends.
 - ``relaunch`` asks for a new start if the program needs torchrun's variables.
+- ``warnings`` prints warnings and refuses wrong results.
 - ``output`` keeps ``print`` from failing on a full disk.
 - ``prompts`` makes ``input()`` and ``breakpoint()`` work in a local run.
 - ``gpus`` keeps a program that sets ``CUDA_VISIBLE_DEVICES`` on its assigned GPUs.
 - ``adapt`` connects the frameworks to the ``muster`` package for ``--adapt``, or suggests that option.
 - ``process_view`` shows an adapted program a process for each shard.
+- ``second_rank`` runs the start of the program again as rank 1, to find data that is divided by rank.
 - ``launchers`` makes a torchrun inside an adapted program start one process.
 - ``observer`` measures a stock or an adapted trainer, so that ``muster check`` can compare them.
 - ``watchdog`` samples a torchrun script, so that its rank can find a hang.
@@ -26,7 +28,7 @@ of the ``muster`` package use its name, ``exits.record_as``, ``prompts.follow_ru
 import os
 import sys
 
-from . import adapt, exits, gpus, output, prompts, relaunch
+from . import adapt, exits, gpus, output, prompts, relaunch, second_rank
 from .imports import when_imported
 from .plan import LaunchPlan, read_plan
 
@@ -138,6 +140,8 @@ def _install_hooks(plan: LaunchPlan) -> None:
     prompts.install(plan)
     gpus.install(plan)
     adapt.install(plan)
+    if plan.kind == "run":
+        second_rank.install(plan)
     sample_file = plan.hang_sample_file
     if sample_file:
         when_imported("torch.distributed.distributed_c10d", lambda c10d: _install_watchdog(c10d, sample_file))

@@ -11,6 +11,7 @@ from functools import partial
 from . import exits
 from .imports import when_imported
 from .plan import LaunchPlan
+from .warnings import warn
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -20,10 +21,13 @@ if TYPE_CHECKING:
 _PLACEMENT = ("CUDA_VISIBLE_DEVICES", "MASTER_ADDR", "MASTER_PORT", "OMP_NUM_THREADS")
 
 _initial_values: "dict[str, str]" = {}
+_group_size = 1
 
 
 def install(plan: LaunchPlan) -> None:
     """Patches the launchers when they are imported."""
+    global _group_size
+    _group_size = int(os.environ.get("WORLD_SIZE", "1")) if plan.kind == "groups" else 1
     _initial_values.update({name: os.environ[name] for name in _PLACEMENT if name in os.environ})
     launch_once = partial(_launch_once, plan)
     when_imported("torch.distributed.launcher.api", lambda module: vars(module).update(launch_agent=launch_once))
@@ -132,7 +136,10 @@ def _keep_placement(plan: LaunchPlan, module: "Any") -> None:
         return
 
     def prepare_in_place(args: "Any") -> "tuple[list[str], dict[str, str]]":
-        _check_size(plan, num_nodes=args.num_machines or 1, num_processes=1)
+        # Accelerate has found only this rank's GPU. Without GPUs, it starts several processes only through MPI.
+        starts_several = (plan.has_gpu and not args.cpu) or getattr(args, "mpirun_hostfile", None)
+        num_processes = args.num_processes if starts_several else 1
+        _check_size(plan, num_nodes=args.num_machines or 1, num_processes=num_processes or 1)
         command, variables = prepare(args)
         return command, {**variables, **_initial_values}
 
@@ -149,12 +156,22 @@ def _check_size(plan: LaunchPlan, num_nodes: int, num_processes: int) -> None:
             f"--adapt does not support a launcher with {num_nodes} nodes inside the command; remove its --nnodes,"
             " --num_nodes, --num_machines or NNODES, and pass --nnodes or --hosts to `muster run`"
         )
-    num_shards = plan.adapted_replicas
-    is_different = num_processes not in (1, num_shards) and plan.kind != "groups"
-    if is_different and plan.is_first:
-        print(
-            f"warning: the command's launcher asks for {num_processes} processes, but the job has the global batch of"
-            f" {num_shards}; to match the launcher, start over with --fresh --shards {num_processes}",
-            file=sys.stderr,
-            flush=True,
-        )
+    num_shards = plan.adapted_replicas or 1
+    # A tool that is given no number counts the GPUs that this rank sees.
+    num_visible = len((plan.gpus or "").split(","))
+    if num_processes in (1, num_visible, num_shards * _group_size):
+        return
+    problem = (
+        f"the command's launcher asks for {num_processes} processes, but the job has the global batch of"
+        f" {num_shards * _group_size}"
+    )
+    options = f"--shards {num_processes // _group_size}"
+    if num_processes % _group_size:
+        options = f"--shards 1 --group-size {num_processes}"
+    if num_processes < num_shards * _group_size:
+        options += f" --nproc {num_processes}"
+    advice = f"to match the launcher, start over with --fresh {options}"
+    if not (plan.has_explicit_shards or plan.has_checkpoint):
+        raise SystemExit(f"error: {problem}; {advice}, or pass --shards {num_shards} to keep the job's batch")
+    if plan.is_first:
+        warn(f"{problem} (--shards {num_shards}); {advice}", kind="accepted")

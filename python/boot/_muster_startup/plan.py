@@ -41,6 +41,7 @@ class LaunchPlan:
         self.is_first: bool = values["is_first"]
         self.is_preloading: bool = values["is_preloading"]
         self.adapted_replicas: int | None = values.get("adapted_replicas")
+        self.has_explicit_shards: bool = values.get("has_explicit_shards", False)
         self.shows_processes: bool = values.get("shows_processes", False)
         self.has_checkpoint: bool = values.get("has_checkpoint", False)
         self.has_gpu: bool = values.get("has_gpu", False)

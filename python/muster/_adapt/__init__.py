@@ -31,7 +31,7 @@ def install(package: str) -> None:
         case "axolotl":
             axolotl.install(num_replicas)
         case "llamafactory":
-            llamafactory.install()
+            llamafactory.install(num_replicas)
 
 
 def _install_lightning(module: ModuleType) -> None:

@@ -62,7 +62,9 @@ def _watching(original: Callable[..., Any], view: ProcessView, name: str) -> Cal
         if view.shard is None or not view.is_program(frame):
             return result
         line = view.line_of(frame)
-        view.warn(name, f"{name} at {line} returns the values of one shard, and not those of all processes")
+        view.warn(
+            name, f"{name} at {line} returns the values of one shard, and not those of all processes", kind="unknowable"
+        )
         _Gathered.refuse = partial(view.refuse, name, line, "the loss would use the values of only one shard")
         return operations.recursively_apply(lambda tensor: tensor.detach().as_subclass(_Gathered), result)
 

@@ -9,9 +9,11 @@ from pathlib import Path
 from typing import Any
 
 from muster._adapt._internals import wrap_on_import
+from muster._adapter.process_count import check_process_count
 from muster._adapter.profile import Profile
 from muster._adapter.refusals import reject
 from muster._checks.versions import warn_if_untested
+from muster._plan import launch_plan
 from muster._state.experiment import numeric_settings
 
 _TESTED_VERSION = "0.9.5"
@@ -39,8 +41,9 @@ class LlamaFactoryProfile(Profile):
         return {name: value for name, value in numbers.items() if name not in _REPORTING_OPTIONS}
 
 
-def install() -> None:
-    """Patch the tool's modules as they are imported."""
+def install(num_replicas: int) -> None:
+    """Patch the tool's modules as they are imported, for the batch of ``num_replicas`` processes or groups."""
+    _check_requested_processes(num_replicas)
     _use_expandable_segments()
     wrap_on_import("llamafactory.hparams.parser", "get_ray_args", _refusing_ray)
     wrap_on_import("llamafactory.hparams.finetuning_args", "FinetuningArguments.__post_init__", _checking_options)
@@ -48,10 +51,22 @@ def install() -> None:
     wrap_on_import("llamafactory.train.callbacks", "LogCallback.on_train_begin", _continuing_log)
 
 
+def _check_requested_processes(num_replicas: int) -> None:
+    """Check the number that the tool would pass to torchrun, which it skips on a rank's single GPU."""
+    text = os.environ.get("NPROC_PER_NODE", "")
+    # In a replica group, and with FORCE_TORCHRUN, the replacement for torchrun checks it.
+    is_skipped = launch_plan().kind == "run" and not _is_enabled("FORCE_TORCHRUN", default="0")
+    if text.isdecimal() and launch_plan().has_gpu and is_skipped:
+        check_process_count("NPROC_PER_NODE", int(text), num_replicas, group_size=1)
+
+
+def _is_enabled(variable: str, default: str) -> bool:
+    return os.environ.get(variable, default).lower() in ("true", "y", "1")
+
+
 def _use_expandable_segments() -> None:
     """Configure the allocator as the tool does when it starts torchrun, which it skips on a rank's single GPU."""
-    is_wanted = os.environ.get("OPTIM_TORCH", "1").lower() in ("true", "y", "1")
-    if is_wanted and "PYTORCH_ALLOC_CONF" not in os.environ:
+    if _is_enabled("OPTIM_TORCH", default="1") and "PYTORCH_ALLOC_CONF" not in os.environ:
         os.environ.setdefault("PYTORCH_CUDA_ALLOC_CONF", "expandable_segments:True")
 
 

@@ -54,7 +54,7 @@ def _show_in_arguments(view: ProcessView) -> None:
         "world_size": view.world_size,
     }
     _show(view, TrainingArguments, answers)
-    if view.shows_processes and view.num_replicas > 1:
+    if view.num_replicas > 1:
         gathers.install(view)
 
 

@@ -11,6 +11,8 @@ An adapter is a subpackage such as ``muster.lightning``. It does the following.
 5. Before each inner loop, it describes its batches in a ``splitting.Splitting``. The run measures whether they can be
    split, with ``split_effect``, ``constant_noise`` and ``rollback``.
 
+``process_count``, ``divided_data`` and ``divided_work`` refuse a program that needs other processes than its job has.
+
 An adapter's run changes the loop through ``muster._loop.hooks``, and overrides none of its methods.
 
 A trainer chooses a ``LaunchMode`` when it is constructed. That class, in the adapter's ``_mode`` module, has all that

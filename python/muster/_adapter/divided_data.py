@@ -1,4 +1,4 @@
-"""Finds an adapted program that gives each rank its own data. Muster would train on only one rank's part.
+"""Finds a program that gives each rank its own data. Muster would train on only one rank's part.
 
 A rank can reach the data in many ways, such as through a slice or a file name. So if the program has asked for its
 rank, its start runs again as rank 1, and the data of both is compared.
@@ -6,7 +6,7 @@ rank, its start runs again as rank 1, and the data of both is compared.
 
 import os
 import pickle
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -21,6 +21,7 @@ from muster._host.console import print_line
 from muster._plan import launch_plan
 from muster._state.experiment import differing, sample_fingerprints
 from muster._state.fingerprints import Fingerprint, fingerprint
+from muster._warnings import Refusal, require_allowed, warn
 
 _NUM_VALIDATION_SAMPLES = 4
 
@@ -36,31 +37,50 @@ class _Data:
     validation: dict[str, Fingerprint]
 
 
-def check_division_by_rank(source: Source, seed: int, validation_sets: Sequence[Any]) -> None:
-    """Refuse a program whose data depends on its rank. In the trial of rank 1, this function ends the process."""
+def check_adapted_data(source: Source, seed: int, validation_sets: Sequence[Any]) -> None:
+    """With ``--adapt``, call :func:`check_division_by_rank` at a job's first start."""
     view = startup.process_view()
-    if view is None:
+    if view is None or view.num_replicas == 1:
         return
-    if path := view.second_rank.output_file:
-        Path(path).write_bytes(pickle.dumps(_describe(source, seed, validation_sets)))
+    plan = launch_plan()
+    if not view.shows_processes and plan.is_first and not startup.has_job_trained():
+        print_line(
+            f"note: this job's code now sees {view.num_replicas} processes, which the release that started the job did"
+            " not show; if its results depend on torch.distributed or WORLD_SIZE, start over with --fresh"
+        )
+    # The release that started a job without the view did not compare its data.
+    was_checked = plan.has_checkpoint and view.shows_processes
+    check_division_by_rank(source, seed, validation_sets, view.line_that_reads_rank, "--adapt", was_checked)
+
+
+def check_division_by_rank(
+    source: Source,
+    seed: int,
+    validation_sets: Sequence[Any],
+    line_that_reads_rank: Callable[[], str | None],
+    adapter: str,
+    was_checked: bool,
+) -> None:
+    """Refuse a program whose data depends on its rank. In the trial of rank 1, this function ends the process."""
+    trial = startup.second_rank()
+    if trial is None:
+        return
+    if trial.output_file:
+        Path(trial.output_file).write_bytes(pickle.dumps(_describe(source, seed, validation_sets)))
         # The program's `finally` blocks and exit handlers must not run, because it has not trained.
         os._exit(0)
-    if view.num_replicas == 1 or not _is_first_start(view):
+    if was_checked or not launch_plan().is_first or not trial.can_run or startup.has_job_trained():
         return
-    line = view.line_that_reads_rank() or _line_in_data_that_reads_rank(view, source)
+    line = line_that_reads_rank() or _line_in_data_that_reads_rank(source, line_that_reads_rank)
     if line is None:
         return
     print_line(f"note: {line} reads the rank, so the program starts once more as rank 1 to compare its data")
     try:
-        second: _Data = pickle.loads(view.second_rank.run())
-    except OSError as error:
-        view.warn(
-            "divided data",
-            f"{line} reads the rank, and a trial run as rank 1 failed ({error}); if the program divides its data by"
-            f" {_RANK_NAMES}, only a part of it is trained on",
-        )
-        return
-    _compare(view, line, _describe(source, seed, validation_sets), second)
+        if second := _run_trial(trial, line):
+            _compare(_describe(source, seed, validation_sets), second, line, adapter)
+    except Refusal as refusal:
+        # A library could catch an ordinary exception, and continue without training.
+        raise SystemExit(f"error: {refusal}") from None
 
 
 def have_equal_samples(first: object, second: object) -> bool:
@@ -69,40 +89,47 @@ def have_equal_samples(first: object, second: object) -> bool:
     return bool(values) and not differing(values, _read_validation([second]))
 
 
-def _is_first_start(view: startup.ProcessView) -> bool:
-    """Return whether this process has to compare."""
-    plan = launch_plan()
-    if not plan.is_first or not view.second_rank.can_run or startup.has_job_trained():
-        return False
-    # The first submission of a job from an earlier release has not compared.
-    return not (plan.has_checkpoint and view.shows_processes)
-
-
-def _line_in_data_that_reads_rank(view: startup.ProcessView, source: Source) -> str | None:
+def _line_in_data_that_reads_rank(source: Source, line_that_reads_rank: Callable[[], str | None]) -> str | None:
     """Read a batch, because a dataset or a collator may ask for the rank only then, and in a loader process."""
 
     def read() -> str | None:
         _read_first_batch(source)
-        return view.line_that_reads_rank()
+        return line_that_reads_rank()
 
     return source.call_in_reader(read)
 
 
-def _compare(view: startup.ProcessView, line: str, first: _Data, second: _Data) -> None:
+def _run_trial(trial: startup.SecondRank, line: str) -> _Data | None:
+    """Return the data of rank 1, or None if the user lets the job train without it."""
+    try:
+        data: _Data = pickle.loads(trial.run())
+    except OSError as error:
+        message = (
+            f"{line} reads the rank, and a trial run as rank 1 failed ({error}); if the program divides its data by"
+            f" {_RANK_NAMES}, only a part of it is trained on"
+        )
+        warn(require_allowed("failed-trial", message), kind="accepted")
+        return None
+    return data
+
+
+def _compare(first: _Data, second: _Data, line: str, adapter: str) -> None:
     if first.seed != second.seed:
         name = "a seed that depends on the rank"
-        reason = "Muster gives each shard its own random numbers, so leave the rank out of the seed"
+        reason = "Muster gives each shard its own random numbers, so pass the same seed to every torch.manual_seed"
     elif differing(first.training, second.training):
         name = f"training data that is divided by rank ({_RANK_NAMES})"
-        reason = "only one rank's part would be trained on, so give the trainer all of the data"
+        reason = "only one rank's part would be trained on, so give every rank all of the data"
     elif differing(first.validation, second.validation):
         name = f"validation data that is divided by rank ({_RANK_NAMES})"
-        reason = "only one rank's part would be evaluated, so give the trainer all of the data"
+        reason = "only one rank's part would be evaluated, so give every rank all of the data"
     else:
         return
-    if view.shows_processes:
-        view.refuse(name, line, reason)
-    view.warn("divided data", f"--adapt does not support {name} at {line}: {reason}, and start over with --fresh")
+    message = (
+        f"{adapter} does not support {name} at {line}: {reason}; to keep it, run the original script with `muster run"
+        " --torchrun`"
+    )
+    warn(require_allowed("divided-data", message), kind="accepted")
 
 
 def _describe(source: Source, seed: int, validation_sets: Sequence[Any]) -> _Data:

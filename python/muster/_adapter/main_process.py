@@ -11,7 +11,6 @@ Role                       Without replica groups  With replica groups
 """
 
 import fcntl
-import logging
 import os
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
@@ -21,6 +20,7 @@ from typing import Any
 import torch
 from accelerate import PartialState
 
+from muster import _warnings
 from muster._adapter.run import AdapterRun
 from muster._host.relaunch import expect_run, has_process_group, require_ranks
 from muster._internals import others
@@ -52,10 +52,10 @@ def set_run(run: AdapterRun) -> None:
     _run = run
 
 
-def warn(message: str) -> None:
+def warn(message: str, *, kind: _warnings.Kind) -> None:
     """Print a warning on rank 0."""
     if is_first():
-        logging.getLogger("muster").warning("warning: %s", message)
+        _warnings.warn(message, kind=kind)
 
 
 def leave_torchrun_mode(num_shards: int, is_default: bool) -> None:

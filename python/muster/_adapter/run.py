@@ -135,10 +135,8 @@ class AdapterRun(Run):
             return
         if splitting.num_parts > 1 and not splitting.keeps_whole and "split" not in self._state.position:
             measure = partial(self._measure_split, splitting, trial_pass)
-            mode, warning = choose_mode(splitting, measure, is_new=self.step == 0)
+            mode = choose_mode(splitting, measure, self.warnings, is_new=self.step == 0)
             self._state.position["split"] = mode.value
-            if warning:
-                self.warnings.warn("split", warning)
         is_whole = self.split_mode is SplitMode.WHOLE
         source.num_shards = min(step.num_shards, splitting.batches_per_step) if is_whole else step.num_shards
         analyzes_loss = splitting.num_parts > 1 and not is_whole and "split" not in self.warnings.topics

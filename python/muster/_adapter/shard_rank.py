@@ -3,7 +3,13 @@
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from muster._adapter.divided_work import DividedWork
 from muster._host.startup import process_view
+
+_AFTER_TRAINING = (
+    "only rank 0 runs the code after training, so the other parts would be missing; the job keeps its trained state, so"
+    " let that code do all of the work, and run the same command again"
+)
 
 
 def initialize_group() -> None:
@@ -23,6 +29,8 @@ def training() -> Iterator[None]:
     finally:
         if view:
             view.enter("after")
+    if view and view.num_replicas > 1:
+        DividedWork(lambda: view.has_read_world_size, view.is_program_module, _AFTER_TRAINING).watch()
 
 
 @contextmanager

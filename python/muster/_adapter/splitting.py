@@ -9,6 +9,7 @@ from enum import Enum
 import torch
 
 from muster._adapter.split_effect import Backward, SplitEffect
+from muster._checks.warnings import Warnings
 from muster._plan import launch_plan
 
 _MEASURE_VARIABLE = "MUSTER_MEASURE_SPLIT"
@@ -58,37 +59,47 @@ class Splitting:
         return f"to keep batches whole, start over with shards={count} or --shards {count}.{self.loss_advice}"
 
 
-def choose_mode(splitting: Splitting, measure: Callable[[], SplitEffect], is_new: bool) -> tuple[SplitMode, str | None]:
-    """Return the mode and a warning. A run that is not new has already split its batches, and continues to."""
+def choose_mode(
+    splitting: Splitting, measure: Callable[[], SplitEffect], warnings: Warnings, is_new: bool
+) -> SplitMode:
+    """Return the mode, and warn about it. A run that is not new has already split its batches, and continues to."""
     if os.environ.get(_MEASURE_VARIABLE) == "0":
-        return SplitMode.WEIGHTED, None
+        return SplitMode.WEIGHTED
     action = f"splitting a batch into {splitting.num_parts} micro-batches"
     try:
         effect = measure()
     except (MemoryError, torch.cuda.OutOfMemoryError):
-        return SplitMode.WEIGHTED, (
+        warnings.warn(
+            "split",
             f"the effect of {action} is unknown, because a whole batch does not fit in memory; check with a smaller"
-            f" batch that the loss is a mean over samples, and set {_MEASURE_VARIABLE}=0"
+            f" batch that the loss is a mean over samples, and set {_MEASURE_VARIABLE}=0",
+            kind="unknowable",
         )
+        return SplitMode.WEIGHTED
     except Exception as error:
         # If the whole batch fails too, the first step reports that with its traceback.
         first_line = str(error).partition("\n")[0]
         finding = f"{action} could not be verified ({type(error).__name__}: {first_line})"
     else:
         if effect.weighted.severity <= 1:
-            return SplitMode.WEIGHTED, None
+            return SplitMode.WEIGHTED
         if is_new and effect.by_samples.severity <= 1:
-            return SplitMode.BY_SAMPLES, None
+            return SplitMode.BY_SAMPLES
         causes = "as with in-batch negatives, batch normalization, uneven weights or a dependence on padding"
         if effect.is_random:
             causes = "perhaps only through random numbers, such as those of NumPy or torch.multinomial"
         finding = f"{action} {effect.weighted}, {causes}"
     if is_new and splitting.has_default_shards:
-        return SplitMode.WHOLE, (
+        warnings.warn(
+            "split",
             f"{finding}. Batches therefore stay whole: one rank computes each, and any others stand by."
-            f" {splitting.scaling_advice}; to split batches anyway, set shards.{splitting.loss_advice}"
+            f" {splitting.scaling_advice}; to split batches anyway, set shards.{splitting.loss_advice}",
+            kind="speed",
         )
-    return (
-        SplitMode.WEIGHTED,
+        return SplitMode.WHOLE
+    warnings.warn(
+        "split",
         f"{finding}. Results may differ from the original trainer's; {splitting.whole_batch_advice}",
+        kind="accepted",
     )
+    return SplitMode.WEIGHTED

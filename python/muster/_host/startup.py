@@ -11,6 +11,7 @@ from types import FrameType, ModuleType
 from typing import Literal, NoReturn, Protocol, TypeVar
 
 from muster._plan import launch_plan
+from muster._warnings import Kind
 
 _PACKAGE = "_muster_startup"
 
@@ -51,6 +52,7 @@ class ProcessView(Protocol):
     num_replicas: int
     is_first: bool
     shard: int | None
+    has_read_world_size: bool
     second_rank: SecondRank
 
     def __hash__(self) -> int: ...
@@ -77,7 +79,7 @@ class ProcessView(Protocol):
 
     def refuse(self, name: str, line: str, reason: str) -> NoReturn: ...
 
-    def warn(self, topic: str, message: str) -> None: ...
+    def warn(self, topic: str, message: str, *, kind: Kind) -> None: ...
 
 
 def load() -> None:
@@ -127,6 +129,12 @@ def has_job_trained() -> bool:
     """Return whether this submission is known to have completed a step, so that a starting process is a late one."""
     recorder = input_recorder()
     return recorder is not None and recorder.has_job_trained
+
+
+def second_rank() -> SecondRank | None:
+    """Return the trial of rank 1. Only a program on a rank has one."""
+    module = sys.modules.get(f"{_PACKAGE}.second_rank")
+    return module.trial if module else None
 
 
 def process_view() -> ProcessView | None:

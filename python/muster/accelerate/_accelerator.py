@@ -17,6 +17,7 @@ from torch.utils.data import DataLoader
 
 from muster._adapter.main_process import is_first
 from muster._host import hang_limit
+from muster._host.libraries import is_installed
 from muster._internals import frames
 from muster.accelerate import _internals as internals
 from muster.accelerate._batches import Stage
@@ -126,17 +127,23 @@ class Accelerator(accelerate.Accelerator):
         if self._training.collectives.has_whole_sum:
             self._training.warn_script(
                 "every rank evaluates all batches, so a sum from accelerator.reduce must not be divided by"
-                ' num_processes; pass reduction="mean" instead'
+                ' num_processes; pass reduction="mean" instead',
+                kind="unknowable",
             )
+        if not is_installed(frames.calling_module()):
+            self._training.rank_reads.on_num_processes(frames.calling_frame())
         return self._training.num_shards
 
     @property
     def process_index(self) -> int:
         """0 on the main process, and 1 on all others."""
+        if not is_installed(frames.calling_module()):
+            self._training.rank_reads.on_process_index(frames.calling_frame())
         if self._training.num_shards > 1:
             self._training.warn_script(
                 "accelerator.process_index is 0 on the main process and 1 on all others, so do not select data or seeds"
-                " with it; prepare divides the batches, and each batch has its own seed"
+                " with it; prepare divides the batches, and each batch has its own seed",
+                kind="unknowable",
             )
         return 0 if is_first() else 1
 

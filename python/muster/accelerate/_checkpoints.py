@@ -14,6 +14,7 @@ from muster._adapter.main_process import is_first, warn
 from muster._adapter.staging import remove_abandoned, staging_folder
 from muster._plan import launch_plan
 from muster._types import StrPath
+from muster._warnings import Refusal
 from muster.accelerate import _internals as internals
 from muster.accelerate._run import Position
 
@@ -84,7 +85,10 @@ class Checkpoints:
         registered = internals.registered_objects(accelerator)
         if registered and internals.load_hooks(accelerator) and not any(folder.glob("custom_checkpoint_*")):
             # The scripts of diffusers save their moving average only through hooks.
-            warn(f"{folder} has no registered objects, so only the script's own hooks can restore them")
+            warn(
+                f"{folder} has no registered objects, so only the script's own hooks can restore them",
+                kind="unknowable",
+            )
             internals.registered_objects.set(accelerator, [])
         try:
             self._stock.load_state(str(folder), *args, **kwargs)
@@ -145,21 +149,27 @@ def position_of(folder: Path, optimizers: Sequence[Any], steps_per_epoch: Callab
     return Position(max(counts), *divmod(max(counts), steps_per_epoch()))
 
 
-def check_processes(folder: Path, step: int, schedulers: Sequence[Any], num_shards: int) -> None:
-    """Warn if a loaded checkpoint has another number of processes. The script may have made up for the difference."""
+def check_processes(folder: Path, step: int, schedulers: Sequence[Any], num_shards: int, is_explicit: bool) -> None:
+    """Refuse a checkpoint of another number of processes, unless the user has chosen the number of shards."""
     count = _count_processes(folder, step, schedulers)
     if count is None:
         warn(
             f"{folder} does not show how many processes saved it; unless their number was {num_shards}, the global"
-            " batch changes, so start over with --fresh, and pass that number as --shards"
+            " batch changes, so start over with --fresh, and pass that number as --shards",
+            kind="unknowable",
         )
     elif count != num_shards:
         processes = "1 process" if count == 1 else f"{count} processes"
-        warn(
+        options = f"--shards {count} --nproc {count}" if count < num_shards else f"--shards {count}"
+        message = (
             f"{folder} was trained with {processes}, but this job trains as {num_shards}, which changes the global"
             " batch, the position in the data and the learning rate schedule; to continue unchanged, start over with"
-            f" `muster run --fresh --shards {count}`, or pass shards={count} to the Accelerator"
+            f" `muster run --fresh {options}`, or pass shards={count} to the Accelerator"
         )
+        choice = f"--shards {num_shards} or shards={num_shards}"
+        if not is_explicit:
+            raise Refusal(f"{message}. If the change is intended, pass {choice}")
+        warn(f"{message} ({choice})", kind="accepted")
 
 
 def _count_processes(folder: Path, step: int, schedulers: Sequence[Any]) -> int | None:

@@ -91,6 +91,7 @@ class Collectives:
                 "collective",
                 "outside evaluation, accelerator.gather and reduce see only this rank's value, and repeat it for every"
                 " process, so training must not depend on them; to log the mean loss, use accelerator.step_loss",
+                kind="unknowable",
             )
         return [tensor] * self._num_shards
 

@@ -39,7 +39,8 @@ class PreparedLoader(DataLoader):  # type: ignore[type-arg]
         if self.training and self._owner.epochs and self._owner.epochs.batches.differs_from_stock:
             self._owner.warn_script(
                 "len(loader) is the number of batches of one shard, but this rank computes another number, so do not"
-                " combine it with enumerate's index or a sum of losses; use accelerator.completed_steps and step_loss"
+                " combine it with enumerate's index or a sum of losses; use accelerator.completed_steps and step_loss",
+                kind="unknowable",
             )
         return self.training.length() if self.training else len(self.whole)
 

@@ -4,7 +4,7 @@ import atexit
 import os
 import sys
 import weakref
-from collections.abc import Generator, Iterable, Iterator, Sized
+from collections.abc import Callable, Generator, Iterable, Iterator, Sized
 from functools import partial
 from typing import Any
 
@@ -33,10 +33,11 @@ _TRAINS_AFTER_BREAK = (
 class Epochs:
     """The implementation of ``Accelerator.epochs``."""
 
-    def __init__(self, run: ScriptRun, batches: Batches, monitor: Monitor) -> None:
+    def __init__(self, run: ScriptRun, batches: Batches, monitor: Monitor, on_end: Callable[[], None]) -> None:
         self._run = run
         self.batches = batches
         self._monitor = monitor
+        self._on_end = on_end
         self.is_replaying = self.has_ended = False
         # The number after the script's last epoch, or 0 if that is unknown.
         self._planned_end = 0
@@ -81,6 +82,7 @@ class Epochs:
             self._run.leave()
         except Exception as error:
             self._error = error
+        self._on_end()
 
     def check_end(self) -> None:
         """Raise an error if training has ended improperly, unless the script is handling the cause."""
@@ -183,7 +185,8 @@ class Epochs:
         if not is_extended:
             warn(
                 f"training has already ended at step {run.progress().step}; to continue it, raise"
-                f" {' or '.join(limits or ['the number of epochs'])}, or start over with --fresh"
+                f" {' or '.join(limits or ['the number of epochs'])}, or start over with --fresh",
+                kind="service",
             )
         return not is_extended
 
@@ -192,7 +195,7 @@ class Epochs:
         self.end()
         self._error = None
         if issubclass(kind, NameError | AttributeError) and not launch_plan().is_first:
-            warn(_HAS_TAKEN_OVER)
+            warn(_HAS_TAKEN_OVER, kind="service")
         original(kind, *details)
 
     def _on_exit(self, process: int) -> None:

@@ -7,7 +7,7 @@ from typing import Any
 from accelerate.state import PartialState
 
 from muster._adapter.main_process import is_first, leave_torchrun_mode, patch_partial_state
-from muster._host.relaunch import has_process_group, torchrun_world_size
+from muster._host.relaunch import has_process_group, num_requested_ranks
 from muster._plan import launch_plan
 from muster._run import require_at_least
 from muster.accelerate import _internals as internals
@@ -16,8 +16,7 @@ from muster.accelerate import _internals as internals
 def choose_shards(requested: int | None) -> int:
     """Return the job's number of shards, or choose one if it has none yet."""
     require_at_least(1, shards=requested)
-    # `muster check` begins with one rank, but needs work for two.
-    default = 2 if launch_plan().check else launch_plan().max_ranks or torchrun_world_size()
+    default = num_requested_ranks()
     leave_torchrun_mode(requested or default, is_default=requested is None)
     if launch_plan().is_on_rank:
         return launch_plan().num_shards or requested or default

@@ -19,6 +19,7 @@ from muster._internals import frames
 from muster._loop.step import Step
 from muster._plan import launch_plan
 from muster._types import Batch
+from muster._warnings import Kind
 from muster.accelerate import _internals as internals
 from muster.accelerate._batches import Batches, Stage
 from muster.accelerate._checkpoints import Checkpoints, check_processes, position_of, read_record
@@ -29,6 +30,7 @@ from muster.accelerate._epochs import Epochs
 from muster.accelerate._evaluation import BatchMap
 from muster.accelerate._monitor import Calls, Monitor
 from muster.accelerate._objects import Objects
+from muster.accelerate._rank_reads import RankReads
 from muster.accelerate._run import Position, ScriptRun
 from muster.accelerate._source import LoopSource
 from muster.accelerate._trackers import Trackers
@@ -47,6 +49,7 @@ class Training:
         self.num_shards = num_shards
         self._options = options
         self.calls = Calls()
+        self.rank_reads = RankReads(num_shards)
         self.collectives = Collectives(num_shards)
         self.checkpoints = Checkpoints(
             accelerator,
@@ -85,11 +88,11 @@ class Training:
                 " accelerator.completed_steps, and before accelerator.epochs"
             )
 
-    def warn_script(self, message: str) -> None:
+    def warn_script(self, message: str, *, kind: Kind) -> None:
         """Warn once about the use of the calling method, unless a library has called it."""
         if message not in self._warnings and not is_installed(frames.calling_module(depth=2)):
             self._warnings.add(message)
-            warn(message)
+            warn(message, kind=kind)
 
     def start(self) -> ScriptRun:
         """Return the run. The first call restores the job's state."""
@@ -116,6 +119,8 @@ class Training:
             **self._options,
         )
         set_run(run)
+        others = [loader.dataset for loader in internals.loaders(accelerator) if loader.training is None]
+        self.rank_reads.check_data(run.source, self.data.seed, others)
         run.on_first(self.checkpoints.repair)
         initial = self._initial()
         run.start(initial)
@@ -123,7 +128,9 @@ class Training:
             self._loaded_step = initial.step
             # With `split_batches`, neither the global batch nor the schedule depends on the number of processes.
             if initial.step and not run.step and not accelerator.split_batches:
-                check_processes(self.loaded, initial.step, internals.schedulers(accelerator), self.num_shards)
+                is_explicit = self._options["shards"] is not None or launch_plan().has_explicit_shards
+                schedulers = internals.schedulers(accelerator)
+                check_processes(self.loaded, initial.step, schedulers, self.num_shards, is_explicit)
         if run.is_first:
             print_line(self._describe(run))
         return run
@@ -161,7 +168,8 @@ class Training:
         if index := source.batch_index():
             warn(
                 f"the loop variable {index} counts the batches that this process has computed, which depends on the"
-                " ranks and on restarts; if training depends on it, use accelerator.completed_steps instead"
+                " ranks and on restarts; if training depends on it, use accelerator.completed_steps instead",
+                kind="unknowable",
             )
         saved = {*objects.saved_ids, id(self._accelerator.project_configuration)}
         counters = Counters(saved, source.stopping_variables(), run.notes, run.progress().step, is_resumed=run.step > 0)
@@ -169,7 +177,7 @@ class Training:
             self.calls.has_read_step = True
             counters.correct(self._loaded_step)
         monitor = Monitor(self.calls, counters, objects, self._accumulate, self.num_shards)
-        self.epochs = Epochs(run, Batches(run, monitor, self._compute), monitor)
+        self.epochs = Epochs(run, Batches(run, monitor, self._compute), monitor, on_end=self.rank_reads.watch)
         if self.loaded and isinstance(numbers, range) and numbers.step == 1:
             # The script starts at its checkpoint's epoch, which may be later than that of the job's own state.
             numbers = range(min(numbers.start, run.progress().first_epoch), numbers.stop)

@@ -1,10 +1,10 @@
 """``Trainer.fit`` with ``--adapt``. Each shard computes the batches of one DDP process."""
 
-import logging
 from typing import Any
 
 from torch.utils.data import DataLoader
 
+from muster._host.console import print_line
 from muster._loop.step import Step
 from muster._types import Batch
 from muster.lightning._data import IndexedData
@@ -34,7 +34,7 @@ class AdaptedFit(Fit):
         per_step = self._trainer.accumulate_grad_batches
         size = self._data.layout.batch_size or self._data.sizes()[0]
         if self._run.is_first:
-            logging.getLogger("muster").warning(
+            print_line(
                 f"global batch size: {size * per_step} on any number of ranks, as in Lightning with"
                 f" world_size={self._trainer.world_size} and accumulate_grad_batches={per_step}"
             )

@@ -1,6 +1,5 @@
 """Translates the strategy and the devices of an unchanged script. With ``--adapt``, Muster places the processes."""
 
-import logging
 import os
 from typing import Any
 
@@ -8,7 +7,6 @@ from lightning.pytorch.strategies import DDPStrategy, DeepSpeedStrategy, Strateg
 
 from muster._adapter.replacements import find_replacements
 from muster._host import hang_limit
-from muster._plan import launch_plan
 from muster.lightning import _internals as internals
 from muster.lightning._support import LIGHTNING_PACKAGES, refuse
 
@@ -17,17 +15,6 @@ def count_processes(options: dict[str, Any]) -> int | None:
     """Return the number of processes that a trainer's arguments ask for, or None if they take all devices."""
     num_devices = _count_devices(options.get("devices", "auto"))
     return num_devices * options.get("num_nodes", 1) if num_devices else None
-
-
-def warn_about_devices(num_requested: int | None, num_replicas: int, group_size: int) -> None:
-    """Warn if the job has another global batch than that of ``num_requested`` processes."""
-    if num_requested is None or num_requested == num_replicas * group_size or not launch_plan().is_first:
-        return
-    logging.getLogger("muster").warning(
-        f"warning: the trainer's devices x num_nodes is {num_requested}, but this job has the global batch of"
-        f" {num_replicas * group_size} (--shards {num_replicas}); to keep the script's global batch, start over with"
-        f" --fresh --shards {max(1, num_requested // group_size)}"
-    )
 
 
 def reduce_to_one_group(options: dict[str, Any], num_replicas: int) -> None:

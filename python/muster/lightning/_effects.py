@@ -32,10 +32,10 @@ _RESERVE_BYTES = 16 << 20
 class StepEffects:
     """Records and replays the effects of steps."""
 
-    def __init__(self, trainer: Trainer, warn: Callable[[str, str], None]) -> None:
-        """``warn`` prints a message once for its topic."""
+    def __init__(self, trainer: Trainer, report: Callable[[str, str], None]) -> None:
+        """``report`` prints a message about an attribute, once for its topic."""
         self._trainer = trainer
-        self._warn = warn
+        self._report = report
         module = trainer.lightning_module
         self.attributes = Attributes(trainer)
         self.metrics = Metrics([(type(module).__name__, module), *self.attributes.values()])
@@ -55,7 +55,7 @@ class StepEffects:
             has_workers=trainer.train_dataloader.num_workers > 0,
         )
         self.tracker = AttributeTracker(
-            roots, warn, reserve_bytes, exported=lambda: [part.state_dict() for part in others.values()]
+            roots, report, reserve_bytes, exported=lambda: [part.state_dict() for part in others.values()]
         )
         self.tracker.required = self.attributes.collections
         # The names of the values that hooks have logged. They may differ between ranks, as timings do.
@@ -76,7 +76,7 @@ class StepEffects:
             yield record
         additions = self.attributes.additions(before, hook)
         for name in self.attributes.read_collections(additions, hook):
-            self._warn(
+            self._report(
                 f"reads {name}",
                 f"{hook} reads {name} and adds to it, but does not see the items of other ranks; if results depend on"
                 " that, decide by batch_idx, or read it in a hook at the end of the batch or the epoch",

@@ -4,7 +4,6 @@ Every rank runs Lightning's hooks. Only rank 0 writes logs and checkpoints, and 
 it fails.
 """
 
-import logging
 import math
 import os
 from dataclasses import fields
@@ -17,10 +16,10 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from muster._adapter import shard_rank
 from muster._adapter.dataset_cursor import DatasetCursor
-from muster._adapter.divided_data import check_division_by_rank
+from muster._adapter.divided_data import check_adapted_data
 from muster._adapter.run import AdapterRun
 from muster._data.phases import UNKNOWN_STEPS, Steps
-from muster._host.console import claim_progress_display
+from muster._host.console import claim_progress_display, print_line
 from muster._loop.step import Step
 from muster._plan import launch_plan
 from muster._scan.digests import tensor_digests
@@ -80,7 +79,7 @@ class Fit:
         try:
             self._checkpoints.begin_training()
             self._start()
-            check_division_by_rank(self._data, self._seed, validation_sets_of(self._trainer))
+            check_adapted_data(self._data, self._seed, validation_sets_of(self._trainer))
             with shard_rank.training():
                 self._run_steps()
             self._checkpoints.end_training()
@@ -182,10 +181,10 @@ class Fit:
         if is_on_device(trainer.lightning_module.device):
             if not trainer._deterministic and launch_plan().is_deterministic is None:
                 message = "with deterministic=False, results vary from run to run; remove it for identical results"
-                run.warnings.warn("deterministic", message)
+                run.warnings.warn("deterministic", message, kind="accepted")
             elif wants_benchmark and not torch.backends.cudnn.benchmark:
                 message = "benchmark=True is ignored, because results would vary; pass deterministic=False to use it"
-                run.warnings.warn("deterministic", message)
+                run.warnings.warn("deterministic", message, kind="speed")
         # The modes of all submodules are saved.
         run.warnings.topics.add("mode")
         if validation:
@@ -194,8 +193,8 @@ class Fit:
         return run
 
     def _warn(self, topic: str, message: str) -> None:
-        """Print a warning once for its topic. The run's parts call this only during training, when the run exists."""
-        self._run.warnings.warn(topic, message)
+        """Warn once about an attribute on which the results may depend. The run exists whenever this is called."""
+        self._run.warnings.warn(topic, message, kind="unknowable")
 
     def _parameters_to_unfreeze(self) -> list[torch.nn.Parameter]:
         """Return the frozen parameters that may change. Returning all frozen ones would waste memory with LoRA."""
@@ -252,6 +251,7 @@ class Fit:
                 "early change",
                 "a hook at the start of an epoch or a batch changed parameters, which would be repeated if the step is"
                 " interrupted; change them in on_train_batch_end or on_train_epoch_end",
+                kind="unknowable",
             )
         self._run.prepare_inner_loop(self._training.splitting(step))
         if not self._has_printed_batch_size:
@@ -338,7 +338,7 @@ class Fit:
             split_note += f", so at most {per_step * num_parts} of the ranks can have work"
         unit = "" if trainer.train_dataloader.batch_sampler is not None else " of the dataset's own batches"
         if self._run.is_first:
-            logging.getLogger("muster").warning(
+            print_line(
                 f"global batch size: {size * per_step}{unit} (batch_size={None if unit else size} x"
                 f" accumulate_grad_batches={per_step}) on any number of ranks; with {step.num_shards} shards,"
                 f" {split_note}. DDP on N devices would use {size * per_step} x N; to match it, set"
@@ -356,6 +356,7 @@ class Fit:
                     f"logger in {name}",
                     f"{name} uses the logger directly, so it records only the data that the first rank happens to"
                     " compute; use self.log, or call the logger in a hook at the end of the batch or the epoch",
+                    kind="service",
                 )
         interval = trainer.val_check_batch
         is_epoch_end = interval in (math.inf, trainer.num_training_batches) and trainer.check_val_every_n_epoch
@@ -364,6 +365,7 @@ class Fit:
                 "val_check_interval",
                 f"validation is due every {interval} batches, which is not a multiple of accumulate_grad_batches, so it"
                 " waits for the next optimizer step",
+                kind="unknowable",
             )
 
 

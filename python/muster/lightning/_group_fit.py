@@ -1,6 +1,5 @@
 """``Trainer.fit`` in a replica group. The members' batches of one round count as the micro-batches of one batch."""
 
-import logging
 import warnings
 from contextlib import ExitStack
 from typing import Any
@@ -11,6 +10,7 @@ from torch.utils.data import DataLoader
 
 from muster._adapter.groups import GroupAdapterRun
 from muster._groups.fsdp import FsdpModules
+from muster._host.console import print_line
 from muster._loop.step import Step
 from muster._types import Batch
 from muster.lightning._data import IndexedData
@@ -87,7 +87,7 @@ class GroupFit(Fit):
         size = self._trainer.train_dataloader.batch_sampler.batch_size
         num_rounds = self._data.layout.batches_per_step
         if self._run.is_first:
-            logging.getLogger("muster").warning(self._run.describe_batches(size, num_rounds, "accumulate_grad_batches"))
+            print_line(self._run.describe_batches(size, num_rounds, "accumulate_grad_batches"))
 
 
 class AdaptedGroupFit(AdaptedFit, GroupFit):

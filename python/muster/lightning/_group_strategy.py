@@ -1,6 +1,5 @@
 """Adapts a script's ``ModelParallelStrategy`` to a replica group, which it sees as its whole world."""
 
-import logging
 import os
 from typing import Any
 
@@ -12,6 +11,7 @@ from torch import Tensor
 
 from muster._plan import launch_plan
 from muster._types import StrPath
+from muster._warnings import warn
 from muster.lightning import _internals as internals
 
 
@@ -106,8 +106,9 @@ class GroupStrategy(ModelParallelStrategy):
     def _warn_once(self) -> None:
         if self.is_global_zero and not self._has_warned:
             self._has_warned = True
-            logging.getLogger("muster").warning(
-                "warning: every member already has the values that the steps of all members log and collect, so"
+            warn(
+                "every member already has the values that the steps of all members log and collect, so"
                 " all_gather and sync_dist do not communicate in hooks, and a step should collect only its own values;"
-                " for a value that differs between members, such as the norm of a shard, use a DTensor"
+                " for a value that differs between members, such as the norm of a shard, use a DTensor",
+                kind="unknowable",
             )

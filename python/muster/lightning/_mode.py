@@ -10,6 +10,7 @@ from lightning.pytorch import Trainer
 from lightning.pytorch.callbacks import OnExceptionCheckpoint
 from lightning.pytorch.trainer.states import TrainerFn
 
+from muster._adapter.process_count import check_process_count
 from muster._host.relaunch import expect_run
 from muster._host.startup import process_view
 from muster._loop.barrier import BARRIER
@@ -17,12 +18,7 @@ from muster._plan import launch_plan
 from muster.lightning import _internals as internals
 from muster.lightning._checkpoints import Checkpoints
 from muster.lightning._ddp_fit import AdaptedFit, DdpFit
-from muster.lightning._ddp_options import (
-    count_processes,
-    reduce_to_one_group,
-    reduce_to_one_process,
-    warn_about_devices,
-)
+from muster.lightning._ddp_options import count_processes, reduce_to_one_group, reduce_to_one_process
 from muster.lightning._fit import Fit
 from muster.lightning._later_data import compare_later_loaders
 from muster.lightning._packages import PACKAGE, package_of
@@ -73,7 +69,7 @@ class LaunchMode:
             )
 
     def begin_fit(self) -> None:
-        """Warn about the trainer's arguments that matter only for training."""
+        """Check the trainer's arguments that matter only for training."""
 
     def end_fit(self, trainer: Trainer) -> None:
         """End this process if it takes no part in the rest of the program."""
@@ -127,11 +123,13 @@ class AdaptedMode(LaunchMode):
         """Leave the check to Lightning, because the script imports no trainer from Muster."""
 
     def begin_fit(self) -> None:
-        warn_about_devices(self._num_requested, self._num_replicas, self._group_size())
+        if self._num_requested is not None:
+            source = "the trainer's devices x num_nodes"
+            check_process_count(source, self._num_requested, self._num_replicas, self._group_size())
 
     def end_fit(self, trainer: Trainer) -> None:
         view = process_view()
-        if view is None or not view.shows_processes:
+        if view is None:
             return
         # Each rank would predict all samples, and write them as its share.
         if not trainer.is_global_zero:

@@ -1,6 +1,5 @@
 """Warns if a script trains with one of Lightning's own classes, which it may have taken for Muster's."""
 
-import logging
 from collections.abc import Callable
 from functools import cache, wraps
 from types import ModuleType
@@ -9,6 +8,7 @@ from typing import Any
 from lightning.fabric import Fabric
 
 from muster._plan import launch_plan
+from muster._warnings import warn
 from muster.lightning import _internals as internals
 from muster.lightning._packages import PACKAGE
 from muster.lightning._trainer import Trainer
@@ -32,9 +32,10 @@ def _with_warning(method: Callable[..., object], name: str) -> Callable[..., obj
     @wraps(method)
     def warn_and_call(self: object, *args: Any, **kwargs: Any) -> object:
         if not isinstance(self, Trainer):
-            logging.getLogger("muster").warning(
-                f"warning: {name} is Lightning's own class, also through muster.{PACKAGE}, and is not fault tolerant:"
-                f" Muster does not save its state; use muster.{PACKAGE}.Trainer, or a loop with muster.Run"
+            warn(
+                f"{name} is Lightning's own class, also through muster.{PACKAGE}, and is not fault tolerant:"
+                f" Muster does not save its state; use muster.{PACKAGE}.Trainer, or a loop with muster.Run",
+                kind="speed",
             )
         return method(self, *args, **kwargs)
 

@@ -48,7 +48,10 @@ class _Progress(Progress):
             elif tensor.requires_grad:
                 missing.append(name.partition(".")[2])
         if missing:
-            warn(f"the checkpoint lacks parameters of the loss, such as {missing[0]}, so they start over")
+            warn(
+                f"the checkpoint lacks parameters of the loss, such as {missing[0]}, so they start over",
+                kind="unknowable",
+            )
 
     def _extend_roots(self, roots: Roots) -> Roots:
         losses = {f"loss {number}": loss for number, loss in enumerate(self._trainer._losses.module)}

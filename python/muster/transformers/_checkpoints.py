@@ -119,7 +119,7 @@ class Checkpoints:
                 if not path.samefile(best):
                     self._delete(path)
         elif not os.path.isdir(best):
-            warn(f"the best checkpoint, {best}, does not exist")
+            warn(f"the best checkpoint, {best}, does not exist", kind="service")
 
     @property
     def _folder(self) -> Path:

@@ -60,7 +60,7 @@ class TrainerEvaluator:
         if trainer.args.eval_strategy != "no" and (reason := self._plan_chunks()):
             self._sets = []
             self._chunks = []
-            warn(f"each evaluation runs on a single rank, because {reason}")
+            warn(f"each evaluation runs on a single rank, because {reason}", kind="speed")
         self.num_chunks = len(self._chunks) or 1
         self.num_samples = sum(validation_set.batches.num_samples for validation_set in self._sets) or 1
 
@@ -198,7 +198,9 @@ class TrainerEvaluator:
         for name, value in metrics.items():
             if not isinstance(value, Real) and name not in self._dropped:
                 self._dropped.add(name)
-                warn(f"the metric {name!r} is not a number, so evaluations during training leave it out")
+                warn(
+                    f"the metric {name!r} is not a number, so evaluations during training leave it out", kind="service"
+                )
         return {
             name.removeprefix(PREFIX): float(value)
             for name, value in metrics.items()

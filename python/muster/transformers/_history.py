@@ -34,7 +34,8 @@ class PackedHistory:
         if len(self._packed) > MAX_BYTES:
             warn(
                 f"log_history exceeds {MAX_BYTES >> 20} MiB, so a restarted rank will have only its later entries;"
-                " raise logging_steps to keep all of them"
+                " raise logging_steps to keep all of them",
+                kind="service",
             )
             stream = io.BytesIO(self._packed)
             while len(self._packed) - stream.tell() > MAX_BYTES // 2:

@@ -35,6 +35,7 @@ UNUSED_METHODS = {
     "_track_num_input_tokens": "counts the input tokens",
     "get_resumed_dataloader": "restores the position in the data",
 }
+ROTATION_METHODS = ("_rotate_checkpoints", "_sorted_checkpoints")
 
 # The adapter calls these only if one is replaced. Transformers 4 lacks the first two.
 CLIPPING_METHODS = ("_clip_grad_norm", "_get_grad_norm")

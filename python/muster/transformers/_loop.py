@@ -14,7 +14,7 @@ from transformers.trainer_utils import TrainOutput, speed_metrics
 
 from muster._adapter import shard_rank
 from muster._adapter.dataset_cursor import DatasetCursor
-from muster._adapter.divided_data import check_division_by_rank
+from muster._adapter.divided_data import check_adapted_data
 from muster._adapter.run import AdapterRun
 from muster._adapter.splitting import Splitting
 from muster._data.phases import create_source
@@ -71,7 +71,9 @@ class Loop:
         if is_first():
             claim_output_dir(self._args)
         trainer.control = trainer.callback_handler.begin(self._args, trainer.state, trainer.control)
-        self._progress.track_attributes(setup.loader, lambda topic, text: self._run.warnings.warn(topic, text))
+        self._progress.track_attributes(
+            setup.loader, lambda topic, text: self._run.warnings.warn(topic, text, kind="unknowable")
+        )
         self._run: AdapterRun = self._create_run(
             *self._parts(),
             advice={},
@@ -98,7 +100,7 @@ class Loop:
         trainer = self._trainer
         source = self._create_source()
         cursor = DatasetCursor.of(source)
-        check_division_by_rank(source, self._args.seed, self._validation_sets())
+        check_adapted_data(source, self._args.seed, self._validation_sets())
         if self._setup.batching.num_processes > 1 and not self._args.average_tokens_across_devices:
             self._labels = PerProcessLabelCounter(trainer, source)
         start = time.time()

@@ -7,6 +7,7 @@ import torch
 
 from muster._adapter.refusals import reject
 from muster._adapter.replacements import Replacement, find_replacements
+from muster._warnings import require_allowed
 from muster.transformers import _internals as internals
 from muster.transformers._process import warn
 
@@ -31,10 +32,15 @@ def check_loop_methods(trainer: "TrainerMixin") -> None:
         reject(f"replacing {', '.join(map(str, found))}")
 
 
-def warn_about_unused_methods(trainer: "TrainerMixin") -> None:
-    """Name the replaced methods whose work the adapter does in another way."""
+def check_unused_methods(trainer: "TrainerMixin") -> None:
+    """Name the replaced methods whose work the adapter does in another way, and refuse if that could delete files."""
     for replacement in needed(trainer, internals.UNUSED_METHODS):
-        warn(f"{replacement} has no effect, because Muster {internals.UNUSED_METHODS[replacement.name]} itself")
+        message = f"{replacement} has no effect, because Muster {internals.UNUSED_METHODS[replacement.name]} itself"
+        if replacement.name in internals.ROTATION_METHODS and trainer.args.save_total_limit:
+            message += "; remove save_total_limit, and delete them in a callback's on_save"
+            warn(require_allowed("ignored-rotation", message), kind="accepted")
+        else:
+            warn(message, kind="unknowable")
 
 
 def has_own_clipping(trainer: "TrainerMixin") -> bool:

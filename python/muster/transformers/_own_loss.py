@@ -25,7 +25,7 @@ _has_reached_stock_method = ContextVar("has_reached_stock_method", default=False
 def divide_own_loss(trainer: Trainer) -> None:
     """Wrap the trainer's ``compute_loss``, if it belongs to the program and that sees several processes."""
     view = process_view()
-    if view is None or not view.shows_processes or view.num_replicas == 1:
+    if view is None or view.num_replicas == 1:
         return
     owners = [base for base in type(trainer).__mro__ if "compute_loss" in vars(base)]
     if trainer.args.average_tokens_across_devices and any(view.is_program_module(base.__module__) for base in owners):

@@ -23,7 +23,7 @@ from muster.transformers import _internals as internals
 from muster.transformers._batches import Batching
 from muster.transformers._callbacks import Callbacks
 from muster.transformers._loop import Loop
-from muster.transformers._methods import check_loop_methods, warn_about_unused_methods
+from muster.transformers._methods import check_loop_methods, check_unused_methods
 from muster.transformers._mode import choose_launch_mode
 from muster.transformers._options import check_class
 from muster.transformers._own_loss import divide_own_loss
@@ -95,7 +95,7 @@ class TrainerMixin(transformers.Trainer):
     def train(self, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> TrainOutput:
         """Train like the original trainer. ``resume_from_checkpoint`` applies only if the job has no state yet."""
         check_loop_methods(self)
-        warn_about_unused_methods(self)
+        check_unused_methods(self)
         hang_limit.extend_to(self.args.ddp_timeout)
         # The stock method would load the checkpoint immediately, even on a restarted rank that already has the job's
         # state.

@@ -60,7 +60,8 @@ class GrpoLoop(TrlLoop):
             if min(self._num_parts, setup.num_shards) > 1:
                 warn(
                     f"{option} needs all completions of a step, so one rank computes each step, and any others stand"
-                    " by; change that option to use several ranks, or pass shards=1"
+                    " by; change that option to use several ranks, or pass shards=1",
+                    kind="speed",
                 )
             self._num_parts = 1
         self._weighs_tokens = trainer.loss_type in TOKEN_LOSSES and self._num_parts > 1

@@ -48,7 +48,10 @@ class ReferenceCheckpoints(Checkpoints):
             if (file := Path(path, _REFERENCE_FILE)).is_file():
                 self._trainer.ref_model.load_state_dict(load_file(file))
             else:
-                warn(f"{path} has no {_REFERENCE_FILE}, so the reference model starts over, as in TRL's own trainer")
+                warn(
+                    f"{path} has no {_REFERENCE_FILE}, so the reference model starts over, as in TRL's own trainer",
+                    kind="unknowable",
+                )
         return super().load(path, steps_per_epoch)
 
     def _save_stock_files(self) -> None:

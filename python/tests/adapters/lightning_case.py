@@ -6,6 +6,7 @@ import tempfile
 import unittest
 import warnings
 from pathlib import Path
+from unittest import mock
 
 import lightning as L
 import muster.lightning
@@ -135,6 +136,8 @@ class LightningTest(unittest.TestCase):
         handler.emit = lambda record: self.messages.append(record.getMessage())
         logging.getLogger("muster").addHandler(handler)
         self.addCleanup(logging.getLogger("muster").removeHandler, handler)
+        for module in ("_fit", "_ddp_fit"):
+            self.enterContext(mock.patch(f"muster.lightning.{module}.print_line", self.messages.append))
 
     def folder(self):
         return Path(self.enterContext(tempfile.TemporaryDirectory(ignore_cleanup_errors=True)))

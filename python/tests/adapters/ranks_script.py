@@ -9,6 +9,10 @@ from kills import kill_point
 from transformers import Trainer, TrainingArguments
 
 VARIATIONS = sys.argv[1:]
+if "predicts" in VARIATIONS or "needs_first" in VARIATIONS:
+    position = int(os.environ["RANK"])
+    count = int(os.environ["WORLD_SIZE"])
+    assert position == 0 or "needs_first" not in VARIATIONS, "only rank 0 can start"
 accumulation = 4 // int(os.environ.get("WORLD_SIZE", 1))
 options = {"use_cpu": True, "report_to": "none", "save_strategy": "no", "disable_tqdm": True, "optim": "sgd"}
 sizes = {"per_device_train_batch_size": 2, "gradient_accumulation_steps": accumulation, "num_train_epochs": 2}
@@ -85,6 +89,9 @@ output = trainer.train()
 dist.barrier()
 if dist.get_rank() == 0:
     torch.save({"steps": output.global_step, **trainer.model.state_dict()}, "result")
+if "predicts" in VARIATIONS:
+    print(f"rank {position} of {count} predicts")
+    torch.save(rows[position::count], "predictions")
 dist.destroy_process_group()
 if "twice" in VARIATIONS:
     trainer.train()

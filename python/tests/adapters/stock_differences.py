@@ -14,6 +14,10 @@ import torch.distributed.nn
 from torch import nn
 from torch.utils.data import DataLoader, Dataset, IterableDataset
 
+# Hide the view of N processes, with which --adapt would refuse or fix the planted differences.
+if callers := sys.modules.get("_muster_startup.process_view.callers"):
+    callers.is_program = lambda frame: False
+
 FRAMEWORK, *FEATURES = sys.argv[1:]
 NUM_PROCESSES = int(os.environ.get("WORLD_SIZE", "1"))
 

@@ -130,6 +130,7 @@ class CheckpointTest(AccelerateTest):
             return "".join(self.train(resume_from(folder), *edits, shards=shards).warnings)
 
         self.assertRegex(warnings(shards=5), "2 processes.*--shards 2")
+        self.assert_fails("pass shards=2 to the Accelerator. If the change", resume_from(folder), shards=None)
         # Without a record, the scheduler shows the number, or else the files of the generators do.
         (folder / "muster.json").write_text('{"step": 9, "epoch": 1, "step_in_epoch": 4}')
         self.assertIn("--shards 2", warnings(shards=1))

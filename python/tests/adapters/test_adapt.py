@@ -128,7 +128,10 @@ class RanksTest(AdaptTest):
             with self.subTest(launcher):
                 folder = self.folder()
                 line = f"{launcher} {shlex.quote(str(SCRIPT))} '{{}}' && test -f result"
-                code = self.run_command("sh", "-c", line, folder=folder, options=["--nproc=2"], kills=[kill("step", 2)])
+                self.assertEqual(self.run_command("sh", "-c", line, folder=folder, options=["--nproc=2"]), 1)
+                self.assertIn("or pass --shards 2", self.output)
+                options = ["--nproc=2", "--shards=2"]
+                code = self.run_command("sh", "-c", line, folder=folder, options=options, kills=[kill("step", 2)])
                 self.assertEqual(code, 0, self.output)
                 self.assertIn("--fresh --shards 4", self.output)
                 torch.testing.assert_close(torch.load(folder / "result"), expected, atol=0, rtol=0)

@@ -48,6 +48,27 @@ def test_data_that_is_divided_by_rank_is_refused(tmp_path, variation, data):
     assert "ranks_script.py:" in output
 
 
+def test_failed_trial_is_refused_unless_it_is_allowed(tmp_path):
+    _, output = train(tmp_path, "needs_first", code=1)
+    assert re.search("a trial run as rank 1 failed .*only rank 0 can start.*--allow failed-trial", output)
+    assert not (tmp_path / "result").exists()
+    _, output = train(tmp_path, "needs_first", options=["--adapt", "--shards=2", "--allow=failed-trial"])
+    assert re.search("warning: .*a trial run as rank 1 failed", output)
+
+
+def test_work_that_is_divided_after_training_is_refused_and_the_state_is_kept(tmp_path):
+    _, output = train(tmp_path, "predicts", code=1)
+    line = SCRIPT.read_text().partition("rows[position::count]")[0].count("\n") + 1
+    assert f"ranks_script.py:{line} divides work by rank" in output
+    assert "rank 0 of 2 predicts" in output
+    assert not (tmp_path / "predictions").exists()
+    trained = torch.load(tmp_path / "result")
+    resumed, output = train(tmp_path, "predicts", options=["--adapt", "--allow=divided-work"])
+    assert re.search(f"resum.* step {trained['steps']}", output)
+    torch.testing.assert_close(resumed, trained, atol=0, rtol=0)
+    assert (tmp_path / "predictions").exists()
+
+
 def test_gathered_values_may_be_logged_but_not_enter_the_loss(tmp_path):
     _, output = train(tmp_path / "logged", "logs_gathered")
     assert output.count("warning: accelerator.gather_for_metrics at ") == 1

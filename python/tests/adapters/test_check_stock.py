@@ -3,7 +3,6 @@
 import json
 import os
 import subprocess
-import sys
 import tempfile
 import unittest
 from pathlib import Path
@@ -16,14 +15,6 @@ from warm_python import warm_python
 HERE = Path(__file__).resolve().parent
 # The modules that the other tests of each framework preload, whose interpreters these tests share.
 PRELOADS = {"transformers": "transformers_preload", "lightning": "torchmetrics"}
-
-# Starts a command without the view of N processes, with which --adapt would refuse or fix the planted differences.
-WITHOUT_PROCESS_VIEW = """
-import json, os, sys
-plan = json.loads(os.environ["MUSTER_PROGRAM_PLAN"])
-os.environ["MUSTER_PROGRAM_PLAN"] = json.dumps({**plan, "shows_processes": False})
-os.execv(sys.argv[1], sys.argv[1:])
-"""
 
 
 class StockCheckTest(unittest.TestCase):
@@ -49,8 +40,7 @@ class StockCheckTest(unittest.TestCase):
 
     def planted(self, framework, *features):
         python = warm_python(PRELOADS[framework])
-        launcher = [sys.executable, "-I", "-S", "-c", WITHOUT_PROCESS_VIEW]
-        return [*launcher, python, HERE / "stock_differences.py", framework, *features]
+        return [python, HERE / "stock_differences.py", framework, *features]
 
     def ordinary(self, framework, **settings):
         return [warm_python(PRELOADS[framework]), HERE / f"{framework}_unchanged.py", json.dumps(settings)]

@@ -83,15 +83,22 @@ class OptionTest(LightningTest):
         super().setUp()
         self.enterContext(mock.patch.dict(os.environ, MUSTER_PROGRAM_ADAPT="2"))
 
-    def test_other_number_of_devices_is_reported_once(self):
+    def test_other_number_of_devices_is_refused_unless_the_shards_are_chosen(self):
         for devices in ("auto", -1, 2, "2", "1,3", [0, 1]):
             self.trainer(devices=devices, strategy="ddp_find_unused_parameters_true")._launch_mode.begin_fit()
         # A trainer that only predicts has no global batch.
         self.trainer(devices=4, num_nodes=2, strategy="ddp_spawn")
         self.assertEqual(self.messages, [])
-        self.fit(Tagger(), devices=4, num_nodes=2, strategy="ddp_spawn", max_steps=1)
-        (message,) = [message for message in self.messages if "devices" in message]
-        self.assertIn("--shards 8", message)
+        options = {"devices": 4, "num_nodes": 2, "strategy": "ddp_spawn", "max_steps": 1}
+        with self.assertRaisesRegex(SystemExit, "is 8, .* --fresh --shards 8, or pass --shards 2"):
+            self.fit(Tagger(), **options)
+        for reason in ("has_explicit_shards", "has_checkpoint"):
+            self.messages.clear()
+            plan = json.dumps({"adapted_replicas": 2, reason: True})
+            with mock.patch.dict(os.environ, MUSTER_PROGRAM_PLAN=plan):
+                self.fit(Tagger(), **options)
+            (message,) = [message for message in self.messages if "devices" in message]
+            self.assertIn("--shards 8", message)
 
     def test_strategy_keeps_its_plugins(self):
         plugin = TorchCheckpointIO()

@@ -18,9 +18,10 @@ def train(folder, *options, variations=(), ranks=1, kills=(), code=0):
 
 def test_script_matches_ddp_and_survives_a_kill(tmp_path):
     train(tmp_path / "stock", "--torchrun", "--max-restarts=0", ranks=2)
-    output = train(tmp_path / "adapted", "--adapt", "--shards=2", variations=["twice"], code=1)
+    output = train(tmp_path / "adapted", "--adapt", "--shards=2", "--allow=divided-work", variations=["twice"], code=1)
     assert "fit() can be called only once under `muster run`. The job keeps the weights of the first call" in output
     assert "reads the rank, but only rank 0 runs the code after training" in output
+    assert "divides work by rank" in output
     output = train(tmp_path / "killed", "--adapt", ranks=2, kills=[KILL])
     assert "warning:" not in output
     stock, adapted, killed = (torch.load(tmp_path / name / "result") for name in ("stock", "adapted", "killed"))

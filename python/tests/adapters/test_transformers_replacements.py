@@ -85,6 +85,13 @@ class ReplacementTest(TransformersTest):
             trainer.train()
         self.assertRegex(logs.output[0], "_load_rng_state .* has no effect")
 
+    def test_replaced_rotation_is_refused_if_checkpoints_would_be_deleted(self):
+        trainer = self.trainer()
+        trainer._rotate_checkpoints = lambda **_: None
+        trainer.args.save_total_limit = 1
+        with self.assertRaisesRegex(RuntimeError, "_rotate_checkpoints .* has no effect.*ignored-rotation"):
+            trainer.train()
+
     def test_every_method_that_only_the_stock_trainer_calls_is_declared(self):
         def called_methods(trainer):
             names = set()

@@ -8,6 +8,7 @@ import time
 from .. import exits
 from ..plan import InputsPlan, LaunchPlan
 from ..unobserved import call_unobserved
+from ..warnings import warn
 from . import hooks, modules, variables
 from .journal import AFTER, LOOP, START, Journal
 from .places import Places
@@ -211,9 +212,10 @@ class Recorder:
         self.writes.watch_open_files()
         names = self.reads.unrestored_names(runs_submitted_scripts=self._plan.snapshot is not None)
         if names:
-            _report(
-                f"warning: {_name_some(names)} changed after the job started, and this process may train with the"
-                " change; if that is not intended, stop the job and undo the change"
+            warn(
+                f"{_name_some(names)} changed after the job started, and this process may train with the"
+                " change; if that is not intended, stop the job and undo the change",
+                kind="unknowable",
             )
         if rewritten := sorted(self.reads.rewritten):
             _report(f"note: this process reads {_name_some(rewritten)} as the job wrote it, not as it was at the start")

@@ -5,12 +5,11 @@
 - ``distributed`` and ``variables``: give those answers through ``torch.distributed`` and ``os.environ``.
 - ``one_process``: the collectives of a job with one shard.
 - ``seeds``: gives every process the first rank's seed if the program adds its rank to it.
-- ``second_rank``: runs the start of the program again as rank 1, to find data that is divided by rank.
 """
 
 from ..plan import LaunchPlan
 from . import distributed, seeds, variables
-from .views import EarlierView, GroupView, ReplicaView, View
+from .views import GroupView, ReplicaView, View
 
 # The view of this process, once it has one.
 view: "View | None" = None
@@ -21,9 +20,7 @@ def install(plan: LaunchPlan) -> None:
     global view
     if view is not None or (plan.kind == "groups" and plan.adapted_replicas == 1):
         return
-    if not plan.shows_processes:
-        view = EarlierView(plan)
-    elif plan.kind == "groups":
+    if plan.kind == "groups":
         view = GroupView(plan)
     else:
         view = ReplicaView(plan)

@@ -71,9 +71,10 @@ class _Call:
 
 def install(view: View) -> None:
     """Patches the functions when they are imported."""
-    handlers: dict[str, Callable[[Any, _Call], Any]] = {"is_initialized": _is_initialized}
+    handlers: dict[str, Callable[[Any, _Call], Any]] = {}
     if isinstance(view, ReplicaView):
         handlers.update(
+            is_initialized=lambda view, call: view.has_group,
             get_rank=lambda view, call: view.rank(call.frame),
             get_world_size=lambda view, call: view.world_size(call.frame),
             get_backend=_get_backend,
@@ -102,11 +103,6 @@ def _for_program(view: View, name: str, handler: Callable[[Any, _Call], Any]) ->
         return handler(view, _Call(name, original, args, kwargs, frame))
 
     return substitute
-
-
-def _is_initialized(view: View, call: _Call) -> bool:
-    answer = view.is_initialized(call.frame)
-    return call.run_original() if answer is None else answer
 
 
 def _get_backend(view: ReplicaView, call: _Call) -> str:

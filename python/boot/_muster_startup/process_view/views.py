@@ -5,15 +5,18 @@ Each method takes the asking ``frame``, which belongs to the program. A result o
 
 import os
 
+from .. import second_rank
 from ..plan import LaunchPlan
+from ..warnings import warn
 from . import callers, seeds
-from .second_rank import SecondRank
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
     from types import FrameType
     from typing import NoReturn, TypeVar
+
+    from ..warnings import Kind
 
     _Data = TypeVar("_Data")
 
@@ -27,16 +30,16 @@ AFTER_TRAINING = "after"
 class View:
     """The progress of a process, and the lines in which its program has asked for its place."""
 
-    # Whether the job has recorded that its program sees its processes.
-    shows_processes = True
-
     def __init__(self, plan: LaunchPlan) -> None:
         self.num_replicas = plan.adapted_replicas or 1
+        # False if the job has trained its first steps without this view.
+        self.shows_processes = plan.shows_processes
         self.is_first = plan.is_first
         self.phase = BEFORE_TRAINING
         # The shard that this process is computing, if any.
         self.shard: int | None = None
-        self.second_rank = SecondRank(plan)
+        self.second_rank = second_rank.install(plan)
+        self.has_read_world_size = False
         # The first line of the current phase that has read "rank", "device_rank" or "world_size".
         self._reads: dict[str, str] = {}
         self._warned: set[str] = set()
@@ -58,10 +61,6 @@ class View:
     def initialize(self) -> None:
         """Records that the stock program would have created its process group by now."""
 
-    def is_initialized(self, frame: "FrameType") -> "bool | None":
-        """Returns the result of ``dist.is_initialized``."""
-        return None
-
     def rank(self, frame: "FrameType") -> "int | None":
         """Returns the global rank."""
         self._record("rank", frame)
@@ -74,6 +73,7 @@ class View:
 
     def world_size(self, frame: "FrameType") -> "int | None":
         """Returns the number of processes."""
+        self.has_read_world_size = True
         self._record("world_size", frame)
         return None
 
@@ -103,13 +103,11 @@ class View:
         """Ends the program. It could catch an ordinary exception, and train without the operation."""
         raise SystemExit(f"error: --adapt does not support {name} at {line}: {reason}; {TORCHRUN_ADVICE}")
 
-    def warn(self, topic: str, message: str) -> None:
-        """Prints a warning on the first rank, once for its topic."""
+    def warn(self, topic: str, message: str, *, kind: "Kind" = "unknowable") -> None:
+        """Prints a warning on the first rank, once for its topic. Released ``muster`` packages pass no ``kind``."""
         if self.is_first and topic not in self._warned:
-            import logging
-
             self._warned.add(topic)
-            logging.getLogger("muster").warning("warning: %s", message)
+            warn(message, kind=kind)
 
     def _record(self, name: str, frame: "FrameType") -> None:
         if name in self._reads or self.phase == TRAINING or self.num_replicas == 1:
@@ -128,6 +126,7 @@ class View:
                 "rank after training",
                 f"{self.line_that_reads_rank()} reads the rank, but only rank 0 runs the code after training; if that"
                 " code divides its work by rank, the other parts are not done, so run it as a separate command",
+                kind="unknowable",
             )
 
 
@@ -142,9 +141,6 @@ class ReplicaView(View):
     def initialize(self) -> None:
         # One process trains as under plain `python`, unless it calls `init_process_group` itself.
         self.has_group |= self.num_replicas > 1
-
-    def is_initialized(self, frame: "FrameType") -> bool:
-        return self.has_group
 
     def rank(self, frame: "FrameType") -> int:
         super().rank(frame)
@@ -210,29 +206,8 @@ class GroupView(View):
         return None
 
     def world_size(self, frame: "FrameType") -> int:
+        super().world_size(frame)
         return self.num_replicas * self._group_size
 
     def variable(self, name: str, frame: "FrameType") -> "int | None":
         return None if name == "LOCAL_WORLD_SIZE" else super().variable(name, frame)
-
-
-class EarlierView(View):
-    """The view of a job from Muster 0.5.0 or earlier. It changes no answer, but warns where one is misleading."""
-
-    shows_processes = False
-
-    def is_initialized(self, frame: "FrameType") -> None:
-        if self.shard is not None:
-            self._warn_about("torch.distributed", frame, "its collectives do not reach the other shards")
-
-    def variable(self, name: str, frame: "FrameType") -> None:
-        if name == "WORLD_SIZE":
-            self._warn_about(name, frame, "that variable does not count the shards")
-
-    def _warn_about(self, name: str, frame: "FrameType", consequence: str) -> None:
-        if self.num_replicas > 1 and name not in self._warned:
-            self.warn(
-                name,
-                f"{callers.describe(frame)} uses {name}, but {consequence}, because an earlier version of Muster has"
-                " started this job; if the results depend on that, start over with --fresh",
-            )

@@ -180,5 +180,6 @@ def _warn_if_unsharded(config: Config, model: torch.nn.Module) -> None:
     warn(
         f"ZeRO stage {config.stage} shards nothing without --group-size, so each rank needs about"
         f" {num_bytes / 1e9:.1f} GB for the model and its training state; to shard them over K GPUs, start over with"
-        " `muster run --group-size K`"
+        " `muster run --group-size K`",
+        kind="speed",
     )

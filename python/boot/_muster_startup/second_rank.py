@@ -7,14 +7,24 @@ import json
 import os
 import sys
 
-from ..imports import when_imported
-from ..plan import LaunchPlan, with_changes
+from .imports import when_imported
+from .plan import LaunchPlan, with_changes
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any
 
 _MAX_ERROR_LENGTH = 300
+
+# The trial that this process can start. A torchrun script has none.
+trial: "SecondRank | None" = None
+
+
+def install(plan: LaunchPlan) -> "SecondRank":
+    """Records how this process has started, unless that has been done."""
+    global trial
+    trial = trial or SecondRank(plan)
+    return trial
 
 
 class SecondRank:
