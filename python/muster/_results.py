@@ -39,12 +39,16 @@ class Results:
     loss_scale: float = 0.0
     # The number that each term of the loss was divided by.
     denominators: list[float] = field(default_factory=list)
-    # Warnings by topic, which rank 0 prints.
+    # The factors by which the inner loop has multiplied gradients, by parameter. See `_checks.gradient_changes`.
+    gradient_factors: dict[str, float] = field(default_factory=dict)
+    # Findings by topic, which rank 0 prints, or which stop all ranks.
     warnings: dict[str, str] = field(default_factory=dict)
     # The attributes that this process has found to be unsaved. See `_scan.findings`.
     unsaved: list[tuple[str, str, str, str]] = field(default_factory=list)
     # In some steps, a checksum of the samples or of the gradient. See `_checks.duplicates`.
     contents: int = 0
+    # In those steps, whether the samples are known to differ from each other.
+    has_varied_samples: bool = False
     stop: bool = False
     # A checksum of the Python objects in the state of the process that computed the shard.
     checksum: int = 0

@@ -26,9 +26,7 @@ if is_program_of_rank():
     startup.record_exit("starting")
     watch_for_stock_trainer()
 continue_runs()
-seed_unseeded_generators()
-if is_program_of_rank():
-    SEED_WATCH.start()
+SEED_WATCH.start(unseeded=seed_unseeded_generators())
 install_handlers()
 separate_log_from_progress_bars()
 hide_local_rank_from_accelerate()

@@ -8,6 +8,7 @@ import os
 import random
 import unittest
 from collections import Counter
+from unittest import mock
 
 import muster
 import torch
@@ -133,6 +134,10 @@ class Loop:
                     scheduler.step()
         return initial, self.vector(model)
 
+    @property
+    def has_unsaved_scheduler(self):
+        return self.scheduler is not SCHEDULERS[0] and not self.passes_scheduler
+
     def vector(self, model):
         return torch.cat([value.flatten().float() for value in model.state_dict().values()])
 
@@ -149,7 +154,7 @@ class Loop:
                 mismatch_warnings.add("batch normalization")
             if self.buffer != "constant":
                 others.add("changes the buffer mean")
-        if self.scheduler is not SCHEDULERS[0] and not self.passes_scheduler:
+        if self.has_unsaved_scheduler:
             others.add("scheduler was not passed")
         return mismatch_warnings, others
 
@@ -161,8 +166,11 @@ class DifferentialTest(unittest.TestCase):
             with captured_warnings(), self.assertRaisesRegex(RuntimeError, "cannot accumulate"):
                 loop.train(uses_muster=True)
             return "refused"
+        if loop.has_unsaved_scheduler:
+            with captured_warnings(), self.assertRaisesRegex(RuntimeError, "MUSTER_ALLOW=unsaved-scheduler"):
+                loop.train(uses_muster=True)
         initial, expected = loop.train(uses_muster=False)
-        with captured_warnings() as warnings:
+        with captured_warnings() as warnings, mock.patch.dict(os.environ, MUSTER_ALLOW="unsaved-scheduler"):
             _, found = loop.train(uses_muster=True)
         mismatch_warnings, others = loop.expected_warnings()
         for phrase in mismatch_warnings | others:

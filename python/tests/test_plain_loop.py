@@ -1,7 +1,6 @@
 """Tests that a loop under ``muster.Run`` matches the same loop in plain PyTorch, or warns that it does not."""
 
 import unittest
-from functools import partial
 
 import torch
 import torch.nn.functional as F
@@ -101,19 +100,6 @@ class LossTest(unittest.TestCase):
 
         detached = standard_loop(lambda m, x, y: F.cross_entropy(m(x) @ m(x + 1).detach().T, torch.arange(len(x))))
         self.assert_warns("in-batch negatives", detached, shards=2)
-
-    def test_clipping_or_changing_weights_in_the_inner_loop_warns(self):
-        def loop(model, optimizer, steps, change):
-            for step in steps:
-                optimizer.zero_grad()
-                for x, y in step:
-                    classify(model, x, y).backward()
-                    change(model)
-                optimizer.step()
-
-        clip = partial(loop, change=lambda model: nn.utils.clip_grad_norm_(model.parameters(), 0.1))
-        self.assert_warns("clip gradients after the inner loop", clip)
-        self.assert_warns(r"through \.data", partial(loop, change=lambda model: model[0].bias.data.mul_(0.9)))
 
     def test_batch_normalization_warns_unless_it_uses_running_statistics(self):
         def make_model():

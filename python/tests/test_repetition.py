@@ -1,14 +1,11 @@
 """Tests that repeating a command is harmless, and that a changed input is named."""
 
 import json
-import random
 import sys
 
-import numpy
 import pytest
 import torch
 from launcher import Launcher
-from muster._host.drawn_seeds import SeedWatch
 from repetition_case import ClusterRepetitionCase, RepetitionCase
 from warm_python import warm_python
 
@@ -156,37 +153,6 @@ class AdviceTest(RepetitionCase):
         self.assertNotIn("Traceback", output)
         self.start()
         self.assertEqual((self.state(), self.files()), ("completed", before))
-
-    def test_seed_from_the_default_generator_is_reported(self):
-        self.edit("train.py", "manual_seed(0)", "manual_seed(__import__('random').randint(1, 10000))")
-        self.assertRegex(self.start(), "warning: the seed 6312 was drawn from random.* same in every job")
-
-
-@pytest.mark.parametrize(
-    ("expression", "is_reported"),
-    [
-        ("random.randint(1000, 9999)", True),
-        ("random.randrange(2**32)", True),
-        ("random.getrandbits(31)", True),
-        ("int(random.random() * 100000)", True),
-        ("numpy.random.randint(0, 2**31 - 1)", True),
-        ("numpy.random.randint(1, 50000)", True),
-        ("int(numpy.random.rand() * 1e6)", True),
-        ("torch.randint(10000, ()).item()", True),
-        ("torch.randint(2**31, ()).item()", True),
-        ("random.random() and int('42')", False),
-        ("random.random() and int('3407')", False),
-        ("int('6312')", False),
-    ],
-)
-def test_only_a_seed_that_was_drawn_is_reported(expression, is_reported):
-    for seed in (random.seed, numpy.random.seed, torch.manual_seed):
-        seed(0)
-    watch = SeedWatch()
-    watch.start()
-    value = eval(expression)
-    random.seed(int(value))
-    assert bool(watch.finish(value)) == is_reported
 
 
 class ClusterTest(ClusterRepetitionCase):

@@ -63,25 +63,6 @@ class StateTest(unittest.TestCase):
         model, optimizer, run = start()
         self.assertRegex(train(model, optimizer, run, after=lambda _: model[1].eval())[0], r"1 switched .* eval\(\)")
 
-    def test_scheduler_that_is_not_passed_to_the_run_warns(self):
-        def sequential(optimizer):
-            parts = [optim.lr_scheduler.ConstantLR(optimizer), optim.lr_scheduler.StepLR(optimizer, step_size=9)]
-            return optim.lr_scheduler.SequentialLR(optimizer, parts, milestones=[1])
-
-        for make, args in ((sequential, []), (optim.lr_scheduler.ReduceLROnPlateau, [1.0])):
-            for is_passed in (True, False):
-                model, optimizer, _ = start()
-                schedule = make(optimizer)
-                run = muster.Run(model, optimizer, schedule) if is_passed else muster.Run(model, optimizer)
-                warnings = train(
-                    model, optimizer, run, after=lambda _, schedule=schedule, args=args: schedule.step(*args)
-                )
-                if is_passed:
-                    self.assertEqual(warnings, [])
-                else:
-                    (warning,) = warnings
-                    self.assertIn("scheduler was not passed", warning)
-
     def test_values_frozen_layers_and_large_counters_survive_a_restart(self):
         def build():
             model = two_layers()

@@ -1,9 +1,10 @@
-"""Warnings about loops whose results depend on the number of shards, or would change after a restart.
+"""Warnings and refusals for loops whose results depend on the number of shards, or would change after a restart.
 
 The checks only observe the loop, and never change its results.
 
 - ``warnings``: prints each warning once.
-- ``monitor``: watches the models and the backward passes. ``loss_graph`` analyzes a loss for it.
+- ``monitor``: watches the models and the backward passes. ``loss_graph`` analyzes a loss for it,
+  ``gradient_changes`` detects clipping in the inner loop, and ``schedulers`` finds those that are not saved.
 - ``unsaved``: names the attributes that change, but are not saved. ``variables`` does so for the loop's own numbers.
 - ``duplicates``: notices if all shards get the same data.
 - ``hash_order``: names a set whose order differs between plain ``python`` and a rank.

@@ -1,6 +1,5 @@
 """Checks that a model is on its rank's GPU. Warns about avoidable copies to the host, and about recompiled code."""
 
-import logging
 import os
 import re
 from collections.abc import Iterable
@@ -10,6 +9,7 @@ import torch
 from muster._checks.warnings import Warnings
 from muster._internals import pytorch
 from muster._plan import launch_plan
+from muster._warnings import warn
 
 _LARGE_BYTES = 1 << 20
 # A failed guard on a static or a symbolic shape. The program's source may follow it, as a comment or on further lines.
@@ -39,9 +39,10 @@ def warn_if_unassigned(device: torch.device) -> None:
     """Warn if a job with several ranks uses the host copy on a GPU that Muster does not know of."""
     # Rank 0 cannot tell whether there are other ranks, so those print the warning.
     if device.type == "cuda" and not launch_plan().has_gpu and not launch_plan().is_first:
-        logging.getLogger("muster").warning(
-            "warning: the model is on a GPU that Muster has not assigned, so every step copies its state to the host"
-            " and NCCL is not used; if each rank can have its own GPU, pass --device cuda or --state-location device"
+        warn(
+            "the model is on a GPU that Muster has not assigned, so every step copies its state to the host"
+            " and NCCL is not used; if each rank can have its own GPU, pass --device cuda or --state-location device",
+            kind="speed",
         )
 
 
@@ -52,6 +53,7 @@ def warn_about_large_objects(device_bytes: int, warnings: Warnings) -> None:
             "large objects",
             f"run.state and the objects with a state_dict hold {device_bytes >> 20} MiB on the GPU, which every step"
             " copies to the host; keep large tensors in an nn.Module, and pass that to muster.Run",
+            kind="speed",
         )
 
 

@@ -1,7 +1,7 @@
-"""Warns if all shards of a step train on the same data, as with a loader that was written for torchrun."""
+"""Notices if all shards of a step train on the same data, as with a loader that was written for torchrun."""
 
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 
 import torch
@@ -20,16 +20,29 @@ TOPIC = "duplicates"
 
 # Small shards can be equal once by chance, or because the last batch of an epoch was padded.
 _MIN_EQUAL_STEPS = 2
+# The numbers of different batches that all shards must have shared before a refusal. The second applies once they have
+# differed, because samples with few possible values then coincide by chance.
+_MIN_SHARED_BATCHES = 4
+_MIN_LATER_SHARED_BATCHES = 8
 
 
 class DuplicateCheck:
-    """Compares the micro-batches of the shards, or their gradients if the loop reads its data itself."""
+    """Compares the micro-batches of the shards, or their gradients if the loop reads its data itself.
+
+    Equal shards are right for constant data, for a loss that needs no samples, and for a batch of copies that get their
+    own random numbers. Those get a warning. Only data that changes between steps, but not between shards, is refused.
+    """
 
     def __init__(self, state: State, reads: HostReads, warnings: Warnings) -> None:
         self._state = state
         self._reads = reads
         self._warnings = warnings
         self._num_equal_steps = 0
+        # An adapter may know that its shards get copies.
+        self._is_expected = TOPIC in warnings.topics
+        # The contents that all shards have shared since they last differed.
+        self._shared_batches: set[tuple[int, ...]] = set()
+        self._have_differed = False
 
     @contextmanager
     def observing(self, batch: object, has_samples: bool, results: Results) -> Iterator[None]:
@@ -37,6 +50,7 @@ class DuplicateCheck:
         if has_samples:
             try:
                 results.contents = digest(batch, Scope.without())
+                results.has_varied_samples = _has_varied_samples(batch, results.num_samples)
             except IncomparableError:
                 # The gradient stands in for a batch that cannot be compared.
                 has_samples = False
@@ -67,11 +81,16 @@ class DuplicateCheck:
     def receive(self, shards: Sequence[Sequence[Results]], has_samples: bool) -> None:
         """Compare the results of an observed step."""
         shards = [shard for shard in shards if shard[0].num_samples]
-        if len(shards) < 2:
+        if len(shards) < 2 or self._is_expected:
             return
         contents = {tuple(results.contents for results in shard if results.contents) for shard in shards}
         are_equal = _have_equal_norms(shards) if contents == {()} else len(contents) == 1
         self._num_equal_steps = self._num_equal_steps + 1 if are_equal else 0
+        if not are_equal:
+            self._have_differed = True
+            self._shared_batches.clear()
+        elif has_samples and not _may_be_copies(shards):
+            self._shared_batches |= contents
         if self._num_equal_steps < _MIN_EQUAL_STEPS:
             return
         if has_samples:
@@ -84,11 +103,31 @@ class DuplicateCheck:
         if launch_plan().adapted_replicas:
             cause = "a dataset that ignores its index, or that is divided by rank"
             advice = "return the sample with the given index, or use --shards 1"
-        self._warnings.warn(
-            TOPIC,
+        message = (
             f"all {len(shards)} shards of a step {finding}, so it trains on duplicates; the usual cause is {cause};"
-            f" {advice}",
+            f" {advice}"
         )
+        if len(self._shared_batches) >= (_MIN_LATER_SHARED_BATCHES if self._have_differed else _MIN_SHARED_BATCHES):
+            self._warnings.refuse("equal-shards", message)
+        else:
+            self._warnings.warn(TOPIC, message, kind="unknowable")
+
+
+def _has_varied_samples(batch: object, num_samples: int) -> bool:
+    """Return whether a tensor of a collated batch has rows that differ."""
+    if isinstance(batch, Tensor):
+        has_rows = batch.layout == torch.strided and not batch.is_nested and batch.shape[:1] == (num_samples,)
+        return has_rows and bool((batch != batch[:1]).any())
+    if isinstance(batch, Mapping):
+        batch = list(batch.values())
+    return isinstance(batch, list | tuple) and any(_has_varied_samples(part, num_samples) for part in batch)
+
+
+def _may_be_copies(shards: Sequence[Sequence[Results]]) -> bool:
+    """Return whether equal shards may hold copies of one sample, such as a prompt, that give different gradients."""
+    first = shards[0]
+    is_varied = any(results.has_varied_samples for results in first) or len({it.contents for it in first}) > 1
+    return not is_varied and not _have_equal_norms(shards)
 
 
 def _have_equal_norms(shards: Sequence[Sequence[Results]]) -> bool:

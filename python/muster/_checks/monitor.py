@@ -1,25 +1,31 @@
-"""Warnings for loops whose results depend on the number of shards, or would change after a restart."""
+"""Warnings and refusals for loops whose results depend on the number of shards, or would change after a restart."""
 
-import gc
 import math
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 from torch import Tensor
 
 from muster._checks.devices import recompilation_warning
+from muster._checks.gradient_changes import GradientChanges, GradientRecord, find_clipped_by_norm
 from muster._checks.loss_graph import LossAnalysis, reads_samples
+from muster._checks.schedulers import UnsavedSchedulers
 from muster._checks.warnings import Warnings
 from muster._internals import pytorch
 from muster._results import Results
 from muster._scan.digests import tensor_digests
+from muster._scan.schedule import is_due
 from muster._state.state import State
-from muster._tensors.dtensor import local
 from muster._tensors.memory import is_on_device
 
 # The number of steps between the checks that visit the whole autograd graph or all parameters.
 _FULL_CHECK_INTERVAL = 64
+# The same for a batch that is computed in one pass, where only an interrupted step is affected.
+_UNSPLIT_CHECK_INTERVAL = 1024
+
+# Splitting a batch has the same effects in PyTorch, so the loop may have been written for them.
+_AS_IN_PYTORCH = "as under DDP or gradient accumulation"
 
 # The topics of the warnings that come from the autograd graph of a split loss.
 LOSS_TOPICS = ("weights", "sum", "nonlinear", "mixing")
@@ -29,7 +35,7 @@ _POWER_ITERATION = re.compile(r"(^|_)[uv]$")
 
 
 class LoopMonitor:
-    """Watches a training loop for mistakes. Findings are sent with each shard's results, and rank 0 prints them."""
+    """Watches a training loop for mistakes. Findings are sent with each shard's results, so all ranks act alike."""
 
     def __init__(self, state: State, warnings: Warnings, num_shards: int) -> None:
         self._state = state
@@ -47,12 +53,14 @@ class LoopMonitor:
             if isinstance(module, pytorch.NormBase) or _POWER_ITERATION.search(key)
         }
         self._modes: list[bool] | None = None
-        self._schedulers: list[Mapping[str, Any]] | None = None
+        self._schedulers = UnsavedSchedulers(state)
         self._loss: LossAnalysis | None = None
         self._sample_terms: set[tuple[Any, ...]] = set()
-        # The name, parameter, gradient and version of each gradient after the last backward pass.
-        self._gradients: list[tuple[str, Tensor, Tensor, int]] = []
-        self._changed_gradient: str | None = None
+        self._gradients: GradientRecord | None = None
+        self._gradient_changes = GradientChanges()
+        # Whether the inner loop has changed a gradient in any step. Every micro-batch is then compared by value.
+        self._changes_gradients = False
+        self._compares_gradients = False
         self._parameter_digests: list[int] | None = None
         self._num_steps = 0
         self._is_on_device = is_on_device(state.device)
@@ -80,12 +88,8 @@ class LoopMonitor:
                 if grad_tensors is None and isinstance(tensors, Tensor) and tensors.grad_fn is not None:
                     self._on_backward(tensors)
                 original(tensors, grad_tensors, *args, **kwargs)
-                if self._is_first_shard:
-                    self._gradients = [
-                        (name, parameter, parameter.grad, pytorch.tensor_version(parameter.grad))
-                        for name, parameter in self._state.parameters
-                        if parameter.grad is not None
-                    ]
+                if self._loss is not None and (self._is_first_shard or self._compares_gradients):
+                    self._gradients = GradientRecord(self._state.parameters, keeps_values=self._compares_gradients)
 
             pytorch.BACKWARD.install(backward)
 
@@ -106,20 +110,16 @@ class LoopMonitor:
             self._is_batch_split = True
         self.watch()
         self._loss = LossAnalysis(self._num_samples, self._batch_size, self._sample_terms)
-        self._gradients = []
-        self._parameter_digests = self._digest_parameters() if self._is_full_check_due() else None
+        self._gradients = None
+        # All ranks must choose the same steps, but a process that resumes should not wait long for its first check.
+        self._compares_gradients = self._changes_gradients or self._is_first_step or is_due(step + 1)
+        self._parameter_digests = self._digest_parameters() if self._is_parameter_check_due() else None
 
     def check_gradients(self) -> None:
-        """Record a gradient that the inner loop has changed after its last backward pass."""
-        changed = (
-            name
-            for name, parameter, gradient, version in self._gradients
-            if parameter.grad is gradient
-            and pytorch.tensor_version(gradient) != version
-            and local(gradient).to_dense().any()
-        )
-        self._changed_gradient = next(changed, None)
-        self._gradients = []
+        """Record how the inner loop has changed the gradients after its last backward pass."""
+        if self._gradients is not None:
+            self._gradient_changes = self._gradients.find_changes()
+            self._gradients = None
 
     def end_micro_batch(self, results: Results) -> None:
         """Add the findings about a micro-batch to its results."""
@@ -128,49 +128,23 @@ class LoopMonitor:
         assert loss is not None
         findings = self._module_findings() if self._is_first_shard else {}
         self._is_first_shard = False
-        results.denominators = loss.denominators
-        subset = f"a micro-batch of {self._num_samples} instead of the batch of {self._batch_size}"
-        is_weight = [
-            any(math.isclose(divisor, results.weight, rel_tol=1e-4) for divisor in divisors)
-            for divisors in loss.suspect_divisors
-        ]
-        if results.weight and not all(is_weight):
-            findings["sum"] = (
-                f"the loss is a sum over {subset}, and gradients are averaged over micro-batches, so they are smaller"
-                " than in a plain loop; divide the sum by the size of the micro-batch"
-            )
-        if loss.nonlinear:
-            findings["nonlinear"] = (
-                f"the loss is not a mean over samples: it applies {loss.nonlinear} to {subset}, so results depend on"
-                " the number of shards; use a mean of per-sample losses, or one shard"
-            )
-        if loss.mixing and not (loss.mixing.endswith("BatchNorm") and self._batch_norms):
-            findings["mixing"] = (
-                f"the loss seems to combine different samples ({loss.mixing}), as in-batch negatives do, but sees only"
-                f" {subset}, so results depend on the number of shards; use fewer shards"
-            )
+        if self._parameter_digests is not None and self._parameter_digests != self._digest_parameters():
+            findings.update(self._parameter_findings())
+        if self._is_batch_split:
+            findings.update(self._gradient_findings(results))
+            findings.update(self._loss_findings(loss, results))
         if self._is_loss_measured and self._is_first_step and not loss.has_inactive_term:
             # The measurement has refuted these guesses. A nonlinear term can hide in the rounding of bfloat16.
             self._warnings.topics.update(findings.keys() & {"sum", "mixing"})
         results.warnings = {topic: text for topic, text in findings.items() if topic not in self._warnings.topics}
 
     def receive(self, results: Sequence[Results]) -> None:
-        """Print the warnings about all shards of a step."""
-        weighted = [result for result in results if result.weight]
-        other = next((result for result in weighted if not _has_proportional_terms(result, weighted[0])), None)
-        if other:
-            counts = [[float(f"{count:g}") for count in result.denominators] for result in (weighted[0], other)]
-            self._warnings.warn(
-                "weights",
-                f"the loss is a mean over {counts[0]} elements in one micro-batch and over {counts[1]} in another, as"
-                f" with padded tokens or class weights, but their weights are {weighted[0].weight:g} and"
-                f" {other.weight:g}, so gradients differ from those of a plain loop; call step.weigh(n) in the inner"
-                " loop with the number that the loss is divided by, unless every sample is meant to count equally",
-            )
+        """Act on the findings about all shards of a step, before its update."""
+        if len(results) > 1:
+            self._compare(results)
         for result in results:
             for topic, message in result.warnings.items():
-                if not (topic == "sum" and "weights" in self._warnings.topics):
-                    self._warnings.warn(topic, message)
+                self._report(topic, message)
             if not self._is_batch_split:
                 continue
             if unexpected := [index for index in result.changed_buffers if index not in self._expected_buffers]:
@@ -179,23 +153,57 @@ class LoopMonitor:
                     f"the inner loop changes the buffer {self._state.buffers.named[unexpected[0]][0]}, which is"
                     " averaged over micro-batches; this is right for a running mean, but to count or sum, use step.add"
                     " and update the buffer after the inner loop",
+                    kind="unknowable",
                 )
             self._warnings.check_metric_names(result.metrics, "compute it from step.sums or step.gathered")
 
     def end_step(self) -> None:
-        """Warn about schedulers that have stepped, but were not passed to ``Run``."""
+        """Refuse a scheduler that has stepped, but was not passed to ``Run``."""
         self._num_steps += 1
         self._is_first_step = False
-        self._gradients = []
+        self._gradients = None
         self._is_first_shard = True
-        if self._schedulers is None:
-            self._schedulers = _find_other_schedulers(self._state)
-        if any(scheduler["last_epoch"] > 0 for scheduler in self._schedulers):
-            self._warnings.warn(
-                "scheduler",
+        if self._schedulers.has_any_stepped():
+            message = (
                 "a learning rate scheduler was not passed to muster.Run, so its schedule would start over after a"
-                " failure or resume; add it: muster.Run(model, optimizer, scheduler)",
+                " failure or resume; add it: muster.Run(model, optimizer, scheduler)"
             )
+            self._warnings.refuse("unsaved-scheduler", self._warnings.with_advice("scheduler", message))
+
+    def _compare(self, results: Sequence[Results]) -> None:
+        """Compare the micro-batches of a step with each other."""
+        weighted = [result for result in results if result.weight]
+        # A stream does not announce the size of its batches, so one shard may turn out to have several micro-batches.
+        self._is_batch_split |= len(weighted) > 1 and not self._is_loss_measured
+        clamped = next((result.warnings["clamped"] for result in results if "clamped" in result.warnings), None)
+        if name := clamped or find_clipped_by_norm(results):
+            message = (
+                f"the inner loop clips or rescales the gradient of {name} for each micro-batch separately, which"
+                " differs from doing so for the whole batch, as a plain loop and DDP do; clip gradients after the"
+                " inner loop"
+            )
+            self._warnings.refuse("micro-batch-clipping", self._warnings.with_advice("gradient", message))
+            # The option's own warning replaces the one about other changes.
+            self._warnings.topics.add("gradient")
+        if other := next((result for result in weighted if not _has_proportional_terms(result, weighted[0])), None):
+            counts = [[float(f"{count:g}") for count in result.denominators] for result in (weighted[0], other)]
+            self._warnings.warn(
+                "weights",
+                f"the loss is a mean over {counts[0]} elements in one micro-batch and over {counts[1]} in another, as"
+                f" with padded tokens or class weights, and their weights are {weighted[0].weight:g} and"
+                f" {other.weight:g}, so the gradient is a mean of means, {_AS_IN_PYTORCH}; for the mean over all"
+                " elements, call step.weigh(n) in the inner loop with the number that the loss is divided by",
+                kind="unknowable",
+            )
+
+    def _report(self, topic: str, message: str) -> None:
+        if topic == "data":
+            self._warnings.refuse("micro-batch-update", self._warnings.with_advice(topic, message))
+        elif topic == "recompilation":
+            self._warnings.warn(topic, message, kind="rounding")
+        elif topic != "clamped" and not (topic == "sum" and "weights" in self._warnings.topics):
+            self._changes_gradients |= topic == "gradient"
+            self._warnings.warn(topic, message, kind="unknowable")
 
     def _digest_parameters(self) -> list[int]:
         """Return checksums that reveal changes through ``.data``, which the version counters miss."""
@@ -203,6 +211,66 @@ class LoopMonitor:
 
     def _is_full_check_due(self) -> bool:
         return self._is_first_shard and self._num_steps % _FULL_CHECK_INTERVAL == 0
+
+    def _is_parameter_check_due(self) -> bool:
+        if self._is_batch_split:
+            return self._is_full_check_due() or (self._is_first_shard and is_due(self._num_steps + 1))
+        return self._is_first_shard and self._num_steps % _UNSPLIT_CHECK_INTERVAL == 0
+
+    def _describe_micro_batch(self) -> str:
+        if self._num_samples < self._batch_size:
+            return f"a micro-batch of {self._num_samples} instead of the batch of {self._batch_size}"
+        return f"a micro-batch of {self._num_samples} instead of the whole batch"
+
+    def _parameter_findings(self) -> dict[str, str]:
+        subject = "the inner loop changes a parameter through .data"
+        advice = "change parameters after the inner loop"
+        if self._is_batch_split:
+            return {"data": f"{subject}, which is repeated for each micro-batch and makes ranks diverge; {advice}"}
+        message = f"{subject}, which would be repeated if the step is interrupted; {advice}"
+        return {"repeated change": self._warnings.with_advice("data", message)}
+
+    def _gradient_findings(self, results: Results) -> dict[str, str]:
+        changes = self._gradient_changes
+        self._gradient_changes = GradientChanges()
+        if changes.changed or self._changes_gradients:
+            results.gradient_factors = changes.factors
+        findings = {}
+        if changes.clamped:
+            findings["clamped"] = changes.clamped
+        if changes.changed:
+            findings["gradient"] = (
+                f"the inner loop changes the gradient of {changes.changed}, where it covers only one micro-batch. That"
+                " is right for a mask or a constant factor; make any other change after the inner loop"
+            )
+        return findings
+
+    def _loss_findings(self, loss: LossAnalysis, results: Results) -> dict[str, str]:
+        findings = {}
+        results.denominators = loss.denominators
+        is_weight = [
+            any(math.isclose(divisor, results.weight, rel_tol=1e-4) for divisor in divisors)
+            for divisors in loss.suspect_divisors
+        ]
+        if results.weight and not all(is_weight):
+            findings["sum"] = (
+                f"the loss is a sum over {self._describe_micro_batch()}, and gradients are averaged over micro-batches,"
+                " as DDP averages them over processes, so they are smaller than in one pass over the batch; to be"
+                " independent of the number of shards, divide the sum by the size of the micro-batch"
+            )
+        if loss.nonlinear:
+            findings["nonlinear"] = (
+                f"the loss is not a mean over samples: it applies {loss.nonlinear} to {self._describe_micro_batch()},"
+                f" {_AS_IN_PYTORCH}, so results depend on the number of shards; if that is not intended, use a mean of"
+                " per-sample losses, or one shard"
+            )
+        if loss.mixing and not (loss.mixing.endswith("BatchNorm") and self._batch_norms):
+            findings["mixing"] = (
+                f"the loss seems to combine different samples ({loss.mixing}), as in-batch negatives do. It sees"
+                f" {self._describe_micro_batch()}, {_AS_IN_PYTORCH}, so results depend on the number of shards; to"
+                " combine more samples, use fewer shards or a larger batch"
+            )
+        return findings
 
     def _on_backward(self, loss: Tensor) -> None:
         if self._loss is not None:
@@ -214,6 +282,7 @@ class LoopMonitor:
                 "outside",
                 "backward() was called outside the inner loop, where its variables hold only this rank's last"
                 " micro-batch; if this loss uses them, move it into the inner loop",
+                kind="unknowable",
             )
 
     def _module_findings(self) -> dict[str, str]:
@@ -221,19 +290,9 @@ class LoopMonitor:
         active = (name for name, module in self._batch_norms if module.training or module.running_mean is None)
         if self._is_batch_split and (name := next(active, None)) is not None:
             findings["batch norm"] = (
-                f"batch normalization ({name}) computes its statistics over a micro-batch of {self._num_samples}"
-                f" instead of the batch of {self._batch_size}, so results depend on the number of shards; use fewer"
+                f"batch normalization ({name}) computes its statistics over {self._describe_micro_batch()},"
+                f" {_AS_IN_PYTORCH}, so results depend on the number of shards; if that is too few samples, use fewer"
                 " shards, GroupNorm or LayerNorm"
-            )
-        if self._changed_gradient:
-            findings["gradient"] = (
-                f"the inner loop changes the gradient of {self._changed_gradient}, where it covers only one"
-                " micro-batch; clip gradients after the inner loop"
-            )
-        if self._parameter_digests is not None and self._parameter_digests != self._digest_parameters():
-            findings["data"] = (
-                "the inner loop changes a parameter through .data, which is repeated for each micro-batch and makes"
-                " ranks diverge; change parameters after the inner loop"
             )
         modes = [module.training for _, module in self._modules]
         previous = self._modes
@@ -261,23 +320,3 @@ def _has_proportional_terms(results: Results, other: Results) -> bool:
     pairs = zip(results.denominators, other.denominators, strict=False)
     is_proportional = all(math.isclose(a * other.weight, b * results.weight, rel_tol=1e-4) for a, b in pairs)
     return is_proportional and len(results.denominators) == len(other.denominators)
-
-
-def _find_other_schedulers(state: State) -> list[Mapping[str, Any]]:
-    """Return the attributes of the schedulers that refer to the run's optimizers, but are not part of its state."""
-    known = set()
-    pending = list(state.others)
-    while pending:
-        attributes = getattr(pending.pop(), "__dict__", {})
-        if id(attributes) not in known:
-            known.add(id(attributes))
-            # A scheduler's state includes that of the schedulers that it wraps.
-            for value in attributes.values():
-                items = value if type(value) is list else [value]
-                pending += [item for item in items if hasattr(item, "optimizer")]
-    # Depending on the Python version, an attribute is referred to by its object or by the object's dict.
-    referrers = gc.get_referrers(*state.optimizers)
-    dicts = [referrer if type(referrer) is dict else getattr(referrer, "__dict__", {}) for referrer in referrers]
-    # A script's global variables may have the same names as a scheduler's attributes.
-    dicts = [fields for fields in dicts if id(fields) not in known and "__name__" not in fields]
-    return [fields for fields in dicts if "last_epoch" in fields and ("base_lrs" in fields or "patience" in fields)]

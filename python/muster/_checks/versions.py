@@ -1,13 +1,13 @@
 """The warnings for versions of PyTorch and of frameworks that Muster was not tested with."""
 
 import functools
-import logging
 import re
 
 import torch
 
 from muster._host.relaunch import is_relaunch_expected
 from muster._plan import launch_plan
+from muster._warnings import warn
 
 _OLDEST_TORCH = "1.13"
 _OLDEST_TORCH_FOR_GROUPS = "2.13"
@@ -26,9 +26,10 @@ def warn_if_torch_is_untested() -> None:
         subject = "Muster was"
         oldest = _OLDEST_TORCH
     if not _is_in_range(torch.__version__, oldest, _NEWEST_TORCH):
-        logging.getLogger("muster").warning(
-            f"warning: PyTorch {torch.__version__} is installed, but {subject} tested only with {oldest} to"
-            f" {_NEWEST_TORCH}; install a version in that range, or compare a few steps with plain PyTorch"
+        warn(
+            f"PyTorch {torch.__version__} is installed, but {subject} tested only with {oldest} to"
+            f" {_NEWEST_TORCH}; install a version in that range, or compare a few steps with plain PyTorch",
+            kind="unknowable",
         )
 
 
@@ -36,9 +37,10 @@ def warn_if_untested(package: str, installed: str, oldest: str, newest: str) -> 
     """Warn on rank 0 if ``installed`` is outside the tested range."""
     if not _is_in_range(installed, oldest, newest) and launch_plan().is_first:
         tested = oldest if oldest == newest else f"{oldest} and {newest}"
-        logging.getLogger("muster").warning(
-            f"warning: {package} {installed} is installed, but Muster's adapter uses its private APIs and was tested"
-            f" only with {tested}; install a version in that range, or compare a few steps with the original trainer"
+        warn(
+            f"{package} {installed} is installed, but Muster's adapter uses its private APIs and was tested"
+            f" only with {tested}; install a version in that range, or compare a few steps with the original trainer",
+            kind="unknowable",
         )
 
 

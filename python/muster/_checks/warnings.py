@@ -25,12 +25,12 @@ class Warnings:
     def warn(self, topic: str, message: str, *, kind: Kind = "unknowable") -> None:
         """Print a warning on rank 0, at most once per topic."""
         if topic not in self.topics and self.is_printing:
-            warn(self._with_advice(topic, message), kind=kind)
+            warn(self.with_advice(topic, message), kind=kind)
         self.topics.add(topic)
 
     def refuse(self, name: str, message: str) -> None:
         """Stop the program. With ``--allow name``, print one warning on rank 0 instead."""
-        accepted = require_allowed(name, self._with_advice(name, message))
+        accepted = require_allowed(name, self.with_advice(name, message))
         if name not in self.topics and self.is_printing:
             warn(accepted, kind="accepted")
         self.topics.add(name)
@@ -41,8 +41,9 @@ class Warnings:
             if name not in self._checked_names:
                 if _NOT_A_MEAN.search(name):
                     problem = "is averaged over micro-batches, which differs from computing it over all samples"
-                    self.warn(f"metric {name}", f"the metric {name!r} {problem}; {advice}")
+                    self.warn(f"metric {name}", f"the metric {name!r} {problem}; {advice}", kind="unknowable")
                 self._checked_names.add(name)
 
-    def _with_advice(self, topic: str, message: str) -> str:
+    def with_advice(self, topic: str, message: str) -> str:
+        """Return the message, with the framework's advice for the topic as its last clause."""
         return f"{message.rpartition('; ')[0]}; {self.advice[topic]}" if topic in self.advice else message

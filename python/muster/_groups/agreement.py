@@ -62,6 +62,7 @@ class Agreement:
                         "equal parts",
                         f"several members start with the same values in their parts of {name}, as happens when a model"
                         " is initialized on CPUs after sharding; seed with the rank first, or load whole weights",
+                        kind="unknowable",
                     )
                 seen.add((name, checksum))
         name = next((name for name, parameter in parameters if parameter.dtype != torch.float32), "")
@@ -70,6 +71,7 @@ class Agreement:
                 "master weights",
                 f"a replica group keeps no float32 master weights for 16-bit parameters such as {name}, so small"
                 " updates are rounded away; use float32 parameters with MixedPrecisionPolicy(torch.bfloat16)",
+                kind="rounding",
             )
 
 

@@ -379,6 +379,7 @@ class GroupBackend(Backend):
                 "members with different layers get the same seed, so their dropout masks can be equal; in a pipeline"
                 " without torch.distributed.pipelining, call torch.manual_seed(torch.initial_seed() + stage * 7919)"
                 " before the forward pass",
+                kind="unknowable",
             )
         self._step.mean = None
         try:

@@ -4,7 +4,6 @@ import itertools
 import math
 import os
 import time
-import warnings
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
@@ -16,6 +15,7 @@ from muster._groups.file_format import as_bytes
 from muster._groups.layout import OWNER, Layout, Part
 from muster._internals import distributed
 from muster._state.export import encode_header, write_pieces
+from muster._warnings import warn
 
 _PIECE_BYTES = 64 << 20
 _ARRIVAL_TIMEOUT_S = 60.0
@@ -49,10 +49,10 @@ def export(path: str | os.PathLike[str], weights: Mapping[str, Any], buffers: Co
     if errors[0] is not None:
         raise errors[0]
     if layout.position == 0 and layout.differing_buffers:
-        warnings.warn(
+        warn(
             f"buffers such as {layout.differing_buffers[0]} differ between the members of the replica group;"
             f" {path} has the values of the lowest position",
-            stacklevel=1,
+            kind="unknowable",
         )
 
 

@@ -6,7 +6,6 @@ that the optimizers have. An optimizer's ``param_groups`` belong in ``objects``,
 
 import hashlib
 import math
-import warnings
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -22,6 +21,7 @@ from muster._groups.layout import DUPLICATE, OWNER, REPLICA, Layout, Part, distr
 from muster._serialize import dumps, loads, require_serializable
 from muster._tensors.dtensor import is_dtensor, local
 from muster._tensors.subclasses import is_wrapper
+from muster._warnings import warn
 
 _OTHER_MODEL = "restore the model and optimizer that saved it, or start over with --fresh"
 
@@ -126,7 +126,7 @@ class _Reader:
         problem = f"the members of the replica group saved different values of {name}"
         if name not in self._layout.buffers:
             raise ValueError(f"{problem}, so it cannot be resharded; resume with the previous group size and layout")
-        warnings.warn(f"{problem}; all members continue with those of the lowest position", stacklevel=1)
+        warn(f"{problem}; all members continue with those of the lowest position", kind="unknowable")
 
 
 class StateReader(_Reader):

@@ -67,7 +67,7 @@ def _merge(target: Results, source: Results) -> None:
             f"members with the same samples have the weights {target.weight:g} and {source.weight:g}; call step.weigh"
             " with the same number on all of them, including every stage of a pipeline"
         )
-    for field in ("metrics", "sums", "gathered", "warnings", "norms"):
+    for field in ("metrics", "sums", "gathered", "warnings", "norms", "gradient_factors"):
         for name, value in getattr(source, field).items():
             getattr(target, field).setdefault(name, value)
     for field in ("not_finite", "denominators", "stop", "experiment", "unsaved"):

@@ -1,7 +1,6 @@
 """Writes a member's copies for its rank, if possible beside training, and measures how long training waits for them."""
 
 import atexit
-import logging
 import threading
 import time
 from collections import deque
@@ -14,6 +13,7 @@ from torch import Tensor
 from muster._checks.warnings import Warnings
 from muster._groups.connection import Connection
 from muster._groups.host_copy import ConcurrentCopy, MappedFiles, copy_now, total_bytes
+from muster._warnings import warn
 
 _NUM_MEASURED_STEPS = 10
 _MAX_PAUSE_FRACTION = 0.1
@@ -59,9 +59,10 @@ class CopyWriter:
         try:
             is_intact = copy.run()
             if not is_intact:
-                logging.getLogger("muster").warning(
-                    "warning: parameters or optimizer state changed before the end of the inner loop, so the replica"
-                    " group restarts, and from now on pauses to copy its state; change them after the inner loop"
+                warn(
+                    "parameters or optimizer state changed before the end of the inner loop, so the replica"
+                    " group restarts, and from now on pauses to copy its state; change them after the inner loop",
+                    kind="speed",
                 )
             self._connection.report_saved(length if is_intact else None)
         except Exception as error:
@@ -116,4 +117,5 @@ class PauseMeter:
                 " name a faster network in NCCL_SOCKET_IFNAME or MUSTER_INTERFACE, add a second replica group, which"
                 " makes this unnecessary, or pass --no-shadows, after which a failure falls back to the last"
                 " checkpoint",
+                kind="speed",
             )

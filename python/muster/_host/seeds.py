@@ -18,17 +18,26 @@ _script_seed = 0
 _loop_seed: int | None = None
 
 
-def seed_unseeded_generators() -> None:
-    """Seed with 0 what the program has not seeded, so that all ranks get the same initial weights and file order."""
+def seed_unseeded_generators() -> set[str]:
+    """Seed with 0 what the program has not seeded, so that all ranks get the same initial weights and file order.
+
+    Returns the modules whose generators have their seed from Muster.
+    """
+    # A rank seeds these two before its program starts.
+    seeded = {"random", "numpy.random"} if launch_plan().is_on_rank else set()
     # PyTorch's default seed has 64 random bits. A seed chosen by the user is assumed to fit in 32.
     if torch.initial_seed() > _MAX_SEED:
         torch.default_generator.manual_seed(0)
         # CUDA seeds itself randomly on initialization. This call is deferred until then, and does not initialize CUDA.
         torch.cuda.manual_seed_all(0)
+        seeded.add("torch")
     if _has_system_seed(random.getstate()[1]):
         random.seed(0)
+        seeded.add("random")
     if others.has_system_seed(numpy.random):
         numpy.random.seed(0)
+        seeded.add("numpy.random")
+    return seeded
 
 
 def is_unseeded(generator: object) -> bool:

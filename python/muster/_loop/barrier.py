@@ -4,7 +4,6 @@ Programs have no connection to each other before and after their loop. Rank 0 th
 in the user's state directory, and locks that file to show that it is alive.
 """
 
-import logging
 import os
 import pickle
 import struct
@@ -19,6 +18,7 @@ from muster._host import startup
 from muster._host.rank import COMBINE, COMPUTE, EVALUATE, EVALUATED, FINISH, LOAD_STATE, UPDATE
 from muster._host.state_folder import state_folder
 from muster._plan import launch_plan
+from muster._warnings import warn
 
 # The host's actions, in the order in which they occur between two updates.
 _STAGES = (LOAD_STATE, EVALUATE, COMBINE, EVALUATED, COMPUTE, UPDATE, FINISH)
@@ -126,12 +126,10 @@ class Barrier:
                 os.fdatasync(self._locked_file)
         elif action != EVALUATE and not self._wait_for_first_rank():
             outcome = "leaves the rest of the script to the first rank" if action == FINISH else "continues without it"
-            logging.getLogger("muster").warning(
-                "warning: %s cannot wait for the first rank, which was interrupted or does not share %s, so this rank"
-                " %s; on several machines, set MUSTER_STATE to a folder on a shared file system",
-                name,
-                self._path.parent,
-                outcome,
+            warn(
+                f"{name} cannot wait for the first rank, which was interrupted or does not share {self._path.parent},"
+                f" so this rank {outcome}; on several machines, set MUSTER_STATE to a folder on a shared file system",
+                kind="unknowable",
             )
             if action == FINISH:
                 # The rank that replaces rank 0 runs the code after the loop again.

@@ -78,7 +78,8 @@ class FirstRank:
             if versions == self._versions():
                 self.export(path)
             else:
-                self._warnings.warn(path, f"the first rank failed, and may not have exported {path} in the last step")
+                message = f"the first rank failed, and may not have exported {path} in the last step"
+                self._warnings.warn(path, message, kind="unknowable")
 
     def _versions(self) -> list[int]:
         return [pytorch.tensor_version(parameter) for _, parameter in self._state.parameters]

@@ -7,7 +7,6 @@
 In PyTorch 2.16, ``ProcessGroupNCCL`` is an alias of another implementation, ``ProcessGroupNCCL2``.
 """
 
-import logging
 import math
 import os
 import socket
@@ -22,6 +21,7 @@ import torch
 import torch.distributed as dist
 
 from muster._internals import distributed
+from muster._warnings import warn
 
 CONNECT_TIMEOUT = timedelta(seconds=120)
 
@@ -111,7 +111,7 @@ class Communicator:
         while not self._is_aborted.wait(_POLL_INTERVAL_S):
             if get_error is not None and (error := get_error().name) != "SUCCESS":
                 reason = f"NCCL reported {error} on rank {self._rank} ({socket.gethostname()})"
-                logging.getLogger("muster").warning("warning: %s; set NCCL_DEBUG=WARN to see the cause", reason)
+                warn(f"{reason}; set NCCL_DEBUG=WARN to see the cause", kind="service")
                 on_error(reason)
         # The program does not wait for the first call, which has its own time limit. Interrupting a later one is a
         # last resort: the program would otherwise stay stuck.

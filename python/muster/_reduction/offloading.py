@@ -36,6 +36,7 @@ class Offloading:
             "offloading",
             "the GPUs are too full for the gradients of missing ranks, so those are summed in host memory; steps are"
             " slower until the job has all of its ranks",
+            kind="speed",
         )
         return True
 

@@ -51,6 +51,7 @@ class Backoff:
             "overlap",
             "the inner loop changes gradients or their weight after a backward pass, so communication cannot overlap"
             " with it; call step.weigh before backward(), and backward() once per micro-batch",
+            kind="speed",
         )
 
     def count_step(self) -> None:

@@ -2,7 +2,6 @@
 
 import hashlib
 import json
-import logging
 import os
 from collections.abc import Callable
 from contextlib import suppress
@@ -14,6 +13,7 @@ from muster._host.state_folder import state_folder
 from muster._internals import others
 from muster._plan import launch_plan
 from muster._trackers.job import JOB
+from muster._warnings import warn
 
 # The arguments, settings and variables with which the user chooses the run.
 _CHOOSING_ARGUMENTS = ("id", "fork_from", "resume_from")
@@ -27,8 +27,6 @@ _ID_LENGTH = 16
 
 # The server's reason for refusing the id of a deleted run. The error has no type or code of its own.
 _DELETED_MESSAGE = "previously created and deleted"
-
-_LOGGER = logging.getLogger("muster")
 
 
 def patch(wandb: Any) -> None:
@@ -97,7 +95,7 @@ class _Runs:
                 except self._wandb.errors.CommError as error:
                     if _DELETED_MESSAGE not in str(error):
                         return self._continue_offline(init, error)
-                _LOGGER.warning(f"warning: the W&B run {run_id} was deleted, so this job continues in a new run")
+                warn(f"the W&B run {run_id} was deleted, so this job continues in a new run", kind="service")
                 _try_to_write(tombstone, "")
             run_id = _derive_id(run_id)
 
@@ -108,9 +106,10 @@ class _Runs:
             raise error
         # W&B's service keeps the id of a failed `init` in use, so this run gets a random one.
         run = init(mode="offline", resume=None)
-        _LOGGER.warning(
-            f"warning: cannot reopen the W&B run ({error}); logging offline. To upload that later, run"
-            f" `wandb sync {Path(run.dir).parent}`"
+        warn(
+            f"cannot reopen the W&B run ({error}); logging offline. To upload that later, run"
+            f" `wandb sync {Path(run.dir).parent}`",
+            kind="service",
         )
         return run
 

@@ -277,15 +277,16 @@ class FilesTest(unittest.TestCase):
         member = Member("fsdp")
         path = self.folder / "model"
         member.model.count += dist.get_rank()
-        with self.assertWarnsRegex(UserWarning, "different values of count"):
+        with self.assertLogs("muster") as logs:
             self.assertEqual(Member("plain").load(member.save(self.folder / "buffer")).model.count, 123456789)
-        with patch("warnings.warn") as warn:
+        self.assertIn("different values of count", logs.output[0])
+        with patch.object(export, "warn") as warn:
             export.export(path, member.model.state_dict(), buffers=["count"])
         self.assertEqual("count differ" in str(warn.call_args_list), dist.get_rank() == 0)
         member.model.scale += dist.get_rank()
         folder = member.save(self.folder / "parameter")
         assert_equal(Member("fsdp").load(folder).values(), member.values())
-        with patch("warnings.warn"), self.assertRaisesRegex(ValueError, "different values of scale"):
+        with self.assertRaisesRegex(ValueError, "different values of scale"):
             Member("plain").load(folder)
         with self.assertRaisesRegex(ValueError, "scale has different values"):
             export.export(path, member.model.state_dict(), buffers=["count"])

@@ -1,0 +1,36 @@
+"""Tests that a refusal ends a job on several ranks, keeps its state, and can be lifted when the job resumes."""
+
+import pytest
+from everyday_case import EverydayCase
+
+
+class RefusalTest(EverydayCase):
+    def assert_refused_and_resumed(self, name):
+        """The program must make its mistake after a few steps."""
+        self.start("--nproc=2", f"--allow={name}", "--name=undisturbed", EPOCHS="3")
+        expected = self.take("weights")
+        self.assertIn(f"--allow {name}", self.start("--nproc=2", EPOCHS="3", code=1))
+        self.assertFalse((self.directory / "weights").exists())
+        self.take("steps")
+        output = self.start("--nproc=2", f"--allow={name}", EPOCHS="3")
+        self.assertEqual(output.count(f"(--allow {name})"), 1, output)
+        self.assertNotIn("0", self.take("steps"))
+        self.assertEqual(self.take("weights"), expected)
+
+    def test_clipping_in_the_inner_loop(self):
+        clip = "torch.nn.utils.clip_grad_norm_(model.parameters(), 0.01 if run.step >= 5 else 1e6)"
+        # The script's own backward pass follows the inner part.
+        self.write(inner=f"model(inputs).square().mean().backward(); {clip}; continue", outer='note("steps", run.step)')
+        self.assert_refused_and_resumed("micro-batch-clipping")
+
+    def test_scheduler_that_steps_late(self):
+        self.write(
+            before_loop="late = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)",
+            outer='note("steps", run.step); run.step >= 5 and late.step()',
+        )
+        self.assert_refused_and_resumed("unsaved-scheduler")
+
+    @pytest.mark.full
+    def test_parameter_that_one_rank_changes_in_the_inner_loop(self):
+        self.write(inner="if step.shard == 1: model[1].bias.data.add_(1)")
+        self.assertIn("--allow micro-batch-update", self.start("--nproc=2", code=1))
