@@ -1,4 +1,4 @@
-"""Runs jobs of two ranks in turns, so that all see the same changes in the machine's speed.
+"""Runs jobs in turns, so that all see the same changes in the machine's speed.
 
 A turn ends with a step, or after `TURN_S`. Between its turns, all processes of a job are suspended, including its
 launcher, so no background work goes untimed. The time of a step is the sum of its turns. Every job has Muster's
@@ -35,7 +35,8 @@ COLUMNS = ("Muster, ms", "DDP, ms", "speedup")
 class Job:
     """A launcher and its descendants, which run only during :meth:`take_turn`."""
 
-    def __init__(self, command: list[str], folder: Path) -> None:
+    def __init__(self, command: list[str], folder: Path, num_ranks: int) -> None:
+        self._num_ranks = num_ranks
         self.step_s: dict[int, float] = defaultdict(float)
         # The CPU time of all processes from the launch to the end of each step.
         self.cpu_s: dict[int, float] = {}
@@ -61,7 +62,7 @@ class Job:
         return [seconds for step, seconds in self.step_s.items() if step > WARM_UP_STEPS]
 
     def has_finished(self, step: int) -> bool:
-        return len(self.inputs[step]) == NUM_RANKS
+        return len(self.inputs[step]) == self._num_ranks
 
     def take_turn(self, step: int) -> None:
         """Run until the turn is over, or all ranks have finished the step."""
@@ -100,7 +101,7 @@ def muster_run(muster: str, num_shards: int = NUM_RANKS) -> list[str]:
 
 
 @contextmanager
-def run_in_turns(commands: Sequence[list[str]], num_timed_steps: int) -> Iterator[list[Job]]:
+def run_in_turns(commands: Sequence[list[str]], num_timed_steps: int, num_ranks: int = NUM_RANKS) -> Iterator[list[Job]]:
     """Run the steps of all commands, and give their suspended jobs. Each must have data for further steps."""
     # Suspended processes would outlive this one.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
@@ -108,7 +109,7 @@ def run_in_turns(commands: Sequence[list[str]], num_timed_steps: int) -> Iterato
         jobs = []
         for command in commands:
             folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-            jobs.append(stack.enter_context(closing(Job(command, folder))))
+            jobs.append(stack.enter_context(closing(Job(command, folder, num_ranks))))
         for step in range(1, WARM_UP_STEPS + num_timed_steps + 1):
             while waiting := [job for job in jobs if not job.has_finished(step)]:
                 for job in waiting:

@@ -38,6 +38,7 @@ SECTIONS = (
     Section("startup", "python benches/startup.py muster", TORCH),
     Section("frameworks", "python benches/frameworks.py muster", (*TRAINER, "TRL", "Sentence Transformers")),
     Section("small-models", "python benches/small_models.py muster", TORCH),
+    Section("one-rank", "python benches/one_rank.py muster", TORCH),
     Section("network", "python -m benches.network muster", TRAINER),
     Section("network-counts", "python -m benches.network.counts muster-bench", TORCH),
     Section("survivors", "python benches/survivors.py muster 3", TORCH),
