@@ -45,6 +45,8 @@ class Results:
     warnings: dict[str, str] = field(default_factory=dict)
     # The attributes that this process has found to be unsaved. See `_scan.findings`.
     unsaved: list[tuple[str, str, str, str]] = field(default_factory=list)
+    # The variables that the first rank has changed. See `_loop.variables`.
+    variables: dict[str, bytes] = field(default_factory=dict)
     # In some steps, a checksum of the samples or of the gradient. See `_checks.duplicates`.
     contents: int = 0
     # In those steps, whether the samples are known to differ from each other.

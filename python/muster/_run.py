@@ -22,7 +22,6 @@ from muster._host.determinism import choose_determinism
 from muster._host.drawn_seeds import SEED_WATCH
 from muster._host.relaunch import default_shards, expect_run, is_relaunch_expected, require_ranks
 from muster._host.seeds import seed_of_job, seed_of_script
-from muster._internals import frames
 from muster._loop.backend import Backend
 from muster._loop.context import RunContext, RunSettings
 from muster._loop.evaluation import AT_END, ComputeMetrics, DatasetEvaluator, Measure
@@ -86,7 +85,7 @@ class Run:
             require_ranks(chosen_shards)
         startup.record_exit("training")
         own_seed = seed_of_script()
-        seed_notice = SEED_WATCH.finish(own_seed)
+        SEED_WATCH.finish(own_seed, run_seed=seed)
         warn_if_torch_is_untested()
         check_sharding(parts, data_mesh)
         reject_wrappers(parts)
@@ -108,8 +107,6 @@ class Run:
             self._first_rank = FirstRank(state, self._warnings)
             create_backend = negotiate_backend
 
-        if seed_notice:
-            self._warnings.warn("drawn seed", seed_notice)
         protect_from_swaps(state._weights)
         require_assigned_gpus(parameter.device for module in state.modules for parameter in module.parameters())
         is_deterministic = choose_determinism(by_argument=deterministic, computes_on_device=state.computes_on_device)
@@ -318,7 +315,7 @@ class Run:
         limits = [count, None if epochs is None else source.num_batches(epochs)]
         num_batches = min((limit for limit in limits if limit is not None), default=None)
         self._schedule.phases.append(Phase(source, epochs, num_batches, rounds, begin))
-        return Steps(self._loop.steps(number, frames.calling_frame()), self._loop.on_early_exit)
+        return Steps(self._loop.steps(number), self._loop.on_early_exit)
 
     @property
     def _current(self) -> Step | None:

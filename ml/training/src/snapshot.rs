@@ -2,6 +2,7 @@
 //! its run ([`Progress`]).
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 
 use muster_cluster::Step;
@@ -34,8 +35,8 @@ pub struct Snapshot {
     /// `parameter_hash` holds the hash of the whole model's parameters.
     pub partitioned: BTreeMap<u32, Vec<f32>>,
     pub parameter_hash: Option<String>,
-    /// The number of values of `flat_params` that their hash covers, if not all.
-    pub hashed_len: Option<usize>,
+    /// The values of `flat_params` that their hash covers, if not all.
+    pub hash_scope: Option<HashScope>,
     pub optimizer: State,
     /// The class names and the feature means and deviations, needed to preprocess new samples for
     /// the model.
@@ -74,7 +75,7 @@ impl Snapshot {
             flat_params,
             partitioned: BTreeMap::new(),
             parameter_hash: None,
-            hashed_len: None,
+            hash_scope: None,
             slices: Vec::new(),
             optimizer: State {
                 vector_names: &[],
@@ -105,11 +106,11 @@ impl Snapshot {
         }
     }
 
-    /// Limits the hash to the first `len` values, because the others may differ between ranks.
+    /// Limits the hash to `scope`, because the other values may differ between ranks.
     #[must_use]
-    pub fn with_hashed_len(self, len: usize) -> Self {
+    pub fn with_hash_scope(self, scope: HashScope) -> Self {
         Self {
-            hashed_len: Some(len),
+            hash_scope: Some(scope),
             ..self
         }
     }
@@ -144,7 +145,10 @@ impl Snapshot {
     pub fn parameter_hash(&self) -> Option<String> {
         self.flat_params
             .as_deref()
-            .map(|values| parameter_hash(&values[..self.hashed_len.unwrap_or(values.len())]))
+            .map(|values| match &self.hash_scope {
+                Some(scope) => scope.hash(values),
+                None => parameter_hash(values),
+            })
             .or_else(|| self.parameter_hash.clone())
     }
 
@@ -226,6 +230,36 @@ impl Progress {
 /// Formats 32 bytes as hex.
 fn hex(bytes: [u8; 32]) -> String {
     blake3::Hash::from(bytes).to_hex().to_string()
+}
+
+/// The values that a hash covers.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HashScope {
+    /// The number of values, from the first.
+    pub len: usize,
+    /// The values among them that count as zeros.
+    pub blank: Range<usize>,
+}
+
+impl HashScope {
+    /// Returns the BLAKE3 hash of this part of `values`, in hex.
+    #[must_use]
+    pub fn hash(&self, values: &[f32]) -> String {
+        let mut hasher = blake3::Hasher::new();
+        hasher.update(bytemuck::cast_slice(&values[..self.blank.start]));
+        hasher.update(&vec![0; self.blank.len() * size_of::<f32>()]);
+        hasher.update(bytemuck::cast_slice(&values[self.blank.end..self.len]));
+        hasher.finalize().to_string()
+    }
+
+    /// Returns the same scope in a vector that has `count` more values before it.
+    #[must_use]
+    pub fn after(self, count: usize) -> Self {
+        Self {
+            len: count + self.len,
+            blank: count + self.blank.start..count + self.blank.end,
+        }
+    }
 }
 
 /// Returns the BLAKE3 hash of a parameter buffer's little-endian values, in hex.

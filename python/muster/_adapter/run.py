@@ -46,6 +46,7 @@ class AdapterRun(Run):
         self._hooks = self._context.hooks
         self._hooks.is_stop_pending = is_stop_pending
         self._hooks.settings = settings
+        self._hooks.prints_batch = True
         # The rank may replace the state in the middle of the inner loop.
         self._hooks.after_report = lambda: self._apply_split_mode(trial_pass=nullcontext)
         self._splitting: Splitting | None = None

@@ -1,7 +1,7 @@
 """Names what a loop changes in the run's objects and data, unless the run saves it."""
 
 import zlib
-from collections.abc import Sequence
+from collections.abc import Container, Iterable, Sequence
 from contextlib import suppress
 from types import FunctionType
 
@@ -11,6 +11,7 @@ from muster._scan.findings import Findings, Problem
 from muster._scan.graph import Kind, kind_of, set_field
 from muster._scan.owners import CONTENTS, Attribute, data_owners, root_owner
 from muster._scan.scanner import Scanner
+from muster._scan.variables import Variable
 from muster._serialize import dumps, state_dict_of
 from muster._state.state import State
 
@@ -18,6 +19,7 @@ _MAX_TESTED_ITEMS = 16
 
 _CHANGED = "changed, but {is} not saved or shared between ranks"
 _REMEDY = "use a persistent buffer or run.state, or set {them} from run.step in every step"
+_DIFFERS = Problem("{has} another value on the first rank", "change {them} in the same way on every rank")
 _OF_OPTIMIZER = Problem(_CHANGED, "keep {them} in the optimizer's state or param_groups")
 
 
@@ -36,19 +38,27 @@ class UnsavedState:
         model_name = owners[0].name if owners else None
         owners += data_owners(data, scope, model_name)
         self._scanner = Scanner(owners, scope)
-        self.findings = Findings(self._scanner, warnings.warn)
+        self.findings = Findings(self._scanner, lambda topic, text: warnings.warn(topic, text, kind="unknowable"))
 
     def begin_epoch(self) -> None:
         """Disregard the effects of ``set_epoch``, which a restart repeats."""
         for attribute in self._scanner.scan_data(all_owners=True):
             self._scanner.accept(attribute)
 
-    def end_step(self) -> None:
-        """Warn about the attributes that have changed."""
+    def add_differing(self, variables: Iterable[Variable]) -> None:
+        """Name saved attributes that differ between ranks in the next warning."""
+        for variable in variables:
+            for owner in self._scanner.owners.values():
+                if owner.value is variable.model_part:
+                    self.findings.add((owner.name, variable.key), _DIFFERS)
+
+    def end_step(self, saved: Container[tuple[int, str]]) -> None:
+        """Warn about the attributes that have changed. ``saved`` has those to leave out, with their owner's ``id``."""
         scanner = self._scanner
         changed = scanner.scan(is_full=self._state.scans.is_full)
         for attribute in changed:
-            if scanner.is_harmless(attribute):
+            name, key = attribute
+            if (id(scanner.owners[name].value), key) in saved or scanner.is_harmless(attribute):
                 continue
             scanner.exclude(attribute)
             if not self._is_restored(attribute):
@@ -59,6 +69,7 @@ class UnsavedState:
                 f"extra state of {name}",
                 f"the result of {name}.get_extra_state() is not saved, because it changes in the inner loop, is too"
                 " large or cannot be serialized; change it after optimizer.step(), or pass a larger reserve_bytes",
+                kind="unknowable",
             )
 
     def _is_restored(self, attribute: Attribute) -> bool:
@@ -78,7 +89,7 @@ class UnsavedState:
         """Return whether the ``state_dict`` of a part depends on an attribute, by calling it with another value."""
         name, key = attribute
         owner = self._scanner.owners[name]
-        has_state_dicts = bool(self._state.others or self._state.extra_states.appendix)
+        has_state_dicts = bool(self._state.others or self._state.extra_states.is_used)
         if self._state.tracks_attributes or not has_state_dicts or type(owner.value) is FunctionType:
             return False
         if key == CONTENTS:

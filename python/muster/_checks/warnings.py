@@ -22,7 +22,7 @@ class Warnings:
         self.advice: dict[str, str] = {}
         self._checked_names: set[str] = set()
 
-    def warn(self, topic: str, message: str, *, kind: Kind = "unknowable") -> None:
+    def warn(self, topic: str, message: str, *, kind: Kind) -> None:
         """Print a warning on rank 0, at most once per topic."""
         if topic not in self.topics and self.is_printing:
             warn(self.with_advice(topic, message), kind=kind)

@@ -153,6 +153,17 @@ def shard_slice(length: int, shard: int, num_shards: int, full_length: int | Non
     return even_slice(length, shard, num_shards) if shard < num_shards else slice(0, 0)
 
 
+def describe_batch(shard_sizes: list[int], counts_samples: bool) -> str:
+    """Return the line that tells how a step's batch is divided."""
+    shards = "1 shard" if len(shard_sizes) == 1 else f"{len(shard_sizes)} shards"
+    if not counts_samples:
+        return f"global batch of {shards}, for which the program chooses the samples"
+    sizes = sorted(set(shard_sizes))
+    each = " or ".join(map(str, sizes)) if len(sizes) <= 2 else f"{sizes[0]} to {sizes[-1]}"
+    samples = "1 sample" if sum(shard_sizes) == 1 else f"{sum(shard_sizes)} samples"
+    return f"global batch of {samples}: {shards} of {each}"
+
+
 def count_samples(batch: Batch) -> int | None:
     """Return the length of the first tensor or array in a collated batch, if it has one."""
     if getattr(batch, "shape", ()):

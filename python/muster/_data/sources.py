@@ -58,10 +58,6 @@ class Source:
         """Return the maximum number of batches in ``epochs`` epochs, or None if it is not known in advance."""
         raise TypeError("epochs needs a dataset; without one, pass the number of steps: run.steps(count=1000)")
 
-    def check_shards(self, num_shards: int) -> None:
-        """Exit if the batches cannot be divided into this number of shards."""
-        self.num_shards = num_shards
-
     def open(self, num_batches: int, sockets: Sequence[socket]) -> None:
         """Start background work. Child processes must close ``sockets``."""
 

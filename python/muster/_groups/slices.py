@@ -2,27 +2,22 @@
 
 import math
 
-from muster._data.sources import DatasetSource, MicroBatch, ShardData, Source
+from muster._data.sources import MicroBatch, ShardData, Source
 from muster._host.seeds import follows_script_seed
 
 
 class Slices:
-    """The slices of a source's selected batch. Creating them exits if the batches cannot be divided."""
+    """The slices of a source's selected batch."""
 
     def __init__(self, source: Source, num_shards: int, num_slices: int, *, is_trainer: bool) -> None:
         width = num_slices // num_shards
-        if isinstance(source, DatasetSource) and width > 1 and source.samples.batch_size % num_slices:
-            raise SystemExit(
-                f"batch_size={source.batch_size} is not divisible into {num_shards} shards for each of the"
-                f" {width} members of data_mesh; use a multiple of {num_slices}, or fewer shards"
-            )
         # A trainer assigns whole batches itself. Only jobs of Muster 0.4.0 have a fixed seed, and keep their split.
         may_pack = width > 1 and not is_trainer and follows_script_seed()
         num_used = num_shards
         if may_pack and source.may_use_fewer_shards and source.batch_size:
             # A shard with any sample costs every member a backward pass and a gradient.
             num_used = min(num_shards, math.ceil(source.batch_size / width))
-        source.check_shards(num_used * width)
+        source.num_shards = num_used * width
         self._source = source
         # The source's number for each slice. The used shards are evenly spaced, so that every group gets some.
         self._numbers = [num_used * width] * num_slices

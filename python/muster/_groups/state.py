@@ -120,8 +120,7 @@ class GroupState(State):
         self._fields = self._serialize()
         self._metrics = dumps((self.means, self.evaluation))
         self.checksum = zlib.crc32(self._fields)
-        appendix = self._appendix
-        self._appendix_bytes = appendix.encode(_APPENDIX_BYTES + appendix.reserve_bytes) if appendix else b""
+        self._appendix_bytes = self._appendix.encode(_APPENDIX_BYTES + self._appendix.reserve_bytes)
         self._buffer_snapshot = self.buffers.snapshot()
 
     def saved_objects(self) -> StateDict:
@@ -139,8 +138,7 @@ class GroupState(State):
         """Restore the result of :meth:`saved_objects`, once the tensors have been restored."""
         self.progress = Progress(**objects["progress"])
         self.means, self.evaluation = loads(objects["metrics"])
-        if self._appendix:
-            self._appendix.decode(memoryview(objects["appendix"]))
+        self._appendix.decode(memoryview(objects["appendix"]))
         if self._journal:
             self._journal.restore(objects["journal"])
         self._load_fields(loads(objects["fields"]))

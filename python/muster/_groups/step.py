@@ -185,9 +185,12 @@ class GroupStep(Step):
             self.reports.append(SliceReport(number, self._state.stage, digest, payload))
         self._unreported = []
 
-    def _rows(self, width: int, shard: int) -> list[int]:
-        numbers = range(shard * width, (shard + 1) * width)
-        return [row for number in numbers for row in self.slices.rows(number)]
+    @property
+    def _width(self) -> int:
+        return self.num_shards // self._accumulator.sums.root[1]
+
+    def _slice_rows(self, number: int) -> list[int]:
+        return self.slices.rows(number)
 
     def _log(self, values: dict[str, float | Tensor]) -> None:
         super()._log({name: whole(value) for name, value in values.items()})
@@ -201,14 +204,13 @@ class GroupStep(Step):
         checksum = None if self._gradients.not_finite else to_integer(halves)
         self.digests = {"gradient_checksum": checksum, "sample_digest": self.mean.digest[:8].hex()}
         # The members may have different parameters, but must reach the same verdict.
-        self._check_spike(shards, width=self.num_shards // self._accumulator.sums.root[1], frozen=[])
+        self._check_spike(shards, frozen=[])
 
     def _locate(self, problem: str) -> NotFinite:
         """Find the shards with a non-finite gradient. FSDP has mixed those of a shard's slices."""
         assert self.mean is not None
-        width = self.num_shards // self._accumulator.sums.root[1]
-        shards = {number // width for number, results in enumerate(self.mean.slices) if results[-1].not_finite}
+        shards = {number // self._width for number, results in enumerate(self.mean.slices) if results[-1].not_finite}
         if not shards:
             return NotFinite(problem, shard=None, rows=[], num_others=0)
         first = min(shards)
-        return NotFinite(problem, shard=first, rows=self._rows(width, first), num_others=len(shards) - 1)
+        return NotFinite(problem, shard=first, rows=self._rows(first), num_others=len(shards) - 1)

@@ -54,7 +54,7 @@ class SeedWatch:
             self._replaced[module] = name, wrapper
             setattr(module, name, wrapper)
 
-    def finish(self, script_seed: int, run_seed: int | None = None) -> None:
+    def finish(self, script_seed: int, run_seed: int | None) -> None:
         """Refuse a drawn seed, or mention a missing one. ``run_seed`` is the ``seed`` argument of the run."""
         self._examine(run_seed, frames.calling_frame())
         for module in list(self._replaced):

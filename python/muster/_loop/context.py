@@ -11,6 +11,7 @@ from muster._loop.evaluation import ON_REQUEST, DatasetEvaluator, Evaluation
 from muster._loop.first_rank import FirstRank
 from muster._loop.hooks import Hooks
 from muster._loop.identity import Identity
+from muster._loop.variables import LoopVariables
 from muster._state.state import State
 from muster._tensors.host_reads import HostReads
 
@@ -47,6 +48,8 @@ class RunContext:
         self.reads = HostReads()
         self.hooks = Hooks()
         self.evaluation: Evaluation | None = None
+        # None under an adapter.
+        self.variables = LoopVariables(state, state.variables, warnings, first_rank) if state.variables else None
         # None in a single process, which never resumes.
         self.identity: Identity | None = None
         # Set only under `muster check` and `muster diff`.
@@ -83,6 +86,8 @@ class RunContext:
         assert self.evaluation is not None
         position = self.state.position
         self.state.evaluation = metrics
+        if self.variables:
+            self.variables.after_evaluation(self.step)
         if self.probe:
             self.probe.record_evaluation(self.step, metrics)
         # After a failure, the ranks that have already finished an evaluation repeat it with those that have not.

@@ -16,6 +16,8 @@ class Hooks:
     settings: Mapping[str, object] = field(default_factory=dict)
     # Whether the adapter calls `OuterLoop.print_notices` itself.
     prints_notices: bool = False
+    # Whether the adapter prints the global batch itself, in terms of its framework's settings.
+    prints_batch: bool = False
 
     # Only a replica group uses this one.
 

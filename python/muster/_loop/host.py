@@ -50,7 +50,7 @@ class HostBackend(Backend):
         state = self._state
         host = self.host
         for phase in context.schedule.phases:
-            phase.source.check_shards(host.num_shards)
+            phase.source.num_shards = host.num_shards
 
         # Move the state into the shared memory, or load the one that a killed program has left there.
         self._prepare_device()

@@ -4,7 +4,6 @@ The ranks send their experiments with the results of the first step. They save t
 states stay equal even if their records differ in rounding.
 """
 
-import logging
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -28,6 +27,7 @@ from muster._state.experiment import (
 from muster._state.fingerprints import fingerprint, matches
 from muster._state.settings import refresh_rates
 from muster._state.state import State
+from muster._warnings import warn
 
 FORCE_VARIABLE = "MUSTER_FORCE_RESUME"
 
@@ -111,8 +111,12 @@ class Identity:
         problem = f"the run had already ended at step {step}, but {changes[0].partition(', which applies')[0]}"
         # Lowering the number of epochs is a way to end an interrupted run.
         is_cut_short = saved is not None and total_steps <= step < saved.total_steps
-        if self._is_forced or is_cut_short or not self._state.has_initial_settings:
-            self._warnings.warn("settings", f"{problem}; raise epochs to continue it, or start over with --fresh")
+        message = f"{problem}; raise epochs to continue it, or start over with --fresh"
+        if self._is_forced:
+            self._warnings.warn("settings", f"{message} ({FORCE_VARIABLE}=1)", kind="accepted")
+            return
+        if is_cut_short or not self._state.has_initial_settings:
+            self._warnings.warn("settings", message, kind="unknowable")
             return
         raise _refusal(
             f"{problem}, so its model belongs to another experiment; {_NEW_JOB_ADVICE}. To extend the run, raise its"
@@ -142,7 +146,8 @@ class Identity:
                     " before creating the model and the data"
                 )
         for change in self._changes:
-            self._warnings.warn(change, f"resuming at step {step}, although {change}; use --fresh to start over")
+            message = f"resuming at step {step}, although {change}; use --fresh to start over"
+            self._warnings.warn(change, message, kind="unknowable")
         self._state.experiment = announced[0]
         self._changes = []
         self._is_pending = self._may_be_resumed = False
@@ -155,10 +160,10 @@ class Identity:
             self._own = replace(own, model_seed=saved.model_seed, inputs=inputs)
         # A failure must not end a job that rewrites its data, such as its pseudo-labels.
         if not self._may_be_resumed and not self._is_forced and (conflict := saved.data_conflict(own)):
-            logging.getLogger("muster").warning(
-                "warning: this process and the start of its run have %s; unless the program itself has changed the"
+            warn(
+                f"this process and the start of its run have {conflict}; unless the program itself has changed the"
                 " data, stop the job and restore the files on this machine",
-                conflict,
+                kind="unknowable",
             )
             self._own = replace(self._own, indices=saved.indices, samples=saved.samples, inputs=saved.inputs)
 
@@ -190,6 +195,7 @@ class Identity:
             "unreadable sample",
             f"a training sample could not be fingerprinted ({first_line}), so resuming this job on other data may go"
             " unnoticed; make the dataset return tensors, arrays, numbers or strings for every index",
+            kind="unknowable",
         )
 
     def _saved(self) -> Experiment | None:

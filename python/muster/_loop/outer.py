@@ -1,12 +1,9 @@
 """The outer training loop, which iterates over steps and carries out the actions of its backend."""
 
-import logging
 import os
 import signal
 from collections.abc import Callable, Generator
-from types import FrameType
 
-from muster._checks.variables import LoopVariables
 from muster._data.sources import DatasetSource
 from muster._host import startup
 from muster._host.console import claim_progress_display, has_progress_bar
@@ -18,6 +15,7 @@ from muster._loop.step import Step
 from muster._plan import launch_plan
 from muster._probe.profiler import BETWEEN_STEPS, MUSTER, PROFILER, UPDATING
 from muster._tensors.dtensor import local
+from muster._warnings import warn
 
 
 class OuterLoop:
@@ -69,8 +67,8 @@ class OuterLoop:
             # Send the request with the shard's results, so that it survives a crash of this process.
             self.current._results.stop = True
 
-    def steps(self, number: int, caller: FrameType) -> Generator[Step, None, None]:
-        """Yield the remaining steps of phase ``number``. ``caller`` is the frame with the program's variables."""
+    def steps(self, number: int) -> Generator[Step, None, None]:
+        """Yield the remaining steps of phase ``number``."""
         context = self._context
         if not self._enter_phase(number):
             return
@@ -80,7 +78,6 @@ class OuterLoop:
         phase = schedule.phases[number]
         phase.source.open(phase.num_steps // len(phase.rounds), self._endpoint.sockets)
         try:
-            variables = LoopVariables(caller)
             first_step = None
             # The host is not contacted between phases, so the code before the next loop counts as part of this phase's
             # last update.
@@ -112,8 +109,6 @@ class OuterLoop:
                     claim_progress_display()
                 self._complete_step(step)
                 step._gradients.end_step(keep_unused=len(phase.rounds) == 1)
-                if first_step:
-                    variables.warn_if_changed(first_step)
         finally:
             step._monitor.unwatch()
             phase.source.close()
@@ -150,7 +145,7 @@ class OuterLoop:
         """Warn about the settings that differ from those of the loaded state."""
         while self._state.notices:
             notice = self._state.notices.pop(0)
-            self._context.warnings.warn(notice, f"resuming at step {self._context.step}: {notice}")
+            self._context.warnings.warn(notice, f"resuming at step {self._context.step}: {notice}", kind="unknowable")
 
     def _connect(self) -> None:
         if self._recorder:
@@ -162,6 +157,8 @@ class OuterLoop:
             from muster._probe import recorder
 
             self._context.probe = recorder.Recorder(plan, self._state)
+        if variables := self._context.variables:
+            variables.connect(has_other_ranks=launch_plan().is_on_rank and self._endpoint.num_shards > 1)
         self.current = self._backend.create_step()
         self._context.hooks.after_connect()
 
@@ -191,6 +188,9 @@ class OuterLoop:
         schedule = self._schedule
         if self._has_finished:
             return False
+        variables = self._context.variables
+        if variables:
+            variables.enter_phase(number, schedule.phases[number].source.watched_objects())
         if number == 0:
             self._connect()
         elif schedule.number < number:
@@ -202,6 +202,8 @@ class OuterLoop:
             schedule.begin_next_phase(self._context.step)
             if begin := schedule.phases[number].begin:
                 begin()
+                if variables:
+                    variables.end_step(self._context.step)
             self._state.save()
         elif schedule.number == number:
             # The code between the loops has run a second time. Reload the state to discard its changes.
@@ -213,16 +215,17 @@ class OuterLoop:
 
     def _leave_phase(self, number: int) -> None:
         """Prepare for the code between two loops. If that code is being rerun, give it copies of the tensors."""
+        self._leave_variables()
         if self._schedule.number > number and not self.is_skipping_phases:
             self.is_skipping_phases = True
             # The run's own phase reloads the state from there.
             self._state.copy_to_host()
             self.backend.detach()
-            logging.getLogger("muster").warning(
-                "warning: this process resumed in phase %s, so the code between earlier loops runs again, and sees the"
-                " weights of step %s; pass any copy of a model that it makes to muster.Run",
-                self._schedule.number + 1,
-                self._context.step,
+            warn(
+                f"this process resumed in phase {self._schedule.number + 1}, so the code between earlier loops runs"
+                f" again, and sees the weights of step {self._context.step}; pass any copy of a model that it makes to"
+                " muster.Run",
+                kind="unknowable",
             )
         elif self._has_unreported_update:
             # If the program exits instead of entering the next loop, the host keeps this step.
@@ -230,9 +233,14 @@ class OuterLoop:
         self._context.seed(BETWEEN_PHASES)
         PROFILER.enter(UPDATING)
 
+    def _leave_variables(self) -> None:
+        if variables := self._context.variables:
+            variables.leave_phase(self._context.step)
+
     def _finish(self) -> None:
         context = self._context
         self._has_finished = True
+        self._leave_variables()
         PROFILER.finish()
         if context.probe:
             context.probe.record_state(context.step)
@@ -243,7 +251,7 @@ class OuterLoop:
         for name, parameter in self._state.parameters:
             if local(parameter).isnan().any():
                 advice = "start over with --fresh and a lower learning rate, or go back with `muster rewind`"
-                context.warnings.warn("NaN", f"{name} contains NaN after the last step; {advice}")
+                context.warnings.warn("NaN", f"{name} contains NaN after the last step; {advice}", kind="unknowable")
         if self._recorder:
             self._warn_if_nothing_was_trained(self._recorder)
             self._recorder.leave_loop(context.step)
@@ -252,8 +260,9 @@ class OuterLoop:
         if self._context.step and (protection := recorder.protect_results()):
             self._context.warnings.warn(
                 "no steps",
-                "no step was left, so the code after the loop has the trained weights and run.state, but the loop's"
-                f" other variables have their initial values; {protection}",
+                "no step was left, so the code after the loop has the trained weights and run.state, but lists and"
+                f" other variables that are not saved have their initial values; {protection}",
+                kind="unknowable",
             )
 
     def _begin_step(self, step: Step, action: Action) -> None:
@@ -263,6 +272,8 @@ class OuterLoop:
             self._recorder.enter_loop()
         if not context.hooks.prints_notices:
             self.print_notices()
+        if context.variables:
+            context.variables.begin_step(context.step)
         if context.probe:
             context.probe.begin_step(context.step)
         PROFILER.begin_step(context.step)
@@ -285,6 +296,7 @@ class OuterLoop:
                 f"an earlier gradient of {step._gradients.discarded} was discarded, because each step starts without"
                 " gradients; call optimizer.zero_grad() if that is intended, or raise batch_size and shards to"
                 " accumulate",
+                kind="unknowable",
             )
         # A loop that is resumed after `break` completes its step a second time.
         if not self.is_counted:
@@ -296,8 +308,11 @@ class OuterLoop:
         # The rank cannot announce the checkpoint of an end that the program decides.
         if context.is_stopping or self._schedule.is_stopped or self._schedule.is_complete(context.step + 1):
             self._state.scans.require_full()
+        variables = context.variables
+        if variables:
+            variables.end_step(context.step if self.is_counted else context.step + 1)
         self._state.save()
-        step._unsaved.end_step()
+        step._unsaved.end_step(variables.saved_attributes() if variables else ())
         if not self.is_counted:
             step._monitor.end_step()
             context.step += 1

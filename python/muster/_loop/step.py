@@ -5,6 +5,7 @@ from collections.abc import Callable, Generator, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
+from itertools import chain
 from typing import Any
 
 from torch import Tensor
@@ -12,7 +13,8 @@ from torch import Tensor
 from muster._checks.duplicates import DuplicateCheck
 from muster._checks.monitor import LoopMonitor
 from muster._checks.unsaved import UnsavedState
-from muster._data.samples import BatchPosition
+from muster._data.samples import BatchPosition, describe_batch
+from muster._host.console import print_line
 from muster._host.rank import Endpoint, ShardResult
 from muster._loop.actions import Action, Compute, Seek, Update
 from muster._loop.context import RunContext
@@ -77,6 +79,7 @@ class Step:
         self._num_earlier_samples = 0
         self._is_inner_loop_pending = False
         self._has_diverged = False
+        self._has_printed_batch = context.hooks.prints_batch
 
     @property
     def epoch(self) -> int:
@@ -181,13 +184,15 @@ class Step:
                 "this step's micro-batches were already used, and a second loop over them is not possible; compute all"
                 " losses in one inner loop"
             )
+        if variables := self._context.variables:
+            variables.before_inner_loop(self._context.step)
         yield from self._inner_loop()
 
     def _current_batch(self) -> JsonObject | None:
         """Return the rank's ``FailedBatch`` for the micro-batch that the program has not completed, if there is one."""
         if self._results is None:
             return None
-        rows = self._rows(1, self._shard)[self._num_earlier_samples :]
+        rows = self._slice_rows(self._shard)[self._num_earlier_samples :]
         return {"step": self._context.step + 1, "shard": self._shard, "samples": rows[: self._results.num_samples]}
 
     def _inner_loop(self) -> Iterator[Batch]:
@@ -197,6 +202,7 @@ class Step:
                 "early change",
                 "parameters were changed before the inner loop, which would be repeated if the step is interrupted;"
                 " change them after optimizer.step()",
+                kind="unknowable",
             )
         self._gradients.watch_stale_gradients()
         while isinstance(self._action, Compute):
@@ -303,7 +309,9 @@ class Step:
             yield
 
     def _observing(self, batch: object, results: Results) -> AbstractContextManager[None]:
-        """Return a context for a micro-batch, in which the check for duplicates observes it if that is due."""
+        """Add the first rank's variables to the results, and return a context that checks for duplicates."""
+        if variables := self._context.variables:
+            results.variables = variables.announcement()
         if not self._checks_duplicates():
             return nullcontext()
         return self._duplicates.observing(batch, self._phase.source.has_samples, results)
@@ -351,9 +359,15 @@ class Step:
                 "the ranks disagree on run.state, a scheduler or the optimizer's settings; change them in the same way"
                 " on every rank, not under `if run.is_first`, and only from shared values such as run.means"
             )
+        # The last batch of an epoch may be short.
+        if not self._has_printed_batch and not (ends_epoch and self.index):
+            self._print_batch(shards)
         if context.identity:
             context.identity.receive([shard[-1].experiment for shard in shards], context.step)
         self._monitor.receive(results)
+        if context.variables:
+            announcements = [result.variables for result in results if result.variables]
+            self._unsaved.add_differing(context.variables.after_inner_loop(context.step, announcements))
         self._unsaved.findings.receive(finding for result in results for finding in result.unsaved)
         if self._checks_duplicates():
             self._duplicates.receive(shards, self._phase.source.has_samples)
@@ -371,6 +385,13 @@ class Step:
             context.probe.record_gradient(ends_epoch and self._is_last_round())
         context.seed(self.num_shards)
 
+    def _print_batch(self, slices: list[list[Results]]) -> None:
+        self._has_printed_batch = True
+        source = self._phase.source
+        if self._context.first_rank.is_first:
+            sizes = [sum(result.num_samples for result in shard) for shard in self._by_shard(slices)]
+            print_line(describe_batch(sizes, counts_samples=source.has_samples or source.batch_size is not None))
+
     def _receive_gradients(self, shards: list[list[Results]], results: list[Results]) -> None:
         context = self._context
         state = self._context.state
@@ -380,38 +401,52 @@ class Step:
             norm = self._action.gradient_norm
         self._gradients.digest = self._exchange.digest
         self._gradients.receive(area, norm, shards, self._unit_weight(), context.step, self._phase.source.rows)
-        self._check_spike(shards, width=1, frozen=next((result.frozen for result in results if result.num_samples), []))
+        self._check_spike(shards, frozen=next((result.frozen for result in results if result.num_samples), []))
         if self._gradients.skipped_name:
             context.warnings.warn(
                 "no gradient",
                 f"{self._gradients.skipped_name} has no gradient in this step, so optimizers skip it, whereas a plain"
                 " loop would keep applying momentum and weight decay to the zeros that zero_grad() leaves; for the same"
                 " behavior in both, call zero_grad(set_to_none=True)",
+                kind="unknowable",
             )
         if not self._gradients.skips_update():
             changed = {index for result in results for index in result.changed_buffers}
             with_samples = [shard for shard in shards if shard[0].num_samples]
             state.buffers.apply(changed, area.buffer_views, fraction=len(with_samples) / len(shards))
 
-    def _check_spike(self, slices: list[list[Results]], width: int, frozen: list[int]) -> None:
-        """Get the rank's verdict on this step, and carry it out. A shard consists of ``width`` slices."""
+    def _check_spike(self, slices: list[list[Results]], frozen: list[int]) -> None:
+        """Get the rank's verdict on this step, and carry it out."""
         context = self._context
         shards = []
         # A non-finite gradient has its own policy.
         if not self._gradients.not_finite:
-            for start in range(0, len(slices), width):
-                results = [result for part in slices[start : start + width] for result in part]
-                shards.append(shard_values(results, self._unit_weight() * width))
+            shards = [shard_values(results, self._unit_weight() * self._width) for results in self._by_shard(slices)]
         if self._spikes.skips_spikes and any(map(is_unmeasured, shards)):
-            context.warnings.warn("spikes", "train.on_spike needs each shard's loss here; call run.log(loss=loss)")
+            message = "train.on_spike needs each shard's loss here; call run.log(loss=loss)"
+            context.warnings.warn("spikes", message, kind="unknowable")
         # Another phase, round or set of frozen parameters has other typical values.
         is_named = isinstance(self.round, str)
         kind = context.schedule.number, self.round if is_named else self._round_number, frozen
-        self._gradients.follow(self._spikes.verdict(context.step + 1, kind, shards, partial(self._rows, width)))
+        self._gradients.follow(self._spikes.verdict(context.step + 1, kind, shards, self._rows))
 
-    def _rows(self, width: int, shard: int) -> list[int]:
-        """Return the dataset indices of a shard. Only in a replica group does it have several slices."""
-        return self._phase.source.rows(shard)
+    @property
+    def _width(self) -> int:
+        """The number of slices in a shard. Only in a replica group are there several."""
+        return 1
+
+    def _by_shard(self, slices: list[list[Results]]) -> list[list[Results]]:
+        """Join the results of each shard's slices."""
+        width = self._width
+        return [list(chain.from_iterable(slices[start : start + width])) for start in range(0, len(slices), width)]
+
+    def _rows(self, shard: int) -> list[int]:
+        """Return the dataset indices of a shard."""
+        numbers = range(shard * self._width, (shard + 1) * self._width)
+        return [row for number in numbers for row in self._slice_rows(number)]
+
+    def _slice_rows(self, number: int) -> list[int]:
+        return self._phase.source.rows(number)
 
     def _begin(self, action: Action) -> None:
         self._action = action

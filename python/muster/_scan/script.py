@@ -1,12 +1,20 @@
 """Finds the variables of the user's script. No public API has them, so this reads the frames of the call stack."""
 
+import ctypes
 import sys
 import traceback
+from argparse import Namespace
 from collections.abc import Collection, Iterable
-from types import FrameType
+from dataclasses import is_dataclass
+from types import FrameType, SimpleNamespace
 from typing import Any
 
+from torch.utils.data import Dataset
+
 from muster._host.libraries import is_installed
+
+# The packages whose frames can be between the script's loop and Muster.
+LOOP_WRAPPERS = ("muster", "accelerate", "tqdm", "rich")
 
 
 def script_frames(wrappers: Collection[str] | None = None) -> list[FrameType]:
@@ -32,6 +40,21 @@ def variables_of(frames: Iterable[FrameType]) -> dict[str, Any]:
     for frame in frames:
         variables = {**frame.f_globals, **frame.f_locals, **variables}
     return {name: value for name, value in variables.items() if not name.startswith("__")}
+
+
+def set_variable(frame: FrameType, name: str, value: object) -> None:
+    """Assign a local variable of a frame."""
+    frame.f_locals[name] = value
+    if sys.version_info < (3, 13):
+        # Before PEP 667, a function's `f_locals` is a copy.
+        ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(0))
+
+
+def is_script_object(value: object) -> bool:
+    """Return whether an object's attributes count as the script's variables. The run itself scans its dataset."""
+    cls = type(value)
+    is_own = cls in (Namespace, SimpleNamespace) or is_dataclass(cls) or not is_installed(cls.__module__)
+    return is_own and not issubclass(cls, Dataset)
 
 
 def is_script(module: str) -> bool:

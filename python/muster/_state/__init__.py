@@ -5,6 +5,7 @@
   stepping an ``optimizer_copy``, and ``sharding`` divides them among ranks.
 - ``bitsandbytes``: adjustments for that library's layers and paged optimizers.
 - ``object_area`` and ``journal``: its Python objects.
+- ``appendix``: the values that may differ between ranks, such as the loop's ``variables`` and ``extra_states``.
 - ``snapshot``: the copy of a rank's part for a checkpoint. ``upload`` loads a large state in pieces.
 - ``protection``: undoes an evaluation's changes to the weights.
 - ``settings``: hyperparameters that have changed when a run resumes.

@@ -1,7 +1,10 @@
 """The part of the training state that may differ between ranks. The state's checksum and hashes leave it out.
 
-    appendix = b"apx1", length of the records: u32, records
+    appendix = b"apx1", length of the rest: u32, [0: u32], records
     record   = length: u32, CRC-32: u32, bytes
+
+Hashes end before the appendix. With the zero, they take it for free space instead, so that a state has the same hashes
+with and without it.
 
 A process may fetch the state in parts from several ranks. If a part ends among records that differ, the later records
 are unreadable. Records that are known to differ therefore come last.
@@ -14,6 +17,7 @@ from collections.abc import Callable
 _MAGIC = b"apx1"
 _HEADER = struct.Struct("<4sI")
 _RECORD_HEADER = struct.Struct("<II")
+_BLANK_MARK = bytes(4)
 
 RECORD_OVERHEAD_BYTES = _RECORD_HEADER.size
 
@@ -25,9 +29,17 @@ class Appendix:
         collect: Returns the records to save, given the number of free bytes. They must be equal on all ranks at step 0.
         reserve_bytes: The space to add to the state for them.
         has_attributes: Whether the records hold the attributes of the models and the data, as a trainer's do.
+        is_blank: Whether hashes take the appendix for free space. It is then left out if it has no records.
     """
 
-    def __init__(self, collect: Callable[[int], list[bytes]], reserve_bytes: int, has_attributes: bool = False) -> None:
+    def __init__(
+        self,
+        collect: Callable[[int], list[bytes]],
+        reserve_bytes: int,
+        has_attributes: bool = False,
+        is_blank: bool = False,
+    ) -> None:
+        self._mark = _BLANK_MARK if is_blank else b""
         self.has_attributes = has_attributes
         self._collect = collect
         self.reserve_bytes = reserve_bytes
@@ -36,8 +48,11 @@ class Appendix:
 
     def encode(self, free_bytes: int) -> bytes:
         """Collect and serialize the records."""
-        parts = []
-        for record in self._collect(free_bytes - _HEADER.size):
+        records = self._collect(free_bytes - _HEADER.size - len(self._mark))
+        if self._mark and not records:
+            return b""
+        parts = [self._mark]
+        for record in records:
             parts += [_RECORD_HEADER.pack(len(record), zlib.crc32(record)), record]
         return b"".join([_HEADER.pack(_MAGIC, sum(map(len, parts))), *parts])
 
@@ -47,6 +62,8 @@ class Appendix:
         if data[: len(_MAGIC)] != _MAGIC:
             return
         data = data[_HEADER.size : _HEADER.size + _HEADER.unpack_from(data)[1]]
+        if data[: len(_BLANK_MARK)] == _BLANK_MARK:
+            data = data[len(_BLANK_MARK) :]
         while len(data) > _RECORD_HEADER.size:
             length, checksum = _RECORD_HEADER.unpack_from(data)
             record = data[_RECORD_HEADER.size : _RECORD_HEADER.size + length]

@@ -3,7 +3,6 @@
 Each rank runs other forward passes, so the results must not depend on such changes.
 """
 
-import warnings
 from collections.abc import Sequence
 from functools import partial
 from typing import Any
@@ -13,6 +12,7 @@ from torch.optim import Optimizer
 
 from muster._state.optimizer_slots import parameters_of
 from muster._tensors.memory import is_on_device
+from muster._warnings import warn
 
 
 def is_from_bitsandbytes(value: object) -> bool:
@@ -45,9 +45,7 @@ def disable_paging(optimizer: Optimizer) -> None:
     is_paged = is_from_bitsandbytes(optimizer) and getattr(optimizer, "is_paged", False)
     if is_paged and any(is_on_device(parameter.device) for parameter in parameters_of(optimizer)):
         vars(optimizer)["is_paged"] = False
-        warnings.warn(
-            f"Muster does not page the state of {type(optimizer).__name__}; it stays on the GPU", stacklevel=1
-        )
+        warn(f"Muster does not page the state of {type(optimizer).__name__}; it stays on the GPU", kind="speed")
 
 
 def _require_bias_dtype(name: str, layer: Any, inputs: tuple[Tensor, ...]) -> None:

@@ -1,14 +1,14 @@
 """Saves what modules add to their ``state_dict`` with ``get_extra_state``. A trainer saves their attributes instead."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
 import torch
 from torch import nn
 
-from muster._serialize import dumps_loadable, loads
-from muster._state.appendix import RECORD_OVERHEAD_BYTES, Appendix
+from muster._serialize import dumps_loadable
+from muster._state.appendix import RECORD_OVERHEAD_BYTES
 from muster._tensors.placement import place_like
 
 
@@ -21,7 +21,7 @@ class ExtraStates:
 
     def __init__(self, submodules: Sequence[tuple[str, nn.Module]]) -> None:
         self._modules = {name: module for name, module in submodules if _has_extra_state(module)}
-        self.appendix = Appendix(self._collect, reserve_bytes=0) if self._modules else None
+        self.is_used = bool(self._modules)
         self._has_saved = False
         # The classes of the modules that were dropped after the first save. The attribute scan finds the others.
         self.lost: list[str] = []
@@ -30,9 +30,19 @@ class ExtraStates:
         """Return the states that are saved."""
         return [module.get_extra_state() for module in self._modules.values()]
 
-    def load(self, device: torch.device) -> None:
-        """Set the states from the appendix. A checkpoint of an earlier release has none."""
-        for name, value in map(loads, self.appendix.records if self.appendix else ()):
+    def collect(self, free_bytes: int) -> list[bytes]:
+        """Return the records of the appendix."""
+        records = self._records()
+        while records and sum(RECORD_OVERHEAD_BYTES + len(record) for record in records.values()) > free_bytes:
+            largest = max(records, key=lambda name: len(records[name]))
+            del records[largest]
+            self._drop(largest)
+        self._has_saved = True
+        return list(records.values())
+
+    def load(self, records: Mapping[Any, Any], device: torch.device) -> None:
+        """Set the states from the decoded records of the appendix. A checkpoint of an earlier release has none."""
+        for name, value in records.items():
             if (module := self._modules.get(name)) is not None:
                 module.set_extra_state(place_like(value, module.get_extra_state(), device))
 
@@ -54,15 +64,6 @@ class ExtraStates:
                 # Pickling runs the methods of arbitrary classes.
                 self._drop(name)
         return records
-
-    def _collect(self, free_bytes: int) -> list[bytes]:
-        records = self._records()
-        while records and sum(RECORD_OVERHEAD_BYTES + len(record) for record in records.values()) > free_bytes:
-            largest = max(records, key=lambda name: len(records[name]))
-            del records[largest]
-            self._drop(largest)
-        self._has_saved = True
-        return list(records.values())
 
     def _drop(self, name: str) -> None:
         module = self._modules.pop(name)

@@ -24,7 +24,7 @@ from torch.optim import Optimizer
 from muster._internals import pytorch
 from muster._scan.schedule import ScanSchedule
 from muster._serialize import dumps, dumps_loadable, loads, require_serializable, state_dict_of
-from muster._state.appendix import Appendix
+from muster._state.appendix import RECORD_OVERHEAD_BYTES, Appendix
 from muster._state.bitsandbytes import is_from_bitsandbytes, prepare_layers
 from muster._state.buffers import Buffers
 from muster._state.export import describe_weights
@@ -40,6 +40,7 @@ from muster._state.sharding import Gather, OptimizerShards, cut, shardable_slots
 from muster._state.snapshot import Plan, SnapshotBuffer
 from muster._state.structure import FrozenParameters, ModuleMembers
 from muster._state.upload import Read, Target, Upload, read_in_place
+from muster._state.variables import SavedVariables
 from muster._state.weights import Weight, create_weight
 from muster._tensors.memory import is_on_device, map_file, num_values, release_freed_memory, reserve_heap, split
 from muster._tensors.placement import device_bytes, place_like
@@ -79,7 +80,7 @@ class State:
             raise TypeError("muster.Run needs a model and its optimizer: muster.Run(model, optimizer)")
         journals = (getattr(part, "journal", None) for part in self.others)
         self._journal = next((journal for journal in journals if isinstance(journal, Journal)), None)
-        self._appendix: Appendix | None = next((part.appendix for part in self.others if _is_adapter(part)), None)
+        of_adapter: Appendix | None = next((part.appendix for part in self.others if _is_adapter(part)), None)
         device = next(
             (parameter.device for module in self.modules for parameter in module.parameters()), torch.device("cpu")
         )
@@ -89,8 +90,10 @@ class State:
             # The scale is created lazily, but a rank may run an update before it sees a loss.
             scaler.scale(torch.zeros((), device=device))
         self._find_tensors(_parameters_in(unfreeze) | _parameters_in(averaged_models(self.modules)))
-        self.extra_states = ExtraStates([] if self._appendix else self.submodules)
-        self._appendix = self._appendix or self.extra_states.appendix
+        self.extra_states = ExtraStates([] if of_adapter else self.submodules)
+        # The variables of a plain loop. Under an adapter, the loop is not the program's own.
+        self.variables = None if of_adapter else SavedVariables()
+        self._appendix = of_adapter or Appendix(self._collect, reserve_bytes=0, is_blank=not self.extra_states.is_used)
         devices = {tensor.device for _, tensor in self.parameters or self.buffers.named}
         # The device on which gradients are summed.
         self.device = devices.pop() if len(devices) == 1 else torch.device("cpu")
@@ -168,8 +171,7 @@ class State:
         description = describe_weights([*self.parameters, *self.buffers.named], self.weights())
         # A journal takes all of the reserved space.
         reserve_bytes = 0 if self._journal else self._reserve_bytes
-        if self._appendix:
-            reserve_bytes += self._appendix.reserve_bytes
+        reserve_bytes += self._appendix.reserve_bytes
         optimizer_bytes = sum(state.other_bytes for state in self.optimizer_states)
         self._object_area = ObjectArea(len(self._serialize()), description, reserve_bytes, optimizer_bytes)
         model = [(name, tensor.shape, torch.float32) for name, tensor in [*self.parameters, *self.buffers.named]]
@@ -196,7 +198,7 @@ class State:
     @property
     def tracks_attributes(self) -> bool:
         """Whether a trainer's adapter saves the attributes of the models and the data."""
-        return self._appendix is not None and self._appendix.has_attributes
+        return self._appendix.has_attributes
 
     @property
     def computes_on_device(self) -> bool:
@@ -281,7 +283,7 @@ class State:
         self._order = self.describe_order()
         self.checksum = zlib.crc32(self._fields)
         free_bytes = self._object_area.free_bytes(len(self._fields) + len(self._metrics))
-        self._appendix_bytes = self._appendix.encode(free_bytes) if self._appendix else b""
+        self._appendix_bytes = self._appendix.encode(free_bytes)
         self._has_weights_on_host = False
         if self.is_resident:
             # The next step changes the buffers before its update.
@@ -347,8 +349,7 @@ class State:
             weight.load(read(weight.view))
         saved, (self.means, self.evaluation) = self._object_area.read()
         self.buffers.load(self._buffer_views, saved["buffers"])
-        if self._appendix:
-            self._appendix.decode(self._object_area.after_pickles())
+        self._appendix.decode(self._object_area.after_pickles())
         self._load_fields(saved, read)
         self._object_area.reset()
         self.save()
@@ -368,7 +369,10 @@ class State:
         self.position.clear()
         self.position.update(saved.get("position", {}))
         self._load_parts(saved, read)
-        self.extra_states.load(self.device)
+        if self.variables:
+            records = dict(map(loads, self._appendix.records))
+            self.extra_states.load(records, self.device)
+            self.variables.load(records)
         toggled = set(saved["toggled"])
         for number, (_, parameter) in enumerate(self.parameters):
             was_trainable = self._was_trainable[number]
@@ -412,6 +416,12 @@ class State:
         except Exception:
             self._require_serializable()
             raise
+
+    def _collect(self, free_bytes: int) -> list[bytes]:
+        """Return the records of a plain loop's appendix. Each is a pair of a key and a value."""
+        assert self.variables is not None
+        records = self.extra_states.collect(free_bytes)
+        return records + self.variables.collect(free_bytes - sum(RECORD_OVERHEAD_BYTES + len(each) for each in records))
 
     def _named(self, per_module: list[list[tuple[str, Any]]]) -> list[tuple[str, Any]]:
         """Flatten the named tensors of all modules, prefixing names with the module index if there are several."""

@@ -1,6 +1,5 @@
 """Checks the numbers in the script's variables, which may decide when training ends, but are not saved."""
 
-import logging
 import time
 from collections.abc import Collection, Sequence
 from contextlib import suppress
@@ -8,6 +7,7 @@ from contextlib import suppress
 from muster._adapter.main_process import is_first
 from muster._host.console import print_line
 from muster._scan.clocks import clock_of
+from muster._warnings import warn
 from muster.accelerate._state import Notes
 from muster.accelerate._variables import assign, script_literals, script_variables
 
@@ -90,7 +90,7 @@ class Counters:
         self._checked_at = time.monotonic()
         # Ranks restart separately, so all resumed ones warn.
         if names and (self._is_resumed or is_first()):
-            logging.getLogger("muster").warning("warning: %s", self._describe(names))
+            warn(self._describe(names), kind="unknowable")
 
     def limits(self, step: int) -> list[str]:
         """Return the names of the settings that may have made the script leave its loop after ``step``."""

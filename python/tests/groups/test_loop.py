@@ -46,7 +46,6 @@ refuses("does not average", fully_shard(nn.Linear(2, 2), mesh=grid["dp"]), data_
 fully_shard(model, mesh=mesh)
 refuses("uses FSDP.*data_mesh=mesh", model)
 refuses("must be a DeviceMesh", model, data_mesh="dp")
-refuses("use a multiple of 4", model, data_mesh=mesh, batch_size=6)
 refuses("different training data", model, data_mesh=mesh, data=data + position)
 refuses("different seeds", model, data_mesh=mesh, seed=position)
 run = muster.Run(nn.Linear(2, 2))
@@ -79,6 +78,19 @@ def try_clipping():
         for foreach in (True, False):
             with unittest.TestCase().assertRaisesRegex(RuntimeError, "inner loop clips the gradient of 0.weight"):
                 clip(model.parameters(), 1.0, foreach=foreach)
+"""
+
+UNEVEN = """
+import copy
+plain = copy.deepcopy(model)
+fully_shard(model, mesh=mesh)
+run = muster.Run(model, data_mesh=mesh)
+for step in run.steps(data[:7], batch_size=7, count=1):
+    for batch in step:
+        model(batch).square().mean().backward()
+    plain(data[:7]).square().mean().backward()
+    torch.testing.assert_close(model[0].weight.grad.full_tensor(), plain[0].weight.grad)
+    print("the gradients match")
 """
 
 OWN_STAGES = """
@@ -161,6 +173,11 @@ class LoopTest(GroupTest):
 
     def test_mixed_precision_applies_to_an_unfrozen_module(self):
         self.assertIn("reduced to torch.float32", self.run_groups(self.folder(main=SETUP + UNFROZEN)))
+
+    def test_batch_need_not_be_a_multiple_of_the_members(self):
+        output = self.run_groups(self.folder(main=SETUP + UNEVEN), groups=2)
+        self.assertIn("global batch of 7 samples: 2 shards of 3 or 4", output)
+        self.assertIn("the gradients match", output)
 
     def test_unsupported_programs_are_refused_before_training(self):
         self.assert_one_error(SETUP + REFUSED, "all were refused")

@@ -81,7 +81,7 @@ impl Trainer {
             flat_params: flat_params.map(Cow::into_owned).map(SharedValues::new),
             partitioned,
             parameter_hash: None,
-            hashed_len: None,
+            hash_scope: None,
             slices: Vec::new(),
             optimizer: State {
                 vector_names: self.optimizer.vector_names(),

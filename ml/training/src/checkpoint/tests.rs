@@ -47,7 +47,7 @@ fn snapshot() -> Snapshot {
     Snapshot {
         partitioned: BTreeMap::new(),
         parameter_hash: None,
-        hashed_len: None,
+        hash_scope: None,
         skips: None,
         slices: Vec::new(),
         step: Step(7),

@@ -5,14 +5,16 @@
 //! version 2 = 0: u32, length: u32, end record, pickles, [appendix], free space, trailers
 //! version 1 = length: u32, pickle, free space, trailer
 //! end record = step: u64, total steps: u64, early end: u32
-//! appendix = "apx1", length: u32, bytes
+//! appendix = "apx1", length: u32, [0: u32], bytes
 //! ```
 //!
 //! The end record marks an early end of training. The trailers describe the sample order. The
 //! program converts version 1 when loading, and writes the trailers itself. The appendix has
-//! values that may differ between ranks, such as the timings of a callback.
+//! values that may differ between ranks, such as the timings of a callback. Hashes end before it.
+//! If its contents begin with the zero, it counts as free space instead, so that a state has the
+//! same hashes with and without it.
 
-use muster_training::EarlyEnd;
+use muster_training::{EarlyEnd, HashScope};
 
 /// The name of the tensor.
 pub(super) const NAME: &str = "rest";
@@ -40,8 +42,26 @@ pub(super) fn recorded_end(record: &[f32], step: u64, total_steps: u64) -> Optio
     is_current.then_some(end)
 }
 
+/// Returns the part of a tensor with `len` values that hashes cover. `value` reads one of them.
+pub(super) fn hash_scope(len: usize, value: impl Fn(usize) -> Option<f32>) -> HashScope {
+    let Some(start) = appendix_start(&value) else {
+        return HashScope { len, blank: 0..0 };
+    };
+    let word = |index: usize| value(start + index).map(f32::to_bits);
+    match (word(1), word(APPENDIX_HEADER_LEN)) {
+        (Some(num_bytes @ 1..), Some(0)) => HashScope {
+            len,
+            blank: start..len.min(start + APPENDIX_HEADER_LEN + num_values(num_bytes)),
+        },
+        _ => HashScope {
+            len: start,
+            blank: 0..0,
+        },
+    }
+}
+
 /// Returns the position of the appendix, if the tensor has one. `value` reads a value of the tensor.
-pub(super) fn appendix_start(value: impl Fn(usize) -> Option<f32>) -> Option<usize> {
+fn appendix_start(value: impl Fn(usize) -> Option<f32>) -> Option<usize> {
     let start = END_OFFSET + END_LEN + num_values(value(1)?.to_bits());
     (value(0)?.to_bits() == 0 && value(start)?.to_bits() == APPENDIX_MAGIC).then_some(start)
 }
@@ -79,6 +99,20 @@ mod tests {
         assert_eq!(recorded_end(&record, 0, 9), None);
         assert_eq!(recorded_end(&record, 1 << 40, 10), None);
         assert_eq!(recorded_end(&[0.0; END_LEN], 0, 0), None);
+    }
+
+    #[test]
+    fn hashes_end_before_an_appendix_or_take_it_for_free_space() {
+        let hash = |rest: &[u32]| {
+            let words = [0, 3, 1, 1, 1, 1, 1, 2].iter().chain(rest);
+            let values: Vec<f32> = words.copied().map(f32::from_bits).collect();
+            hash_scope(values.len(), |index| values.get(index).copied()).hash(&values)
+        };
+        assert_eq!(hash(&[APPENDIX_MAGIC, 5, 3, 4, 0, 9]), hash(&[]));
+        assert_eq!(hash(&[APPENDIX_MAGIC, 0, 0, 0, 0, 9]), hash(&[]));
+        let blank = hash(&[APPENDIX_MAGIC, 5, 0, 4, 0, 9]);
+        assert_eq!(blank, hash(&[0, 0, 0, 0, 0, 9]));
+        assert_ne!(blank, hash(&[0, 0, 0, 0, 0, 8]));
     }
 
     #[test]

@@ -42,8 +42,8 @@ impl ProgramTrainer {
         slices.insert(0, StateSlice { file: None, range });
         let snapshot =
             Snapshot::from_shared_values(self.progress, self.layout.clone(), Some(values));
-        let hashed_len = plan.num_checksums() + self.compared_len() - objects.start;
-        Ok(snapshot.with_slices(slices).with_hashed_len(hashed_len))
+        let scope = self.hash_scope(objects.start).after(plan.num_checksums());
+        Ok(snapshot.with_slices(slices).with_hash_scope(scope))
     }
 
     fn take_snapshot(&mut self, plan: &SnapshotPlan) -> Result<SharedValues, Error> {

@@ -5,7 +5,7 @@ use std::ops::Range;
 use muster_training::checkpoint::{
     self, CheckpointError, FileKind, Files, restore_flat_params_in_parts,
 };
-use muster_training::{Error, Progress};
+use muster_training::{Error, HashScope, Progress};
 
 use super::errors::load_error;
 use super::pieces::Upload;
@@ -67,19 +67,23 @@ impl ProgramTrainer {
         Ok(())
     }
 
-    /// Returns the number of values at the start of the state that must be equal on all ranks.
-    pub(super) fn compared_len(&self) -> usize {
+    /// Returns the values that must be equal on all ranks, in the part of the state from `start`.
+    /// That part must include the last tensor.
+    pub(super) fn hash_scope(&self, start: usize) -> HashScope {
         let len = self.layout.len();
         let last = self.layout.entries().last();
         let Some(extra) = last.filter(|_| self.hello.version > 0) else {
-            return len;
+            return HashScope {
+                len: len - start,
+                blank: 0..0,
+            };
         };
         let value = |index: usize| {
             let position = Some(extra.offset + index).filter(|position| *position < len)?;
             let range = self.state_range(position..position + 1);
             self.memory.read_range(range).first().copied()
         };
-        extra::appendix_start(value).map_or(len, |start| extra.offset + start)
+        extra::hash_scope(len - extra.offset, value).after(extra.offset - start)
     }
 
     /// Returns the hash of a range of the state.

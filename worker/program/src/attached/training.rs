@@ -166,7 +166,7 @@ impl TrainingState for ProgramTrainer {
         };
         let layout = self.layout.clone();
         let snapshot = Snapshot::from_shared_values(self.progress, layout, Some(values));
-        Ok(snapshot.with_hashed_len(self.compared_len()))
+        Ok(snapshot.with_hash_scope(self.hash_scope(0)))
     }
 
     fn parameter_hash(&self) -> Result<String, DeviceError> {
@@ -174,7 +174,10 @@ impl TrainingState for ProgramTrainer {
     }
 
     fn optimizer_hash(&self) -> Result<Option<String>, DeviceError> {
-        Ok(Some(self.hash(self.state_start()..self.compared_len())))
+        let start = self.state_start();
+        let range = self.state_range(start..self.layout.len());
+        let values = self.memory.borrow_range(range);
+        Ok(Some(self.hash_scope(start).hash(&values)))
     }
 
     fn as_sharded(&self) -> Option<&dyn ShardedState> {
