@@ -10,6 +10,7 @@ mod model;
 use muster_client::Client;
 use muster_proto::v1;
 use muster_runs::job_record::JobRecord;
+use muster_runs::notice::warning;
 use muster_runs::past_runs;
 use muster_runs::stored_run::StoredRun;
 
@@ -17,7 +18,7 @@ use crate::connect::ReadArguments;
 use crate::failure::Failure;
 use crate::render::output::{eprint_line, eprint_once};
 pub(crate) use lookup::{Intent, JobLookup};
-pub(crate) use model::{locate_job, locate_model};
+pub(crate) use model::{block_on_thread, locate_job, locate_model};
 
 /// A resolved job name.
 pub(crate) struct JobHandle {
@@ -90,7 +91,7 @@ impl JobHandle {
             return Ok(self.client()?.job(&self.name).await?);
         };
         run.read().map(|job| job.view).or_else(|failure| {
-            eprint_line(&format!("warning: {}", failure.text));
+            eprint_line(&warning!(Service, "{}", failure.text));
             past_runs::summarize(&run.folder).ok_or(failure)
         })
     }

@@ -1,6 +1,7 @@
 //! The command-line side of job preparation: shared options, default job names, and progress
 //! output. The checks themselves are in `muster-job`.
 
+pub(crate) mod destination;
 pub(crate) mod image;
 
 use std::collections::BTreeMap;
@@ -12,11 +13,13 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use muster_cluster::job::Override;
 use muster_cluster::job::spec::WorkersSpec;
-use muster_job::{JobFile, model_at_path, read_text};
+use muster_job::{JobFile, PreparedJob, model_at_path, read_text};
 use muster_runs::project::claim::Claim;
 use muster_runs::request::JobRequest;
+use muster_runs::request::earlier::EarlierRun;
 use muster_runs::request::snapshot::SnapshotOptions;
 
+use self::destination::Destination;
 use crate::arguments::{parse_checkpoint_interval, parse_size};
 use crate::failure::Failure;
 use crate::job_handle::{JobLookup, locate_model};
@@ -62,6 +65,12 @@ pub(crate) struct JobArguments {
     /// Whether the job runs on a cluster of its own, where it has no queue to wait in.
     #[arg(skip)]
     pub(crate) is_standalone: bool,
+    /// The cluster to which the job is submitted, if any.
+    #[arg(skip)]
+    pub(crate) destination: Option<Destination>,
+    /// The job's index in its array, if any.
+    #[arg(skip)]
+    pub(crate) array_index: Option<u32>,
     /// The text of a job that has no file.
     #[arg(skip)]
     pub(crate) generated: Option<String>,
@@ -152,12 +161,12 @@ pub(crate) fn prepare_text(
     let origin = std::path::absolute(&arguments.file)?;
     let mut claim = Claim::of_job_file(&origin);
     let preferred = claim.default_name_of_file(&origin, Path::new("")).name;
-    let runs_dir = if arguments.take_over {
+    let taken_names = if arguments.take_over {
         Path::new("")
     } else {
         runs_dir
     };
-    let default = claim.default_name_of_file(&origin, runs_dir);
+    let default = claim.default_name_of_file(&origin, taken_names);
     let name = default.name;
     let base_dir = origin.parent().unwrap_or(Path::new("/"));
     let display_path = arguments.file.display().to_string();
@@ -187,7 +196,21 @@ pub(crate) fn prepare_text(
         checked.set_max_ranks(max)?;
     }
     muster_data::set_progress_listener(print_progress);
-    let mut job = checked.prepare()?;
+    let earlier = EarlierRun {
+        job: &checked,
+        project: (!arguments.take_over).then_some(&claim.project),
+        is_named,
+        array_index: arguments.array_index,
+    };
+    let mut job = match resume(&earlier, arguments, runs_dir) {
+        Ok(Some(job)) => job,
+        Ok(None) => checked.prepare()?,
+        Err(failure) => {
+            // An error in the job comes before one of its cluster.
+            checked.prepare()?;
+            return Err(failure);
+        }
+    };
     if arguments.is_standalone {
         image::check_local_runtime(&job.spec)?;
     }
@@ -211,6 +234,25 @@ pub(crate) fn prepare_text(
         is_named,
         max_data_bytes: arguments.max_data_size,
     })
+}
+
+/// Prepares a job that continues a run with an earlier parser. Returns `None` for any other job.
+fn resume(
+    earlier: &EarlierRun<'_>,
+    arguments: &JobArguments,
+    runs_dir: &Path,
+) -> Result<Option<PreparedJob>, Failure> {
+    if arguments.fresh || !earlier.job.has_default_parser() {
+        return Ok(None);
+    }
+    if let Some(destination) = &arguments.destination {
+        return destination.resume(earlier);
+    }
+    if runs_dir.as_os_str().is_empty() {
+        return Ok(None);
+    }
+    muster_local::local_job::undo_aborted_restart(&runs_dir.join(earlier.job.spec().name.as_str()));
+    earlier.resume_locally(runs_dir)
 }
 
 /// Validates the job that `muster run` generated for a program. The program runs in `folder`.

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use muster_client::{Client, Options};
 use muster_runs::failure::Failure;
-use muster_runs::notice;
+use muster_runs::notice::{self, WarningKind};
 use muster_security::{Keyring, files};
 use socket2::Socket;
 
@@ -116,11 +116,14 @@ impl CoordinatorGroup {
         files::create_private_folder(&self.folder)?;
         if !first.exists() && !files::can_hold_key(&self.folder) {
             if id == 1 {
-                notice::warn(&format!(
-                    "this run is open to anyone who can reach its ports, because {} cannot \
+                notice::warn(
+                    WarningKind::Service,
+                    &format!(
+                        "this run is open to anyone who can reach its ports, because {} cannot \
                      keep a key private; put --state on a file system with Unix permissions",
-                    self.folder.display()
-                ));
+                        self.folder.display()
+                    ),
+                );
             }
             return Ok(Vec::new());
         }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use muster_runs::notice::{self, Notice};
+use muster_runs::notice::{self, Notice, WarningKind};
 use muster_storage::is_out_of_space;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -51,7 +51,7 @@ async fn report(folder: PathBuf, was_full: Arc<AtomicBool>) {
         let probe = tokio::task::spawn_blocking(move || is_full(&folder));
         if probe.await.unwrap_or_default() {
             if !was_full.swap(true, Ordering::Relaxed) {
-                notice::send(Notice::RunWarning(&message));
+                notice::send(Notice::RunWarning(WarningKind::Service, &message));
             }
             last_full = Instant::now();
         } else if last_full.elapsed() > QUIET_PERIOD {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use muster_client::Client;
 use muster_proto::v1;
-use muster_runs::notice;
+use muster_runs::notice::{self, WarningKind};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -29,7 +29,7 @@ pub(crate) async fn wait_for_gpu_shortage(client: Client, min: u32) -> String {
         let faults: BTreeSet<String> = nodes().flat_map(gpu_fault_notes).collect();
         for fault in faults.intersection(&previous) {
             if printed.insert(fault.clone()) {
-                notice::warn(fault);
+                notice::warn(WarningKind::Service, fault);
             }
         }
         let num_gpus: usize = nodes().map(|node| node.gpus.len()).sum();

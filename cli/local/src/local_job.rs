@@ -10,6 +10,7 @@ use muster_program::node::Node;
 use muster_proto::event::EventKind;
 use muster_runs::failure::{Failure, Outcome};
 use muster_runs::lock::{lock, wait_for_removal};
+use muster_runs::notice::WarningKind;
 use muster_runs::project::claim::Claim;
 use muster_runs::request::JobRequest;
 use muster_runs::request::snapshot::SnapshotOptions;
@@ -78,7 +79,7 @@ pub struct LocalJob<'a> {
     pub filter: RankFilter,
     /// The settings that `muster run` passes to this machine's ranks.
     pub node: Option<Node>,
-    /// Warnings for the user, one line each.
+    /// Warnings that the job gets fewer ranks or slower devices than it could use, one line each.
     pub warnings: Vec<String>,
     /// The connection to the other machines of a multi-machine run.
     pub rendezvous: Option<&'a Rendezvous>,
@@ -116,7 +117,7 @@ impl LocalJob<'_> {
         let mut signals = Signals::new()?;
         crate::suspension::explain_ctrl_z()?;
         for warning in &self.warnings {
-            notice::warn(warning);
+            notice::warn(WarningKind::Speed, warning);
         }
         let (num_coordinators, previous) = self.load_previous_run(&folder)?;
         if let Some(node) = self.node.as_ref().filter(|_| has_managed_state) {
@@ -218,6 +219,16 @@ impl LocalJob<'_> {
         // Restore first: the restored run may have had a different number of coordinators.
         let previous = PreviousRun::load_backup(folder)?;
         Ok((previous_group_size(folder), previous))
+    }
+}
+
+/// Restores the run in a directory, if a `--fresh` was killed before its first step.
+pub fn undo_aborted_restart(folder: &Path) {
+    if PreviousRun::is_set_aside(folder)
+        && let Ok(_lock) = lock(folder, "")
+    {
+        // The run repeats this, and reports any error.
+        let _ = PreviousRun::load_backup(folder);
     }
 }
 

@@ -9,7 +9,7 @@ use muster_client::Client;
 use muster_cluster::text::format_count;
 use muster_program::failure::without_rank;
 use muster_proto::v1;
-use muster_runs::notice;
+use muster_runs::notice::{self, WarningKind, warning};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::console::Console;
@@ -199,9 +199,10 @@ impl Output {
             match line {
                 Ok(line) => print(&self.lines, &line, &client, &job).await,
                 Err(error) => {
-                    notice::warn(&format!(
-                        "the last output of the ranks may be missing: {error}"
-                    ));
+                    notice::warn(
+                        WarningKind::Service,
+                        &format!("the last output of the ranks may be missing: {error}"),
+                    );
                     break;
                 }
             }
@@ -272,8 +273,9 @@ impl OutputState {
         // Sequence numbers start at 1.
         let expected = std::mem::replace(&mut self.next_seq, seq + 1).max(1);
         let missing = (seq > expected).then(|| format_count(seq - expected, "line"))?;
-        Some(format!(
-            "warning: skipped {missing} of output that the coordinator does not have"
+        Some(warning!(
+            Service,
+            "skipped {missing} of output that the coordinator does not have"
         ))
     }
 

@@ -90,6 +90,11 @@ impl PreviousRun {
         Ok(exists.then_some(previous))
     }
 
+    /// Whether a job's directory has a backup, or a part of one.
+    pub(crate) fn is_set_aside(folder: &Path) -> bool {
+        folder.join(BACKUP_DIR).exists() || folder.join(STAGING_DIR).exists()
+    }
+
     /// Deletes the last run, for jobs that never resume from it.
     pub(crate) fn discard(folder: &Path) -> Result<(), Failure> {
         let previous = Self::open(folder)?;

@@ -10,7 +10,7 @@ use muster_coordinator::StoredJob;
 use muster_job::checkpoint::{self, CheckpointError, Description, FileRef, Receipts};
 use muster_proto::v1;
 use muster_runs::failure::Failure;
-use muster_runs::notice;
+use muster_runs::notice::{self, WarningKind};
 use muster_runs::request::JobRequest;
 use muster_runs::stored_run::StoredRun;
 
@@ -115,10 +115,13 @@ fn continues(job: &StoredJob, state: &Manifest) -> bool {
 fn is_intact(folder: &Path, file: &FileRef) -> bool {
     let verified = checkpoint::map_verified(folder, file, &[]);
     if let Err(error) = &verified {
-        notice::warn(&format!(
-            "ignoring a file that was saved without the first node: {}",
-            error_chain(error)
-        ));
+        notice::warn(
+            WarningKind::Service,
+            &format!(
+                "ignoring a file that was saved without the first node: {}",
+                error_chain(error)
+            ),
+        );
     }
     verified.is_ok()
 }

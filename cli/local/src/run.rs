@@ -15,6 +15,7 @@ use muster_program::snapshot::ARCHIVE_INPUT;
 use muster_proto::event::{Event, EventKind};
 use muster_proto::{JobState, v1};
 use muster_runs::failure::{Failure, INTERRUPTED, Outcome, exit_code_for_state};
+use muster_runs::notice::WarningKind;
 use muster_runs::outputs::{download_from_hosts, report_location_on_hosts};
 use muster_runs::request::{JobRequest, inputs};
 use muster_runs::review::Action;
@@ -362,7 +363,8 @@ async fn download_unless_interrupted(client: &Client, job: &str, signals: &mut S
     tokio::select! {
         () = download_from_hosts(client, job) => {}
         _ = signals.next() => {
-            notice::warn("the download of the hosts' outputs was interrupted");
+            let text = "the download of the hosts' outputs was interrupted";
+            notice::warn(WarningKind::Service, text);
             report_location_on_hosts(job);
         }
     }

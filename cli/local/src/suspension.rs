@@ -4,7 +4,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use muster_runs::failure::Failure;
-use muster_runs::notice::{self, Notice};
+use muster_runs::notice::{self, Notice, WarningKind};
 use nix::unistd::{getpgrp, getsid};
 use rustix::process::{Signal, getpid, kill_process};
 use tokio::signal::unix::{SignalKind, signal};
@@ -34,11 +34,13 @@ fn suspend() {
     // default is to ignore Ctrl-Z there too.
     if is_in_session_leaders_group() {
         notice::send(Notice::RunWarning(
+            WarningKind::Service,
             "training continues after Ctrl-Z; press Ctrl-C to stop it",
         ));
         return;
     }
     notice::send(Notice::RunWarning(
+        WarningKind::Service,
         "training continues after Ctrl-Z; to stop it, run `fg` and press Ctrl-C",
     ));
     // The handler has replaced the default action, for which the shell is waiting.

@@ -27,7 +27,7 @@ use muster_proto::v1;
 
 use crate::failure::Failure;
 use crate::input_record::{Inheritance, RecordStore};
-use crate::notice::{self, Notice};
+use crate::notice::{self, Notice, WarningKind};
 use crate::project::ALIAS;
 use crate::review::start_record;
 
@@ -121,7 +121,7 @@ impl Branch {
         if let Some(mut copy) = self.copy.clone().filter(|it| !is_uploaded(&it.manifest)) {
             copy.settings = copy.settings.with_digested_variables();
             if let Err(error) = checkpoint::describe(Path::new(&copy.manifest.folder), &copy) {
-                notice::warn(&error_chain(&error));
+                notice::warn(WarningKind::Service, &error_chain(&error));
             }
         }
         let ledger = Box::pin(client.ledger(&reply.job)).await.map_err(|error| {

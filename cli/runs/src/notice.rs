@@ -7,6 +7,8 @@ use std::sync::OnceLock;
 
 use muster_proto::v1;
 
+pub use muster_job::{WarningKind, warning};
+
 static LISTENER: OnceLock<fn(Notice<'_>)> = OnceLock::new();
 
 /// Something that the user should see. Its text may contain control characters.
@@ -17,9 +19,9 @@ pub enum Notice<'a> {
     /// A fact that may explain a later surprise.
     Note(&'a str),
     /// A problem that the operation has survived.
-    Warning(&'a str),
+    Warning(WarningKind, &'a str),
     /// A warning about a run that is training, and whose progress may be on display.
-    RunWarning(&'a str),
+    RunWarning(WarningKind, &'a str),
     /// A complete line of a program's output.
     ProgramLine(&'a str),
     /// A program's unfinished progress bar, which its next line replaces.
@@ -72,6 +74,6 @@ pub fn note(text: &str) {
 }
 
 /// Sends a [`Notice::Warning`].
-pub fn warn(text: &str) {
-    send(Notice::Warning(text));
+pub fn warn(kind: WarningKind, text: &str) {
+    send(Notice::Warning(kind, text));
 }

@@ -16,7 +16,7 @@ use muster_rank::{OutputsSummary, ProgramFolder};
 use muster_storage::{archive, durable, is_network_file_system};
 
 use crate::failure::Failure;
-use crate::notice;
+use crate::notice::{self, WarningKind};
 
 /// The directory for files that differ between workers, with one subdirectory per worker.
 const BY_WORKER_DIR: &str = "by-worker";
@@ -70,7 +70,7 @@ pub async fn download_from_hosts(client: &Client, job: &str) {
         Err(failure) => vec![failure.text],
     };
     for problem in &problems {
-        notice::warn(problem);
+        notice::warn(WarningKind::Service, problem);
     }
     if !problems.is_empty() {
         report_location_on_hosts(job);
@@ -152,7 +152,10 @@ pub async fn collect(
             if last_ranks.iter().any(|rank| rank.worker == worker) {
                 problems.push(problem);
             } else {
-                notice::warn(&format!("{problem}; it had left the job earlier"));
+                notice::warn(
+                    WarningKind::Service,
+                    &format!("{problem}; it had left the job earlier"),
+                );
             }
         };
         let is_online = nodes.iter().any(|it| it.worker == worker && it.connected);
@@ -417,9 +420,10 @@ fn add_older_files(files: &mut Staged, mut older: Staged, worker: &str) {
     if !older.is_empty() {
         let names: Vec<_> = older.keys().map(|name| name.to_string_lossy()).collect();
         let names = name_some(&names);
-        notice::warn(&format!(
-            "these files are from an earlier run on {worker}: {names}"
-        ));
+        notice::warn(
+            WarningKind::Service,
+            &format!("these files are from an earlier run on {worker}: {names}"),
+        );
     }
     files.append(&mut older);
 }
@@ -440,9 +444,10 @@ fn unpack(
         return Ok(Fetched::NoWorkFolder(summary));
     };
     if let Some(names) = &summary.skipped {
-        notice::warn(&format!(
-            "skipped links and special files in {folder} on {worker}: {names}"
-        ));
+        notice::warn(
+            WarningKind::Service,
+            &format!("skipped links and special files in {folder} on {worker}: {names}"),
+        );
     }
     archive::unpack(BufReader::new(file), into)?;
     let entries = archive::list(into, |_| false)?.into_iter();

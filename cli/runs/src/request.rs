@@ -1,9 +1,11 @@
 //! A validated job on its way to a coordinator.
 //!
 //! `inputs` uploads its files: the code with `snapshot`, and the data with `data_inputs`. `resume`
-//! builds the submission, with the checkpoints from which the job can continue.
+//! builds the submission, with the checkpoints from which the job can continue. Before all that,
+//! `earlier` finds the run whose data settings the job keeps.
 
 mod data_inputs;
+pub mod earlier;
 pub mod inputs;
 mod resume;
 pub mod snapshot;

@@ -23,7 +23,7 @@ use muster_proto::{JobState, v1};
 use crate::failure::Failure;
 use crate::input_record::{Inheritance, RecordStore};
 use crate::job_record::JobRecord;
-use crate::notice;
+use crate::notice::{self, WarningKind};
 use crate::sources::Sources;
 use crate::text::escape_control_chars;
 use differences::{Differences, KnownEdits};
@@ -135,10 +135,13 @@ fn warn_about_idle_ranks(requested: &JobSpec, continued: &JobSpec) {
     let num_used = continued.workers.max;
     if num_used < num_requested {
         let shards = format_count(continued.num_shards.into(), "shard");
-        notice::warn(&format!(
-            "using only {num_used} of the {num_requested} ranks, because the job keeps the {shards} \
+        notice::warn(
+            WarningKind::Speed,
+            &format!(
+                "using only {num_used} of the {num_requested} ranks, because the job keeps the {shards} \
              of its first launch; to use them all, start over with --fresh"
-        ));
+            ),
+        );
     }
 }
 
@@ -209,10 +212,13 @@ impl Reviewer {
             }
         }
         if has_left_loop {
-            notice::warn(&format!(
-                "job {name} left its loop with `break` at step {step}, so this command trains it \
+            notice::warn(
+                WarningKind::Unknowable,
+                &format!(
+                    "job {name} left its loop with `break` at step {step}, so this command trains it \
                  further, and replaces its results; to end training for good, call run.stop() instead"
-            ));
+                ),
+            );
         }
         Ok(changes)
     }
@@ -226,13 +232,16 @@ impl Reviewer {
         let (changes, _) = Box::pin(self.compare(job, &job.spec, sources)).await;
         changes.warn_if_no_step_is_left(&job.name, &job.spec, job.checkpoint_step());
         if job.spec.is_program() && !changes.descriptions.is_empty() {
-            notice::warn(&format!(
-                "job {} resumes from a checkpoint of step {}, and since then {}; if no step \
+            notice::warn(
+                WarningKind::Unknowable,
+                &format!(
+                    "job {} resumes from a checkpoint of step {}, and since then {}; if no step \
                  is left, the code after the loop gets the old weights",
-                job.name,
-                job.checkpoint_step(),
-                changes.text()
-            ));
+                    job.name,
+                    job.checkpoint_step(),
+                    changes.text()
+                ),
+            );
         }
     }
 
@@ -271,11 +280,14 @@ fn report_finding(job: &JobRecord, finding: &Finding, text: &str) -> Result<(), 
         Finding::HasStepsLeft => notice::note(&format!(
             "job {name} is at step {step}, and since then {text}"
         )),
-        Finding::Inconclusive => notice::warn(&format!(
-            "job {name} was trained to step {step}, and since then {text}; if no step is left, \
+        Finding::Inconclusive => notice::warn(
+            WarningKind::Unknowable,
+            &format!(
+                "job {name} was trained to step {step}, and since then {text}; if no step is left, \
              the code after the loop gets the old weights. To train again, pass --fresh or choose \
              another name"
-        )),
+            ),
+        ),
         Finding::Differs(differing_step) => {
             return Err(Failure::bad_input(format!(
                 "job {name} has already finished at step {step}, and since then {text}. Step \
@@ -305,9 +317,12 @@ pub(crate) fn start_record(
 ) -> Source {
     match store.map(|store| store.create(spec, inheritance)) {
         Some(Ok(folder)) => return Source::from([(INPUT_RECORD.to_owned(), folder)]),
-        Some(Err(error)) => notice::warn(&format!(
-            "cannot record what the program reads, so a later change may go unnoticed: {error}"
-        )),
+        Some(Err(error)) => notice::warn(
+            WarningKind::Unknowable,
+            &format!(
+                "cannot record what the program reads, so a later change may go unnoticed: {error}"
+            ),
+        ),
         None => {}
     }
     Source::new()
@@ -349,11 +364,14 @@ pub async fn warn_if_untrained_on(client: &Client, job: &str) {
 
 fn warn_untrained(job: &str, changes: &[String]) {
     if !changes.is_empty() {
-        notice::warn(&format!(
-            "nothing was trained, because job {job} had already finished before {}; to \
+        notice::warn(
+            WarningKind::Unknowable,
+            &format!(
+                "nothing was trained, because job {job} had already finished before {}; to \
              train again, pass --fresh or choose another name",
-            escape_control_chars(&crate::changes::describe_all(changes))
-        ));
+                escape_control_chars(&crate::changes::describe_all(changes))
+            ),
+        );
     }
 }
 

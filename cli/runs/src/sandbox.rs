@@ -25,7 +25,7 @@ use muster_storage::{TemporaryFolder, deletion};
 pub use enter::WriteGuard;
 use enter::{CHANGES_DIR, Plan};
 
-use crate::notice::{self, Notice};
+use crate::notice::{self, Notice, WarningKind};
 use crate::process::CURRENT_EXE;
 
 /// The messages of the errors with which a sandbox refuses a write.
@@ -144,6 +144,7 @@ fn warn_about_gaps(plan: &Plan, program_folder: &Path) {
     ) {
         (true, true) => return,
         (true, false) => Notice::Warning(
+            WarningKind::Unknowable,
             "this kernel has no Landlock (Linux 5.19), so the program's subprocesses and \
              native libraries can change real files outside your own folders",
         ),
@@ -152,6 +153,7 @@ fn warn_about_gaps(plan: &Plan, program_folder: &Path) {
              most native libraries cannot write files there",
         ),
         (false, false) => Notice::Warning(
+            WarningKind::Unknowable,
             "no overlay can be mounted on the program's folder, and this kernel has no \
              Landlock (Linux 5.19), so its shell commands and native libraries can change real files",
         ),

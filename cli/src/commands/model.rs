@@ -16,6 +16,7 @@ use muster_cluster::job::is_url;
 use muster_inference::{
     Error, GroupCheckpoint, Model, ParameterChoice, ProgramWeights, SavedModel,
 };
+use muster_runs::notice::warning;
 
 pub(crate) use self::evaluate::Evaluate;
 pub(crate) use self::predict::Predict;
@@ -187,7 +188,7 @@ impl Export {
             Vec::new()
         };
         for warning in &warnings {
-            eprint_line(&format!("warning: {}", escape_control_chars(warning)));
+            eprint_line(&warning!(Service, "{}", escape_control_chars(warning)));
         }
         Ok(())
     }

@@ -10,6 +10,7 @@ use clap::Args;
 use muster_client::local_clusters::{self, Purpose};
 use muster_client::{Client, Code, Error};
 use muster_runs::lock::is_in_use;
+use muster_runs::notice::warning;
 use muster_runs::past_runs::unknown_job_error;
 use muster_runs::project::lookup::Candidates;
 use muster_runs::state::state_folder;
@@ -146,8 +147,9 @@ impl Resolver<'_> {
             }
             Ok(None) => {}
             Err(error) if can_stand_in && !is_specified && self.intent != Intent::Delete => {
-                eprint_once(&format!(
-                    "warning: cannot ask the cluster about {name}: {error}"
+                eprint_once(&warning!(
+                    Service,
+                    "cannot ask the cluster about {name}: {error}"
                 ));
             }
             Err(error) => {

@@ -121,7 +121,7 @@ fn locate_in_ledger(
 
 /// Runs a future on a separate thread, because the synchronous callers may or may not be inside an
 /// async runtime.
-fn block_on_thread<T: Send>(
+pub(crate) fn block_on_thread<T: Send>(
     future: impl Future<Output = Result<T, Failure>> + Send,
 ) -> Result<T, Failure> {
     let run = || {

@@ -54,8 +54,8 @@ pub(crate) fn print(notice: Notice<'_>) {
     match notice {
         Notice::Status(text) => eprint_line(text),
         Notice::Note(text) => eprint_line(&format!("note: {text}")),
-        Notice::Warning(text) => eprint_line(&format!("warning: {text}")),
-        Notice::RunWarning(text) => run_bar().suspend(|| print(Notice::Warning(text))),
+        Notice::Warning(kind, text) => eprint_line(&kind.line(text)),
+        Notice::RunWarning(kind, text) => run_bar().suspend(|| eprint_line(&kind.line(text))),
         Notice::ProgramLine(text) => run_bar().suspend(|| {
             print_verbatim([text.to_owned()]);
         }),

@@ -14,6 +14,7 @@ use std::os::unix::fs::FileTypeExt as _;
 
 use muster_proto::JobState;
 use muster_proto::event::{Event, EventKind};
+use muster_runs::notice::warning;
 
 use self::learning_check::LearningCheck;
 pub(crate) use self::learning_check::forecast_problem;
@@ -402,14 +403,15 @@ fn describe(kind: &EventKind) -> Option<String> {
              its files: {reason}"
         )),
         EventKind::Spike { step, reason, .. } => {
-            Some(format!("warning: spike at step {step}: {reason}"))
+            Some(warning!(Unknowable, "spike at step {step}: {reason}"))
         }
         EventKind::Stalled {
             step: 0,
             stalled_s,
             reason,
-        } => Some(format!(
-            "warning: no progress for {stalled_s} s: {}",
+        } => Some(warning!(
+            Speed,
+            "no progress for {stalled_s} s: {}",
             escape_control_chars(reason)
         )),
         // A torchrun script has no steps.

@@ -2,6 +2,7 @@
 
 use muster_proto::v1;
 use muster_runs::changes;
+use muster_runs::notice::warning;
 use muster_runs::project::Project;
 
 use super::output::escape_control_chars;
@@ -20,7 +21,7 @@ pub(super) fn lines(job: &v1::JobView) -> Vec<String> {
     }
     if !job.untrained_changes.is_empty() {
         let changes = escape_control_chars(&changes::describe_all(&job.untrained_changes));
-        lines.push(format!("warning: no step was trained after {changes}"));
+        lines.push(warning!(Unknowable, "no step was trained after {changes}"));
     }
     lines
 }

@@ -10,6 +10,7 @@ use muster_local::rank_log;
 use muster_proto::event::RankTime;
 use muster_proto::{JobState, v1};
 use muster_runs::changes::split_reason;
+use muster_runs::notice::warning;
 
 use crate::render::output::escape_control_chars;
 use crate::render::{queue, reasons, resources, revisions};
@@ -158,8 +159,9 @@ fn checkpoint_place(manifest: &v1::Manifest) -> String {
 /// Returns the failure of a job's checkpoints, or else the age of the last one if that is known.
 fn checkpoint_status(job: &v1::JobView, now_s: u64) -> Option<String> {
     if let Some(failure) = &job.checkpoint_failure {
-        return Some(format!(
-            "warning: {}",
+        return Some(warning!(
+            Service,
+            "{}",
             escape_control_chars(&failure.message)
         ));
     }
@@ -456,7 +458,7 @@ fn worker_with_device(worker: &str, device: &str) -> String {
 pub(crate) fn log(line: &v1::LogRecord, is_beside_events: bool) -> Option<String> {
     static IS_VERBOSE: LazyLock<bool> = LazyLock::new(rank_log::is_verbose);
     if line.num_missing > 0 {
-        return Some(format!("warning: {}", line.text));
+        return Some(warning!(Service, "{}", line.text));
     }
     let text = line
         .text

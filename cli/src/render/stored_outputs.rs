@@ -6,6 +6,7 @@ use muster_cluster::copies;
 use muster_cluster::partition::format_bytes;
 use muster_cluster::state::STORING_OUTPUTS;
 use muster_proto::{JobState, v1};
+use muster_runs::notice::warning;
 use muster_runs::outputs::describe_problem;
 
 use super::output::escape_control_chars;
@@ -41,8 +42,9 @@ pub(crate) fn warnings(job: &v1::JobView) -> impl Iterator<Item = String> {
         let worker = &stored.worker;
         let problem = match stored.file.as_ref().map(|file| &file.holders[..]) {
             Some(holders) if copies::is_lost(holders) => {
-                let text = format!(
-                    "warning: the outputs of {worker} were lost with the machines that kept them"
+                let text = warning!(
+                    Service,
+                    "the outputs of {worker} were lost with the machines that kept them"
                 );
                 return Some(escape_control_chars(&text));
             }
@@ -53,8 +55,9 @@ pub(crate) fn warnings(job: &v1::JobView) -> impl Iterator<Item = String> {
             Some([only]) => format!("the outputs of {worker} are stored only on {only}"),
             _ => return None,
         };
-        Some(escape_control_chars(&format!(
-            "warning: {problem}; run `muster download {name}` while that machine is online"
+        Some(escape_control_chars(&warning!(
+            Service,
+            "{problem}; run `muster download {name}` while that machine is online"
         )))
     });
     outputs.chain(checkpoint_warnings(job))
@@ -66,8 +69,9 @@ fn checkpoint_warnings(job: &v1::JobView) -> Vec<String> {
         |manifest: &&v1::Manifest| manifest.files.iter().any(|it| copies::is_lost(&it.holders));
     let lost = job.manifests.iter().filter(is_lost);
     let mut warnings = Vec::from_iter(lost.map(|manifest| {
-        format!(
-            "warning: the checkpoint of step {} was lost with the machines that kept it",
+        warning!(
+            Service,
+            "the checkpoint of step {} was lost with the machines that kept it",
             manifest.step
         )
     }));
@@ -77,8 +81,9 @@ fn checkpoint_warnings(job: &v1::JobView) -> Vec<String> {
         .last()
         .filter(|it| it.files.iter().any(is_exposed))
     {
-        warnings.push(format!(
-            "warning: the checkpoint of step {} is only on temporary machines; check that the \
+        warnings.push(warning!(
+            Service,
+            "the checkpoint of step {} is only on temporary machines; check that the \
              coordinators have free disk space, or keep checkpoints in a bucket",
             newest.step
         ));

@@ -37,6 +37,9 @@ pub struct Inspection {
     /// A one-line summary of the file, without its name.
     pub summary: String,
     /// One-line warnings about settings that the user may want to change.
+    ///
+    /// Muster cannot tell whether such a reading is the intended one. One that is known to be wrong
+    /// is an error instead.
     pub warnings: Vec<String>,
     /// A sentence that names the guessed label column and the alternatives. `None` if the job or a
     /// conventional column name identifies the label.

@@ -157,6 +157,10 @@ pub struct DataHints {
     /// The version of the heuristics for inspecting a table.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub parser_version: Option<ParserVersion>,
+    /// Whether that version is a default, and not the job's choice. The objective is then chosen
+    /// as for a job without a version.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_default_version: bool,
     /// The hints that need parser version 4.
     #[serde(skip_serializing_if = "TableHints::is_default")]
     pub table: TableHints,
@@ -190,6 +194,7 @@ impl DataHints {
             missing: None,
             standardize: false,
             parser_version: None,
+            has_default_version: false,
             table: TableHints::default(),
             image_shape: None,
             token_type: None,

@@ -2,31 +2,34 @@
 
 use std::path::{Path, PathBuf};
 
+use muster_cluster::JobName;
 use muster_cluster::job::spec::WorkersSpec;
-use muster_cluster::job::{JobDraft, JobSpec};
+use muster_cluster::job::{JobDraft, JobSpec, Override};
 use muster_data::DataHints;
 use muster_inference::ModelCard;
 use muster_program::requirements::Requirements;
+use muster_trainer::warning;
 
+use crate::data::DataInfo;
 use crate::error::Error;
 use crate::file::JobFile;
 use crate::kind::Kind;
+use crate::parser::{self, Parser};
 use crate::prepared::PreparedJob;
 use crate::saved_model::{self, ModelLocation};
 use crate::{data, defaults, objective, validate};
 
 /// A job whose keys are valid. Its data file, which may be large, has not been inspected yet.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct CheckedJob {
-    file: JobFile,
+    pub(crate) file: JobFile,
     /// The keys that the user set or that were inherited, before any default was added.
     chosen: JobDraft,
     /// The job specification, with placeholders for the values that depend on the data.
     provisional: JobSpec,
-    /// The job's settings for reading its data file; `None` if the job runs a user's program.
-    hints: Option<DataHints>,
+    pub(crate) parser: Parser,
     /// The local path of the job's data.
-    source: PathBuf,
+    pub(crate) source: PathBuf,
     /// The metadata of the saved model in `model.from`.
     saved_card: Option<ModelCard>,
 }
@@ -53,6 +56,7 @@ impl JobFile {
         let mut saved_card = None;
         let mut hints = None;
         let mut source = PathBuf::new();
+        let written = self.draft.clone();
         let mut chosen = self.draft.clone();
         if self.kind == Kind::Model {
             source = data::local_source(&self.draft, &self.base_dir)?;
@@ -75,7 +79,9 @@ impl JobFile {
             provisional: self.kind.resolve(&draft, &self.base_dir, "")?,
             file: self,
             chosen,
-            hints,
+            parser: hints.map_or(Parser::Fixed, |hints| {
+                Parser::of(&written, &hints, saved_card.as_ref())
+            }),
             source,
             saved_card,
         })
@@ -83,6 +89,21 @@ impl JobFile {
 }
 
 impl CheckedJob {
+    /// Returns the job's specification, with placeholders for the values that depend on the data.
+    #[must_use]
+    pub fn spec(&self) -> &JobSpec {
+        &self.provisional
+    }
+
+    /// Renames the job.
+    ///
+    /// # Errors
+    /// Returns an error if the name is invalid.
+    pub fn set_name(&mut self, name: &str) -> Result<(), Error> {
+        self.provisional.name = JobName::new(name).map_err(Error::with_causes)?;
+        (self.file).merge(&[Override::parse(&format!("name={name:?}"))?])
+    }
+
     /// Returns the job's `[workers]` settings.
     #[must_use]
     pub fn workers(&self) -> &WorkersSpec {
@@ -111,17 +132,50 @@ impl CheckedJob {
     /// # Errors
     /// Returns an error if the data cannot be read, or is incompatible with the job.
     pub fn prepare(self) -> Result<PreparedJob, Error> {
-        let mut file = self.file;
-        let Some(hints) = &self.hints else {
+        if self.file.kind == Kind::Program {
             let warning = check_requirements(&self.provisional)?;
-            return PreparedJob::new(file, String::new(), warning.into_iter().collect());
+            return PreparedJob::new(self.file, String::new(), warning.into_iter().collect());
+        }
+        match self.parser {
+            Parser::Default => self.inspect_with_current_parser(),
+            Parser::Fixed | Parser::Inherited => self.inspect_as_written(),
+        }
+    }
+
+    pub(crate) fn inspect_with_current_parser(&self) -> Result<PreparedJob, Error> {
+        let mut file = self.file.clone();
+        let version = parser::CURRENT.to_string();
+        file.merge(&[Override::inferred(parser::KEY, &version)])?;
+        let hints = DataHints {
+            has_default_version: true,
+            ..muster_data::spec::hints(&file.draft)?
         };
+        self.inspect(file, &hints)
+    }
+
+    /// Adds no parser version, so a job without one gets the default of earlier releases.
+    pub(crate) fn inspect_as_written(&self) -> Result<PreparedJob, Error> {
+        let hints = muster_data::spec::hints(&self.file.draft)?;
+        self.inspect(self.file.clone(), &hints)
+    }
+
+    fn inspect(&self, file: JobFile, hints: &DataHints) -> Result<PreparedJob, Error> {
         let data_info = data::inspect(&self.source, &file.draft, hints, self.saved_card.as_ref())?;
+        self.complete(file, data_info)
+    }
+
+    /// Adds the data's settings to `file`, and checks the model.
+    pub(crate) fn complete(
+        &self,
+        mut file: JobFile,
+        data_info: DataInfo,
+    ) -> Result<PreparedJob, Error> {
         file.merge(&data_info.overrides)?;
         let mut job = PreparedJob::new(file, data_info.digest, data_info.notices)?;
         let draft = &job.file.draft;
         let spec = &job.spec;
         let notices = &mut job.notices;
+        notices.extend(self.parser.note(spec.table()));
         let recipe = validate::local_recipe(spec)?;
         notices.extend(validate::validate(spec, &recipe)?);
         notices.extend(muster_models::fine_tuning::notices(&recipe).map_err(Error::with_causes)?);
@@ -144,11 +198,11 @@ impl CheckedJob {
             && is_unset("model.layers")
             && is_unset("model.width")
         {
-            notices.push(
-                "warning: the default gpt is as large as GPT-2; `muster init` writes a job that \
+            notices.push(warning!(
+                Speed,
+                "the default gpt is as large as GPT-2; `muster init` writes a job that \
                  is small enough for a CPU"
-                    .to_owned(),
-            );
+            ));
         }
         Ok(job)
     }

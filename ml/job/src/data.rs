@@ -11,6 +11,7 @@ use muster_data::spec::has_hints;
 use muster_data::{DataHints, Objective};
 use muster_inference::ModelCard;
 use muster_models::{Family, InputKind};
+use muster_trainer::warning;
 
 use crate::error::Error;
 use crate::images;
@@ -131,17 +132,17 @@ pub(crate) fn inspect(
     }
     let name = source.file_name().unwrap_or_default().to_string_lossy();
     let mut notices = vec![format!("{}: {}", name.escape_debug(), inspection.summary)];
-    notices.extend(
-        inspection
-            .label_guess
-            .iter()
-            .map(|guess| format!("warning: {guess}; set data.label to confirm or change it")),
-    );
+    notices.extend(inspection.label_guess.iter().map(|guess| {
+        warning!(
+            Unknowable,
+            "{guess}; set data.label to confirm or change it"
+        )
+    }));
     notices.extend(
         inspection
             .warnings
             .iter()
-            .map(|warning| format!("warning: {warning}")),
+            .map(|warning| warning!(Unknowable, "{warning}")),
     );
     notices.extend(inferred.notices);
     let mut settings = inferred.overrides;

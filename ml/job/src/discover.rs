@@ -1,6 +1,7 @@
 //! Finds checkpoints by scanning a job's checkpoint directory, without using the coordinator's log.
 //! This lets a job resume on a new machine, or after its state directory is lost.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::path::Path;
 
@@ -48,9 +49,7 @@ pub(crate) fn resumable_checkpoints(
         found = candidates
             .max_by_key(|it| (!it.provenance.is_foreign_to(owner), it.provenance.stamp_ms));
     }
-    let is_named_after_project =
-        project.file_name().and_then(|name| name.to_str()) == Some(spec.name.as_str());
-    if found.is_none() && is_named_after_project && folder.starts_with(project) {
+    if found.is_none() && may_be_renamed(spec, folder, project) {
         found = checkpoint::newest(folder, None, |description| {
             let spec = spec.clone().continuing(&description.settings);
             description.manifest.identity == spec.work.identity
@@ -61,6 +60,36 @@ pub(crate) fn resumable_checkpoints(
         found.settings.restore_variables(spec.table());
         (&found).into()
     }))
+}
+
+/// Whether `folder` has a checkpoint that [`resumable_checkpoints`] would consider, whatever its
+/// settings are.
+pub(crate) fn has_checkpoints(
+    spec: &JobSpec,
+    folder: &Path,
+    project: &Path,
+    owner: &str,
+) -> Result<bool, CheckpointError> {
+    let exists = Cell::new(false);
+    // Accepting a damaged checkpoint of another job would be an error.
+    let notice = |_: &Description| {
+        exists.set(true);
+        false
+    };
+    if may_be_renamed(spec, folder, project) {
+        checkpoint::newest(folder, None, notice)?;
+    } else {
+        for name in std::iter::once(spec.name.clone()).chain(spec.name.with_user(owner)) {
+            checkpoint::newest(folder, Some(&name), notice)?;
+        }
+    }
+    Ok(exists.get())
+}
+
+/// Whether a job is named after its project, and has its checkpoints there.
+fn may_be_renamed(spec: &JobSpec, folder: &Path, project: &Path) -> bool {
+    let project_name = project.file_name().and_then(|name| name.to_str());
+    project_name == Some(spec.name.as_str()) && folder.starts_with(project)
 }
 
 /// Returns a job's settings by key, from its newest checkpoint in `folder`. The map is empty if

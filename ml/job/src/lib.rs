@@ -17,7 +17,8 @@
 //! 1. [`JobFile`]: the parsed text with its overrides.
 //! 2. [`CheckedJob`]: all keys are valid, and the settings of a saved model are inherited. The
 //!    caller can now choose the number of ranks.
-//! 3. [`PreparedJob`]: the data file was inspected and the model is compatible with it.
+//! 3. [`PreparedJob`]: the data file was inspected and the model is compatible with it. A new
+//!    job gets the current parser, and a resumed one keeps its data settings.
 //!
 //! The crate also validates submitted jobs for coordinators ([`resolver`]), estimates a model's
 //! memory and time for planning model parallelism ([`costs`]), and reads the settings of existing
@@ -37,7 +38,9 @@ mod images;
 mod inputs;
 mod kind;
 mod objective;
+mod parser;
 mod prepared;
+mod resumed;
 mod saved_model;
 mod shape;
 mod validate;
@@ -48,7 +51,7 @@ pub use error::Error;
 pub use file::{JobFile, read_text};
 pub use inputs::{InputFiles, cache_checkpoint, local_data};
 pub use kind::resolver;
-pub use muster_trainer::checkpoint;
+pub use muster_trainer::{WarningKind, checkpoint, warning};
 pub use prepared::PreparedJob;
 pub use saved_model::{ModelLocation, model_at_path};
 pub use shape::{image_shape, pixel_layout};

@@ -13,6 +13,7 @@ use muster_data::formats::csv::{self, ParserVersion};
 use muster_data::inspection::{Inspection, Role, find_cached};
 use muster_data::{DataHints, Objective, quoted_list};
 use muster_models::{FAMILIES, Family};
+use muster_trainer::warning;
 
 use crate::error::Error;
 use crate::shape::pixel_layout;
@@ -172,18 +173,19 @@ pub(crate) fn infer(
     let incomplete = incomplete_features(&survey);
     if is_unset("data.missing") && !incomplete.is_empty() {
         set("data.missing", "mean");
-        inferred.notices.push(format!(
-            "warning: missing values in {} are replaced by the column's mean; set data.missing to \
+        inferred.notices.push(warning!(
+            Unknowable,
+            "missing values in {} are replaced by the column's mean; set data.missing to \
              confirm or change that",
             quoted_list(&incomplete)
         ));
     }
     if survey.replaces_classification && !always_scales {
-        inferred.notices.push(
-            "warning: the label is a quantity, so the objective is regression; set data.objective \
-             = \"classification\" to read its values as classes, as earlier releases did"
-                .to_owned(),
-        );
+        inferred.notices.push(warning!(
+            Unknowable,
+            "the label is a quantity, so the objective is regression; set data.objective = \
+             \"classification\" to read its values as classes, as earlier releases did"
+        ));
     }
     inferred.inspection = inferred.overrides.is_empty().then_some(survey);
     Ok(inferred)

@@ -11,7 +11,7 @@ use muster_models::SampleShape;
 use muster_models::families::family_of;
 use muster_trainer::checkpoint;
 use muster_trainer::recipe::Recipe;
-use muster_trainer::{Dataset, Trainer};
+use muster_trainer::{Dataset, Trainer, warning};
 
 use crate::error::Error;
 
@@ -39,7 +39,7 @@ pub(crate) fn validate(spec: &JobSpec, recipe: &Recipe) -> Result<Vec<String>, E
     warnings.extend(
         of_family
             .iter()
-            .map(|warning| format!("warning: {warning}")),
+            .map(|warning| warning!(Unknowable, "{warning}")),
     );
     if spec.workers.partition.is_partitioned() {
         let model = trainer.sizes().map_err(Error::with_causes)?;
@@ -112,8 +112,9 @@ fn warnings(recipe: &Recipe, dataset: &Dataset) -> Vec<String> {
     let batch = u64::from(recipe.train.global_batch_size);
     let samples = dataset.train_len();
     if batch > samples {
-        warnings.push(format!(
-            "warning: train.global_batch_size = {batch} exceeds the number of training \
+        warnings.push(warning!(
+            Unknowable,
+            "train.global_batch_size = {batch} exceeds the number of training \
              samples ({samples}), so samples repeat within a step; use a smaller batch"
         ));
     }
@@ -139,8 +140,9 @@ fn warnings(recipe: &Recipe, dataset: &Dataset) -> Vec<String> {
             )
         };
         let list: Vec<String> = missing.iter().take(MAX_LISTED_CLASSES).map(name).collect();
-        warnings.push(format!(
-            "warning: the training set has no samples of {noun} {}{ellipsis}, so the model cannot \
+        warnings.push(warning!(
+            Unknowable,
+            "the training set has no samples of {noun} {}{ellipsis}, so the model cannot \
              learn them; use more rows, or a smaller data.holdout",
             list.join(", ")
         ));

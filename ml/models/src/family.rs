@@ -72,7 +72,8 @@ pub trait Family: fmt::Debug + Sync {
         None
     }
 
-    /// Returns one-sentence warnings about a job with this many training samples and steps.
+    /// Returns one-sentence warnings about a job with this many training samples and steps. Their
+    /// kind is "unknowable": settings that are certainly wrong must be rejected instead.
     ///
     /// # Errors
     /// Returns an error if the options belong to another family.

@@ -64,8 +64,8 @@ pub use muster_cluster::{Device, History, JobName, ShardId, Step, tree};
 pub use muster_data::{Objective, permutation};
 pub use muster_tensor::{num_threads, use_threads};
 pub use muster_training::{
-    EarlyEnd, SharedValues, StopVote, best, clip, digest, finite, flat_params, group, metadata,
-    resident, segments, spike,
+    EarlyEnd, SharedValues, StopVote, WarningKind, best, clip, digest, finite, flat_params, group,
+    log_warning, metadata, resident, segments, spike, warning,
 };
 
 pub use data::{DataError, Dataset};

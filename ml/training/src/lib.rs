@@ -13,6 +13,7 @@
 //!    [`spike`] for loss spikes, and [`digest`] for the digests in its record.
 //! 5. [`Snapshot`]: the state at a step boundary. [`checkpoint`]: its files. [`best`]: best-model
 //!    selection and early stopping.
+//! 6. [`WarningKind`]: the reason why a job may continue after a warning.
 
 pub mod best;
 pub mod checkpoint;
@@ -35,6 +36,7 @@ mod step_report;
 pub mod trace;
 pub mod training;
 pub mod vector;
+mod warning;
 
 pub use muster_cluster::{ShardId, Step};
 
@@ -45,7 +47,8 @@ pub use flat_params::Layout;
 pub use metadata::ShardMetadata;
 pub use metrics::Metrics;
 pub use shared_values::SharedValues;
-pub use snapshot::{Progress, Snapshot};
+pub use snapshot::{HashScope, Progress, Snapshot};
 pub use step_report::StepReport;
 pub use training::{Evaluation, Program, ProgramFingerprint, ShardedState, TrainingState};
 pub use vector::{DeviceError, PartHook, Vector, View};
+pub use warning::WarningKind;

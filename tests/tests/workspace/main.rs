@@ -8,3 +8,4 @@ mod import_table;
 mod layout;
 mod selection;
 mod source_hygiene;
+mod warnings;

@@ -28,6 +28,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use muster_training::log_warning;
 use rustix::process::{
     Pid, Signal, WaitId, WaitIdOptions, WaitOptions, getpid, kill_process_group,
     set_child_subreaper, waitid, waitpid,
@@ -113,7 +114,7 @@ pub fn keep() -> ExitCode {
     }
     // Orphans of the program are reparented to this process, even if they left its process group.
     if let Err(error) = set_child_subreaper(Some(getpid())) {
-        tracing::warn!(%error, "cannot become a subreaper; processes that a program leaves behind may keep running");
+        log_warning!(Service, %error, "cannot become a subreaper; processes that a program leaves behind may keep running");
     }
     input::release_controlling_terminal();
     if let Err(error) = crate::container::join_as_keeper() {
@@ -131,7 +132,7 @@ pub fn keep() -> ExitCode {
             }
         });
     if let Err(error) = reaper {
-        tracing::warn!(%error, "cannot spawn a thread to reap the orphans of a program");
+        log_warning!(Service, %error, "cannot spawn a thread to reap the orphans of a program");
     }
     let mut temporary_folder = None;
     for line in io::stdin().lock().lines() {

@@ -10,6 +10,8 @@ use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use muster_training::log_warning;
+
 use crate::port::Port;
 
 /// The key and value size limits advertised to programs, and the limit for a line with both.
@@ -164,7 +166,8 @@ impl World {
             "abort" => String::new(),
             other => {
                 let command = if other.is_empty() { line } else { other };
-                tracing::warn!(
+                log_warning!(
+                    Service,
                     asked = command,
                     "a program requested an MPI feature that Muster does not support, such \
                      as spawning processes"

@@ -124,8 +124,9 @@ impl Requirements {
                 "uv pip compile",
             )
         };
-        Some(format!(
-            "warning: {} {problem}; a machine that installs other versions than the running ranks \
+        Some(muster_training::warning!(
+            Unknowable,
+            "{} {problem}; a machine that installs other versions than the running ranks \
              cannot join the job, so pin them with `{command}`",
             self.file.display()
         ))

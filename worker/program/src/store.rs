@@ -37,6 +37,8 @@ use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use muster_training::log_warning;
+
 use crate::port::Port;
 
 /// The magic number in a client's first request.
@@ -282,7 +284,8 @@ impl Shared {
                     .for_each(|key| write_string(response, key));
             }
             other => {
-                tracing::warn!(
+                log_warning!(
+                    Service,
                     opcode = other,
                     "a program sent a store request that this build does not support; its \
                      PyTorch version may be too new"

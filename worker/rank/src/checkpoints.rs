@@ -29,6 +29,7 @@ use std::sync::Arc;
 
 use muster_proto::v1;
 use muster_trainer::checkpoint;
+use muster_trainer::log_warning;
 use v1::rank_report::Report;
 
 use crate::shared::Shared;
@@ -105,7 +106,8 @@ pub(crate) fn report_newer(
     match store.newer_than(assignment) {
         Ok(Some(found)) => shared.update(|control| control.report(Report::NewerCheckpoints(found))),
         Ok(None) => {}
-        Err(error) => tracing::warn!(
+        Err(error) => log_warning!(
+            Service,
             error = muster_cluster::error_chain(&error),
             "cannot check whether the job's folder has newer checkpoints"
         ),

@@ -26,6 +26,7 @@ use muster_proto::v1;
 use muster_rank_engine::RankError;
 use muster_storage::cache::{Cache, Entry};
 use muster_storage::{archive, is_network_file_system};
+use muster_trainer::log_warning;
 
 use crate::shared::Shared;
 use earlier_outputs::Destination;
@@ -286,7 +287,10 @@ fn check_edits(snapshot: &SharedSnapshot, command: &[String]) -> Result<(), Stri
             Some(_) => "the program fails if it imports an edited file",
             None => "running the submitted code",
         };
-        tracing::warn!("{names} in {folder} changed after submission; {effect}");
+        log_warning!(
+            Unknowable,
+            "{names} in {folder} changed after submission; {effect}"
+        );
     }
     let pinned = snapshot.named_small_files(command);
     let mut edited = pinned.clone();
@@ -297,7 +301,8 @@ fn check_edits(snapshot: &SharedSnapshot, command: &[String]) -> Result<(), Stri
             Some(_) => "Python refuses to read it",
             None => "Python reads the submitted version",
         };
-        tracing::warn!(
+        log_warning!(
+            Unknowable,
             "{names} in {folder} changed after submission; unless the job has written the file, \
              {effect}, but shell commands and native code see the change"
         );
@@ -308,7 +313,8 @@ fn check_edits(snapshot: &SharedSnapshot, command: &[String]) -> Result<(), Stri
     others.extend(data.filter(|name| !snapshot.folder.join(name).exists()));
     others.retain(|name| !pinned.contains(name));
     if !others.is_empty() {
-        tracing::warn!(
+        log_warning!(
+            Unknowable,
             "{} in {folder} changed after submission; the program sees the change, unless the job \
              has already started with another version",
             name_some(&others)

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use muster_collective::tcp::{self, Token};
 use muster_collective::{Error, Group, LossReason, Revoker, TopologyOptions};
 use muster_proto::address::is_routable;
+use muster_trainer::log_warning;
 
 use crate::link_monitor::all_gather;
 
@@ -156,7 +157,8 @@ impl FastConnector {
 
 fn warn_about_fallback(control: &Group, problem: &str) {
     if control.membership().rank.0 == 0 {
-        tracing::warn!(
+        log_warning!(
+            Speed,
             "the ranks cannot use the network of NCCL_SOCKET_IFNAME or GLOO_SOCKET_IFNAME \
              ({problem}), so they use the workers' network until they next change; check its \
              cables, MTU and firewall"

@@ -20,6 +20,7 @@ use muster_program::jobs::ProgramSpec;
 use muster_proto::v1;
 use muster_rank_engine::RankError;
 use muster_storage::cache::{Cache, Entry};
+use muster_trainer::log_warning;
 
 use crate::environment::package;
 use crate::shared::Shared;
@@ -131,7 +132,8 @@ fn warn_if_infiniband_is_unusable(container: &Container, assignment: &v1::Assign
         .map_or("", String::as_str);
     let mut folders = image_path.split(':').chain(LIBRARY_DIRS);
     if !folders.any(|folder| container.has_file(&Path::new(folder).join("libibverbs.so.1"))) {
-        tracing::warn!(
+        log_warning!(
+            Speed,
             "this machine has InfiniBand or EFA, but the image has no libibverbs, so NCCL will use \
              TCP between machines; install rdma-core in the image"
         );

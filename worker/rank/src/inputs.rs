@@ -16,7 +16,7 @@ use muster_storage::{archive, local_copy};
 use muster_trainer::checkpoint::{ParameterChoice, SavedModel};
 use muster_trainer::inputs::{ARCHIVED_MODEL, local_model};
 use muster_trainer::recipe::Recipe;
-use muster_trainer::{DataError, Dataset};
+use muster_trainer::{DataError, Dataset, log_warning};
 
 use crate::outage::{is_outage, wait_out};
 use crate::shared::Shared;
@@ -36,7 +36,7 @@ pub(crate) fn locate(
     } else if assignment.cuda.is_some()
         && let Err(error) = locate_model(shared, assignment, spec, recipe)
     {
-        tracing::warn!(?error, "the model in model.from is unavailable");
+        log_warning!(Speed, ?error, "the model in model.from is unavailable");
     }
     Ok(dataset)
 }

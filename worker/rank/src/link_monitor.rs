@@ -21,6 +21,7 @@ use muster_collective::{Error, Group, LossReason, Membership};
 use muster_proto::v1;
 use muster_rank_engine::RankError;
 use muster_rank_engine::machine::Cause;
+use muster_trainer::log_warning;
 use v1::rank_report::Report;
 
 use crate::shared::Shared;
@@ -204,7 +205,7 @@ impl ProgramLinks {
         let reason = describe_dead_link(machine, route);
         // The launcher shows the reason for a new world only once that world trains.
         if group.membership().rank.0 == 0 && !dead.contains(&route) {
-            tracing::warn!("{reason}");
+            log_warning!(Speed, "{reason}");
         }
         Ok(Some(Cause::dead_link(self.machines.ranks(machine), reason)))
     }

@@ -8,6 +8,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use muster_proto::v1;
+use muster_trainer::log_warning;
 use v1::rank_report::Report;
 
 use crate::shared::Shared;
@@ -38,7 +39,7 @@ pub(crate) fn wait_out<T, E>(
     let Some(first_cause) = result.as_ref().err().and_then(&outage) else {
         return result;
     };
-    tracing::warn!("waiting for the bucket: {first_cause}");
+    log_warning!(Speed, "waiting for the bucket: {first_cause}");
     let cause = Mutex::new(first_cause);
     let cause = || cause.lock().unwrap_or_else(PoisonError::into_inner);
     let (done, is_done) = channel::<()>();

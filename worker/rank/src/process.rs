@@ -14,6 +14,7 @@ use anyhow::Context as _;
 use muster_cluster::device::{GPU_FAULT_EXIT_CODE, GpuError};
 use muster_proto::{frame, v1};
 use muster_rank_engine::ProcessExit;
+use muster_trainer::log_warning;
 use v1::rank_report::Report;
 
 use crate::checkpoints::{self, Commits};
@@ -227,7 +228,7 @@ fn read_directives(control: &mut TcpStream, commits: &mut Commits) {
             Ok(Some(_)) => {}
             Ok(None) => return,
             Err(error) => {
-                return tracing::warn!(%error, "the control connection to the worker failed");
+                return log_warning!(Service, %error, "the control connection to the worker failed");
             }
         }
     }

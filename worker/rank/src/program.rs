@@ -30,6 +30,7 @@ use muster_proto::v1;
 use muster_rank_engine::control::StandbyMessage;
 use muster_rank_engine::machine::JobSettings;
 use muster_rank_engine::{Control, RankError};
+use muster_trainer::log_warning;
 use v1::rank_report::Report;
 
 use crate::class::CURRENT_EXE;
@@ -112,7 +113,8 @@ pub(crate) fn run_lifecycle(
 ) -> Result<(), RankError> {
     shared.update(|control| control.machine().on_prepared(SETTINGS, Some(0)));
     if spec.is_encrypted() {
-        tracing::warn!(
+        log_warning!(
+            Service,
             "workers.encrypt does not cover a script's own connections (NCCL, gloo, TCPStore)"
         );
     }

@@ -19,7 +19,7 @@ use muster_rank_engine::offer::Resources;
 use muster_rank_engine::process::{ExpectedLengths, FaultSite, LifecyclePoint};
 use muster_rank_engine::{Control, OutgoingPart, Process, RankError, Task};
 use muster_trainer::checkpoint::{Bytes, CheckpointError, File, FileKind, StreamedFile};
-use muster_trainer::{Program, Training};
+use muster_trainer::{Program, Training, log_warning};
 
 use crate::checkpoints::CheckpointStore;
 use crate::connect::{WorldConnector, membership, token};
@@ -238,7 +238,7 @@ impl Process for RankProcess {
 
     fn stage(&self, file: &File<'_>) -> Option<Bytes> {
         let warn = |error: &std::io::Error| {
-            tracing::warn!(%error, "cannot copy a checkpoint to the cache; training waits for its upload");
+            log_warning!(Speed, %error, "cannot copy a checkpoint to the cache; training waits for its upload");
         };
         file.stage().inspect_err(warn).ok()
     }

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use muster_proto::{frame, v1};
+use muster_trainer::log_warning;
 
 use crate::daemon_connection::{Channel, DaemonEndpoint};
 use crate::shared::{RecordMessage, Shared};
@@ -109,7 +110,7 @@ fn read_acks(shared: &Shared, bulk: &mut TcpStream) {
             Ok(Some(_)) => {}
             Ok(None) => return,
             Err(error) => {
-                tracing::warn!(%error, "the records connection to the worker failed");
+                log_warning!(Service, %error, "the records connection to the worker failed");
                 return;
             }
         }

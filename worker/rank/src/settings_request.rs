@@ -6,6 +6,7 @@ use muster_program::launch::relaunch::KindReport;
 use muster_program::node::Node;
 use muster_proto::v1;
 use muster_rank_engine::RankError;
+use muster_trainer::log_warning;
 use v1::rank_report::Report;
 
 use crate::shared::Shared;
@@ -22,7 +23,8 @@ pub(crate) fn negotiate(
     match started {
         None if spec.has_auto_shards() && is_first_world => {
             if assignment.rank == 0 && assignment.num_ranks() > 1 {
-                tracing::warn!(
+                log_warning!(
+                    Unknowable,
                     "the program did not train with muster.Run, and each rank ran it without RANK \
                      and WORLD_SIZE; if it needs them, pass --torchrun"
                 );

@@ -11,6 +11,7 @@ use muster_collective::{Error, Group, Operation, Values};
 use muster_rank_engine::machine::Cause;
 use muster_rank_engine::process::{self, ReducedStep, StepSum};
 use muster_rank_engine::{PartialSums, ReducedVector};
+use muster_trainer::log_warning;
 
 use crate::devices::{self, Links};
 use crate::fast_network::FastLinks;
@@ -181,7 +182,8 @@ impl process::Links for WorldLinks {
         let refused = &group.counters().refused;
         if !refused.is_empty() {
             let generation = group.membership().generation.0;
-            tracing::warn!(
+            log_warning!(
+                Service,
                 generation,
                 ?refused,
                 "rejected unexpected frames or connections"

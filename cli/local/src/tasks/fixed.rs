@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use muster_runs::failure::Failure;
-use muster_runs::notice;
+use muster_runs::notice::{self, WarningKind};
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -226,11 +226,14 @@ pub(super) async fn redial(
 
 /// Warns that the peer of a Slurm task is not authenticated.
 fn warn_unauthenticated(peer: &str) {
-    notice::warn(&format!(
-        "{peer} is not authenticated, because it shares no state or home directory with \
+    notice::warn(
+        WarningKind::Service,
+        &format!(
+            "{peer} is not authenticated, because it shares no state or home directory with \
          this task; anyone who can reach this run's ports while it starts can take a task's place. \
          In the batch script, {SET_TOKEN_HINT}"
-    ));
+        ),
+    );
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use muster_runs::failure::{Failure, INTERRUPTED, Outcome};
-use muster_runs::notice;
+use muster_runs::notice::{self, WarningKind};
 use muster_storage::deletion::delete_or_warn;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
@@ -133,7 +133,7 @@ impl Follower {
                 Some(Ok(Some(warning))) = probes.join_next() => {
                     // Without its own launcher, a task shares its output with task 0.
                     if self.local.is_some() {
-                        notice::warn(&warning);
+                        notice::warn(WarningKind::Service, &warning);
                     }
                     self.connection.send(&warning).await?;
                     continue;

@@ -14,7 +14,7 @@
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 
-use muster_runs::notice;
+use muster_runs::notice::{self, WarningKind};
 use muster_security::{KeyExchange, Session, SharedSecret};
 use serde::{Deserialize, Serialize};
 
@@ -103,10 +103,13 @@ impl Trust {
         // A token from a file or a secret store often ends with a line break.
         let token = Some(token.as_bytes().trim_ascii()).filter(|token| !token.is_empty())?;
         if warns && token.len() < MIN_TOKEN_LEN {
-            notice::warn(&format!(
-                "{TOKEN_ENV_VAR} is short enough to be guessed; use at least \
+            notice::warn(
+                WarningKind::Service,
+                &format!(
+                    "{TOKEN_ENV_VAR} is short enough to be guessed; use at least \
                  {MIN_TOKEN_LEN} random characters"
-            ));
+                ),
+            );
         }
         Some(Self::Token(SharedSecret::stretch(token)))
     }

@@ -5,7 +5,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use muster_runs::notice;
+use muster_runs::notice::{self, WarningKind};
 use serde::de::DeserializeOwned;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
@@ -113,7 +113,10 @@ impl Handshakes {
         let mut reported = self.reported.lock().unwrap_or_else(PoisonError::into_inner);
         if reported.len() < MAX_WARNINGS && reported.insert((from, refusal)) {
             let reason = refusal.describe("that node");
-            notice::warn(&format!("refused a node at {from}: {reason}"));
+            notice::warn(
+                WarningKind::Service,
+                &format!("refused a node at {from}: {reason}"),
+            );
         }
     }
 }

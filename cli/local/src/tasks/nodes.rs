@@ -11,7 +11,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use muster_runs::failure::{Failure, INTERRUPTED, Outcome};
-use muster_runs::notice;
+use muster_runs::notice::{self, WarningKind};
 use muster_runs::state::state_folder;
 use tokio::net::TcpListener;
 use tokio::time::{Instant, sleep};
@@ -125,10 +125,13 @@ pub async fn run_on_nodes(
     };
     let mut signals = Signals::new()?;
     let trust = Trust::from_env(true).unwrap_or_else(|| {
-        notice::warn(&format!(
-            "this run is not authenticated, so anyone who can reach its ports can run \
+        notice::warn(
+            WarningKind::Service,
+            &format!(
+                "this run is not authenticated, so anyone who can reach its ports can run \
              commands on its nodes; {SET_TOKEN_HINT}"
-        ));
+            ),
+        );
         Trust::Anyone
     });
     let role = tokio::select! {

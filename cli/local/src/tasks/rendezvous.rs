@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use muster_client::Client;
 use muster_runs::failure::{Failure, Outcome, numeric_exit_code};
-use muster_runs::notice;
+use muster_runs::notice::{self, WarningKind};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -110,7 +110,7 @@ impl Rendezvous {
                 // The channel stays open, because `self` has a sender.
                 _ = states.changed() => {}
                 warning = task.receive::<String>() => {
-                    notice::warn(&warning?);
+                    notice::warn(WarningKind::Service, &warning?);
                     continue;
                 }
             }
@@ -129,7 +129,7 @@ impl Rendezvous {
                     Ok(tokens) => state.tokens = tokens,
                     Err(failure) => {
                         let error = format!("cannot admit worker {worker:?}: {}", failure.text);
-                        notice::warn(&error);
+                        notice::warn(WarningKind::Service, &error);
                         state.error = Some(error);
                         state.code = Some(1);
                     }

@@ -10,7 +10,7 @@ use muster_rank::folder_of;
 use serde_json::{Value, json};
 
 use crate::failure::Failure;
-use crate::notice;
+use crate::notice::{self, WarningKind};
 
 /// Hides the job's checkpoints after `step` from readers that do not have its log.
 pub(super) fn mark(ledger: &v1::LedgerReply, abandoned: &[v1::Manifest], step: u64) {
@@ -22,10 +22,13 @@ pub(super) fn mark(ledger: &v1::LedgerReply, abandoned: &[v1::Manifest], step: u
         |it: &Description| it.manifest.step.0 > step && !it.provenance.is_foreign_to(owner);
     for folder in BTreeSet::from_iter(abandoned.iter().map(folder_of)) {
         if let Err(error) = checkpoint::mark_abandoned(folder, is_later) {
-            notice::warn(&format!(
-                "only the job's log records the rewind until the next checkpoint: {}",
-                error_chain(&error)
-            ));
+            notice::warn(
+                WarningKind::Service,
+                &format!(
+                    "only the job's log records the rewind until the next checkpoint: {}",
+                    error_chain(&error)
+                ),
+            );
         }
     }
 }

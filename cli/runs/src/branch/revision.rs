@@ -11,7 +11,7 @@ use muster_program::snapshot::name_some;
 use crate::failure::Failure;
 use crate::input_record::Inheritance;
 use crate::job_record::{JobRecord, SKIPS_KEY, Span, StepRecord};
-use crate::notice;
+use crate::notice::{self, WarningKind};
 use crate::project::claim::Claim;
 use crate::project::{ALIAS, Project};
 use crate::review::code_after;
@@ -103,12 +103,15 @@ impl Continuation {
         }
         let others = inputs.names(|change| !change.is_source);
         if !others.is_empty() {
-            notice::warn(&format!(
-                "{} changed after job {} ran step {}; the new steps use the change",
-                escape_control_chars(&name_some(&others)),
-                job.name,
-                trained.last_step
-            ));
+            notice::warn(
+                WarningKind::Unknowable,
+                &format!(
+                    "{} changed after job {} ran step {}; the new steps use the change",
+                    escape_control_chars(&name_some(&others)),
+                    job.name,
+                    trained.last_step
+                ),
+            );
         }
         Ok(Self {
             inheritance: inputs.inheritance,

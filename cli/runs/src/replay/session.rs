@@ -20,7 +20,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use super::{Replayed, Request, child};
 use crate::failure::Failure;
 use crate::job_record::{JobRecord, StepRecord};
-use crate::notice::{self, Notice};
+use crate::notice::{self, Notice, WarningKind};
 use crate::sandbox::{self, Sandbox};
 
 /// The number of lines of a failed program's output that are shown.
@@ -103,7 +103,7 @@ impl<'a> Session<'a> {
                 line = reports.next_line() => line?,
                 Some(accepted) = async { Some(self.terminal.as_ref()?.accept().await) } => {
                     if let Some(difference) = &replayed.difference {
-                        notice::warn(difference);
+                        notice::warn(WarningKind::Unknowable, difference);
                     }
                     notice::send(Notice::DebuggerStarts);
                     debugger = lend_terminal(&accepted?.0)?;
@@ -132,6 +132,7 @@ impl<'a> Session<'a> {
                 Report::Checkpoint(bytes) => replayed.checkpoint = frame::read(&mut &bytes[..])?,
                 Report::Done if self.terminal.is_some() && debugger.is_none() => {
                     notice::warn(
+                        WarningKind::Service,
                         "pdb did not stop: the shard has no samples there, or the \
                          program imports an older muster package",
                     );

@@ -7,7 +7,7 @@ use tokio::sync::OnceCell;
 
 use super::{JobRequest, data_inputs, snapshot};
 use crate::failure::Failure;
-use crate::notice;
+use crate::notice::{self, WarningKind};
 
 /// Uploads a job's files, and returns their hashes by job key. An older coordinator gets none, and
 /// its workers read the files in place.
@@ -27,7 +27,10 @@ pub async fn upload(
     let accepts_uploads = ACCEPTS_UPLOADS.get_or_try_init(|| client.accepts_uploads());
     if !*accepts_uploads.await? {
         if request.job.is_program() {
-            notice::warn("no code is sent, because the coordinator runs an older release");
+            notice::warn(
+                WarningKind::Unknowable,
+                "no code is sent, because the coordinator runs an older release",
+            );
         }
         return Ok(inputs);
     }

@@ -12,7 +12,7 @@ use muster_proto::{convert, v1};
 use super::JobRequest;
 use crate::failure::Failure;
 use crate::name_use::NameUse;
-use crate::notice;
+use crate::notice::{self, warning};
 use crate::project::{Project, Relation};
 
 impl JobRequest {
@@ -130,12 +130,7 @@ impl JobRequest {
             relation == Relation::Same
         };
         let found = self.job.find_checkpoints_where(owner, folder, &accepts);
-        let found = found.map_err(|error| {
-            Failure::failed(format!(
-                "{error}\nthe job may have a checkpoint there; fix this to resume from it, or pass \
-                 --fresh to start from step 0"
-            ))
-        })?;
+        let found = found.map_err(|error| unlisted_checkpoints(&error))?;
         let skipped = skipped.into_inner().into_iter();
         let nearest = skipped.min_by_key(|(relation, _)| *relation);
         let name = &self.job.spec.name;
@@ -171,8 +166,9 @@ impl JobRequest {
             let other = &provenance.owner;
             let path = &newest.folder;
             notice::status(&if provenance.is_available_to(&self.job.spec, owner) {
-                format!(
-                    "warning: the checkpoints in {path} belong to user {other:?}; a job that has \
+                warning!(
+                    Accepted,
+                    "the checkpoints in {path} belong to user {other:?}; a job that has \
                      none of its own resumes from them, unless you pass --fresh"
                 )
             } else {
@@ -193,4 +189,12 @@ impl JobRequest {
             ..self.job.submission(muster_client::user_name(), true)
         }
     }
+}
+
+/// Returns the failure for checkpoints that cannot be listed.
+pub(super) fn unlisted_checkpoints(error: &muster_job::Error) -> Failure {
+    Failure::failed(format!(
+        "{error}\nthe job may have a checkpoint there; fix this to resume from it, or pass --fresh \
+         to start from step 0"
+    ))
 }

@@ -20,7 +20,7 @@ use muster_storage::archive::{self, Selection};
 
 use super::JobRequest;
 use crate::failure::Failure;
-use crate::notice;
+use crate::notice::{self, WarningKind};
 
 /// The size above which a structured text file counts as data, and is not hashed.
 const MAX_CONFIG_BYTES: u64 = 100_000;
@@ -106,10 +106,13 @@ async fn take(
     folder: &str,
 ) -> Result<Inputs, Failure> {
     let unsent = |reason: &str| {
-        notice::warn(&format!(
-            "the program's folder {folder} is not sent, so every machine must have it: \
+        notice::warn(
+            WarningKind::Unknowable,
+            &format!(
+                "the program's folder {folder} is not sent, so every machine must have it: \
              {reason}"
-        ));
+            ),
+        );
     };
     let root = Path::new(folder);
     let selection = if options.is_empty {
@@ -178,10 +181,13 @@ pub async fn warn_if_outdated(client: &Client, job: &str, inputs: &BTreeMap<Stri
         digest.is_some_and(|digest| running.input(key) != Some(digest.as_str()))
     };
     if differs(ARCHIVE_INPUT) || differs(INDEX_INPUT) {
-        notice::warn(&format!(
-            "the program's folder has changed, but job {job} keeps the code that it was \
+        notice::warn(
+            WarningKind::Unknowable,
+            &format!(
+                "the program's folder has changed, but job {job} keeps the code that it was \
              submitted with; to switch, run `muster cancel {job}` and submit it again"
-        ));
+            ),
+        );
     }
 }
 
@@ -304,6 +310,9 @@ fn warn_of_omissions(spec: &JobSpec, root: &Path, selection: &Selection) {
         }
     }
     if !omitted.is_empty() {
-        notice::warn(&format!("not sent: {}", name_some(&omitted)));
+        notice::warn(
+            WarningKind::Unknowable,
+            &format!("not sent: {}", name_some(&omitted)),
+        );
     }
 }

@@ -4,6 +4,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use muster_proto::v1;
+use muster_runs::notice::warning;
 use serde_json::json;
 
 use super::{format_time, role_and_name};
@@ -40,8 +41,9 @@ impl Audit {
             .last()
             .map_or(0, |last| last.seq.saturating_sub(self.after));
         if let num_dropped @ 1.. = span.saturating_sub(records.len() as u64) {
-            eprint_line(&format!(
-                "warning: {num_dropped} older records are no longer stored"
+            eprint_line(&warning!(
+                Service,
+                "{num_dropped} older records are no longer stored"
             ));
         }
         if let Some(user) = &self.user {

@@ -10,6 +10,7 @@ use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 use clap::{ArgGroup, Args, Subcommand};
 use muster_cluster::access::{check_name, short_id};
 use muster_proto::v1;
+use muster_runs::notice::warning;
 use muster_security::{Actor, Connector, JoinToken, Keyring, Role};
 use serde_json::json;
 use v1::revoke_request::Target;
@@ -343,8 +344,9 @@ impl Revoke {
                     .iter()
                     .any(|login| login.token == token.id)
             {
-                eprint_line(&format!(
-                    "warning: the revoked machine can join again with its token, which is still \
+                eprint_line(&warning!(
+                    Service,
+                    "the revoked machine can join again with its token, which is still \
                      valid; run `muster token revoke {} --keep-logins`",
                     token.id
                 ));

@@ -15,6 +15,7 @@ use clap::Args;
 use muster_client::Client;
 use muster_cluster::text::format_count;
 use muster_proto::v1;
+use muster_runs::notice::warning;
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -154,10 +155,12 @@ impl Chaos {
             (Some(time_limit), None) => format!("for {time_limit:?}"),
             (None, _) => times,
         };
-        eprint_line(&format!(
-            "warning: {verb} of job {} on this machine ({targets}), every {:?} on average, {limit}; \
+        eprint_line(&warning!(
+            Service,
+            "{verb} of job {} on this machine ({targets}), every {:?} on average, {limit}; \
              press Ctrl-C to stop",
-            self.job, self.kill_every
+            self.job,
+            self.kill_every
         ));
     }
 

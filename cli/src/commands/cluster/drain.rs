@@ -8,6 +8,7 @@ use clap::Args;
 use muster_client::{Client, json};
 use muster_program::snapshot::name_some;
 use muster_proto::v1;
+use muster_runs::notice::warning;
 
 use crate::connect::ClusterArguments;
 use crate::failure::{Failure, Outcome};
@@ -121,7 +122,10 @@ impl Drain {
             .drain_with_reason(&self.worker, !self.undo, reason)
             .await?;
         if reply.reason != reason {
-            eprint_line("warning: the coordinator is too old to record --reason; upgrade it");
+            eprint_line(&warning!(
+                Service,
+                "the coordinator is too old to record --reason; upgrade it"
+            ));
         }
         Ok(reply)
     }
@@ -155,9 +159,10 @@ impl Drain {
         loop {
             let status = match client.release_status(vec![self.worker.clone()]).await {
                 Err(error) if error.is_unsupported() => {
-                    eprint_line(
-                        "warning: the coordinator is too old to move checkpoints and outputs off a worker; upgrade it",
-                    );
+                    eprint_line(&warning!(
+                        Service,
+                        "the coordinator is too old to move checkpoints and outputs off a worker; upgrade it"
+                    ));
                     return Ok(Vec::new());
                 }
                 // The drain has been recorded, so exit code 2 would be wrong.
@@ -169,8 +174,9 @@ impl Drain {
             let node = self.node(client).await?;
             let silence = Duration::from_millis(node.last_seen_ms_ago);
             if silence >= REPORT_TIMEOUT || Instant::now() >= deadline {
-                eprint_line(&format!(
-                    "warning: worker {} has not listed its files, so only those that the cluster has recorded were checked",
+                eprint_line(&warning!(
+                    Service,
+                    "worker {} has not listed its files, so only those that the cluster has recorded were checked",
                     self.worker
                 ));
                 return Ok(Vec::new());

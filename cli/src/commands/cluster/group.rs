@@ -12,6 +12,7 @@ use muster_client::json;
 use muster_cluster::error_chain;
 use muster_program::snapshot::name_some;
 use muster_proto::v1;
+use muster_runs::notice::warning;
 use v1::change_group_request::Change;
 
 use crate::arguments::{DEFAULT_PORT, parse_member, peer_map};
@@ -210,8 +211,9 @@ impl Restore {
         let num_jobs = restored.num_jobs;
         let data = self.data.display();
         if !restored.open_jobs.is_empty() {
-            eprint_line(&format!(
-                "warning: these jobs were queued or running in the backup: {}\nA job continues from \
+            eprint_line(&warning!(
+                Unknowable,
+                "these jobs were queued or running in the backup: {}\nA job continues from \
                  the newest checkpoint that it finds, but a script runs again even if it has \
                  finished since. To prevent that, cancel it before you start the workers.",
                 name_some(&restored.open_jobs)

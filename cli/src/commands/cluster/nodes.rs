@@ -7,6 +7,7 @@ use clap::Args;
 use muster_client::{Client, json};
 use muster_program::snapshot::name_some;
 use muster_proto::v1;
+use muster_runs::notice::warning;
 use serde_json::Value;
 
 use crate::connect::ReadArguments;
@@ -44,8 +45,9 @@ impl Nodes {
             }
             eprint_line(&format!("removed worker {worker}"));
             for copy in lost.extract_if(.., |copy| copy.workers.contains(worker)) {
-                eprint_line(&format!(
-                    "warning: lost unless a worker returns with its disk: {}",
+                eprint_line(&warning!(
+                    Service,
+                    "lost unless a worker returns with its disk: {}",
                     only_copy(&copy)
                 ));
             }
@@ -84,9 +86,10 @@ impl Nodes {
         };
         match client.only_copies(request).await {
             Err(error) if error.is_unsupported() => {
-                eprint_line(
-                    "warning: the coordinator is too old to name the files that would be lost; upgrade it",
-                );
+                eprint_line(&warning!(
+                    Service,
+                    "the coordinator is too old to name the files that would be lost; upgrade it"
+                ));
                 Ok(Vec::new())
             }
             result => Ok(result?),
@@ -129,7 +132,8 @@ fn pool_notes(report: &v1::PoolsReport) -> Vec<String> {
     let blocked = report.pools.iter().filter(|pool| !pool.obstacle.is_empty());
     let blocked = blocked.map(|pool| format!("pool {}: {}", pool.name, pool.obstacle));
     let kept = report.kept_machines.iter();
-    let kept = kept.map(|(name, reason)| format!("warning: the autoscaler keeps {name}: {reason}"));
+    let kept =
+        kept.map(|(name, reason)| warning!(Service, "the autoscaler keeps {name}: {reason}"));
     blocked
         .chain(kept)
         .map(|line| escape_control_chars(&line))

@@ -11,6 +11,7 @@ use muster_runs::branch::Source;
 use muster_runs::branch::copy::{self, Original};
 use muster_runs::lock::is_in_use;
 use muster_runs::name_use::{NameUse, login_name};
+use muster_runs::notice::warning;
 use muster_runs::past_runs;
 
 use super::launch::Options;
@@ -137,8 +138,9 @@ impl Fork {
                 self.new
             )));
         }
-        eprint_line(&format!(
-            "warning: the fork overwrites any output file of job {name} whose path is unchanged"
+        eprint_line(&warning!(
+            Unknowable,
+            "the fork overwrites any output file of job {name} whose path is unchanged"
         ));
         Ok(())
     }

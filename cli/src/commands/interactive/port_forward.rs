@@ -12,6 +12,7 @@ use muster_coordinator::{AllowedUsers, check_user};
 use muster_proto::v1::exec_input::Input;
 use muster_proto::v1::exec_output::Output;
 use muster_proto::{JobState, v1};
+use muster_runs::notice::warning;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::{TcpListener, TcpStream};
 
@@ -87,7 +88,7 @@ impl PortForward {
                     code: Code::FailedPrecondition,
                     reason,
                 }) if client.job(job).await.is_ok_and(has_rank) => {
-                    eprint_line(&format!("warning: {reason}"));
+                    eprint_line(&warning!(Service, "{reason}"));
                 }
                 Err(error) => return Err(error.into()),
             }
@@ -131,7 +132,7 @@ async fn accept(listener: TcpListener, client: Client, request: v1::ExecRequest)
                 tokio::spawn(serve(socket, client.clone(), request.clone()));
             }
             Err(error) => {
-                eprint_line(&format!("warning: cannot accept a connection: {error}"));
+                eprint_line(&warning!(Service, "cannot accept a connection: {error}"));
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         }
@@ -141,8 +142,9 @@ async fn accept(listener: TcpListener, client: Client, request: v1::ExecRequest)
 async fn serve(mut socket: TcpStream, client: Client, request: v1::ExecRequest) {
     let port = request.port;
     if check_user(AllowedUsers::CurrentUser, &socket).is_err() {
-        return eprint_line(&format!(
-            "warning: refused a connection to port {port}: only you and root may connect"
+        return eprint_line(&warning!(
+            Service,
+            "refused a connection to port {port}: only you and root may connect"
         ));
     }
     let _ = socket.set_nodelay(true);
@@ -151,8 +153,9 @@ async fn serve(mut socket: TcpStream, client: Client, request: v1::ExecRequest) 
         Err(error) => Err(error),
     };
     if let Err(error) = result {
-        eprint_line(&format!(
-            "warning: a connection to port {port} failed: {error}"
+        eprint_line(&warning!(
+            Service,
+            "a connection to port {port} failed: {error}"
         ));
         // A reset keeps the local program from mistaking a truncated response for a complete one.
         let _ = socket2::SockRef::from(&socket).set_linger(Some(Duration::ZERO));

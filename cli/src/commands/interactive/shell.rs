@@ -10,6 +10,7 @@ use muster_cluster::quantity::format_duration_ms;
 use muster_local::identity::secret;
 use muster_program::launch::request::{EnvironmentRequest, ProgramRequest};
 use muster_proto::{JobState, v1};
+use muster_runs::notice::warning;
 use muster_runs::request::{JobRequest, inputs};
 
 use super::attach::{self, describe_state};
@@ -184,8 +185,9 @@ async fn release(client: &Client, job: &str) {
         Ok(_) => eprint_line(&format!("job {job} is cancelled")),
         // The job has already ended, or the login was revoked.
         Err(Error::Refused { .. }) => {}
-        Err(_) => eprint_line(&format!(
-            "warning: no coordinator responded, so job {job} may keep its resources until its time \
+        Err(_) => eprint_line(&warning!(
+            Service,
+            "no coordinator responded, so job {job} may keep its resources until its time \
              limit; run `muster cancel {job}`"
         )),
     }

@@ -10,6 +10,7 @@ use muster_cluster::partition::format_bytes;
 use muster_cluster::retirement::KeepReason;
 use muster_program::snapshot::name_some;
 use muster_proto::v1;
+use muster_runs::notice::warning;
 use muster_runs::stored_run::StoredRun;
 use serde_json::{Value, json};
 
@@ -136,7 +137,7 @@ fn measure_local_runs(runs: Vec<StoredRun>) -> v1::DiskUseReply {
     for run in runs {
         match LocalFiles::measure(run) {
             Ok(files) => reply.jobs.push(files.disk_use),
-            Err(failure) => eprint_line(&format!("warning: {}", failure.text)),
+            Err(failure) => eprint_line(&warning!(Service, "{}", failure.text)),
         }
     }
     reply.jobs.sort_by_key(|job| Reverse(total_bytes(&[job])));

@@ -15,6 +15,7 @@ use muster_cluster::state::JobFiles;
 use muster_job::checkpoint;
 use muster_proto::v1;
 use muster_runs::input_record::RecordStore;
+use muster_runs::notice::warning;
 use muster_runs::stored_run::StoredRun;
 
 use super::du;
@@ -88,7 +89,7 @@ impl Rm {
             })?;
         let mut remaining = StoredRun::list(self.lookup.state());
         remaining.retain(|run| !runs.contains(run));
-        let warn = |failure: &Failure| eprint_line(&format!("warning: {}", failure.text));
+        let warn = |failure: &Failure| eprint_line(&warning!(Service, "{}", failure.text));
         let readers = remaining
             .into_iter()
             .flat_map(|run| LocalFiles::measure(run).inspect_err(warn));
@@ -316,8 +317,9 @@ async fn finish(
     if let Err(error) = emptied
         && pending.any(|it| !buckets(&it).is_empty())
     {
-        eprint_line(&format!(
-            "warning: {error}\nfix this, and run the command again"
+        eprint_line(&warning!(
+            Service,
+            "{error}\nfix this, and run the command again"
         ));
         is_failed = true;
     }

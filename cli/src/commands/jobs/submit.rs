@@ -21,6 +21,7 @@ use muster_program::snapshot::FileKind;
 use muster_proto::{JobState, v1};
 use muster_runs::input_record::RecordStore;
 use muster_runs::job_record::JobRecord;
+use muster_runs::notice::warning;
 use muster_runs::request::JobRequest;
 use muster_runs::review::{Changes, Reviewer};
 use muster_runs::sources::Sources;
@@ -35,6 +36,7 @@ use crate::commands::train::run::submitted::CommandOptions;
 use crate::commands::train::sweep;
 use crate::connect::ClusterArguments;
 use crate::failure::{Failure, Outcome};
+use crate::jobfile::destination::Destination;
 use crate::jobfile::{JobArguments, SnapshotArguments, prepare, read_secrets};
 use crate::render::output::{eprint_line, escape_control_chars};
 
@@ -120,6 +122,10 @@ enum Attempt {
 impl Submit {
     pub(crate) async fn run(mut self) -> Outcome {
         self.job.lookup.cluster = self.cluster.clone().into();
+        self.job.destination = Some(Destination::new(
+            self.cluster.clone(),
+            ClusterArguments::client_for_persistent_cluster,
+        ));
         self.job.flags = [self.resources.overrides(), self.queue.overrides()].concat();
         self.apply_command()?;
         let mut requests = match &self.array {
@@ -361,8 +367,9 @@ fn explain_fresh_start(request: &JobRequest) {
 fn recommend_secrets(request: &JobRequest) {
     for name in request.job.spec.table().secret_variable_names() {
         let name = escape_control_chars(&name);
-        eprint_line(&format!(
-            "warning: {name} looks like a secret, but coordinators store program.variables \
+        eprint_line(&warning!(
+            Service,
+            "{name} looks like a secret, but coordinators store program.variables \
              unencrypted; on a secure cluster, pass it with --secret {name} instead"
         ));
     }

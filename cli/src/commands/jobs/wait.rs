@@ -5,6 +5,7 @@ use std::process::ExitCode;
 use clap::Args;
 use muster_client::{Client, Error, JobEnd};
 use muster_proto::{JobState, v1};
+use muster_runs::notice::warning;
 use muster_runs::review::warn_if_untrained;
 
 use super::names::{Names, Target, removed_failure};
@@ -95,8 +96,9 @@ pub(crate) async fn until_end(client: &Client, job: &str) -> Result<JobEnd, Erro
     let end = client.wait_for_job(job).await?;
     match client.wait_for_jobs(vec![job.to_owned()]).next().await {
         Ok(result) => print_warnings(&result.unwrap_or_default()),
-        Err(error) => eprint_line(&format!(
-            "warning: cannot tell whether the outputs and the log of {job} are complete: {error}"
+        Err(error) => eprint_line(&warning!(
+            Service,
+            "cannot tell whether the outputs and the log of {job} are complete: {error}"
         )),
     }
     Ok(end)
@@ -112,8 +114,9 @@ fn print_warnings(result: &v1::JobResult) {
 /// Warns that a job's log lacks the last output from these workers.
 pub(crate) fn warn_of_missing_output(job: &str, workers: &[String]) {
     for worker in workers {
-        eprint_line(&format!(
-            "warning: the log of job {job} may lack its last lines, because worker {worker} has not \
+        eprint_line(&warning!(
+            Service,
+            "the log of job {job} may lack its last lines, because worker {worker} has not \
              sent them; see logs/ in that worker's state directory"
         ));
     }

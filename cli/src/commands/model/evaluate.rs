@@ -19,6 +19,7 @@ use muster_inference::evaluate::{Evaluation, Samples, Share, evaluate};
 use muster_inference::{Model, Objective};
 use muster_local::signals::Signals;
 use muster_proto::JobState;
+use muster_runs::notice::warning;
 use muster_runs::state::state_folder;
 use muster_storage::local_copy::with_origins;
 
@@ -210,7 +211,7 @@ impl Evaluate {
         let evaluation = Evaluation::merge(partial_results, self.worst);
         let card = model.card();
         for warning in &evaluation.warnings {
-            eprint_line(&format!("warning: {warning}"));
+            eprint_line(&warning!(Service, "{warning}"));
         }
         if evaluation.num_samples == 0 {
             let expected = match model.objective() {
@@ -225,7 +226,7 @@ impl Evaluate {
         }
         let mut report = Report::new(model, samples, evaluation)?;
         for warning in report.warnings() {
-            eprint_line(&format!("warning: {}", escape_control_chars(&warning)));
+            eprint_line(&warning!(Service, "{}", escape_control_chars(&warning)));
         }
         self.analyses.run(&mut report, prepared)?;
         print_lines([if self.json {

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use muster_inference::predict::{OutputFormat, predict_outputs};
+use muster_runs::notice::warning;
 
 use super::{ModelArguments, ignore_broken_pipe};
 use crate::failure::Outcome;
@@ -59,7 +60,7 @@ impl Predict {
                 |notices| {
                     notices
                         .iter()
-                        .for_each(|notice| eprint_line(&format!("warning: {notice}")));
+                        .for_each(|notice| eprint_line(&warning!(Service, "{notice}")));
                     Ok(out.flush()?)
                 },
             ),

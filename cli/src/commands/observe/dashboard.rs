@@ -19,6 +19,7 @@ use rustix::process::{Resource, getrlimit};
 use crate::commands::access::exposure::Exposure;
 use crate::connect::ClusterArguments;
 use crate::failure::{Failure, Outcome};
+use crate::jobfile::destination::Destination;
 use crate::jobfile::{JobArguments, prepare_text};
 use crate::render::output::print_lines;
 use crate::startup::resolve_listen_address;
@@ -71,10 +72,11 @@ impl DashboardCommand {
         let address = listener.local_addr()?;
         let key = secret()?;
         print_lines([format!("http://{address}/#key={key}")]);
+        let cluster = self.cluster.clone();
         let parser_client = client.clone();
         let write_access = WriteAccess {
             key,
-            parse_job: Arc::new(move |text: &str| resolve_job(text, &parser_client)),
+            parse_job: Arc::new(move |text: &str| resolve_job(text, &cluster, &parser_client)),
         };
         let connection_filter = Arc::new(|stream: &_| {
             muster_coordinator::check_user(AllowedUsers::CurrentUser, stream)
@@ -90,9 +92,14 @@ impl DashboardCommand {
 
 /// Resolves a job file entered in the dashboard. Paths in the file are relative to this command's
 /// working directory. Runs on one of the runtime's blocking threads.
-fn resolve_job(text: &str, client: &muster_client::Client) -> Result<ParsedJob, String> {
+fn resolve_job(
+    text: &str,
+    cluster: &ClusterArguments,
+    client: &Client,
+) -> Result<ParsedJob, String> {
     let arguments = JobArguments {
         file: "job.toml".into(),
+        destination: Some(Destination::new(cluster.clone(), ClusterArguments::client)),
         ..JobArguments::default()
     };
     let request = prepare_text(text, &arguments, Path::new(""), |_| Ok(None));

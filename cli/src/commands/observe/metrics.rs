@@ -10,6 +10,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use muster_data::CsvQuoter;
+use muster_runs::notice::warning;
 
 use crate::failure::{Failure, Outcome};
 use crate::job_handle::JobLookup;
@@ -68,7 +69,7 @@ impl Metrics {
                 _ => {}
             }
             if let Some(warning) = quoter.warning() {
-                eprint_line(&format!("warning: {warning}"));
+                eprint_line(&warning!(Service, "{warning}"));
             }
         }
         Ok(ExitCode::SUCCESS)

@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use clap::Args;
 use muster_inference::evaluate::Samples;
 use muster_inference::{Error, Map, Model, ParameterChoice};
+use muster_runs::notice::warning;
 
 use crate::commands::observe::metrics::names;
 use crate::failure::{Failure, Outcome};
@@ -61,7 +62,7 @@ impl Plot {
             match self.draw_map() {
                 Ok(rendered) => return self.write(rendered),
                 Err(failure) => {
-                    eprint_line(&format!("warning: cannot draw a map: {}", failure.text));
+                    eprint_line(&warning!(Service, "cannot draw a map: {}", failure.text));
                 }
             }
         }
@@ -120,7 +121,7 @@ impl Plot {
             && let Err(reason) = count(source)
         {
             let reason = escape_control_chars(&reason);
-            eprint_line(&format!("warning: the map has no sample counts: {reason}"));
+            eprint_line(&warning!(Service, "the map has no sample counts: {reason}"));
         }
         let title = format!("{job} at step {}", card.step);
         Ok(match self.svg {

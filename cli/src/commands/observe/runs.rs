@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use clap::Args;
 use muster_inference::Score;
 use muster_proto::v1;
+use muster_runs::notice::warning;
 use muster_runs::past_runs;
 use muster_runs::settings::{Settings, fetch_settings, local_settings};
 use muster_runs::stored_run::StoredRun;
@@ -44,7 +45,7 @@ impl Runs {
             Ok(runs) => runs,
             Err(failure) if self.cluster.has_explicit_coordinator() => return Err(failure),
             Err(failure) => {
-                eprint_line(&format!("warning: {}", failure.text));
+                eprint_line(&warning!(Service, "{}", failure.text));
                 Vec::new()
             }
         };

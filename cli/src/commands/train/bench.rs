@@ -98,6 +98,9 @@ struct RunOptions {
     /// Shard the optimizer state across ranks
     #[arg(long)]
     shard_optimizer: bool,
+    /// Continue with a warning in place of this refusal
+    #[arg(long, value_name = "NAME")]
+    allow: Vec<String>,
 }
 
 impl Bench {
@@ -215,5 +218,6 @@ impl RunOptions {
                     .then(|| "--no-deterministic".to_owned()),
             )
             .chain(self.shard_optimizer.then(|| "--shard-optimizer".to_owned()))
+            .chain(self.allow.iter().map(|name| format!("--allow={name}")))
     }
 }

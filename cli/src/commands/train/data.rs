@@ -11,6 +11,7 @@ use muster_data::formats::csv::{self, ParserVersion};
 use muster_data::inspection::{self, Inspection};
 use muster_data::{DataError, DataHints, FORMATS, Format, Objective};
 use muster_models::{FAMILIES, InputKind};
+use muster_runs::notice::warning;
 use serde_json::json;
 
 use crate::failure::Outcome;
@@ -255,7 +256,7 @@ fn to_text(file: &Path, report: &Inspection, section: &str) -> String {
         }
         parts.push(table);
     }
-    parts.extend(warnings(report).map(|warning| format!("warning: {warning}")));
+    parts.extend(warnings(report).map(|warning| warning!(Unknowable, "{warning}")));
     if let Some((line, problem)) = &report.unusable_reason {
         let location = if *line == 0 {
             String::new()

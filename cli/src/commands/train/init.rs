@@ -15,6 +15,7 @@ use clap::builder::PossibleValuesParser;
 use muster_cluster::job::is_url;
 use muster_data::{MAX_TARGETS, MAX_WINDOW, Objective};
 use muster_models::FAMILIES;
+use muster_runs::notice::warning;
 
 use super::data::detect_format;
 use crate::failure::{Failure, Outcome};
@@ -129,7 +130,7 @@ impl Init {
         }
         let mut notices = request.job.notices;
         for warning in warnings {
-            let notice = format!("warning: {warning}");
+            let notice = warning!(Unknowable, "{warning}");
             if !notices.contains(&notice) {
                 notices.push(notice);
             }

@@ -12,6 +12,7 @@ use muster_data::BASELINES;
 use muster_inference::Score;
 use muster_proto::JobState;
 use muster_proto::event::{Event, EventKind};
+use muster_runs::notice::WarningKind;
 
 use super::{EventFormatter, format_metrics};
 use crate::render::reasons;
@@ -66,7 +67,8 @@ impl EventFormatter {
         if *state == JobState::Completed
             && let Some(problem) = self.learning_check.diagnose(&metrics)
         {
-            lines.push(format!("warning     {problem}"));
+            let label = WarningKind::Unknowable.label();
+            lines.push(format!("{label:<12}{problem}"));
         }
         lines
     }

@@ -153,8 +153,8 @@ const KEYS: [Key; 20] = [
         "5",
     ))
     .about(
-        "The version of the rules for reading the table. Use 5 in new jobs; default: 1, so that \
-         existing jobs keep their results.",
+        "The version of the rules for reading the table; default: 5, or the version that a resumed \
+         job started with.",
     ),
     Key::positive("scale", "1.0")
         .default_to_example()
@@ -174,8 +174,8 @@ fn table_options(hints: &DataHints) -> Options<'_> {
         objectives: &hints.objectives,
         regression_rule: match (hints.prefers_regression, hints.parser_version) {
             (true, _) => RegressionRule::Quantities,
-            (false, None) => RegressionRule::RareValues,
-            (false, Some(_)) => RegressionRule::Rejected,
+            (false, Some(_)) if !hints.has_default_version => RegressionRule::Rejected,
+            (false, _) => RegressionRule::RareValues,
         },
         targets: &hints.targets,
         window: hints.window,

@@ -85,8 +85,8 @@ const KEYS: [Key; 5] = [
         "5",
     ))
     .about(
-        "The version of the rules for reading the images. Use 5 in new jobs; default: 1, so that \
-         existing jobs keep their results.",
+        "The version of the rules for reading the images; default: 5, or the version that a \
+         resumed job started with.",
     ),
 ];
 

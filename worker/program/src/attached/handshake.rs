@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use muster_cluster::job::JobSpec;
-use muster_training::{Error, Progress, Step};
+use muster_training::{Error, Progress, Step, log_warning};
 
 use super::audit::Audit;
 use super::commands::ShardPlan;
@@ -106,12 +106,13 @@ impl ProgramTrainer {
             format!("at step {next_step}")
         };
         match self.process.last_signal {
-            Some(signal) => tracing::warn!(
+            Some(signal) => log_warning!(
+                Speed,
                 target: crate::failure::RESTART_LOG_TARGET,
                 "the program {}; restarting it {place}",
                 crate::failure::describe_kill(signal)
             ),
-            None => tracing::warn!("restarting the program {place}"),
+            None => log_warning!(Speed, "restarting the program {place}"),
         }
         let hello = self.process.relaunch(self.is_rank_zero)?;
         if hello.tensors != self.hello.tensors {

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use muster_cluster::job::JobSpec;
 use muster_training::resident::{AllGather, GroupOperation, GroupOutcome, Holdings, ResidentState};
-use muster_training::{Error, SharedValues};
+use muster_training::{Error, SharedValues, log_warning};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::abort::AbortPipe;
@@ -64,7 +64,10 @@ impl Resident {
                 let message = format!("the optimizer state cannot be sharded: {problem}");
                 return Err(Error::Incompatible(message));
             }
-            tracing::warn!("gradients and state are copied to the host in every step: {problem}");
+            log_warning!(
+                Speed,
+                "gradients and state are copied to the host in every step: {problem}"
+            );
             return Ok(None);
         }
         let is_large = hello.layout().len() > PIECE_LEN;
@@ -198,7 +201,7 @@ impl ProgramTrainer {
             CallError::Killed | CallError::Left(_) => lost_state(),
         })?;
         if response.status.is_stuck {
-            tracing::warn!("an NCCL call did not end when it was aborted");
+            log_warning!(Service, "an NCCL call did not end when it was aborted");
             self.position = Position::Exited;
             self.resident_mut().on_exit(true);
             self.process.kill()?;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use muster_cluster::job::spec::MAX_SHARDS;
 use muster_cluster::job::{JobSpec, ProgramSettings};
-use muster_training::Error;
+use muster_training::{Error, log_warning};
 
 use super::process::Process;
 use super::wire::Hello;
@@ -98,7 +98,8 @@ impl StartedProgram {
         }
         self.process.launch.use_settings_of(spec);
         if own.seed != recorded.seed {
-            tracing::warn!(
+            log_warning!(
+                Speed,
                 "this rank's script has the seed {}; starting it again to train with the first \
                  rank's seed, {}",
                 own.seed,

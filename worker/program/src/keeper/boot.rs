@@ -6,6 +6,7 @@ use std::{fs, io};
 
 use muster_embedded::BOOT;
 use muster_storage::{TemporaryFolder, deletion};
+use muster_training::log_warning;
 use rustix::process::Pid;
 
 use super::exit::{ExitReason, UNKNOWN_SIGNAL};
@@ -74,7 +75,8 @@ impl Boot {
                     "cannot write to the temporary directory: {error}; free some space, or set TMPDIR"
                 ));
             }
-            Err(error) => tracing::warn!(
+            Err(error) => log_warning!(
+                Service,
                 "cannot write to the temporary directory ({error}), so prompts do not work, and a \
                  wrapper's exit code is trusted"
             ),

@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
+use muster_training::log_warning;
 use rustix::process::{Pid, Signal, getpid, set_child_subreaper};
 
 use super::processes::{group_handles, kill_children_except};
@@ -139,7 +140,9 @@ impl Program {
         };
         match published.publish() {
             Ok(file) => drop(self.published.replace(file)),
-            Err(error) => tracing::warn!(%error, "cannot publish the environment for muster exec"),
+            Err(error) => {
+                log_warning!(Service, %error, "cannot publish the environment for muster exec")
+            }
         }
         self.run_setup(published.launch)
     }

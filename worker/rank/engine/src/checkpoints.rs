@@ -10,7 +10,7 @@ use muster_cluster::segments::NUM_SEGMENTS;
 use muster_cluster::{Step, error_chain};
 use muster_proto::v1;
 use muster_trainer::checkpoint::{self, CheckpointError, File, FileKind};
-use muster_trainer::{DeviceError, Error, Program, Snapshot};
+use muster_trainer::{DeviceError, Error, Program, Snapshot, log_warning};
 use v1::rank_report::Report;
 
 use crate::control::Control;
@@ -202,7 +202,12 @@ impl CheckpointWrite {
             drop(self);
         } else if let Err(error) = self.write_once(process).await {
             let reason = error_chain(&error);
-            tracing::warn!(step, reason, "skipped a checkpoint that cannot be written");
+            log_warning!(
+                Service,
+                step,
+                reason,
+                "skipped a checkpoint that cannot be written"
+            );
             if purpose != Purpose::Rescue {
                 report_unwritten(process, step, reason, &error);
             }
@@ -244,7 +249,12 @@ impl CheckpointWrite {
             let cause =
                 std::error::Error::source(&error).map_or(reason.clone(), ToString::to_string);
             if reported_cause.as_ref() != Some(&cause) && !is_abandoned() {
-                tracing::warn!(step, reason, "cannot write the final checkpoint yet");
+                log_warning!(
+                    Service,
+                    step,
+                    reason,
+                    "cannot write the final checkpoint yet"
+                );
                 let retry_period = if !may_abandon {
                     "until there is space".to_owned()
                 } else if failure.was_stopped {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use muster_trainer::checkpoint::FileKind;
-use muster_trainer::{Program, Snapshot};
+use muster_trainer::{Program, Snapshot, log_warning};
 
 use crate::control::Control;
 use crate::error::{RankError, fatal, not_partitionable, rank_error};
@@ -21,7 +21,7 @@ pub(crate) fn start_write<P: Process>(process: &P, contents: Result<Option<Conte
     };
     match contents.transpose().map(|it| it.and_then(start)) {
         Some(Ok(())) => return,
-        Some(Err(error)) => tracing::warn!(?error, "cannot save this rank's state"),
+        Some(Err(error)) => log_warning!(Service, ?error, "cannot save this rank's state"),
         None => {}
     }
     process.update(Control::finish_writing);

@@ -4,6 +4,7 @@
 use muster_cluster::ids::{ShardId, Step};
 use muster_proto::{convert, v1};
 use muster_trainer::Training;
+use muster_trainer::log_warning;
 use v1::rank_report::Report;
 
 use crate::process::Process;
@@ -26,7 +27,8 @@ pub(crate) fn report<P: Process>(process: &P, trainer: &dyn Training, suspect: &
     });
     let shards: Vec<v1::ShardSamples> = shards.collect();
     for v1::ShardSamples { shard, rows } in &shards {
-        tracing::warn!(
+        log_warning!(
+            Unknowable,
             step,
             shard,
             ?rows,

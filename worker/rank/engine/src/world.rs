@@ -25,6 +25,7 @@ mod update;
 
 use muster_collective::Error;
 use muster_proto::v1;
+use muster_trainer::log_warning;
 use muster_trainer::resident::Holdings;
 
 use crate::control::{ActivityKind, Control, Received, RendezvousEvent};
@@ -191,7 +192,8 @@ impl<P: Process> TrainingLoop<P> {
                     self.checkpoint(links, world, is_last).await?;
                 }
                 NextAction::SkipCheckpoint => {
-                    tracing::warn!(
+                    log_warning!(
+                        Service,
                         step = self.trainer.step().0,
                         "skipped a checkpoint: too many are waiting for the coordinator to \
                          commit them"

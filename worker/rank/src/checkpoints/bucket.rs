@@ -13,6 +13,7 @@ use muster_rank_engine::RankError;
 use muster_trainer::checkpoint::{
     self, Bytes, CheckpointError, File, FileKind, FileRef, StreamedFile,
 };
+use muster_trainer::log_warning;
 
 use super::CheckpointStore;
 use super::folder::{Folder, read_error};
@@ -84,7 +85,7 @@ impl CheckpointStore for Bucket {
         {
             return Err(error_chain(&error));
         }
-        tracing::warn!("{}", error_chain(&error));
+        log_warning!(Service, "{}", error_chain(&error));
         Ok(())
     }
 

@@ -14,6 +14,7 @@ use muster_cluster::error_chain;
 use muster_cluster::ids::Step;
 use muster_program::snapshot::name_some;
 use muster_proto::v1;
+use muster_trainer::log_warning;
 use v1::rank_directive::Directive;
 use v1::rank_report::Report;
 use v1::to_rank::Message;
@@ -99,7 +100,8 @@ impl Cleaner {
         let described = commit.metadata.as_ref().map(|it| self.store.describe(it));
         described.unwrap_or(Ok(())).map_err(|error| {
             let error = error_chain(&error);
-            tracing::warn!(
+            log_warning!(
+                Service,
                 step = commit.step,
                 error,
                 "cannot write the description of a committed checkpoint next to its files"
@@ -114,7 +116,11 @@ impl Cleaner {
                 Ok(unknown) => self.report_unknown(unknown),
                 Err(error) => {
                     let error = error_chain(&error);
-                    return tracing::warn!(error, "old checkpoint files could not be removed");
+                    return log_warning!(
+                        Service,
+                        error,
+                        "old checkpoint files could not be removed"
+                    );
                 }
             }
         }
@@ -123,7 +129,8 @@ impl Cleaner {
 
     fn report_unknown(&mut self, unknown: Vec<String>) {
         if unknown.iter().any(|name| !self.reported.contains(name)) {
-            tracing::warn!(
+            log_warning!(
+                Service,
                 "keeping files in the checkpoint folder that no commit has retired: {}",
                 name_some(&unknown).escape_debug()
             );

@@ -10,6 +10,7 @@ use muster_proto::v1::{self, FolderSharing};
 use muster_rank_engine::RankError;
 use muster_storage::cache::Cache;
 use muster_trainer::checkpoint::{self, Bytes, CheckpointError, File, FileKind, FileRef};
+use muster_trainer::log_warning;
 use v1::store_request::Operation;
 
 use super::folder::Folder;
@@ -108,7 +109,7 @@ impl CheckpointStore for FileStores {
         let path = &self.folder.path;
         let folder = &assignment.checkpoint_folder;
         let id = marker::read_or_create(path, assignment.history);
-        let id = id.inspect_err(|error| tracing::warn!("cannot write to {folder}: {error}"));
+        let id = id.inspect_err(|error| log_warning!(Service, "cannot write to {folder}: {error}"));
         self.probe.get_or_init(|| v1::FolderProbe {
             job: assignment.job.clone(),
             id: id.unwrap_or_default(),
@@ -142,7 +143,7 @@ impl CheckpointStore for FileStores {
             Ok(()) => Ok(file),
             // The job's only machine can still resume from its folder.
             Err(error) if sharing == FolderSharing::OneMachine => {
-                tracing::warn!("{} is on this machine only: {error}", file.name);
+                log_warning!(Service, "{} is on this machine only: {error}", file.name);
                 Ok(file)
             }
             Err(source) => Err(CheckpointError::Io {

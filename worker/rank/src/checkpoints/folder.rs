@@ -9,6 +9,7 @@ use muster_cluster::state::Provenance;
 use muster_proto::{convert, v1};
 use muster_rank_engine::RankError;
 use muster_trainer::checkpoint::{self, Bytes, CheckpointError, File, FileKind, FileRef};
+use muster_trainer::log_warning;
 
 use super::{CheckpointStore, private_folder};
 
@@ -103,7 +104,8 @@ impl CheckpointStore for Folder {
             }
             if let Err(error) = checkpoint::remove_replaced(&manifest.clone().into()) {
                 let error = error_chain(&error);
-                tracing::warn!(
+                log_warning!(
+                    Service,
                     error,
                     "cannot remove a checkpoint from before the fresh start"
                 );

@@ -19,6 +19,7 @@ use muster_rank_engine::control::Rescue;
 use muster_rank_engine::{Control, RankError};
 use muster_storage::PROBE_PREFIX;
 use muster_trainer::checkpoint::{self, CheckpointError, Description, Receipt, Receipts};
+use muster_trainer::log_warning;
 
 use crate::shared::Shared;
 
@@ -95,7 +96,11 @@ impl Rescuer {
                 backoff = POLL_INTERVAL;
             } else if Instant::now() >= next_attempt && !shared.update(|it| it.is_rescued()) {
                 let outcome = self.attempt().unwrap_or_else(|error| {
-                    tracing::warn!(error = error_chain(&error), "cannot save this rank's state");
+                    log_warning!(
+                        Service,
+                        error = error_chain(&error),
+                        "cannot save this rank's state"
+                    );
                     Rescue::Incomplete
                 });
                 shared.update(|control| control.set_rescue(outcome));

@@ -8,6 +8,7 @@ use muster_cluster::copies;
 use muster_program::snapshot::{FileKind, Index, hash_file};
 use muster_proto::v1;
 use muster_storage::{archive, deletion, durable};
+use muster_trainer::log_warning;
 
 use super::outputs::{OutputsSummary, directory_id};
 use super::stored_outputs::verify_outputs;
@@ -34,7 +35,8 @@ impl Destination<'_> {
             return Ok(());
         }
         for problem in &earlier.problems {
-            tracing::warn!(
+            log_warning!(
+                Unknowable,
                 "the script may start over, because it lacks files of its last run: {problem}"
             );
         }
@@ -48,7 +50,8 @@ impl Destination<'_> {
                 .as_ref()
                 .filter(|it| !copies::is_lost(&it.holders))
             else {
-                tracing::warn!(
+                log_warning!(
+                    Unknowable,
                     "the script may start over, because the files that it wrote on {worker} are lost"
                 );
                 continue;
@@ -126,7 +129,8 @@ fn keep_copy(source: &Path, path: &Path, name: &str) -> io::Result<()> {
     let mut backup = path.as_os_str().to_owned();
     backup.push(&suffix);
     fs::rename(source, backup)?;
-    tracing::warn!(
+    log_warning!(
+        Unknowable,
         "{name} has two versions; the one that the script does not get is kept as {name}{suffix}"
     );
     Ok(())

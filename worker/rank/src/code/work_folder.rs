@@ -15,6 +15,7 @@ use muster_cluster::ids::{Generation, History, JobName};
 use muster_program::node::Node;
 use muster_program::snapshot::{FileKind, Index, hash_file};
 use muster_storage::{archive, deletion, durable};
+use muster_trainer::log_warning;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -219,7 +220,8 @@ impl WorkFolder {
             return durable::create_folder(&earlier, 0o777);
         }
         durable::rename(&files, &earlier)?;
-        tracing::warn!(
+        log_warning!(
+            Accepted,
             "starting over in a new working directory; the earlier files are kept in {}",
             earlier.display()
         );
@@ -318,7 +320,8 @@ fn keep_if_written(files: &Path, name: &str, known: &[Option<&String>]) -> io::R
     };
     let backup = format!("{name}.replaced-{}", &found[..8]);
     fs::rename(&path, files.join(&backup)).map_err(|error| with_path(name.as_ref(), &error))?;
-    tracing::warn!(
+    log_warning!(
+        Unknowable,
         "the new snapshot replaces {name}, which the job has written; the job's version is kept \
          as {backup}"
     );
@@ -366,7 +369,9 @@ fn remove_with_empty_parents<'a>(
         .chain(parents.iter().copied());
     for top in all.filter(|it| it.parent() == Some(root)) {
         match deletion::delete(top, is_kept) {
-            Err(error) if error.kind() == ErrorKind::ResourceBusy => tracing::warn!("{error}"),
+            Err(error) if error.kind() == ErrorKind::ResourceBusy => {
+                log_warning!(Service, "{error}");
+            }
             deleted => drop(deleted?),
         }
     }

@@ -28,7 +28,7 @@ use muster_proto::v1;
 use muster_rank_engine::audit::{self, Hash};
 use muster_rank_engine::{RankError, fatal};
 use muster_trainer::recipe::Recipe;
-use muster_trainer::{ShardMetadata, Trainer, Vector};
+use muster_trainer::{ShardMetadata, Trainer, Vector, log_warning};
 
 use crate::prepare::{Build, new_trainer};
 use folder::Folder;
@@ -78,7 +78,7 @@ pub(super) fn select(
                 || "this user has no cache directory".to_owned(),
                 |error| error.to_string(),
             );
-            tracing::warn!(reason, "cannot use the kernel cache");
+            log_warning!(Speed, reason, "cannot use the kernel cache");
             folder::open_temporary();
             let hash = warm_up()?;
             return Ok(KernelSelection { hash, folder: None });
@@ -93,7 +93,7 @@ pub(super) fn select(
             let hash = warm_up()?;
             if hash != expected {
                 let path = path.display();
-                tracing::warn!(%path, "a gradient differs from the one computed when its kernels were selected");
+                log_warning!(Rounding, %path, "a gradient differs from the one computed when its kernels were selected");
             }
             hash
         }
@@ -102,7 +102,7 @@ pub(super) fn select(
             let hash = warm_up()?;
             if let Err(error) = folder.save(&job, hash) {
                 let path = path.display();
-                tracing::warn!(%error, %path, "cannot save the kernel cache");
+                log_warning!(Speed, %error, %path, "cannot save the kernel cache");
             }
             hash
         }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use muster_collective::device::{DeviceGroup, DeviceTransport};
 use muster_collective::tcp::Token;
 use muster_collective::{Error, Group};
+use muster_trainer::log_warning;
 use muster_trainer::recipe::Reduction;
 
 /// An upper limit on the time that devices may take to connect, regardless of the operation
@@ -108,7 +109,7 @@ impl Links {
             Err(error) => {
                 if let Error::Device { detail } = &error {
                     // scripts/gpu-check.sh searches the logs for "vectors go".
-                    tracing::warn!(%error, "device links failed; vectors go through the host");
+                    log_warning!(Speed, %error, "device links failed; vectors go through the host");
                     // Do not retry in later worlds: each attempt would fail after the same delay.
                     on_failure(detail);
                 }

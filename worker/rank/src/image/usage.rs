@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use muster_cluster::state::{JobFiles, folder_name};
 use muster_proto::v1;
 use muster_storage::cache::{Cache, Entry, ListedEntry};
+use muster_trainer::log_warning;
 
 use super::pull::CACHE_KIND;
 
@@ -22,7 +23,10 @@ pub(super) fn record(image: &Entry, assignment: &v1::Assignment) {
     let written =
         fs::create_dir_all(&jobs).and_then(|()| fs::write(jobs.join(&assignment.job), folder));
     if let Err(error) = written {
-        tracing::warn!("cannot record the job's image for muster du: {error}");
+        log_warning!(
+            Service,
+            "cannot record the job's image for muster du: {error}"
+        );
     }
 }
 

@@ -10,6 +10,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 use muster_storage::cache::Cache;
+use muster_trainer::log_warning;
 
 const FILE_NAME: &str = "completed-scripts";
 
@@ -18,7 +19,8 @@ type TraceId = [u8; 16];
 /// Warns if the script of this submission has already completed here.
 pub(super) fn warn_if_completed(trace: &[u8]) {
     if Cache::for_user().is_ok_and(|cache| contains(cache.folder(), trace)) {
-        tracing::warn!(
+        log_warning!(
+            Unknowable,
             "this job's script has already completed on this machine, and runs again: the \
              coordinators have lost their record of that, or another rank had not completed"
         );

@@ -10,6 +10,7 @@ use muster_collective::Group;
 use muster_program::hang::{Alarm, HangPolicy, Observer, RankStatus, diagnose};
 use muster_proto::v1;
 use muster_rank_engine::machine::Cause;
+use muster_trainer::log_warning;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use v1::rank_report::Report;
@@ -123,7 +124,8 @@ impl Watchdog {
         }
         let is_due = self.check_at.take_if(|time| *time <= Instant::now());
         if is_due.is_some() && !self.statuses.iter().any(RankStatus::is_observed) {
-            tracing::warn!(
+            log_warning!(
+                Service,
                 "the hang timeout has no effect so far: the script has not called \
                  init_process_group, or its command replaces or ignores PYTHONPATH"
             );

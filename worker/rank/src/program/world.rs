@@ -23,6 +23,7 @@ use muster_rank_engine::control::ProgramEvent;
 use muster_rank_engine::machine::{Cause, RankPlan, WorldStart};
 use muster_rank_engine::process;
 use muster_rank_engine::{RankError, fatal};
+use muster_trainer::log_warning;
 use v1::rank_report::Report;
 
 use super::peers::PeerInfo;
@@ -143,7 +144,10 @@ impl ProgramRunner<'_> {
         let observer =
             folder.map(|it| Observer::install(it.path(), launch, assignment.num_ranks()));
         if observer.is_none() {
-            tracing::warn!("cannot watch for hangs: the temporary directory is not writable");
+            log_warning!(
+                Service,
+                "cannot watch for hangs: the temporary directory is not writable"
+            );
         }
         Some(Watchdog::new(self.shared, assignment, policy, observer))
     }

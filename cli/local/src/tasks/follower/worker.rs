@@ -9,7 +9,7 @@ use muster_program::input_record;
 use muster_program::node::Node;
 use muster_rank::CHECKPOINT_SERVER_ENV_VAR;
 use muster_runs::failure::Failure;
-use muster_runs::notice;
+use muster_runs::notice::{self, WarningKind};
 use muster_worker::FIRST_NODE_ENV_VAR;
 
 use crate::coordinator_group::worker_spec;
@@ -183,7 +183,7 @@ impl WorkerOptions<'_> {
                     "{difference}; {SAME_ARGUMENTS_HINT}"
                 )));
             }
-            notice::warn(&difference);
+            notice::warn(WarningKind::Unknowable, &difference);
         }
         Ok(Some(Node {
             index: Some(self.place.number),

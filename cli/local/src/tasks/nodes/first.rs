@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use muster_runs::failure::{Failure, INTERRUPTED, Outcome};
-use muster_runs::notice;
+use muster_runs::notice::{self, WarningKind};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -284,7 +284,10 @@ impl FirstNode {
                 }
             }
             Reply::Refused(reason) => {
-                notice::warn(&format!("refused a node on {machine}: {reason}"));
+                notice::warn(
+                    WarningKind::Service,
+                    &format!("refused a node on {machine}: {reason}"),
+                );
             }
             Reply::Occupied(_) => {}
         }

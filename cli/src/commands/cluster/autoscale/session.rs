@@ -8,6 +8,7 @@ use muster_autoscale::{Action, Autoscaler, Decision, Machine, Observation, Plan,
 use muster_cluster::job::arguments::mask_text;
 use muster_cluster::text::format_count;
 use muster_proto::v1;
+use muster_runs::notice::warning;
 
 use super::observe::{Cluster, DRAIN_REASON};
 use super::pools_file::{PoolsFile, ProviderSettings};
@@ -169,7 +170,7 @@ impl Session {
 
     fn notes(&self, plan: &Plan) -> Vec<String> {
         let kept = self.kept_machines(plan);
-        let kept = kept.map(|(name, reason)| format!("warning: keeping {name}: {reason}"));
+        let kept = kept.map(|(name, reason)| warning!(Service, "keeping {name}: {reason}"));
         plan.notes.iter().cloned().chain(kept).collect()
     }
 
@@ -312,7 +313,7 @@ impl Journal {
     }
 
     fn warn(&mut self, message: &str) {
-        self.print(format!("warning: {message}"));
+        self.print(warning!(Service, "{message}"));
     }
 
     fn end_pass(&mut self) {

@@ -6,6 +6,7 @@ use std::path::Path;
 use muster_cluster::job::queue::MAX_ARRAY_SIZE;
 use muster_cluster::job::{Override, variables};
 use muster_program::jobs::quoted;
+use muster_runs::notice::warning;
 use muster_runs::request::JobRequest;
 
 use super::queue_flags::toml_list;
@@ -82,6 +83,7 @@ impl Array {
                 *setting = setting.replace(PLACEHOLDER, &index.to_string());
             }
             arguments.flags.extend(self.overrides(&name));
+            arguments.array_index = Some(index);
             let request = jobfile::prepare_text(&text, &arguments, Path::new(""), |_| Ok(None))?;
             let notices = request.job.notices.iter();
             for notice in notices.filter(|notice| printed.insert((*notice).clone())) {
@@ -89,12 +91,14 @@ impl Array {
             }
             Ok(request)
         };
-        let shared = indexed.is_empty().then(|| prepare(0)).transpose()?;
+        let first = self.indices.first().filter(|_| indexed.is_empty());
+        let shared = first.map(|index| prepare(*index)).transpose()?;
         if self.indices.len() > 1 && shared.as_ref().is_some_and(|first| !first.job.is_program()) {
-            eprint_line(
-                "warning: all jobs of the array have the same settings; vary one with an option \
-                 such as --set 'train.seed={index}'",
-            );
+            eprint_line(&warning!(
+                Unknowable,
+                "all jobs of the array have the same settings; vary one with an option \
+                 such as --set 'train.seed={{index}}'"
+            ));
         }
         let jobs = self.indices.iter().map(|index| {
             let mut request = shared.clone().map_or_else(|| prepare(*index), Ok)?;

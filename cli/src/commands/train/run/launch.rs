@@ -16,6 +16,7 @@ use muster_program::launch::DEFAULT_SHARDS_ENV_VAR;
 use muster_program::launch::request::{ProgramRequest, RequestedKind};
 use muster_program::node::Node;
 use muster_runs::lock::is_in_use;
+use muster_runs::notice::warning;
 use muster_runs::project::claim::{Claim, DefaultName};
 
 use super::devices::{DeviceChoice, GpuDemand, GpuSelection, find_gpus};
@@ -191,10 +192,11 @@ impl<'a> Launch<'a> {
         let threads = self.node.threads.unwrap_or(1);
         let has_managed_state = kind != RequestedKind::Script;
         if options.program.encrypt && !has_managed_state {
-            eprint_line(
-                "warning: unless the program trains with muster.Run, its connections (NCCL, \
-                 gloo, TCPStore) stay unencrypted despite --encrypt",
-            );
+            eprint_line(&warning!(
+                Service,
+                "unless the program trains with muster.Run, its connections (NCCL, gloo, TCPStore) \
+                 stay unencrypted despite --encrypt"
+            ));
         }
         let (mut task_gpus, warning) = self.assign_gpus(ranks, has_managed_state, rendezvous);
         let gpus = task_gpus.get(&0).cloned().unwrap_or_default();

@@ -79,12 +79,12 @@ pub(super) enum RegressionRule {
     Quantities,
 }
 
-/// The version of the heuristics that detect a table's parse settings. A job inspects its file
-/// again whenever it resumes, so a released version must keep producing the same settings for every
+/// The version of the heuristics that detect a table's parse settings. A job may inspect its file
+/// again when it resumes, so a released version must keep producing the same settings for every
 /// file that it accepts. A fix that changes the settings or rejects more files needs a new version.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub enum ParserVersion {
-    /// The behaviour of Muster releases 1 and 2, for jobs that do not set `data.parser_version`.
+    /// The version of stored jobs and models that have no `data.parser_version`.
     #[default]
     V1 = 1,
     /// Preserves the spelling of names and the precision of large numbers, detects more headers,
@@ -105,8 +105,8 @@ impl ParserVersion {
     /// The version for new jobs.
     pub const LATEST: Self = Self::V5;
 
-    /// The version for jobs that need more than version 1 but do not set one. It never changes, so
-    /// that those jobs keep their results.
+    /// The version of stored jobs that need more than version 1 but do not set one. It never
+    /// changes, so that those jobs keep their results.
     pub const INFERRED: Self = Self::V2;
 }
 

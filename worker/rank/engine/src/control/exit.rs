@@ -2,6 +2,7 @@
 
 use muster_cluster::device::GPU_FAULT_EXIT_CODE;
 use muster_proto::v1;
+use muster_trainer::log_warning;
 use v1::rank_report::Report;
 
 use super::Control;
@@ -69,7 +70,7 @@ impl<L> Control<L> {
                 })
             }
             Err(RankError::DiskFull(reason)) => {
-                tracing::warn!(reason, "this machine has no room for the job");
+                log_warning!(Speed, reason, "this machine has no room for the job");
                 Report::HostUnusable(v1::HostUnusable {
                     reason,
                     is_disk_full: true,
@@ -80,7 +81,7 @@ impl<L> Control<L> {
                 step,
                 reason,
             }) => {
-                tracing::warn!(step, reason, "the checkpoint is damaged");
+                log_warning!(Service, step, reason, "the checkpoint is damaged");
                 Report::CheckpointDamaged(v1::CheckpointDamaged {
                     history,
                     step,

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use muster_proto::v1;
+use muster_trainer::log_warning;
 
 use super::{Control, Rescue};
 
@@ -62,7 +63,8 @@ impl<L> Control<L> {
         }
         let is_expired = now >= grace.last_progress + GRACE_PERIOD && !grace.is_saving;
         if is_expired {
-            tracing::warn!(
+            log_warning!(
+                Service,
                 "cannot write a checkpoint of this rank's state; steps after the last \
                  checkpoint may be lost"
             );

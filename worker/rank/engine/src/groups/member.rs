@@ -5,6 +5,7 @@ use std::time::Duration;
 use muster_trainer::group::{
     Buffer, Command, Contact, Event, Exit, ExitKind, GroupProgram, ProgramStatus,
 };
+use muster_trainer::log_warning;
 
 use super::copies::Copies;
 use super::status::{CopyInfo, CopyKind, CopySet, LaunchId, Membership, ProgramState};
@@ -249,7 +250,8 @@ impl Member {
     fn on_death(&mut self, mut exit: Exit) {
         self.num_deaths += 1;
         if exit.kind == ExitKind::Failed && self.is_repeating_update && !self.needs_inner_loop {
-            tracing::warn!(
+            log_warning!(
+                Speed,
                 "the update failed when it was repeated without its inner loop, so the whole step \
                  is computed again; after the inner loop, use run.means instead of its variables"
             );

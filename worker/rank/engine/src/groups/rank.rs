@@ -8,6 +8,7 @@ use muster_cluster::job::{GroupSpec, JobSpec};
 use muster_proto::v1;
 use muster_trainer::checkpoint::FileKind;
 use muster_trainer::group::GroupProgram;
+use muster_trainer::log_warning;
 
 use super::action::Action;
 use super::member::Member;
@@ -211,7 +212,8 @@ impl<P: Process> GroupRank<P> {
             let is_writing = control.is_writing();
             let machine = control.machine();
             if machine.next() == NextAction::SkipCheckpoint {
-                tracing::warn!(
+                log_warning!(
+                    Service,
                     step = self.step,
                     "skipped a checkpoint: too many are waiting for the coordinator to commit them"
                 );

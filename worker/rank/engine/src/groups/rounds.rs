@@ -5,6 +5,7 @@ use std::time::Duration;
 use muster_collective::DirectPeers;
 use muster_proto::{convert, v1};
 use muster_trainer::group::ExitKind;
+use muster_trainer::log_warning;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use v1::rank_report::Report;
@@ -199,7 +200,11 @@ impl<P: Process> GroupRank<P> {
         };
         if !survey.has_state_without(is_affected) {
             if world.rank == 0 {
-                tracing::warn!("{}; waiting, because the job needs its state", cause.reason);
+                log_warning!(
+                    Speed,
+                    "{}; waiting, because the job needs its state",
+                    cause.reason
+                );
             }
             return Ok(());
         }
@@ -324,7 +329,7 @@ impl<P: Process> GroupRank<P> {
         };
         let warning = self.missing_replicas.on_step(replicas, self.process.now());
         if let Some(warning) = warning.filter(|_| world.rank == 0) {
-            tracing::warn!("{warning}");
+            log_warning!(Speed, "{warning}");
         }
     }
 
@@ -341,7 +346,8 @@ impl<P: Process> GroupRank<P> {
             return;
         }
         if report.groups.is_empty() && !report.excluded.is_empty() {
-            tracing::warn!(
+            log_warning!(
+                Accepted,
                 "waiting for suitable devices, because these sum in another order than the job; \
                  restore the original topology, group size and mesh, or resume without \
                  --strict-reduction-order"

@@ -6,7 +6,7 @@ use muster_cluster::ids::{RankId, ShardId};
 use muster_cluster::segments::NUM_SEGMENTS;
 use muster_proto::v1;
 use muster_trainer::checkpoint::FileKind;
-use muster_trainer::{Program, ShardMetadata};
+use muster_trainer::{Program, ShardMetadata, log_warning};
 use v1::step_record::Record;
 
 use super::assignment::WorldPlan;
@@ -89,7 +89,8 @@ impl<P: Process> TrainingLoop<P> {
         self.begin(ActivityKind::Reducing);
         let gathered = self.all_gather_words(links, &[free_bytes]).await?;
         if free_bytes < needed_bytes {
-            tracing::warn!(
+            log_warning!(
+                Speed,
                 free_bytes,
                 needed_bytes,
                 "too little memory is free to copy the state, so training waits for the checkpoint"

@@ -9,6 +9,7 @@ use std::time::Duration;
 use muster_cluster::ids::ShardId;
 use muster_cluster::tree::IndexRange;
 use muster_collective::Error;
+use muster_trainer::log_warning;
 use muster_trainer::resident::{GroupOperation, GroupOutcome, Holdings, ResidentState};
 
 use super::assignment::WorldPlan;
@@ -294,7 +295,8 @@ impl<P: Process> TrainingLoop<P> {
         let Some(program) = self.as_resident() else {
             return Ok(());
         };
-        tracing::warn!(
+        log_warning!(
+            Speed,
             "{problem}, so gradients and state are copied to the host in every step, which is \
              slower; check the network between the ranks and NCCL_SOCKET_IFNAME"
         );

@@ -4,6 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_trainer::log_warning;
+
 use super::assignment::WorldPlan;
 use super::mode::StepMode;
 use super::timings::StepTimes;
@@ -112,7 +114,7 @@ impl<P: Process> TrainingLoop<P> {
         };
         let warning = self.missing_replicas.on_step(replicas, self.process.now());
         if let Some(warning) = warning.filter(|_| world.plan.rank == 0) {
-            tracing::warn!("{warning}");
+            log_warning!(Speed, "{warning}");
         }
     }
 

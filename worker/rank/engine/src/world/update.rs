@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use muster_trainer::log_warning;
+
 use super::assignment::WorldPlan;
 use super::mode::StepMode;
 use super::program_messages;
@@ -170,7 +172,11 @@ impl<P: Process> TrainingLoop<P> {
             .process
             .feed(|feed| feed.push_step(last_step.step, last_step));
         if !slow_followers.is_empty() {
-            tracing::warn!(step = last_step.step, "dropped a follower that is too slow");
+            log_warning!(
+                Speed,
+                step = last_step.step,
+                "dropped a follower that is too slow"
+            );
         }
     }
 }

@@ -10,6 +10,7 @@ use std::time::{Duration, SystemTime};
 
 use muster_rank_engine::audit::Hash;
 use muster_trainer::device::store;
+use muster_trainer::log_warning;
 
 /// The maximum time to wait for another rank's tuning before this rank tunes for itself.
 const LOCK_TIMEOUT: Duration = Duration::from_mins(30);
@@ -167,7 +168,7 @@ pub(super) fn remove_unused(current: &Path, now: SystemTime) {
             match removed {
                 Ok(()) => tracing::info!(%path, "removed an unused kernel cache"),
                 Err(error) => {
-                    tracing::warn!(%path, %error, "cannot remove an unused kernel cache");
+                    log_warning!(Service, %path, %error, "cannot remove an unused kernel cache");
                 }
             }
         }

@@ -16,6 +16,7 @@ use muster_program::launch::request::RequestedKind;
 use muster_program::node::LOCAL_RANK_MACRO;
 use muster_runs::last_command;
 use muster_runs::lock::{is_in_use, lock};
+use muster_runs::notice::warning;
 use muster_runs::past_runs::{saved_settings, saved_shards};
 
 use super::super::devices::{GpuDemand, find_gpus};
@@ -107,10 +108,11 @@ impl Launch<'_> {
         rendezvous: Option<&Rendezvous>,
     ) -> Result<Attempt, Failure> {
         if self.options.checkpoint_every.is_some() {
-            eprint_line(
-                "warning: unless the program trains with muster.Run, --checkpoint-every has no \
-                 effect, and the program must save its own checkpoints",
-            );
+            eprint_line(&warning!(
+                Unknowable,
+                "unless the program trains with muster.Run, --checkpoint-every has no effect, and \
+                 the program must save its own checkpoints"
+            ));
         }
         let name = self.name(false)?;
         let file = self.expect_report(&self.options.local.runs_dir(false)?.join(&name))?;
@@ -203,8 +205,9 @@ impl Launch<'_> {
     fn ranks_with_work(&self, shards: u32) -> Result<Ranks, Failure> {
         let mut ranks = self.ranks;
         if ranks.min > shards && self.has_default_shards {
-            eprint_line(&format!(
-                "warning: using only {shards} of the {} ranks, because each needs a shard; to give \
+            eprint_line(&warning!(
+                Speed,
+                "using only {shards} of the {} ranks, because each needs a shard; to give \
                  the others work, use a larger global batch with more accumulated batches",
                 ranks.min
             ));

@@ -281,7 +281,9 @@ impl<'a> Interpretation<'a> {
                 self.decimal_separators
                     .thousands_warning(settings.separator),
             )
-            .chain(warnings::precision_loss(dialect, table, features, settings))
+            .chain(warnings::precision_loss(
+                dialect, table, features, settings, options,
+            ))
             .chain(warnings::imprecise_target(dialect, table, settings))
             .chain(warnings::scales(dialect, table, features, options))
             .collect()

@@ -8,7 +8,7 @@ use super::guess::ColumnKind;
 use super::label::Classes;
 use crate::error::quoted;
 use crate::formats::csv::cell::fold_case;
-use crate::formats::csv::options::Options;
+use crate::formats::csv::options::{Options, ParserVersion};
 use crate::formats::csv::settings::ParseSettings;
 use crate::humanize::{format_count, format_integer, format_rounded};
 
@@ -193,14 +193,20 @@ pub(super) fn precision_loss(
     table: &Table,
     features: &[usize],
     settings: &ParseSettings,
+    options: &Options<'_>,
 ) -> Option<String> {
     let index = *features.iter().find(|index| {
         table.columns[**index].loses_precision() && !settings.offsets.contains_key(index)
     })?;
     let column = &table.columns[index];
+    let version = if options.version < ParserVersion::V3 {
+        " and data.parser_version = 3"
+    } else {
+        ""
+    };
     Some(format!(
         "{} ranges from {} to {}, so 32-bit floats lose most of its differences; set \
-         data.standardize = true and data.parser_version = 3 to keep them",
+         data.standardize = true{version} to keep them",
         dialect.column_name(index),
         column.min,
         column.max

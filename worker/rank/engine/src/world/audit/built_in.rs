@@ -3,6 +3,7 @@
 
 use muster_cluster::ids::{ShardId, Step};
 use muster_trainer::Vector;
+use muster_trainer::log_warning;
 
 use crate::audit::{self, Audit, AuditHashes, Hash, Verdict, Vote};
 use crate::error::{RankError, fatal};
@@ -75,7 +76,7 @@ impl<P: Process> TrainingLoop<P> {
         }
         let step = self.trainer.step();
         let shard = audit.shard;
-        tracing::warn!(%step, shard, "two ranks computed different contributions");
+        log_warning!(Unknowable, %step, shard, "two ranks computed different contributions");
 
         // Two results cannot show which one is wrong, so every rank adds another.
         let mut votes = vec![

@@ -1,0 +1,139 @@
+//! Keeps the samples of a job that started when an earlier parser version was the default.
+//!
+//! A cluster's record of the job has all its data keys, so the job takes its settings from there.
+//! If a key has changed, or only checkpoints are left, which omit those keys, the file is inspected
+//! with the earlier default. The job then resumes only if that gives the stored settings.
+
+use std::path::Path;
+
+use muster_cluster::job::{Change, Override, Table};
+use muster_data::Objective;
+use muster_data::formats::images::rules_for;
+use muster_data::spec::hint_values;
+use muster_models::Family;
+use muster_trainer::checkpoint::Description;
+
+use crate::checked::CheckedJob;
+use crate::data::DataInfo;
+use crate::discover::has_checkpoints;
+use crate::error::Error;
+use crate::objective;
+use crate::parser::{self, Parser};
+use crate::prepared::PreparedJob;
+
+/// The keys that every job may leave to its data file.
+const DETECTED_KEYS: [&str; 6] = [
+    "data.objective",
+    "data.shape",
+    "data.num_classes",
+    "data.num_targets",
+    "data.reading",
+    parser::KEY,
+];
+
+impl CheckedJob {
+    /// Whether the job's samples depend on the release that started it. Unless such a job starts
+    /// over, try [`Self::resume_job`] or [`Self::resume_checkpoints`] before [`Self::prepare`].
+    #[must_use]
+    pub fn has_default_parser(&self) -> bool {
+        self.parser == Parser::Default
+    }
+
+    /// Prepares the job with the data settings of the stored job that it continues. Returns `None`
+    /// if that job has the current parser, or if the data or its settings have changed.
+    #[must_use]
+    pub fn resume_job(&self, stored: &Table) -> Option<PreparedJob> {
+        if parser::is_current(stored) {
+            return None;
+        }
+        let has_same_samples = |job: &PreparedJob| {
+            let changes = stored.changed(job.spec.table());
+            let mut of_data = changes.iter().filter(|it| it.key.starts_with("data."));
+            of_data.all(Change::is_resumable)
+        };
+        let has_same_hints =
+            |job: &PreparedJob| hint_values(stored) == hint_values(job.spec.table());
+        // `prepare` reports the errors of a job that cannot resume.
+        let kept = self.prepare_like(stored).ok().filter(has_same_hints);
+        let inspected = || self.inspect_as_written().ok().filter(has_same_samples);
+        let job = kept.filter(has_same_samples).or_else(inspected)?;
+        Some(with_note(job))
+    }
+
+    /// Prepares a job that no cluster knows, so that it resumes from its checkpoints in `folder`.
+    /// Returns `None` unless it needs an earlier parser for that. See
+    /// [`PreparedJob::find_checkpoints_where`] for the other arguments.
+    ///
+    /// # Errors
+    /// Returns an error if the store fails.
+    pub fn resume_checkpoints(
+        &self,
+        owner: &str,
+        folder: &Path,
+        accepts: &dyn Fn(&Description) -> bool,
+    ) -> Result<Option<PreparedJob>, Error> {
+        let exist = has_checkpoints(self.spec(), folder, &self.file.base_dir, owner);
+        if !exist.map_err(Error::with_causes)? {
+            return Ok(None);
+        }
+        let resumes = |job: &PreparedJob| {
+            let found = job.find_checkpoints_where(owner, folder, accepts);
+            found.map(|found| found.is_some())
+        };
+        if let Ok(current) = self.inspect_with_current_parser()
+            && resumes(&current)?
+        {
+            return Ok(None);
+        }
+        match self.inspect_as_written() {
+            Ok(job) if resumes(&job)? => Ok(Some(with_note(job))),
+            _ => Ok(None),
+        }
+    }
+
+    /// Prepares the job without an inspection. The keys that it leaves to its data file get the
+    /// values in `stored`.
+    fn prepare_like(&self, stored: &Table) -> Result<PreparedJob, Error> {
+        let draft = &self.file.draft;
+        let family = objective::family(draft);
+        let infers_preprocessing = family.is_some_and(Family::scales_inputs_by_default)
+            || Objective::from_table(stored).is_ok_and(|it| it != Objective::Classification);
+        let is_inferred = |key: &str, text: &str| match (key, text) {
+            ("data.standardize", "true") | ("data.missing", "mean") | ("data.scale", _) => {
+                infers_preprocessing
+            }
+            ("data.window", _) => family.is_some_and(Family::is_recurrent),
+            _ => DETECTED_KEYS.contains(&key),
+        };
+        let overrides: Vec<Override> = (stored.iter())
+            .filter(|(key, entry)| draft.value(key).is_none() && is_inferred(key, &entry.text))
+            .map(|(key, entry)| Override::inferred(key, &entry.text))
+            .collect();
+        let mut file = self.file.clone();
+        file.merge(&overrides)?;
+        let rules = rules_for(&muster_data::spec::hints(&file.draft)?);
+        let info = DataInfo {
+            digest: muster_data::digest_data(&self.source, rules)?,
+            overrides: Vec::new(),
+            notices: Vec::new(),
+        };
+        if stored.get("data.digest") != Some(info.digest.as_str()) {
+            return Err(Error("the data file has changed".to_owned()));
+        }
+        self.complete(file, info)
+    }
+}
+
+fn with_note(mut job: PreparedJob) -> PreparedJob {
+    job.notices.push(format!(
+        "note: job {} keeps the data settings that it started with, from parser version {}; to \
+         start over with the corrections of version {}, pass --fresh",
+        job.spec.name,
+        parser::version(job.spec.table()),
+        parser::CURRENT
+    ));
+    job
+}
+
+#[cfg(test)]
+mod tests;
