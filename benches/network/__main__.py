@@ -23,7 +23,7 @@ from pathlib import Path
 from benches.report import ReportError
 from benches.report.tables import MIN_PAIRS, Spread, format_header, format_row
 
-from .cases import DEFAULT_SHARDS, ROWS, Launch, Row, Workload
+from .cases import MANY_SHARDS, ROWS, Launch, Row, Workload
 from .job import Job, Step
 from .traffic import busiest_machine, cover_all
 
@@ -109,15 +109,15 @@ def compare(row: Row, results: Results) -> Iterator[str]:
 
 
 def best_step(workload: Workload, link: float) -> Step:
-    """Return the shortest step that any assignment of the default shards allows, if only sleeping and links take time.
+    """Return the shortest step that any assignment of ``MANY_SHARDS`` allows, if only sleeping and links take time.
 
     The all-reduce overlaps with the whole backward pass of the last shard.
     """
-    backward_s = workload.backward_s * workload.num_ranks / DEFAULT_SHARDS
+    backward_s = workload.backward_s * workload.num_ranks / MANY_SHARDS
     machines = [str(number) for number in range(workload.num_hosts)]
     steps = []
-    for counts in itertools.product(range(1, DEFAULT_SHARDS), repeat=workload.num_hosts):
-        if sum(counts) == DEFAULT_SHARDS:
+    for counts in itertools.product(range(1, MANY_SHARDS), repeat=workload.num_hosts):
+        if sum(counts) == MANY_SHARDS:
             num_bytes = busiest_machine(cover_all(counts), machines) * 4 * workload.num_parameters
             transfer_s = num_bytes / workload.ring_bytes * link * workload.backward_s
             steps.append(Step(1.5 * backward_s * max(counts) + max(0, transfer_s - backward_s), round(num_bytes)))

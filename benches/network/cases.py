@@ -4,7 +4,8 @@ from dataclasses import dataclass, replace
 from typing import Literal
 
 DEVICE = "--state-location=device"
-DEFAULT_SHARDS = 8
+# The number of shards in the rows that have more shards than ranks.
+MANY_SHARDS = 8
 
 
 @dataclass(frozen=True)
@@ -63,39 +64,40 @@ def muster(*options: str, num_micro_batches: int = 1) -> Launch:
     return Launch(options, num_micro_batches)
 
 
-def _one_shard_per_rank(title: str, workload: Workload, *options: str) -> Row:
-    return Row(title, workload, muster(DEVICE, f"--shards={workload.num_ranks}", *options))
+def _device_state(title: str, workload: Workload, *options: str) -> Row:
+    return Row(title, workload, muster(DEVICE, *options))
 
 
 _BFLOAT16 = Workload(dtype="bfloat16")
 _THREE_HOSTS = Workload(num_hosts=3)
-_DEFAULT = muster(DEVICE, num_micro_batches=4)
+_MANY_SHARDS = f"--shards={MANY_SHARDS}"
+_FOUR_PASSES = muster(DEVICE, _MANY_SHARDS, num_micro_batches=4)
 _ACCUMULATING = muster(DEVICE, "--adapt", num_micro_batches=2)
 _EIGHT_RANKS = muster(DEVICE, "--shards=8")
 
 # The rows by the names that select them on the command line.
 ROWS = {
-    "device": _one_shard_per_rank("device state, 2 hosts", Workload()),
-    "three-hosts": _one_shard_per_rank("the same, 3 hosts", _THREE_HOSTS),
-    "four-hosts": _one_shard_per_rank("the same, 4 hosts", Workload(num_hosts=4)),
-    "unscaled": _one_shard_per_rank(
+    "default": Row("no options: host state, 2 hosts", Workload(), muster()),
+    "device": _device_state("device state, 2 hosts", Workload()),
+    "three-hosts": _device_state("the same, 3 hosts", _THREE_HOSTS),
+    "four-hosts": _device_state("the same, 4 hosts", Workload(num_hosts=4)),
+    "unscaled": _device_state(
         "unscaled buckets", Workload(num_parameters=32 << 20, bucket_divisor=1, backward_s=2.4)
     ),
-    "latency": _one_shard_per_rank("1 ms of latency", Workload(latency_ms=1)),
+    "latency": _device_state("1 ms of latency", Workload(latency_ms=1)),
     "adapt": Row("`--adapt`, 2 micro-batches", Workload(api="trainer"), _ACCUMULATING, baseline=Launch(None, 2)),
-    "host": Row("host state", Workload(), muster("--state-location=host", "--shards=2")),
-    "default": Row("8 shards, 2 hosts", Workload(), _DEFAULT, "DDP, 4 micro-batches", Launch(None, 4)),
-    "default-plain": Row("8 shards, 2 hosts", Workload(), _DEFAULT),
-    "default-host": Row("8 shards, host state", Workload(), muster(num_micro_batches=4)),
+    "shards": Row("8 shards, 2 hosts", Workload(), _FOUR_PASSES, "DDP, 4 micro-batches", Launch(None, 4)),
+    "shards-plain": Row("8 shards, 2 hosts", Workload(), _FOUR_PASSES),
+    "shards-host": Row("8 shards, host state", Workload(), muster(_MANY_SHARDS, num_micro_batches=4)),
     "uneven": Row(
         "8 shards, 3 hosts",
         _THREE_HOSTS,
-        replace(muster(DEVICE, num_micro_batches=1), num_settling_steps=20),
+        replace(muster(DEVICE, _MANY_SHARDS), num_settling_steps=20),
         "best assignment, calculated",
         baseline=None,
     ),
-    "bfloat16": _one_shard_per_rank("bfloat16, master weights", _BFLOAT16),
-    "pure-bfloat16": _one_shard_per_rank("bfloat16 without them", _BFLOAT16, "--set=train.master_weights=false"),
+    "bfloat16": _device_state("bfloat16, master weights", _BFLOAT16),
+    "pure-bfloat16": _device_state("bfloat16 without them", _BFLOAT16, "--set=train.master_weights=false"),
     "missing": Row(
         "7 of 8 ranks on 2 hosts",
         Workload(ranks_per_host=4),
