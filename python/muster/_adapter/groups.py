@@ -12,6 +12,7 @@ import torch
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
+from muster._adapter.batch_line import describe_shards
 from muster._adapter.run import AdapterRun
 from muster._adapter.splitting import Splitting
 from muster._data.samples import even_slice
@@ -35,9 +36,11 @@ class GroupAdapterRun(AdapterRun):
         """Return the message about the global batch. ``option`` is the trainer's name for ``num_rounds``."""
         width = self._membership.members.data_size
         num_shards = self._membership.settings.num_shards
+        size = batch_size * width * num_rounds
+        shards = describe_shards(num_shards, size, unit=batch_size * width)
         return (
-            f"global batch size {batch_size * width * num_rounds} ({batch_size} per device x {width} data-parallel"
-            f" members x {option}={num_rounds}) for any number of replica groups; with {num_shards} shards, at most"
+            f"global batch size {size} ({batch_size} per device x {width} data-parallel members x"
+            f" {option}={num_rounds}) for any number of replica groups; with {shards}, at most"
             f" {min(num_rounds, num_shards)} of the groups can have work"
         )
 

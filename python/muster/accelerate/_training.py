@@ -12,6 +12,7 @@ from accelerate.utils import send_to_device
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
+from muster._adapter.batch_line import describe_shards
 from muster._adapter.main_process import set_run, warn
 from muster._host.console import print_line
 from muster._host.libraries import is_installed
@@ -268,9 +269,10 @@ class Training:
         )
 
     def _describe(self, run: ScriptRun) -> str:
-        shards = f"{self.num_shards} shards" if self.num_shards > 1 else "1 shard"
+        size = run.source.batch_size or self.num_shards
+        shards = describe_shards(self.num_shards, size)
         text = (
-            f"global batch size {run.source.batch_size} for any number of ranks, in {shards}, as under `accelerate"
+            f"global batch size {size} for any number of ranks, in {shards}, as under `accelerate"
             f" launch --num_processes {self.num_shards}`"
         )
         if self.loaded and run.step:

@@ -15,6 +15,7 @@ from lightning.pytorch.utilities.seed import isolate_rng
 from torch.utils.data import DataLoader, IterableDataset
 
 from muster._adapter import shard_rank
+from muster._adapter.batch_line import describe_shards
 from muster._adapter.dataset_cursor import DatasetCursor
 from muster._adapter.divided_data import check_adapted_data
 from muster._adapter.run import AdapterRun
@@ -336,11 +337,12 @@ class Fit:
         split_note = f"each batch is split into {num_parts} micro-batches" if num_parts > 1 else "batches stay whole"
         if per_step * num_parts < step.num_shards:
             split_note += f", so at most {per_step * num_parts} of the ranks can have work"
+        shards = describe_shards(step.num_shards, size * per_step, unit=math.ceil(size / num_parts))
         unit = "" if trainer.train_dataloader.batch_sampler is not None else " of the dataset's own batches"
         if self._run.is_first:
             print_line(
                 f"global batch size: {size * per_step}{unit} (batch_size={None if unit else size} x"
-                f" accumulate_grad_batches={per_step}) on any number of ranks; with {step.num_shards} shards,"
+                f" accumulate_grad_batches={per_step}) on any number of ranks; with {shards},"
                 f" {split_note}. DDP on N devices would use {size * per_step} x N; to match it, set"
                 f" accumulate_grad_batches={per_step} x N"
             )

@@ -10,6 +10,7 @@ from accelerate.utils import send_to_device
 from torch.utils.data import DataLoader
 from transformers import Trainer, TrainingArguments
 
+from muster._adapter.batch_line import describe_shards
 from muster._adapter.splitting import SplitMode
 from muster._types import Batch
 
@@ -88,9 +89,9 @@ class Batching:
         """Return whether the stock trainer's batches are split into smaller micro-batches."""
         return num_shards > self.num_batches and mode is not SplitMode.WHOLE
 
-    def describe(self, num_shards: int, num_processes: int | None) -> str:
+    def describe(self, num_shards: int, mode: SplitMode, num_processes: int | None) -> str:
         """Return the batch size message that is printed at the start of training."""
-        shards = "1 shard" if num_shards == 1 else f"{num_shards} shards"
+        shards = describe_shards(num_shards, self.size, unit=1 if self.is_split(num_shards, mode) else self.per_device)
         text = f"global batch size {self.size} for any number of ranks, in {shards}"
         if num_processes is None:
             match = f"N processes, set {BATCH_VARIABLE} or global_batch_size to N x {self.stock_size}"

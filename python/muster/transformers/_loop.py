@@ -351,7 +351,7 @@ class Loop:
     def _print_batch_size(self, step: Step) -> None:
         ranks = set(step.gathered.get("ranks", [None]))
         num_processes = self._trainer._launch_mode.num_stock_processes(None if None in ranks else len(ranks))
-        text = self._setup.batching.describe(step.num_shards, num_processes)
+        text = self._setup.batching.describe(step.num_shards, self._run.split_mode, num_processes)
         print_line(text + self._resume_note())
 
     def _resume_note(self) -> str:

@@ -83,7 +83,7 @@ class StockTest(AdaptTest):
         pytest.importorskip("muster.trl", exc_type=ImportError)
         settings = {"script": SCRIPT.with_name("libraries_unchanged.py"), "name": "grpo"}
         expected = self.train("--adapt", "--shards=2", **settings)
-        self.assertIn("global batch size 8 ", self.output)
+        self.assertRegex(self.output, "global batch size 8 .* in 2 shards of 4,")
         killed = self.train("--adapt", ranks=2, kills=[kill("step", 2)], **settings)
         torch.testing.assert_close(killed, expected, atol=0, rtol=0)
 

@@ -84,7 +84,9 @@ class StockComparison(LightningTest):
     def test_split_batches_of_unequal_lengths_match_without_warnings(self):
         self.compare(max_epochs=3, gradient_clip_val=0.3, callbacks=lambda: [LearningRateMonitor()])
         self.assertEqual(len(self.messages), 1, self.messages)
-        self.assertRegex(self.messages[0], "global batch size: 10 .*set accumulate_grad_batches=1 x N")
+        self.assertRegex(
+            self.messages[0], r"global batch size: 10 .* \d shards? of .*set accumulate_grad_batches=1 x N"
+        )
 
     @pytest.mark.full
     def test_accumulated_batches_stay_whole_and_need_no_denominator(self):

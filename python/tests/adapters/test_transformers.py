@@ -43,12 +43,12 @@ class StockTest(TransformersTest):
     @pytest.mark.full
     def test_single_batch_is_split_into_shards(self):
         actual, _ = self.compare(args=ONE_BATCH)
-        self.assertIn("global batch size 8 for any number of ranks, in 4 shards", actual.output)
+        self.assertIn("global batch size 8 for any number of ranks, in 4 shards of 2", actual.output)
 
     @pytest.mark.full
     def test_global_batch_size_replaces_accumulation(self):
         actual, _ = self.compare(trainer={"global_batch_size": 12}, stock_args={"gradient_accumulation_steps": 3})
-        self.assertIn("global batch size 12 for any number of ranks, in 3 shards", actual.output)
+        self.assertIn("global batch size 12 for any number of ranks, in 3 shards of 4", actual.output)
         self.assert_identical(self.train(variables={"MUSTER_GLOBAL_BATCH_SIZE": "12"}), actual)
 
     def test_large_shard_is_split_into_micro_batches(self):
