@@ -12,12 +12,12 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 
-def train(read, *data, dropout=0.0):
+def train(read, *data, dropout=0.0, **options):
     torch.manual_seed(0)
     model = nn.Sequential(nn.Dropout(dropout), nn.Linear(4, 1))
     optimizer = torch.optim.SGD(model.parameters(), 0.01)
     with captured_warnings() as warnings:
-        for step in muster.Run(model, optimizer, shards=4).steps(*data, count=4):
+        for step in muster.Run(model, optimizer, shards=4).steps(*data, count=4, **options):
             for batch in step:
                 model(read(batch)).square().mean().backward()
             optimizer.step()
@@ -44,6 +44,11 @@ class DuplicatesTest(unittest.TestCase):
         for data in (constant, copies):
             (warning,) = train(lambda batch: batch + torch.randn_like(batch), data)
             self.assertIn("get the same samples", warning)
+
+    def test_stream_of_counters_only_warns(self):
+        counters = muster.Stream(lambda shard, shards: torch.arange(16.0).split(1))
+        (warning,) = train(lambda count: count + torch.randn(2, 4), counters, accumulate=2)
+        self.assertIn("get the same samples", warning)
 
     def test_dataset_that_ignores_its_index_is_reported(self):
         (warning,) = train(torch.clone, [INPUTS[0]] * 16, 4)

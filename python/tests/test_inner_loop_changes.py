@@ -8,9 +8,10 @@ import muster
 import pytest
 import torch
 import torch.nn.functional as F
-from loops import DATA, INPUTS, LABELS, captured_warnings, classify, compare, start, train, two_layers
+from loops import DATA, INPUTS, LABELS, captured_warnings, classify, compare, standard_loop, start, train, two_layers
 from muster._warnings import Refusal
 from torch import nn
+from torch.utils.data import TensorDataset
 
 
 def loop(model, optimizer, steps, change):
@@ -94,6 +95,49 @@ def test_linear_change_matches_the_plain_loop_and_only_warns(change):
     distance, (warning,) = compare(partial(loop, change=change))
     assert distance < 1e-4
     assert "the inner loop changes the gradient of 0.weight" in warning
+
+
+@pytest.mark.parametrize(
+    "constrain",
+    [lambda weight: weight.clamp_(-0.2, 0.2), lambda weight: weight.copy_(weight.renorm(2, dim=0, maxnorm=0.3))],
+)
+def test_constraint_in_the_forward_pass_matches_the_plain_loop_and_only_warns(constrain):
+    def make_model():
+        model = two_layers()
+        model[0].register_forward_pre_hook(lambda layer, _: (constrain(layer.weight.data), None)[1])
+        return model
+
+    distance, (warning,) = compare(standard_loop(classify), make_model)
+    assert distance < 1e-4
+    assert "right only for a constraint" in warning
+
+
+def test_small_penalty_is_not_taken_for_a_factor():
+    torch.manual_seed(0)
+    model = nn.Linear(4, 1, bias=False)
+    optimizer = torch.optim.SGD(model.parameters(), 0.01)
+    with captured_warnings() as warnings:
+        for step in muster.Run(model, optimizer, shards=4).steps(INPUTS, 16, 100):
+            for inputs in step:
+                (model(inputs) - 1).square().mean().backward()
+                model.weight.grad.add_(model.weight.detach(), alpha=0.03)
+            optimizer.step()
+    assert len(warnings) == 1
+
+
+def test_rows_of_an_embedding_may_have_their_own_constant_factors():
+    def scale_rows(model, optimizer, steps):
+        for step in steps:
+            optimizer.zero_grad()
+            for tokens, labels in step:
+                classify(model, tokens, labels).backward()
+                model.weight.grad[:2] *= 0.1
+            optimizer.step()
+
+    data = TensorDataset(torch.arange(4), LABELS[:4])
+    distance, (warning,) = compare(scale_rows, lambda: nn.Embedding(4, 3), data)
+    assert distance < 1e-4
+    assert "the inner loop changes the gradient of weight" in warning
 
 
 def test_gradient_of_a_sum_may_be_divided_by_its_weight():

@@ -196,14 +196,6 @@ launch.launch_command(launch.launch_command_parser().parse_args(["--num_processe
     assert "asks for" not in run(code)
 
 
-def test_refusal_has_an_opt_out(run):
-    code = (
-        "from _muster_startup import warnings\nwarnings.warn(warnings.require_allowed('x', 'wrong'), kind='accepted')"
-    )
-    assert run(code, exit_code=1) == "error: wrong. If this is intended, run with --allow x"
-    assert run(code, allowed=["x"]) == "warning: wrong (--allow x)"
-
-
 def test_member_of_one_of_several_groups_sees_all_and_cannot_reach_them(run):
     code = """
 dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)

@@ -1,7 +1,7 @@
 """Tests that a refusal ends a job on several ranks, keeps its state, and can be lifted when the job resumes."""
 
 import pytest
-from everyday_case import EverydayCase
+from everyday_case import KILL_IN_STEP_3, EverydayCase
 
 
 class RefusalTest(EverydayCase):
@@ -29,6 +29,25 @@ class RefusalTest(EverydayCase):
             outer='note("steps", run.step); run.step >= 5 and late.step()',
         )
         self.assert_refused_and_resumed("unsaved-scheduler")
+
+    def test_decay_in_the_inner_loop_is_refused_when_a_rank_would_repeat_it(self):
+        decay = "model[1].weight.data.mul_(0.9)"
+        self.write(inner=decay)
+        self.assertIn("right only for a constraint", self.start("--nproc=2", "--name=undisturbed"))
+        self.take("weights")
+        self.write(inner=f"{decay}\n        {KILL_IN_STEP_3}")
+        self.assertRegex(self.start("--nproc=2", code=1), "start over with --fresh.*--allow micro-batch-update")
+        self.assertFalse((self.directory / "weights").exists())
+
+    @pytest.mark.full
+    def test_constraint_in_the_inner_loop_survives_a_kill(self):
+        clamp = "model[1].weight.data.clamp_(0.15, 0.18)"
+        self.write(inner=clamp)
+        self.start("--nproc=2", "--name=undisturbed")
+        expected = self.take("weights")
+        self.write(inner=f"{clamp}\n        {KILL_IN_STEP_3}")
+        self.start("--nproc=2")
+        self.assertEqual(self.take("weights"), expected)
 
     @pytest.mark.full
     def test_parameter_that_one_rank_changes_in_the_inner_loop(self):

@@ -18,6 +18,7 @@ from muster._warnings import Refusal
 from warm_python import warm_python
 
 UNSEEDED = "the script sets no seed for PyTorch, so it gets the seed 0; call torch.manual_seed for another\n"
+BATCH = "global batch of 8 samples: 1 shard of 8\n"
 DRAW = "torch.manual_seed(random.randint(1, 10000))"
 
 
@@ -61,7 +62,7 @@ class SeedTest(EverydayCase):
         self.write(before_import="import random, numpy", setup=draw)
         output = self.run_alone(sys.executable, PYTHONHASHSEED="random")
         self.assertEqual(self.take("draws"), ["(0.8444218515250481, 0.5488135039273248)"] * 3)
-        self.assertEqual(output, UNSEEDED)
+        self.assertEqual(output, UNSEEDED + BATCH)
 
         seeds = "import random, numpy; random.seed(1); numpy.random.seed(1)"
         self.write(before_import=seeds, setup=f"{draw}; list(set('ab'))")
@@ -86,7 +87,7 @@ class SeedTest(EverydayCase):
             self.run_alone()
         self.assertIn("MUSTER_ALLOW=drawn-seed", failure.exception.output)
         self.write(before_import="import random; random.seed(0)", setup=DRAW)
-        self.assertEqual(self.run_alone(), "")
+        self.assertEqual(self.run_alone(), BATCH)
 
     def test_first_step_of_an_extended_run_has_the_new_rate(self):
         for schedule in (
@@ -138,9 +139,9 @@ def test_only_a_seed_that_was_drawn_is_refused(expression, is_refused):
     with captured_warnings() as warnings:
         if is_refused:
             with pytest.raises(Refusal, match=f"the seed {value} was drawn"):
-                watch.finish(value)
+                watch.finish(value, run_seed=None)
         else:
-            watch.finish(value)
+            watch.finish(value, run_seed=None)
     assert warnings == []
 
 
@@ -148,7 +149,7 @@ def test_short_seed_is_refused_only_if_the_calling_code_draws():
     watch = start_watch()
     torch.manual_seed(numpy.random.randint(1000))
     with pytest.raises(Refusal):
-        watch.finish(torch.initial_seed())
+        watch.finish(torch.initial_seed(), run_seed=None)
 
 
 def test_short_seed_that_may_equal_a_draw_by_chance_only_warns():
@@ -156,7 +157,7 @@ def test_short_seed_that_may_equal_a_draw_by_chance_only_warns():
     numpy.random.bytes(4)
     torch.manual_seed(int("684"))
     with captured_warnings() as warnings:
-        watch.finish(torch.initial_seed())
+        watch.finish(torch.initial_seed(), run_seed=None)
     assert "the seed 684 may have been drawn from numpy.random" in warnings[0]
 
 
@@ -172,12 +173,12 @@ def test_only_a_script_without_a_seed_is_told_its_seed_once(capsys):
     watch = start_watch()
     random.seed(1)
     torch.manual_seed(0)
-    watch.finish(0)
+    watch.finish(0, run_seed=None)
     assert capsys.readouterr().err == ""
     watch = start_watch()
     random.seed(1)
-    watch.finish(0)
-    watch.finish(0)
+    watch.finish(0, run_seed=None)
+    watch.finish(0, run_seed=None)
     assert capsys.readouterr().err == UNSEEDED
 
 

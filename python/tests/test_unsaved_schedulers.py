@@ -57,6 +57,20 @@ def test_scheduler_may_be_saved_by_an_object_that_holds_it():
     assert train(model, optimizer, run, after=lambda _: schedule.step()) == []
 
 
+def test_scheduler_may_be_saved_by_an_object_that_does_not_hold_it():
+    class Progress:
+        def state_dict(self):
+            return schedule.state_dict()
+
+        def load_state_dict(self, state):
+            schedule.load_state_dict(state)
+
+    model, optimizer, _ = start()
+    schedule = lr_scheduler.StepLR(optimizer, step_size=1)
+    run = muster.Run(model, optimizer, Progress())
+    assert train(model, optimizer, run, after=lambda _: schedule.step()) == []
+
+
 def test_scheduler_of_a_later_phase_is_refused_at_its_first_step():
     def train_phases():
         for steps in [run.steps(DATA, 16, 2), run.steps(DATA, 16, 2)]:

@@ -45,7 +45,6 @@ class LaunchPlan:
         self.shows_processes: bool = values.get("shows_processes", False)
         self.has_checkpoint: bool = values.get("has_checkpoint", False)
         self.has_gpu: bool = values.get("has_gpu", False)
-        self.allowed: list[str] = values.get("allowed", [])
         self.check: str | None = values.get("check")
         # Only `with_changes` sets this: the file to which a trial of rank 1 writes the description of its data.
         self.second_rank_file: str | None = values.get("second_rank_file")

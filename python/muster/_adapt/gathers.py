@@ -16,9 +16,12 @@ from muster._adapt._internals import ACCELERATE
 from muster._host.startup import ProcessView
 from muster._internals import frames
 from muster._scan.exclusions import instance_dict
+from muster._warnings import warn
 
 _METHODS = ("gather", "gather_for_metrics", "reduce")
 _FUNCTIONS = ("gather", "gather_object", "reduce")
+
+_warned: set[str] = set()
 
 
 class _Gathered(torch.Tensor):
@@ -62,9 +65,9 @@ def _watching(original: Callable[..., Any], view: ProcessView, name: str) -> Cal
         if view.shard is None or not view.is_program(frame):
             return result
         line = view.line_of(frame)
-        view.warn(
-            name, f"{name} at {line} returns the values of one shard, and not those of all processes", kind="unknowable"
-        )
+        if view.is_first and name not in _warned:
+            _warned.add(name)
+            warn(f"{name} at {line} returns the values of one shard, and not those of all processes", kind="unknowable")
         _Gathered.refuse = partial(view.refuse, name, line, "the loss would use the values of only one shard")
         return operations.recursively_apply(lambda tensor: tensor.detach().as_subclass(_Gathered), result)
 

@@ -16,7 +16,7 @@ from functools import cached_property
 from types import FrameType
 from typing import Any
 
-from muster._adapter.divisions import find_divisions
+from muster._adapter.divisions import Divisions, find_divisions
 from muster._host.libraries import is_installed
 from muster._scan.exclusions import instance_dict
 from muster._warnings import Refusal, require_allowed, warn
@@ -43,7 +43,9 @@ class DividedWork:
 
     def check_line(self, frame: FrameType) -> None:
         """Refuse the program if a frame is at a dividing line."""
-        if frame.f_lineno in self._lines_of(frame):
+        sizes = self._lines_of(frame).get(frame.f_lineno)
+        # The program may pass its own number, as in `predict(rank=0, size=1)`.
+        if sizes is not None and not any(_is_one(frame, name) for name in sizes):
             self._line = describe_line(frame)
         if self._line and not self._is_accepted and self._has_read_world_size():
             message = f"{self._line} divides work by rank, but {self._reason}"
@@ -65,11 +67,11 @@ class DividedWork:
             sys.settrace(self._trace)
 
     @cached_property
-    def _lines(self) -> dict[str, set[int]]:
+    def _lines(self) -> dict[str, Divisions]:
         return find_divisions(_parse_program(self._is_program_module))
 
-    def _lines_of(self, frame: FrameType) -> set[int]:
-        return self._lines.get(frame.f_globals.get("__file__", ""), set())
+    def _lines_of(self, frame: FrameType) -> Divisions:
+        return self._lines.get(frame.f_globals.get("__file__", ""), {})
 
     def _trace(self, frame: FrameType, event: str, _: object) -> Any:
         if self._is_accepted:
@@ -86,6 +88,15 @@ def describe_line(frame: FrameType) -> str:
     """Return the place of a frame, such as ``train.py:12``."""
     path = str(frame.f_globals.get("__file__") or frame.f_code.co_filename)
     return f"{path.removeprefix(os.path.join(os.getcwd(), ''))}:{frame.f_lineno}"
+
+
+def _is_one(frame: FrameType, name: str) -> bool:
+    """Return whether a variable or an attribute such as ``args.size`` is 1, without running the program's code."""
+    variable, *attributes = name.split(".")
+    value = frame.f_locals.get(variable, frame.f_globals.get(variable))
+    for attribute in attributes:
+        value = instance_dict(value).get(attribute)
+    return type(value) is int and value == 1
 
 
 def _parse_program(is_program_module: Callable[[str], bool]) -> dict[str, ast.Module]:

@@ -5,6 +5,7 @@ this module follows both numbers through the program's assignments and calls. Co
 """
 
 import ast
+import re
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping
 from enum import Flag
@@ -34,13 +35,16 @@ _CONVERSIONS = frozenset(
 # Functions that return a share if they get both numbers.
 _SELECTIONS = frozenset(("range", "arange", "islice", "slice", "shard", "split_dataset_by_node"))
 
+# The lines that compute or use a share. Each has the variables, such as `args.size`, that hold the number of shares.
+Divisions = dict[int, set[str]]
 
-def find_divisions(modules: Mapping[str, ast.Module]) -> dict[str, set[int]]:
-    """Return the lines that compute or use a share, for each of a program's files that has any. Changes the trees."""
+
+def find_divisions(modules: Mapping[str, ast.Module]) -> dict[str, Divisions]:
+    """Return the divisions in each of a program's files that has any. Changes the trees."""
     for tree in modules.values():
         _rename_local_variables(tree)
     flow = _Flow(list(modules.values()))
-    lines = {path: set(flow.dividing_lines(tree)) for path, tree in modules.items()}
+    lines = {path: flow.divisions(tree) for path, tree in modules.items()}
     return {path: found for path, found in lines.items() if found}
 
 
@@ -58,8 +62,9 @@ class _Flow:
                 has_grown |= source != self._sources[name]
                 self._sources[name] = source
 
-    def dividing_lines(self, tree: ast.AST) -> Iterator[int]:
-        """Yield the line of each division in a tree, and of each use of a variable that certainly holds its result."""
+    def divisions(self, tree: ast.AST) -> Divisions:
+        """Return the line of each division in a tree, and of each use of a variable that certainly holds its result."""
+        lines: Divisions = {}
         shares = set(self._shares(tree))
         # Each node comes with the variables of the loops around it. `for rank in range(size)` covers all shares.
         pending = [(tree, frozenset[str]())]
@@ -68,8 +73,26 @@ class _Flow:
             counters |= _loop_variables(node)
             is_share = isinstance(node, ast.Name) and not _is_target(node) and node.id in shares - counters
             if isinstance(node, ast.expr) and (is_share or self._divides(node, counters)):
-                yield node.lineno
-            pending += [(child, counters) for child in ast.iter_child_nodes(node)]
+                lines.setdefault(node.lineno, set()).update(self._size_variables(node))
+            pending += [(child, counters) for child in self._certain_children(node)]
+        return lines
+
+    def _certain_children(self, node: ast.AST) -> list[ast.AST]:
+        """Return a node's children, except those that a condition may skip although their line runs."""
+        match node:
+            case ast.IfExp(test) if not self._size_variables(test):
+                return [test]
+            case ast.If(test, [first, *_], otherwise) if first.lineno == test.end_lineno:
+                return [test, *otherwise]
+            case ast.BoolOp(_, [first, *_]) if not self._size_variables(first):
+                return [first]
+        return list(ast.iter_child_nodes(node))
+
+    def _size_variables(self, tree: ast.expr) -> set[str]:
+        """Return the variables and attributes in an expression that are computed from the number of processes."""
+        nodes = [node for node in ast.walk(tree) if isinstance(node, ast.Name | ast.Attribute)]
+        sizes = [node for node in nodes if self._source_of(node, frozenset()) == _Source.SIZE]
+        return {re.sub(r"@\d+", "", ast.unparse(node)) for node in sizes}
 
     def _shares(self, tree: ast.AST) -> Iterator[str]:
         """Yield the variables whose only assignment is a division, and is not under a condition."""

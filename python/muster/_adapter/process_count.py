@@ -17,7 +17,8 @@ def check_process_count(source: str, num_requested: int, num_replicas: int, grou
     if num_requested < num_processes:
         options += f" --nproc {num_requested}"
     advice = f"to match that setting, start over with --fresh {options}"
-    if not (plan.has_explicit_shards or plan.has_checkpoint):
+    # A script for one device is scaled by --nproc, like one that names no number.
+    if num_requested > 1 and not (plan.has_explicit_shards or plan.has_checkpoint):
         # A library could catch an ordinary exception.
         raise SystemExit(f"error: {problem}; {advice}, or pass --shards {num_replicas} to keep the job's batch")
     if plan.is_first:

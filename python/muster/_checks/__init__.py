@@ -4,7 +4,8 @@ The checks only observe the loop, and never change its results.
 
 - ``warnings``: prints each warning once.
 - ``monitor``: watches the models and the backward passes. ``loss_graph`` analyzes a loss for it,
-  ``gradient_changes`` detects clipping in the inner loop, and ``schedulers`` finds those that are not saved.
+  ``gradient_changes`` and ``parameter_changes`` measure what the inner loop changes, and ``schedulers`` finds those
+  that are not saved.
 - ``unsaved``: names the attributes that change, but are not saved. ``variables`` does so for the loop's own numbers.
 - ``duplicates``: notices if all shards get the same data.
 - ``hash_order``: names a set whose order differs between plain ``python`` and a rank.

@@ -100,14 +100,18 @@ class DuplicateCheck:
             finding = "have the same gradient"
             advice = "choose the samples by the shard number that the inner loop yields"
         cause = "code that divides its data by RANK and WORLD_SIZE, which do not identify a shard"
+        num_needed = _MIN_LATER_SHARED_BATCHES if self._have_differed else _MIN_SHARED_BATCHES
+        is_certain = len(self._shared_batches) >= num_needed
         if launch_plan().adapted_replicas:
+            # Each process of the stock command may read the same samples too. `divided_data` finds a division by rank.
+            is_certain = False
             cause = "a dataset that ignores its index, or that is divided by rank"
             advice = "return the sample with the given index, or use --shards 1"
         message = (
             f"all {len(shards)} shards of a step {finding}, so it trains on duplicates; the usual cause is {cause};"
             f" {advice}"
         )
-        if len(self._shared_batches) >= (_MIN_LATER_SHARED_BATCHES if self._have_differed else _MIN_SHARED_BATCHES):
+        if is_certain:
             self._warnings.refuse("equal-shards", message)
         else:
             self._warnings.warn(TOPIC, message, kind="unknowable")
@@ -125,9 +129,7 @@ def _has_varied_samples(batch: object, num_samples: int) -> bool:
 
 def _may_be_copies(shards: Sequence[Sequence[Results]]) -> bool:
     """Return whether equal shards may hold copies of one sample, such as a prompt, that give different gradients."""
-    first = shards[0]
-    is_varied = any(results.has_varied_samples for results in first) or len({it.contents for it in first}) > 1
-    return not is_varied and not _have_equal_norms(shards)
+    return not any(results.has_varied_samples for results in shards[0]) and not _have_equal_norms(shards)
 
 
 def _have_equal_norms(shards: Sequence[Sequence[Results]]) -> bool:

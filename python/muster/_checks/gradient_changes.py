@@ -7,6 +7,7 @@ told apart by comparing some elements of each gradient with their earlier values
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
+from typing import TypeGuard
 
 import torch
 from torch import Tensor
@@ -18,7 +19,9 @@ from muster._tensors.dtensor import local
 _MAX_ELEMENTS = 1024
 # Fewer elements could have the same ratio or the same bound by chance.
 _MIN_ELEMENTS = 3
-# Twice the rounding error of a product in bfloat16.
+# The spread of the ratios in one product, in units of the type's precision. A small penalty has a larger spread.
+_MAX_ROUNDINGS = 4
+# The difference between the factors of two micro-batches that counts as clipping. It exceeds the rounding of bfloat16.
 _FACTOR_TOLERANCE = 2**-6
 
 
@@ -46,7 +49,7 @@ class GradientRecord:
         self._values = [
             (name, parameter, _some_elements(gradient))
             for name, parameter, gradient in named
-            if keeps_values and gradient is not None and not gradient.is_sparse
+            if keeps_values and _is_comparable(gradient)
         ]
 
     def find_changes(self) -> GradientChanges:
@@ -60,32 +63,36 @@ class GradientRecord:
         )
         changes = GradientChanges(changed=next(changed, None))
         pairs = [
-            (name, before, _some_elements(parameter.grad))
+            (name, parameter.dtype, torch.stack([before, _some_elements(parameter.grad)]))
             for name, parameter, before in self._values
-            if parameter.grad is not None and not parameter.grad.is_sparse
+            if _is_comparable(parameter.grad)
         ]
         if not pairs:
             return changes
         # One transfer, because each waits for the device.
-        device = pairs[0][1].device
-        values = torch.cat([torch.stack([before, after]).to(device) for _, before, after in pairs], dim=1).cpu()
-        parts = values.split([len(before) for _, before, _ in pairs], dim=1)
+        device = pairs[0][2].device
+        values = torch.cat([pair.to(device) for _, _, pair in pairs], dim=1).cpu()
+        parts = values.split([pair.shape[1] for _, _, pair in pairs], dim=1)
         is_only_scaled = True
-        for (name, _, _), (before, after) in zip(pairs, parts, strict=True):
+        for (name, dtype, _), (before, after) in zip(pairs, parts, strict=True):
             if not after.any():
                 continue
+            limits = torch.finfo(dtype if dtype != torch.float64 else torch.float32)
+            # The other elements have been masked, or may have underflowed.
+            is_kept = after.abs() >= limits.tiny
+            # Any two micro-batches then have a kept element in common, which rules out constant factors for some rows.
+            is_dense = int(is_kept.sum()) >= max(_MIN_ELEMENTS, len(after) // 2 + 1)
             if torch.equal(before, after):
-                changes.factors[name] = 1.0
+                if is_dense:
+                    changes.factors[name] = 1.0
                 continue
             changes.changed = changes.changed or name
-            # Small elements may have underflowed.
-            is_large = before.abs() > before.abs().max() * _FACTOR_TOLERANCE
-            ratios = after[is_large] / before[is_large]
             if _is_clamped(before, after):
                 changes.clamped = changes.clamped or name
-            elif len(ratios) >= _MIN_ELEMENTS:
-                changes.factors[name] = float(ratios.median())
-                is_only_scaled &= float(ratios.min()) > 0 and _are_close(float(ratios.min()), float(ratios.max()))
+            elif is_dense:
+                lowest, highest = map(float, (after[is_kept] / before[is_kept]).aminmax())
+                changes.factors[name] = lowest
+                is_only_scaled &= 0 < lowest <= highest < lowest * (1 + _MAX_ROUNDINGS * limits.eps)
         if not is_only_scaled:
             # A term that the loop adds can be parallel to some of the gradients.
             changes.factors = {}
@@ -107,6 +114,10 @@ def find_clipped_by_norm(results: Sequence[Results]) -> str | None:
 
 def _are_close(left: float, right: float) -> bool:
     return math.isclose(left, right, rel_tol=_FACTOR_TOLERANCE)
+
+
+def _is_comparable(gradient: Tensor | None) -> TypeGuard[Tensor]:
+    return gradient is not None and not gradient.is_sparse and gradient.is_floating_point()
 
 
 def _some_elements(gradient: Tensor) -> Tensor:

@@ -10,11 +10,12 @@ from torch import Tensor
 from muster._checks.devices import recompilation_warning
 from muster._checks.gradient_changes import GradientChanges, GradientRecord, find_clipped_by_norm
 from muster._checks.loss_graph import LossAnalysis, reads_samples
+from muster._checks.parameter_changes import ParameterChanges, have_different_parameters, is_description
 from muster._checks.schedulers import UnsavedSchedulers
 from muster._checks.warnings import Warnings
 from muster._internals import pytorch
+from muster._plan import launch_plan
 from muster._results import Results
-from muster._scan.digests import tensor_digests
 from muster._scan.schedule import is_due
 from muster._state.state import State
 from muster._tensors.memory import is_on_device
@@ -61,7 +62,9 @@ class LoopMonitor:
         # Whether the inner loop has changed a gradient in any step. Every micro-batch is then compared by value.
         self._changes_gradients = False
         self._compares_gradients = False
-        self._parameter_digests: list[int] | None = None
+        self._parameter_changes: ParameterChanges | None = None
+        # The step that `_parameter_changes` belongs to. A rank may replace the state in the middle of an inner loop.
+        self._compared_step = 0
         self._num_steps = 0
         self._is_on_device = is_on_device(state.device)
         self._computes_on_device = state.computes_on_device
@@ -113,7 +116,11 @@ class LoopMonitor:
         self._gradients = None
         # All ranks must choose the same steps, but a process that resumes should not wait long for its first check.
         self._compares_gradients = self._changes_gradients or self._is_first_step or is_due(step + 1)
-        self._parameter_digests = self._digest_parameters() if self._is_parameter_check_due() else None
+        if self._is_first_shard or step != self._compared_step:
+            self._compared_step = step
+            self._parameter_changes = None
+            if self._is_parameter_check_due():
+                self._parameter_changes = ParameterChanges([parameter for _, parameter in self._state.parameters])
 
     def check_gradients(self) -> None:
         """Record how the inner loop has changed the gradients after its last backward pass."""
@@ -128,8 +135,8 @@ class LoopMonitor:
         assert loss is not None
         findings = self._module_findings() if self._is_first_shard else {}
         self._is_first_shard = False
-        if self._parameter_digests is not None and self._parameter_digests != self._digest_parameters():
-            findings.update(self._parameter_findings())
+        if self._parameter_changes is not None:
+            findings.update(self._parameter_findings(self._parameter_changes))
         if self._is_batch_split:
             findings.update(self._gradient_findings(results))
             findings.update(self._loss_findings(loss, results))
@@ -163,12 +170,13 @@ class LoopMonitor:
         self._is_first_step = False
         self._gradients = None
         self._is_first_shard = True
-        if self._schedulers.has_any_stepped():
+        if "unsaved-scheduler" not in self._warnings.topics and self._schedulers.has_any_stepped():
             message = (
                 "a learning rate scheduler was not passed to muster.Run, so its schedule would start over after a"
                 " failure or resume; add it: muster.Run(model, optimizer, scheduler)"
             )
-            self._warnings.refuse("unsaved-scheduler", self._warnings.with_advice("scheduler", message))
+            # The job's state has no place for another object.
+            self._warnings.refuse("unsaved-scheduler", _with_restart(self._warnings.with_advice("scheduler", message)))
 
     def _compare(self, results: Sequence[Results]) -> None:
         """Compare the micro-batches of a step with each other."""
@@ -185,6 +193,16 @@ class LoopMonitor:
             self._warnings.refuse("micro-batch-clipping", self._warnings.with_advice("gradient", message))
             # The option's own warning replaces the one about other changes.
             self._warnings.topics.add("gradient")
+        # Parameters that differ for another reason, such as faulty hardware, are left to the ranks' own checks.
+        changes_parameters = "data" in self._warnings.topics or any("data" in result.warnings for result in results)
+        if changes_parameters and have_different_parameters(results):
+            message = (
+                "the inner loop changes a parameter through .data, and leaves other values after each micro-batch,"
+                " which makes ranks diverge; change parameters after the inner loop"
+            )
+            # The rank shares the parameters' memory, so the job's state may already have the change.
+            self._warnings.refuse("micro-batch-update", _with_restart(self._warnings.with_advice("data", message)))
+            self._warnings.topics.add("data")
         if other := next((result for result in weighted if not _has_proportional_terms(result, weighted[0])), None):
             counts = [[float(f"{count:g}") for count in result.denominators] for result in (weighted[0], other)]
             self._warnings.warn(
@@ -197,38 +215,42 @@ class LoopMonitor:
             )
 
     def _report(self, topic: str, message: str) -> None:
-        if topic == "data":
-            self._warnings.refuse("micro-batch-update", self._warnings.with_advice(topic, message))
-        elif topic == "recompilation":
+        if topic == "clamped" or is_description(topic):
+            return
+        if topic == "recompilation":
             self._warnings.warn(topic, message, kind="rounding")
-        elif topic != "clamped" and not (topic == "sum" and "weights" in self._warnings.topics):
+        elif not (topic == "sum" and "weights" in self._warnings.topics):
             self._changes_gradients |= topic == "gradient"
             self._warnings.warn(topic, message, kind="unknowable")
-
-    def _digest_parameters(self) -> list[int]:
-        """Return checksums that reveal changes through ``.data``, which the version counters miss."""
-        return tensor_digests(parameter for _, parameter in self._state.parameters)
 
     def _is_full_check_due(self) -> bool:
         return self._is_first_shard and self._num_steps % _FULL_CHECK_INTERVAL == 0
 
     def _is_parameter_check_due(self) -> bool:
-        if self._is_batch_split:
-            return self._is_full_check_due() or (self._is_first_shard and is_due(self._num_steps + 1))
-        return self._is_first_shard and self._num_steps % _UNSPLIT_CHECK_INTERVAL == 0
+        if not self._is_batch_split:
+            return self._num_steps % _UNSPLIT_CHECK_INTERVAL == 0
+        if "micro-batch-update" in self._warnings.topics:
+            return False
+        # A change that has been right so far goes wrong when a rank takes over another shard.
+        return "data" in self._warnings.topics or self._is_full_check_due() or is_due(self._num_steps + 1)
 
     def _describe_micro_batch(self) -> str:
         if self._num_samples < self._batch_size:
             return f"a micro-batch of {self._num_samples} instead of the batch of {self._batch_size}"
         return f"a micro-batch of {self._num_samples} instead of the whole batch"
 
-    def _parameter_findings(self) -> dict[str, str]:
-        subject = "the inner loop changes a parameter through .data"
-        advice = "change parameters after the inner loop"
-        if self._is_batch_split:
-            return {"data": f"{subject}, which is repeated for each micro-batch and makes ranks diverge; {advice}"}
-        message = f"{subject}, which would be repeated if the step is interrupted; {advice}"
-        return {"repeated change": self._warnings.with_advice("data", message)}
+    def _parameter_findings(self, changes: ParameterChanges) -> dict[str, str]:
+        findings = changes.describe()
+        if changes.has_any:
+            occasion = "for each micro-batch" if self._is_batch_split else "if the step is interrupted"
+            findings["data"] = (
+                f"the inner loop changes a parameter through .data, which is repeated {occasion}. That is right only"
+                " for a constraint such as a clamp; change parameters after the inner loop"
+            )
+        elif "data" not in self._warnings.topics:
+            # Until a change has been seen, one comparison in a step is enough.
+            self._parameter_changes = None
+        return findings
 
     def _gradient_findings(self, results: Results) -> dict[str, str]:
         changes = self._gradient_changes
@@ -313,6 +335,11 @@ class LoopMonitor:
         if self._computes_on_device and (warning := recompilation_warning()):
             findings["recompilation"] = warning
         return findings
+
+
+def _with_restart(message: str) -> str:
+    """Extend the advice for a mistake whose correction cannot continue from a job's state."""
+    return f"{message}, and start over with --fresh" if launch_plan().is_on_rank else message
 
 
 def _has_proportional_terms(results: Results, other: Results) -> bool:

@@ -1,9 +1,9 @@
 """Finds learning rate schedulers that step during training, but are not part of the training state."""
 
 import gc
-from collections.abc import Mapping
 from typing import Any
 
+from muster._serialize import dumps, state_dict_of
 from muster._state.state import State
 
 
@@ -21,7 +21,25 @@ class UnsavedSchedulers:
         if (stage := self._current_stage()) != self._stage:
             self._stage = stage
             self._schedulers = {id(fields): (fields, 0) for fields in _find(self._state)} | self._schedulers
-        return any(fields["last_epoch"] > max(initial, 0) for fields, initial in self._schedulers.values())
+        for key, (fields, initial) in list(self._schedulers.items()):
+            if fields["last_epoch"] > max(initial, 0):
+                if not self._is_saved(fields):
+                    return True
+                del self._schedulers[key]
+        return False
+
+    def _is_saved(self, fields: dict[str, Any]) -> bool:
+        """Return whether the state depends on a scheduler's position, as it does if any ``state_dict`` includes it."""
+        expected = self._serialize_objects()
+        position = fields["last_epoch"]
+        fields["last_epoch"] = position + 1
+        try:
+            return self._serialize_objects() != expected
+        finally:
+            fields["last_epoch"] = position
+
+    def _serialize_objects(self) -> bytes:
+        return dumps([[state_dict_of(part) for part in self._state.others], self._state.extra_states.values()])
 
     def _current_stage(self) -> list[object]:
         """Return values that change when the program may have created a scheduler. A search visits all objects."""
@@ -29,7 +47,7 @@ class UnsavedSchedulers:
         return [self._state.position.get("phase", 0), *("initial_lr" in group for group in groups)]
 
 
-def _find(state: State) -> list[Mapping[str, Any]]:
+def _find(state: State) -> list[dict[str, Any]]:
     """Return the attributes of the schedulers that refer to the run's optimizers, but are not part of its state."""
     known = set()
     pending = list(state.others)

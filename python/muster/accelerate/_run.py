@@ -25,6 +25,7 @@ _ADVICE = {
     "unsaved": "use a persistent buffer, or an object that you pass to accelerator.register_for_checkpointing",
     "buffer": "to count or sum, update it under `if accelerator.sync_gradients`",
     "inner change": "change them only after accelerator.backward, under `if accelerator.sync_gradients`",
+    "gradient": "clip or change gradients under `if accelerator.sync_gradients`",
     "data": "change parameters under `if accelerator.sync_gradients`",
 }
 

@@ -4,6 +4,7 @@ from collections.abc import Collection
 from typing import TYPE_CHECKING
 
 import torch
+import transformers
 
 from muster._adapter.refusals import reject
 from muster._adapter.replacements import Replacement, find_replacements
@@ -36,7 +37,9 @@ def check_unused_methods(trainer: "TrainerMixin") -> None:
     """Name the replaced methods whose work the adapter does in another way, and refuse if that could delete files."""
     for replacement in needed(trainer, internals.UNUSED_METHODS):
         message = f"{replacement} has no effect, because Muster {internals.UNUSED_METHODS[replacement.name]} itself"
-        if replacement.name in internals.ROTATION_METHODS and trainer.args.save_total_limit:
+        # Transformers 5 ignores these methods too.
+        rotates = replacement.name in internals.ROTATION_METHODS and hasattr(transformers.Trainer, replacement.name)
+        if rotates and trainer.args.save_total_limit:
             message += "; remove save_total_limit, and delete them in a callback's on_save"
             warn(require_allowed("ignored-rotation", message), kind="accepted")
         else:

@@ -126,7 +126,11 @@ class RanksTest(AccelerateTest):
         self.assert_fails("divides work by rank", edits)
 
     def test_trial_changes_nothing_in_a_script_that_prints_its_index(self):
-        actual = self.train({"# Before training.": "print(accelerator.process_index)"}, ranks=1)
+        lines = [
+            "with accelerator.main_process_first(): print(accelerator.process_index)",
+            "accelerator.wait_for_everyone()",
+        ]
+        actual = self.train({"# Before training.": "\n".join(lines)}, ranks=1)
         self.assertIn("starts once more as rank 1", actual.output)
         self.assert_identical(actual, self.train())
 

@@ -100,6 +100,12 @@ class OptionTest(LightningTest):
             (message,) = [message for message in self.messages if "devices" in message]
             self.assertIn("--shards 8", message)
 
+    def test_script_for_one_device_is_scaled_with_a_warning(self):
+        self.fit(Tagger(), devices=1, max_steps=1)
+        warning, batch = self.messages
+        self.assertIn("devices x num_nodes is 1", warning)
+        self.assertRegex(batch, r"in 2 shards of \d+, as in Lightning with world_size=2")
+
     def test_strategy_keeps_its_plugins(self):
         plugin = TorchCheckpointIO()
         self.assertIs(self.trainer(strategy=DDPStrategy(checkpoint_io=plugin)).strategy.checkpoint_io, plugin)

@@ -89,8 +89,16 @@ class ReplacementTest(TransformersTest):
         trainer = self.trainer()
         trainer._rotate_checkpoints = lambda **_: None
         trainer.args.save_total_limit = 1
-        with self.assertRaisesRegex(RuntimeError, "_rotate_checkpoints .* has no effect.*ignored-rotation"):
+        # Only Transformers 4 has this method.
+        with (
+            mock.patch.object(transformers.Trainer, "_rotate_checkpoints", create=True),
+            self.assertRaisesRegex(RuntimeError, "_rotate_checkpoints .* has no effect.*ignored-rotation"),
+        ):
             trainer.train()
+        if not hasattr(transformers.Trainer, "_rotate_checkpoints"):
+            with self.assertLogs("muster") as logs:
+                trainer.train()
+            self.assertRegex(logs.output[0], "_rotate_checkpoints .* has no effect")
 
     def test_every_method_that_only_the_stock_trainer_calls_is_declared(self):
         def called_methods(trainer):
