@@ -161,6 +161,7 @@ nav:
           - Checkpoints: reference/checkpoints.md
           - Inputs and repeated commands: reference/inputs.md
           - Failures: reference/failures.md
+          - Refusals and warnings: reference/refusals.md
           - Debugging tools: reference/debugging.md
           - Built-in models: reference/models.md
           - Data formats: reference/data.md

@@ -1,7 +1,7 @@
 """Train a convolutional network to classify 1,797 handwritten digits of 8x8 pixels.
 
-python digits.py                                       in a single process
-muster run --nproc 2 --shards 8 -- python digits.py    on two ranks, with bitwise-identical results
+python digits.py                  in a single process
+muster run --nproc 2 digits.py    on two ranks, like DDP with two processes
 
 To save the weights, pass a file name: python digits.py digits.safetensors
 """

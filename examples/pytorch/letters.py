@@ -1,6 +1,6 @@
 """Train a small character-level GPT, and generate text with it.
 
-muster run --nproc 2 --shards 4 -- python letters.py
+muster run --nproc 2 letters.py
 """
 
 import sys

@@ -1,7 +1,7 @@
 """Train a small Llama on bytes of text, sharded with FSDP2 and optionally tensor parallelism.
 
-muster run --nproc 2 --group-size 2 --shards 2 llama.py
-muster run --name tensor --nproc 4 --group-size 4 --shards 2 llama.py --tensor-parallel 2
+muster run --nproc 2 --group-size 2 llama.py
+muster run --name tensor --nproc 4 --group-size 4 llama.py --tensor-parallel 2
 """
 
 import argparse

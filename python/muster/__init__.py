@@ -7,8 +7,8 @@
         optimizer.step()
         schedule.step()
 
-``python train.py`` trains in a single process. ``muster run --nproc 4 train.py`` trains on four ranks with
-bitwise-identical results. If any rank is killed, training continues from the same step.
+``python train.py`` trains in a single process. ``muster run --nproc 4 train.py`` trains on four ranks, like DDP with
+four processes. If any rank is killed, training continues from the same step, with bitwise-identical results.
 
 ``muster.client`` submits jobs to a cluster, and does not need PyTorch.
 """
@@ -16,8 +16,8 @@ bitwise-identical results. If any rank is killed, training continues from the sa
 # The layout of this package. `_run` has the public class `Run`, and `_training` prepares the process on import. Each of
 # these subpackages has an overview, and imports only from those after it: `_groups`, `_loop`, `_probe`, `_reduction`,
 # `_checks`, `_state`, `_data`, `_scan`, `_trackers`, `_host`, `_replay`, `_tensors`, `_internals`. The adapters, such
-# as `lightning` and `transformers`, build on `_adapter`. `_plan` tells how the process was started. The rest are
-# helpers.
+# as `lightning` and `transformers`, build on `_adapter`. `_plan` tells how the process was started, and
+# `_warnings` prints every warning and raises refusals. The rest are helpers.
 
 from typing import TYPE_CHECKING
 
