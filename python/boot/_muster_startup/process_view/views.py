@@ -105,9 +105,9 @@ class View:
 
     def warn(self, topic: str, message: str) -> None:
         """Prints a warning for the previous release's ``muster`` package, which a job may still import."""
-        self._warn_once(topic, message, kind="unknowable")
+        self._warn_on_first_rank(topic, message, kind="unknowable")
 
-    def _warn_once(self, topic: str, message: str, *, kind: "Kind") -> None:
+    def _warn_on_first_rank(self, topic: str, message: str, *, kind: "Kind") -> None:
         """Prints a warning on the first rank, once for its topic."""
         if self.is_first and topic not in self._warned:
             self._warned.add(topic)
@@ -126,7 +126,7 @@ class View:
 
     def _warn_if_work_is_divided(self) -> None:
         if self._may_divide_work():
-            self._warn_once(
+            self._warn_on_first_rank(
                 "rank after training",
                 f"{self.line_that_reads_rank()} reads the rank, but only rank 0 runs the code after training; if that"
                 " code divides its work by rank, the other parts are not done, so run it as a separate command",
