@@ -92,6 +92,7 @@ def start(*others, model=None, **options):
 
 def train(model, optimizer, run, epochs=3, inner=None, after=None):
     """Train on one batch per epoch, and return the warnings."""
+    muster_local = ["warnings"]  # noqa: F841
     with captured_warnings() as warnings:
         for step in run.steps(DATA, 16, epochs):
             for x, y in step:

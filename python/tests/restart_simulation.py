@@ -35,6 +35,8 @@ def run_program(program, crashes=(), restarted=None):
 
     After a crash, ``restarted`` is run instead, if it is given.
     """
+    # The program's loop changes this list, which is not one of its variables.
+    muster_local = ["warnings"]  # noqa: F841
     hosts = []
 
     def create_host(hello, *arguments):

@@ -74,7 +74,9 @@ class Trainer:
         self = cls(*arguments)
         optimizer = torch.optim.SGD(self.model.parameters(), 0.1)
         roots = Roots(self.model, {"Callback": self}, [self.data], parts=[optimizer])
-        tracker = AttributeTracker(roots, lambda *warning: run._warnings.warn(*warning), reserve_bytes=0)
+        tracker = AttributeTracker(
+            roots, lambda *warning: run._warnings.warn(*warning, kind="unknowable"), reserve_bytes=0
+        )
         run = muster.Run(self.model, optimizer, Progress(tracker), shards=2)
         for step in run.steps(DataLoader(self.data, 4), epochs=epochs):
             tracker.begin_step()
@@ -244,7 +246,7 @@ class AttributesTest(unittest.TestCase):
             first.decode(memoryview(first.encode(100)[:cut] + second.encode(100)[cut:]))
             self.assertIn(first.records, ([b"same"], [b"same", b"first"], [b"same", b"the second"]))
 
-    def test_plain_loop_names_all_changed_numbers_except_clock_readings(self):
+    def test_plain_loop_keeps_all_changed_numbers_and_is_silent_about_clock_readings(self):
         def train():
             model = nn.Linear(1, 1)
             run = muster.Run(model, torch.optim.SGD(model.parameters(), 0.1), shards=1)
@@ -258,7 +260,7 @@ class AttributesTest(unittest.TestCase):
                 t0 = time.time()
                 t1 = time.perf_counter()
                 duration = duration / 2
-            return t1
+            return duration, t1 > 0, 0 < busy < 60
 
-        (warning,) = run_program(train, crashes=[1])[2]
-        self.assertIn("its variable busy started over from 0.0, duration from 1.0;", warning)
+        result, _, warnings = run_program(train, crashes=[1])
+        self.assertEqual((result, warnings), ((1 / 8, True, True), []))

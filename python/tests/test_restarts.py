@@ -87,21 +87,19 @@ class StateTest(unittest.TestCase):
         self.assertEqual(run.state, {"best": 0.5, "history": [{"step": 0}, {"step": 1}], "new": 7})
         self.assertEqual((int(model.tokens), model[0].bias.requires_grad), ((1 << 41) + 2, False))
 
-    def test_variable_that_started_over_is_named_after_a_restart(self):
+    def test_variable_continues_when_a_finished_run_is_extended(self):
         def loop(run, epochs):
-            best = math.inf
-            constant = 1.0
-            with captured_warnings() as warnings:
-                for step in run.steps(DATA, batch_size=16, epochs=epochs):
-                    list(step)
-                    best = min(best, constant / (1 + run.step))
-            return warnings
+            total = 0
+            for step in run.steps(DATA, batch_size=16, epochs=epochs):
+                list(step)
+                total += run.step
+            return total
 
         first = start()[2]
-        self.assertEqual(loop(first, epochs=2), [])
-        with resuming(first, 5):
-            (warning,) = loop(start()[2], epochs=5)
-        self.assertRegex(warning, "resumed at step 2, but its variable best started over from inf.* run.state")
+        self.assertEqual(loop(first, epochs=2), 0 + 1)
+        with resuming(first, 5), captured_warnings() as warnings:
+            total = loop(start()[2], epochs=5)
+        self.assertEqual((total, warnings), (0 + 1 + 2 + 3 + 4, []))
 
     def test_invalid_use_of_the_state_is_refused(self):
         cases = [

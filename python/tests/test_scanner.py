@@ -73,16 +73,16 @@ class ScannerTest(unittest.TestCase):
         variants = [values, values.roll(2, dims=0), -values, last_changed, values.view(-1)[1:]]
         self.assertEqual(len(set(digests.tensor_digests([*variants, values.clone()]))), len(variants))
 
-    def test_one_warning_lists_all_attributes_except_local_ones_loggers_and_clock_readings(self):
+    def test_one_warning_lists_all_attributes_except_numbers_local_ones_loggers_and_clock_readings(self):
         model = two_layers()
         model.muster_local = ["cache"]
         model.logger = logging.Logger("own")
 
         def after(number):
             model.logger.setLevel(number)
-            vars(model).update(cache=number, scale=1 / number, t0=time.time(), t1=time.perf_counter())
+            vars(model).update(cache=object(), scale=object(), rate=1 / number, t0=time.time(), t1=time.perf_counter())
             for layer in model:
-                layer.count = number
+                layer.count = object()
 
         (warning,) = train(model, after)
         self.assertRegex(

@@ -49,7 +49,7 @@ class UnsavedState:
         """Name saved attributes that differ between ranks in the next warning."""
         for variable in variables:
             for owner in self._scanner.owners.values():
-                if owner.value is variable.model_part:
+                if owner.value is variable.namespace.owner:
                     self.findings.add((owner.name, variable.key), _DIFFERS)
 
     def end_step(self, saved: Container[tuple[int, str]]) -> None:

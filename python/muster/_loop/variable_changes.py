@@ -1,186 +1,170 @@
 """``VariableChanges``: turns the changes of one phase's variables into entries of the state. See ADR 79."""
 
 import time
-from collections.abc import Iterable
+from collections import deque
+from typing import Any
 
+import numpy as np
 from torch import Tensor
 
 from muster._scan.clocks import clock_of
-from muster._scan.contents import Weights
-from muster._scan.graph import MISSING, SCALARS
-from muster._scan.variables import Variable, is_number
+from muster._scan.contents import MAX_ITEMS, Weights, is_number
+from muster._scan.graph import MISSING
+from muster._scan.variables import Role
 from muster._scan.watch import Change, Watch
-from muster._state.variables import SOME_OBJECT, UNASSIGNED, Entry, SavedVariables, encode_value, key_of
+from muster._state.variables import (
+    NUM_PARTS,
+    SMALL_BYTES,
+    SOME_OBJECT,
+    UNASSIGNED,
+    Entry,
+    SavedVariables,
+    encode_value,
+    is_flat,
+    key_of,
+)
 
-# The limit for a value that is not a number. Every step copies it.
-_MAX_OBJECT_BYTES = 64 << 10
+# The limit for one value. Every step copies it.
+_MAX_BYTES = 64 << 10
 
-_NONE = encode_value(None)
+_SCALAR_KINDS = {int: "integer", float: "real", bool: "label", str: "label", type(None): "label"}
+_CONTAINERS = (list, tuple, dict, deque, set)
 
 
 class VariableChanges:
-    """The variables of one phase, with their initial values and their entries, all by name."""
+    """The entries of one phase by name. ``temporaries`` are the variables that an earlier loop has assigned first."""
 
-    def __init__(self, variables: Iterable[Variable], phase: int, saved: SavedVariables, weights: Weights) -> None:
+    def __init__(
+        self, watch: Watch, phase: int, saved: SavedVariables, weights: Weights, temporaries: set[str]
+    ) -> None:
+        self.watch = watch
         self.phase = phase
-        self.variables = {variable.name: variable for variable in variables}
-        values = {name: variable.get() for name, variable in self.variables.items()}
-        self.initial = {name: encode_initial(value) for name, value in values.items()}
         self.entries: dict[str, Entry] = {}
-        self.watch = Watch(self.variables.values(), weights.includes)
         self._saved = saved
         self._weights = weights
-        self._parents = {variable.parent for variable in self.variables.values()}
-        # The entries that have partners.
-        self._companions: set[str] = set()
-        # The temporaries that have changed in consecutive steps. Each is saved once it outlasts a step.
-        self._postponed: set[str] = set()
-        self._ignored: set[Variable] = set()
+        self._temporaries = temporaries
+        self._initial = {name: _encode_initial(variable.get()) for name, variable in watch.variables.items()}
+        self._parents = {each.parent.name for each in watch.namespaces.values() if each.parent}
         self._recorded_at = time.monotonic()
 
-    def record(self, now: int, is_inner: bool) -> list[str]:
-        """Update the entries after a part of the loop's body. Returns the changed numbers from before the loop."""
-        numbers: list[str] = []
-        objects: list[Change] = []
-        changes = self.watch.changes()
-        for change in changes:
+    def initial(self, name: str) -> bytes:
+        """Return the value that a variable had before the loop, in the form in which it is compared."""
+        return self._initial.get(name, UNASSIGNED)
+
+    def record(self, now: int, *, is_inner: bool, is_full: bool) -> list[str]:
+        """Update the entries after a part of the loop's body, and return the names of the changed ones."""
+        names = []
+        forgotten = []
+        for change in self.watch.changes(is_full):
             variable = change.variable
-            name = variable.name
-            is_new = self.initial[name] == UNASSIGNED and variable.parent is None
-            if variable in self._parents and not change.is_in_place:
-                self._ignored.update(each for each in self.variables.values() if each.is_inside(variable))
-            if is_inner and (variable.model_part is not None or self._is_temporary(change, is_new)):
-                self._ignored.add(variable)
-            elif not is_number(change.value) or (is_new and isinstance(change.value, Tensor)):
-                objects.append(change)
-            elif self._record_number(change, now, is_inner) and not is_new:
-                numbers.append(name)
-        if objects:
-            self._record_objects(objects, numbers, now, is_inner)
-        if numbers and self._companions:
-            for name in self._companions - {change.variable.name for change in objects}:
-                self._separate(name, numbers)
-        if self._postponed and now % 2:
-            for name in [name for name in self._postponed if self.entries[name].time < now - 1]:
-                self._postponed.remove(name)
-                self.put(name, self._with_value(self.entries[name], self.variables[name].get()))
-        if self._ignored:
-            self._forget_ignored(now)
-        self._recorded_at = time.monotonic()
-        return numbers
+            if variable.name in self._parents and not change.is_in_place:
+                self._parents.remove(variable.name)
+                forgotten += self.watch.forget_inside(variable)
+            if entry := self._describe(change, now, is_inner):
+                self.put(variable.name, entry)
+                names.append(variable.name)
+            else:
+                forgotten.append(variable)
+        if forgotten:
+            self.watch.forget(forgotten)
+            for variable in forgotten:
+                self.drop(variable.name)
+            names = [name for name in names if name in self.entries]
+        if is_full:
+            self._recorded_at = time.monotonic()
+        return names
 
     def put(self, name: str, entry: Entry) -> None:
-        """Replace the entry of a variable."""
         self.entries[name] = entry
-        self._saved.put(key_of(self.phase, name), entry)
-        if entry.partners:
-            self._companions.add(name)
-        else:
-            self._companions.discard(name)
+        self._saved.own[key_of(self.phase, name)] = entry.encode()
 
-    def clear(self) -> None:
-        """Forget all entries, because the state has been replaced."""
-        self.entries = {}
-        self._companions = set()
-        self._postponed = set()
+    def drop(self, name: str) -> None:
+        self.entries.pop(name, None)
+        self._saved.own.pop(key_of(self.phase, name), None)
 
-    def _is_temporary(self, change: Change, is_new: bool) -> bool:
-        """Return whether a change in the inner loop concerns neither a running total nor a cache."""
-        name = change.variable.name
-        if is_number(change.value):
-            return is_new or self.initial[name] == _NONE
-        return is_new or change.is_in_place
-
-    def _record_number(self, change: Change, now: int, is_inner: bool) -> bool:
-        """Return whether the number has a new value that is saved."""
-        name = change.variable.name
-        initial = self.initial[name]
+    def _describe(self, change: Change, now: int, is_inner: bool) -> Entry | None:
+        """Return the new entry of a variable, or None if the variable is not worth watching."""
+        variable, value, is_in_place = change
+        name = variable.name
+        namespace = variable.namespace
+        initial = self._initial.get(name, UNASSIGNED)
         previous = self.entries.get(name)
-        if clock_of(change.value, since=self._recorded_at):
-            if initial == UNASSIGNED:
-                self._ignored.add(change.variable)
-            elif previous and previous.value:
-                self.put(name, Entry(now, initial))
-            return False
-        value = encode_value(change.value)
-        if value == (previous.value if previous else initial):
-            return False
-        is_per_rank = is_inner or (previous is not None and previous.is_per_rank)
-        self._postponed.discard(name)
-        self.put(name, Entry(now, initial, value, change.is_in_place, is_per_rank))
-        return True
-
-    def _record_objects(self, changes: list[Change], numbers: list[str], now: int, is_inner: bool) -> None:
-        entries = {change.variable: self._describe(change, numbers, now, is_inner) for change in changes}
-        # A name that was set along with a file or a connection must not tell a restarted process that it has one.
-        has_opened = any(entry is None and self.initial[each.name] == _NONE for each, entry in entries.items())
-        for variable, entry in entries.items():
-            if entry is None or (has_opened and entry.initial == _NONE and not entry.sizes):
-                self._ignored.add(variable)
-            else:
-                self.put(variable.name, entry)
-
-    def _describe(self, change: Change, numbers: list[str], now: int, is_inner: bool) -> Entry | None:
-        """Return the entry for a value that is not a number, or None if the variable is not worth watching."""
-        name = change.variable.name
-        value = change.value
-        initial = self.initial[name]
-        previous = self.entries.get(name)
-        if previous and not (previous.value or previous.is_lost):
-            previous = None
-        partners = tuple(each for each in numbers if previous is None or each in previous.partners)
-        entry = Entry(now, initial, b"", change.is_in_place, is_inner, True, partners, previous is not None)
-        if type(value) is bool or value is MISSING:
-            # A flag may mark work that each process must repeat.
-            is_changed = type(value) is bool and encode_value(value) != initial
-            return None if initial == UNASSIGNED else Entry(now, initial, is_per_rank=is_inner, is_lost=is_changed)
-        is_frequent = previous is not None and previous.time >= now - 2
-        if previous and (change.is_in_place or (is_frequent and initial == UNASSIGNED)):
-            entry = entry._replace(is_copy=previous.is_copy, sizes=previous.sizes)
-            if not change.is_in_place:
-                self._postponed.add(name)
-            return entry if partners or entry.is_copy else None
-        if is_inner and is_frequent:
+        is_new = namespace.results is not None and (initial == UNASSIGNED or name in self._temporaries)
+        if is_new:
+            self._temporaries.add(name)
+        if is_inner and (is_new or namespace.role is not Role.SCRIPT):
             return None
-        self._postponed.discard(name)
-        entry = self._with_value(entry, value)
-        if change.is_in_place or initial == UNASSIGNED:
-            return entry if partners or entry.is_copy else None
-        return entry if entry.value or entry.sizes else None
+        if previous is None and not is_new and clock_of(value, since=self._recorded_at):
+            return None
+        gap = now // NUM_PARTS - previous.time // NUM_PARTS if previous else 0
+        is_per_rank = is_inner or (previous is not None and previous.is_per_rank)
+        if is_new and not variable.may_be_result:
+            kind = "temporary"
+            is_cheap = type(value) in _SCALAR_KINDS or previous is None or gap > 1 or is_in_place
+            if not (is_cheap and (data := self._encode(value, SMALL_BYTES)[1])):
+                return None
+        elif is_per_rank and not is_number(value) and type(value) not in _SCALAR_KINDS:
+            kind = "object"
+            data = b""
+        else:
+            kind, data = self._encode(value, _MAX_BYTES)
+            if kind == "weights" and not variable.may_be_result:
+                kind = "object"
+        if kind == "object" and is_in_place and namespace.role is not Role.UNSAVED:
+            kind = "collection"
+        if namespace.role is Role.UNSAVED:
+            data = b""
+        history = 0
+        streak = 1
+        if previous:
+            history = previous.history
+            streak = previous.streak + gap if previous.streak and gap <= 1 else 0
+            is_in_place = is_in_place and previous.is_in_place
+        if previous is None or gap:
+            history = hash((history, now // NUM_PARTS))
+        return Entry(
+            namespace.prefix, variable.key, kind, initial, data, now, history, streak, is_in_place, is_per_rank
+        )
 
-    def _with_value(self, entry: Entry, value: object) -> Entry:
-        """Add the description of an object to its entry, and the object itself if it can be saved."""
-        contents = self._weights.describe(value)
-        is_growing = entry.is_in_place and isinstance(value, list)
-        entry = entry._replace(is_copy=contents.is_copy and not is_growing, sizes=contents.sizes)
-        if entry.is_in_place or entry.is_per_rank or contents.is_linked or contents.num_bytes >= _MAX_OBJECT_BYTES:
-            return entry
+    def _encode(self, value: Any, max_bytes: int) -> tuple[str, bytes]:
+        """Return the kind of a value, and its saved form if it has one."""
+        cls = type(value)
+        kind = _SCALAR_KINDS.get(cls)
+        if kind is None:
+            kind, can_save = self._classify(value, max_bytes)
+            if not can_save:
+                return kind, b""
         try:
-            return entry._replace(value=encode_value(value), is_lost=False)
+            data = encode_value(value)
         except Exception:
             # Pickling runs the methods of arbitrary classes.
-            return entry
+            return kind, b""
+        return kind, data if len(data) <= max_bytes else b""
 
-    def _separate(self, name: str, numbers: list[str]) -> None:
-        """Record that some numbers have changed without an object."""
-        entry = self.entries[name]
-        partners = tuple(partner for partner in entry.partners if partner not in numbers)
-        if partners != entry.partners:
-            self.put(name, entry._replace(partners=partners))
+    def _classify(self, value: Any, max_bytes: int) -> tuple[str, bool]:
+        """Return the kind of a value that is not a scalar of Python, and whether to try to save it."""
+        if is_number(value):
+            is_real = value.is_floating_point() if type(value) is Tensor else isinstance(value, np.floating)
+            return "real" if is_real else "integer", True
+        if value is MISSING:
+            return "object", False
+        if type(value) in _CONTAINERS:
+            # A list that grows in every step must not take longer and longer.
+            if len(value) > MAX_ITEMS and not _may_be_weights(value):
+                return "object", False
+            if is_flat(value):
+                return "object", True
+        contents = self._weights.describe(value)
+        return "weights" if contents.is_copy else "object", contents.is_plain and contents.num_bytes <= max_bytes
 
-    def _forget_ignored(self, now: int) -> None:
-        self.watch.remove(self._ignored)
-        for variable in self._ignored:
-            name = variable.name
-            self._postponed.discard(name)
-            if self.variables.pop(name, None) and name in self.entries:
-                self.put(name, Entry(now, self.initial[name]))
-        self._ignored = set()
+
+def _may_be_weights(container: Any) -> bool:
+    first = next(iter(container.values() if type(container) is dict else container))
+    return issubclass(type(first), (Tensor, np.ndarray)) and first.ndim > 0
 
 
-def encode_initial(value: object) -> bytes:
-    """Return the form in which initial values are compared."""
+def _encode_initial(value: Any) -> bytes:
     if value is MISSING:
         return UNASSIGNED
-    is_short = type(value) in SCALARS and not (isinstance(value, str | bytes) and len(value) > 256)
-    return encode_value(value) if is_short or is_number(value) else SOME_OBJECT
+    is_short = type(value) not in (*_CONTAINERS, str, bytes) or len(value) <= MAX_ITEMS
+    return encode_value(value) if is_short and (is_flat(value) or is_number(value)) else SOME_OBJECT

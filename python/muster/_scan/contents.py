@@ -1,4 +1,4 @@
-"""Describes the tensors inside a variable's value, and relates them to the weights of a run."""
+"""Describes the value of a variable, and relates its tensors to the weights of a run."""
 
 from collections import Counter
 from collections.abc import Iterable, Sequence
@@ -12,17 +12,18 @@ from torch import Tensor, nn
 from muster._scan.graph import Kind, Named, children, kind_of, walk
 from muster._tensors.dtensor import local
 
+# The limit for the items of a value that is saved.
+MAX_ITEMS = 256
+
 _MAX_VISITED = 4096
 _MAX_DEPTH = 4
 
 
 class Contents(NamedTuple):
-    # The size of the tensors and arrays, and an estimate for the rest.
+    # The size of the tensors, arrays and strings.
     num_bytes: int
-    # The distinct dimensions of the tensors and arrays. Without any, this is empty.
-    sizes: tuple[int, ...]
-    # Whether a tensor is one of the run's, is sharded or has a gradient, so that a saved copy would not replace it.
-    is_linked: bool
+    # Whether a loaded copy could replace the value. It has few items, and no tensor that is trained or sharded.
+    is_plain: bool
     # Whether there is a separate tensor for each trained parameter of one of the models.
     is_copy: bool
 
@@ -35,6 +36,8 @@ class Weights:
         self._addresses: set[int] | None = None
         # The result of `state_dict()` keeps the version counters of the weights even after these have moved.
         self._views: WeakValueDictionary[int, Tensor] = WeakValueDictionary()
+        trained = [[each for each in model.parameters() if each.requires_grad] for model in models]
+        self._shapes = [Counter(tuple(each.shape) for each in parameters) for parameters in trained if parameters]
 
     def on_move(self) -> None:
         """Record that the weights may be in other memory now."""
@@ -52,18 +55,29 @@ class Weights:
     def describe(self, value: object) -> Contents:
         """Return a description of the tensors and arrays in nested containers and modules."""
         parts = [part for _, part in islice(walk([("", value)], _expand, _MAX_DEPTH), _MAX_VISITED)]
-        arrays = [part for part in parts if kind_of(part) is Kind.ARRAY and not nn.parameter.is_lazy(part)]
-        tensors = [array for array in arrays if isinstance(array, Tensor) and not array.is_nested]
-        separate = [tensor for tensor in tensors if not self.includes(tensor)]
-        shapes = [tuple(tensor.shape) for tensor in separate]
-        shapes += [array.shape for array in arrays if isinstance(array, np.ndarray)]
-        is_plain = all(type(tensor) is Tensor and not (tensor.is_leaf and tensor.requires_grad) for tensor in tensors)
-        return Contents(
-            num_bytes=sum(map(_num_bytes, parts)),
-            sizes=tuple(sorted({size for shape in shapes for size in shape} | ({1} if arrays else set()))),
-            is_linked=len(separate) < len(tensors) or not is_plain,
-            is_copy=bool(shapes) and any(_covers(shapes, model) for model in self._models),
-        )
+        tensors = [part for part in parts if issubclass(type(part), Tensor)]
+        dense = [tensor for tensor in tensors if not (nn.parameter.is_lazy(tensor) or tensor.is_nested)]
+        arrays = [part for part in parts if issubclass(type(part), np.ndarray)]
+        separate = [tensor for tensor in dense if not self.includes(tensor)]
+        shapes = Counter(tuple(array.shape) for array in (*separate, *arrays))
+        num_bytes = sum(tensor.numel() * tensor.element_size() for tensor in dense)
+        num_bytes += sum(array.nbytes for array in arrays)
+        num_bytes += sum(len(part) for part in parts if type(part) in (str, bytes))
+        has_objects = any(kind_of(part) not in (Kind.CONSTANT, Kind.ARRAY, Kind.CONTAINER) for part in parts)
+        has_links = len(separate) < len(tensors) or not all(map(_is_plain_tensor, tensors))
+        is_plain = len(parts) <= MAX_ITEMS and not has_objects and not has_links
+        return Contents(num_bytes, is_plain, is_copy=any(trained <= shapes for trained in self._shapes))
+
+
+def is_number(value: Any) -> bool:
+    """Return whether a value is one number of Python, NumPy or PyTorch. A boolean is none."""
+    if type(value) is Tensor:
+        return value.numel() == 1 and _is_plain_tensor(value) and not value.is_meta
+    return type(value) in (int, float) or issubclass(type(value), (np.integer, np.floating))
+
+
+def _is_plain_tensor(tensor: Tensor) -> bool:
+    return type(tensor) is Tensor and not (tensor.requires_grad and tensor.is_leaf)
 
 
 def _expand(name: str, value: Any) -> Iterable[Named]:
@@ -72,21 +86,9 @@ def _expand(name: str, value: Any) -> Iterable[Named]:
     return islice(children(name, value), _MAX_VISITED) if kind_of(value) is Kind.CONTAINER else ()
 
 
-def _covers(shapes: list[tuple[int, ...]], model: nn.Module) -> bool:
-    trained = [tuple(parameter.shape) for parameter in model.parameters() if parameter.requires_grad]
-    return bool(trained) and not Counter(trained) - Counter(shapes)
-
-
 def _address(tensor: Tensor) -> int:
     try:
         return local(tensor).data_ptr()
     except (RuntimeError, ValueError):
         # Sparse, lazy and quantized tensors have no memory of their own.
         return 0
-
-
-def _num_bytes(value: Any) -> int:
-    if kind_of(value) is Kind.ARRAY and not nn.parameter.is_lazy(value):
-        return int(value.numel() * value.element_size() if isinstance(value, Tensor) else value.nbytes)
-    # A value with as many parts as are visited counts as too large to save.
-    return len(value) if type(value) in (str, bytes) else 16

@@ -1,192 +1,243 @@
-"""Finds the variables around a training loop, and reads and assigns them.
+"""Finds the namespaces around a training loop, and reads and assigns their variables.
 
-Besides the script's global and local variables, these are the attributes of its own objects, the items of its small
-dicts, the variables of its closures, and the attributes of the run's modules.
+These are the script's global and local variables, the attributes of its own objects, the items of its small dicts, the
+variables of its closures, and the attributes of the run's modules and data.
 """
 
 import dis
+import enum
 from collections import deque
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from types import CellType, FrameType, FunctionType, ModuleType
+from itertools import islice
+from types import CellType, CodeType, FrameType, FunctionType, ModuleType
 from typing import Any
 
-import numpy as np
 from torch import Tensor, nn
+from torch.utils.data import Dataset
 
 from muster._internals import pytorch
+from muster._scan.contents import is_number
 from muster._scan.exclusions import LOCAL_DECLARATION, MODULE_INTERNALS, instance_dict, local_keys
 from muster._scan.graph import MISSING, Kind, fields, is_library_function, kind_of, set_field
 from muster._scan.script import is_script, is_script_object, set_variable
 
-# These limits leave out datasets and vocabularies, and bound the cost of a step.
+# The start of the names of the models' attributes.
+MODEL_NAME = "<model>"
+
+# These limits leave out tables and vocabularies, and bound the cost of a step.
 _MAX_DEPTH = 3
-_MAX_KEYS = 64
-_MAX_NESTED = 512
+_MAX_ITEMS = 64
+_MAX_NESTED_VARIABLES = 1024
+
+
+class Role(enum.Enum):
+    SCRIPT = enum.auto()
+    MODEL = enum.auto()
+    # The data and the non-persistent buffers. They are never saved, but a number may describe them.
+    UNSAVED = enum.auto()
+
+
+@dataclass(frozen=True, eq=False)
+class Accessor:
+    """Variables that are not the items of a dict, such as those of a function."""
+
+    keys: Collection[str]
+    read: Callable[[], Mapping[str, Any]]
+    write: Callable[[str, Any], None]
 
 
 @dataclass(frozen=True, eq=False)
 class Namespace:
-    """Variables that are not the items of a dict, such as those of a function."""
+    """Some variables. The prefix of their names is the same in every process, and checkpoints hold it."""
 
-    read: Callable[[], Mapping[Any, Any]]
-    write: Callable[[Any, Any], None]
-
-
-@dataclass(frozen=True, eq=False)
-class Variable:
-    """A place that holds a value. Its name is the same in every process, and checkpoints hold it."""
-
-    name: str
-    namespace: dict[Any, Any] | Namespace
-    key: Any
-    # The variable whose value has this one as an attribute or item.
+    prefix: str
+    values: dict[Any, Any] | Accessor
+    role: Role = Role.SCRIPT
+    # The object that has the variables, and the variable through which it was found.
+    owner: object = None
     parent: "Variable | None" = None
-    # The object whose attribute this is, if that is one of the run's modules or belongs to one.
-    model_part: object = None
+    ignored: Container[str] = ()
+    # For the code that contains the loop, the variables whose values it reads after the loop.
+    results: Container[str] | None = None
+
+    @property
+    def has_items(self) -> bool:
+        return self.values is self.owner
+
+    def variables(self) -> list["Variable"]:
+        """Return the current variables. A dict may get more."""
+        keys = self.values.keys if isinstance(self.values, Accessor) else self.values
+        if self.has_items:
+            return [Variable(self, key) for key in list(islice(keys, _MAX_ITEMS)) if type(key) in (str, int)]
+        names = [key for key in list(keys) if type(key) is str and not key.startswith("__")]
+        return [Variable(self, name) for name in names if name not in self.ignored]
+
+    def may_grow(self) -> bool:
+        """Return whether :meth:`variables` would include a variable that is assigned for the first time."""
+        return not isinstance(self.values, Accessor) and not (self.has_items and len(self.values) >= _MAX_ITEMS)
+
+    def may_have(self, key: Any) -> bool:
+        """Return whether a variable could be assigned, and is not declared local."""
+        return key not in self.ignored and (not isinstance(self.values, Accessor) or key in self.values.keys)
+
+    def is_inside(self, variable: "Variable") -> bool:
+        parent = self.parent
+        return parent is not None and (parent.name == variable.name or parent.namespace.is_inside(variable))
+
+
+class Variable:
+    """A place that may hold a value."""
+
+    def __init__(self, namespace: Namespace, key: Any) -> None:
+        self.namespace = namespace
+        self.key = key
+        self.name = f"{namespace.prefix}[{key!r}]" if namespace.has_items else f"{namespace.prefix}{key}"
+        # False if the loop's code is known not to read the value after the loop.
+        self.may_be_result = namespace.results is None or key in namespace.results
 
     def get(self) -> Any:
         """Return the value, or ``MISSING``."""
-        values = self.namespace.read() if isinstance(self.namespace, Namespace) else self.namespace
-        return values.get(self.key, MISSING)
+        values = self.namespace.values
+        return (values.read() if isinstance(values, Accessor) else values).get(self.key, MISSING)
 
     def set(self, value: object) -> None:
-        if isinstance(self.namespace, Namespace):
-            self.namespace.write(self.key, value)
+        values = self.namespace.values
+        if isinstance(values, Accessor):
+            values.write(self.key, value)
         else:
-            self.namespace[self.key] = value
-
-    def is_inside(self, other: "Variable") -> bool:
-        return self.parent is not None and (self.parent is other or self.parent.is_inside(other))
+            values[self.key] = value
 
 
-def is_number(value: object) -> bool:
-    """Return whether a value is one number of Python, NumPy or PyTorch. A boolean is none."""
-    if type(value) is Tensor:
-        return value.numel() == 1 and not (value.requires_grad and value.is_leaf)
-    return type(value) in (int, float) or issubclass(type(value), np.integer | np.floating)
+def find_namespaces(
+    frames: Sequence[FrameType], modules: Iterable[tuple[str, nn.Module]], data: Iterable[object], saved: Iterable[int]
+) -> list[Namespace]:
+    """Return the namespaces that can be reached without passing an object whose ``id`` is in ``saved``.
 
-
-def find_variables(
-    frames: Iterable[FrameType], modules: Iterable[tuple[str, nn.Module]], excluded: Container[int]
-) -> list[Variable]:
-    """Return the variables of some frames and modules, except the objects with an ``id`` in ``excluded``.
-
-    A variable that a frame has not assigned yet is included.
+    The first frame contains the loop.
     """
-    found: dict[str, Variable] = {}
-    seen: set[int] = set()
-    pending: deque[tuple[Variable, int]] = deque()
+    roots: list[Namespace] = []
     for name, module in modules:
-        label = f"model.{name}" if name else "model"
-        pending += [(variable, 0) for variable in _attributes(label, module, parent=None, is_model=True)]
+        roots += _attributes(f"{MODEL_NAME}.{name}" if name else MODEL_NAME, module, Role.MODEL, parent=None)
+    for number, part in enumerate(data):
+        if kind_of(part) is Kind.OBJECT:
+            roots += _attributes(f"<data {number}>", part, Role.UNSAVED, parent=None)
     for frame in frames:
-        pending += [(variable, 0) for variable in _frame_variables(frame, seen)]
+        roots += _frame_namespaces(frame, results=_read_after_loop(frame) if frame is frames[0] else None)
+    found: dict[str, Namespace] = {}
+    seen = {*saved, *(id(root.owner) for root in roots)}
+    pending = deque((root, 0) for root in roots)
     num_nested = 0
-    while pending and num_nested < _MAX_NESTED:
-        variable, depth = pending.popleft()
-        value = variable.get()
-        if variable.name in found or id(value) in excluded:
+    while pending and num_nested < _MAX_NESTED_VARIABLES:
+        namespace, depth = pending.popleft()
+        if found.setdefault(namespace.prefix, namespace) is not namespace:
             continue
-        if _may_be_state(variable, value):
-            found[variable.name] = variable
-            num_nested += 1 if depth else 0
-        if depth < _MAX_DEPTH and id(value) not in seen:
-            pending += [(member, depth + 1) for member in _members(variable, value, seen)]
-            seen.add(id(value))
+        variables = namespace.variables()
+        num_nested += len(variables) if depth else 0
+        for variable in variables:
+            value = variable.get()
+            if depth < _MAX_DEPTH and id(value) not in seen:
+                seen.add(id(value))
+                pending += [(inner, depth + 1) for inner in _inside(variable, value)]
     return list(found.values())
 
 
-def _may_be_state(variable: Variable, value: object) -> bool:
-    if value is None or value is MISSING or is_number(value):
-        return True
-    kind = kind_of(value)
-    if variable.model_part is not None:
-        return kind is Kind.ARRAY
-    return kind is not Kind.SKIPPED and type(value) is not FunctionType
-
-
-def _frame_variables(frame: FrameType, seen: set[int]) -> Iterator[Variable]:
+def _frame_namespaces(frame: FrameType, results: set[str] | None) -> Iterator[Namespace]:
     code = frame.f_code
-    local = set(_declared_local(frame.f_globals))
-    stores = [each for each in dis.get_instructions(code) if each.opname in ("STORE_NAME", "STORE_GLOBAL")]
-    if frame.f_locals is not frame.f_globals:
-        namespace = Namespace(partial(getattr, frame, "f_locals"), partial(set_variable, frame))
-        local.update(_declared_local(frame.f_locals))
-        for key in (*code.co_varnames, *code.co_cellvars, *code.co_freevars):
-            if key not in local:
-                yield Variable(f"{code.co_name}.{key}", namespace, key)
-    seen.add(id(frame.f_globals))
-    yield from _global_variables(frame.f_globals, unassigned=[store.argval for store in stores])
+    if frame.f_locals is frame.f_globals:
+        yield _globals(frame.f_globals, results)
+        return
+    keys = dict.fromkeys((*code.co_varnames, *code.co_cellvars, *code.co_freevars))
+    accessor = Accessor(keys, partial(getattr, frame, "f_locals"), partial(set_variable, frame))
+    yield Namespace(f"{code.co_name}().", accessor, ignored=_declared_local(frame.f_locals), results=results)
+    yield _globals(frame.f_globals)
 
 
-def _global_variables(namespace: dict[str, Any], unassigned: Iterable[str] = ()) -> Iterator[Variable]:
-    module = namespace.get("__name__", "__main__")
-    prefix = "" if module == "__main__" else f"{module}."
-    local = _declared_local(namespace)
-    for key in (*namespace, *unassigned):
-        if not key.startswith("__") and key not in local:
-            yield Variable(prefix + key, namespace, key)
+def _read_after_loop(frame: FrameType) -> set[str]:
+    """Return the names that the code after a frame's current ``for`` loop reads before it assigns them."""
+    instructions = list(dis.get_instructions(frame.f_code))
+    current = [each for each in instructions if each.offset <= frame.f_lasti][-1]
+    end = current.argval if current.opname == "FOR_ITER" else current.offset
+    is_read: dict[str, bool] = {}
+    for each in instructions:
+        if each.offset >= end and any(kind in each.opname for kind in ("_NAME", "_FAST", "_DEREF", "_CLOSURE")):
+            # One instruction may stand for two, as STORE_FAST_LOAD_FAST does.
+            names = each.argval if isinstance(each.argval, tuple) else (each.argval,)
+            is_read.setdefault(names[0], each.opname.startswith("LOAD"))
+            is_read.setdefault(names[-1], "LOAD" in each.opname)
+    # Functions may read a variable at any time.
+    for constant in frame.f_code.co_consts:
+        if isinstance(constant, CodeType):
+            loads = [each for each in dis.get_instructions(constant) if each.opname in ("LOAD_GLOBAL", "LOAD_DEREF")]
+            is_read.update({each.argval: True for each in loads})
+    return {name for name, is_result in is_read.items() if is_result}
 
 
-def _declared_local(namespace: Mapping[str, Any]) -> list[str]:
-    declared = namespace.get(LOCAL_DECLARATION, ())
+def _globals(values: dict[str, Any], results: set[str] | None = None) -> Namespace:
+    module = values.get("__name__", "__main__")
+    prefix = "" if module == "__main__" else f"{module}:"
+    return Namespace(prefix, values, ignored=_declared_local(values), results=results)
+
+
+def _declared_local(values: Mapping[str, Any]) -> list[str]:
+    declared = values.get(LOCAL_DECLARATION, ())
     return [declared] if isinstance(declared, str) else list(declared)
 
 
-def _members(variable: Variable, value: Any, seen: set[int]) -> Iterator[Variable]:
-    name = variable.name
+def _inside(variable: Variable, value: Any) -> Iterator[Namespace]:
     cls = type(value)
-    is_model = variable.model_part is not None
-    if cls is ModuleType or cls is FunctionType:
-        is_own = is_script(value.__name__) if cls is ModuleType else not is_library_function(value)
-        if is_model or not is_own:
-            return
-        namespace = vars(value) if cls is ModuleType else value.__globals__
-        if id(namespace) not in seen:
-            seen.add(id(namespace))
-            yield from _global_variables(namespace)
-        if cls is FunctionType:
-            yield from (Variable(f"{name}.{key}", vars(value), key, variable) for key in vars(value))
-            for key, cell in zip(value.__code__.co_freevars, value.__closure__ or (), strict=True):
-                closure = Namespace(partial(_read_cell, cell), partial(setattr, cell))
-                yield Variable(f"{name}.{key}", closure, "cell_contents", variable)
-    elif issubclass(cls, type):
-        if is_script(value.__module__) and not is_model:
-            attributes = Namespace(partial(vars, value), partial(setattr, value))
-            keys = [key for key, item in vars(value).items() if is_number(item) and not key.startswith("__")]
-            yield from (Variable(f"{name}.{key}", attributes, key, variable) for key in keys)
+    role = variable.namespace.role
+    if cls is ModuleType:
+        if is_script(value.__name__):
+            yield _globals(vars(value))
+    elif cls is FunctionType:
+        if not is_library_function(value):
+            yield _globals(value.__globals__)
+            if cells := dict(zip(value.__code__.co_freevars, value.__closure__ or (), strict=True)):
+                closure = Accessor(cells, partial(_read_cells, cells), partial(_write_cell, cells))
+                yield Namespace(f"{variable.name}.", closure, role, parent=variable)
     elif issubclass(cls, dict):
-        # The tensors of a `state_dict` count as one value.
-        is_weights = all(isinstance(item, Tensor) for item in dict.values(value))
-        if len(value) <= _MAX_KEYS and not is_model and (not is_weights or all(map(is_number, dict.values(value)))):
-            keys = [key for key in dict.keys(value) if type(key) in (str, int)]
-            yield from (Variable(f"{name}[{key!r}]", value, key, variable) for key in keys)
-    elif kind_of(value) is Kind.OBJECT and (is_script_object(value) or issubclass(cls, nn.Module)):
-        yield from _attributes(name, value, variable, is_model)
+        if len(value) <= _MAX_ITEMS and not _is_state_dict(value):
+            yield Namespace(variable.name, value, role, value, variable)
+    elif kind_of(value) is Kind.OBJECT:
+        is_data = role is Role.UNSAVED and issubclass(cls, Dataset)
+        if is_data or is_script_object(value) or issubclass(cls, nn.Module):
+            yield from _attributes(variable.name, value, role, variable)
 
 
-def _attributes(name: str, owner: object, parent: Variable | None, is_model: bool) -> Iterator[Variable]:
-    values = fields(owner)
-    has_slots = values is not instance_dict(owner)
-    namespace = Namespace(partial(fields, owner), partial(set_field, owner)) if has_slots else values
-    # An instance gets its own attribute when it first changes the default of its class.
-    own_classes = [base for base in type(owner).__mro__ if is_script(base.__module__)]
-    defaults = [key for base in own_classes for key, item in vars(base).items() if item is None or is_number(item)]
+def _is_state_dict(value: dict[Any, Any]) -> bool:
+    """Return whether a dict consists of tensors, which then count as one value."""
+    items = dict.values(value)
+    return all(issubclass(type(item), Tensor) for item in items) and not all(map(is_number, items))
+
+
+def _attributes(name: str, owner: object, role: Role, parent: Variable | None) -> Iterator[Namespace]:
     ignored = local_keys(owner)
-    model_part = owner if is_model else None
     if isinstance(owner, nn.Module):
         ignored |= MODULE_INTERNALS
-        for key in sorted(pytorch.non_persistent_buffers(owner) - ignored):
-            yield Variable(f"{name}.{key}", pytorch.own_buffers(owner), key, parent, model_part)
-    for key in (*values, *defaults):
-        if type(key) is str and not key.startswith("__") and key not in ignored:
-            yield Variable(f"{name}.{key}", namespace, key, parent, model_part)
+        # Most attributes are the sizes of layers. A real number among them is a rate, which a schedule may change.
+        ignored |= {key for key in getattr(type(owner), "__constants__", ()) if type(vars(owner).get(key)) is not float}
+        if keys := sorted(pytorch.non_persistent_buffers(owner) - ignored):
+            buffers = Accessor(keys, partial(pytorch.own_buffers, owner), partial(setattr, owner))
+            yield Namespace(f"{name}._buffers.", buffers, Role.UNSAVED, parent=parent)
+    values = fields(owner)
+    if values is instance_dict(owner):
+        yield Namespace(f"{name}.", values, role, owner, parent, ignored)
+    else:
+        slots = Accessor(list(values), partial(fields, owner), partial(set_field, owner))
+        yield Namespace(f"{name}.", slots, role, owner, parent, ignored)
 
 
-def _read_cell(cell: CellType) -> dict[str, Any]:
-    try:
-        return {"cell_contents": cell.cell_contents}
-    except ValueError:
-        return {}
+def _read_cells(cells: Mapping[str, CellType]) -> dict[str, Any]:
+    values = {}
+    for key, cell in cells.items():
+        # A cell is empty until its variable is assigned.
+        with suppress(ValueError):
+            values[key] = cell.cell_contents
+    return values
+
+
+def _write_cell(cells: Mapping[str, CellType], key: str, value: object) -> None:
+    cells[key].cell_contents = value

@@ -1,19 +1,17 @@
-"""``Watch``: finds the variables that have changed. It runs three times per step, so it compares only identities."""
+"""``Watch``: finds the variables that have changed. It runs in every step, so it never reads a tensor."""
 
 import operator
-from collections.abc import Callable, Container, Iterable
-from functools import partial
-from itertools import compress, count, repeat
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Iterator
+from itertools import chain, islice, repeat
 from typing import Any, NamedTuple
 
 from torch import Tensor, nn
 
 from muster._internals import pytorch
-from muster._scan.graph import MISSING, SCALARS, items
-from muster._scan.variables import Namespace, Variable
-
-# Returns a value that changes when an object is changed in place.
-_Probe = Callable[[], object]
+from muster._scan.contents import MAX_ITEMS
+from muster._scan.graph import MISSING, SCALARS
+from muster._scan.variables import Accessor, Namespace, Variable
 
 
 class Change(NamedTuple):
@@ -24,90 +22,138 @@ class Change(NamedTuple):
 
 
 class Watch:
-    """Some variables, with their values at the last call. ``is_saved`` tells the tensors that the run saves."""
+    """The variables of some namespaces, with their values at the last call.
 
-    def __init__(self, variables: Iterable[Variable], is_saved: Callable[[Tensor], bool]) -> None:
+    ``is_saved`` tells the objects and tensors that the run saves, whose changes in place do not count.
+    """
+
+    def __init__(self, namespaces: Iterable[Namespace], is_saved: Callable[[object], bool]) -> None:
+        self.namespaces = {namespace.prefix: namespace for namespace in namespaces}
         self._is_saved = is_saved
-        self._probes: dict[Variable, tuple[_Probe, object]] = {}
-        self._arrange(list(variables))
-        self._values = self._read()
-        for variable, value in zip(self._variables, self._values, strict=True):
-            self._add_probe(variable, value)
+        self._owners = {id(namespace.values) for namespace in self.namespaces.values()}
+        self.variables: dict[str, Variable] = {}
+        self._forgotten: set[str] = set()
+        # The variables that have never changed, and the others.
+        self._quiet: dict[Variable, _Seen] = {}
+        self._active: dict[Variable, _Seen] = {}
+        self.accept()
 
-    def changes(self) -> list[Change]:
-        """Return the changes since the last call."""
-        values = self._read()
+    def changes(self, is_full: bool) -> list[Change]:
+        """Return the changes since the last call. Without ``is_full``, only of variables that have changed before."""
+        if is_full and self._quiet_summary.has_changed():
+            self._discover()
+            for variable, seen in list(self._quiet.items()):
+                if variable.get() is not seen.value or (seen.probe and seen.probe.has_changed()):
+                    self._active[variable] = self._quiet.pop(variable)
+            self._summarize()
         changes = []
-        for index in compress(count(), map(operator.is_not, values, self._values)):
-            variable = self._variables[index]
-            changes.append(Change(variable, values[index], is_in_place=False))
-            self._add_probe(variable, values[index])
-        self._values = values
-        for variable, (probe, before) in self._probes.items():
-            if (after := probe()) != before:
-                self._probes[variable] = probe, after
-                changes.append(Change(variable, variable.get(), is_in_place=True))
+        for variable, (before, probe) in self._active.items():
+            value = variable.get()
+            if value is not before or (probe and probe.has_changed()):
+                changes.append(Change(variable, value, value is before))
+                self._active[variable] = self._see(value)
         return changes
 
-    def accept(self, variable: Variable) -> None:
-        """Take the current value of a variable for an unchanged one."""
-        if variable in self._variables:
-            value = self._values[self._variables.index(variable)] = variable.get()
-            self._add_probe(variable, value)
+    def accept(self) -> None:
+        """Take all current values for unchanged ones."""
+        self._discover()
+        self._quiet = {variable: self._see(variable.get()) for variable in self._quiet}
+        self._active = {variable: self._see(variable.get()) for variable in self._active}
+        self._summarize()
 
-    def remove(self, variables: Container[Variable]) -> None:
+    def forget(self, variables: Iterable[Variable]) -> None:
         """Stop watching some variables, and release their values."""
-        values = dict(zip(self._variables, self._values, strict=True))
-        self._arrange([variable for variable in self._variables if variable not in variables])
-        self._values = [values[variable] for variable in self._variables]
-        self._probes = {variable: probe for variable, probe in self._probes.items() if variable not in variables}
-
-    def _arrange(self, variables: list[Variable]) -> None:
-        """Order the variables so that reading them takes few calls."""
-        self._variables = []
-        self._dicts: list[dict[Any, Any]] = []
-        others: dict[Namespace, list[Variable]] = {}
         for variable in variables:
-            if isinstance(variable.namespace, Namespace):
-                others.setdefault(variable.namespace, []).append(variable)
-            else:
-                self._variables.append(variable)
-                self._dicts.append(variable.namespace)
-        self._keys = [variable.key for variable in self._variables]
-        self._others = [(namespace.read, [each.key for each in members]) for namespace, members in others.items()]
-        self._variables += [variable for members in others.values() for variable in members]
+            self._forgotten.add(variable.name)
+            self.variables.pop(variable.name, None)
+            self._active.pop(variable, None)
+            if self._quiet.pop(variable, None):
+                self._quiet_summary.is_stale = True
 
-    def _read(self) -> list[Any]:
-        values = list(map(dict.get, self._dicts, self._keys, repeat(MISSING)))
-        for read, keys in self._others:
-            values += map(read().get, keys, repeat(MISSING))
-        return values
+    def forget_inside(self, parent: Variable) -> list[Variable]:
+        """Stop watching the object that a variable held at first, and return the variables that it had."""
+        inside = [variable for variable in self.variables.values() if variable.namespace.is_inside(parent)]
+        self.namespaces = {prefix: each for prefix, each in self.namespaces.items() if not each.is_inside(parent)}
+        self.forget(inside)
+        return inside
 
-    def _add_probe(self, variable: Variable, value: Any) -> None:
+    def _discover(self) -> None:
+        """Add the variables that have been assigned for the first time."""
+        current = [variable for namespace in self.namespaces.values() for variable in namespace.variables()]
+        new = [each for each in current if each.name not in self.variables and each.name not in self._forgotten]
+        self.variables.update((variable.name, variable) for variable in new)
+        self._quiet.update(dict.fromkeys(new, _Seen(MISSING, None)))
+
+    def _summarize(self) -> None:
+        self._quiet_summary = _Summary(self.namespaces.values(), self._quiet)
+
+    def _see(self, value: Any) -> "_Seen":
         cls = type(value)
-        probe: _Probe | None = None
-        if issubclass(cls, (dict, list)):
-            probe = partial(_sample_items, value) if self._has_version(_first_item(value)) else value.__len__
-        elif cls not in SCALARS:
-            tensor = next(value.parameters(), None) if issubclass(cls, nn.Module) else value
-            probe = partial(pytorch.tensor_version, tensor) if self._has_version(tensor) else None
-        if probe:
-            self._probes[variable] = probe, probe()
-        else:
-            self._probes.pop(variable, None)
-
-    def _has_version(self, value: Any) -> bool:
-        return _has_version(value) and not self._is_saved(value)
-
-
-def _has_version(value: Any) -> bool:
-    return type(value) in (Tensor, nn.Parameter) and not value.is_inference()
+        if cls in SCALARS or id(value) in self._owners:
+            return _Seen(value, None)
+        containers = []
+        tensor = value
+        if issubclass(cls, (list, dict, deque, set)):
+            containers.append(dict.values(value) if issubclass(cls, dict) else value)
+            tensor = next(iter(containers[0]), None)
+        elif issubclass(cls, nn.Module):
+            tensor = next(value.parameters(), None)
+        has_version = type(tensor) in (Tensor, nn.Parameter) and not tensor.is_inference()
+        if not (containers or has_version) or self._is_saved(value):
+            return _Seen(value, None)
+        return _Seen(value, _Probe(containers, [tensor] if has_version and not self._is_saved(tensor) else []))
 
 
-def _first_item(container: Any) -> object:
-    return next((item for _, item in items(container)), None)
+class _Probe:
+    """The items of some containers and the version counters of some tensors. Of a long container, the first item."""
+
+    def __init__(self, containers: list[Any], tensors: list[Any]) -> None:
+        self.containers = containers
+        self.tensors = tensors
+        self._limits = [MAX_ITEMS if len(container) <= MAX_ITEMS else 1 for container in containers]
+        self._numbers = self._read_numbers()
+        self._items = list(self._read_items())
+
+    def has_changed(self) -> bool:
+        return self._read_numbers() != self._numbers or any(map(operator.is_not, self._read_items(), self._items))
+
+    def _read_numbers(self) -> list[int]:
+        return [*map(len, self.containers), *map(pytorch.tensor_version, self.tensors)]
+
+    def _read_items(self) -> Iterator[object]:
+        return chain.from_iterable(map(islice, self.containers, self._limits))
 
 
-def _sample_items(container: dict[Any, Any] | list[Any]) -> object:
-    first: Any = next(iter(container.values() if isinstance(container, dict) else container), None)
-    return len(container), id(first), _has_version(first) and pytorch.tensor_version(first)
+class _Seen(NamedTuple):
+    value: Any
+    probe: _Probe | None
+
+
+class _Summary:
+    """Tells in a few calls whether any of many variables has changed, or a namespace has got another one."""
+
+    def __init__(self, namespaces: Collection[Namespace], variables: dict[Variable, _Seen]) -> None:
+        self._growing: list[Any] = [each.values for each in namespaces if each.may_grow()]
+        self._sizes = list(map(len, self._growing))
+        in_dicts: list[Variable] = []
+        by_accessor: dict[Accessor, list[Variable]] = {}
+        for variable in variables:
+            values = variable.namespace.values
+            members = by_accessor.setdefault(values, []) if isinstance(values, Accessor) else in_dicts
+            members.append(variable)
+        self._dicts: list[Any] = [variable.namespace.values for variable in in_dicts]
+        self._keys = [variable.key for variable in in_dicts]
+        self._accessors = [(each.read, [member.key for member in members]) for each, members in by_accessor.items()]
+        self._values = [variables[variable].value for variable in chain(in_dicts, *by_accessor.values())]
+        probes = [seen.probe for seen in variables.values() if seen.probe]
+        containers = [container for probe in probes for container in probe.containers]
+        self._probe = _Probe(containers, [tensor for probe in probes for tensor in probe.tensors])
+        self.is_stale = False
+
+    def has_changed(self) -> bool:
+        values: Iterator[Any] = map(dict.get, self._dicts, self._keys, repeat(MISSING))
+        for read, keys in self._accessors:
+            values = chain(values, map(read().get, keys, repeat(MISSING)))
+        if self.is_stale or any(map(operator.is_not, values, self._values)):
+            return True
+        return list(map(len, self._growing)) != self._sizes or self._probe.has_changed()

@@ -32,6 +32,8 @@ class ExtraStates:
 
     def collect(self, free_bytes: int) -> list[bytes]:
         """Return the records of the appendix."""
+        if not self._modules:
+            return []
         records = self._records()
         while records and sum(RECORD_OVERHEAD_BYTES + len(record) for record in records.values()) > free_bytes:
             largest = max(records, key=lambda name: len(records[name]))

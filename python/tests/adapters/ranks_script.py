@@ -13,6 +13,9 @@ if "predicts" in VARIATIONS or "needs_first" in VARIATIONS:
     position = int(os.environ["RANK"])
     count = int(os.environ["WORLD_SIZE"])
     assert position == 0 or "needs_first" not in VARIATIONS, "only rank 0 can start"
+if "earlier" in VARIATIONS:
+    # The job's record says that a release without the view has started it.
+    sys.modules["_muster_startup.process_view"].view.shows_processes = False
 accumulation = 4 // int(os.environ.get("WORLD_SIZE", 1))
 options = {"use_cpu": True, "report_to": "none", "save_strategy": "no", "disable_tqdm": True, "optim": "sgd"}
 sizes = {"per_device_train_batch_size": 2, "gradient_accumulation_steps": accumulation, "num_train_epochs": 2}

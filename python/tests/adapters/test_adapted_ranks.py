@@ -56,6 +56,13 @@ def test_failed_trial_is_refused_unless_it_is_allowed(tmp_path):
     assert re.search("warning: .*a trial run as rank 1 failed", output)
 
 
+def test_job_of_an_earlier_release_is_told_about_its_processes_and_has_its_data_compared(tmp_path):
+    train(tmp_path, "sliced", options=["--adapt", "--shards=2", "--allow=divided-data"])
+    _, output = train(tmp_path, "sliced", "earlier", code=1)
+    assert "this job's code now sees 2 processes" in output
+    assert "training data that is divided by rank" in output
+
+
 def test_work_that_is_divided_after_training_is_refused_and_the_state_is_kept(tmp_path):
     _, output = train(tmp_path, "predicts", code=1)
     line = SCRIPT.read_text().partition("rows[position::count]")[0].count("\n") + 1

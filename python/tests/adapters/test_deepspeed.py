@@ -309,7 +309,7 @@ def parse_args(args):
 
 
 class LauncherTest(DeepSpeedTest):
-    def run_with_package(self, code, *arguments):
+    def run_with_package(self, code, *arguments, options=()):
         """Run Python code next to a mock of the deepspeed package."""
         folder = self.folder()
         (folder / "deepspeed/launcher").mkdir(parents=True)
@@ -317,17 +317,20 @@ class LauncherTest(DeepSpeedTest):
         (folder / "deepspeed/comm.py").touch()
         (folder / "deepspeed/launcher/runner.py").write_text(RUNNER_MODULE)
         (folder / "show.py").write_text("import sys; print('started with', sys.argv[1:]); sys.exit(3)")
-        command = [MUSTER, "run", "--adapt", "--", sys.executable, "-c", code, *arguments]
+        command = [MUSTER, "run", "--adapt", *options, "--", sys.executable, "-c", code, *arguments]
         environment = os.environ | {"MUSTER_STATE": str(folder / "state")}
         result = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=TIMEOUT_S)
         self.assertNotEqual(result.returncode, 0)
         return result.stdout + result.stderr
 
-    def run_launcher(self, *arguments):
-        return self.run_with_package("from deepspeed.launcher.runner import main; main()", *arguments)
+    def run_launcher(self, *arguments, options=()):
+        return self.run_with_package("from deepspeed.launcher.runner import main; main()", *arguments, options=options)
 
     def test_launcher_starts_one_process_with_its_local_rank(self):
-        output = self.run_launcher("--num_gpus=4", "show.py", "--rate=1")
+        refusal = self.run_launcher("--num_gpus=4", "show.py")
+        self.assertIn("error: the command's launcher asks for 4 processes", refusal)
+        self.assertNotIn("started with", refusal)
+        output = self.run_launcher("--num_gpus=4", "show.py", "--rate=1", options=["--shards=1"])
         self.assertEqual(output.count("started with ['--local_rank=0', '--rate=1']"), 1, output)
         self.assertIn("--fresh --shards 4", output)
 
