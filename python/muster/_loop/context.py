@@ -48,7 +48,7 @@ class RunContext:
         self.reads = HostReads()
         self.hooks = Hooks()
         self.evaluation: Evaluation | None = None
-        # None under an adapter.
+        # None under a trainer. The adapter of Accelerate sets it when the script's loop begins.
         self.variables = LoopVariables(state, state.variables, warnings, first_rank) if state.variables else None
         # None in a single process, which never resumes.
         self.identity: Identity | None = None

@@ -28,6 +28,8 @@ from muster._state.variables import (
     Entry,
     SavedVariables,
     decode_value,
+    encode_value,
+    end_of,
     entries_of_phase,
     key_of,
 )
@@ -41,6 +43,7 @@ class LoopVariables:
         self._state = state
         self._saved = saved
         self._warnings = warnings
+        self._advice = warnings.advice.get("variable", ADVICE)
         self._first_rank = first_rank
         self._weights = Weights(state.modules)
         self._temporaries: set[str] = set()
@@ -54,21 +57,24 @@ class LoopVariables:
         # The step of a loaded state that had no variables.
         self._unsaved_step = 0
         self._reported: set[str] = set()
-        saved.on_load = self._on_load
 
-    def enter_phase(self, number: int, data: Iterable[object]) -> None:
-        """Find the variables of the calling code. If the state is in or past this phase, restore them."""
+    def enter_phase(self, number: int, data: Iterable[object], saved: Iterable[int] = ()) -> None:
+        """Find the variables of the calling code. If the state is in or past this phase, restore them.
+
+        ``saved`` has the ``id`` of each further object that is part of the state.
+        """
         state = self._state
         parts = [*state.optimizers, *state.others, state.values, state.means, state.evaluation]
         parts += [module for _, module in state.submodules]
         for optimizer in state.optimizers:
             parts += [optimizer.param_groups, *optimizer.param_groups]
-        identities = set(map(id, parts))
+        identities = {*map(id, parts), *saved}
         self._weights.on_move()
         self._watch(
             find_namespaces(script_frames(LOOP_WRAPPERS), state.submodules, data, identities), number, identities
         )
         self._may_take_over = True
+        self._saved.on_load = self._on_load
         self._restore(entries_of_phase(self._saved.own, number))
 
     def connect(self, has_other_ranks: bool) -> None:
@@ -81,7 +87,7 @@ class LoopVariables:
         """Get the first rank's variables, if this process has replaced it."""
         if step > self._saved.step:
             self._unsaved_step = step
-        self._take_over(now=_end_of(step))
+        self._take_over(now=end_of(step))
 
     def before_inner_loop(self, step: int) -> None:
         """Record the changes at the top of the loop's body.
@@ -120,12 +126,12 @@ class LoopVariables:
 
     def after_evaluation(self, step: int) -> None:
         """Record the changes of an evaluation, whose batches are divided among the ranks too."""
-        self._changes.record(_end_of(step), is_inner=True, is_full=True)
+        self._changes.record(end_of(step), is_inner=True, is_full=True)
 
     def end_step(self, step: int) -> None:
         """Record the changes of an update, for the next ``State.save``. ``step`` counts that update."""
         entries = self._changes.entries
-        names = self._changes.record(_end_of(step), is_inner=False, is_full=True)
+        names = self._changes.record(end_of(step), is_inner=False, is_full=True)
         self._saved.commit(step)
         self._may_take_over = not self._first_rank.in_first_group
         if self._handover and (announcement := self.announcement()):
@@ -133,13 +139,16 @@ class LoopVariables:
         if names and any(entries[name].kind == "weights" and not entries[name].value for name in names):
             for name, numbers in plan_recovery(entries).conflicts.items():
                 message = f"{describe_conflict(name, numbers)}, so the job will stop if a process restarts or joins"
-                self._warnings.warn(f"variable {name}", f"{message}; {ADVICE}", kind="unknowable")
+                self._warnings.warn(f"variable {name}", f"{message}; {self._advice}", kind="unknowable")
         if self._unsaved_step:
-            self._report_lost(entries, f"the state of step {self._unsaved_step} has no variables")
+            # A counter may have started from the step.
+            counted = encode_value(self._unsaved_step)
+            lost = {name: entry for name, entry in entries.items() if entry.initial != counted}
+            self._report_lost(lost, f"the state of step {self._unsaved_step} has no variables")
 
     def leave_phase(self, step: int) -> None:
         """Prepare the variables for the code after the loop, and release the program's frames."""
-        self._take_over(now=_end_of(step))
+        self._take_over(now=end_of(step))
         self._watch([], self._changes.phase, parts=set())
 
     def saved_attributes(self) -> set[tuple[int, str]]:
@@ -191,9 +200,9 @@ class LoopVariables:
         loaded = entries_of_phase(self._saved.own, changes.phase)
         # A rollback undoes the first change of some variables.
         for name in plan_recovery(changes.entries).restored:
-            entry = changes.entries[name]
-            if name not in loaded and entry.initial not in (UNASSIGNED, SOME_OBJECT):
-                self._assign(entry._replace(value=entry.initial))
+            entry = changes.entries[name].before_first_change()
+            if name not in loaded and entry.value:
+                self._assign(entry)
         changes.entries = {name: entry for name, entry in changes.entries.items() if entry == loaded.get(name)}
         self._weights.on_move()
         self._may_take_over = True
@@ -208,7 +217,8 @@ class LoopVariables:
         recovery = plan_recovery(known)
         for name, numbers in recovery.conflicts.items():
             problem = f"{describe_conflict(name, numbers)}, so this process lacks it after its restart"
-            warn(require_allowed("lost-variable", f"{problem}; {ADVICE}, and start over with --fresh"), kind="accepted")
+            message = f"{problem}; {self._advice}, and start over with --fresh"
+            warn(require_allowed("lost-variable", message), kind="accepted")
             self._reported.update([name, *numbers])
         for name in entries.keys() - recovery.restored:
             changes.drop(name)
@@ -248,7 +258,7 @@ class LoopVariables:
                 names.append(name)
         if names:
             self._reported.update(names)
-            advice = "if training or a saved model depends on a variable, keep it in run.state"
+            advice = f"if training or a saved model depends on that, {self._advice}"
             warn(f"{cause}, so {', '.join(names)} started over; {advice}", kind="unknowable")
 
     def _assign(self, entry: Entry) -> None:
@@ -256,11 +266,6 @@ class LoopVariables:
         value = decode_value(entry.value, self._state.device)
         if not (entry.is_in_place and _copy_into(variable.get(), value)):
             variable.set(value)
-
-
-def _end_of(step: int) -> int:
-    """Return the time of the update that completes ``step`` steps."""
-    return NUM_PARTS * step - 1
 
 
 def _copy_into(target: Any, value: Any) -> bool:

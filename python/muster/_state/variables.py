@@ -56,6 +56,10 @@ class Entry(NamedTuple):
     # Whether the inner loop changes the variable, so that each rank has its own value.
     is_per_rank: bool
 
+    def before_first_change(self) -> "Entry":
+        """Return an entry with the initial value. It has no value if that was not recorded."""
+        return self._replace(value=b"" if self.initial == SOME_OBJECT else self.initial)
+
     def encode(self) -> bytes:
         return pickle.dumps(tuple(self), protocol=4)
 
@@ -106,6 +110,11 @@ def entries_of_phase(encoded: Mapping[str, bytes], phase: int) -> dict[str, Entr
     """Decode the entries of one phase, and return them by the names of their variables."""
     start = key_of(phase, name="")
     return {key.removeprefix(start): Entry.decode(data) for key, data in encoded.items() if key.startswith(start)}
+
+
+def end_of(step: int) -> int:
+    """Return the time of the update that completes ``step`` steps."""
+    return NUM_PARTS * step - 1
 
 
 def key_of(phase: int, name: str) -> str:

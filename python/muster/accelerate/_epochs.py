@@ -54,6 +54,8 @@ class Epochs:
         """Yield the epochs that the script must run."""
         remaining = iter(numbers)
         try:
+            self._run.restore_variables(self._monitor.counters.saved)
+            self._monitor.counters.restart()
             if (first := next(remaining, None)) is not None:
                 self._planned_end = int(first) + len(numbers) if isinstance(numbers, Sized) else 0
                 self._run.position.setdefault("first_epoch", int(first))
@@ -138,15 +140,26 @@ class Epochs:
 
     def _read_all(self) -> Generator[Batch, None, None]:
         self._has_read_all = False
-        yield from self.batches.train()
+        try:
+            yield from self.batches.train()
+        finally:
+            if self._run.is_in_update:
+                self._run.variables.end_batches(self._run.step + 1)
         self._has_read_all = True
+
+    def _read_placeholder(self) -> Generator[Batch, None, None]:
+        try:
+            yield from self.batches.replay()
+        finally:
+            self._run.variables.revert_to_last_batch()
 
     def _replay(self, number: int) -> Iterator[int]:
         run = self._run
         run.isolate()
         run.owes_epoch = False
         self.is_replaying = True
-        yield from self._offer(number, self.batches.replay())
+        with run.variables.replaying():
+            yield from self._offer(number, self._read_placeholder())
         self.is_replaying = False
         if run.current is not None and "ended" not in run.position:
             run.revert()

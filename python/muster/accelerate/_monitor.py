@@ -104,3 +104,6 @@ class Monitor:
     def _check_counters(self, step: int) -> None:
         if self._num_steps:
             self.counters.check(step, may_count_steps=self._calls.has_read_step and self._is_guarded)
+        # With one batch in each step, only a script that cannot tell the steps is known to count batches.
+        if self._num_steps and (self._num_partial or not self._is_guarded):
+            self.counters.check_batch_counts(self._num_steps + self._num_partial)

@@ -8,6 +8,7 @@ It adds these keys to the state's position.
 
 import os
 import signal
+from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 from muster._adapter.run import AdapterRun
@@ -16,6 +17,8 @@ from muster._data.sources import Source
 from muster._loop.barrier import BARRIER
 from muster._loop.host import HostBackend
 from muster._loop.step import Step
+from muster._plan import launch_plan
+from muster.accelerate._epoch_variables import EpochVariables
 from muster.accelerate._state import Notes, ScriptState
 
 _ADVICE = {
@@ -23,6 +26,7 @@ _ADVICE = {
     "mode": "call train() at the start of each epoch and after each evaluation",
     "attribute": "unless it is a cache, make it a persistent buffer",
     "unsaved": "use a persistent buffer, or an object that you pass to accelerator.register_for_checkpointing",
+    "variable": "keep such values in an object that you pass to accelerator.register_for_checkpointing",
     "buffer": "to count or sum, update it under `if accelerator.sync_gradients`",
     "inner change": "change them only after accelerator.backward, under `if accelerator.sync_gradients`",
     "gradient": "clip or change gradients under `if accelerator.sync_gradients`",
@@ -66,6 +70,7 @@ class ScriptRun(AdapterRun):
         # Keep the notices until it is known whether training continues.
         self._hooks.prints_notices = True
         self.set_evaluator(self)  # type: ignore[arg-type]
+        self.variables = EpochVariables(self._state, self.notes.variables, self.warnings, self._context.first_rank)
         self._remaining = self.steps(source, count=UNKNOWN_STEPS)
 
     def start(self, initial: Position) -> None:
@@ -74,6 +79,13 @@ class ScriptRun(AdapterRun):
             self.skip_to(initial.step, initial.epoch, initial.step_in_epoch)
             self.position["first_epoch"] = initial.first_epoch
         self.current = next(self._remaining, None)
+
+    def restore_variables(self, saved: Iterable[int]) -> None:
+        """Restore the script's variables, and save them from now on. ``saved`` is as in ``enter_phase``."""
+        self.variables.enter_phase(0, self.source.watched_objects(), saved)
+        self.variables.connect(has_other_ranks=launch_plan().is_on_rank and self._context.settings.num_shards > 1)
+        self.variables.begin_step(self.step)
+        self._context.variables = self.variables
 
     @property
     def is_in_update(self) -> bool:
@@ -91,6 +103,7 @@ class ScriptRun(AdapterRun):
         """Return the current step, with the state that the previous one has saved."""
         if self._is_isolated:
             self.revert()
+            self.variables.revert()
         self._loop.print_notices()
         self.position.pop("ended", None)
         return self._current_step
@@ -139,6 +152,7 @@ class ScriptRun(AdapterRun):
         self.current = None
         self._remaining.close()
         self.source.close()
+        self.variables.close()
 
     def check_finished(self) -> None:
         """Raise an error if the finished job belongs to another experiment."""

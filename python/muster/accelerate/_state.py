@@ -7,8 +7,9 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from muster._serialize import dumps, loads
-from muster._state.appendix import Appendix
+from muster._state.appendix import RECORD_OVERHEAD_BYTES, Appendix
 from muster._state.state import State, Unfreezable
+from muster._state.variables import SavedVariables
 from muster._types import StateDict
 
 # The list of tensors in the moving averages of diffusers and torch_ema.
@@ -20,13 +21,20 @@ class Notes:
 
     def __init__(self) -> None:
         self.values: dict[str, Any] = {}
-        self.appendix = Appendix(lambda _: [dumps(self.values)], reserve_bytes=0)
+        self.variables = SavedVariables()
+        self.appendix = Appendix(self._collect, reserve_bytes=0)
 
     def state_dict(self) -> StateDict:
         return {}
 
     def load_state_dict(self, state_dict: StateDict) -> None:
-        self.values = loads(self.appendix.records[0]) if self.appendix.records else {}
+        records = list(map(loads, self.appendix.records))
+        self.values = records[0] if records else {}
+        self.variables.load(dict(records[1:]))
+
+    def _collect(self, free_bytes: int) -> list[bytes]:
+        values = dumps(self.values)
+        return [values, *self.variables.collect(free_bytes - len(values) - RECORD_OVERHEAD_BYTES)]
 
 
 class MovingAverage(Optimizer):
@@ -93,6 +101,7 @@ class ScriptState(State):
             weight.load()
         saved, _ = self._object_area.read()
         self.buffers.load(self._buffer_views, saved["buffers"])
+        self._appendix.decode(self._object_area.after_pickles())
         self._load_fields(saved)
 
     def _check(self) -> None:

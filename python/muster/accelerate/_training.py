@@ -33,7 +33,7 @@ from muster.accelerate._monitor import Calls, Monitor
 from muster.accelerate._objects import Objects
 from muster.accelerate._rank_reads import RankReads
 from muster.accelerate._run import Position, ScriptRun
-from muster.accelerate._source import LoopSource
+from muster.accelerate._source import batch_index
 from muster.accelerate._trackers import Trackers
 
 if TYPE_CHECKING:
@@ -165,15 +165,14 @@ class Training:
         prepared = {id(_unwrap(part)) for part in self._prepared()}
         unprepared = [part for part in registered if id(_unwrap(part)) not in prepared]
         objects = Objects([*self._prepared(), *registered], unprepared)
-        source = LoopSource(caller)
-        if index := source.batch_index():
+        if index := batch_index(caller):
             warn(
                 f"the loop variable {index} counts the batches that this process has computed, which depends on the"
                 " ranks and on restarts; if training depends on it, use accelerator.completed_steps instead",
                 kind="unknowable",
             )
         saved = {*objects.saved_ids, id(self._accelerator.project_configuration)}
-        counters = Counters(saved, source.stopping_variables(), run.notes, run.progress().step, is_resumed=run.step > 0)
+        counters = Counters(saved, run.notes, run.progress().step)
         if self._loaded_step is not None:
             self.calls.has_read_step = True
             counters.correct(self._loaded_step)

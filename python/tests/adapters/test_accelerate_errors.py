@@ -31,23 +31,14 @@ class ErrorsTest(AccelerateTest):
     def test_new_job_must_load_before_reading_its_step(self):
         self.assert_fails("only after load_state", {"for epoch in": "accelerator.load_state('old')\nfor epoch in"})
 
-    def test_counters_that_a_restart_would_break_are_named_in_the_first_launch(self):
-        cases = [
-            ("global_step would start over", {"accelerator.completed_steps": "0"}),
-            ("global_step would start over", {"global_step += 1": "", "# After the batch.": "global_step += 1"}),
-            (
-                "stale decides when training ends",
-                {"# Before training.": "stale = 0", "# After the epoch.": "stale += 1\nif stale == 2: break"},
-            ),
-        ]
-        for message, edits in cases:
-            with self.subTest(edits):
-                self.assertIn(message, "\n".join(self.train(edits).warnings))
+    def test_counter_of_batches_is_named(self):
+        edits = {"global_step += 1": "", "# After the batch.": "global_step += 1"}
+        (warning,) = self.train(edits).warnings
+        self.assertIn("global_step counts the batches that this process has computed", warning)
 
     def test_patience_counter_that_starts_like_the_step_trains(self):
         edits = {"# Before training.": "waited = 0", "average.step()": "waited = (waited + 1) % 3"}
-        (warning,) = self.train(edits).warnings
-        self.assertRegex(warning, "the variable waited would start over.*register_for_checkpointing")
+        self.assertEqual(self.train(edits).warnings, [])
 
     def test_epochs_must_come_from_the_accelerator_in_order(self):
         self.assert_all_fail(
@@ -98,7 +89,6 @@ class ErrorsTest(AccelerateTest):
         }
         warnings = "\n".join(self.train(edits).warnings)
         for text in (
-            "best would start over",
             "process_index is 0",
             "index counts the batches",
             "len(loader)",

@@ -31,6 +31,30 @@ for epoch in accelerator.epochs(range(first_epoch, 3))""",
     "in loader:": "in accelerator.skip_first_batches(loader, 2 * skipped if epoch == first_epoch else 0):",
 }
 
+# Ordinary variables. The second epoch is the best one, and the fourth ends training.
+VARIABLES = {
+    "accelerator.completed_steps": "0",
+    "range(3)": "range(6)",
+    "# Before training.": "best = first_best = float('inf')\nwaited = 0\nscale = 1.0\nscores = []",
+    "model.train()": "model.train()\nscale *= 0.9",
+    "model(inputs), labels)": "model(inputs), labels) * scale",
+    "# After the epoch.": """
+scores.append([3.0, 1.0, 2.0, 4.0, 0.0, 0.0][epoch])
+waited += 1
+if scores[-1] < best:
+    best = scores[-1]
+    waited = 0
+    if accelerator.is_main_process:
+        kill_point("best", global_step)
+        Path("best").write_text(str(epoch))
+if accelerator.is_main_process and scores[-1] < first_best:
+    first_best = scores[-1]
+    Path("first_best").write_text(str(epoch))
+if waited == 2:
+    break""",
+    '"sizes": sizes': '"sizes": [best, first_best, waited, scale, scores]',
+}
+
 
 def checkpoints(result):
     return {path.parent.name: path.read_bytes() for path in result.folder.glob("step_*/model.safetensors")}
@@ -57,6 +81,27 @@ class RanksTest(AccelerateTest):
     def test_main_process_is_killed_in_training_saving_and_evaluation(self):
         actual = self.compare(ranks=2, kills=[kill("forward", 1), kill("save", 3), kill("evaluation", 8)])
         self.assertIn("step_3", checkpoints(actual))
+
+    def assert_variables_survive(self, **settings):
+        actual = self.compare(VARIABLES, **settings)
+        self.assertEqual(actual.final["step"], 16)
+        self.assertEqual([(actual.folder / name).read_text() for name in ("best", "first_best")], ["1", "1"])
+        return actual
+
+    def test_variables_survive_kills_within_an_epoch_and_before_the_best_model_is_saved(self):
+        self.assert_variables_survive(ranks=2, kills=[kill("best", 8), kill("forward", 10)])
+
+    @pytest.mark.full
+    def test_variables_survive_restarts_of_the_only_rank_and_a_repeated_command(self):
+        first = self.assert_variables_survive(ranks=1, kills=[kill("forward", 8), kill("forward", 10)])
+        again = self.train(RANDOM_LAYERS, VARIABLES, folder=first.folder, ranks=1)
+        self.assertEqual(again.final, first.final, again.output)
+
+    @pytest.mark.full
+    def test_variables_survive_the_loss_of_the_main_rank(self):
+        for point, step in (("best", 8), ("forward", 10), ("evaluation", 16)):
+            with self.subTest(point):
+                self.assert_variables_survive(ranks=2, kills=[kill(point, step, whole_rank=True)])
 
     @pytest.mark.full
     def test_main_process_is_killed_while_the_model_has_averaged_weights(self):
