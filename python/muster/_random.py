@@ -11,17 +11,26 @@ import torch
 
 def seed(key: int) -> None:
     """Seed the global generators of PyTorch, ``random`` and NumPy."""
-    torch.default_generator.manual_seed(key)
-    if torch.cuda.is_initialized():
-        torch.cuda.manual_seed_all(key)
+    seed_torch(key)
     random.seed(key)
     numpy.random.seed(key % (1 << 32))
 
 
+def seed_torch(key: int) -> None:
+    """Seed only the global generators of PyTorch."""
+    torch.default_generator.manual_seed(key)
+    if torch.cuda.is_initialized():
+        torch.cuda.manual_seed_all(key)
+
+
 def seed_for(*keys: int) -> None:
     """Seed the global generators from a hash of the given integers."""
-    digest = hashlib.sha256(repr(keys).encode()).digest()
-    seed(int.from_bytes(digest[:8], "little") >> 2)
+    seed(hash_keys(keys))
+
+
+def hash_keys(keys: tuple[int, ...]) -> int:
+    """Return the seed that :func:`seed_for` sets."""
+    return int.from_bytes(hashlib.sha256(repr(keys).encode()).digest()[:8], "little") >> 2
 
 
 @contextmanager

@@ -4,7 +4,7 @@ import io
 import pickle
 from collections import deque
 from collections.abc import Iterable, Mapping
-from typing import Any
+from typing import Any, NoReturn
 
 import torch
 from torch import Tensor
@@ -33,13 +33,15 @@ class UnserializableError(TypeError, pickle.UnpicklingError):
     """A value in the training state that could not be restored after a failure."""
 
 
-class Pickler(pickle.Pickler):
-    """Writes tensors as their bytes."""
-
+class _BasePickler(pickle.Pickler):
     def __init__(self, output: io.BytesIO) -> None:
         super().__init__(output, protocol=4)
         # Disable the pickle memo, so that the bytes do not depend on object identity.
         self.fast = True
+
+
+class Pickler(_BasePickler):
+    """Writes tensors as their bytes."""
 
     def persistent_id(self, obj: object) -> Any:
         if not isinstance(obj, Tensor):
@@ -48,6 +50,17 @@ class Pickler(pickle.Pickler):
         values = obj.detach().cpu().reshape(-1).clone(memory_format=torch.contiguous_format)
         data = values.view(torch.uint8).numpy().tobytes() if len(values) else b""
         return str(obj.dtype).removeprefix("torch."), tuple(obj.shape), data
+
+
+class _NotBuiltInError(Exception):
+    pass
+
+
+class _BuiltInPickler(_BasePickler):
+    """Writes the same bytes for numbers, strings and built-in containers, without a call to Python for each of them."""
+
+    def reducer_override(self, obj: object) -> NoReturn:
+        raise _NotBuiltInError
 
 
 class Unpickler(pickle.Unpickler):
@@ -77,9 +90,7 @@ def state_dict_of(part: Any) -> Any:
 
 def dumps(value: object) -> bytes:
     """Serialize a value."""
-    out = io.BytesIO()
-    Pickler(out).dump(value)
-    return out.getvalue()
+    return _dumps_built_in(value) or _dumps_with(Pickler, value)
 
 
 def load(stream: io.BytesIO) -> Any:
@@ -94,7 +105,9 @@ def loads(data: bytes) -> Any:
 
 def dumps_loadable(value: object) -> bytes:
     """Serialize a value, and fail now if it could not be loaded later. Many objects load only by running code."""
-    data = dumps(value)
+    if data := _dumps_built_in(value):
+        return data
+    data = _dumps_with(Pickler, value)
     loads(data)
     return data
 
@@ -115,6 +128,19 @@ def require_serializable(name: str, value: object) -> None:
         f"{name}, of type {type(value).__name__}, cannot be saved ({str(error).partition(';')[0]}); leave it out, or"
         " convert it to numbers, strings, tensors, lists and dicts"
     ) from error
+
+
+def _dumps_with(pickler_type: type[_BasePickler], value: object) -> bytes:
+    out = io.BytesIO()
+    pickler_type(out).dump(value)
+    return out.getvalue()
+
+
+def _dumps_built_in(value: object) -> bytes | None:
+    try:
+        return _dumps_with(_BuiltInPickler, value)
+    except _NotBuiltInError:
+        return None
 
 
 def _round_trip_error(value: object) -> Exception | None:

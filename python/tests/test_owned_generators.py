@@ -7,6 +7,7 @@ from functools import partial
 import muster
 import numpy as np
 import torch
+from muster._data.loader import Batches
 from restart_simulation import run_program
 from torch.utils.data import DataLoader, Dataset, IterableDataset
 
@@ -59,6 +60,30 @@ def noise_of_all_kinds():
         lambda: in_closure.rand(),
         lambda: GLOBAL_GENERATOR.random(),
     )
+
+
+class Sometimes(Dataset):
+    def __init__(self, draw, indices):
+        self.draw = draw
+        self.indices = indices
+
+    def __len__(self):
+        return 16
+
+    def __getitem__(self, index):
+        return torch.tensor([self.draw() if index in self.indices else 0.0, torch.rand(())], dtype=torch.float64)
+
+
+class GlobalGeneratorTest(unittest.TestCase):
+    def test_a_sample_gets_the_same_numbers_in_a_batch_as_alone(self):
+        for draw in (random.random, np.random.rand, np.random.randn):
+            for indices in ([], [0], [5], [15], range(16)):
+                with self.subTest(draw=draw.__name__, indices=indices):
+                    batched = Batches(DataLoader(Sometimes(draw, indices), 16), seed=3).read(0)
+                    following = random.random(), np.random.rand()
+                    single = Batches(DataLoader(Sometimes(draw, indices), 1), seed=3)
+                    self.assertEqual(batched.tolist(), [single.read(index)[0].tolist() for index in range(16)])
+                    self.assertEqual(following, (random.random(), np.random.rand()))
 
 
 class OwnedGeneratorTest(unittest.TestCase):

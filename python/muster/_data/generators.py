@@ -7,7 +7,8 @@ in each new worker process.
 import operator
 import os
 import pickle
-from collections.abc import Callable, Iterable
+import random
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from hashlib import sha256
 from typing import Any, TypeVar
 
@@ -15,13 +16,15 @@ import numpy as np
 import torch
 
 from muster._data.generator_search import DATA_TYPES, GeneratorSearch
-from muster._random import seed_for
+from muster._random import hash_keys, seed_for, seed_torch
 from muster._scan.generators import RandomGenerator, generator_state, set_generator_state
 
 Value = TypeVar("Value")
 
 # The number of objects, nearest first, whose attributes are checked for replacements around every read.
 _NUM_WATCHED = 32
+# For fewer samples, finding out whether they use a generator takes longer than seeding it.
+_MIN_LAZY_SAMPLES = 8
 
 
 class OwnedGenerators:
@@ -35,9 +38,12 @@ class OwnedGenerators:
         self._seed_names = {path: first.setdefault(state, path) for path, state in self.states().items()}
         self._drawn: set[str] = set()
         self._process_and_epoch = (os.getpid(), 0)
+        # Whether a sample has drawn from `random` or NumPy, and whether one has done so without a seed of its own.
+        self._draws_outside_torch = False
+        self._has_missed_seed = False
 
     def read(self, epoch: int, function: Callable[[], Value]) -> Value:
-        """Return the result of ``function``, which calls :meth:`seed` before it draws.
+        """Return the result of ``function``, which calls :meth:`seed` or :meth:`seed_each` before it draws.
 
         The call is repeated if it turns out to draw from a generator that was not seeded, or to create one.
         """
@@ -49,6 +55,7 @@ class OwnedGenerators:
         while True:
             generators = self._generators
             before = self.states()
+            self._has_missed_seed = False
             value = function()
             self._search_if_changed()
             drawn = {
@@ -61,7 +68,7 @@ class OwnedGenerators:
             # The training loop may share a generator, and must not see which samples this process has read.
             for path in self._drawn & before.keys():
                 _set_state(generators[path], before[path])
-            if not drawn:
+            if not (drawn or self._has_missed_seed):
                 return value
 
     def seed(self, *keys: int) -> None:
@@ -69,6 +76,31 @@ class OwnedGenerators:
         seed_for(*keys)
         if self._drawn:
             self.seed_only(self._drawn & self._generators.keys(), *keys)
+
+    def seed_each(self, seed: int, positions: Sequence[tuple[int, int]]) -> Iterator[tuple[int, int]]:
+        """Yield the position of each sample, with the effect of a call of :meth:`seed` for it.
+
+        Seeding ``random`` and NumPy takes longer than reading a small sample, so it is left out until one is used.
+        """
+        rest = positions
+        if len(positions) >= _MIN_LAZY_SAMPLES and not (self._draws_outside_torch or self._drawn):
+            # Drawing a number shows a generator's position faster than reading its state does.
+            self.seed(seed, *positions[0])
+            unused = [_draw_outside_torch(), _draw_outside_torch()]
+            self.seed(seed, *positions[0])
+            yield positions[0]
+            rest = positions[1:]
+            self._draws_outside_torch = _draw_outside_torch() != unused[0]
+            if not self._draws_outside_torch:
+                for position in positions[1:-1]:
+                    seed_torch(hash_keys((seed, *position)))
+                    yield position
+                # The code that follows may draw from the last sample's generators.
+                rest = positions[-1:]
+                self._draws_outside_torch = self._has_missed_seed = _draw_outside_torch() != unused[1]
+        for position in rest:
+            self.seed(seed, *position)
+            yield position
 
     def seed_only(self, paths: Iterable[str], *keys: int) -> None:
         """Seed some of the owned generators."""
@@ -102,6 +134,10 @@ class OwnedGenerators:
         return {
             id(value): value for fields in self._watched for value in fields.values() if type(value) not in DATA_TYPES
         }
+
+
+def _draw_outside_torch() -> tuple[float, float]:
+    return random.random(), np.random.random()
 
 
 def _state(generator: RandomGenerator) -> bytes:

@@ -125,7 +125,6 @@ class Batches:
     def _read_at(self, positions: list[tuple[int, int]]) -> Any:
         dataset = self.loader.dataset
         indices = self.epoch(positions[0][0]).indices
-        samples = []
         with single_threaded():
             if self._is_batched and (fetch := pytorch.replaced_fetcher(self.loader)):
                 self._owned.seed(self.seed, *positions[0])
@@ -134,9 +133,8 @@ class Batches:
                 self._owned.seed(self.seed, *positions[0])
                 samples = _read_batch(dataset, [indices[offset] for _, offset in positions])
             else:
-                for epoch, offset in positions:
-                    self._owned.seed(self.seed, epoch, offset)
-                    samples.append(read_sample(dataset, indices[offset]))
+                seeded = self._owned.seed_each(self.seed, positions)
+                samples = [read_sample(dataset, indices[offset]) for _, offset in seeded]
             return self.loader.collate_fn(samples if self._is_batched else samples[0])
 
     def check_length(self) -> None:

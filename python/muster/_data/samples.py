@@ -61,12 +61,10 @@ class IndexedDataset:
         return self._generators.read(positions[0][0], lambda: self._read(dataset, inner, positions))
 
     def _read(self, dataset: Any, inner: list[int], positions: list[tuple[int, int]]) -> Any:
-        samples = []
         with single_threaded():
-            for index, position in zip(inner, positions, strict=True):
-                # A sample's randomness depends only on the run's seed, the epoch and the index.
-                self._generators.seed(self._seed, *position)
-                samples.append(read_sample(dataset, index))
+            # A sample's randomness depends only on the run's seed, the epoch and the index.
+            seeded = self._generators.seed_each(self._seed, positions)
+            samples = [read_sample(dataset, index) for index, _ in zip(inner, seeded, strict=True)]
             return _collate(dataset, inner, samples)
 
 
