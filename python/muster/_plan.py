@@ -143,7 +143,7 @@ def _from_separate_variables() -> LaunchPlan:
         boot_file=get("MUSTER_PROGRAM_STARTUP"),
         rank_gpus=get("MUSTER_RANK_GPUS"),
         has_gpu=get("MUSTER_RANK_CUDA") is not None,
-        allowed=get("MUSTER_ALLOW", "").split(","),
+        allowed=[name for name in get("MUSTER_ALLOW", "").split(",") if name],
         socket=socket,
         num_shards=number("MUSTER_NUM_SHARDS"),
         max_ranks=number("MUSTER_PROGRAM_MAX_RANKS"),

@@ -65,6 +65,8 @@ optimizer = torch.optim.Adam(model.parameters(), 0.01)
 schedule = torch.optim.lr_scheduler.StepLR(optimizer, 3, 0.8)
 generator = torch.Generator().manual_seed(1)
 average = torch.zeros(3)
+# Otherwise a restart would restore these two.
+muster_local = [] if has("saved-variables") else ["count", "average"]
 count = 0
 t0 = time.time()
 # Inspecting this variable raises an error.

@@ -28,6 +28,8 @@ penalty = float(os.environ.get("PENALTY", 0))
 model = torch.nn.Linear(4, 1)
 optimizer = torch.optim.SGD(model.parameters(), lr=config["lr"])
 run = muster.Run(model, optimizer)
+# These tests need a variable that is lost, as a long list is.
+muster_local = ["curve"]
 curve = []
 for step in run.steps(Rows(), batch_size=4, epochs=int(sys.argv[1])):
     for inputs, targets in step:

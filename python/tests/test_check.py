@@ -66,7 +66,8 @@ class CheckTest(LauncherTest):
         return stdout, stderr
 
     def assert_found(self, *faults):
-        stdout, _ = self.finish(self.start("--json", "--steps=12", LOOP, *faults), code=1)
+        allow = "--allow=unsaved-scheduler,micro-batch-clipping"
+        stdout, _ = self.finish(self.start("--json", "--steps=12", allow, LOOP, *faults), code=1)
         scenarios = {scenario["name"]: scenario for scenario in json.loads(stdout)["scenarios"]}
         for fault in faults:
             name, step, message, variable, cause = FAULTS[fault]
@@ -122,9 +123,10 @@ class CheckTest(LauncherTest):
 
     @pytest.mark.full
     def test_correct_programs_pass(self):
-        for feature in ("bfloat16", "sampled-labels", "masking"):
-            with self.subTest(feature):
-                self.finish(self.start("--steps=24", LOOP, feature), code=0)
+        variables = "saved-variables unsaved-counter unsaved-average unsaved-patience"
+        for features in ("bfloat16", "sampled-labels", "masking", variables):
+            with self.subTest(features):
+                self.finish(self.start("--steps=24", LOOP, *features.split()), code=0)
 
     @pytest.mark.full
     @needs_frameworks

@@ -1,6 +1,7 @@
 """Tests samplers whose length is an estimate, and resuming with batches of another size."""
 
 import hashlib
+import os
 import unittest
 from array import array
 from functools import partial
@@ -8,6 +9,7 @@ from unittest import mock
 
 import muster
 from muster._data.sources import LoaderSource
+from muster._warnings import Refusal
 from restart_simulation import run_program
 from torch.utils.data import DataLoader
 
@@ -49,7 +51,11 @@ class EstimatedLengthTest(unittest.TestCase):
     def test_epoch_ends_with_the_sampler_or_at_its_length(self):
         for workers, crashes in (0, ()), (1, range(6)):
             loader = DataLoader(range(8), batch_sampler=Estimated(2, 5, 3), num_workers=workers)
-            epochs, _, warnings = run_program(partial(read, loader, epochs=3, accumulate=2), crashes)
+            program = partial(read, loader, epochs=3, accumulate=2)
+            with self.assertRaisesRegex(Refusal, "more batches than its length in epoch 2.*truncated-epoch"):
+                run_program(program, crashes)
+            with mock.patch.dict(os.environ, MUSTER_ALLOW="truncated-epoch"):
+                epochs, _, warnings = run_program(program, crashes)
             self.assertEqual(epochs, [[[0, 1]], [[0, 1], [2, 3]], [[0, 1], [2]], []])
             self.assertIn("more batches than its length in epoch 2", warnings[0])
 

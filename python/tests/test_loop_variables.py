@@ -322,7 +322,7 @@ for step in run.steps(torch.utils.data.TensorDataset(torch.arange(4.0)[:, None])
             first_best = score
             note("best in step", run.step)
 if run.is_first:
-    note(count, first_count, best, best_state[0].item(), model.weight.item())
+    note(count, first_count, best, best_state and best_state[0].item(), model.weight.item())
 """
 
 
@@ -361,4 +361,4 @@ class JobTest(LauncherTest):
         self.assertRegex(launcher.read(), r"best_state .* with .*best, .* run\.state.* --allow lost-variable")
         self.assertEqual(launcher.read("results"), "best in step 0\nbest in step 1\nbest in step 2\n")
         launcher = self.train(folder, "--allow=lost-variable", padding=100_000, FAULT="program")
-        self.assertIn("best in step 2\n30 30 2.0 ", launcher.read("results"))
+        self.assertIn("best in step 2\n30 30 1.0 None ", launcher.read("results"))

@@ -9,7 +9,7 @@ PYTHON = Path(__file__).resolve().parents[1]
 
 PLAN_FILES = {"boot/_muster_startup/plan.py", "muster/_plan.py"}
 # The variables that users set, which docs/reference/environment.md lists.
-PUBLIC = {"CACHE", "COORDINATOR", "FORCE_RESUME", "GLOBAL_BATCH_SIZE", "INTERFACE", "MEASURE_SPLIT", "STATE"}
+PUBLIC = {"ALLOW", "CACHE", "COORDINATOR", "FORCE_RESUME", "GLOBAL_BATCH_SIZE", "INTERFACE", "MEASURE_SPLIT", "STATE"}
 # The marks that a program's process leaves for its own children.
 MARK_NAMES = ("CHILD", "GPUS_NOTED", "HIDDEN_", "HINTED", "PHASE", "PYTHON_PID", "SEEDED", "TRAINING_PID")
 MARKS = {f"PROGRAM_{name}" for name in MARK_NAMES}
@@ -19,7 +19,8 @@ COMPARE = """
 from muster import _plan
 plans = [vars(_plan.launch_plan()), vars(_plan._from_separate_variables())]
 note("kinds", plans[0]["kind"])
-note("differences", [name for name in plans[0] if plans[0][name] != plans[1][name]])
+# Earlier packages have a fixed default.
+note("differences", [name for name in plans[0] if plans[0][name] != plans[1][name] and name != "default_shards"])
 sys.exit(0)
 """
 

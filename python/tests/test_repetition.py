@@ -51,7 +51,7 @@ class LocalTest(RepetitionCase):
         self.assertEqual(after, before)
         self.assertIn("steps in this process: 4", self.start())
 
-        self.assertIn("variables have their initial values", self.start("--rerun"))
+        self.assertIn("not saved have their initial values", self.start("--rerun"))
         self.assertEqual((self.copies("curve.txt"), self.copies("model.safetensors")), ([CURVE], []))
         self.assertEqual(len(list(self.directory.glob("muster-replaced/*/curve.pt"))), 1)
 

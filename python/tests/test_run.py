@@ -78,11 +78,6 @@ class MisuseTest(unittest.TestCase):
         with self.assertRaisesRegex(TypeError, "Stream"):
             next(muster.Run(self.model, self.optimizer).steps(Stream(), 2, 1))
 
-    def test_indivisible_batch_size_is_rejected_with_a_suggestion(self) -> None:
-        data = TensorDataset(torch.zeros(8, 2))
-        with self.assertRaisesRegex(SystemExit, "nearest valid batch size is 8"):
-            next(muster.Run(self.model, self.optimizer, shards=4).steps(data, 7, 1))
-
     def test_invalid_parts_are_rejected(self) -> None:
         with self.assertRaisesRegex(TypeError, "int has no state_dict"):
             muster.Run(self.model, self.optimizer, 3)

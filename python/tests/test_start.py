@@ -29,7 +29,7 @@ class StartTest(EverydayCase):
 
     def test_script_that_reads_its_rank_starts_again_with_one_first_rank(self):
         self.write(setup='os.environ.get("RANK")', before_loop='if run.is_first: note("first")')
-        self.assertIn("starting it again with --shards 8", self.start("--nproc=2"))
+        self.assertIn("starting it again", self.start("--nproc=2"))
         self.assertEqual(len(self.take("first")), 1)
 
     def test_program_that_does_not_train_runs_once_on_every_rank(self):

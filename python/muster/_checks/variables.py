@@ -15,7 +15,7 @@ ADVICE = "keep such values in run.state, or pass a copy of the model to muster.R
 
 class Recovery(NamedTuple):
     restored: list[str]
-    # The names of the lost copies of the weights, each with the numbers that describe it. None of them is restored.
+    # The names of the lost copies of the weights, each with the numbers that describe it.
     conflicts: dict[str, list[str]]
 
 
@@ -33,6 +33,7 @@ def plan_recovery(entries: Mapping[str, Entry]) -> Recovery:
         numbers = [name for name, kind in saved.items() if kind in ("integer", "real")]
         if numbers and "weights" in lost.values():
             recovery.conflicts.update({name: numbers for name, kind in lost.items() if kind == "weights"})
+            recovery.restored.extend(saved)
             continue
         # Variables that change in every step do so together by coincidence.
         entry = next(iter(group.values()))

@@ -98,6 +98,15 @@ class GroupBackend(Backend):
             for phase in self._schedule.phases
         ]
 
+        own = context.settings
+        if own.has_explicit_shards and own.num_shards != settings.num_shards and not launch_plan().has_explicit_shards:
+            context.warnings.warn(
+                "shards",
+                f"shards={own.num_shards} has no effect with --group-size, and the job has {settings.num_shards}; to"
+                f" use that number, start a job with --shards {own.num_shards}",
+                kind="unknowable",
+            )
+
         # Check that all members start the same experiment.
         self._identity = GroupIdentity(
             state,

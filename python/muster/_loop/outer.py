@@ -248,6 +248,8 @@ class OuterLoop:
         context.seed(self._endpoint.num_shards)
         if context.identity:
             context.identity.check_finished(context.step)
+        if context.variables:
+            context.variables.refuse_conflicts()
         for name, parameter in self._state.parameters:
             if local(parameter).isnan().any():
                 advice = "start over with --fresh and a lower learning rate, or go back with `muster rewind`"
@@ -272,8 +274,6 @@ class OuterLoop:
             self._recorder.enter_loop()
         if not context.hooks.prints_notices:
             self.print_notices()
-        if context.variables:
-            context.variables.begin_step(context.step)
         if context.probe:
             context.probe.begin_step(context.step)
         PROFILER.begin_step(context.step)
@@ -281,6 +281,8 @@ class OuterLoop:
         step._begin(action)
         step._monitor.watch()
         self.is_counted = False
+        if context.variables:
+            context.variables.begin_step(context.step)
         # Random numbers drawn before the inner loop must also be the same on every rank.
         context.seed(BEFORE_INNER_LOOP)
 

@@ -57,6 +57,7 @@ class LoopVariables:
         # The step of a loaded state that had no variables.
         self._unsaved_step = 0
         self._reported: set[str] = set()
+        self._conflicts: list[str] = []
 
     def enter_phase(self, number: int, data: Iterable[object], saved: Iterable[int] = ()) -> None:
         """Find the variables of the calling code. If the state is in or past this phase, restore them.
@@ -88,6 +89,12 @@ class LoopVariables:
         if step > self._saved.step:
             self._unsaved_step = step
         self._take_over(now=end_of(step))
+        self.refuse_conflicts()
+
+    def refuse_conflicts(self) -> None:
+        """Stop if a restart has lost the best weights. An error while loading would lose the job's state."""
+        while self._conflicts:
+            warn(require_allowed("lost-variable", self._conflicts.pop()), kind="accepted")
 
     def before_inner_loop(self, step: int) -> None:
         """Record the changes at the top of the loop's body.
@@ -217,9 +224,8 @@ class LoopVariables:
         recovery = plan_recovery(known)
         for name, numbers in recovery.conflicts.items():
             problem = f"{describe_conflict(name, numbers)}, so this process lacks it after its restart"
-            message = f"{problem}; {self._advice}, and start over with --fresh"
-            warn(require_allowed("lost-variable", message), kind="accepted")
-            self._reported.update([name, *numbers])
+            self._conflicts.append(f"{problem}; {self._advice}, and start over with --fresh")
+            self._reported.add(name)
         for name in entries.keys() - recovery.restored:
             changes.drop(name)
         for name in recovery.restored:

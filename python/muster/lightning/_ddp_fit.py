@@ -7,7 +7,6 @@ from torch.utils.data import DataLoader
 from muster._adapter.batch_line import describe_shards
 from muster._host.console import print_line
 from muster._loop.step import Step
-from muster._plan import launch_plan
 from muster._types import Batch
 from muster.lightning._data import IndexedData
 from muster.lightning._effects import Record
@@ -35,7 +34,7 @@ class AdaptedFit(Fit):
     def _print_batch_size(self, step: Step) -> None:
         per_step = self._trainer.accumulate_grad_batches
         size = self._data.layout.batch_size or self._data.sizes()[0]
-        shards = describe_shards(launch_plan().adapted_replicas or 1, size * per_step)
+        shards = describe_shards(self._trainer._num_shards, size * per_step)
         if self._run.is_first:
             print_line(
                 f"global batch size: {size * per_step} on any number of ranks, in {shards}, as in Lightning with"
