@@ -13,8 +13,8 @@ SCRIPT = Path(__file__).with_name("ranks_script.py")
 KILL = {"point": "forward", "step": 3, "only_first": True, "whole_rank": False}
 
 
-def train(folder, *variations, options=("--adapt", "--shards=2"), ranks=1, kills=(), code=0):
-    outcome = RUNNER.run(folder, [SCRIPT, *variations], ranks, [*options, "--detect-ms=20000"], kills)
+def train(folder, *variations, options=("--adapt", "--shards=2"), ranks=1, kills=(), code=0, **variables):
+    outcome = RUNNER.run(folder, [SCRIPT, *variations], ranks, [*options, "--detect-ms=20000"], kills, **variables)
     assert (outcome.code, outcome.num_kills) == (code, len(kills)), outcome.output
     return None if code else torch.load(folder / "result"), outcome.output
 
@@ -58,7 +58,7 @@ def test_failed_trial_is_refused_unless_it_is_allowed(tmp_path):
 
 def test_job_of_an_earlier_release_is_told_about_its_processes_and_has_its_data_compared(tmp_path):
     train(tmp_path, "sliced", options=["--adapt", "--shards=2", "--allow=divided-data"])
-    _, output = train(tmp_path, "sliced", "earlier", code=1)
+    _, output = train(tmp_path, "sliced", "earlier", code=1, MUSTER_FORCE_RESUME="1")
     assert "this job's code now sees 2 processes" in output
     assert "training data that is divided by rank" in output
 
