@@ -101,7 +101,9 @@ def muster_run(muster: str, num_shards: int = NUM_RANKS) -> list[str]:
 
 
 @contextmanager
-def run_in_turns(commands: Sequence[list[str]], num_timed_steps: int, num_ranks: int = NUM_RANKS) -> Iterator[list[Job]]:
+def run_in_turns(
+    commands: Sequence[list[str]], num_timed_steps: int, num_ranks: int = NUM_RANKS
+) -> Iterator[list[Job]]:
     """Run the steps of all commands, and give their suspended jobs. Each must have data for further steps."""
     # Suspended processes would outlive this one.
     signal.signal(signal.SIGTERM, signal.default_int_handler)

@@ -81,9 +81,7 @@ ROWS = {
     "device": _device_state("device state, 2 hosts", Workload()),
     "three-hosts": _device_state("the same, 3 hosts", _THREE_HOSTS),
     "four-hosts": _device_state("the same, 4 hosts", Workload(num_hosts=4)),
-    "unscaled": _device_state(
-        "unscaled buckets", Workload(num_parameters=32 << 20, bucket_divisor=1, backward_s=2.4)
-    ),
+    "unscaled": _device_state("unscaled buckets", Workload(num_parameters=32 << 20, bucket_divisor=1, backward_s=2.4)),
     "latency": _device_state("1 ms of latency", Workload(latency_ms=1)),
     "adapt": Row("`--adapt`, 2 micro-batches", Workload(api="trainer"), _ACCUMULATING, baseline=Launch(None, 2)),
     "shards": Row("8 shards, 2 hosts", Workload(), _FOUR_PASSES, "DDP, 4 micro-batches", Launch(None, 4)),

@@ -8,7 +8,7 @@ from typing import Any, NoReturn
 
 import torch
 from torch import Tensor
-from torch.optim.lr_scheduler import OneCycleLR
+from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 # Types allowed in addition to numbers, strings and built-in containers.
 _ALLOWED_TYPES = {
@@ -81,11 +81,32 @@ class Unpickler(pickle.Unpickler):
 
 
 def state_dict_of(part: Any) -> Any:
-    """Return an object's ``state_dict()``, without the methods that older versions of ``OneCycleLR`` put there."""
+    """Return an object's ``state_dict()``, without the schedulers that it wraps, and without its own methods.
+
+    Older versions of ``OneCycleLR`` put a method there.
+    """
     state = part.state_dict()
-    if not isinstance(part, OneCycleLR):
+    if not isinstance(part, LRScheduler) or not isinstance(state, dict):
         return state
-    return {key: value for key, value in state.items() if getattr(value, "__self__", None) is not part}
+    return {
+        key: value
+        for key, value in state.items()
+        if not (_is_scheduler(value) or getattr(value, "__self__", None) is part)
+    }
+
+
+def with_wrapped_schedulers(parts: Iterable[Any]) -> list[Any]:
+    """Append the schedulers that :func:`state_dict_of` leaves out, as the one that follows a warm-up."""
+    found = list(parts)
+    for part in found:
+        if isinstance(part, LRScheduler) and isinstance(state := part.state_dict(), dict):
+            wrapped = filter(_is_scheduler, state.values())
+            found += [each for each in wrapped if all(each is not other for other in found)]
+    return found
+
+
+def _is_scheduler(value: object) -> bool:
+    return isinstance(value, LRScheduler | ReduceLROnPlateau)
 
 
 def dumps(value: object) -> bytes:

@@ -4,6 +4,7 @@ import argparse
 import copy
 import io
 import math
+import random
 import signal
 import time
 import unittest
@@ -127,6 +128,61 @@ class RestartTest(unittest.TestCase):
 
         self.assertEqual(self.assert_survives(program), [])
 
+    def test_changes_that_no_version_counter_shows_survive(self):
+        def program():
+            class Settings:
+                rate = 1.0
+
+            loop = Loop()
+            counts = np.zeros(1000)
+            same_counts = counts
+            average = torch.zeros(2)
+            for step in loop.steps():
+                if step.begins_epoch:
+                    running = 0.0
+                for batch in step:
+                    loss = loop.model(batch).square().mean()
+                    loss.backward()
+                    running += loss.item()
+                loop.optimizer.step()
+                counts[-1 - loop.run.step] += running
+                average.data += loop.run.step
+                Settings.rate *= 0.5
+            return same_counts.tolist(), average.tolist(), Settings.rate
+
+        self.assertEqual(self.assert_survives(program), [])
+
+    def test_own_generators_continue_and_those_of_the_data_are_left_to_the_run(self):
+        def program():
+            loop = Loop()
+            noise = torch.Generator().manual_seed(1)
+            mixing = np.random.default_rng(2)
+            legacy = np.random.RandomState(3)
+            choices = random.Random(4)
+            order = torch.Generator().manual_seed(5)
+            loader = torch.utils.data.DataLoader(loop.data, batch_size=4, shuffle=True, generator=order)
+            for step in loop.run.steps(loader, epochs=4):
+                scale = choices.random() + legacy.rand()
+                for batch in step:
+                    (loop.model(batch).square().mean() * mixing.beta(1, 1) * scale).backward()
+                loop.model[0].weight.grad += torch.randn(2, 1, generator=noise)
+                loop.optimizer.step()
+            return loop.weights()
+
+        self.assertEqual(self.assert_survives(program), [])
+
+    def test_generator_with_another_seed_keeps_it(self):
+        def program(seed):
+            loop = Loop()
+            generator = random.Random(seed)
+            for step in loop.steps():
+                loop.train(step)
+                last = generator.random()
+            return last
+
+        result, _, _ = run_program(lambda: program(0), crashes=[7], restarted=lambda: program(1))
+        self.assertEqual(result, random.Random(1).random())
+
     def test_early_stopping_of_a_trainer_ends_at_the_same_step_with_the_same_best_state(self):
         class Trainer(Loop):
             def fit(self):
@@ -233,10 +289,19 @@ class RestartTest(unittest.TestCase):
                     best_state.load_state_dict(loop.model.state_dict())
             return best_state
 
-        for program in (replaced, in_place):
+        def with_run_state():
+            loop = Loop(width=20_000)
+            loop.run.state["best"] = math.inf
+            for step in loop.steps():
+                if (score := loop.train(step)) < loop.run.state["best"]:
+                    loop.run.state["best"] = score
+                    best_state = copy.deepcopy(loop.model.state_dict())
+            return best_state
+
+        for program in (replaced, in_place, with_run_state):
             with self.subTest(program.__name__):
                 (warning,) = run_program(program)[2]
-                self.assertRegex(warning, r"best_state .* with \S+best, .* will stop if a process restarts")
+                self.assertRegex(warning, r"best_state .* with \S+best\S*, .* restarts or joins will stop")
                 with self.assertRaisesRegex(Refusal, r"best_state .* run\.state.*lost-variable"):
                     run_program(program, crashes=[5])
 

@@ -145,6 +145,18 @@ def test_only_a_seed_that_was_drawn_is_refused(expression, is_refused):
     assert warnings == []
 
 
+def test_seed_that_a_dataset_draws_for_a_sample_is_not_refused():
+    class Pairs:
+        def __getitem__(self, index):
+            torch.manual_seed(numpy.random.randint(2**31))
+
+    watch = start_watch()
+    Pairs()[0]
+    with captured_warnings() as warnings:
+        watch.finish(torch.initial_seed(), run_seed=None)
+    assert warnings == []
+
+
 def test_short_seed_is_refused_only_if_the_calling_code_draws():
     watch = start_watch()
     torch.manual_seed(numpy.random.randint(1000))

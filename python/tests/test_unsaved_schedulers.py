@@ -7,6 +7,7 @@ import muster
 import pytest
 from loops import DATA, classify, start, train
 from muster._warnings import Refusal
+from restart_simulation import run_program
 from torch.optim import lr_scheduler
 
 
@@ -37,6 +38,34 @@ def test_scheduler_that_has_stepped_only_before_the_loop_is_harmless():
     optimizer.step()
     schedule.step()
     assert train(model, optimizer, run) == []
+
+
+def test_scheduler_that_follows_a_warm_up_is_saved_with_it():
+    class WarmUp(lr_scheduler.LRScheduler):
+        def __init__(self, optimizer, after):
+            self.after = after
+            super().__init__(optimizer)
+
+        def get_lr(self):
+            return [rate * self.last_epoch / 2 for rate in self.base_lrs]
+
+        def step(self):
+            if self.last_epoch < 2:
+                super().step()
+            else:
+                self.after.step()
+
+    def program():
+        model, optimizer, _ = start()
+        schedule = WarmUp(optimizer, lr_scheduler.CosineAnnealingLR(optimizer, T_max=10))
+        for step in muster.Run(model, optimizer, schedule).steps(DATA, batch_size=4, count=8):
+            for batch in step:
+                classify(model, *batch).backward()
+            optimizer.step()
+            schedule.step()
+        return optimizer.param_groups[0]["lr"], schedule.after.last_epoch
+
+    assert run_program(program, crashes=[1, 5])[::2] == run_program(program)[::2]
 
 
 def test_scheduler_may_be_saved_by_an_object_that_holds_it():

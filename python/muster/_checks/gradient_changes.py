@@ -117,7 +117,10 @@ def _are_close(left: float, right: float) -> bool:
 
 
 def _is_comparable(gradient: Tensor | None) -> TypeGuard[Tensor]:
-    return gradient is not None and not gradient.is_sparse and gradient.is_floating_point()
+    # In an elastic replica group, a subclass stands for a gradient that has already been sent.
+    if gradient is None or type(local(gradient)) is not Tensor:
+        return False
+    return not gradient.is_sparse and gradient.is_floating_point()
 
 
 def _some_elements(gradient: Tensor) -> Tensor:

@@ -17,7 +17,7 @@ import torch
 
 from muster._data.generator_search import DATA_TYPES, GeneratorSearch
 from muster._random import hash_keys, seed_for, seed_torch
-from muster._scan.generators import RandomGenerator, generator_state, set_generator_state
+from muster._scan.generators import RandomGenerator, set_generator_state, state_bytes
 
 Value = TypeVar("Value")
 
@@ -62,7 +62,7 @@ class OwnedGenerators:
                 path
                 for path, generator in self._generators.items()
                 if path not in self._drawn
-                and (path not in generators or generator is not generators[path] or _state(generator) != before[path])
+                and (generator is not generators.get(path) or state_bytes(generators[path]) != before[path])
             }
             self._drawn |= drawn
             # The training loop may share a generator, and must not see which samples this process has read.
@@ -110,7 +110,7 @@ class OwnedGenerators:
 
     def states(self) -> dict[str, bytes]:
         """Return the state of each generator, by the path of attributes that leads to it."""
-        return {path: _state(generator) for path, generator in self._generators.items()}
+        return {path: state_bytes(generator) for path, generator in self._generators.items()}
 
     def restore(self, states: dict[str, bytes]) -> None:
         """Restore the result of :meth:`states`."""
@@ -138,12 +138,6 @@ class OwnedGenerators:
 
 def _draw_outside_torch() -> tuple[float, float]:
     return random.random(), np.random.random()
-
-
-def _state(generator: RandomGenerator) -> bytes:
-    state = generator_state(generator)
-    # A pickled tensor includes its address.
-    return state.numpy().tobytes() if isinstance(state, torch.Tensor) else pickle.dumps(state)
 
 
 def _set_state(generator: RandomGenerator, data: bytes) -> None:

@@ -110,6 +110,10 @@ class Source:
         """Return the objects whose changes a restart would lose. A stream has none, because it is read again."""
         return []
 
+    def generator_owners(self) -> tuple[object, ...]:
+        """Return the objects whose random generators follow from the position in the data."""
+        return tuple(self.watched_objects())
+
     def indexed_data(self) -> tuple[Any, Sequence[Any]]:
         """Return the map-style dataset and the indices of its first epoch, if there is one."""
         return None, ()
@@ -410,6 +414,9 @@ class IterableSource(_SequentialSource):
             owner=loader.dataset,
         )
 
+    def generator_owners(self) -> tuple[object, ...]:
+        return (self._loader,)
+
     def seek(self, number: int, cursor: SourceCursor) -> BatchPosition:
         index = super().seek(number, cursor).index
         self._samples, self._next = self._reader.read(self._epoch, self._cursors[0] if self._cursors else START)
@@ -487,6 +494,9 @@ class StreamSource(_SequentialSource):
 
     def first_samples(self) -> list[Sample]:
         return self._reader(0).read(0, START)[0]
+
+    def generator_owners(self) -> tuple[object, ...]:
+        return (self._stream.open,)
 
     def _reader(self, shard: int) -> Reader:
         if shard not in self._readers:

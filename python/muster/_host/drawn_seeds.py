@@ -25,6 +25,7 @@ _MIN_SEED = 100
 # About one in fifty of the seeds below this does too, so the calling code must also name a function that draws.
 _MIN_CERTAIN_SEED = 1000
 _DRAWING_FUNCTIONS = frozenset({"randint", "randrange", "getrandbits", "choice", "rand"})
+_SAMPLE_METHODS = ("__getitem__", "__getitems__", "__iter__", "__next__")
 # The sizes of the ranges from which scripts draw their seeds.
 _POWERS = [*(10**exponent for exponent in range(3, 10)), *(2**exponent for exponent in range(10, 33))]
 _ROUND_SIZES = [size for power in _POWERS for size in (power, power - 1)]
@@ -93,6 +94,9 @@ class SeedWatch:
             return
         seed = int(value)
         if seed < _MIN_SEED or _is_written_down(seed, caller):
+            return
+        # A dataset draws a seed to give an image and its mask the same augmentation.
+        if any(code.co_name in _SAMPLE_METHODS for code in _calling_code(caller)):
             return
         is_certain = seed >= _MIN_CERTAIN_SEED or any(
             not _DRAWING_FUNCTIONS.isdisjoint(code.co_names) for code in _calling_code(caller)

@@ -70,9 +70,7 @@ def require_ranks(num_shards: int | None, is_default: bool = False) -> None:
             _warn_about_unmanaged_state(advised)
         return
     if launch_plan().job is not None:
-        advice = (
-            f"set train.logical_shards = {advised} in the job file, or submit with --shards {advised}"
-        )
+        advice = f"set train.logical_shards = {advised} in the job file, or submit with --shards {advised}"
     else:
         advice = "start the program with `muster run` instead of torchrun, or unset WORLD_SIZE for a single process"
     if has_process_group():

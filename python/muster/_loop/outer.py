@@ -190,7 +190,7 @@ class OuterLoop:
             return False
         variables = self._context.variables
         if variables:
-            variables.enter_phase(number, schedule.phases[number].source.watched_objects())
+            variables.enter_phase(number, schedule.phases[number].source)
         if number == 0:
             self._connect()
         elif schedule.number < number:

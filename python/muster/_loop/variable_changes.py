@@ -8,7 +8,8 @@ import numpy as np
 from torch import Tensor
 
 from muster._scan.clocks import clock_of
-from muster._scan.contents import MAX_ITEMS, Weights, is_number
+from muster._scan.contents import MAX_BYTES, MAX_ITEMS, Weights, is_number
+from muster._scan.generators import GENERATORS, generator_state
 from muster._scan.graph import MISSING
 from muster._scan.variables import Role
 from muster._scan.watch import Change, Watch
@@ -23,9 +24,6 @@ from muster._state.variables import (
     is_flat,
     key_of,
 )
-
-# The limit for one value. Every step copies it.
-_MAX_BYTES = 64 << 10
 
 _SCALAR_KINDS = {int: "integer", float: "real", bool: "label", str: "label", type(None): "label"}
 _CONTAINERS = (list, tuple, dict, deque, set)
@@ -92,7 +90,11 @@ class VariableChanges:
         is_new = namespace.results is not None and (initial == UNASSIGNED or name in self._temporaries)
         if is_new:
             self._temporaries.add(name)
-        if is_inner and (is_new or namespace.role is not Role.SCRIPT):
+        # A running total may be assigned for the first time before the inner loop, at the start of an epoch.
+        is_of_batch = is_new and not (previous and is_number(value))
+        if is_inner and (is_of_batch or namespace.role is not Role.SCRIPT):
+            return None
+        if namespace.role is Role.STATE and not is_number(value):
             return None
         if previous is None and not is_new and clock_of(value, since=self._recorded_at):
             return None
@@ -100,14 +102,19 @@ class VariableChanges:
         is_per_rank = is_inner or (previous is not None and previous.is_per_rank)
         if is_new and not variable.may_be_result:
             kind = "temporary"
-            is_cheap = type(value) in _SCALAR_KINDS or previous is None or gap > 1 or is_in_place
+            is_cheap = type(value) in _SCALAR_KINDS or previous is None or gap > 1 or is_in_place or is_per_rank
             if not (is_cheap and (data := self._encode(value, SMALL_BYTES)[1])):
                 return None
+        elif is_in_place and not is_new and issubclass(type(value), GENERATORS):
+            # Only its state is saved, so the variable must still hold the generator that the script has created.
+            can_restore = previous is None or previous.is_in_place
+            kind = "generator"
+            data = encode_value(generator_state(value)) if can_restore else b""
         elif is_per_rank and not is_number(value) and type(value) not in _SCALAR_KINDS:
             kind = "object"
             data = b""
         else:
-            kind, data = self._encode(value, _MAX_BYTES)
+            kind, data = self._encode(value, MAX_BYTES)
             if kind == "weights" and not variable.may_be_result:
                 kind = "object"
         if kind == "object" and is_in_place and namespace.role is not Role.UNSAVED:
@@ -166,5 +173,8 @@ def _may_be_weights(container: Any) -> bool:
 def _encode_initial(value: Any) -> bytes:
     if value is MISSING:
         return UNASSIGNED
+    if issubclass(type(value), GENERATORS):
+        # A generator that has another seed in each process must not get the state of another one.
+        return encode_value(generator_state(value))
     is_short = type(value) not in (*_CONTAINERS, str, bytes) or len(value) <= MAX_ITEMS
     return encode_value(value) if is_short and (is_flat(value) or is_number(value)) else SOME_OBJECT

@@ -4,17 +4,22 @@ import os
 import signal
 from collections import deque
 from collections.abc import Iterable, Mapping
+from functools import cache
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from muster._checks.variables import ADVICE, describe_conflict, plan_recovery
 from muster._checks.warnings import Warnings
+from muster._data.generator_search import GeneratorSearch
+from muster._data.sources import Source
 from muster._loop.first_rank import FirstRank
 from muster._loop.handover import Handover
 from muster._loop.variable_changes import VariableChanges
 from muster._scan.contents import Weights
+from muster._scan.generators import GENERATORS, GLOBAL_GENERATORS, set_generator_state
 from muster._scan.script import LOOP_WRAPPERS, script_frames
 from muster._scan.variables import MODEL_NAME, Namespace, Role, Variable, find_namespaces
 from muster._scan.watch import Watch
@@ -34,6 +39,8 @@ from muster._state.variables import (
     key_of,
 )
 from muster._warnings import require_allowed, warn
+
+_RUN_STATE = "run.state"
 
 
 class LoopVariables:
@@ -58,8 +65,10 @@ class LoopVariables:
         self._unsaved_step = 0
         self._reported: set[str] = set()
         self._conflicts: list[str] = []
+        # The times of the entries that this process has not restored. Older ones must not take their place.
+        self._skipped_times: dict[str, int] = {}
 
-    def enter_phase(self, number: int, data: Iterable[object], saved: Iterable[int] = ()) -> None:
+    def enter_phase(self, number: int, source: Source, saved: Iterable[int] = ()) -> None:
         """Find the variables of the calling code. If the state is in or past this phase, restore them.
 
         ``saved`` has the ``id`` of each further object that is part of the state.
@@ -71,10 +80,12 @@ class LoopVariables:
             parts += [optimizer.param_groups, *optimizer.param_groups]
         identities = {*map(id, parts), *saved}
         self._weights.on_move()
-        self._watch(
-            find_namespaces(script_frames(LOOP_WRAPPERS), state.submodules, data, identities), number, identities
-        )
+        frames = script_frames(LOOP_WRAPPERS)
+        namespaces = find_namespaces(frames, state.submodules, source.watched_objects(), identities)
+        namespaces.append(Namespace(_RUN_STATE, state.values, Role.STATE, owner=state.values))
+        self._watch(namespaces, number, identities, source)
         self._may_take_over = True
+        self._skipped_times = {}
         self._saved.on_load = self._on_load
         self._restore(entries_of_phase(self._saved.own, number))
 
@@ -104,7 +115,8 @@ class LoopVariables:
         changes = self._changes
         now = NUM_PARTS * step + BEFORE_INNER_LOOP
         for name in changes.record(now, is_inner=False, is_full=self._state.scans.is_full):
-            if changes.entries[name].value and changes.entries[name].kind != "temporary":
+            entry = changes.entries[name]
+            if entry.value and entry.kind != "temporary" and entry.prefix != _RUN_STATE:
                 self._has_early_changes = True
 
     def announcement(self) -> dict[str, bytes]:
@@ -145,7 +157,7 @@ class LoopVariables:
             self._handover.write(announcement)
         if names and any(entries[name].kind == "weights" and not entries[name].value for name in names):
             for name, numbers in plan_recovery(entries).conflicts.items():
-                message = f"{describe_conflict(name, numbers)}, so the job will stop if a process restarts or joins"
+                message = f"{describe_conflict(name, numbers)}, so a process that restarts or joins will stop"
                 self._warnings.warn(f"variable {name}", f"{message}; {self._advice}", kind="unknowable")
         if self._unsaved_step:
             # A counter may have started from the step.
@@ -165,8 +177,16 @@ class LoopVariables:
         saved = [entry for entry in entries if entry.value and entry.kind != "label"]
         return {(id(namespaces[entry.prefix].owner), str(entry.key)) for entry in saved}
 
-    def _watch(self, namespaces: list[Namespace], phase: int, parts: set[int]) -> None:
+    def _watch(self, namespaces: list[Namespace], phase: int, parts: set[int], source: Source | None = None) -> None:
+        @cache
+        def managed_generators() -> list[object]:
+            """Return the generators that the run seeds, or advances by reading the data again."""
+            search = GeneratorSearch(source.generator_owners() if source else ())
+            return [*GLOBAL_GENERATORS, *search.generators.values()]
+
         def is_saved(value: Any) -> bool:
+            if issubclass(type(value), GENERATORS):
+                return any(value is generator for generator in managed_generators())
             return self._weights.includes(value) if issubclass(type(value), Tensor) else id(value) in parts
 
         watch = Watch(namespaces, is_saved)
@@ -189,7 +209,7 @@ class LoopVariables:
         if not (self._may_take_over and self._first_rank.in_first_group):
             return
         changes = self._changes
-        times = {name: entry.time for name, entry in changes.entries.items()}
+        times = self._skipped_times | {name: entry.time for name, entry in changes.entries.items()}
         newer = {}
         for encoded in (self._saved.of_first, self._handover.read() if self._handover else {}):
             for name, entry in entries_of_phase(encoded, changes.phase).items():
@@ -213,6 +233,7 @@ class LoopVariables:
         changes.entries = {name: entry for name, entry in changes.entries.items() if entry == loaded.get(name)}
         self._weights.on_move()
         self._may_take_over = True
+        self._skipped_times = {}
         self._restore({name: entry for name, entry in loaded.items() if name not in changes.entries})
         changes.watch.accept()
 
@@ -227,6 +248,7 @@ class LoopVariables:
             self._conflicts.append(f"{problem}; {self._advice}, and start over with --fresh")
             self._reported.add(name)
         for name in entries.keys() - recovery.restored:
+            self._skipped_times[name] = entries[name].time
             changes.drop(name)
         for name in recovery.restored:
             self._assign(known[name])
@@ -239,6 +261,8 @@ class LoopVariables:
         namespace = self._changes.watch.namespaces.get(entry.prefix)
         if namespace is None or not namespace.may_have(entry.key):
             return False
+        if namespace.role is Role.STATE:
+            return True
         initial = self._changes.initial(name)
         # The first rank may have variables that the others lack.
         if initial == entry.initial or UNASSIGNED in (initial, entry.initial) or entry.kind == "temporary":
@@ -269,8 +293,13 @@ class LoopVariables:
 
     def _assign(self, entry: Entry) -> None:
         variable = Variable(self._changes.watch.namespaces[entry.prefix], entry.key)
+        if variable.namespace.role is Role.STATE:
+            return
         value = decode_value(entry.value, self._state.device)
-        if not (entry.is_in_place and _copy_into(variable.get(), value)):
+        if entry.kind == "generator":
+            if isinstance(variable.get(), GENERATORS):
+                set_generator_state(variable.get(), value)
+        elif not (entry.is_in_place and _copy_into(variable.get(), value)):
             variable.set(value)
 
 
@@ -281,6 +310,8 @@ def _copy_into(target: Any, value: Any) -> bool:
     if isinstance(target, Tensor) and (target.shape, target.dtype) == (value.shape, value.dtype):
         with torch.no_grad():
             target.copy_(value)
+    elif isinstance(target, np.ndarray) and (target.shape, target.dtype) == (value.shape, value.dtype):
+        target[...] = value
     elif isinstance(target, list | deque):
         target.clear()
         target.extend(value)

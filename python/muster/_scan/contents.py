@@ -12,8 +12,9 @@ from torch import Tensor, nn
 from muster._scan.graph import Kind, Named, children, kind_of, walk
 from muster._tensors.dtensor import local
 
-# The limit for the items of a value that is saved.
+# The limits for a value that is saved. Every step copies it.
 MAX_ITEMS = 256
+MAX_BYTES = 64 << 10
 
 _MAX_VISITED = 4096
 _MAX_DEPTH = 4

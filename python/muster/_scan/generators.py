@@ -1,5 +1,6 @@
 """Reads and sets the states of the random number generators of Python, NumPy and PyTorch."""
 
+import pickle
 import random
 from typing import Any, TypeAlias
 
@@ -37,3 +38,10 @@ def set_generator_state(generator: RandomGenerator, state: Any) -> None:
         random.Random.setstate(generator, state)
     else:
         generator.set_state(state)
+
+
+def state_bytes(generator: RandomGenerator) -> bytes:
+    """Return the state of a generator in a form that can be compared."""
+    state = generator_state(generator)
+    # A pickled tensor includes its address.
+    return state.numpy().tobytes() if isinstance(state, torch.Tensor) else pickle.dumps(state)

@@ -1,7 +1,7 @@
 """Finds the namespaces around a training loop, and reads and assigns their variables.
 
-These are the script's global and local variables, the attributes of its own objects, the items of its small dicts, the
-variables of its closures, and the attributes of the run's modules and data.
+These are the script's global and local variables, the attributes of its own objects and classes, the items of its small
+dicts, the variables of its closures, and the attributes of the run's modules and data.
 """
 
 import dis
@@ -38,6 +38,8 @@ class Role(enum.Enum):
     MODEL = enum.auto()
     # The data and the non-persistent buffers. They are never saved, but a number may describe them.
     UNSAVED = enum.auto()
+    # The items of `run.state`. The run restores them, but a number among them may describe a variable.
+    STATE = enum.auto()
 
 
 @dataclass(frozen=True, eq=False)
@@ -198,6 +200,10 @@ def _inside(variable: Variable, value: Any) -> Iterator[Namespace]:
             if cells := dict(zip(value.__code__.co_freevars, value.__closure__ or (), strict=True)):
                 closure = Accessor(cells, partial(_read_cells, cells), partial(_write_cell, cells))
                 yield Namespace(f"{variable.name}.", closure, role, parent=variable)
+    elif cls is type:
+        if is_script(value.__module__) and (keys := [key for key, item in vars(value).items() if _is_setting(item)]):
+            attributes = Accessor(keys, partial(vars, value), partial(setattr, value))
+            yield Namespace(f"{variable.name}.", attributes, role, parent=variable)
     elif issubclass(cls, dict):
         if len(value) <= _MAX_ITEMS and not _is_state_dict(value):
             yield Namespace(variable.name, value, role, value, variable)
@@ -205,6 +211,11 @@ def _inside(variable: Variable, value: Any) -> Iterator[Namespace]:
         is_data = role is Role.UNSAVED and issubclass(cls, Dataset)
         if is_data or is_script_object(value) or issubclass(cls, nn.Module):
             yield from _attributes(variable.name, value, role, variable)
+
+
+def _is_setting(attribute: object) -> bool:
+    """Return whether an attribute of a class is a value, rather than a method or a property."""
+    return kind_of(attribute) in (Kind.CONSTANT, Kind.ARRAY, Kind.CONTAINER)
 
 
 def _is_state_dict(value: dict[Any, Any]) -> bool:

@@ -1,17 +1,25 @@
-"""``Watch``: finds the variables that have changed. It runs in every step, so it never reads a tensor."""
+"""``Watch``: finds the variables that have changed. It runs in every step, so it never waits for a device."""
 
+import ctypes
 import operator
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator
+from functools import partial
 from itertools import chain, islice, repeat
 from typing import Any, NamedTuple
 
+import numpy as np
+import torch
 from torch import Tensor, nn
 
 from muster._internals import pytorch
-from muster._scan.contents import MAX_ITEMS
+from muster._scan.contents import MAX_BYTES, MAX_ITEMS
+from muster._scan.generators import GENERATORS, state_bytes
 from muster._scan.graph import MISSING, SCALARS
 from muster._scan.variables import Accessor, Namespace, Variable
+
+# The number of elements that are compared in an array which is too large to be saved.
+_NUM_PROBED_ELEMENTS = 128
 
 
 class Change(NamedTuple):
@@ -24,7 +32,7 @@ class Change(NamedTuple):
 class Watch:
     """The variables of some namespaces, with their values at the last call.
 
-    ``is_saved`` tells the objects and tensors that the run saves, whose changes in place do not count.
+    ``is_saved`` tells the objects, tensors and generators that the run restores, whose changes in place do not count.
     """
 
     def __init__(self, namespaces: Iterable[Namespace], is_saved: Callable[[object], bool]) -> None:
@@ -91,34 +99,59 @@ class Watch:
         cls = type(value)
         if cls in SCALARS or id(value) in self._owners:
             return _Seen(value, None)
+        if issubclass(cls, GENERATORS):
+            return _Seen(value, None if self._is_saved(value) else _Probe([], [], [partial(state_bytes, value)]))
         containers = []
-        tensor = value
+        array = value
         if issubclass(cls, (list, dict, deque, set)):
             containers.append(dict.values(value) if issubclass(cls, dict) else value)
-            tensor = next(iter(containers[0]), None)
+            array = next(iter(containers[0]), None)
         elif issubclass(cls, nn.Module):
-            tensor = next(value.parameters(), None)
-        has_version = type(tensor) in (Tensor, nn.Parameter) and not tensor.is_inference()
-        if not (containers or has_version) or self._is_saved(value):
+            array = next(value.parameters(), None)
+        has_version = type(array) in (Tensor, nn.Parameter) and not array.is_inference()
+        is_numpy = type(array) is np.ndarray
+        if not (containers or has_version or is_numpy) or self._is_saved(value):
             return _Seen(value, None)
-        return _Seen(value, _Probe(containers, [tensor] if has_version and not self._is_saved(tensor) else []))
+        if has_version and not self._is_saved(array):
+            is_small = array.is_cpu and array.numel() <= MAX_BYTES
+            return _Seen(value, _Probe(containers, [array], [partial(_host_bytes, array)] if is_small else []))
+        return _Seen(value, _Probe(containers, [], [partial(_array_bytes, array)] if is_numpy else []))
+
+
+def _host_bytes(tensor: Tensor) -> bytes:
+    """Return the memory of a small tensor on the CPU. A change through ``.data`` leaves its version as it was."""
+    if tensor.is_cpu and tensor.layout is torch.strided and not tensor.is_nested and tensor.is_contiguous():
+        size = tensor.nbytes
+        # `numpy()` would prevent the tensor from being resized. FSDP frees the memory of its tensors.
+        if size <= min(MAX_BYTES, tensor.untyped_storage().nbytes()):
+            return ctypes.string_at(tensor.data_ptr(), size)
+    return b""
+
+
+def _array_bytes(array: np.ndarray[Any, Any]) -> bytes:
+    return (array if array.nbytes <= MAX_BYTES else array.flat[:_NUM_PROBED_ELEMENTS]).tobytes()
 
 
 class _Probe:
-    """The items of some containers and the version counters of some tensors. Of a long container, the first item."""
+    """The items of some containers, the version counters of some tensors, and the results of some functions.
 
-    def __init__(self, containers: list[Any], tensors: list[Any]) -> None:
+    Of a long container, it has only the first item.
+    """
+
+    def __init__(self, containers: list[Any], tensors: list[Any], readers: list[Callable[[], bytes]]) -> None:
         self.containers = containers
         self.tensors = tensors
+        self.readers = readers
         self._limits = [MAX_ITEMS if len(container) <= MAX_ITEMS else 1 for container in containers]
-        self._numbers = self._read_numbers()
+        self._values = self._read_values()
         self._items = list(self._read_items())
 
     def has_changed(self) -> bool:
-        return self._read_numbers() != self._numbers or any(map(operator.is_not, self._read_items(), self._items))
+        return self._read_values() != self._values or any(map(operator.is_not, self._read_items(), self._items))
 
-    def _read_numbers(self) -> list[int]:
-        return [*map(len, self.containers), *map(pytorch.tensor_version, self.tensors)]
+    def _read_values(self) -> list[object]:
+        contents = [read() for read in self.readers]
+        return [*map(len, self.containers), *map(pytorch.tensor_version, self.tensors), *contents]
 
     def _read_items(self) -> Iterator[object]:
         return chain.from_iterable(map(islice, self.containers, self._limits))
@@ -147,7 +180,8 @@ class _Summary:
         self._values = [variables[variable].value for variable in chain(in_dicts, *by_accessor.values())]
         probes = [seen.probe for seen in variables.values() if seen.probe]
         containers = [container for probe in probes for container in probe.containers]
-        self._probe = _Probe(containers, [tensor for probe in probes for tensor in probe.tensors])
+        tensors = [tensor for probe in probes for tensor in probe.tensors]
+        self._probe = _Probe(containers, tensors, [read for probe in probes for read in probe.readers])
         self.is_stale = False
 
     def has_changed(self) -> bool:

@@ -23,7 +23,7 @@ from torch.optim import Optimizer
 
 from muster._internals import pytorch
 from muster._scan.schedule import ScanSchedule
-from muster._serialize import dumps, dumps_loadable, loads, require_serializable, state_dict_of
+from muster._serialize import dumps, dumps_loadable, loads, require_serializable, state_dict_of, with_wrapped_schedulers
 from muster._state.appendix import RECORD_OVERHEAD_BYTES, Appendix
 from muster._state.bitsandbytes import is_from_bitsandbytes, prepare_layers
 from muster._state.buffers import Buffers
@@ -70,7 +70,7 @@ class State:
         self.modules = [part for part in parts if isinstance(part, nn.Module)]
         self.optimizers = [part for part in parts if isinstance(part, Optimizer)]
         known = (*self.modules, *self.optimizers)
-        self.others = [part for part in parts if all(part is not other for other in known)]
+        self.others = with_wrapped_schedulers(part for part in parts if all(part is not other for other in known))
         for part in self.others:
             if not isinstance(part, Stateful):
                 raise TypeError(

@@ -6,6 +6,9 @@ from muster._scan.schedule import is_due
 from muster.accelerate._counters import Counters
 from muster.accelerate._objects import Digests, Objects
 
+# After fewer steps, a variable such as the number of the epoch may equal the number of batches by chance.
+_MIN_COUNTED_STEPS = 3
+
 _ACCUMULATION_ADVICE = (
     "pass gradient_accumulation_steps to the Accelerator, and call backward and optimizer.step() for every batch, in"
     " `with accelerator.accumulate(model)`"
@@ -105,5 +108,5 @@ class Monitor:
         if self._num_steps:
             self.counters.check(step, may_count_steps=self._calls.has_read_step and self._is_guarded)
         # With one batch in each step, only a script that cannot tell the steps is known to count batches.
-        if self._num_steps and (self._num_partial or not self._is_guarded):
+        if self._num_steps >= _MIN_COUNTED_STEPS and (self._num_partial or not self._is_guarded):
             self.counters.check_batch_counts(self._num_steps + self._num_partial)

@@ -82,7 +82,7 @@ class ScriptRun(AdapterRun):
 
     def restore_variables(self, saved: Iterable[int]) -> None:
         """Restore the script's variables, and save them from now on. ``saved`` is as in ``enter_phase``."""
-        self.variables.enter_phase(0, self.source.watched_objects(), saved)
+        self.variables.enter_phase(0, self.source, saved)
         self.variables.connect(has_other_ranks=launch_plan().is_on_rank and self._context.settings.num_shards > 1)
         self.variables.begin_step(self.step)
         self._context.variables = self.variables

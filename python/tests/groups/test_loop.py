@@ -257,10 +257,10 @@ class InProcessTest(unittest.TestCase):
             optimizer.step()
             schedule.step()
             with self.assertNoLogs("muster"):
-                unsaved.end_step()
+                unsaved.end_step(())
             change(vars(optimizer))
             with self.assertLogs("muster") as logs:
-                unsaved.end_step()
+                unsaved.end_step(())
             self.assertIn(f"warning: AdamW.{name} changed", logs.output[0])
 
     def test_indices_of_another_members_experts_are_ignored(self):
