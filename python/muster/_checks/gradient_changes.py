@@ -63,18 +63,15 @@ class GradientRecord:
         )
         changes = GradientChanges(changed=next(changed, None))
         pairs = [
-            (name, parameter.dtype, torch.stack([before, _some_elements(parameter.grad)]))
+            (name, parameter.dtype, before, _some_elements(parameter.grad))
             for name, parameter, before in self._values
             if _is_comparable(parameter.grad)
         ]
-        if not pairs:
-            return changes
-        # One transfer, because each waits for the device.
-        device = pairs[0][2].device
-        values = torch.cat([pair.to(device) for _, _, pair in pairs], dim=1).cpu()
-        parts = values.split([pair.shape[1] for _, _, pair in pairs], dim=1)
+        for gpu in {parameter.device for _, parameter, _ in self._values if parameter.is_cuda}:
+            torch.cuda.current_stream(gpu).synchronize()
         is_only_scaled = True
-        for (name, dtype, _), (before, after) in zip(pairs, parts, strict=True):
+        for name, dtype, *samples in pairs:
+            before, after = (values.float().nan_to_num(nan=0.0, posinf=0.0, neginf=0.0) for values in samples)
             if not after.any():
                 continue
             limits = torch.finfo(dtype if dtype != torch.float64 else torch.float32)
@@ -124,11 +121,11 @@ def _is_comparable(gradient: Tensor | None) -> TypeGuard[Tensor]:
 
 
 def _some_elements(gradient: Tensor) -> Tensor:
-    """Return a copy of evenly spaced elements, with zeros in place of those that are not finite."""
+    """Start to copy evenly spaced elements to the host. A GPU must be synchronized before they are read."""
     values = local(gradient).detach().reshape(-1)
     # An odd stride does not keep hitting the same column.
     stride = len(values) // _MAX_ELEMENTS | 1
-    return values[::stride].float().nan_to_num(nan=0.0, posinf=0.0, neginf=0.0)
+    return values[::stride].to("cpu", copy=True, non_blocking=values.is_cuda)
 
 
 def _is_clamped(before: Tensor, after: Tensor) -> bool:

@@ -115,7 +115,7 @@ class LoopMonitor:
         self._loss = LossAnalysis(self._num_samples, self._batch_size, self._sample_terms)
         self._gradients = None
         # All ranks must choose the same steps, but a process that resumes should not wait long for its first check.
-        self._compares_gradients = self._changes_gradients or self._is_first_step or is_due(step + 1)
+        self._compares_gradients = self._changes_gradients or self._is_first_step or self._is_comparison_due(step)
         if self._is_first_shard or step != self._compared_step:
             self._compared_step = step
             self._parameter_changes = None
@@ -226,13 +226,17 @@ class LoopMonitor:
     def _is_full_check_due(self) -> bool:
         return self._is_first_shard and self._num_steps % _FULL_CHECK_INTERVAL == 0
 
+    def _is_comparison_due(self, step: int) -> bool:
+        """Return whether to compare values in a step. On a device, each comparison waits for it."""
+        return step % _FULL_CHECK_INTERVAL == 0 if self._is_on_device else is_due(step + 1)
+
     def _is_parameter_check_due(self) -> bool:
         if not self._is_batch_split:
             return self._num_steps % _UNSPLIT_CHECK_INTERVAL == 0
         if "micro-batch-update" in self._warnings.topics:
             return False
         # A change that has been right so far goes wrong when a rank takes over another shard.
-        return "data" in self._warnings.topics or self._is_full_check_due() or is_due(self._num_steps + 1)
+        return "data" in self._warnings.topics or self._is_full_check_due() or self._is_comparison_due(self._num_steps)
 
     def _describe_micro_batch(self) -> str:
         if self._num_samples < self._batch_size:

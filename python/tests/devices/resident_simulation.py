@@ -1,6 +1,7 @@
 """Runs a loop in one process with the gradient exchange of a resident state, and counts its memory on the device."""
 
 import gc
+import json
 import os
 from contextlib import contextmanager
 from unittest import mock
@@ -75,8 +76,9 @@ def reducing_on_device():
 
 
 @contextmanager
-def without_master_weights():
-    with mock.patch.dict(os.environ, MUSTER_PROGRAM_PLAN='{"has_master_weights": false}'):
+def without_master_weights(allowed=()):
+    plan = json.dumps({"has_master_weights": False, "allowed": allowed})
+    with mock.patch.dict(os.environ, MUSTER_PROGRAM_PLAN=plan):
         yield
 
 

@@ -1,6 +1,7 @@
 """Tests of the memory and the passes over the weights that a model on a device costs."""
 
 import itertools
+import os
 import unittest
 from functools import partial
 from unittest import mock
@@ -78,9 +79,10 @@ class MemoryTest(unittest.TestCase):
             self.assertAlmostEqual(found, 10.125, 1)
 
     def test_gradients_without_master_weights_equal_those_of_the_host_copy(self):
-        with without_master_weights():
+        with without_master_weights(allowed=["micro-batch-clipping"]):
             self.test_half_precision_gradients_equal_those_of_the_host_copy()
 
+    @mock.patch.dict(os.environ, MUSTER_ALLOW="micro-batch-clipping")
     def test_half_precision_gradients_equal_those_of_the_host_copy(self):
         for layout, change in itertools.product(
             [(1, None), (1, 5), (4, None), (3, 2)], [None, clip, second_pass, swap, refine]
