@@ -141,7 +141,7 @@ impl Program {
         match published.publish() {
             Ok(file) => drop(self.published.replace(file)),
             Err(error) => {
-                log_warning!(Service, %error, "cannot publish the environment for muster exec")
+                log_warning!(Service, %error, "cannot publish the environment for muster exec");
             }
         }
         self.run_setup(published.launch)
