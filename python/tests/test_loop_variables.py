@@ -137,6 +137,8 @@ class RestartTest(unittest.TestCase):
             counts = np.zeros(1000)
             same_counts = counts
             average = torch.zeros(2)
+            momentum = torch.ones(2)
+            decaying = [momentum]
             for step in loop.steps():
                 if step.begins_epoch:
                     running = 0.0
@@ -148,7 +150,8 @@ class RestartTest(unittest.TestCase):
                 counts[-1 - loop.run.step] += running
                 average.data += loop.run.step
                 Settings.rate *= 0.5
-            return same_counts.tolist(), average.tolist(), Settings.rate
+                decaying[0].data *= 0.5
+            return same_counts.tolist(), average.tolist(), Settings.rate, momentum.tolist()
 
         self.assertEqual(self.assert_survives(program), [])
 

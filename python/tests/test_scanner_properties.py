@@ -42,6 +42,7 @@ def train_in_plain_loop(seed):
         list(step)
         if run.step + 1 == STEP_OF_CHANGE:
             graph.change(graph.root)
+    return graph.read(model.subject[0]), model.subject[0] is graph.root
 
 
 def leaf_after(seed, has_changed):
@@ -70,7 +71,11 @@ class PropertyTest(unittest.TestCase):
     def check_seed(self, seed):
         expected = leaf_after(seed, has_changed=True)
         self.assertNotEqual(expected, leaf_after(seed, has_changed=False))
-        self.assert_names_only_the_subject(run_program(lambda: train_in_plain_loop(seed))[2])
+        if warnings := run_program(lambda: train_in_plain_loop(seed))[2]:
+            self.assert_names_only_the_subject(warnings)
+        else:
+            restarted, _, _ = run_program(lambda: train_in_plain_loop(seed), crashes=[STEP_OF_CHANGE])
+            self.assertEqual(restarted, (expected, True))
         actual, _, warnings = run_program(lambda: Changing.train(seed, epochs=1)[1], crashes=[STEP_OF_CHANGE])
         if warnings:
             self.assert_names_only_the_subject(warnings)

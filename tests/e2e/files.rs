@@ -187,7 +187,7 @@ fn unusable_data_file_is_rejected_without_side_effects() {
         ),
         (
             b"1,2,0\n2,2,0\n3,4,0\n5,1,0\n",
-            "looks like a label; select the column with data.label",
+            "no column seems to hold classes; select the label column with data.label",
         ),
     ] {
         let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));

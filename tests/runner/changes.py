@@ -44,6 +44,7 @@ ADAPTERS = [
     Part("python", "python/tests/test_examples.py"),
     Part("python", "python/tests/test_internals.py"),
     Part("python", "python/tests/test_launch_modes.py"),
+    Part("python", "python/tests/test_process_view.py"),
     Part("python", "python/tests/test_staging.py"),
 ]
 

@@ -71,7 +71,7 @@ fn recurrent_family_detects_a_series() {
     let job = prepare("gru", &series, &[]).unwrap();
     assert_settings(
         &job,
-        &[("data.window", Some("3")), ("data.shape", Some("[3, 1]"))],
+        &[("data.window", Some("8")), ("data.shape", Some("[8, 1]"))],
     );
     let job = prepare("mlp", &series, &[]).unwrap();
     assert_settings(&job, &[("data.window", None), ("data.shape", Some("[1]"))]);

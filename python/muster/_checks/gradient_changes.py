@@ -14,7 +14,7 @@ from torch import Tensor
 
 from muster._internals import pytorch
 from muster._results import Results
-from muster._tensors.dtensor import local
+from muster._tensors.dtensor import is_dtensor, local
 
 _MAX_ELEMENTS = 1024
 # Fewer elements could have the same ratio or the same bound by chance.
@@ -115,7 +115,7 @@ def _are_close(left: float, right: float) -> bool:
 
 def _is_comparable(gradient: Tensor | None) -> TypeGuard[Tensor]:
     # In an elastic replica group, a subclass stands for a gradient that has already been sent.
-    if gradient is None or type(local(gradient)) is not Tensor:
+    if gradient is None or type(pytorch.local_tensor(gradient) if is_dtensor(gradient) else gradient) is not Tensor:
         return False
     return not gradient.is_sparse and gradient.is_floating_point()
 

@@ -1,5 +1,6 @@
 """``VariableChanges``: turns the changes of one phase's variables into entries of the state. See ADR 79."""
 
+import operator
 import time
 from collections import deque
 from typing import Any
@@ -42,6 +43,7 @@ class VariableChanges:
         self._weights = weights
         self._temporaries = temporaries
         self._initial = {name: _encode_initial(variable.get()) for name, variable in watch.variables.items()}
+        self._initial_items = {name: _array_items(variable.get()) for name, variable in watch.variables.items()}
         self._parents = {each.parent.name for each in watch.namespaces.values() if each.parent}
         self._recorded_at = time.monotonic()
 
@@ -117,6 +119,8 @@ class VariableChanges:
             kind, data = self._encode(value, MAX_BYTES)
             if kind == "weights" and not variable.may_be_result:
                 kind = "object"
+        if data and is_in_place and self._has_initial_items(name, value):
+            kind = "items"
         if kind == "object" and is_in_place and namespace.role is not Role.UNSAVED:
             kind = "collection"
         if namespace.role is Role.UNSAVED:
@@ -132,6 +136,13 @@ class VariableChanges:
         return Entry(
             namespace.prefix, variable.key, kind, initial, data, now, history, streak, is_in_place, is_per_rank
         )
+
+    def _has_initial_items(self, name: str, container: Any) -> bool:
+        """Return whether a container still holds the tensors or arrays that it had before the loop."""
+        if not (initial := self._initial_items.get(name)):
+            return False
+        items = _array_items(container)
+        return len(items) == len(initial) and all(map(operator.is_, items, initial))
 
     def _encode(self, value: Any, max_bytes: int) -> tuple[str, bytes]:
         """Return the kind of a value, and its saved form if it has one."""
@@ -163,6 +174,14 @@ class VariableChanges:
                 return "object", True
         contents = self._weights.describe(value)
         return "weights" if contents.is_copy else "object", contents.is_plain and contents.num_bytes <= max_bytes
+
+
+def _array_items(value: Any) -> list[Any]:
+    """Return the items of a short list or dict, if all of them are tensors or arrays."""
+    if type(value) not in (list, dict) or len(value) > MAX_ITEMS:
+        return []
+    items = list(value.values() if type(value) is dict else value)
+    return items if all(type(item) in (Tensor, np.ndarray) for item in items) else []
 
 
 def _may_be_weights(container: Any) -> bool:

@@ -299,7 +299,13 @@ class LoopVariables:
         if entry.kind == "generator":
             if isinstance(variable.get(), GENERATORS):
                 set_generator_state(variable.get(), value)
-        elif not (entry.is_in_place and _copy_into(variable.get(), value)):
+            return
+        target = variable.get()
+        if entry.kind == "items" and type(target) is type(value) and len(target) == len(value):
+            for key in value if isinstance(value, dict) else range(len(value)):
+                if (isinstance(target, list) or key in target) and _copy_into(target[key], value[key]):
+                    value[key] = target[key]
+        if not (entry.is_in_place and _copy_into(target, value)):
             variable.set(value)
 
 

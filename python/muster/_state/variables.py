@@ -41,7 +41,8 @@ class Entry(NamedTuple):
     prefix: str
     key: str | int
     # "integer", "real", "label" (a boolean or string), "temporary", "collection" (a container that changes in place),
-    # "weights" (a copy that the program may need after the loop), "generator" (its value is a state), or "object".
+    # "weights" (a copy that the program may need after the loop), "generator" (its value is a state),
+    # "items" (a container whose tensors or arrays change in place), or "object".
     kind: str
     initial: bytes
     # Empty if the value cannot be saved.

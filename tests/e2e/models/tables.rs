@@ -132,17 +132,14 @@ fn guessed_label_and_dropped_rows_are_reported_by_every_command() {
     write(
         &sandbox,
         "bare.toml",
-        "model.family = 'mlp'\ndata = { source = 'rows.csv', columns = ['letter'], missing = 'drop' }\n",
+        "model.family = 'mlp'\ndata = { source = 'rows.csv', columns = ['edges'], missing = 'drop' }\n",
     );
     let [_, training] = run(
         &sandbox,
         "train bare.toml --workers 1 --set train.steps=2",
         0,
     );
-    assert_contains(
-        &training,
-        "warning: guessed that the label is \"edges\" (other candidates: \"letter\")",
-    );
+    assert_contains(&training, guess);
 }
 
 #[test]

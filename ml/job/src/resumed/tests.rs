@@ -75,10 +75,13 @@ fn default_is_in_the_submission_and_not_in_the_schema() {
 
 #[test]
 fn resumed_job_takes_its_data_settings_from_the_stored_job() {
-    for (table, version) in [(with_totals(), 2), (with_years(), 1)] {
+    for (table, settings, version) in [
+        (with_totals(), &["data.label=price"][..], 2),
+        (with_years(), &[], 1),
+    ] {
         let project = Project::new(&table);
-        let stored = project.stored(&[]);
-        let job = project.check(&[]).resume_job(&stored).unwrap();
+        let stored = project.stored(settings);
+        let job = project.check(settings).resume_job(&stored).unwrap();
         assert_eq!(*job.spec.table(), stored);
         assert_notice(&job, &format!("from parser version {version}; "));
         assert_notice(&job, "pass --fresh");
@@ -91,7 +94,7 @@ fn resumed_job_takes_its_data_settings_from_the_stored_job() {
 fn job_resumes_after_its_guessed_label_is_confirmed() {
     let project = Project::new(&with_totals());
     let stored = project.stored(&[]);
-    let job = project.check(&["data.label=price"]).resume_job(&stored);
+    let job = project.check(&["data.label=shop"]).resume_job(&stored);
     assert_eq!(stored.changed(job.unwrap().spec.table()), []);
 }
 

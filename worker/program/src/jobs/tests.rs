@@ -134,7 +134,9 @@ fn replica_groups_set_the_bounds_but_not_the_identity() {
         ),
         ("program.elastic_group = true\nworkers.max = 3", (1, 3)),
     ] {
-        let spec = job(&format!("program.group_size = 4\n{keys}"));
+        let spec = job(&format!(
+            "program.group_size = 4\ntrain.logical_shards = 8\n{keys}"
+        ));
         assert_eq!((spec.workers.min, spec.workers.max), bounds, "{keys}");
         assert_eq!(spec.work.identity, plain.work.identity);
         assert!(!spec.standbys_replicate_steps() && !spec.has_resident_state());
