@@ -117,6 +117,18 @@ pub(crate) fn parse_size(text: &str) -> Result<u64, String> {
     })
 }
 
+/// The variable that stands for `--insecure`.
+pub(crate) const INSECURE_ENV_VAR: &str = "MUSTER_INSECURE";
+
+/// Parses the variable of a flag. An unknown value must not turn the flag on.
+pub(crate) fn parse_switch(text: &str) -> Result<bool, &'static str> {
+    match text.to_ascii_lowercase().as_str() {
+        "1" | "true" | "yes" => Ok(true),
+        "" | "0" | "false" | "no" => Ok(false),
+        _ => Err("expected 1 or 0"),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -9,6 +9,7 @@ use muster_local::local_job::{LocalJob, MAX_DETECT_MS, RunOptions};
 use muster_local::tasks::{DEFAULT_JOIN_TIMEOUT, TaskOptions};
 use muster_runs::state::runs_dir;
 
+use crate::arguments::{INSECURE_ENV_VAR, parse_switch};
 use crate::failure::{Failure, Outcome};
 use crate::jobfile::SnapshotArguments;
 use crate::render::notices::AboveBar;
@@ -35,6 +36,10 @@ pub(crate) struct LocalOptions {
     /// Hugging Face, OpenTelemetry and Muster are always passed
     #[arg(long, value_name = "NAME", value_delimiter = ',', requires = "hosts")]
     export: Vec<String>,
+    /// On several machines: admit nodes that have no key, and accept a state directory without Unix
+    /// permissions
+    #[arg(long, env = INSECURE_ENV_VAR, value_parser = parse_switch)]
+    insecure: bool,
     #[command(flatten)]
     snapshot: SnapshotArguments,
     /// Print only events, one JSON object per line
@@ -50,7 +55,7 @@ impl LocalOptions {
         RunOptions {
             detect_ms: self.detect_ms,
             state: self.state.clone(),
-            snapshot: (!self.hosts.is_empty()).then_some(self.snapshot.options),
+            snapshot: (!self.hosts.is_empty()).then(|| self.snapshot.options.for_hosts()),
             is_json: self.json,
             is_child: self.tree,
         }
@@ -59,6 +64,10 @@ impl LocalOptions {
     /// Returns the directory given by `--state` or the environment.
     pub(crate) fn state(&self) -> Option<&Path> {
         self.state.as_deref()
+    }
+
+    pub(crate) fn is_insecure(&self) -> bool {
+        self.insecure
     }
 
     pub(crate) fn is_json(&self) -> bool {
@@ -85,6 +94,7 @@ impl LocalOptions {
             exports: self.export.clone(),
             join_timeout: DEFAULT_JOIN_TIMEOUT,
             requeues: false,
+            is_insecure: self.insecure,
         }
     }
 

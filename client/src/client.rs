@@ -212,11 +212,26 @@ impl Client {
             .await
     }
 
-    /// Returns a job's checkpoints and its ledger.
+    /// Returns a job's checkpoints and its ledger. Digests stand for the job's secrets.
     pub async fn ledger(&self, job: &str) -> Result<v1::LedgerReply, Error> {
+        self.read_ledger(job, false).await
+    }
+
+    /// Like [`Self::ledger`], but the job's owner gets its secret arguments, to run it again.
+    pub async fn ledger_with_arguments(&self, job: &str) -> Result<v1::LedgerReply, Error> {
+        self.read_ledger(job, true).await
+    }
+
+    async fn read_ledger(
+        &self,
+        job: &str,
+        reveals_arguments: bool,
+    ) -> Result<v1::LedgerReply, Error> {
         let request = || {
-            let job = job.to_owned();
-            self.read_request(v1::ShowLedgerRequest { job })
+            self.read_request(v1::ShowLedgerRequest {
+                job: job.to_owned(),
+                reveals_arguments,
+            })
         };
         self.coordinators
             .call(|mut rpc| {

@@ -28,8 +28,10 @@ pub mod queue;
 pub mod resolve;
 pub mod resources;
 pub mod schema;
+pub mod secrets;
 pub mod source;
 pub mod spec;
+pub mod string_list;
 pub mod table;
 #[cfg(test)]
 mod tests;

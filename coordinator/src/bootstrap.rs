@@ -115,6 +115,12 @@ pub enum BootstrapError {
     },
 }
 
+/// Whether a coordinator has used a data directory.
+#[must_use]
+pub fn has_data(data: &Path) -> bool {
+    data.join(crate::identity::FILE_NAME).exists()
+}
+
 /// Returns the default listen address for a data directory: the member's address when it founded or
 /// joined the group. Returns `None` if the directory records no such address.
 #[must_use]

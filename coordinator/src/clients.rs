@@ -16,7 +16,7 @@ use std::pin::Pin;
 
 use muster_cluster::apply::Effect;
 use muster_cluster::command::{Command, ResolveJob};
-use muster_coordinator_core::JobKey;
+use muster_coordinator_core::{Arguments, JobKey};
 use muster_proto::v1::clients_server::Clients;
 use muster_proto::{convert, v1};
 use tokio::sync::mpsc;
@@ -273,12 +273,19 @@ impl Clients for ClientsService {
     ) -> Result<Response<v1::LedgerReply>, Status> {
         let caller = Principal::of(&request)?;
         let consistency = Consistency::of(&request);
-        let job = request.into_inner().job;
-        let (_, key) = self.find_job(&caller, consistency, &job).await?;
-        let ledger = self
-            .driver
-            .read_local(move |coordinator, _| coordinator.ledger(key.name.as_str()))
-            .await?;
+        let request = request.into_inner();
+        let (_, key) = self.find_job(&caller, consistency, &request.job).await?;
+        let ledger = self.driver.read_local(move |coordinator, _| {
+            let job = coordinator.job(&key.name)?;
+            let is_owner = (caller.identity()).is_none_or(|actor| actor.is_owner(&job.spec.owner));
+            let arguments = if request.reveals_arguments && is_owner {
+                Arguments::Revealed
+            } else {
+                Arguments::Masked
+            };
+            coordinator.ledger(key.name.as_str(), arguments)
+        });
+        let ledger = ledger.await?;
         let ledger = ledger.ok_or_else(|| Status::internal("the job has no ledger"))?;
         Ok(Response::new(ledger))
     }

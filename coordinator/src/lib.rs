@@ -70,7 +70,7 @@ mod workers;
 
 pub use access::{PresharedTokens, Security, admin_marker, last_listen_address, local_address};
 pub use backup::{BackupError, Restored, receive as receive_backup, restore};
-pub use bootstrap::{BootstrapError, stored_listen_address};
+pub use bootstrap::{BootstrapError, has_data, stored_listen_address};
 pub use driver::DriverError;
 pub use error::Error;
 pub use event_files::EventFilesError;

@@ -11,7 +11,7 @@ use muster_cluster::state::Revision;
 use muster_coordinator_core::catalog::{Catalog, CatalogEntry};
 use muster_coordinator_core::consensus::Recovered;
 use muster_coordinator_core::coordinator::{GENESIS_INDEX, Options};
-use muster_coordinator_core::{Coordinator, Output};
+use muster_coordinator_core::{Arguments, Coordinator, Output};
 use muster_proto::v1;
 
 use crate::bootstrap::BootstrapError;
@@ -94,7 +94,7 @@ pub fn read_stored_job(
             spec: job.spec.clone(),
             revisions: job.revisions.clone(),
             view: coordinator.job_view(name.as_str())?,
-            ledger: coordinator.ledger(name.as_str())?,
+            ledger: coordinator.ledger(name.as_str(), Arguments::Masked)?,
             files: catalog.jobs.remove(name),
         })
     }))

@@ -3,10 +3,25 @@
 use std::fs::{self, OpenOptions};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use muster_storage::durable;
 
 use crate::error::Error;
+
+static ACCEPTS_EXPOSED_KEYS: AtomicBool = AtomicBool::new(false);
+
+/// Lets this process use keys that other users can read, for a run whose state directory
+/// [ignores modes](ignores_modes).
+pub fn accept_exposed_keys() {
+    ACCEPTS_EXPOSED_KEYS.store(true, Ordering::Relaxed);
+}
+
+/// Whether this process has called [`accept_exposed_keys`].
+#[must_use]
+pub fn accepts_exposed_keys() -> bool {
+    ACCEPTS_EXPOSED_KEYS.load(Ordering::Relaxed)
+}
 
 /// Creates a folder and its missing parents with mode 0700.
 ///
@@ -60,7 +75,7 @@ pub fn read_private(path: &Path) -> Result<Option<String>, Error> {
         metadata => metadata.map_err(Error::io(path))?,
     };
     let mode = metadata.permissions().mode() & 0o777;
-    if metadata.is_file() && mode & 0o077 != 0 {
+    if metadata.is_file() && mode & 0o077 != 0 && !accepts_exposed_keys() {
         return Err(Error::BadFile {
             path: path.to_owned(),
             reason: format!(
@@ -81,7 +96,17 @@ pub fn is_private(file: &fs::Metadata) -> bool {
 /// Whether a folder is writable, and its file system enforces owners and modes.
 #[must_use]
 pub fn can_hold_key(folder: &Path) -> bool {
+    is_new_file_private(folder) == Some(true)
+}
+
+/// Whether a folder is writable, but its file system has no owners or modes, as is usual for CIFS.
+#[must_use]
+pub fn ignores_modes(folder: &Path) -> bool {
+    is_new_file_private(folder) == Some(false)
+}
+
+fn is_new_file_private(folder: &Path) -> Option<bool> {
     let probe = tempfile::NamedTempFile::new_in(folder);
     let metadata = probe.and_then(|probe| probe.as_file().metadata());
-    metadata.is_ok_and(|metadata| is_private(&metadata))
+    metadata.ok().map(|metadata| is_private(&metadata))
 }

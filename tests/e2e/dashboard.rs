@@ -5,6 +5,7 @@
 mod curl;
 mod prometheus;
 mod roles;
+mod secrets;
 mod secure;
 
 use std::io::{BufRead, BufReader, Read as _, Write as _};

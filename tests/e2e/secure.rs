@@ -5,6 +5,7 @@
 
 mod bad_input;
 mod capture;
+mod defaults;
 mod exec;
 mod lifecycle;
 mod preshared;

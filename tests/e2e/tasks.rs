@@ -120,19 +120,15 @@ fn task_without_the_state_directory_stores_checkpoints_on_the_first_node() {
             sandbox.train("small.toml").set(steps),
             |train, (name, value)| train.env(name, &value),
         );
-        let train = first.start();
+        let train = first.env("MUSTER_INSECURE", "1").start();
         // The second task sees an empty file system in place of the state directory.
-        let script = r#"mount -t tmpfs none "$MUSTER_STATE" && exec "$0" train small.toml"#;
+        let script =
+            r#"mount -t tmpfs none "$MUSTER_STATE" && exec "$0" train small.toml --insecure"#;
         let mut second = Command::new("unshare");
         second.args(["--mount", "sh", "-c", script, BINARY]);
         second.env("MUSTER_STATE", sandbox.state_dir());
         let output = second.envs(slurm_env(1, 2)).output().unwrap();
         assert!(output.status.success(), "{output:?}");
-        let stderr = String::from_utf8_lossy(&output.stderr);
-        assert!(
-            stderr.contains("is not authenticated") && stderr.contains("set MUSTER_TOKEN"),
-            "{stderr}"
-        );
         let world = train.wait_for(|event| event["event"] == "generation", TIMEOUT);
         let outcome = train.finish();
         outcome.assert_completed(&sandbox, steps);

@@ -145,6 +145,10 @@ impl Cluster {
             .append(true)
             .open(self.log_path(name))
             .unwrap();
+        if self.machines.is_some() && command.get_args().next() == Some("coordinator".as_ref()) {
+            // A cluster on several machines is open, unless its test passes `--secure`.
+            command.env("MUSTER_INSECURE", "1");
+        }
         let wrapped = self.machines.as_ref().and_then(|machines| {
             let machine = machines.by_name.get(name)?;
             Some(machines.network.command_on(*machine, command))

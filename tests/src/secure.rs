@@ -7,7 +7,7 @@
 )]
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
@@ -21,7 +21,9 @@ impl Cluster {
     /// Starts a secure coordinator with these extra arguments.
     #[must_use]
     pub fn secure(binary: &str, settings: &[&str]) -> Self {
-        Self::with(binary, &[&["--secure"], settings].concat())
+        let cluster = Self::with(binary, &[&["--secure"], settings].concat());
+        keep_out_of_snapshots(&cluster.sandbox.path().join("config"));
+        cluster
     }
 
     /// Creates a token for `role`, with further arguments of `muster token create`.
@@ -52,6 +54,7 @@ impl Cluster {
         let login = login.args(["login", &self.address, "--token", &token]);
         let output = login.output().unwrap();
         assert!(output.status.success(), "{output:?}");
+        keep_out_of_snapshots(&self.config_of(user));
     }
 
     /// Returns a command that has the logins of `user`, which may be none. The caller adds the
@@ -70,6 +73,11 @@ impl Cluster {
     pub fn config_of(&self, user: &str) -> PathBuf {
         self.sandbox.path().join(format!("config-{user}"))
     }
+}
+
+/// Ignores a folder with logins, because the sandbox is also the project of its jobs.
+fn keep_out_of_snapshots(folder: &Path) {
+    std::fs::write(folder.join(".musterignore"), "*").unwrap();
 }
 
 impl Group {

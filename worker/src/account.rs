@@ -260,7 +260,8 @@ fn open_descriptors() -> Option<Vec<c_int>> {
     Some(descriptors)
 }
 
-fn is_inherited(name: &str) -> bool {
+/// Whether a job under another account gets one of the worker's variables.
+pub(crate) fn is_inherited(name: &str) -> bool {
     let matches = |pattern: &&str| match pattern.strip_suffix('*') {
         Some(prefix) => name.starts_with(prefix),
         None => name == *pattern,

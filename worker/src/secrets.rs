@@ -1,12 +1,14 @@
 //! The secrets of a job on its worker. They exist only in memory and in the environment of the
 //! job's processes, where the next daemon finds them again.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fmt;
 use std::os::unix::ffi::OsStrExt as _;
 
-use muster_proto::v1;
+use muster_cluster::job::arguments;
+use muster_cluster::job::secrets::{is_secret, pieces};
+use muster_proto::{convert, v1};
 use tokio::process::Command;
 
 use crate::limits::Limits;
@@ -14,11 +16,19 @@ use crate::limits::Limits;
 /// The variable that lists the names of the secret variables, separated by commas.
 const NAMES_ENV_VAR: &str = "MUSTER_RANK_SECRETS";
 
+/// The start of the names under which other values that look like secrets are listed there.
+const RECOGNIZED_PREFIX: &str = "MUSTER_RANK_SECRET_";
+
+/// The minimum length of such a value. Shorter ones are common in other output.
+const MIN_RECOGNIZED_BYTES: usize = 6;
+
 /// The parts of an assignment that the worker needs to start its process.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct JobInputs {
     pub(crate) owner: String,
     pub(crate) secrets: Secrets,
+    /// The values of the job's variables and arguments that look like secrets.
+    pub(crate) recognized: Recognized,
     /// The reason why the coordinator could not deliver the secrets.
     pub(crate) secrets_error: Option<String>,
     pub(crate) limits: Limits,
@@ -41,6 +51,7 @@ impl JobInputs {
         Self {
             owner: owner.unwrap_or_default(),
             secrets: Secrets(std::mem::take(&mut assignment.secrets)),
+            recognized: Recognized::in_assignment(assignment),
             secrets_error: Some(error).filter(|error| !error.is_empty()),
             limits: Limits {
                 millicpus: resources.millicpus,
@@ -49,6 +60,50 @@ impl JobInputs {
             extra_gpus: assignment.extra_gpus.clone(),
             hides_gpus: resources.gpus.is_some() && assignment.cuda.is_none(),
         }
+    }
+}
+
+/// Values that were not declared as secrets, but look like them. `Debug` shows none.
+#[derive(Clone, Default)]
+pub(crate) struct Recognized(Vec<String>);
+
+impl Recognized {
+    fn in_assignment(assignment: &v1::Assignment) -> Self {
+        let table = (assignment.job_spec.as_ref()).and_then(|job| job.table.clone());
+        let table = table.map(convert::table_from_proto).unwrap_or_default();
+        let command = table.strings(arguments::KEY).unwrap_or_default();
+        let mut values = arguments::secret_values(&command);
+        values.extend(table.secret_variables().into_iter().map(|(_, value)| value));
+        Self(values)
+    }
+
+    /// Adds those among this worker's variables that a job inherits, such as the key of a bucket.
+    pub(crate) fn with_inherited(mut self, is_inherited: impl Fn(&str) -> bool) -> Self {
+        for (name, value) in std::env::vars_os() {
+            if let (Some(name), Some(value)) = (name.to_str(), value.to_str())
+                && is_inherited(name)
+                && is_secret(name, value)
+            {
+                self.0.push(value.to_owned());
+            }
+        }
+        self
+    }
+
+    /// Adds the values to the secrets that are masked in a job's output.
+    pub(crate) fn add_to(self, secrets: &mut Secrets) {
+        let values = BTreeSet::from_iter(self.0.iter().flat_map(|secret| pieces(secret)));
+        let values = (values.into_iter()).filter(|value| value.len() >= MIN_RECOGNIZED_BYTES);
+        for (number, value) in values.enumerate() {
+            let name = format!("{RECOGNIZED_PREFIX}{number}");
+            secrets.0.insert(name, value.into());
+        }
+    }
+}
+
+impl fmt::Debug for Recognized {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Recognized").finish_non_exhaustive()
     }
 }
 

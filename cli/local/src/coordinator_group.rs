@@ -5,7 +5,6 @@ use std::path::{Path, PathBuf};
 
 use muster_client::{Client, Options};
 use muster_runs::failure::Failure;
-use muster_runs::notice::{self, WarningKind};
 use muster_security::{Keyring, files};
 use socket2::Socket;
 
@@ -114,20 +113,8 @@ impl CoordinatorGroup {
             return Ok(Vec::new());
         }
         files::create_private_folder(&self.folder)?;
-        if !first.exists() && !files::can_hold_key(&self.folder) {
-            if id == 1 {
-                notice::warn(
-                    WarningKind::Service,
-                    &format!(
-                        "this run is open to anyone who can reach its ports, because {} cannot \
-                     keep a key private; put --state on a file system with Unix permissions",
-                        self.folder.display()
-                    ),
-                );
-            }
-            return Ok(Vec::new());
-        }
         let mut arguments = vec!["--secure".to_owned()];
+        arguments.extend(files::accepts_exposed_keys().then(|| "--insecure".to_owned()));
         if id > 1
             && let Some(token) = files::read_private(&first.join("founding-token"))?
         {
@@ -275,6 +262,7 @@ pub fn worker_spec(
         files::write_private(&token_file, token)?;
         // The cluster has one user, so its jobs run as that user, even as root.
         arguments.extend(["--token-file", &token_path, "--run-as", "worker"]);
+        arguments.extend(files::accepts_exposed_keys().then_some("--insecure"));
     }
     arguments.extend(extra_arguments);
     Ok(ChildSpec {

@@ -43,13 +43,12 @@ use std::time::Duration;
 
 use muster_runs::failure::{Failure, INTERRUPTED, Outcome};
 use muster_runs::state::state_folder;
-use muster_security::SharedSecret;
+use muster_security::{SharedSecret, files};
 use muster_worker::devices::Inventory;
 use tokio::time::timeout;
 
 use follower::Follower;
 use handshake::Trust;
-use key_files::KeyFiles;
 use outage::OutagePolicy;
 use task::Task;
 
@@ -76,6 +75,8 @@ pub struct TaskOptions {
     pub join_timeout: Duration,
     /// The value of `--requeue`.
     pub requeues: bool,
+    /// The value of `--insecure`.
+    pub is_insecure: bool,
 }
 
 /// Calls `run` in task 0. Every other task starts a worker instead. If there are hosts, the other
@@ -98,11 +99,8 @@ pub async fn run_on_all_tasks(
     let Some(task) = task else {
         return run(None).await;
     };
-    let state = state_folder(options.state.as_deref())?;
-    let trust = match Trust::from_env(task.number == 0) {
-        Some(trust) => trust,
-        None => Trust::Files(KeyFiles::for_step(&state)?),
-    };
+    let state = checked_state_folder(options.state.as_deref(), options.is_insecure)?;
+    let trust = Trust::choose(vec![state.clone()], options.is_insecure, task.number == 0)?;
     if task.number > 0 {
         return Box::pin(provide_worker(options, &task, &trust, &state)).await;
     }
@@ -112,12 +110,30 @@ pub async fn run_on_all_tasks(
     outcome
 }
 
+/// Returns the state directory, which will hold the keys of the run's coordinator and workers.
+fn checked_state_folder(option: Option<&Path>, is_insecure: bool) -> Result<PathBuf, Failure> {
+    let state = state_folder(option)?;
+    // A folder that cannot be written is reported when the run needs it.
+    let _ = files::create_private_folder(&state);
+    if files::ignores_modes(&state) {
+        if !is_insecure {
+            return Err(Failure::bad_input(format!(
+                "{} cannot keep this run's keys from other users; put --state on a file system \
+                 with Unix permissions, or pass --insecure",
+                state.display()
+            )));
+        }
+        files::accept_exposed_keys();
+    }
+    Ok(state)
+}
+
 async fn run_on_hosts(
     options: &TaskOptions,
     run: impl AsyncFnOnce(Option<&Rendezvous>) -> Outcome,
 ) -> Outcome {
     let task = hosts::first_task(&options.hosts)?;
-    let state = state_folder(options.state.as_deref())?;
+    let state = checked_state_folder(options.state.as_deref(), options.is_insecure)?;
     let token = secret()?;
     let trust = Trust::Token(SharedSecret::stretch(token.as_bytes()));
     let rendezvous = fixed::open(&task, trust, &state, options.join_timeout).await?;

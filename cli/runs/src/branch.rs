@@ -119,7 +119,7 @@ impl Branch {
         let reply = reply?;
         // Only now may another job of this name find the copy.
         if let Some(mut copy) = self.copy.clone().filter(|it| !is_uploaded(&it.manifest)) {
-            copy.settings = copy.settings.with_digested_variables();
+            copy.settings = copy.settings.with_digested_secrets();
             if let Err(error) = checkpoint::describe(Path::new(&copy.manifest.folder), &copy) {
                 notice::warn(WarningKind::Service, &error_chain(&error));
             }

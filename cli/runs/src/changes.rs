@@ -3,7 +3,7 @@
 //! A coordinator reports a change as text, with both values in TOML syntax. That text is part of the
 //! JSON output and of the ledger's hash, so it is reworded only here, for display.
 
-use muster_cluster::job::{Affects, Table};
+use muster_cluster::job::string_list::parse_strings;
 
 const COMMAND_KEY: &str = "program.command";
 
@@ -119,12 +119,6 @@ fn split_value<'a>(text: &'a str, separator: &str, unset: &str) -> Option<(Value
         (value, rest) if value == unset => Some((Value::Unset, rest)),
         (value, rest) => Some((Value::Scalar(value), rest)),
     })
-}
-
-fn parse_strings(text: &str) -> Option<Vec<String>> {
-    let mut table = Table::default();
-    table.set("list", text, Affects::Steps);
-    table.strings("list").ok()
 }
 
 impl Value<'_> {

@@ -153,7 +153,8 @@ impl JobRecord {
     /// Returns the text of a job file with the settings of one of the job's revisions, and absolute
     /// paths.
     pub(crate) fn job_text(&self, revision: &JobSpec) -> Result<String, Failure> {
-        let masked = revision.table().secret_variable_names();
+        let secrets = revision.table().secret_variables();
+        let masked = Vec::from_iter(secrets.into_iter().map(|(name, _)| name));
         if matches!(self.place, Place::Cluster(_)) && !masked.is_empty() {
             return Err(Failure::bad_input(format!(
                 "the cluster does not reveal {} in program.variables of job {}; submit the job \
@@ -195,7 +196,7 @@ impl JobRecord {
 
 async fn fetch(name: &str, client: &Client) -> Result<StoredJob, Failure> {
     let view = client.job(name).await?;
-    let ledger = client.ledger(name).await?;
+    let ledger = client.ledger_with_arguments(name).await?;
     let unknown =
         |error| Failure::bad_input(format!("job {name}: {error}; use the coordinator's build"));
     let spec = convert::job_from_proto(ledger.job_spec.clone().unwrap_or_default());

@@ -4,6 +4,7 @@
 //! builds the submission, with the checkpoints from which the job can continue. Before all that,
 //! `earlier` finds the run whose data settings the job keeps.
 
+mod credentials;
 mod data_inputs;
 pub mod earlier;
 pub mod inputs;

@@ -16,7 +16,7 @@ pub type Settings = BTreeMap<String, String>;
 pub fn local_settings(run: &StoredRun) -> Option<Settings> {
     past_runs::saved_settings(run.folder.parent()?, &run.name).or_else(|| {
         let spec = run.read().ok()?.spec;
-        let settings = spec.table().settings().with_masked_variables();
+        let settings = spec.table().settings().with_masked_secrets();
         let entries = settings.iter();
         Some(
             entries

@@ -8,6 +8,7 @@ pub(crate) mod doctor;
 pub(crate) mod drain;
 mod group;
 pub(crate) mod nodes;
+mod open_ports;
 pub(crate) mod policy;
 mod shared_checkpoints;
 pub(crate) mod up;

@@ -95,6 +95,12 @@ impl Actor {
     pub fn can_access_job_of(&self, owner: &str) -> bool {
         self.role != Role::Submitter || self.name == owner
     }
+
+    /// Whether the actor could have submitted the job of `owner`.
+    #[must_use]
+    pub fn is_owner(&self, owner: &str) -> bool {
+        matches!(self.role, Role::Submitter | Role::Admin) && self.name == owner
+    }
 }
 
 impl fmt::Display for Actor {

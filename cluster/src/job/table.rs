@@ -1,17 +1,19 @@
 //! The training settings of a job as one table: every applicable key, with its value and its
 //! effect. The table is built at submission. The control plane stores it, compares it with other
 //! tables and sends it to ranks, but does not interpret its values. The exceptions are
-//! [`Change`], which has special messages for three keys, and [`variables`].
+//! [`Change`], which has special messages for three keys, and the keys that may hold [secrets](super::secrets).
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
 use super::key::Affects;
-use super::variables;
+use super::secrets::is_secret;
+use super::string_list::parse_strings;
+use super::{arguments, variables};
 
 /// The key that only the job of a user's program has.
-const PROGRAM_KEY: &str = "program.command";
+const PROGRAM_KEY: &str = arguments::KEY;
 /// The key that only a job with replica groups has.
 const GROUP_SIZE_KEY: &str = "program.group_size";
 
@@ -149,11 +151,7 @@ impl Table {
     /// Returns an error if the key is missing or is not such an array.
     pub fn strings(&self, key: &str) -> Result<Vec<String>, TableError> {
         let text = self.text(key)?;
-        let array = text.parse::<toml_edit::Value>().ok();
-        let array = array.as_ref().and_then(toml_edit::Value::as_array);
-        let strings = array.map(|array| array.iter().map(|item| item.as_str().map(str::to_owned)));
-        let strings = strings.and_then(Iterator::collect);
-        strings.ok_or_else(|| TableError::new(key, Some(text), "an array of strings"))
+        parse_strings(text).ok_or_else(|| TableError::new(key, Some(text), "an array of strings"))
     }
 
     /// Returns the error for a value that this build does not recognize.
@@ -203,40 +201,64 @@ impl Table {
         self.changed(new).iter().all(Change::is_resumable)
     }
 
-    /// Returns the names of the job's variables that look like secrets.
+    /// Returns the names and the values of the job's variables that look like secrets.
     #[must_use]
-    pub fn secret_variable_names(&self) -> Vec<String> {
+    pub fn secret_variables(&self) -> Vec<(String, String)> {
         let all = self.strings(variables::KEY).unwrap_or_default();
         let pairs = all.iter().filter_map(|text| text.split_once('='));
-        let secrets = pairs.filter(|(name, value)| variables::is_secret(name, value));
-        secrets.map(|(name, _)| name.to_owned()).collect()
+        let secrets = pairs.filter(|(name, value)| is_secret(name, value));
+        Vec::from_iter(secrets.map(|(name, value)| (name.to_owned(), value.to_owned())))
     }
 
-    /// Returns the table as manifests and ledgers record it; see [`variables::digest`].
+    /// Returns the table as ledgers record it; see [`variables::digest`].
     #[must_use]
-    pub fn with_digested_variables(self) -> Self {
-        self.with_variables(variables::digest)
+    pub(crate) fn with_digested_variables(self) -> Self {
+        self.with_text(variables::KEY, variables::digest)
     }
 
-    /// Returns the table as output shows it; see [`variables::mask`].
+    /// Returns the table as manifests record it: with digests for all variables, and for the
+    /// arguments that look like secrets.
     #[must_use]
-    pub fn with_masked_variables(self) -> Self {
-        self.with_variables(variables::mask)
+    pub fn with_digested_secrets(self) -> Self {
+        self.with_digested_variables()
+            .with_text(arguments::KEY, arguments::digest_secrets)
     }
 
-    /// Replaces the digests of variables with the values in `job`, if they all match. Without this,
-    /// a job would differ from its own checkpoints.
-    pub fn restore_variables(&mut self, job: &Self) {
-        if let Some(values) = job.get(variables::KEY)
-            && self.get(variables::KEY) == Some(variables::digest(values).as_str())
+    /// Returns the table as output shows it: with digests only for what looks like a secret.
+    #[must_use]
+    pub fn with_masked_secrets(self) -> Self {
+        self.with_text(variables::KEY, variables::mask)
+            .with_text(arguments::KEY, arguments::digest_secrets)
+    }
+
+    /// Undoes [`Self::with_digested_secrets`] for each key whose digests match the values in `job`.
+    /// Without this, a job would differ from its own checkpoints.
+    pub fn restore_secrets(&mut self, job: &Self) {
+        self.restore_variables(job);
+        self.restore_arguments(job);
+    }
+
+    /// Like [`Self::restore_secrets`], but only for the command.
+    pub fn restore_arguments(&mut self, job: &Self) {
+        self.restore(job, arguments::KEY, arguments::digest_secrets);
+    }
+
+    /// Undoes [`Self::with_digested_variables`] in the same way.
+    pub(crate) fn restore_variables(&mut self, job: &Self) {
+        self.restore(job, variables::KEY, variables::digest);
+    }
+
+    fn restore(&mut self, job: &Self, key: &str, digest: fn(&str) -> String) {
+        if let Some(text) = job.get(key)
+            && self.get(key) == Some(digest(text).as_str())
         {
-            *self = std::mem::take(self).with_variables(|_| values.to_owned());
+            *self = std::mem::take(self).with_text(key, |_| text.to_owned());
         }
     }
 
-    fn with_variables(mut self, replace: impl FnOnce(&str) -> String) -> Self {
-        if let Some(entry) = self.remove(variables::KEY) {
-            self.set(variables::KEY, replace(&entry.text), entry.affects);
+    fn with_text(mut self, key: &str, replace: impl FnOnce(&str) -> String) -> Self {
+        if let Some(entry) = self.entries.get_mut(key) {
+            entry.text = replace(&entry.text);
         }
         self
     }
@@ -278,6 +300,7 @@ impl fmt::Display for Change {
         }
         let text = |side: &Option<Entry>| match side {
             Some(entry) if self.key == variables::KEY => variables::mask(&entry.text),
+            Some(entry) if self.key == arguments::KEY => arguments::digest_secrets(&entry.text),
             Some(entry) => entry.text.clone(),
             None => "unset".to_owned(),
         };

@@ -2,67 +2,16 @@
 //!
 //! Only a job's ranks need the values. Checkpoint manifests and ledgers record the [`digest`] of
 //! every value, and output shows the digest of each value that looks like a secret ([`mask`]).
-//! Either way a variable becomes `NAME=blake3:` and 32 hex digits, so that two jobs can still be
-//! compared. That form is hashed into ledgers and must not change.
+//! Either way a variable becomes `NAME=blake3:...`.
 
-use toml_edit::{Array, Value};
+use toml_edit::Array;
+
+use super::arguments;
+use super::secrets::{self, is_secret};
+use super::string_list::parse_strings;
 
 /// The job file key.
 pub const KEY: &str = "program.variables";
-
-const DIGEST_PREFIX: &str = "blake3:";
-const NUM_DIGEST_DIGITS: usize = 32;
-
-/// The words of a name that indicate a secret.
-const SECRET_WORDS: [&str; 8] = ["AUTH", "CREDS", "DSN", "KEY", "KEYS", "PASS", "PAT", "PWD"];
-
-/// Like [`SECRET_WORDS`], but these may also end a longer word, as in `PGPASSWORD`.
-const SECRET_SUFFIXES: [&str; 14] = [
-    "ACCESSKEY",
-    "APIKEY",
-    "AUTHORIZATION",
-    "COOKIE",
-    "CREDENTIAL",
-    "CREDENTIALS",
-    "PASSPHRASE",
-    "PASSWD",
-    "PASSWORD",
-    "PRIVATEKEY",
-    "SECRET",
-    "SECRETS",
-    "TOKEN",
-    "WEBHOOK",
-];
-
-/// The last words of names whose values only locate a secret, as in `HF_TOKEN_PATH`.
-const LOCATION_WORDS: [&str; 4] = ["DIR", "FILE", "PATH", "SOCK"];
-
-/// Returns whether a variable looks like a secret: by its name, or because its value contains a URL
-/// with credentials.
-#[must_use]
-pub fn is_secret(name: &str, value: &str) -> bool {
-    let name = name.to_ascii_uppercase();
-    let mut words = name.split(|c: char| !c.is_ascii_alphabetic());
-    let is_location =
-        (words.clone().next_back()).is_some_and(|word| LOCATION_WORDS.contains(&word));
-    let has_secret_word = words.any(|word| {
-        SECRET_WORDS.contains(&word) || SECRET_SUFFIXES.iter().any(|end| word.ends_with(end))
-    });
-    let has_secret_name = has_secret_word && !is_location && name != "PWD";
-    !value.is_empty() && (has_secret_name || has_url_credentials(value))
-}
-
-/// Returns whether `text` contains a URL with a password. In an HTTP URL, a user name alone is
-/// usually an access token.
-fn has_url_credentials(text: &str) -> bool {
-    let mut parts = text.split("://").zip(text.split("://").skip(1));
-    parts.any(|(before, after)| {
-        let authority = after.split(['/', ' ']).next().unwrap_or_default();
-        let is_http = before.ends_with("http") || before.ends_with("https");
-        let user = authority.rsplit_once('@');
-        user.is_some_and(|(user, _)| is_http || user.contains(':'))
-    })
-}
 
 /// Replaces every value in a list of variables, given in TOML syntax, with its digest. A value that
 /// is already a digest is kept.
@@ -77,16 +26,21 @@ pub fn mask(list: &str) -> String {
     replace_values(list, is_secret)
 }
 
-/// Masks the variables in the reason of a world. Earlier builds recorded their values there.
+/// Masks the variables and the arguments that the reason of a world quotes.
 #[must_use]
 pub fn mask_reason(reason: &str) -> String {
-    const START: &str = "program.variables was ";
+    let masked = mask_lists(reason, "program.variables was ", mask);
+    mask_lists(&masked, "program.command was ", arguments::digest_secrets)
+}
+
+/// Applies `mask` to the old and the new value of each change that begins with `start`.
+fn mask_lists(reason: &str, start: &str, mask: fn(&str) -> String) -> String {
     let mut masked = String::new();
     let mut rest = reason;
-    while let Some(position) = rest.find(START) {
+    while let Some(position) = rest.find(start) {
         masked.push_str(&rest[..position]);
         rest = &rest[position..];
-        for phrase in [START, "not set", " and is "] {
+        for phrase in [start, "not set", " and is "] {
             let Some(after) = rest.strip_prefix(phrase) else {
                 continue;
             };
@@ -136,11 +90,8 @@ pub(super) fn mask_variable(variable: &str) -> String {
 }
 
 fn replace_values(list: &str, is_selected: fn(&str, &str) -> bool) -> String {
-    let parsed = list.parse::<Value>().ok();
-    let items = parsed.as_ref().and_then(Value::as_array);
-    let items = items.and_then(|items| items.iter().map(Value::as_str).collect::<Option<Vec<_>>>());
-    let Some(items) = items else {
-        return digest_value(list);
+    let Some(items) = parse_strings(list) else {
+        return secrets::digest(list);
     };
     let replaced = items.iter().map(|item| replace_value(item, is_selected));
     replaced.collect::<Array>().to_string()
@@ -149,26 +100,10 @@ fn replace_values(list: &str, is_selected: fn(&str, &str) -> bool) -> String {
 fn replace_value(variable: &str, is_selected: fn(&str, &str) -> bool) -> String {
     match variable.split_once('=') {
         Some((name, value)) if is_selected(name, value) => {
-            format!("{name}={}", digest_value(value))
+            format!("{name}={}", secrets::digest(value))
         }
         _ => variable.to_owned(),
     }
-}
-
-/// Returns whether a variable's value has been replaced with its digest.
-#[must_use]
-pub fn is_digest(value: &str) -> bool {
-    value.strip_prefix(DIGEST_PREFIX).is_some_and(|digits| {
-        digits.len() == NUM_DIGEST_DIGITS && digits.bytes().all(|digit| digit.is_ascii_hexdigit())
-    })
-}
-
-fn digest_value(value: &str) -> String {
-    if is_digest(value) {
-        return value.to_owned();
-    }
-    let hash = blake3::Hash::from(blake3::derive_key("muster variable 1", value.as_bytes()));
-    format!("{DIGEST_PREFIX}{}", &hash.to_hex()[..NUM_DIGEST_DIGITS])
 }
 
 #[cfg(test)]

@@ -66,4 +66,5 @@ pub use links::Session;
 pub use members::{Member, Members};
 pub use muster_consensus as consensus;
 pub use name_conflict::NameConflict;
+pub use revision_view::Arguments;
 pub use snapshot::{Snapshot, SnapshotWithMeta};

@@ -1,15 +1,35 @@
 //! User-facing views of a job's revisions.
 
 use muster_cluster::ids::Step;
+use muster_cluster::job::arguments::with_digests;
 use muster_cluster::job::{JobSpec, source};
 use muster_cluster::state::{Job, Revision};
 use muster_proto::v1;
 
-/// Returns the revisions with the values of secret variables masked.
-pub(crate) fn masked(job: &Job) -> Vec<v1::Revision> {
+/// The form in which a ledger has the arguments that look like secrets.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Arguments {
+    /// Their digests.
+    Masked,
+    /// Their values, which a replay or a fork needs.
+    Revealed,
+}
+
+/// Returns a spec with digests in place of its secrets.
+pub(crate) fn masked_spec(spec: &JobSpec, arguments: Arguments) -> JobSpec {
+    let mut masked = spec.clone();
+    masked.work.table = masked.work.table.with_masked_secrets();
+    if arguments == Arguments::Revealed {
+        masked.work.table.restore_arguments(spec.table());
+    }
+    masked
+}
+
+/// Returns the revisions with digests in place of their secrets.
+pub(crate) fn masked(job: &Job, arguments: Arguments) -> Vec<v1::Revision> {
     let mask = |revision: &Revision| {
         let mut revision = revision.clone();
-        revision.spec.work.table = revision.spec.work.table.with_masked_variables();
+        revision.spec = masked_spec(&revision.spec, arguments);
         v1::Revision::from(&revision)
     };
     job.revisions.iter().map(mask).collect()
@@ -37,7 +57,7 @@ pub(crate) fn views(job: &Job, num_steps: u64) -> Vec<v1::RevisionView> {
         views.push(v1::RevisionView {
             first_step: revision.from_step.0 + 1,
             last_step: num_steps,
-            command: spec.table().strings("program.command").unwrap_or_default(),
+            command: with_digests(&spec.table().strings("program.command").unwrap_or_default()),
             code: spec.code_id().unwrap_or_default().to_owned(),
             changes: previous.map(|it| changes(it, spec)).unwrap_or_default(),
             is_imported: revision.is_imported,

@@ -6,7 +6,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use muster_cluster::access::Access;
 use muster_cluster::device::Gpu;
 use muster_cluster::ids::{JobName, ProcessId, RankId, WorkerName};
 use muster_cluster::job::variables::mask_reason;
@@ -18,7 +17,8 @@ use crate::group_view::with_group;
 use crate::job_progress::JobProgress;
 use crate::links::{Link, Session};
 use crate::ranks::WorldTracker;
-use crate::{revision_view, stall};
+use crate::revision_view::{self, Arguments};
+use crate::stall;
 
 impl Coordinator {
     /// Returns the view of the job with this name, if any.
@@ -46,7 +46,7 @@ impl Coordinator {
     /// Returns a job's ledger, which records the steps that each world ran and the hashes needed to
     /// verify them. Returns `None` if no job has this name.
     #[must_use]
-    pub fn ledger(&self, name: &str) -> Option<v1::LedgerReply> {
+    pub fn ledger(&self, name: &str, arguments: Arguments) -> Option<v1::LedgerReply> {
         let name = JobName::new(name).ok()?;
         let (job, progress) = self.job_and_progress(&name)?;
         let outcome = match &job.phase {
@@ -62,7 +62,7 @@ impl Coordinator {
                 .get(&entry.generation.0)
                 .copied(),
             ranks: convert::placements(&entry.ranks),
-            reason: entry.reason.clone(),
+            reason: mask_reason(&entry.reason),
             stamp_ms: entry.stamp_ms,
             class: entry.class.as_ref().map(Into::into),
             told_hash: progress
@@ -73,18 +73,12 @@ impl Coordinator {
             unmasked_hash: String::new(),
         };
         let mut worlds: Vec<_> = job.ledger.iter().map(world).collect();
-        // Clients of earlier builds need the stored text to verify the hashes. They reach only
-        // open clusters.
-        if *self.state().access != Access::default() {
-            for (world, entry) in worlds.iter_mut().zip(&job.ledger) {
-                world.reason = mask_reason(&entry.reason);
-                if world.reason != entry.reason {
-                    world.unmasked_hash.clone_from(&entry.hash);
-                }
+        for (world, entry) in worlds.iter_mut().zip(&job.ledger) {
+            if world.reason != entry.reason {
+                world.unmasked_hash.clone_from(&entry.hash);
             }
         }
-        let mut spec = job.spec.clone();
-        spec.work.table = spec.work.table.with_masked_variables();
+        let spec = revision_view::masked_spec(&job.spec, arguments);
         let committed = progress.manifest_hashes.iter();
         let committed = committed.map(|((history, step), hash)| v1::CommittedCheckpoint {
             history: *history,
@@ -102,7 +96,7 @@ impl Coordinator {
             committed: committed.collect(),
             branches: self.current_branches(&job),
             accepts_branches: true,
-            revisions: revision_view::masked(&job),
+            revisions: revision_view::masked(&job, arguments),
             records_revisions: true,
         })
     }

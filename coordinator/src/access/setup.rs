@@ -26,6 +26,9 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 pub struct Security {
     /// Whether to secure a new or open data directory.
     pub is_requested: bool,
+    /// Whether that is only because the member is new and on a network address. It then never
+    /// creates a CA beside the members of an open group.
+    pub is_default: bool,
     /// The token with which this member joins a secure group. Ignored once it has joined.
     pub token: Option<JoinToken>,
     /// Whether to also serve and call peers that do not use TLS, while a cluster is being secured.
@@ -43,6 +46,7 @@ impl Default for Security {
     fn default() -> Self {
         Self {
             is_requested: false,
+            is_default: false,
             token: None,
             allows_plaintext: false,
             certificate_lifetime: DEFAULT_CERTIFICATE_LIFETIME,
@@ -136,7 +140,7 @@ pub(crate) async fn prepare(
                     let reason = "--token needs --join, with the address of a secure member";
                     return Err(Error::Invalid(reason.to_owned()).into());
                 }
-                _ => found(data, id, first, others).await?,
+                _ => found(data, id, first, others, security.is_default).await?,
             }
         }
     };
@@ -167,6 +171,7 @@ async fn found(
     id: u64,
     mut first: Option<u64>,
     mut others: Vec<String>,
+    is_default: bool,
 ) -> Result<Keyring, Error> {
     // An open group that is running knows its current members, which may not be the founders.
     for address in others.clone() {
@@ -176,6 +181,12 @@ async fn found(
         )
         .await;
         if let Ok(Ok(group)) = asking {
+            if is_default {
+                return Err(Error::Invalid(format!(
+                    "the coordinator at {address} is open, so anyone who can reach it controls the \
+                     cluster; secure the cluster first, or pass --insecure"
+                )));
+            }
             first = group.members.iter().map(|member| member.id).min();
             let members = group.members.into_iter().filter(|member| member.id != id);
             others = members.map(|member| member.address).collect();

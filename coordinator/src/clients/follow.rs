@@ -5,7 +5,7 @@
 use std::io::{self, BufRead as _};
 use std::path::{Path, PathBuf};
 
-use muster_cluster::job::variables;
+use muster_cluster::job::{arguments, variables};
 use muster_history::EventFile;
 use muster_proto::v1;
 use tokio::sync::{Semaphore, mpsc, watch};
@@ -72,12 +72,10 @@ pub(super) async fn send_events(
     }
 }
 
-/// Masks the secrets that an earlier build stored in the reason of a world. The rest of the line is
-/// unchanged.
+/// Masks the secrets in the reason of a world. The rest of the line is unchanged.
 fn mask_event(line: &str) -> String {
-    let event = line
-        .contains(variables::KEY)
-        .then(|| serde_json::from_str(line).ok());
+    let has_list = line.contains(variables::KEY) || line.contains(arguments::KEY);
+    let event = has_list.then(|| serde_json::from_str(line).ok());
     let event: serde_json::Value = event.flatten().unwrap_or_default();
     let Some(reason) = event["reason"].as_str() else {
         return line.to_owned();

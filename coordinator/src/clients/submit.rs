@@ -133,7 +133,7 @@ impl ClientsService {
                 .await?;
         }
         if let Some(found) = &mut submission.found {
-            found.settings.restore_variables(spec.table());
+            found.settings.restore_secrets(spec.table());
         }
         submission.secrets =
             secrets::seal(self.gate.as_ref(), spec.name.as_str(), request.secrets)?;

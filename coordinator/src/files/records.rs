@@ -146,9 +146,10 @@ impl Records {
         candidate: &Candidate,
         is_current: bool,
     ) -> Result<(), Status> {
-        let Some(found) = self.read(candidate, &job.owner).await? else {
+        let Some(mut found) = self.read(candidate, &job.owner).await? else {
             return Ok(());
         };
+        found.settings.restore_arguments(job.table());
         // The record of a rewound job starts in an earlier folder, which `decode` leaves out.
         if !is_current && RecordName::of(&found.manifests).as_ref() == Some(&candidate.name) {
             return Ok(());
@@ -214,7 +215,7 @@ impl Records {
                 ))
             })?;
             let Some(mut found) = found else { continue };
-            found.settings.restore_variables(spec.table());
+            found.settings.restore_secrets(spec.table());
             let stamp_ms = submission.found.as_ref().map(|it| it.provenance.stamp_ms);
             let is_usable = found.provenance.owner == spec.owner
                 && found.is_resumable_by(spec)

@@ -57,7 +57,7 @@ pub(crate) fn resumable_checkpoints(
         })?;
     }
     Ok(found.map(|mut found| {
-        found.settings.restore_variables(spec.table());
+        found.settings.restore_secrets(spec.table());
         (&found).into()
     }))
 }
@@ -93,13 +93,13 @@ fn may_be_renamed(spec: &JobSpec, folder: &Path, project: &Path) -> bool {
 }
 
 /// Returns a job's settings by key, from its newest checkpoint in `folder`. The map is empty if
-/// no checkpoint can be read. Variables that look like secrets are masked.
+/// no checkpoint can be read. Secrets are masked.
 #[must_use]
 pub fn checkpoint_settings(folder: &Path, job: &JobName) -> BTreeMap<String, String> {
     let newest = checkpoint::newest(folder, Some(job), |description| description.job == *job);
     let settings = newest
         .unwrap_or_default()
-        .map(|description| description.settings.settings().with_masked_variables())
+        .map(|description| description.settings.settings().with_masked_secrets())
         .unwrap_or_default();
     let entries = settings.iter();
     entries

@@ -57,6 +57,8 @@ pub struct Selection {
     pub folders: Vec<PathBuf>,
     /// The entries that no rule ignores but that cannot be sent, each with the reason.
     pub skipped: Vec<(PathBuf, String)>,
+    /// The files that no ignore rule mentions, not even with `!`, with their sizes.
+    pub unmentioned: Vec<(PathBuf, u64)>,
     /// The approximate size of the archive.
     pub bytes: u64,
     /// Whether the walk gave up after `bytes` exceeded the limit.
@@ -93,6 +95,7 @@ pub fn select(root: &Path, excluded: &[PathBuf], max_bytes: u64) -> io::Result<S
     }
     let mut selection = walk.selection;
     selection.files.sort();
+    selection.unmentioned.sort();
     selection.skipped.sort();
     Ok(selection)
 }
@@ -133,8 +136,8 @@ impl Walk {
         let path = self.root.join(name);
         let metadata = path.metadata();
         let is_dir = metadata.as_ref().is_ok_and(fs::Metadata::is_dir);
-        if self.is_excluded(&path) || rules.ignores(&path, is_dir) || is_dir && is_generated(&path)
-        {
+        let is_ignored = rules.ignores(&path, is_dir);
+        if self.is_excluded(&path) || is_ignored == Some(true) || is_dir && is_generated(&path) {
             return Ok(());
         }
         let metadata = metadata?;
@@ -163,6 +166,10 @@ impl Walk {
         } else if metadata.is_file() {
             rustix::fs::access(&path, rustix::fs::Access::READ_OK)?;
             self.selection.files.push((name.to_owned(), metadata.len()));
+            if is_ignored.is_none() {
+                let file = (name.to_owned(), metadata.len());
+                self.selection.unmentioned.push(file);
+            }
             let padded = metadata.len().next_multiple_of(BLOCK_BYTES);
             self.selection.bytes = self.selection.bytes.saturating_add(padded);
         }
@@ -202,7 +209,7 @@ impl Rules {
         let mut rules = Self::default();
         for pair in path.windows(2).rev() {
             rules.add(pair[1]);
-            if rules.ignores(pair[0], true) {
+            if rules.ignores(pair[0], true) == Some(true) {
                 return Self::default();
             }
         }
@@ -219,10 +226,11 @@ impl Rules {
         }
     }
 
-    fn ignores(&self, path: &Path, is_dir: bool) -> bool {
+    /// Returns whether a path is ignored, or `None` if no rule mentions it.
+    fn ignores(&self, path: &Path, is_dir: bool) -> Option<bool> {
         let innermost_first = self.0.iter().flat_map(|rules| rules.iter().rev());
         let mut matches = innermost_first.map(|rules| rules.matched(path, is_dir));
-        (matches.find(|found| !found.is_none())).is_some_and(|found| found.is_ignore())
+        (matches.find(|found| !found.is_none())).map(|found| found.is_ignore())
     }
 }
 

@@ -187,7 +187,7 @@ fn cluster_that_admits_anyone_gets_a_banner_and_a_warning() {
     }
     let cases: [(&str, &[&str], Option<&str>); 3] = [
         ("127.0.0.1:0", &[], None),
-        ("0.0.0.0:0", &[], Some("with --secure")),
+        ("0.0.0.0:0", &["--insecure"], Some("with --secure")),
         (
             "127.0.0.1:0",
             &["--secure", "--allow-plaintext"],

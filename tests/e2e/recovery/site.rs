@@ -211,6 +211,7 @@ impl Site {
                 .args(["--checkpoints", &checkpoints])
                 .args(self.member_arguments(name));
             command.args(["--listen", &self.address(name)]);
+            command.env("MUSTER_INSECURE", "1");
             command.env("LD_PRELOAD", self.path("clock.so"));
             command.env("CLOCK_SHIFT_LINK", self.path("clock-shift"));
         } else {

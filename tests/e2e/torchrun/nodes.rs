@@ -104,7 +104,7 @@ fn launchers_configured_by_variables_survive_kills() {
         stderr.contains("MUSTER_TOKEN differs between that node"),
         "{stderr}"
     );
-    assert!(!stderr.contains("not authenticated"), "{stderr}");
+    assert!(!stderr.contains("--insecure"), "{stderr}");
     let (lines, stderr) = finish(replacement.launcher, 0);
     assert_eq!(
         lines,
@@ -151,8 +151,6 @@ fn elastic_job_resizes_with_its_nodes_and_all_get_its_exit_code() {
     finish(first.launcher, 7);
     let (_, stderr) = finish(third.launcher, 7);
     assert!(stderr.contains("exited with code 7"), "{stderr}");
-    let warning = "warning: this run is not authenticated";
-    assert_eq!(stderr.matches(warning).count(), 1, "{stderr}");
 }
 
 #[test]

@@ -13,8 +13,8 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 
 use muster_cluster::job::JobSpec;
+use muster_cluster::job::secrets::is_digest;
 use muster_cluster::job::spec::{Partition, Redundancy};
-use muster_cluster::job::variables::is_digest;
 use muster_cluster::segments::optimizer_hash;
 use muster_program::input_record::RecordPlan;
 use muster_program::jobs::ProgramSpec;

@@ -11,8 +11,10 @@ use muster_proto::v1;
 use muster_worker_core::agent::{Input, process_key};
 
 use super::{EventLoop, Process};
+use crate::account;
 use crate::child;
 use crate::error::Error;
+use crate::isolation::Isolation;
 use crate::masking::Masker;
 use crate::probe::{ProbeResult, probe};
 use crate::secrets::JobInputs;
@@ -42,7 +44,12 @@ impl ProbeBackoff {
 }
 
 impl EventLoop {
-    pub(super) fn start_rank(&mut self, key: v1::RankKey, gpu_index: Option<u32>, job: JobInputs) {
+    pub(super) fn start_rank(
+        &mut self,
+        key: v1::RankKey,
+        gpu_index: Option<u32>,
+        mut job: JobInputs,
+    ) {
         if let Some(graceful_shutdown) = &mut self.graceful_shutdown {
             graceful_shutdown.unstarted.push(key);
             return;
@@ -72,6 +79,18 @@ impl EventLoop {
         };
         let mut process = Process::new(key.clone(), token);
         process.gpus.clone_from(&gpus);
+        // The output of a local run goes only to its user.
+        if !self.launch.inherits_stdin {
+            let has_own_account = matches!(
+                self.launch.isolation,
+                Isolation::None | Isolation::SingleUser(_)
+            );
+            let is_inherited = |name: &str| {
+                name != "MUSTER_TOKEN" && (has_own_account || account::is_inherited(name))
+            };
+            let recognized = std::mem::take(&mut job.recognized).with_inherited(is_inherited);
+            recognized.add_to(&mut job.secrets);
+        }
         process.masker = Masker::new(&job.secrets);
         let supervisor = self.supervisor(&process);
         let trace = self.traces.get(&key.job).copied();

@@ -166,9 +166,7 @@ impl Run<'_> {
             host,
             num_members: self.coordinators,
             port: 0,
-            is_secure: self
-                .rendezvous
-                .is_some_and(|rendezvous| rendezvous.is_secure),
+            is_secure: self.rendezvous.is_some(),
             arguments: arguments.map(str::to_owned).to_vec(),
         }
     }

@@ -15,12 +15,7 @@ use super::handshake::{Refusal, Trust};
 /// The result of an attempt.
 pub(super) enum Attempt<T> {
     /// The first task has replied to this task's first message.
-    Answered {
-        connection: Connection,
-        reply: T,
-        /// Whether the first task has proved a secret.
-        is_authenticated: bool,
-    },
+    Answered { connection: Connection, reply: T },
     /// The handshake has shown that the two tasks do not share a secret.
     Refused(Refusal),
     /// The machine has answered that nothing listens on the port.
@@ -45,17 +40,12 @@ pub(super) async fn dial<T: DeserializeOwned>(
             }
             Err(_) => return None,
         };
-        let is_authenticated = match trust.greet(run, &mut connection).await.ok()? {
-            Ok(is_authenticated) => is_authenticated,
-            Err(refusal) => return Some(Attempt::Refused(refusal)),
-        };
+        if let Err(refusal) = trust.greet(run, &mut connection).await.ok()? {
+            return Some(Attempt::Refused(refusal));
+        }
         connection.send(hello).await.ok()?;
         let reply = connection.receive().await.ok()?;
-        Some(Attempt::Answered {
-            connection,
-            reply,
-            is_authenticated,
-        })
+        Some(Attempt::Answered { connection, reply })
     };
     let attempt = timeout(CONNECT_TIMEOUT, attempt).await;
     attempt.ok().flatten().unwrap_or(Attempt::Unanswered)

@@ -7,7 +7,6 @@ use std::path::Path;
 use std::time::Duration;
 
 use muster_runs::failure::Failure;
-use muster_runs::notice::{self, WarningKind};
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -15,8 +14,7 @@ use tokio::time::{sleep, timeout};
 
 use super::connection::{FirstTask, RETRY_DELAY, RunState};
 use super::dial::{Attempt, dial, resolve};
-use super::handshake::{SET_TOKEN_HINT, Trust};
-use super::key_files::KeyFiles;
+use super::handshake::Trust;
 use super::listener::{Listener, Peer};
 use super::outage::{Admission, Place, Redial};
 use super::rendezvous::{RENDEZVOUS_TIMEOUT, Rendezvous};
@@ -43,23 +41,20 @@ pub(super) async fn open(
     join_timeout: Duration,
 ) -> Result<Rendezvous, Failure> {
     let socket = listen(task).await?;
-    let key_files = match &trust {
-        Trust::Files(files) => Some(files.clone()),
-        Trust::Anyone | Trust::Token(_) => None,
-    };
     let rendezvous = Rendezvous {
         num_tasks: task.num_tasks,
         join_timeout,
         first: FirstTask::this_process()?,
         folder: state.to_owned(),
-        is_secure: true,
-        key_files: key_files.inspect(KeyFiles::write),
+        key_files: trust.publish(),
         ..Rendezvous::default()
     };
     // This receiver makes `finish` wait for the tasks that have not connected yet.
     let states = rendezvous.state.subscribe();
+    let is_authenticated = !matches!(trust, Trust::Anyone);
     let listener = Listener::new(socket, &task.step, trust);
-    tokio::spawn(admit_tasks(rendezvous.clone(), listener, states));
+    let admitting = admit_tasks(rendezvous.clone(), listener, states, is_authenticated);
+    tokio::spawn(admitting);
     Ok(rendezvous)
 }
 
@@ -82,9 +77,9 @@ async fn admit_tasks(
     rendezvous: Rendezvous,
     mut listener: Listener<Hello>,
     states: watch::Receiver<RunState>,
+    is_authenticated: bool,
 ) {
     let mut awaited_tasks = Some(states);
-    let mut has_warned = false;
     let serve = |connection| {
         let states = rendezvous.state.subscribe();
         tokio::spawn(rendezvous.clone().serve(connection, states, || ()));
@@ -94,7 +89,6 @@ async fn admit_tasks(
             mut connection,
             hello,
             host,
-            is_authenticated,
         } = peer;
         let (number, gpus) = match hello {
             Hello::Join { number, gpus } => (number, gpus),
@@ -114,10 +108,6 @@ async fn admit_tasks(
             || connection.send(&Some(&rendezvous.first)).await.is_err()
         {
             continue;
-        }
-        if !is_authenticated && !has_warned {
-            has_warned = true;
-            warn_unauthenticated(&format!("task {number}"));
         }
         rendezvous
             .gpus
@@ -161,11 +151,7 @@ pub(super) async fn connect(
                         Attempt::Answered {
                             connection,
                             reply: first,
-                            is_authenticated,
                         } => {
-                            if !is_authenticated {
-                                warn_unauthenticated("the first task");
-                            }
                             let place = Place {
                                 first,
                                 number,
@@ -214,7 +200,6 @@ pub(super) async fn redial(
         Attempt::Answered {
             connection,
             reply: Some(_),
-            ..
         } => Redial::Admitted(Box::new(Admission { connection, place })),
         Attempt::Answered { .. } | Attempt::Refused(_) => {
             Redial::Refused(format!("another run listens at {address}"))
@@ -222,18 +207,6 @@ pub(super) async fn redial(
         Attempt::PortClosed => Redial::PortClosed,
         Attempt::Unanswered => Redial::Unanswered,
     }
-}
-
-/// Warns that the peer of a Slurm task is not authenticated.
-fn warn_unauthenticated(peer: &str) {
-    notice::warn(
-        WarningKind::Service,
-        &format!(
-            "{peer} is not authenticated, because it shares no state or home directory with \
-         this task; anyone who can reach this run's ports while it starts can take a task's place. \
-         In the batch script, {SET_TOKEN_HINT}"
-        ),
-    );
 }
 
 #[cfg(test)]

@@ -13,7 +13,9 @@
 
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
+use std::path::PathBuf;
 
+use muster_runs::failure::Failure;
 use muster_runs::notice::{self, WarningKind};
 use muster_security::{KeyExchange, Session, SharedSecret};
 use serde::{Deserialize, Serialize};
@@ -26,12 +28,12 @@ use crate::identity::TOKEN_ENV_VAR;
 const MIN_TOKEN_LEN: usize = 16;
 
 /// The remedy for a run whose tasks cannot authenticate each other.
-pub(super) const SET_TOKEN_HINT: &str = "set MUSTER_TOKEN to the same secret on every node, such as the output of `openssl rand -hex 16`";
+const SET_TOKEN_HINT: &str = "set MUSTER_TOKEN to the same secret on every node, such as the output of `openssl rand -hex 16`";
 
 /// The means by which the tasks of a run recognize each other.
 #[derive(Debug)]
 pub(super) enum Trust {
-    /// Any peer is accepted.
+    /// Any peer is accepted, because of `--insecure`.
     Anyone,
     /// The peer must have the same `MUSTER_TOKEN`.
     Token(SharedSecret),
@@ -46,6 +48,7 @@ pub(super) enum Refusal {
     MissingToken,
     UnexpectedToken,
     MissingKeyFile,
+    InsecureFirst,
 }
 
 impl Refusal {
@@ -60,8 +63,11 @@ impl Refusal {
                 format!("MUSTER_TOKEN is set on {node}, but not on the first node")
             }
             Self::MissingKeyFile => {
-                format!("{node} cannot read the first node's key in the state or home directory")
+                format!(
+                    "{node} shares no state or home directory with the first node, or only it has --insecure"
+                )
             }
+            Self::InsecureFirst => format!("the first node has --insecure, but {node} does not"),
         };
         format!("{problem}; {SET_TOKEN_HINT}")
     }
@@ -92,13 +98,42 @@ enum SecretKind {
     KeyFile,
 }
 
-/// The result of a completed handshake: whether the peer has proved a secret, or the refusal.
-pub(super) type Verdict = Result<bool, Refusal>;
+/// The result of a completed handshake.
+pub(super) type Verdict = Result<(), Refusal>;
 
 impl Trust {
-    /// Returns the trust in `MUSTER_TOKEN`, if it is set. `warns` enables the warning about a short
-    /// token.
-    pub(super) fn from_env(warns: bool) -> Option<Self> {
+    /// Returns the trust in `MUSTER_TOKEN` if it is set. Otherwise the key is in one of `folders`,
+    /// or in the home directory. `warns` enables the warnings about a weak choice.
+    pub(super) fn choose(
+        folders: Vec<PathBuf>,
+        is_insecure: bool,
+        warns: bool,
+    ) -> Result<Self, Failure> {
+        if let Some(trust) = Self::from_env(warns) {
+            return Ok(trust);
+        }
+        if !is_insecure {
+            return KeyFiles::with_home(folders).map(Self::Files);
+        }
+        if warns {
+            notice::warn(
+                WarningKind::Accepted,
+                "anyone who can reach this run's ports can join it as a node (--insecure)",
+            );
+        }
+        Ok(Self::Anyone)
+    }
+
+    /// Writes the first task's key files, if the run uses any, and returns them.
+    pub(super) fn publish(&self) -> Option<KeyFiles> {
+        let Self::Files(files) = self else {
+            return None;
+        };
+        files.write();
+        Some(files.clone())
+    }
+
+    fn from_env(warns: bool) -> Option<Self> {
         let token = std::env::var_os(TOKEN_ENV_VAR)?;
         // A token from a file or a secret store often ends with a line break.
         let token = Some(token.as_bytes().trim_ascii()).filter(|token| !token.is_empty())?;
@@ -128,7 +163,7 @@ impl Trust {
             Self::Token(secret) => (SecretKind::Token, Some(secret.clone())),
             Self::Files(files) => match files.first_key(challenge.key_file) {
                 Some(secret) => (SecretKind::KeyFile, Some(secret)),
-                None if files.are_shared => return Ok(Err(Refusal::MissingKeyFile)),
+                // The first task then reports the refusal too.
                 None => (SecretKind::Nothing, None),
             },
         };
@@ -145,8 +180,11 @@ impl Trust {
         };
         let opened = session.open(sealed.as_bytes());
         opened.ok_or(io::ErrorKind::InvalidData)?;
+        if secret.is_none() && !matches!(self, Self::Anyone) {
+            return Ok(Err(Refusal::InsecureFirst));
+        }
         first.encrypt(session);
-        Ok(Ok(secret.is_some()))
+        Ok(Ok(()))
     }
 
     /// Performs the first task's side of the handshake.
@@ -173,7 +211,7 @@ impl Trust {
                     let reply: Result<String, Refusal> = Ok(seal_proof(&mut session)?);
                     peer.send(&reply).await?;
                     peer.encrypt(session);
-                    return Ok(Ok(secret.is_some()));
+                    return Ok(Ok(()));
                 }
                 match proof.secret {
                     SecretKind::Token => Refusal::WrongToken,
@@ -194,9 +232,8 @@ impl Trust {
             (Self::Token(_), _) => Err(Refusal::MissingToken),
             (_, SecretKind::Token) => Err(Refusal::UnexpectedToken),
             (Self::Files(files), SecretKind::KeyFile) => Ok(Some(files.secret())),
-            (Self::Files(files), _) if files.are_shared => Err(Refusal::MissingKeyFile),
-            (_, SecretKind::KeyFile) => Err(Refusal::MissingKeyFile),
-            (_, SecretKind::Nothing) => Ok(None),
+            (Self::Anyone, SecretKind::Nothing) => Ok(None),
+            _ => Err(Refusal::MissingKeyFile),
         }
     }
 }
@@ -229,37 +266,32 @@ mod tests {
     async fn both_sides_learn_how_their_tokens_differ() {
         let token = |byte| Trust::Token(SharedSecret::from_random([byte; 32]));
         for (first, other, verdict) in [
-            (token(1), token(1), Ok(true)),
+            (token(1), token(1), Ok(())),
             (token(1), token(2), Err(Refusal::WrongToken)),
             (token(1), Trust::Anyone, Err(Refusal::MissingToken)),
             (Trust::Anyone, token(1), Err(Refusal::UnexpectedToken)),
-            (Trust::Anyone, Trust::Anyone, Ok(false)),
+            (Trust::Anyone, Trust::Anyone, Ok(())),
         ] {
             assert_eq!(verdicts(&first, &other).await, [Some(verdict); 2]);
         }
     }
 
     #[tokio::test]
-    async fn key_file_is_required_if_the_folders_are_known_to_be_shared() {
+    async fn key_file_is_required_of_both_sides() {
         let [here, elsewhere] = [(); 2].map(|()| tempfile::tempdir().unwrap());
-        let trust = |folder: &Path, are_shared| {
-            let files = KeyFiles::new(vec![folder.to_owned()], are_shared).unwrap();
-            files.write();
-            Trust::Files(files)
-        };
-        let here = here.path();
-        let elsewhere = elsewhere.path();
-        let refused = Some(Err(Refusal::MissingKeyFile));
-        for (first, other, expected) in [
-            (true, (here, true), [Some(Ok(true)); 2]),
-            (false, (here, false), [Some(Ok(true)); 2]),
-            (false, (elsewhere, false), [Some(Ok(false)); 2]),
-            (true, (elsewhere, false), [refused; 2]),
-            (false, (elsewhere, true), [None, refused]),
-        ] {
-            let first = trust(here, first);
-            let other = trust(other.0, other.1);
-            assert_eq!(verdicts(&first, &other).await, expected);
-        }
+        let trust = |folder: &Path| Trust::Files(KeyFiles::new(vec![folder.to_owned()]).unwrap());
+        let first = trust(here.path());
+        first.publish();
+        let other = trust(here.path());
+        assert_eq!(verdicts(&first, &other).await, [Some(Ok(())); 2]);
+        let refused = [Some(Err(Refusal::MissingKeyFile)); 2];
+        assert_eq!(verdicts(&first, &trust(elsewhere.path())).await, refused);
+        assert_eq!(verdicts(&first, &Trust::Anyone).await, refused);
+        let [_, verdict] = verdicts(&Trust::Anyone, &other).await;
+        assert_eq!(verdict, Some(Err(Refusal::InsecureFirst)));
+
+        let restarted = trust(here.path());
+        restarted.publish();
+        assert_eq!(verdicts(&restarted, &other).await, [Some(Ok(())); 2]);
     }
 }

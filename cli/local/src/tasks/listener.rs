@@ -28,8 +28,6 @@ pub(super) struct Peer<T> {
     pub(super) hello: T,
     /// The address of this machine to which the task has connected.
     pub(super) host: Option<IpAddr>,
-    /// Whether the task has proved a secret.
-    pub(super) is_authenticated: bool,
 }
 
 /// The source of a run's peers. Dropping it closes the socket.
@@ -99,12 +97,11 @@ impl Handshakes {
         let mut connection = Connection::new(stream);
         let verdict = self.trust.answer(&self.run, &mut connection).await.ok()?;
         let verdict = verdict.inspect_err(|refusal| self.report(from, *refusal));
-        let is_authenticated = verdict.ok()?;
+        verdict.ok()?;
         Some(Peer {
             hello: connection.receive().await.ok()?,
             connection,
             host: host.map(|host| host.ip().to_canonical()),
-            is_authenticated,
         })
     }
 

@@ -11,15 +11,15 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use muster_runs::failure::{Failure, INTERRUPTED, Outcome};
-use muster_runs::notice::{self, WarningKind};
-use muster_runs::state::state_folder;
+use muster_runs::notice;
 use tokio::net::TcpListener;
 use tokio::time::{Instant, sleep};
 
+use super::checked_state_folder;
 use super::connection::{FirstTask, RETRY_DELAY};
 use super::dial::{Attempt, dial, resolve};
 use super::follower::Follower;
-use super::handshake::{SET_TOKEN_HINT, Trust};
+use super::handshake::Trust;
 use super::outage::{Admission, OutagePolicy, Place, Redial};
 use super::rendezvous::Rendezvous;
 use crate::identity::{machine_name, secret};
@@ -102,7 +102,7 @@ pub async fn run_on_nodes(
     mut local: LocalNode,
     run: impl AsyncFnOnce(&Rendezvous, &[u32]) -> Outcome,
 ) -> Outcome {
-    let state = state_folder(local.state.as_deref())?;
+    let state = checked_state_folder(local.state.as_deref(), local.is_insecure)?;
     let address = match &options.local_address {
         Some(host) => Some(own_address(host).await.ok_or_else(|| {
             Failure::bad_input(format!(
@@ -124,16 +124,12 @@ pub async fn run_on_nodes(
         command: local.node.command.clone(),
     };
     let mut signals = Signals::new()?;
-    let trust = Trust::from_env(true).unwrap_or_else(|| {
-        notice::warn(
-            WarningKind::Service,
-            &format!(
-                "this run is not authenticated, so anyone who can reach its ports can run \
-             commands on its nodes; {SET_TOKEN_HINT}"
-            ),
-        );
-        Trust::Anyone
-    });
+    let mut key_folders = vec![state.clone()];
+    if resolve(&options.host).await.iter().any(IpAddr::is_loopback) {
+        // The launchers of one machine may have different state and home directories.
+        key_folders.push("/tmp".into());
+    }
+    let trust = Trust::choose(key_folders, local.is_insecure, true)?;
     let role = tokio::select! {
         role = find_role(options, &trust, &hello) => role?,
         _ = signals.next() => return Ok(ExitCode::from(INTERRUPTED)),
@@ -169,7 +165,6 @@ async fn redial(options: &NodeOptions, trust: &Trust, hello: &Hello, previous: P
             Attempt::Answered {
                 connection,
                 reply: (reply, first),
-                ..
             } => {
                 return match reply {
                     Reply::Admitted(index) => {
@@ -233,7 +228,6 @@ async fn find_role(options: &NodeOptions, trust: &Trust, hello: &Hello) -> Resul
                 Attempt::Answered {
                     connection,
                     reply: (reply, first),
-                    ..
                 } => match reply {
                     Reply::Admitted(index) => {
                         let place = options.place(hello, first, index);

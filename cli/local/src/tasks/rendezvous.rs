@@ -39,8 +39,6 @@ pub struct Rendezvous {
     pub(super) folder: PathBuf,
     /// Whether a connection has ended without being closed. Its task may still be running.
     pub(super) has_lost_task: Arc<AtomicBool>,
-    /// Whether the run's coordinators require mutual TLS.
-    pub is_secure: bool,
     /// The key files that this task has written.
     pub(super) key_files: Option<KeyFiles>,
     /// The client of the current job's coordinators, which creates the other tasks' tokens.
@@ -162,7 +160,7 @@ impl Rendezvous {
             let seconds = RENDEZVOUS_TIMEOUT.as_secs();
             Failure::failed(format!(
                 "no other machine connected within {seconds} s; under srun, check that \
-                 every task runs the same command"
+                 every task runs the same command, and set MUSTER_TOKEN if one was refused"
             ))
         })
     }

@@ -132,7 +132,7 @@ impl Continuation {
     pub(super) fn repeats(&self, job: &JobRecord, span: &Span, new: &JobSpec) -> bool {
         let has_same_skips = |a, b| skips_within(a, span) == skips_within(b, span);
         let differs_only_in_skips = |a: &JobSpec, b: &JobSpec| {
-            let [a, b] = [a, b].map(|it| it.table().clone().with_digested_variables());
+            let [a, b] = [a, b].map(|it| it.table().clone().with_digested_secrets());
             a.changed(&b).iter().all(|change| change.key == SKIPS_KEY)
         };
         let has_same_results = span.spec.work.identity == self.trained.spec.work.identity

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use muster_client::Client;
+use muster_cluster::job::secrets::is_digest;
 use muster_cluster::job::{Affects, JobSpec, Override, is_url, variables};
 use muster_data::DataSpec;
 use muster_job::{JobFile, PreparedJob};
@@ -297,10 +298,7 @@ fn unmask_variables(spec: &mut JobSpec) -> Result<(), Failure> {
     let mut entries = spec.table().strings(variables::KEY).unwrap_or_default();
     let mut is_masked = false;
     for entry in &mut entries {
-        let Some((name, _)) = entry
-            .split_once('=')
-            .filter(|it| variables::is_digest(it.1))
-        else {
+        let Some((name, _)) = entry.split_once('=').filter(|it| is_digest(it.1)) else {
             continue;
         };
         let value = std::env::var(name).map_err(|_| {

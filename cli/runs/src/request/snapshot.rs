@@ -18,7 +18,7 @@ use muster_program::snapshot::{
 use muster_proto::convert;
 use muster_storage::archive::{self, Selection};
 
-use super::JobRequest;
+use super::{JobRequest, credentials};
 use crate::failure::Failure;
 use crate::notice::{self, WarningKind};
 
@@ -32,6 +32,8 @@ pub struct SnapshotOptions {
     max_snapshot: u64,
     /// Whether the snapshot has no files. It still identifies the folder to a machine that has it.
     is_empty: bool,
+    /// Whether the files go to the `--hosts` of a local run, rather than to a cluster.
+    is_for_hosts: bool,
 }
 
 impl SnapshotOptions {
@@ -40,6 +42,15 @@ impl SnapshotOptions {
         Self {
             max_snapshot: max_bytes,
             is_empty: false,
+            is_for_hosts: false,
+        }
+    }
+
+    #[must_use]
+    pub fn for_hosts(self) -> Self {
+        Self {
+            is_for_hosts: true,
+            ..self
         }
     }
 
@@ -127,6 +138,14 @@ async fn take(
             return Ok(Inputs::new());
         }
     };
+    if selection.bytes <= options.max_snapshot {
+        let option = if options.is_for_hosts {
+            Some("--export")
+        } else {
+            client.connector().is_secure().then_some("--secret")
+        };
+        credentials::refuse(root, &selection, option)?;
+    }
     let failed = |error| Failure::bad_input(format!("cannot take a snapshot of {folder}: {error}"));
     let origin = write_origin(root, &selection).map_err(failed)?;
     let origin = client.upload(origin.path()).await?.digest;

@@ -93,8 +93,8 @@ async fn guess(
 }
 
 fn describe_settings(earlier: &JobSpec, spec: &JobSpec) -> Vec<String> {
-    let old = earlier.table().clone().with_digested_variables();
-    let new = spec.table().clone().with_digested_variables();
+    let old = earlier.table().clone().with_digested_secrets();
+    let new = spec.table().clone().with_digested_secrets();
     let mut changes = old.changed(&new);
     // A resumed job keeps the steps that it skips.
     changes.retain(|change| change.key != SKIPS_KEY || change.new.is_some());

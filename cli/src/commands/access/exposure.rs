@@ -95,7 +95,7 @@ impl Exposure {
     }
 }
 
-async fn resolves_to_loopback(address: &str) -> bool {
+pub(crate) async fn resolves_to_loopback(address: &str) -> bool {
     let resolved = tokio::net::lookup_host(address).await;
     resolved.is_ok_and(|mut resolved| resolved.all(|address| address.ip().is_loopback()))
 }

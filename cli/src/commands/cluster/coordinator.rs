@@ -18,14 +18,17 @@ use muster_local::identity::machine_name;
 use muster_local::signals;
 use muster_security::Keyring;
 
-use super::shared_checkpoints;
-use crate::arguments::{DEFAULT_PORT, parse_address, parse_duration, parse_member, peer_map};
+use super::{open_ports, shared_checkpoints};
+use crate::arguments::{
+    DEFAULT_PORT, INSECURE_ENV_VAR, parse_address, parse_duration, parse_member, parse_switch,
+    peer_map,
+};
 use crate::commands::access::TokenArguments;
 use crate::commands::access::login::log_in_first_admin;
 use crate::commands::cluster::group::GroupCommand;
 use crate::commands::observe::dashboard::{self, Dashboard};
 use crate::failure::{Failure, Outcome};
-use crate::render::output::print_lines;
+use crate::render::output::{eprint_line, print_lines};
 use crate::startup::{self, prepare_process};
 
 /// The time for which a single coordinator delays its ready line until the admin's login exists.
@@ -36,12 +39,12 @@ const ADMIN_LOGIN_WAIT: Duration = Duration::from_secs(10);
 #[command(
     args_conflicts_with_subcommands = true,
     subcommand_negates_reqs = true,
-    after_help = "Examples: muster coordinator --secure --data /var/lib/muster --listen 10.0.0.1:4600\n          \
-         muster coordinator --secure --data /var/lib/muster --id 1 \\\n              --peers \
+    after_help = "Examples: muster coordinator --data /var/lib/muster --listen 10.0.0.1:4600\n          \
+         muster coordinator --data /var/lib/muster --id 1 \\\n              --peers \
          1=10.0.0.1:4600,2=10.0.0.2:4600,3=10.0.0.3:4600\n          muster coordinator status \
          --coordinator 10.0.0.1:4600,10.0.0.2:4600\n\nA group of 3 tolerates the failure of one \
          member, and a group of 5 tolerates two. Pass the same --peers to every member on its \
-         first start. The list is then stored in its data directory. With --secure, the first \
+         first start. The list is then stored in its data directory. If the group is secure, the first \
          member creates the CA, and the others need a copy of its security/founding-token for \
          --token-file."
 )]
@@ -73,9 +76,14 @@ struct Coordinator {
     #[arg(long, value_name = "FOLDER")]
     data: PathBuf,
     /// Require mutual TLS and roles. The first start creates the cluster's CA and logs you in as
-    /// its admin. A secure data directory stays secure without this flag
+    /// its admin. A secure data directory stays secure without this flag [default: on for a new
+    /// coordinator on a network address]
     #[arg(long)]
     secure: bool,
+    /// Serve the network without logins: anyone who can reach the port can then run commands on
+    /// the workers. Has no effect on a secure coordinator
+    #[arg(long, env = INSECURE_ENV_VAR, value_parser = parse_switch)]
+    insecure: bool,
     /// Accept the tokens in the files admin, coordinator, worker and viewer of this directory. A
     /// group then forms by itself, and replaces a member that has lost its data. Implies --secure
     #[arg(long, value_name = "FOLDER")]
@@ -159,9 +167,11 @@ impl Coordinator {
         prepare_process();
         if self.tree {
             muster_rank::exit_with_tree_root()?;
+            if self.insecure {
+                muster_security::files::accept_exposed_keys();
+            }
         }
         let options = self.options().await?;
-        let security = self.security(token)?;
         let checkpoints = options.checkpoints.clone();
         let is_single = options.group.peers.len() <= 1 && options.group.join.is_empty();
         let users = if self.open {
@@ -170,6 +180,8 @@ impl Coordinator {
             AllowedUsers::CurrentUser
         };
         let dashboard = Dashboard::listen(self.dashboard.as_deref(), self.tree).await?;
+        let security = self.security(token, options.listen, dashboard.network_address())?;
+        let has_preshared_tokens = self.preshared_tokens.is_some();
         // The announcement lets local commands discover this coordinator without `--coordinator`.
         let mut announcement = None;
         let on_ready = |address: SocketAddr, keyring: Option<Arc<Keyring>>| {
@@ -177,9 +189,9 @@ impl Coordinator {
                 tracing::warn!(
                     "--allow-plaintext lets anyone who can reach {address} control this cluster; restart without it once every worker has a token"
                 );
-            } else if keyring.is_none() && !address.ip().is_loopback() && !self.tree {
+            } else if keyring.is_none() && !address.ip().is_loopback() {
                 tracing::warn!(
-                    "this cluster is open: anyone who can reach {address} can run commands on its workers; start the coordinator with --secure"
+                    "this cluster is open: anyone who can reach {address} can run commands on its workers (--insecure)"
                 );
             }
             if keyring.is_some() && !self.tree {
@@ -213,6 +225,9 @@ impl Coordinator {
                 return;
             };
             let data = self.data.clone();
+            let is_new = muster_coordinator::admin_marker(&data).exists();
+            let first_steps = (is_new && !address.ip().is_loopback() && !has_preshared_tokens)
+                .then(|| open_ports::first_steps(address));
             let address = local_address(address).to_string();
             let login =
                 tokio::spawn(async move { log_in_first_admin(&data, address, keyring).await });
@@ -221,6 +236,9 @@ impl Coordinator {
                 // until its other members start.
                 if is_single {
                     let _ = tokio::time::timeout(ADMIN_LOGIN_WAIT, login).await;
+                }
+                for line in first_steps.iter().flat_map(|text| text.lines()) {
+                    eprint_line(line);
                 }
                 print_lines([line]);
             });
@@ -299,12 +317,22 @@ impl Coordinator {
         }
     }
 
-    fn security(&self, token: &TokenArguments) -> Result<Security, Failure> {
+    fn security(
+        &self,
+        token: &TokenArguments,
+        listen: SocketAddr,
+        dashboard: Option<SocketAddr>,
+    ) -> Result<Security, Failure> {
         let preshared = self.preshared_tokens.as_deref().map(PresharedTokens::read);
         let preshared = preshared.transpose()?;
-        let is_requested = self.secure || token.is_given() || preshared.is_some();
+        let is_explicit = self.secure || token.is_given() || preshared.is_some();
+        let is_default = !is_explicit
+            && !self.insecure
+            && open_ports::needs_securing(&self.data, listen, dashboard)?;
+        let is_requested = is_explicit || is_default;
         Ok(Security {
             is_requested,
+            is_default,
             token: token.read(is_requested && !self.tree)?,
             preshared: preshared.unwrap_or_default(),
             allows_plaintext: self.allow_plaintext,

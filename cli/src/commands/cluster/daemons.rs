@@ -15,7 +15,9 @@ use muster_program::container::{RUNTIME, RUNTIME_LABEL, has_runtime};
 use muster_runs::process::CURRENT_EXE;
 use muster_runs::state::state_folder;
 
-use crate::arguments::{parse_address, parse_duration, parse_nonzero};
+use crate::arguments::{
+    INSECURE_ENV_VAR, parse_address, parse_duration, parse_nonzero, parse_switch,
+};
 use crate::commands::access::TokenArguments;
 use crate::commands::observe::dashboard;
 use crate::failure::{self, Failure, Outcome};
@@ -121,6 +123,9 @@ pub(crate) struct Worker {
     /// loopback address on a secure cluster; coordinators also serve the metrics of all workers
     #[arg(long, value_name = "HOST:PORT", value_parser = parse_address)]
     metrics: Option<String>,
+    /// Serve --metrics on a network address, although the cluster is only on this machine
+    #[arg(long, env = INSECURE_ENV_VAR, value_parser = parse_switch)]
+    insecure: bool,
     /// Time that ranks keep running after they lose their worker
     #[arg(long, value_name = "MS", default_value_t = 30_000, hide = true)]
     orphan_ms: u64,
@@ -144,6 +149,9 @@ impl Worker {
         prepare_process();
         if self.tree {
             muster_rank::exit_with_tree_root()?;
+            if self.insecure {
+                muster_security::files::accept_exposed_keys();
+            }
         }
         let name = self.name.unwrap_or_else(machine_name);
         // The name is also used as a directory name.
@@ -206,7 +214,7 @@ impl Worker {
             machine,
         };
         if let Some(address) = &self.metrics {
-            dashboard::serve_metrics(address, &options).await?;
+            dashboard::serve_metrics(address, &options, self.insecure).await?;
         }
         let result = muster_worker::run(options, signals::shutdown(self.tree)?).await;
         result

@@ -365,7 +365,7 @@ fn explain_fresh_start(request: &JobRequest) {
 
 /// Prints a notice for each entry of `program.variables` that looks like a secret.
 fn recommend_secrets(request: &JobRequest) {
-    for name in request.job.spec.table().secret_variable_names() {
+    for (name, _) in request.job.spec.table().secret_variables() {
         let name = escape_control_chars(&name);
         eprint_line(&warning!(
             Service,

@@ -16,7 +16,7 @@ use muster_local::signals::Signals;
 use muster_security::Keyring;
 use rustix::process::{Resource, getrlimit};
 
-use crate::commands::access::exposure::Exposure;
+use crate::commands::access::exposure::{Exposure, resolves_to_loopback};
 use crate::connect::ClusterArguments;
 use crate::failure::{Failure, Outcome};
 use crate::jobfile::destination::Destination;
@@ -110,7 +110,7 @@ fn resolve_job(
         (min, max) if min == max => format!("{max} ranks"),
         (min, max) => format!("{min} to {max} ranks"),
     };
-    let settings = spec.table().settings().with_masked_variables();
+    let settings = spec.table().settings().with_masked_secrets();
     let settings = settings.iter().filter(|(key, _)| *key != "data.digest");
     let settings = settings.map(|(key, entry)| format!("{key} = {}", entry.text));
     let submit = tokio::runtime::Handle::current().block_on(request.to_proto_for(client, None));
@@ -175,6 +175,14 @@ impl Dashboard {
                 "--dashboard {address}: cannot listen on this address: {error}"
             ))),
         }
+    }
+
+    /// Returns the dashboard's address, if other machines can reach it.
+    pub(crate) fn network_address(&self) -> Option<SocketAddr> {
+        let Self::Bound(listener) = self else {
+            return None;
+        };
+        (listener.local_addr().ok()).filter(|address| !address.ip().is_loopback())
     }
 
     /// Starts serving the dashboard in the background and returns its URL.
@@ -282,6 +290,7 @@ fn spawn(server: impl Future<Output = std::io::Result<()>> + Send + 'static) {
 pub(crate) async fn serve_metrics(
     address: &str,
     worker: &muster_worker::Options,
+    is_insecure: bool,
 ) -> Result<(), Failure> {
     let resolved = resolve_listen_address(address)
         .await
@@ -290,6 +299,13 @@ pub(crate) async fn serve_metrics(
         return Err(Failure::bad_input(format!(
             "--metrics {address}: expected a loopback address, because the cluster is secure and \
              these metrics need no login; scrape a coordinator, which serves the metrics of all workers"
+        )));
+    }
+    // An open coordinator on a network address was started with `--insecure` itself.
+    if !resolved.ip().is_loopback() && !is_insecure && resolves_to_loopback(&worker.join[0]).await {
+        return Err(Failure::bad_input(format!(
+            "--metrics {address}: anyone on the network could read these metrics; use a loopback \
+             address, or pass --insecure"
         )));
     }
     let listener = bind_when_free(resolved).await;

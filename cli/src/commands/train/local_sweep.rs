@@ -107,7 +107,7 @@ impl Train {
         let new: Settings = spec
             .table()
             .settings()
-            .with_digested_variables()
+            .with_digested_secrets()
             .iter()
             .map(|(key, entry)| (key.to_owned(), entry.text.clone()))
             .collect();

@@ -10,20 +10,6 @@ fn list(variables: &[&str]) -> String {
 }
 
 #[test]
-fn secrets_are_recognized_by_name_or_url() {
-    let secrets = "HF_TOKEN=x WANDB_API_KEY=x AWS_SECRET_ACCESS_KEY=x PGPASSWORD=x MYSQL_PWD=x \
-        github_token2=x DB=postgres://me:x@host/db INDEX=https://x@host/simple";
-    let others = "TOKENIZERS_PARALLELISM=false MAX_TOKENS=9 HF_TOKEN_PATH=/x HF_TOKEN= PWD=/x \
-        MONKEY=x REPO=ssh://git@host/x URL=https://host:80/a@b";
-    for (variables, expected) in [(secrets, true), (others, false)] {
-        for variable in variables.split(' ') {
-            let (name, value) = variable.split_once('=').unwrap();
-            assert_eq!(is_secret(name, value), expected, "{variable}");
-        }
-    }
-}
-
-#[test]
 fn digests_keep_their_stored_form() {
     assert_eq!(
         digest(r#"["A=b"]"#),
@@ -55,6 +41,33 @@ fn job_matches_the_digests_of_its_own_variables_only() {
     assert!(stored.can_resume_with(&table("A=2")));
     stored.restore_variables(&table("A=1"));
     assert_eq!(stored, table("A=1"));
+}
+
+#[test]
+fn job_notices_whether_a_secret_argument_has_changed() {
+    let table = |token| {
+        let mut table = Table::default();
+        let command = list(&["a.py", "--hf_token", token, "--lr", "0.1"]);
+        table.set(arguments::KEY, command, Affects::Steps);
+        table
+    };
+    let mut stored = table("hunter2").with_digested_secrets();
+    let text = stored.get(arguments::KEY).unwrap();
+    assert!(!text.contains("hunter2") && text.contains("0.1"), "{text}");
+    stored.restore_secrets(&table("hunter3"));
+    let changes = stored.changed(&table("hunter3"));
+    assert!(!changes[0].to_string().contains("hunter"), "{}", changes[0]);
+    stored.restore_secrets(&table("hunter2"));
+    assert_eq!(stored, table("hunter2"));
+}
+
+#[test]
+fn reason_has_no_secret_argument() {
+    let reason = |list: &str| format!("r; program.command was ['a'] and is {list} now");
+    let command = list(&["a", "--password", "two \" words"]);
+    let masked = arguments::digest_secrets(&command);
+    assert!(!masked.contains("words"), "{masked}");
+    assert_eq!(mask_reason(&reason(&command)), reason(&masked));
 }
 
 proptest! {

@@ -123,7 +123,7 @@ impl Coordinator {
             None => current,
         };
         FoundCheckpoints {
-            settings: settings.with_digested_variables(),
+            settings: settings.with_digested_secrets(),
             manifests,
             provenance: Provenance {
                 job_id: Some(self.storage_ids(job).job),
@@ -177,7 +177,7 @@ pub(super) fn with_metadata(
     ids: StorageIds,
     progress: Option<&JobProgress>,
 ) -> v1::CheckpointCommitted {
-    let settings = job.settings_with_source().with_digested_variables();
+    let settings = job.settings_with_source().with_digested_secrets();
     let metadata = v1::CheckpointMetadata {
         job: job.spec.name.to_string(),
         settings: Some(convert::table_to_proto(&settings)),

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use muster_cluster::apply::{CommandResult, Effect};
 use muster_cluster::command::{Command, Outcome, OutcomeKind};
 use muster_cluster::ids::{Generation, History, JobName, Step};
+use muster_cluster::job::variables::mask_reason;
 use muster_cluster::state::{Job, Manifest, Phase};
 use muster_proto::event::{Event, EventKind};
 
@@ -67,7 +68,7 @@ impl Coordinator {
                     generation: world.generation.0,
                     world_size: u32::try_from(world.ranks.len()).unwrap_or(u32::MAX),
                     from_step: world.first_step.0,
-                    reason: world.reason.clone(),
+                    reason: mask_reason(&world.reason),
                     ledger_hash: world.hash.clone(),
                 }
             }

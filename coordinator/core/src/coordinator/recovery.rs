@@ -123,10 +123,11 @@ pub(super) fn recovery_command(job: &Job, tracker: &WorldTracker) -> Option<Comm
             || job.is_behind(found)
     };
     let command = match tracker.lost_checkpoints.as_deref().filter(is_missing) {
-        Some(found) => RecoveryCommand::AdoptCheckpoints {
-            job: name,
-            found: Box::new(found.clone()),
-        },
+        Some(found) => {
+            let mut found = Box::new(found.clone());
+            found.settings.restore_arguments(job.spec.table());
+            RecoveryCommand::AdoptCheckpoints { job: name, found }
+        }
         None if tracker.is_outdated => RecoveryCommand::Restart {
             job: name,
             generation: job.generation,

@@ -184,7 +184,7 @@ impl Rescuer {
         Receipt {
             checkpoint: Description {
                 job: self.spec.name.clone(),
-                settings: settings.with_digested_variables(),
+                settings: settings.with_digested_secrets(),
                 manifest: manifest.into(),
                 provenance: Provenance {
                     job_id: None,

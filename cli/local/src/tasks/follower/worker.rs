@@ -41,6 +41,8 @@ pub struct LocalNode {
     pub state: Option<PathBuf>,
     /// The value of `--requeue`.
     pub requeues: bool,
+    /// The value of `--insecure`.
+    pub is_insecure: bool,
 }
 
 /// The worker of one job, and the output of its ranks.

@@ -57,7 +57,7 @@ impl FirstNode {
             join_timeout: options.join_timeout,
             first: FirstTask::this_process()?,
             folder: state.to_owned(),
-            is_secure: matches!(trust, Trust::Token(_)),
+            key_files: trust.publish(),
             worker_prefix: Some(options.worker_prefix(0)),
             last_call_timeout: Some(options.last_call_timeout.min(MAX_LAST_CALL_TIMEOUT)),
             ..Rendezvous::default()

@@ -75,7 +75,7 @@ pub(super) async fn compare(
 }
 
 fn settings(job: &JobRecord, step: u64) -> Named {
-    let table = job.spec_at(step).work.table.with_masked_variables();
+    let table = job.spec_at(step).work.table.with_masked_secrets();
     (table
         .iter()
         .map(|(key, entry)| (key.to_owned(), entry.text.clone())))

@@ -172,6 +172,7 @@ impl<'a> Launch<'a> {
             address: None,
             state: self.options.local.state().map(Path::to_owned),
             requeues,
+            is_insecure: self.options.local.is_insecure(),
         };
         run_on_nodes(nodes, local, async |rendezvous, ranks_per_node| {
             self.node.index = Some(0);

@@ -93,7 +93,12 @@ fn job_is_kept_if_retention_is_turned_off_after_the_decision() {
 fn reused_name_shares_no_files_or_processes_with_the_removed_job() {
     let (mut harness, old_ranks) = completed_job();
     let sessions = [old_ranks[0].0, old_ranks[1].0];
-    let old_folder = harness.coordinator.ledger(JOB).unwrap().manifests[0].clone();
+    let old_folder = harness
+        .coordinator
+        .ledger(JOB, crate::Arguments::Masked)
+        .unwrap()
+        .manifests[0]
+        .clone();
     let forget = decide(&mut harness, &sessions);
     harness.request(101, forget);
     let Reply::Applied { first_event, .. } = harness.request(3, submit()) else {

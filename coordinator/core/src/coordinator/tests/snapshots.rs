@@ -171,7 +171,14 @@ fn archived_job_can_be_viewed_and_resubmitted() {
     let view = harness.coordinator.job_view(JOB).unwrap();
     assert_eq!((view.state.as_str(), view.history), ("cancelled", 1));
     assert_eq!(harness.coordinator.job_names(), [&name].into());
-    assert_eq!(harness.coordinator.ledger(JOB).unwrap().history, 1);
+    assert_eq!(
+        harness
+            .coordinator
+            .ledger(JOB, crate::Arguments::Masked)
+            .unwrap()
+            .history,
+        1
+    );
     let snapshot = decode(&harness.coordinator.snapshot().encode());
     assert_eq!(snapshot.event_bytes().count(), 1);
 
