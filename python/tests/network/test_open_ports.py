@@ -72,7 +72,7 @@ class OpenPortsTest(SiteTest):
                     addresses.append(f"{host.address()}:{port}")
         return addresses
 
-    def attempt(self, *command):
+    def attempt(self, command):
         """Run a command as the stranger, and return its output and whether it has succeeded."""
         state = self.project / "home-stranger" / re.sub(r"\W", "", "".join(command[1:]))
         variables = self.account("stranger") | {"MUSTER_STATE": str(state)}
@@ -96,7 +96,7 @@ class OpenPortsTest(SiteTest):
                 node = ["--nnodes=2:3", "--rdzv-backend=c10d", f"--rdzv-endpoint={address}"]
                 commands.append((*RUN, *node, *PROGRAM))
         with ThreadPoolExecutor(32) as pool:
-            for command, (output, has_succeeded) in zip(commands, pool.map(lambda it: self.attempt(*it), commands)):
+            for command, (output, has_succeeded) in zip(commands, pool.map(self.attempt, commands), strict=True):
                 self.assertFalse(has_succeeded, f"{command}: {output}")
         view = self.first.call(MUSTER, "show", "job", "--json", **self.account("owner"))
         self.assertIn('"state":"running"', view)
