@@ -1,4 +1,4 @@
-//! A coordinator never serves the network without logins, unless it is told to.
+//! A coordinator serves the network without logins only with `--insecure`.
 
 use muster_tests::{Cluster, Network};
 
@@ -29,7 +29,10 @@ fn open_cluster_needs_insecure_on_a_network_address() {
     }
     let worker = ["worker", "--join", &cluster.address, "--metrics=0.0.0.0:0"];
     assert_refused(&refusal(&cluster, &worker), "--insecure");
-    let peers = format!("--peers=1=127.0.0.1:4601,2={}", cluster.address);
+    let peers = format!(
+        "--peers=1=127.0.0.1:4601,2={},3=127.0.0.1:4603",
+        cluster.address
+    );
     let replacement = [
         "coordinator",
         "--data=other",

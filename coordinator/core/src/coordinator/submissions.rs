@@ -107,7 +107,7 @@ fn can_replace_shards(job: &Job, spec: &JobSpec) -> bool {
 fn require_default_shards(spec: &JobSpec) -> Result<(), Error> {
     if spec.has_auto_shards() && spec.default_shards().is_none() {
         let message = "a new job with train.auto_shards gets one shard for each rank; set \
-             workers.max to the number of ranks";
+             workers.max to the number of ranks, or if it is set, upgrade the muster command";
         return Err(Error::new("the submitted job", message));
     }
     Ok(())
