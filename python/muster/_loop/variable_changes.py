@@ -177,11 +177,14 @@ class VariableChanges:
 
 
 def _array_items(value: Any) -> list[Any]:
-    """Return the items of a short list or dict, if all of them are tensors or arrays."""
+    """Return the tensors or arrays of a list or dict that has only those, unless it is too large to be saved."""
     if type(value) not in (list, dict) or len(value) > MAX_ITEMS:
         return []
     items = list(value.values() if type(value) is dict else value)
-    return items if all(type(item) in (Tensor, np.ndarray) for item in items) else []
+    if not all(type(item) in (Tensor, np.ndarray) for item in items):
+        return []
+    # The result would keep a replaced copy of the weights in memory.
+    return items if sum(item.numel() if type(item) is Tensor else item.size for item in items) <= MAX_BYTES else []
 
 
 def _may_be_weights(container: Any) -> bool:
