@@ -28,6 +28,14 @@ class PreloadTest(LauncherTest):
         self.assertIn("sets SETTING before it imports torch", launcher.read())
         self.assertIn("setting on", launcher.read())
 
+    def test_variable_that_lightning_sets_on_import_causes_no_second_start(self):
+        installed = self.folder(configure="import os\nos.environ['PYTORCH_NVML_BASED_CUDA_CHECK'] = '1'")
+        script = "print('first line', flush=True)\n__import__('config' + 'ure')\nimport torch"
+        launcher = self.launch(self.folder(main=script, torch=""), PYTHONPATH=str(installed))
+        self.assertEqual(launcher.wait(), 0, launcher.read())
+        self.assertEqual(launcher.read().count("first line"), 1, launcher.read())
+        self.assertNotIn("without preloading", launcher.read())
+
     def test_module_that_initializes_cuda_is_not_preloaded(self):
         script = "import sys, engine\nprint('bad fork', sys.modules['torch.cuda']._is_in_bad_fork())"
         launcher = self.launch(self.folder(main=script, engine=INITIALIZES_CUDA), "--preload", "engine")

@@ -11,6 +11,8 @@ from typing import Any
 
 # Muster, scikit-learn and OpenCV set these on import, and they do not configure PyTorch.
 _HARMLESS_PREFIXES = ("MUSTER_", "KMP_DUPLICATE_LIB_OK", "KMP_INIT_AT_FORK", "LD_LIBRARY_PATH", "QT_")
+# Lightning sets this on import, and PyTorch reads it on each call of `torch.cuda.is_available`.
+_HARMLESS_NAME = "PYTORCH_NVML_BASED_CUDA_CHECK"
 
 
 def check_at_import_of_torch(command: list[str], *, is_first: bool) -> None:
@@ -46,6 +48,6 @@ def check_at_import_of_torch(command: list[str], *, is_first: bool) -> None:
 
 
 def _changed_names(initial: dict[str, str]) -> list[str]:
-    names = sorted({*initial, *os.environ})
+    names = sorted({*initial, *os.environ} - {_HARMLESS_NAME})
     changed = [name for name in names if os.environ.get(name) != initial.get(name)]
     return [name for name in changed if not name.startswith(_HARMLESS_PREFIXES)]
