@@ -31,6 +31,7 @@ mod memory;
 mod pieces;
 pub(crate) mod process;
 mod resident;
+mod restarts;
 pub(crate) mod run_launch;
 mod segments;
 mod slices;
@@ -59,6 +60,7 @@ use memory::Memory;
 pub use process::no_step_error;
 use process::{Exit, Process};
 use resident::{Resident, lost_state};
+pub use restarts::{LastRestart, last_restart};
 pub use start::{StartOptions, StartedProgram};
 use wire::{Hello, LoopExit, Reply, Request};
 

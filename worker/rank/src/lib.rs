@@ -58,6 +58,7 @@ mod resources;
 mod settings_request;
 mod setup_tool;
 mod shared;
+mod slow_restart;
 mod telemetry;
 mod transport;
 mod verify;

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use muster_cluster::device::{GPU_FAULT_EXIT_CODE, GpuError};
+use muster_program::attached::last_restart;
 use muster_proto::{frame, v1};
 use muster_rank_engine::ProcessExit;
 use muster_trainer::log_warning;
@@ -29,6 +30,7 @@ use crate::prepare::Build;
 use crate::records;
 use crate::resources::Heap;
 use crate::shared::Shared;
+use crate::slow_restart::correct_report;
 
 /// Runs a rank process started by a worker. `build` creates the job's model, `heap` reports free
 /// memory, and `canary` returns the digest of a fixed computation, which shows whether two machines
@@ -184,6 +186,7 @@ fn report_delays(shared: Arc<Shared>, detect_ms: u64) -> io::Result<()> {
                 continue;
             }
             if let Some(busy) = shared.update(|control| control.busy(now))
+                && let Some(busy) = correct_report(busy, last_restart(), REPORT_INTERVAL)
                 && !muster_program::input::was_at_prompt(REPORT_INTERVAL)
             {
                 last_report = now;

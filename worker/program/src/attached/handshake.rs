@@ -13,6 +13,7 @@ use super::commands::ShardPlan;
 use super::copy_policy::CopyPolicy;
 use super::memory::Memory;
 use super::resident::{Resident, lost_state};
+use super::restarts::RestartGuard;
 use super::wire::{self, Request, Welcome};
 use super::{Position, ProgramTrainer, StartedProgram, extra, invalid_message, unavailable};
 
@@ -114,6 +115,7 @@ impl ProgramTrainer {
             ),
             None => log_warning!(Speed, "restarting the program {place}"),
         }
+        let _restart = RestartGuard::begin();
         let hello = self.process.relaunch(self.is_rank_zero)?;
         if hello.tensors != self.hello.tensors {
             return Err(Error::Incompatible(
