@@ -159,10 +159,6 @@ impl EventFormatter {
             }
             (_, true) => {}
         }
-        let had_no_steps_left = *steps_run == 0 && *step > 0 && *step == self.from_step;
-        if self.is_attached_program && *state == JobState::Completed && had_no_steps_left {
-            lines.push("no steps were left to train; use --fresh to start over".to_owned());
-        }
         if *state == JobState::Interrupted {
             let default = "run the same command to resume";
             lines.push(self.resume_advice.unwrap_or(default).to_owned());

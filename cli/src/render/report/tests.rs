@@ -51,17 +51,14 @@ fn completed(steps_run: u64) -> Event {
 }
 
 #[test]
-fn rerun_of_a_finished_program_says_that_nothing_was_trained() {
+fn summary_of_a_rerun_does_not_repeat_that_training_had_finished() {
     for from_step in [0, 3, 5] {
         let mut formatter = EventFormatter::for_attached_program();
         let submitted = format!(r#""event":"submitted","from_step":{from_step},"workers":1"#);
         formatter.lines(&event(&submitted));
-        let text = formatter.lines(&completed(5 - from_step)).join("\n");
-        assert_eq!(
-            text.contains("no steps were left"),
-            from_step == 5,
-            "{text}"
-        );
+        let lines = formatter.lines(&completed(5 - from_step));
+        assert_eq!(lines.len(), 1, "{lines:?}");
+        assert!(lines[0].contains("completed at step 5"), "{lines:?}");
     }
 }
 
