@@ -38,6 +38,7 @@ def main() -> None:
     # These imports are part of the start that a failure repeats.
     import muster
     from llama import Llama, next_byte_loss, read_windows, shard
+    from muster._plan import launch_plan
     from torch.distributed.device_mesh import init_device_mesh
 
     num_replicas = int(os.environ["WORLD_SIZE"]) // 2
@@ -62,7 +63,7 @@ def main() -> None:
         record("updated", step)
         wait_for_turn(step + 1)
 
-    if "MUSTER_GROUP" in os.environ:
+    if launch_plan().is_in_group:
         run = muster.Run(model, optimizer, data_mesh=mesh["shard"])
         for indices in run.steps(count=args.steps):
             for index in indices:

@@ -1,5 +1,6 @@
 """The allocator settings that Muster gives its programs, for the systems that it is compared with."""
 
+import json
 import re
 
 from . import ROOT, ReportError
@@ -19,4 +20,4 @@ def allocator_variables(*, in_group: bool = False) -> dict[str, str]:
     tunables = read_constant("TUNABLES")
     if in_group:
         tunables += ":" + read_constant("SHARDED_TUNABLES")
-    return {"GLIBC_TUNABLES": tunables, "MUSTER_PROGRAM_TUNABLES": tunables}
+    return {"GLIBC_TUNABLES": tunables, "MUSTER_PROGRAM_PLAN": json.dumps({"allocator_defaults": tunables})}

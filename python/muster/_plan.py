@@ -1,7 +1,6 @@
 """The launch plan: how Muster has started this process. No other module reads the launcher's variables.
 
-``worker/program/src/launch/plan.rs`` writes the plan, and describes each field. The commands of Muster 0.5.0 and
-earlier set separate variables instead, from which this module derives the same plan.
+``worker/program/src/launch/plan.rs`` writes the plan, and describes each field.
 """
 
 import json
@@ -14,6 +13,8 @@ from typing import Any, Literal
 from muster._types import JsonObject
 
 _VARIABLE = "MUSTER_PROGRAM_PLAN"
+# The commands of Muster 0.5.0 and earlier set one of these in place of a plan.
+_OLD_COMMAND_VARIABLES = ("MUSTER_PROGRAM", "MUSTER_SHARDS_FILE")
 
 # The value of `seed` that lets the program choose.
 SEED_OF_SCRIPT = "script"
@@ -111,7 +112,7 @@ class LaunchPlan:
 def launch_plan() -> LaunchPlan:
     """Return this process's plan. It changes once if the process is forked from a preloaded interpreter."""
     text = os.environ.get(_VARIABLE)
-    return _parse(text) if text else _from_separate_variables()
+    return _parse(text) if text else _plan_without_muster()
 
 
 @lru_cache(maxsize=1)
@@ -121,45 +122,10 @@ def _parse(text: str) -> LaunchPlan:
     return LaunchPlan(**{field.name: values[field.name] for field in fields(LaunchPlan) if field.name in values})
 
 
-def _from_separate_variables() -> LaunchPlan:
-    get = os.environ.get
-
-    def number(name: str) -> int | None:
-        text = get(name)
-        return int(text) if text else None
-
-    socket = get("MUSTER_PROGRAM")
-    group = get("MUSTER_GROUP")
-    kind: Kind = "script"
-    if socket is not None:
-        kind = "run" if group is None else "groups"
-    return LaunchPlan(
-        kind=kind,
-        job=get("MUSTER_RANK_JOB"),
-        process_id=get("MUSTER_RANK_PROCESS"),
-        is_first=get("MUSTER_IS_FIRST") != "0",
-        relaunch_file=get("MUSTER_SHARDS_FILE") or None,
-        progress_file=get("MUSTER_PROGRESS_FILE"),
-        boot_file=get("MUSTER_PROGRAM_STARTUP"),
-        rank_gpus=get("MUSTER_RANK_GPUS"),
-        has_gpu=get("MUSTER_RANK_CUDA") is not None,
-        allowed=[name for name in get("MUSTER_ALLOW", "").split(",") if name],
-        socket=socket,
-        num_shards=number("MUSTER_NUM_SHARDS"),
-        max_ranks=number("MUSTER_PROGRAM_MAX_RANKS"),
-        has_default_shards=get("MUSTER_DEFAULT_SHARDS") is not None,
-        seed=SEED_OF_SCRIPT if socket is None else get("MUSTER_PROGRAM_SEED", "0"),
-        adapted_replicas=number("MUSTER_PROGRAM_ADAPT"),
-        allocator_defaults=get("MUSTER_PROGRAM_TUNABLES"),
-        group=None if group is None else json.loads(group),
-        submission_id=get("MUSTER_SUBMISSION"),
-        run_id=get("MUSTER_PROGRAM_RUN_ID"),
-        branch_step=number("MUSTER_BRANCH_STEP"),
-        has_checkpoint=get("MUSTER_HAS_CHECKPOINT") == "1",
-        loads_checkpoint=get("MUSTER_LOADS_CHECKPOINT") != "0",
-        sandbox_folder=get("MUSTER_SANDBOX"),
-        check=get("MUSTER_CHECK"),
-        bench=get("MUSTER_BENCH_PLAN"),
-        diff=get("MUSTER_DIFF_PLAN"),
-        replay=get("MUSTER_REPLAY"),
-    )
+def _plan_without_muster() -> LaunchPlan:
+    if any(name in os.environ for name in _OLD_COMMAND_VARIABLES):
+        # Each rank's program would train alone.
+        raise SystemExit(
+            "error: the muster command is older than this Python package; install the same version of both"
+        )
+    return LaunchPlan(allowed=[name for name in os.environ.get("MUSTER_ALLOW", "").split(",") if name])

@@ -12,6 +12,7 @@ from contextlib import suppress
 
 import muster
 import torch
+from muster._plan import launch_plan
 from muster._tensors.dtensor import local
 from torch import nn
 from torch.utils.data import DataLoader, Dataset, IterableDataset
@@ -58,7 +59,7 @@ class Fault:
 
 model = nn.Sequential(nn.Linear(8, 301), nn.BatchNorm1d(301), nn.ReLU(), nn.Dropout(0.2), nn.Linear(301, 1)).to(dtype)
 mesh = None
-if "MUSTER_GROUP" in os.environ:
+if launch_plan().is_in_group:
     from torch.distributed.fsdp import fully_shard
 
     # Groups do not support running statistics.

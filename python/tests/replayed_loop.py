@@ -11,6 +11,7 @@ from pathlib import Path
 import muster
 import torch
 import torch.nn.functional as F
+from muster._plan import launch_plan
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
@@ -19,7 +20,7 @@ def kill_once(run, kills):
     """Kill this program at an even step, and its rank at an odd one."""
     if run.step in kills and run.is_first and not (marker := Path(f"killed-{run.step}")).exists():
         marker.touch()
-        rank = int(os.environ["MUSTER_PROGRAM"].split("-")[2])
+        rank = int(launch_plan().socket.split("-")[2])
         os.kill(rank if run.step % 2 else os.getpid(), signal.SIGKILL)
 
 

@@ -11,6 +11,7 @@ from pathlib import Path
 import muster
 import torch
 import torch.nn.functional as F
+from muster._plan import launch_plan
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
@@ -76,7 +77,7 @@ def kill_once():
 
 def train_run():
     mesh = None
-    if "MUSTER_GROUP" in os.environ:
+    if launch_plan().is_in_group:
         from torch.distributed.device_mesh import init_device_mesh
         from torch.distributed.fsdp import fully_shard
 
@@ -151,6 +152,6 @@ def train_transformers():
 
 
 globals()[f"train_{options['loop'] or 'run'}"]()
-if "MUSTER_GROUP" not in os.environ:
+if not launch_plan().is_in_group:
     values = repr([value.tolist() for value in model.state_dict().values()])
     Path("weights").write_text(hashlib.sha256(values.encode()).hexdigest())

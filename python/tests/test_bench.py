@@ -67,11 +67,14 @@ class BenchTest(LauncherTest):
         self.assertRegex(text, r"(?s)algorithms off.*compute.*algorithms on.*compute.*\d times as long")
 
     def test_incomplete_run_is_explained(self):
+        # The package then behaves like one that does not know this field of the plan.
+        rename = """printf %s "$MUSTER_PROGRAM_PLAN" | sed 's/"bench":/"unknown":/'"""
+        hide_instructions = f'MUSTER_PROGRAM_PLAN="$({rename})" exec "$@"'
         for arguments, text in [
             (["true"], "muster.Run"),
             (["--reduction=quick", LOOP], "invalid value 'quick'"),
             (
-                ["env", "-u", "MUSTER_PROGRAM_PLAN", "-u", "MUSTER_BENCH_PLAN", warm_python(), LOOP, "update=100"],
+                ["sh", "-c", hide_instructions, "sh", warm_python(), LOOP, "update=100"],
                 "install the same version",
             ),
             ([LOOP, "steps=2"], "ended after 2 steps"),

@@ -18,6 +18,7 @@ from datetime import timedelta
 from pathlib import Path
 from unittest import mock
 
+from launch_plans import plan_variables
 from launcher import MUSTER
 from muster.client import (
     BinaryNotFoundError,
@@ -78,7 +79,7 @@ class ImportTest(unittest.TestCase):
             for source, variables, expected in [
                 ("import muster", {}, ["torch"]),
                 ("from muster.client import Client", {}, []),
-                ("import muster.client", {"MUSTER_RANK_JOB": "job"}, ["torch"]),
+                ("import muster.client", plan_variables(job="job"), ["torch"]),
                 ("import muster.client; print('client'); muster.Run", {}, ["client", "torch"]),
             ]:
                 with self.subTest(source):

@@ -11,6 +11,7 @@ from unittest import mock
 
 import muster
 import torch
+from launch_plans import plan_variables
 from loops import DATA, classify, start, train, two_layers
 from muster._state import protection
 from muster._state.optimizer_slots import ELEMENTWISE, find_layout
@@ -54,7 +55,8 @@ class CopiesTest(unittest.TestCase):
             command = [sys.executable, "-c", MAPS_GRADIENT]
             return subprocess.check_output(command, env={**os.environ, **variables}, text=True).strip()
 
-        defaults = dict.fromkeys(["GLIBC_TUNABLES", "MUSTER_PROGRAM_TUNABLES"], "glibc.malloc.mmap_threshold=33554432")
+        tunables = "glibc.malloc.mmap_threshold=33554432"
+        defaults = {"GLIBC_TUNABLES": tunables, **plan_variables(allocator_defaults=tunables)}
         self.assertEqual(is_mapped(**defaults), "False")
         self.assertEqual(is_mapped(**{**defaults, "GLIBC_TUNABLES": ""}), "True")
 

@@ -361,7 +361,7 @@ def fail(fault):
     while fault == "wait" and not os.path.exists("continue"):
         time.sleep(0.01)
     if fault == "rank":
-        os.kill(int(os.environ["MUSTER_PROGRAM"].split("-")[2]), 9)
+        os.kill(int(muster._plan.launch_plan().socket.split("-")[2]), 9)
     if fault in ("rank", "program"):
         os.kill(os.getpid(), 9)
 model = torch.nn.Linear(1, 1)

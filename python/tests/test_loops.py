@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import os
 import unittest
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
@@ -12,6 +11,7 @@ from unittest import mock
 
 import muster
 import torch
+from launch_plans import planned
 from muster._data.samples import Samples
 from muster._host.rank import LOAD_STATE, UPDATE, InProcessHost, Rank, Reply, ShardResult, Status
 from torch import Tensor, nn
@@ -391,7 +391,7 @@ class MisuseTest(unittest.TestCase):
 
     def test_second_run_on_a_rank_is_rejected(self) -> None:
         # The rank would never reply to a second connection.
-        is_on_a_rank = mock.patch.dict(os.environ, MUSTER_PROGRAM="none")
+        is_on_a_rank = planned(kind="run", socket="none")
         with (
             is_on_a_rank,
             mock.patch.object(Rank, "is_connected", True),

@@ -3,7 +3,9 @@
 import re
 from pathlib import Path
 
-from everyday_case import EverydayCase
+import pytest
+from launcher import LauncherTest
+from muster._plan import LaunchPlan, launch_plan
 
 PYTHON = Path(__file__).resolve().parents[1]
 
@@ -14,14 +16,14 @@ PUBLIC = {"ALLOW", "CACHE", "COORDINATOR", "FORCE_RESUME", "GLOBAL_BATCH_SIZE", 
 MARK_NAMES = ("CHILD", "GPUS_NOTED", "HIDDEN_", "HINTED", "PHASE", "PYTHON_PID", "SEEDED", "TRAINING_PID")
 MARKS = {f"PROGRAM_{name}" for name in MARK_NAMES}
 
-# Notes the fields in which the plan differs from the one that an earlier command's variables give.
-COMPARE = """
-from muster import _plan
-plans = [vars(_plan.launch_plan()), vars(_plan._from_separate_variables())]
-note("kinds", plans[0]["kind"])
-# Earlier packages have a fixed default.
-note("differences", [name for name in plans[0] if plans[0][name] != plans[1][name] and name != "default_shards"])
-sys.exit(0)
+# Like the packages of 0.5.0 and earlier, this one has no `_plan` module.
+OLD_PACKAGE = '__all__ = ["Run", "Step"]'
+CATCHING_SCRIPT = """
+try:
+    import muster
+except Exception:
+    pass
+print("trained alone")
 """
 
 
@@ -33,10 +35,27 @@ def test_only_the_plan_reads_the_variables_of_the_launcher():
     assert set(found) == PLAN_FILES, found
 
 
-class PlanTest(EverydayCase):
-    def test_packages_of_earlier_releases_get_the_same_plan(self):
-        self.write(setup=COMPARE)
-        self.start("--nproc=2")
-        self.start("--name=script", "--torchrun")
-        self.assertEqual(self.take("kinds"), ["run", "run", "script"])
-        self.assertEqual(self.take("differences"), ["[]"] * 3)
+def test_plain_python_has_the_defaults_and_the_allowed_refusals(monkeypatch):
+    monkeypatch.setenv("MUSTER_ALLOW", "drawn-seed,lost-variable")
+    assert launch_plan() == LaunchPlan(allowed=["drawn-seed", "lost-variable"])
+
+
+@pytest.mark.parametrize("variable", ["MUSTER_PROGRAM", "MUSTER_SHARDS_FILE"])
+def test_command_without_a_plan_is_refused(monkeypatch, variable):
+    monkeypatch.setenv(variable, "value")
+    with pytest.raises(SystemExit, match="the muster command is older"):
+        launch_plan()
+
+
+class OldPackageTest(LauncherTest):
+    def test_package_that_cannot_read_the_plan_is_refused(self):
+        for options in (["--shards=1"], ["--shards=1", "--preload=muster"], ["--torchrun", "--max-restarts=0"]):
+            with self.subTest(options):
+                launcher = self.launch(self.folder(main=CATCHING_SCRIPT, muster=OLD_PACKAGE), *options)
+                self.assertNotEqual(launcher.wait(), 0, launcher.read())
+                self.assertRegex(launcher.read(), "error: Muster's Python package .* older than 0.6.0; install")
+                self.assertNotRegex(launcher.read(), "trained alone|Traceback")
+
+    def test_unrelated_module_of_that_name_is_not_refused(self):
+        launcher = self.launch(self.folder(main="import muster", muster=""), "--torchrun")
+        self.assertEqual(launcher.wait(), 0, launcher.read())

@@ -48,7 +48,7 @@ class SeedTest(EverydayCase):
         for seed in (0, 5):
             self.write(options=f"seed={seed}, shards=8")
             self.run_alone()
-            is_first = f'os.environ["MUSTER_IS_FIRST"] == "1" and once("seeded {seed}")'
+            is_first = f'muster._plan.launch_plan().is_first and once("seeded {seed}")'
             self.write(setup=f"torch.manual_seed({seed} if {is_first} else os.getpid())", inner=KILL_IN_STEP_3)
             self.start("--nproc=2", "--shards=8", "--fresh")
             self.take("killed")

@@ -6,13 +6,14 @@ import unittest
 from pathlib import Path
 from unittest import mock
 
+from launch_plans import planned
 from muster._adapter.staging import remove_abandoned, staging_folder
 
 PREFIX = ".partial-"
 
 
 def as_job(submission):
-    return mock.patch.dict(os.environ, MUSTER_SUBMISSION=submission)
+    return planned(submission_id=submission)
 
 
 class StagingTest(unittest.TestCase):

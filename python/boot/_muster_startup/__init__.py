@@ -134,6 +134,7 @@ def _enter_sandbox(plan: LaunchPlan) -> None:
 
 
 def _install_hooks(plan: LaunchPlan) -> None:
+    when_imported("muster", _refuse_old_package)
     exits.install(plan)
     relaunch.install(plan)
     output.install()
@@ -145,6 +146,13 @@ def _install_hooks(plan: LaunchPlan) -> None:
     sample_file = plan.hang_sample_file
     if sample_file:
         when_imported("torch.distributed.distributed_c10d", lambda c10d: _install_watchdog(c10d, sample_file))
+
+
+def _refuse_old_package(package: "ModuleType") -> None:
+    """Stops a package that cannot read the plan, and so would train alone. A user's own module may have its name."""
+    if "Run" in getattr(package, "__all__", ()) and "muster._plan" not in sys.modules:
+        advice = "install the version of the muster command"
+        raise SystemExit(f"error: Muster's Python package in {sys.executable} is older than 0.6.0; {advice}")
 
 
 def _install_watchdog(c10d: "ModuleType", sample_file: str) -> None:

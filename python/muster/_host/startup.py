@@ -87,9 +87,6 @@ def load() -> None:
     if is_loaded():
         return
     plan = launch_plan()
-    if plan.sandbox_folder:
-        # The commands of Muster 0.5.0 have a separate hook for their sandbox. In later ones, this file is empty.
-        runpy.run_path(os.path.join(plan.sandbox_folder, "site-packages", "sitecustomize.py"))
     if plan.boot_file and os.path.isfile(plan.boot_file):
         runpy.run_path(plan.boot_file, run_name=__name__)
 

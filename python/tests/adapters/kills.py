@@ -58,7 +58,7 @@ def kill_point(point, step, is_first=True):
 
 
 def _rank_pid():
-    return int(os.environ["MUSTER_PROGRAM"].split("-")[2])
+    return int(json.loads(os.environ["MUSTER_PROGRAM_PLAN"])["socket"].split("-")[2])
 
 
 def _children(pid):

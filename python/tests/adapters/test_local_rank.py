@@ -6,6 +6,7 @@ import sys
 import unittest
 
 import pytest
+from launch_plans import plan_variables
 from script_runner import TIMEOUT_S
 
 # With `cpu=True`, Accelerate reacts to LOCAL_RANK as it does on a machine with a GPU.
@@ -15,7 +16,7 @@ CHECK = "print(accelerate.PartialState(cpu=True).distributed_type.value, os.envi
 @pytest.mark.full
 class LocalRankTest(unittest.TestCase):
     def test_accelerate_stays_in_one_process_in_either_import_order(self):
-        variables = {**os.environ, "MUSTER_RANK_JOB": "job", "MUSTER_PROGRAM": "socket", "LOCAL_RANK": "0"}
+        variables = {**os.environ, **plan_variables(kind="run", job="job", socket="socket"), "LOCAL_RANK": "0"}
         for imports in ("muster, accelerate", "accelerate, muster"):
             command = [sys.executable, "-c", f"import os, {imports}; {CHECK}"]
             with self.subTest(imports):

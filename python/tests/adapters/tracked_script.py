@@ -13,6 +13,7 @@ import mlflow
 import muster
 import torch
 import wandb
+from muster._plan import launch_plan
 from torch.utils.tensorboard import SummaryWriter
 
 KIND = sys.argv[1]
@@ -26,7 +27,7 @@ def kill_once(num_completed, is_first):
         marker.touch()
         if num_completed == 4:
             # The name of the rank's socket has its process id.
-            os.kill(int(os.environ["MUSTER_PROGRAM"].split("-")[2]), signal.SIGKILL)
+            os.kill(int(launch_plan().socket.split("-")[2]), signal.SIGKILL)
         os.kill(os.getpid(), signal.SIGKILL)
 
 

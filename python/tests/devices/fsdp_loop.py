@@ -16,6 +16,7 @@ import muster
 import torch
 import torch.distributed as dist
 from muster._groups import buckets
+from muster._plan import launch_plan
 from muster._reduction import offloading
 from simulated_runtime import counters, current_stream, stream
 from torch import nn
@@ -108,7 +109,7 @@ def interfere(step):
     if problem == "raise":
         gate.is_open.set()
         raise ValueError("a planted error")
-    rank = int(os.environ["MUSTER_PROGRAM"].split("-")[2])
+    rank = int(launch_plan().socket.split("-")[2])
     os.kill(rank if problem == "kill rank" else os.getpid(), signal.SIGKILL)
     threading.Event().wait()
 
@@ -179,7 +180,7 @@ gate = CopyGate()
 memory = PeakMemory()
 clock = Clock(NUM_PARAMETERS, num_tokens=1, **SETTINGS["clock"]) if "clock" in SETTINGS else None
 with memory if SETTINGS.get("measures_memory") and DEVICE == "cpu" else nullcontext():
-    if "MUSTER_GROUP" in os.environ:
+    if launch_plan().is_in_group:
         train_in_group()
     else:
         train_without_muster()

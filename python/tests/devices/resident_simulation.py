@@ -1,13 +1,12 @@
 """Runs a loop in one process with the gradient exchange of a resident state, and counts its memory on the device."""
 
 import gc
-import json
-import os
 from contextlib import contextmanager
 from unittest import mock
 
 import muster
 import torch
+from launch_plans import planned
 from muster._loop.host import HostBackend
 from muster._reduction import all_reduce, overlap
 from muster._reduction.exchange import GroupExchange
@@ -77,8 +76,7 @@ def reducing_on_device():
 
 @contextmanager
 def without_master_weights(allowed=()):
-    plan = json.dumps({"has_master_weights": False, "allowed": allowed})
-    with mock.patch.dict(os.environ, MUSTER_PROGRAM_PLAN=plan):
+    with planned(has_master_weights=False, allowed=allowed):
         yield
 
 

@@ -9,16 +9,18 @@ from launcher import MUSTER
 
 # Changes one bit of one gradient in the first process of each job that gets there, as faulty hardware would.
 CORRUPTING_HOOK = """
-import os, gpu_standin
+import json, os, gpu_standin
 gpu_standin.install()
-if "MUSTER_PROGRAM" in os.environ and "DEVICE" in os.environ:
+def plan():
+    return json.loads(os.environ.get("MUSTER_PROGRAM_PLAN", "{}"))
+if "socket" in plan() and "DEVICE" in os.environ:
     import torch
     def corrupt(gradient):
         changed = gradient.clone()
         changed.view(torch.int32).view(-1)[0] ^= 1 << 20
         return changed
     def watch(module, inputs, output):
-        marker = f"corrupted-{os.environ['MUSTER_SUBMISSION']}"
+        marker = f"corrupted-{plan()['submission_id']}"
         if isinstance(module, torch.nn.Linear) and output.requires_grad and not os.path.exists(marker):
             open(marker, "w").close()
             output.register_hook(corrupt)

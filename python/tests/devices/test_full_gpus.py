@@ -13,7 +13,7 @@ OFFLOADING = "those are summed in host memory"
 # one step earlier, because it decides during its second step whether it has room for an overlap.
 FULL_LOOP = """
     dtype = getattr(torch, os.environ.get("DTYPE", "float32"))
-    is_in_group = "MUSTER_GROUP" in os.environ
+    is_in_group = muster._plan.launch_plan().is_in_group
     torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
     torch.manual_seed(0)
     model = torch.nn.Sequential(*(torch.nn.Linear(1024, 1024, bias=False) for _ in range(24))).to("cuda", dtype)

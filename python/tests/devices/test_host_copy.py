@@ -8,6 +8,7 @@ import custom_optimizer
 import muster
 import torch
 from device_case import GPU
+from launch_plans import planned
 from loops import captured_warnings
 from muster._checks.devices import warn_if_unassigned
 from muster._state.optimizer_slots import _create_proxy, find_layout
@@ -81,15 +82,15 @@ class HostCopyTest(unittest.TestCase):
         self.assertNotIn("on the GPU", str(run_program(lambda: train_with_average(GPU))[2]))
 
     def test_unassigned_gpu_causes_a_warning_with_several_ranks(self):
-        def count(device, **variables):
-            with mock.patch.dict(os.environ, variables), captured_warnings() as warnings:
+        def count(device, **fields):
+            with planned(**fields), captured_warnings() as warnings:
                 warn_if_unassigned(torch.device(device))
             return len(warnings)
 
-        self.assertEqual(count("cuda", MUSTER_IS_FIRST="0"), 1)
-        self.assertEqual(count("cuda", MUSTER_IS_FIRST="0", MUSTER_RANK_CUDA="0"), 0)
-        self.assertEqual(count("cuda", MUSTER_IS_FIRST="1"), 0)
-        self.assertEqual(count("cpu", MUSTER_IS_FIRST="0"), 0)
+        self.assertEqual(count("cuda", is_first=False), 1)
+        self.assertEqual(count("cuda", is_first=False, has_gpu=True), 0)
+        self.assertEqual(count("cuda", is_first=True), 0)
+        self.assertEqual(count("cpu", is_first=False), 0)
 
     def test_gradients_and_restored_state_keep_their_strides_and_device(self):
         def program():

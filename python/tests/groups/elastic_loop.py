@@ -12,6 +12,7 @@ import muster
 import torch
 import torch.nn.functional as F
 from faults import Faults
+from muster._plan import launch_plan
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
@@ -24,7 +25,7 @@ IGNORED = -100
 folder = Path(sys.argv[1])
 num_steps = int(sys.argv[2])
 variants = sys.argv[3:]
-is_sharded = "MUSTER_GROUP" in os.environ
+is_sharded = launch_plan().is_in_group
 
 
 class Model(nn.Module):

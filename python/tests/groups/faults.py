@@ -45,7 +45,7 @@ class Faults:
         if action == "hang":
             threading.Event().wait()
         number = signal.SIGKILL if action == "kill" else signal.SIGSTOP
-        rank = int(os.environ["MUSTER_PROGRAM"].split("-")[2])
+        rank = int(json.loads(os.environ["MUSTER_PROGRAM_PLAN"])["socket"].split("-")[2])
         if target == "worker":
             signal_worker(int(Path(f"/proc/{rank}/stat").read_text().rpartition(")")[2].split()[1]), number)
         else:

@@ -5,7 +5,6 @@ group that starts after a failure. ``any-order`` passes ``deterministic=False``,
 on the order in a way that Muster cannot prevent.
 """
 
-import json
 import os
 from contextlib import nullcontext
 from pathlib import Path
@@ -13,13 +12,14 @@ from pathlib import Path
 import muster
 import torch
 from faults import Faults
+from muster._plan import launch_plan
 from other_order import OtherOrder
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
 faults = Faults(".")
-is_late = not json.loads(os.environ["MUSTER_GROUP"])["in_first_group"]
+is_late = not launch_plan().group["in_first_group"]
 if faults.victims():
     has_other_order = Path("other-after-failure").exists()
 else:

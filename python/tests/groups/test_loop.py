@@ -213,7 +213,7 @@ class LoopTest(GroupTest):
 
     @pytest.mark.full
     def test_group_with_other_libraries_cannot_join(self):
-        setup = """if '"in_first_group":false' in os.environ["MUSTER_GROUP"]: torch.__version__ += ".1" """
+        setup = """if '"in_first_group":false' in os.environ["MUSTER_PROGRAM_PLAN"]: torch.__version__ += ".1" """
         output = self.run_groups(self.folder(main=program(setup)), groups=2, code=1)
         self.assertIn("use the same PyTorch and hardware", output)
 

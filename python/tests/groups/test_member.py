@@ -6,6 +6,7 @@ from unittest import mock
 
 import muster
 import torch
+from launch_plans import planned
 from muster._checks.warnings import Warnings
 from muster._groups import host_copy
 from muster._groups.shadows import PauseMeter
@@ -36,7 +37,7 @@ class SlicesTest(unittest.TestCase):
         run = muster.Run(torch.nn.Linear(1, 1))
         run.steps(DataLoader(torch.ones(64, 1), batch_size, batch_sampler=batch_sampler), epochs=1)
         source = run._schedule.phases[0].source
-        with mock.patch.dict(os.environ, MUSTER_PROGRAM="rank", MUSTER_PROGRAM_SEED=recorded_seed):
+        with planned(kind="run", socket="rank", seed=recorded_seed):
             slices = Slices(source, num_shards=8, num_slices=32, is_trainer=False)
         source.seek(0, None)
         self.assertEqual([row for number in range(32) for row in slices.rows(number)], list(range(batch_size)))

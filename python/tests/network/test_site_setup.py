@@ -35,7 +35,7 @@ for step in run.steps(count=10**6):
             else:
                 pathlib.Path("killed").touch()
                 # The name of the rank's socket has its process id.
-                os.kill(int(os.environ["MUSTER_PROGRAM"].split("-")[2]), signal.SIGKILL)
+                os.kill(int(muster._plan.launch_plan().socket.split("-")[2]), signal.SIGKILL)
                 os.kill(os.getpid(), signal.SIGKILL)
     optimizer.step()
 """

@@ -3,24 +3,24 @@
 //! 1. [`request`]: the job that `muster run` or `muster submit` asks for.
 //! 2. [`hint`]: guesses from a program's source code. A wrong guess costs only a restart.
 //! 3. [`plan`]: everything that a Python process learns about its launch.
-//! 4. `legacy`: the same plan as separate variables, for the Python packages of earlier releases.
-//! 5. [`relaunch`]: the report of a program that was started as the wrong kind.
+//! 4. [`relaunch`]: the report of a program that was started as the wrong kind.
 
 pub mod hint;
-mod legacy;
 pub mod plan;
 pub mod relaunch;
 pub mod request;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use muster_training::vector::CpuFeatures;
 use serde::{Deserialize, Serialize};
 
 use crate::environment::VISIBLE_GPUS_ENV_VAR;
-pub(crate) use legacy::relaunch_variable;
-pub use legacy::{DEFAULT_SHARDS_ENV_VAR, sandbox_hook};
 use plan::LaunchPlan;
+
+/// The variable that says that the user has not passed `--shards`. It is also among the stored
+/// settings of a local job whose program was first started as a torchrun script.
+pub const DEFAULT_SHARDS_ENV_VAR: &str = "MUSTER_DEFAULT_SHARDS";
 
 /// The variables that limit PyTorch and its libraries to AVX2. A worker that is limited to AVX2
 /// shares a numerics class with machines that lack AVX-512, so its programs must not use it either.
@@ -31,6 +31,13 @@ const AVX2_VARIABLES: &[(&str, &str)] = &[
     ("MKL_CBWR", "AVX2"),
     ("ONEDNN_MAX_CPU_ISA", "AVX2"),
 ];
+
+/// Returns the file in a sandbox's folder that the Python package of Muster 0.6.0 runs on import.
+/// It must exist, but can be empty.
+#[must_use]
+pub fn sandbox_hook(sandbox: &Path) -> PathBuf {
+    sandbox.join("site-packages/sitecustomize.py")
+}
 
 /// Whether this process is limited to AVX2 on a CPU that has it. PyTorch does not check the CPU
 /// before it follows `ATEN_CPU_CAPABILITY`.

@@ -8,7 +8,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::environment::VISIBLE_GPUS_ENV_VAR;
 use crate::jobs::ProgramSpec;
-use crate::launch::relaunch_variable;
 use crate::log_files::LogFiles;
 
 /// The environment variable that holds a [`Node`], as JSON.
@@ -74,7 +73,6 @@ impl Node {
         let cleared = (NODE_ENV_VAR.to_owned(), String::new());
         program.variables.push(cleared);
         if let Some(file) = &self.shards_file {
-            program.variables.push(relaunch_variable(file));
             program.plan.relaunch_file = Some(file.clone());
         }
         let records = &mut program.plan.record.folders;

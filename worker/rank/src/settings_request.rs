@@ -2,8 +2,6 @@
 
 use muster_cluster::job::JobSpec;
 use muster_program::attached::StartedProgram;
-use muster_program::launch::relaunch::KindReport;
-use muster_program::node::Node;
 use muster_proto::v1;
 use muster_rank_engine::RankError;
 use muster_trainer::log_warning;
@@ -34,7 +32,11 @@ pub(crate) fn negotiate(
         Some(started) if assignment.is_configurable => match started.settings(spec) {
             Some(settings) if settings == spec.program_settings() => return Ok(None),
             Some(settings) => request(shared, Some(settings.into())),
-            None => relaunch_outdated_package()?,
+            None => {
+                let message = "the program has reported no number of shards; install the version \
+                               of the Python package that the muster command has";
+                return Err(RankError::Failed(message.to_owned()));
+            }
         },
         _ => return Ok(None),
     }
@@ -51,20 +53,4 @@ pub(crate) fn negotiate(
 fn request(shared: &Shared, settings: Option<v1::ProgramSettings>) {
     let report = Report::SettingsRequest(v1::SettingsRequest { settings });
     shared.update(|control| control.report(report));
-}
-
-/// The Python package of 0.4.0 reports its number of shards only if it starts as a torchrun script.
-fn relaunch_outdated_package() -> Result<(), RankError> {
-    let node = Node::from_env().map_err(RankError::Failed)?;
-    let Some(file) = node.and_then(|node| node.shards_file) else {
-        return Err(RankError::Failed(
-            "the Python package is older than the muster command; install the same version, or \
-             pass --shards"
-                .to_owned(),
-        ));
-    };
-    let reason = "the Python package is older than the muster command".to_owned();
-    // The folder exists only on the first node, whose ranks write the same request.
-    let _ = KindReport::Script { reason }.write(&file);
-    Ok(())
 }

@@ -32,7 +32,7 @@ const FORWARDED_PREFIXES: [&str; 11] = [
 
 /// The prefixes of the variables that Muster sets for its own child processes, or that hold the
 /// user's credentials for a cluster.
-const INTERNAL_PREFIXES: [&str; 8] = [
+const INTERNAL_PREFIXES: [&str; 7] = [
     LOGIN_ENV_VAR,
     TOKEN_ENV_VAR,
     TASK_ENV_VAR,
@@ -40,7 +40,6 @@ const INTERNAL_PREFIXES: [&str; 8] = [
     "MUSTER_TREE",
     "MUSTER_NODE",
     "MUSTER_PROGRAM",
-    "MUSTER_SHARDS_FILE",
 ];
 
 /// The environment variable that holds a remote process's [`Task`], as JSON.

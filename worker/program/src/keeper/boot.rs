@@ -88,10 +88,9 @@ impl Boot {
         if role == Role::Program {
             files.exits_folder = self.clear_records().map(|it| it.display().to_string());
         }
-        let variables = plan.variables(&inherited, &files);
-        let variables =
-            variables.map_err(|error| format!("cannot describe the launch: {error}"))?;
-        launch.variables.extend(variables);
+        let variable = plan.variable(&inherited, &files);
+        let variable = variable.map_err(|error| format!("cannot describe the launch: {error}"))?;
+        launch.variables.push(variable);
         Ok(launch)
     }
 

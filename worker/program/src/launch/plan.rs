@@ -8,7 +8,6 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-use super::legacy;
 use crate::input::{INPUT_ENV_VAR, PROMPTS_ENV_VAR};
 use crate::input_record::{RecordPlan, Rerun};
 
@@ -230,20 +229,18 @@ impl LaunchPlan {
         }
     }
 
-    /// Returns the variables that pass the plan to a program.
-    pub(crate) fn variables(
+    /// Returns the variable that passes the plan to a program.
+    pub(crate) fn variable(
         &self,
         inherited: &Inherited,
         files: &BootFiles,
-    ) -> serde_json::Result<Vec<(String, String)>> {
+    ) -> serde_json::Result<(String, String)> {
         let complete = CompletePlan {
             plan: self,
             inherited,
             files,
         };
-        let mut variables = legacy::variables(self, files);
-        variables.push((PLAN_ENV_VAR.to_owned(), serde_json::to_string(&complete)?));
-        Ok(variables)
+        Ok((PLAN_ENV_VAR.to_owned(), serde_json::to_string(&complete)?))
     }
 }
 

@@ -68,12 +68,4 @@ impl KindReport {
             ),
         }
     }
-
-    /// Writes the report in place of a program.
-    ///
-    /// # Errors
-    /// Returns an error if the file cannot be written.
-    pub fn write(&self, file: &Path) -> std::io::Result<()> {
-        std::fs::write(file, serde_json::to_vec(self)?)
-    }
 }

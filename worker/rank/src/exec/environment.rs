@@ -17,14 +17,11 @@ use rustix::process::Pid;
 /// `*` matches any suffix.
 const WITHHELD: &[&str] = &[
     "MUSTER_PROGRAM*",
-    "MUSTER_GROUP",
-    "MUSTER_IS_FIRST",
     "MUSTER_NODE",
     // These would apply to the ranks of a local run that the command starts.
     "MUSTER_RANK_CHECKPOINT_SERVER",
     "MUSTER_RANK_CUDA",
     "MUSTER_RANK_PRIVATE",
-    "MUSTER_SHARDS_FILE",
     "MUSTER_TREE*",
     "RANK",
     "WORLD_SIZE",
