@@ -1,6 +1,7 @@
 """Prints warnings, each with a declared kind, and refuses results that are known to be wrong. See ADR 78."""
 
 import logging
+import threading
 from typing import Literal
 
 from muster._plan import launch_plan
@@ -23,10 +24,22 @@ def warn(message: str, *, kind: Kind) -> None:
     logging.getLogger("muster").warning("warning: %s", message, extra={"kind": kind})
 
 
+def refusal_error(message: str, error_type: type[Exception] = ValueError) -> BaseException:
+    """Return the exception that refuses a program or one of its settings.
+
+    With ``--adapt``, it prints one line. The program is then often a tool whose traceback means nothing to the user,
+    and which could catch an ordinary exception and continue without training.
+    """
+    # In any other thread, `SystemExit` would end only that thread, and print nothing.
+    if launch_plan().adapted_replicas and threading.current_thread() is threading.main_thread():
+        return SystemExit(f"error: {message}")
+    return error_type(message)
+
+
 def require_allowed(name: str, message: str) -> str:
-    """Raise a :class:`Refusal`, unless the user has passed ``--allow name``. Returns the warning to print instead."""
+    """Refuse the program, unless the user has passed ``--allow name``. Returns the warning to print instead."""
     plan = launch_plan()
     option = f"MUSTER_ALLOW={name}" if plan.job is None else f"--allow {name}"
     if name not in plan.allowed:
-        raise Refusal(f"{message}. If this is intended, run with {option}")
+        raise refusal_error(f"{message}. If this is intended, run with {option}", Refusal)
     return f"{message} ({option})"

@@ -10,6 +10,7 @@ from muster._adapt import _internals as internals
 from muster._adapt import ranks
 from muster._host.startup import process_view
 from muster._plan import launch_plan
+from muster._warnings import refusal_error
 
 
 def install(module: ModuleType) -> None:
@@ -55,8 +56,9 @@ def _adapted_class(kind: type, adapter: type) -> type:
 def _refusing(constructor: Callable[..., None]) -> Callable[..., None]:
     @wraps(constructor)
     def refuse(*_: object, **__: object) -> NoReturn:
-        raise NotImplementedError(
-            "--adapt does not support Lightning Fabric, whose training loop belongs to the script; run without --adapt"
+        raise refusal_error(
+            "--adapt does not support Lightning Fabric, whose training loop belongs to the script; run without --adapt",
+            NotImplementedError,
         )
 
     return refuse

@@ -3,6 +3,7 @@
 from typing import NoReturn
 
 from muster._plan import launch_plan
+from muster._warnings import refusal_error
 
 # The attribute of `TrainingArguments` in which `--adapt` keeps their DeepSpeed configuration.
 TRANSLATION_ATTRIBUTE = "_muster_deepspeed"
@@ -31,7 +32,7 @@ def _raise(name: str, adapter: str, remedy: str | None = None) -> NoReturn:
     else:
         remedy = remedy or "remove it"
         alternative = "import the trainer from its own package and use `muster run`"
-    raise ValueError(
+    raise refusal_error(
         f"{adapter} does not support {name}; {remedy}, or {alternative} as a replacement for torchrun, which restarts"
         " from your last checkpoint"
     )

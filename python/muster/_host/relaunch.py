@@ -16,7 +16,7 @@ import torch
 from muster._internals import frames
 from muster._plan import launch_plan
 from muster._types import JsonObject
-from muster._warnings import warn
+from muster._warnings import refusal_error, warn
 
 # The maximum time to wait for the restart. A local run reads only the reports of the ranks on its first node.
 _RELAUNCH_TIMEOUT_S = 3600
@@ -95,10 +95,11 @@ def second_call_error(method: str, handover: str) -> BaseException:
     """Return the error for a trainer that trains again. ``handover`` names the way to pass its weights on."""
     if is_hydra_multirun():
         return second_loop_error()
-    return RuntimeError(
+    return refusal_error(
         f"{method} can be called only once under `muster run`. The job keeps the weights of the first call, which"
         f" `muster export {launch_plan().job} weights.safetensors` writes. Run each stage or fold as a job with its own"
-        f" --name, and pass the weights on with {handover}; or run the whole script with `muster run --torchrun`"
+        f" --name, and pass the weights on with {handover}; or run the whole script with `muster run --torchrun`",
+        RuntimeError,
     )
 
 
@@ -131,8 +132,8 @@ def _on_update_without_run(*_: object) -> None:
     if framework := next((name for name in _DISTRIBUTED_FRAMEWORKS if name in callers), None):
         if launch_plan().adapted_replicas:
             raise SystemExit(
-                f"--adapt does not support a training loop with {framework}, only trainers; run it without --adapt, or"
-                " see docs/guides/adapt.md for the adapters of loops"
+                f"error: --adapt does not support a training loop with {framework}, only trainers; run it without"
+                " --adapt, or see docs/guides/adapt.md for the adapters of loops"
             )
         reason = f"the program imports Muster, but trains with the original classes of {framework}"
         if not launch_plan().relaunch_file:

@@ -6,6 +6,7 @@ from typing import Any
 
 from muster._adapter.replacements import find_replacements
 from muster._plan import launch_plan
+from muster._warnings import refusal_error
 from muster.accelerate import _internals as internals
 
 _SHARDING_ADVICE = "remove it, or use accelerate.Accelerator, whose ranks `muster run` restarts after a failure"
@@ -39,9 +40,9 @@ def check_methods(accelerator: object, adapter: type) -> None:
         raise unsupported(str(replacement), "remove it, because Muster decides when a step's gradient is complete")
 
 
-def unsupported(option: str, advice: str) -> ValueError:
+def unsupported(option: str, advice: str) -> BaseException:
     """Return the error for an unsupported option."""
-    return ValueError(f"muster.accelerate does not support {option}; {advice}")
+    return refusal_error(f"muster.accelerate does not support {option}; {advice}")
 
 
 def _unsupported(arguments: Mapping[str, Any]) -> Iterator[tuple[str, str]]:

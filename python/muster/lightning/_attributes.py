@@ -26,6 +26,7 @@ from muster._scan.graph import SCALARS
 from muster._scan.owners import Attribute
 from muster._tensors.memory import is_on_device
 from muster._types import StateDict
+from muster._warnings import refusal_error
 from muster.lightning import _internals as internals
 from muster.lightning._code import is_library, reads_collection
 from muster.lightning._merge import Merger, UnmergeableError
@@ -207,11 +208,12 @@ class Attributes:
                 merged = [merger.merge(column) for column in zip(*lists, strict=True)]
             except UnmergeableError as error:
                 if not matches_samples:
-                    raise RuntimeError(
+                    raise refusal_error(
                         f"training_step appends to {name} {error}, so the item for the whole batch does not follow from"
                         f" those of its {len(lists)} micro-batches; append the loss, values that you also pass to"
                         " self.log, or tensors with one row per sample. Or keep batches whole, with as many shards as"
-                        " accumulate_grad_batches"
+                        " accumulate_grad_batches",
+                        RuntimeError,
                     ) from None
             else:
                 self._is_per_sample.setdefault(name, False)
@@ -219,7 +221,7 @@ class Attributes:
         self._is_per_sample.setdefault(name, True)
         return [item for items in lists for item in items]
 
-    def _step_error(self, problem: str, path: Path) -> RuntimeError:
+    def _step_error(self, problem: str, path: Path) -> BaseException:
         declaration = f'set muster_local = ["{path[1]}"] on the object before fit'
         if is_installed(type(self._owner(path[0])).__module__):
             advice = f"if that is only a cache, {declaration}; otherwise use `muster run --torchrun` without an adapter"
@@ -228,7 +230,7 @@ class Attributes:
                 'append to a list, update a torchmetrics metric or use self.log(..., reduce_fx="sum") instead. For a'
                 f" cache or a timing, {declaration}"
             )
-        return RuntimeError(f"{problem}, but each rank runs it on only some of the samples; {advice}")
+        return refusal_error(f"{problem}, but each rank runs it on only some of the samples; {advice}", RuntimeError)
 
     def _attributes(self) -> Iterator[tuple[Path, Any]]:
         for name, owner in self.owners.items():

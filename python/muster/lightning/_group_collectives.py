@@ -8,6 +8,7 @@ from lightning.pytorch import LightningModule
 from torch.distributed import ProcessGroup, ReduceOp
 
 from muster._internals import distributed, frames
+from muster._warnings import refusal_error
 from muster.lightning import _internals as internals
 
 # These hooks see only this member's batch.
@@ -42,11 +43,12 @@ def _guarded(original: Callable[..., object], module: LightningModule, is_reduct
             operation = next((each.reduceOp for each in args if hasattr(each, "reduceOp")), ReduceOp.SUM)
             # A `ReduceOp` equals its type only on the left of the comparison, so `in` would not find it.
             if any(operation == kind for kind in (ReduceOp.SUM, ReduceOp.PRODUCT)) and _is_called_by_hook():
-                raise RuntimeError(
+                raise refusal_error(
                     f"{hook} {'sums' if is_reduction else 'gathers'} with torch.distributed, but every member already"
                     f" has the results of all members, which would count {group.size()} times; remove the call (for a"
                     " metric created in the hook, pass sync_on_compute=False), or if the members' values differ, use"
-                    " DTensor.from_local(...).full_tensor()"
+                    " DTensor.from_local(...).full_tensor()",
+                    RuntimeError,
                 )
         return original(group, *args, **kwargs)
 

@@ -13,6 +13,7 @@ from muster._groups.fsdp import FsdpModules
 from muster._host.console import print_line
 from muster._loop.step import Step
 from muster._types import Batch
+from muster._warnings import refusal_error
 from muster.lightning._data import IndexedData
 from muster.lightning._ddp_fit import AdaptedFit
 from muster.lightning._fit import Fit
@@ -73,7 +74,7 @@ class GroupFit(Fit):
     def _create_run(self, *parts: Any, **options: Any) -> GroupAdapterRun:
         mesh = _data_mesh(self._trainer)
         if mesh.size() > 1 and not FsdpModules(parts).modules:
-            raise ValueError(
+            raise refusal_error(
                 f"data_parallel_size is {mesh.size()}, but nothing averages the members' gradients; call"
                 ' fully_shard(..., mesh=self.device_mesh["data_parallel"]) in configure_model'
             )

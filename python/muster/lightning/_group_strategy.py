@@ -11,7 +11,7 @@ from torch import Tensor
 
 from muster._plan import launch_plan
 from muster._types import StrPath
-from muster._warnings import warn
+from muster._warnings import refusal_error, warn
 from muster.lightning import _internals as internals
 
 
@@ -25,7 +25,7 @@ def place_in_group(options: dict[str, Any], num_groups: int) -> None:
     devices = options.get("devices", "auto")
     num_nodes = options.get("num_nodes", 1)
     if str(devices) not in ("auto", "-1") and not (str(devices).isdecimal() and int(devices) * num_nodes == size):
-        raise ValueError(
+        raise refusal_error(
             f"devices={devices!r} and num_nodes={num_nodes} do not match --group-size {size}; their product must be"
             " the size of one replica group, or remove them"
         )
@@ -39,7 +39,7 @@ def place_in_group(options: dict[str, Any], num_groups: int) -> None:
         # An unchanged script has the sizes of all groups together.
         internals.data_parallel_size.set(strategy, size // tensor_size)
     elif data_size * tensor_size != size:
-        raise ValueError(
+        raise refusal_error(
             f"data_parallel_size={data_size} and tensor_parallel_size="
             f"{tensor_size} do not match --group-size {size}; set both, so that their product is the"
             " size of one replica group"

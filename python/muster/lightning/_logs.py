@@ -12,6 +12,7 @@ from torch import Tensor
 
 from muster._tensors.dtensor import whole
 from muster._types import Batch
+from muster._warnings import refusal_error
 from muster.lightning import _internals as internals
 from muster.lightning._merge import Merger, weighted_mean
 from muster.lightning._metrics import Metrics
@@ -60,8 +61,8 @@ class Logs(internals.ResultCollection):
         if size is None and is_scalar and meta.on_epoch and meta.is_mean_reduction:
             size = extract_batch_size(self.batch)
         if not is_scalar and id(value) not in self._metrics.names:
-            raise RuntimeError(
-                f"the metric that {fx} logs as {name!r} was created during training; do that in __init__"
+            raise refusal_error(
+                f"the metric that {fx} logs as {name!r} was created during training; do that in __init__", RuntimeError
             )
         recorded = value if is_scalar else self._metrics.names[id(value)]
         size = size.item() if hasattr(size, "item") else size

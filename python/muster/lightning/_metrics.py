@@ -15,6 +15,7 @@ from torchmetrics.utilities.data import dim_zero_cat, dim_zero_max, dim_zero_min
 from muster._adapter.lists import ListPacker, unpack_list
 from muster._serialize import loads
 from muster._types import StateDict
+from muster._warnings import refusal_error
 from muster.lightning import _internals as internals
 from muster.lightning._merge import Merger, UnmergeableError
 from muster.lightning._packing import pack
@@ -141,9 +142,10 @@ class Metrics:
         if self._is_inside_metric:
             return call(*args, **kwargs)
         if method in ("compute", "reset"):
-            raise RuntimeError(
+            raise refusal_error(
                 f"{hook} calls {name}.{method}(), but each rank runs it on only some of the samples; pass the metric"
-                f" itself to self.log, or call {method}() in a hook at the end of the batch or the epoch"
+                f" itself to self.log, or call {method}() in a hook at the end of the batch or the epoch",
+                RuntimeError,
             )
         metric = self.by_name[name]
         self._is_inside_metric = True

@@ -15,6 +15,7 @@ from muster._host.relaunch import expect_run
 from muster._host.startup import process_view
 from muster._loop.barrier import BARRIER
 from muster._plan import launch_plan
+from muster._warnings import refusal_error
 from muster.lightning import _internals as internals
 from muster.lightning._checkpoints import Checkpoints
 from muster.lightning._ddp_fit import AdaptedFit, DdpFit
@@ -63,9 +64,10 @@ class LaunchMode:
     def check_module(self, module: object) -> None:
         """Reject a module of the other one of Lightning's two packages."""
         if (package := package_of(module)) not in (None, PACKAGE):
-            raise TypeError(
+            raise refusal_error(
                 f"{type(module).__name__} is a module of {package}, but this trainer is for {PACKAGE}; import Trainer"
-                f" from muster.{package}, and all callbacks and loggers from {package}"
+                f" from muster.{package}, and all callbacks and loggers from {package}",
+                TypeError,
             )
 
     def begin_fit(self) -> None:

@@ -9,6 +9,7 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 
 from muster._adapter.replacements import Replacement, find_replacements
 from muster._plan import launch_plan
+from muster._warnings import refusal_error
 from muster.lightning import _internals as internals
 from muster.lightning._packages import PACKAGE
 
@@ -45,7 +46,9 @@ _REFUSED_CLASSES = {
 def refuse(feature: str, reason: str) -> NoReturn:
     """Raise the error for an unsupported feature."""
     if launch_plan().adapted_replicas:
-        raise NotImplementedError(f"--adapt does not support {feature}: {reason}. To keep it, run without --adapt")
+        raise refusal_error(
+            f"--adapt does not support {feature}: {reason}. To keep it, run without --adapt", NotImplementedError
+        )
     raise NotImplementedError(f"muster.lightning does not support {feature}: {reason}. Remove it, {_TORCHRUN_MODE}")
 
 

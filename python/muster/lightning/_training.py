@@ -21,6 +21,7 @@ from muster._loop.step import Step
 from muster._serialize import dumps, loads
 from muster._tensors.dtensor import whole
 from muster._types import Batch
+from muster._warnings import refusal_error
 from muster.lightning import _internals as internals
 from muster.lightning._attributes import Snapshot
 from muster.lightning._data import IndexedData, IterableData
@@ -67,7 +68,7 @@ class TrainingStep:
         """Start the first batch."""
         callbacks = self._trainer.checkpoint_callbacks if self._run.is_optimizer_sharded else []
         if not all(getattr(callback, "save_weights_only", True) for callback in callbacks):
-            raise ValueError(
+            raise refusal_error(
                 "Lightning's checkpoints cannot have a sharded optimizer state; pass ModelCheckpoint(save_weights_only="
                 "True), because Muster's own checkpoints have the whole state, or run without --shard-optimizer"
             )
@@ -197,9 +198,10 @@ class TrainingStep:
             step.weigh(weight)
             return weight
         if is_split and denominator:
-            raise RuntimeError(
+            raise refusal_error(
                 f"training_step returns {DENOMINATOR}, but {step.num_shards} shards split each of the {per_step}"
-                f" accumulated batches, whose totals are then unknown; use {per_step} shards, which keep them whole"
+                f" accumulated batches, whose totals are then unknown; use {per_step} shards, which keep them whole",
+                RuntimeError,
             )
         # Every batch counts equally, whatever its size.
         step.weigh(size * self._sizes[0] / self._sizes[number] if is_split else self._sizes[0])

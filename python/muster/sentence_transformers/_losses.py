@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING, Any
 from torch import Tensor, nn
 
 from muster._state.experiment import numeric_settings
+from muster._warnings import refusal_error
 
 if TYPE_CHECKING:
     from muster.sentence_transformers._trainer import TrainerMixin
@@ -34,7 +35,7 @@ class Losses:
         """Raise an error for a loss that needs the batches of other ranks."""
         for part in self._modules.values():
             if getattr(part, "gather_across_devices", False):
-                raise ValueError(
+                raise refusal_error(
                     f"muster.sentence_transformers does not support gather_across_devices in {type(part).__name__},"
                     " because each batch is computed on its own; for as many negatives as on N devices, remove it,"
                     " multiply per_device_train_batch_size by N, and use a cached loss to save memory"

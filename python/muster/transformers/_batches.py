@@ -13,6 +13,7 @@ from transformers import Trainer, TrainingArguments
 from muster._adapter.batch_line import describe_shards
 from muster._adapter.splitting import SplitMode
 from muster._types import Batch
+from muster._warnings import refusal_error
 
 BATCH_VARIABLE = "MUSTER_GLOBAL_BATCH_SIZE"
 
@@ -46,7 +47,7 @@ class Batching:
         name, text = _requested_size(global_batch_size, default=stock_size)
         if not text.isdecimal() or not int(text) or int(text) % (per_device * width):
             factor = f" x --group-size ({width})" if width > 1 else ""
-            raise ValueError(
+            raise refusal_error(
                 f"{name} must be a positive multiple of per_device_train_batch_size ({per_device}){factor}, got"
                 f" {text!r}"
             )
@@ -62,7 +63,7 @@ class Batching:
         size = num_replicas * stock_size
         name, text = _requested_size(global_batch_size, default=stock_size)
         if (global_batch_size or os.environ.get(BATCH_VARIABLE)) and text != str(size):
-            raise ValueError(
+            raise refusal_error(
                 f"{name}={text} conflicts with --adapt, whose global batch size is {stock_size} x --shards"
                 f" ({num_replicas}); remove it"
             )
@@ -115,7 +116,9 @@ def plain_loader(loader: Any) -> DataLoader[Any]:
     """Return the ``DataLoader`` inside Accelerate's wrapper. It keeps Accelerate's sampler and sample order."""
     plain = getattr(loader, "base_dataloader", loader)
     if not isinstance(plain, DataLoader):
-        raise TypeError(f"muster.transformers needs a DataLoader, but the trainer returned {type(plain).__name__}")
+        raise refusal_error(
+            f"muster.transformers needs a DataLoader, but the trainer returned {type(plain).__name__}", TypeError
+        )
     return plain
 
 

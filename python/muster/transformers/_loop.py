@@ -23,6 +23,7 @@ from muster._host.console import claim_progress_display, print_line
 from muster._loop.step import Step
 from muster._plan import launch_plan
 from muster._types import Batch
+from muster._warnings import refusal_error
 from muster.transformers import _history, _trl, _update
 from muster.transformers import _internals as internals
 from muster.transformers._batches import BATCH_VARIABLE
@@ -65,7 +66,7 @@ class Loop:
         self._progress = self._progress_type(trainer)
         self.checkpoints = self._checkpoints_type(trainer, self._progress)
         if resume and self._args.ignore_data_skip:
-            raise ValueError("muster.transformers does not support ignore_data_skip; remove it to resume")
+            raise refusal_error("muster.transformers does not support ignore_data_skip; remove it to resume")
         if self._args.logging_strategy != "no":
             claim_progress_display(shows_validation=True)
         if is_first():
@@ -225,7 +226,7 @@ class Loop:
     def _begin_step(self, step: Step) -> None:
         trainer = self._trainer
         if self._run.is_optimizer_sharded and self._args.save_strategy != "no" and not self._args.save_only_model:
-            raise ValueError(
+            raise refusal_error(
                 "the trainer's checkpoints cannot have a sharded optimizer state; set save_only_model=True, because"
                 " Muster's own checkpoints have the whole state, or run without --shard-optimizer"
             )
@@ -293,9 +294,10 @@ class Loop:
             counters.ends_epoch = None
             self._call_event("on_epoch_end")
         if trainer.control.should_epoch_stop and counters.ends_epoch is not None:
-            raise RuntimeError(
+            raise refusal_error(
                 "a callback set control.should_epoch_stop in the middle of an epoch, which muster.transformers does not"
-                " support; set should_training_stop, or shorten the dataset"
+                " support; set should_training_stop, or shorten the dataset",
+                RuntimeError,
             )
         if is_stopping and trainer.state.global_step < trainer.state.max_steps:
             self._run.record_stop()

@@ -9,6 +9,7 @@ from muster._adapter.main_process import takes_part_in_saving
 from muster._adapter.refusals import reject
 from muster._loop.barrier import BARRIER
 from muster._plan import launch_plan
+from muster._warnings import refusal_error
 from muster.transformers import _options, _trl
 from muster.transformers._batches import Batching
 from muster.transformers._loop import Loop
@@ -43,16 +44,17 @@ class LaunchMode:
     def check_loader(self, batch_size: int, batching: Batching) -> None:
         """Raise an error if the training loader's ``batch_size`` would change the global batch."""
         if batch_size != batching.per_device:
-            raise ValueError(
+            raise refusal_error(
                 f"get_train_dataloader returned batches of {batch_size} samples, but the global batch is derived from"
                 f" per_device_train_batch_size={batching.per_device}; set it to {batch_size}"
             )
 
     def reject_unfreezing(self, name: str) -> None:
         """Raise the error for a parameter that has become trainable without being declared."""
-        raise RuntimeError(
+        raise refusal_error(
             f"{name} was frozen when training began, but is now trainable; pass it or its module to the trainer as"
-            " unfreeze=[...], so that memory is reserved for it"
+            " unfreeze=[...], so that memory is reserved for it",
+            RuntimeError,
         )
 
     def batching(self, args: TrainingArguments, global_batch_size: int | None, keeps_whole: bool) -> Batching:

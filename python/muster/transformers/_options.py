@@ -9,6 +9,7 @@ from torch import nn
 
 from muster._adapter.refusals import TRANSLATION_ATTRIBUTE, reject, reject_deepspeed
 from muster._plan import launch_plan
+from muster._warnings import refusal_error
 
 if TYPE_CHECKING:
     from muster.transformers._trainer import TrainerMixin
@@ -44,7 +45,7 @@ def check_without_group(args: transformers.TrainingArguments) -> None:
 def check_group_arguments(args: transformers.TrainingArguments, allows_own_label_counts: bool) -> None:
     """Raise an error for ``TrainingArguments`` that a replica group does not support."""
     if not (args.fsdp or _is_set("ACCELERATE_USE_FSDP")):
-        raise ValueError("--group-size needs a sharded model; set fsdp=True, or run without --group-size")
+        raise refusal_error("--group-size needs a sharded model; set fsdp=True, or run without --group-size")
     reject_in_group(next(_group_argument_problems(args, allows_own_label_counts), None))
 
 
@@ -71,7 +72,7 @@ def check_training(trainer: "TrainerMixin", trial: object) -> None:
     if getattr(trainer, "is_distributed_loading_by_transformers", False) or getattr(trainer, "is_tp_enabled", False):
         reject("a model that is sharded when it is loaded (tp_plan, DistributedConfig)")
     if trainer.args.n_gpu > 1:
-        raise ValueError(
+        raise refusal_error(
             f"this process sees {trainer.args.n_gpu} GPUs, and muster.transformers does not support DataParallel; start"
             f" one rank for each with `muster run --nproc {trainer.args.n_gpu}`, or set CUDA_VISIBLE_DEVICES"
         )
@@ -80,7 +81,7 @@ def check_training(trainer: "TrainerMixin", trial: object) -> None:
 def check_group_training(trainer: "TrainerMixin") -> None:
     """Raise an error unless Accelerate shards the model in a way that a replica group supports."""
     if not trainer.is_fsdp_enabled:
-        raise ValueError(
+        raise refusal_error(
             f"Accelerate has not enabled FSDP on the device {trainer.args.device}; run on GPUs, or remove fsdp and"
             " --group-size"
         )

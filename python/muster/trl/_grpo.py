@@ -11,6 +11,7 @@ import trl
 
 from muster._adapter.overrides import overriding
 from muster._adapter.refusals import reject
+from muster._warnings import refusal_error
 from muster.transformers._batches import Batching
 from muster.trl import _internals as internals
 from muster.trl._grpo_data import EpochSampler, GroupBatching, sampling_by_prompt
@@ -49,7 +50,7 @@ class GRPOTrainer(TrlMixin, trl.GRPOTrainer):
         if cache not in (None, "dynamic", "dynamic_full", "hybrid", "offloaded", "quantized"):
             reject(f"cache_implementation={cache!r}", "muster.trl")
         if internals.is_vision_model(self) and self.log_completions and self.log_multimodal:
-            raise ValueError("muster.trl does not support images in log_completions; set log_multimodal=False")
+            raise refusal_error("muster.trl does not support images in log_completions; set log_multimodal=False")
 
     def get_train_dataloader(self) -> Any:
         """Return a loader with one row per completion. The original repeats all rows of a step for each batch."""
@@ -76,7 +77,7 @@ class GRPOTrainer(TrlMixin, trl.GRPOTrainer):
         batching = super()._choose_batching(args)
         reject(next(_option_problems(args, batching), None), "muster.trl")
         if batching.size % args.num_generations:
-            raise ValueError(
+            raise refusal_error(
                 f"the global batch size ({batching.size}) must be a multiple of num_generations"
                 f" ({args.num_generations}); change {self._launch_mode.batch_option} or gradient_accumulation_steps"
             )

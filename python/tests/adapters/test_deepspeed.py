@@ -12,9 +12,10 @@ from unittest import mock
 import pytest
 import torch
 import transformers
+from launch_plans import planned
 from launcher import MUSTER
 from muster._adapt.deepspeed import config, translation, variables
-from muster._adapt.deepspeed.trainer import create_scheduler
+from muster._adapt.deepspeed.trainer import _warn_if_unsharded, create_scheduler
 from safetensors.torch import load_file
 from script_runner import TIMEOUT_S
 from transformers_case import RUNNER, TransformersTest
@@ -77,6 +78,23 @@ class ConfigTest(unittest.TestCase):
     def assert_refused(self, pattern, setting):
         with self.subTest(pattern), self.assertRaisesRegex(ValueError, pattern):
             config.read(setting)
+
+    def test_refusal_with_adapt_is_an_exit_with_one_line(self):
+        for setting in (self.file, {"zero_optimization": {"offload_param": {"device": "cpu"}}}, {"optimizer": 1}):
+            with planned(adapted_replicas=2), self.assertRaisesRegex(SystemExit, r"\Aerror: .*\Z"):
+                config.read(setting)
+
+    def test_unsharded_state_causes_a_warning_only_if_it_is_large(self):
+        def warnings(stage, width):
+            model = torch.nn.Linear(width, width, bias=False, device="meta")
+            with mock.patch("muster._adapt.deepspeed.trainer.warn") as warn:
+                _warn_if_unsharded(config.read(zero(stage)), model)
+            return [call.args[0] for call in warn.call_args_list]
+
+        (warning,) = warnings(stage=2, width=10_000)
+        self.assertRegex(warning, "ZeRO stage 2 shards nothing without --group-size, .* about 1.6 GB")
+        self.assertEqual(warnings(stage=2, width=1000), [])
+        self.assertEqual(warnings(stage=0, width=10_000), [])
 
     def test_file_dict_and_inline_json_are_equal(self):
         tree = zero(3, **SECTIONS)
@@ -217,7 +235,7 @@ class TrainingTest(DeepSpeedTest):
         expected = self.train(zero(2, **SECTIONS), ranks=2)
         self.assert_matches(expected, WITH_SECTIONS)
         self.assertEqual(self.output.count(NOTE), 1)
-        self.assertIn("ZeRO stage 2 shards nothing without --group-size", self.output)
+        self.assertNotIn("warning: ZeRO", self.output)
         killed = self.train(zero(2, **SECTIONS), ranks=2, kills=[kill("step", 4)])
         torch.testing.assert_close(killed, expected, atol=0, rtol=0)
 
@@ -235,6 +253,7 @@ class TrainingTest(DeepSpeedTest):
     def test_contradictions_are_listed(self):
         pattern = "train_batch_size is 4, but the global batch of 2 .* is 8; gradient_clipping is 1, but max_grad_norm"
         self.assert_launch_fails(pattern, zero(2, train_batch_size=4, gradient_clipping=1))
+        self.assertNotIn("Traceback", self.output)
 
     @pytest.mark.full
     def test_other_optimizers_and_schedules_match_deepspeed(self):

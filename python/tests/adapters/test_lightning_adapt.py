@@ -1,12 +1,11 @@
 """`muster run --adapt` gives an unchanged Lightning script the meaning that it has under DDP."""
 
 import json
-import os
 from pathlib import Path
-from unittest import mock
 
 import pytest
 import torch
+from launch_plans import planned
 from lightning.pytorch.plugins import TorchCheckpointIO
 from lightning.pytorch.strategies import DDPStrategy, FSDPStrategy
 from lightning_case import LightningTest, Tagger
@@ -81,7 +80,7 @@ class ScriptTest(LightningTest):
 class OptionTest(LightningTest):
     def setUp(self):
         super().setUp()
-        self.enterContext(mock.patch.dict(os.environ, MUSTER_PROGRAM_ADAPT="2"))
+        self.enterContext(planned(adapted_replicas=2))
 
     def test_other_number_of_devices_is_refused_unless_the_shards_are_chosen(self):
         for devices in ("auto", -1, 2, "2", "1,3", [0, 1]):
@@ -94,8 +93,7 @@ class OptionTest(LightningTest):
             self.fit(Tagger(), **options)
         for reason in ("has_explicit_shards", "has_checkpoint"):
             self.messages.clear()
-            plan = json.dumps({"adapted_replicas": 2, reason: True})
-            with mock.patch.dict(os.environ, MUSTER_PROGRAM_PLAN=plan):
+            with planned(adapted_replicas=2, **{reason: True}):
                 self.fit(Tagger(), **options)
             (message,) = [message for message in self.messages if "devices" in message]
             self.assertIn("--shards 8", message)
@@ -134,5 +132,5 @@ class OptionTest(LightningTest):
             "IterableDataset.*--shards 1": {"train": DataLoader(Stream())},
             "all_gather in training_step": {"module": Gathering()},
         }.items():
-            with self.subTest(pattern), self.assertRaisesRegex(NotImplementedError, f"{pattern}.*without --adapt$"):
+            with self.subTest(pattern), self.assertRaisesRegex(SystemExit, f"^error: .*{pattern}.*without --adapt$"):
                 self.fit(**{"module": Tagger(), **options})

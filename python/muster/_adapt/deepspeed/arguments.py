@@ -9,6 +9,7 @@ from muster._adapt.deepspeed import config, translation, variables
 from muster._adapt.deepspeed.config import Config
 from muster._adapter.refusals import TRANSLATION_ATTRIBUTE
 from muster._plan import launch_plan
+from muster._warnings import refusal_error
 
 _PLAIN_OPTIMIZERS = ("adamw_torch", "adamw_torch_fused")
 _FSDP_OPTIONS = {"auto_wrap_policy": "TRANSFORMER_BASED_WRAP", "state_dict_type": "FULL_STATE_DICT"}
@@ -25,7 +26,7 @@ def adopt(setting: object, has_fsdp: bool) -> Config | None:
         return _latest
     found = config.read(setting) if setting else variables.read()
     if found is not None and has_fsdp:
-        raise ValueError("deepspeed and fsdp cannot be used together; remove one of them")
+        raise refusal_error("deepspeed and fsdp cannot be used together; remove one of them")
     _latest = found
     return found
 

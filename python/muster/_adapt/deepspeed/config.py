@@ -10,6 +10,7 @@ from typing import Any
 
 from muster._adapt.deepspeed import keys
 from muster._adapter.refusals import reject
+from muster._warnings import refusal_error
 
 _OPTIMIZERS = ("adam", "adamw")
 _SCHEDULERS = ("WarmupLR", "WarmupDecayLR")
@@ -44,21 +45,21 @@ def load(setting: object) -> tuple[str, Mapping[str, Any]]:
     if isinstance(setting, Mapping):
         return "the deepspeed argument", setting
     if not isinstance(setting, str | os.PathLike):
-        raise ValueError(f"deepspeed must be the path of a JSON file or a dict, not {setting!r}")
+        raise refusal_error(f"deepspeed must be the path of a JSON file or a dict, not {setting!r}")
     text = os.fspath(setting)
     is_inline = text.lstrip().startswith("{")
     source = "the deepspeed argument" if is_inline else text
     try:
         tree = json.loads(text if is_inline else Path(text).read_text(encoding="utf-8"))
     except OSError as error:
-        raise ValueError(
+        raise refusal_error(
             f"cannot read the DeepSpeed configuration {source}: {error.strerror}; check its path, which is relative to"
             f" {os.getcwd()}"
         ) from None
     except ValueError as error:
-        raise ValueError(f"{source}: the DeepSpeed configuration is not valid JSON: {error}") from None
+        raise refusal_error(f"{source}: the DeepSpeed configuration is not valid JSON: {error}") from None
     if not isinstance(tree, dict):
-        raise ValueError(f"{source}: the DeepSpeed configuration must be a JSON object")
+        raise refusal_error(f"{source}: the DeepSpeed configuration must be a JSON object")
     return source, tree
 
 
@@ -75,7 +76,7 @@ def parse(source: str, values: dict[str, Any]) -> Config:
     """Check the result of :func:`flatten`."""
     for key, kind in keys.TRANSLATED.items():
         if key in values and not kind.accepts(values[key]):
-            raise ValueError(f"{source}: {key} must be {kind.description}, not {_show(values[key])}")
+            raise refusal_error(f"{source}: {key} must be {kind.description}, not {_show(values[key])}")
     # The name of a feature says more than its unknown options.
     _check_features(source, values)
     _check_type(source, values, "optimizer", is_supported=values.get("optimizer.type", "").lower() in _OPTIMIZERS)
@@ -84,7 +85,7 @@ def parse(source: str, values: dict[str, Any]) -> Config:
         _check_key(source, key, value)
     decays = values.get("scheduler.type") == "WarmupDecayLR"
     if decays != ("scheduler.params.total_num_steps" in values):
-        raise ValueError(f"{source}: scheduler.params.total_num_steps is needed by WarmupDecayLR, and only by it")
+        raise refusal_error(f"{source}: scheduler.params.total_num_steps is needed by WarmupDecayLR, and only by it")
     return Config(source, {key: value for key, value in values.items() if key in keys.TRANSLATED})
 
 
@@ -121,7 +122,7 @@ def _check_type(source: str, values: dict[str, Any], section: str, is_supported:
     if is_supported or not any(key.partition(".")[0] == section for key in values):
         return
     if f"{section}.type" not in values:
-        raise ValueError(f'{source}: {section} must be an object with a "type"')
+        raise refusal_error(f'{source}: {section} must be an object with a "type"')
     supported = "Adam or AdamW" if section == "optimizer" else " or ".join(_SCHEDULERS)
     remedy = f"use {supported}, or remove the section to use the trainer's own {section}"
     reject(f"DeepSpeed's {section} {values[f'{section}.type']} (in {source})", remedy=remedy)
@@ -130,7 +131,7 @@ def _check_type(source: str, values: dict[str, Any], section: str, is_supported:
 def _check_key(source: str, key: str, value: object) -> None:
     if key in keys.SECTIONS:
         if not isinstance(value, Mapping):
-            raise ValueError(f"{source}: {key} must be an object, not {_show(value)}")
+            raise refusal_error(f"{source}: {key} must be an object, not {_show(value)}")
     elif key not in keys.KNOWN:
         similar = difflib.get_close_matches(key, keys.KNOWN, n=1, cutoff=0.9)
         remedy = f'change it to "{similar[0]}"' if similar else "remove it"

@@ -24,6 +24,8 @@ internals.TRANSFORMERS.require(Trainer, *internals.DEEPSPEED_METHODS)
 
 # A float32 weight, its gradient, and the two moments of Adam.
 _BYTES_PER_TRAINABLE_PARAMETER = 16
+# A smaller training state fits on any device, so sharding it would gain nothing.
+_MIN_BYTES_WORTH_SHARDING = 10**9
 
 
 class DeepSpeedMixin(TrainerMixin):
@@ -177,6 +179,8 @@ def _warn_if_unsharded(config: Config, model: torch.nn.Module) -> None:
         each.numel() * (_BYTES_PER_TRAINABLE_PARAMETER if each.requires_grad else each.element_size())
         for each in model.parameters()
     )
+    if num_bytes < _MIN_BYTES_WORTH_SHARDING:
+        return
     warn(
         f"ZeRO stage {config.stage} shards nothing without --group-size, so each rank needs about"
         f" {num_bytes / 1e9:.1f} GB for the model and its training state; to shard them over K GPUs, start over with"

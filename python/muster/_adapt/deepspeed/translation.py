@@ -8,6 +8,7 @@ from typing import Any
 
 from muster._adapt.deepspeed import keys
 from muster._adapt.deepspeed.config import Config
+from muster._warnings import refusal_error
 
 # DeepSpeed ignores `max_grad_norm`. Its earlier versions do not clip by default.
 _DEFAULT_CLIPPING = 1.0
@@ -83,7 +84,7 @@ def fill(config: Config, counterparts: Counterparts) -> tuple[Config, list[str]]
 def require_agreement(config: Config, contradictions: list[str]) -> None:
     """Raise an error for the contradictions that :func:`fill` has found."""
     if contradictions:
-        raise ValueError(
+        raise refusal_error(
             f"the DeepSpeed configuration in {config.source} contradicts the training arguments:"
             f' {"; ".join(contradictions)}; make them equal, or use "auto"'
         )
