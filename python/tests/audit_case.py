@@ -32,7 +32,7 @@ class AuditCase(LauncherTest):
     modules = ()
 
     def train(self, num_ranks, *options, code=0, shards=6, script=(LOOP,), **variables):
-        options = "--json", f"--nproc={num_ranks}", f"--shards={shards}", "--detect-ms=20000", *options
+        options = "--json", f"--nproc={num_ranks}", f"--shards={shards}", *options
         command = warm_python(*self.modules), *script
         launcher = self.launch(self.folder(), *options, command=command, GLOO_SOCKET_IFNAME="lo", **variables)
         self.assertEqual(launcher.wait(), code, launcher.read())

@@ -13,6 +13,19 @@ from pathlib import Path
 MUSTER = os.environ.get("MUSTER", "")
 TIMEOUT_S = 120
 
+# The default heartbeat timeout of tests. A busy machine can stall a process for seconds, which is not a failure.
+LONG_DETECT = "--detect-ms=10000"
+# The heartbeat timeout of tests that wait for it to expire, or for a delay that derives from it.
+SHORT_DETECT = "--detect-ms=1000"
+
+
+def with_default_detect(*arguments):
+    """Return the arguments of a ``muster`` command, with ``LONG_DETECT`` for a local run that sets no timeout."""
+    has_timeout = any(str(argument).startswith("--detect-ms") for argument in arguments)
+    if arguments[0] in ("run", "train") and not has_timeout:
+        return [arguments[0], LONG_DETECT, *arguments[1:]]
+    return list(arguments)
+
 
 def final_hashes(folder: Path) -> tuple[str, str] | None:
     """Return the hashes of the parameters and of the samples with which the last run in a folder has ended."""
@@ -37,9 +50,8 @@ class Launcher:
             **variables,
         }
         with open(folder / "output", "w") as output:
-            self.process = subprocess.Popen(
-                [MUSTER, "run", *arguments], cwd=folder, env=self.environment, stdout=output, stderr=output
-            )
+            command = [MUSTER, *with_default_detect("run", *arguments)]
+            self.process = subprocess.Popen(command, cwd=folder, env=self.environment, stdout=output, stderr=output)
 
     def read(self, name="output"):
         path = self.folder / name

@@ -5,7 +5,7 @@ import os
 import subprocess
 from pathlib import Path
 
-from launcher import MUSTER, TIMEOUT_S, LauncherTest
+from launcher import MUSTER, TIMEOUT_S, LauncherTest, with_default_detect
 from warm_python import warm_python
 
 TESTS = Path(__file__).resolve().parent
@@ -25,7 +25,8 @@ class ReplayCase(LauncherTest):
 
     def try_muster(self, *arguments, typed="", **variables):
         options = {"cwd": self.directory, "env": self.environment | variables, "timeout": 3 * TIMEOUT_S}
-        return subprocess.run([MUSTER, *arguments], input=typed, capture_output=True, text=True, **options)
+        command = [MUSTER, *with_default_detect(*arguments)]
+        return subprocess.run(command, input=typed, capture_output=True, text=True, **options)
 
     def muster(self, *arguments, code=0, **options):
         result = self.try_muster(*arguments, **options)
@@ -34,7 +35,7 @@ class ReplayCase(LauncherTest):
 
     def train(self, *flags, script=("train.py",), code=0, python=None, **options):
         python = python or os.environ.get("PYTHON_EXEC") or warm_python()
-        common = "--name=job", "--fresh", "--detect-ms=20000", "--checkpoint-every=3"
+        common = "--name=job", "--fresh", "--checkpoint-every=3"
         return self.muster("run", *common, *flags, "--", python, *script, json.dumps(options), code=code)
 
     def replay(self, step, *flags, **options):

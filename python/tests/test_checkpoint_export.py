@@ -10,7 +10,7 @@ from pathlib import Path
 
 import muster
 import torch
-from launcher import MUSTER
+from launcher import LONG_DETECT, MUSTER
 from test_export import read
 from torch import nn
 from warm_python import warm_python
@@ -65,7 +65,9 @@ class CheckpointExportTest(unittest.TestCase):
         return run.stderr
 
     def train(self, variant):
-        self.muster("run", "--name", "x", "--shards", "1", "--", warm_python(), Path(__file__).resolve(), variant)
+        self.muster(
+            "run", LONG_DETECT, "--name", "x", "--shards", "1", "--", warm_python(), Path(__file__).resolve(), variant
+        )
         return torch.load(self.folder / "expected.pt")
 
     def export(self, source):

@@ -19,7 +19,7 @@ from pathlib import Path
 from unittest import mock
 
 from launch_plans import plan_variables
-from launcher import MUSTER
+from launcher import LONG_DETECT, MUSTER
 from muster.client import (
     BinaryNotFoundError,
     Client,
@@ -122,7 +122,15 @@ class ClusterTest(unittest.TestCase):
         cls.addClassCleanup(folder.cleanup)
         cls.folder = Path(folder.name)
         cls.env = {name: str(cls.folder / name) for name in ("MUSTER_STATE", "MUSTER_CACHE", "XDG_CONFIG_HOME")}
-        command = [MUSTER, "up", "--json", "--port=0", "--threads=1", f"--coordinators={cls.num_coordinators}"]
+        command = [
+            MUSTER,
+            "up",
+            LONG_DETECT,
+            "--json",
+            "--port=0",
+            "--threads=1",
+            f"--coordinators={cls.num_coordinators}",
+        ]
         with open(cls.folder / "stderr", "w") as stderr:
             cluster = subprocess.Popen(command, env={**os.environ, **cls.env}, stdout=subprocess.PIPE, stderr=stderr)
         cls.addClassCleanup(cluster.communicate, timeout=TIMEOUT_S)

@@ -54,7 +54,7 @@ if run.is_first:
 
 class CrashTest(LauncherTest):
     def start(self, folder, *options, python=None, **faults):
-        options = "--nproc=2:2", "--shards=2", "--detect-ms=20000", *options
+        options = "--nproc=2:2", "--shards=2", *options
         return self.launch(folder, *options, command=(python or warm_python(), "main.py"), **faults)
 
     def run_with_fault(self, name, count, code=0):

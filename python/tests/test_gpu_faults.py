@@ -51,7 +51,6 @@ class GpuTest(LauncherTest):
         (folder / "libnvidia-ml.so.1").symlink_to(NVML.resolve(strict=True))
         libraries = os.pathsep.join(filter(None, [str(folder), os.environ.get("LD_LIBRARY_PATH")]))
         standin = {"STANDIN_GPUS": str(num_gpus), "STANDIN_MACHINE": str(os.getpid()), "STANDIN_FAULTS": str(folder)}
-        options = ("--detect-ms", "10000", *options)
         command = (warm_python(), "main.py")
         return self.launch(folder, *options, command=command, LD_LIBRARY_PATH=libraries, **standin, **variables)
 

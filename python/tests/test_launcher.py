@@ -7,7 +7,7 @@ import tempfile
 import unittest
 from pathlib import Path
 
-from launcher import MUSTER
+from launcher import LONG_DETECT, MUSTER
 from warm_python import warm_python
 
 SCRIPT = """
@@ -60,18 +60,20 @@ class LauncherTest(unittest.TestCase):
         with socket.create_server(("127.0.0.1", 0)) as free:
             port = free.getsockname()[1]
         folders = [self.node(), self.node()]
-        command = [MUSTER, "run", "--nnodes=2", f"--master-port={port}"]
+        command = [MUSTER, "run", LONG_DETECT, "--nnodes=2", f"--master-port={port}"]
         nodes = [self.start(folders[rank], [*command, f"--node-rank={rank}", "train.py"]) for rank in (0, 1)]
         (plain,), _ = self.finish(self.start(self.node(), [warm_python(), "train.py"]))
         ends = [self.finish(node)[0] for node in nodes]
         self.assertEqual(ends, [[plain], [plain.replace("True", "False")]])
 
-        _, stderr = self.finish(self.start(folders[0], [MUSTER, "run", "--rerun", "train.py"]))
+        _, stderr = self.finish(self.start(folders[0], [MUSTER, "run", LONG_DETECT, "--rerun", "train.py"]))
         self.assertIn("resuming from step 8", stderr)
-        ends, stderr = self.finish(self.start(folders[0], [MUSTER, "run", "--fresh", "train.py"]))
+        ends, stderr = self.finish(self.start(folders[0], [MUSTER, "run", LONG_DETECT, "--fresh", "train.py"]))
         self.assertEqual(ends, [plain])
         self.assertIn("starting over", stderr)
 
     def test_process_group_is_refused(self):
-        _, stderr = self.finish(self.start(self.node(), [MUSTER, "run", "--nproc=2", "train.py", "group"]), 2)
+        _, stderr = self.finish(
+            self.start(self.node(), [MUSTER, "run", LONG_DETECT, "--nproc=2", "train.py", "group"]), 2
+        )
         self.assertIn("remove init_process_group", stderr)

@@ -397,7 +397,7 @@ if run.is_first:
 class JobTest(LauncherTest):
     def start(self, folder, *options, padding=0, **variables):
         command = [warm_python(), "main.py"]
-        return self.launch(folder, "--detect-ms=20000", *options, command=command, PADDING=str(padding), **variables)
+        return self.launch(folder, *options, command=command, PADDING=str(padding), **variables)
 
     def train(self, folder, *options, code=0, **variables):
         launcher = self.start(folder, *options, **variables)

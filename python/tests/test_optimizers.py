@@ -159,7 +159,7 @@ class RanksTest(LauncherTest):
     def test_state_survives_a_kill_and_a_checkpoint(self):
         folder = self.folder()
         command = [warm_python(), custom_optimizer.__file__]
-        options = ["--shards=4", "--detect-ms=20000", "--checkpoint-every=4"]
+        options = ["--shards=4", "--checkpoint-every=4"]
         failed = self.launch(folder, "--nproc=2", *options, command=command, FAIL="1")
         self.assertEqual((failed.wait(), (folder / "killed").exists()), (1, True), failed.read())
         (folder / "killed").unlink()

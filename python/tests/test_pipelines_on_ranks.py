@@ -6,7 +6,7 @@ import re
 import subprocess
 from pathlib import Path
 
-from launcher import MUSTER, TIMEOUT_S, LauncherTest
+from launcher import LONG_DETECT, MUSTER, TIMEOUT_S, LauncherTest
 from warm_python import warm_python
 
 PACKAGE = str(Path(__file__).resolve().parents[1])
@@ -36,7 +36,7 @@ class PipelinesOnRanksTest(LauncherTest):
         environment = {**os.environ, "PYTHONPATH": PACKAGE, "MUSTER_STATE": str(folder / "state")}
         environment["KILLS"] = "finish-6 update-9 forward-14"
         options = {"cwd": folder, "env": environment, "stdout": subprocess.PIPE, "text": True}
-        command = [MUSTER, "up", "--workers", "3", "--port", "0"]
+        command = [MUSTER, "up", LONG_DETECT, "--workers", "3", "--port", "0"]
         cluster = subprocess.Popen(command, stderr=subprocess.STDOUT, **options)
         self.addCleanup(cluster.communicate)
         self.addCleanup(cluster.terminate)

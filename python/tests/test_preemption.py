@@ -7,7 +7,7 @@ import subprocess
 import time
 from pathlib import Path
 
-from launcher import MUSTER, TIMEOUT_S, LauncherTest
+from launcher import LONG_DETECT, MUSTER, TIMEOUT_S, LauncherTest
 from warm_python import warm_python
 
 PACKAGE = Path(__file__).resolve().parents[1]
@@ -40,7 +40,9 @@ class PreemptionTest(LauncherTest):
         environment = {**os.environ, "PYTHONPATH": str(PACKAGE), "FOLDER": str(folder)}
         environment.update(MUSTER_STATE=str(folder / "state"), XDG_CONFIG_HOME=str(folder / "config"))
         options = {"cwd": code, "env": environment, "stdout": subprocess.PIPE, "text": True}
-        cluster = subprocess.Popen([MUSTER, "up", "--workers=1", "--port=0"], stderr=subprocess.STDOUT, **options)
+        cluster = subprocess.Popen(
+            [MUSTER, "up", LONG_DETECT, "--workers=1", "--port=0"], stderr=subprocess.STDOUT, **options
+        )
         self.addCleanup(cluster.communicate)
         self.addCleanup(cluster.terminate)
         ready = next(line for line in cluster.stdout if line.startswith("ready"))

@@ -3,6 +3,7 @@
 import json
 import subprocess
 
+from launcher import LONG_DETECT
 from released_case import FOURTH_RELEASE, MUSTER, RECORDINGS, TOLERANCE, UNPACKED, Json, ReleasedTest, json_lines
 
 # The address of the recorded coordinator.
@@ -80,7 +81,14 @@ class SubmittedProgramTest(ProgramTest):
         recorded = self.open_job("cluster", "train")
         self.environment |= {"MUSTER_COORDINATOR": ADDRESS, "MUSTER_WORK": str(UNPACKED / "work")}
         data = f"--data={UNPACKED}/state/coordinator"
-        self.start("coordinator", f"--listen={ADDRESS}", data, f"--checkpoints={UNPACKED}/checkpoints", "--gather-ms=0")
+        self.start(
+            "coordinator",
+            f"--listen={ADDRESS}",
+            data,
+            f"--checkpoints={UNPACKED}/checkpoints",
+            "--gather-ms=0",
+            LONG_DETECT,
+        )
         events = json_lines(self.muster("program", "logs", "train", "--events", "--timeout=120").stdout)
         self.assert_replays("program", "train", events, recorded["to"] - 2)
 

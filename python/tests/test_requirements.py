@@ -8,7 +8,7 @@ import sys
 import time
 from pathlib import Path
 
-from launcher import MUSTER, TIMEOUT_S, LauncherTest
+from launcher import LONG_DETECT, MUSTER, TIMEOUT_S, LauncherTest, with_default_detect
 
 TESTS = Path(__file__).resolve().parent
 
@@ -88,7 +88,7 @@ class RequirementsTest(LauncherTest):
         return result.stdout + result.stderr
 
     def muster(self, *arguments, code=0):
-        return self.run_command(Path(MUSTER).resolve(), *arguments, code=code)
+        return self.run_command(Path(MUSTER).resolve(), *with_default_detect(*arguments), code=code)
 
     def start(self, *arguments, **variables):
         command = [Path(MUSTER).resolve(), *arguments]
@@ -99,7 +99,7 @@ class RequirementsTest(LauncherTest):
         return process
 
     def start_coordinator(self):
-        options = ["--ready-json", "--listen=127.0.0.1:0", "--gather-ms=0", f"--data={self.root}/data"]
+        options = ["--ready-json", "--listen=127.0.0.1:0", "--gather-ms=0", LONG_DETECT, f"--data={self.root}/data"]
         ready = json.loads(self.start("coordinator", *options).stdout.readline())
         self.environment["MUSTER_COORDINATOR"] = ready["addr"]
 

@@ -8,7 +8,7 @@ import sys
 import unittest
 from pathlib import Path
 
-from launcher import MUSTER, TIMEOUT_S, LauncherTest
+from launcher import LONG_DETECT, MUSTER, TIMEOUT_S, LauncherTest
 from replay_case import contents
 from warm_python import warm_python
 
@@ -128,5 +128,5 @@ class SandboxTest(LauncherTest):
         command = ["--", sys.executable, TESTS / "sandboxed_loop.py", self.root / "outputs"]
         self.trial("bench", "--warmup=2", "--steps=1", "--shards=2", *command)
         command[1] = warm_python()
-        self.muster("run", "--name=job", "--shards=2", *command)
+        self.muster("run", LONG_DETECT, "--name=job", "--shards=2", *command)
         self.assertIn("bitwise identical", self.trial("replay", "job", "--step=2"))

@@ -4,7 +4,7 @@ import signal
 import sys
 from pathlib import Path
 
-from launcher import LauncherTest
+from launcher import SHORT_DETECT, LauncherTest
 
 SCRIPT = """
 import os, signal, sys, time
@@ -49,7 +49,7 @@ class ScriptSignalTest(LauncherTest):
         ]:
             with self.subTest(sent=sent, handled=handled, to_all=to_all, wrapped=wrapped):
                 keywords = {"command": WRAPPED, "SAVE_S": "0.2"} if wrapped else {}
-                launcher = self.start("--detect-ms", "10000", HANDLE=handled, **keywords)
+                launcher = self.start(HANDLE=handled, **keywords)
                 targets = launcher.processes() if to_all else [launcher.process.pid]
                 if not handled:
                     # The launcher comes last, or its SIGINT could reach a script before this signal does.
@@ -63,8 +63,8 @@ class ScriptSignalTest(LauncherTest):
     def test_script_has_time_to_save_after_another_rank_fails(self):
         # Saving takes longer than both the grace period for other scripts and the heartbeat timeout (2 s each).
         variables = {"HANDLE": "SIGTERM", "SAVE_S": "3"}
-        restarted, last_attempt = (self.start("--max-restarts", count, **variables) for count in "10")
-        failed_at_start = self.start(**variables)
+        restarted, last_attempt = (self.start(SHORT_DETECT, "--max-restarts", count, **variables) for count in "10")
+        failed_at_start = self.start(SHORT_DETECT, **variables)
         for launcher in (restarted, last_attempt):
             launcher.signal(signal.SIGKILL, [int(launcher.read("ready0"))])
         (failed_at_start.folder / "fail").touch()
@@ -73,7 +73,7 @@ class ScriptSignalTest(LauncherTest):
             self.assertNotIn("lost rank", launcher.read())
 
     def test_script_can_save_when_its_worker_shuts_down(self):
-        launcher = self.start("--detect-ms", "10000", HANDLE="SIGTERM", SAVE_S="0.2")
+        launcher = self.start(HANDLE="SIGTERM", SAVE_S="0.2")
         # This is the signal with which a launcher or `muster up` shuts down a worker.
         workers = [
             pid for pid in launcher.processes()[1:4] if b"\0worker\0" in Path(f"/proc/{pid}/cmdline").read_bytes()

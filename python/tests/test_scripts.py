@@ -7,7 +7,7 @@ import tempfile
 import unittest
 from pathlib import Path
 
-from launcher import MUSTER
+from launcher import LONG_DETECT, MUSTER
 
 SCRIPT = """
 import torch
@@ -23,7 +23,7 @@ class ScriptTest(unittest.TestCase):
         with tempfile.TemporaryDirectory() as folder:
             (Path(folder) / "x.py").write_text(SCRIPT)
             options = ["--threads", "1", "--state", f"{folder}/state"]
-            command = [str(MUSTER), "run", *options, "--", sys.executable, "x.py"]
+            command = [str(MUSTER), "run", LONG_DETECT, *options, "--", sys.executable, "x.py"]
             # Without this variable, PyTorch defaults to one thread per core.
             environment = {name: value for name, value in os.environ.items() if name != "OMP_NUM_THREADS"}
             run = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True)

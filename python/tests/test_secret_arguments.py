@@ -3,7 +3,7 @@
 import subprocess
 
 from everyday_case import EverydayCase
-from launcher import MUSTER
+from launcher import LONG_DETECT, MUSTER
 from warm_python import warm_python
 
 TOKEN = "--hf_token=planted-token"
@@ -35,7 +35,7 @@ class SecretArgumentTest(EverydayCase):
         self.assert_hidden(*outputs)
 
     def test_owner_forks_a_job_of_a_cluster_with_its_argument(self):
-        command = [MUSTER, "up", "--workers=1", "--port=0", "--json"]
+        command = [MUSTER, "up", LONG_DETECT, "--workers=1", "--port=0", "--json"]
         cluster = subprocess.Popen(command, env=self.environment, stdout=subprocess.PIPE)
         self.addCleanup(cluster.wait)
         self.addCleanup(cluster.stdout.close)

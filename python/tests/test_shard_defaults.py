@@ -5,7 +5,7 @@ import re
 import subprocess
 
 from everyday_case import KILL_IN_STEP_3, EverydayCase
-from launcher import MUSTER
+from launcher import LONG_DETECT, MUSTER
 from warm_python import warm_python
 
 NOTE_SHARDS = 'if run.is_first and step.begins_epoch: note("shards", step.num_shards)'
@@ -71,7 +71,7 @@ class LocalRunTest(ShardsCase):
 class SubmittedJobTest(ShardsCase):
     def setUp(self):
         super().setUp()
-        command = [MUSTER, "up", "--workers=3", "--port=0", "--json"]
+        command = [MUSTER, "up", LONG_DETECT, "--workers=3", "--port=0", "--json"]
         cluster = subprocess.Popen(command, env=self.environment, stdout=subprocess.PIPE)
         self.addCleanup(cluster.wait)
         self.addCleanup(cluster.stdout.close)

@@ -65,7 +65,7 @@ print("bits", hashlib.sha256(model.weight.detach().numpy().tobytes()).hexdigest(
 """
 
 # The checkpoint interval is longer than the run, so periodic checkpoints cannot hide a lost step.
-OPTIONS = ("--shards", "4", "--detect-ms", "10000")
+OPTIONS = ("--shards", "4")
 
 
 def source_line(comment):

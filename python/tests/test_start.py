@@ -5,7 +5,7 @@ import subprocess
 import sys
 
 from everyday_case import KILL_IN_STEP_3, EverydayCase
-from launcher import MUSTER
+from launcher import LONG_DETECT, MUSTER
 from warm_python import warm_python
 
 
@@ -38,7 +38,7 @@ class StartTest(EverydayCase):
         self.assertEqual(len(self.take("starts")), 2)
 
     def test_submitted_command_starts_once_and_resumes_under_its_name(self):
-        command = [MUSTER, "up", "--workers=2", "--port=0", "--json"]
+        command = [MUSTER, "up", LONG_DETECT, "--workers=2", "--port=0", "--json"]
         cluster = subprocess.Popen(command, env=self.environment, stdout=subprocess.PIPE)
         self.addCleanup(cluster.wait)
         self.addCleanup(cluster.stdout.close)
@@ -62,7 +62,7 @@ class StartTest(EverydayCase):
 class WrapperTest(EverydayCase):
     def start_in_shell(self, line, python=None, **options):
         (self.directory / "launch.sh").write_text(line.format(f"{python or warm_python()} train.py"))
-        return self.muster("run", "--detect-ms=20000", "--fresh", "--", "bash", "launch.sh", **options)
+        return self.muster("run", "--fresh", "--", "bash", "launch.sh", **options)
 
     def test_kill_is_recovered_whatever_the_shell_makes_of_it(self):
         self.write(inner=KILL_IN_STEP_3)

@@ -12,7 +12,7 @@ import termios
 import unittest
 from pathlib import Path
 
-from launcher import MUSTER
+from launcher import LONG_DETECT, MUSTER, with_default_detect
 from warm_python import warm_python
 
 NAME = "a\x1b[2J\nb\x9b"
@@ -45,7 +45,7 @@ class TerminalTest(unittest.TestCase):
         fcntl.ioctl(terminal, termios.TIOCSWINSZ, struct.pack("4H", 40, 120, 0, 0))
         package = str(Path(__file__).resolve().parents[1])
         environment = {**os.environ, "MUSTER_STATE": str(self.folder / "state"), "TERM": "dumb", "PYTHONPATH": package}
-        command = [MUSTER, *arguments]
+        command = [MUSTER, *with_default_detect(*arguments)]
         output = b""
         with subprocess.Popen(command, cwd=self.folder, env=environment, stdout=stdout or terminal, stderr=terminal):
             os.close(terminal)
@@ -72,6 +72,6 @@ class TerminalTest(unittest.TestCase):
         program = [sys.executable, "-c", r"raise ValueError('\x1b[2J')"]
         # The program's own output goes to stdout unchanged.
         self.assert_escaped("run", "--", *program, stdout=subprocess.DEVNULL)
-        command = [MUSTER, "run", "--state", "state", "--name", "x", "--shards", "1", "--", *program]
+        command = [MUSTER, "run", LONG_DETECT, "--state", "state", "--name", "x", "--shards", "1", "--", *program]
         subprocess.run(command, cwd=self.folder, capture_output=True, check=False)
         self.assert_escaped("show", "x")

@@ -4,7 +4,7 @@ import json
 import subprocess
 
 from everyday_case import EverydayCase
-from launcher import MUSTER
+from launcher import LONG_DETECT, MUSTER
 from warm_python import warm_python
 
 # This makes a `muster.Run` program look like a torchrun script.
@@ -28,7 +28,7 @@ class LocalRunTest(EverydayCase):
 class SubmittedJobTest(EverydayCase):
     def setUp(self):
         super().setUp()
-        command = [MUSTER, "up", "--workers=2", "--port=0", "--json"]
+        command = [MUSTER, "up", LONG_DETECT, "--workers=2", "--port=0", "--json"]
         cluster = subprocess.Popen(command, env=self.environment, stdout=subprocess.PIPE)
         self.addCleanup(cluster.wait)
         self.addCleanup(cluster.stdout.close)

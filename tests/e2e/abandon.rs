@@ -23,9 +23,7 @@ fn rank_pid(job: &Value, worker: &str) -> u32 {
 
 #[test]
 fn job_waits_for_last_state_holder_until_operator_abandons_it() {
-    // A long timeout, so that a process that stalls on a busy machine is not declared lost.
-    let long_timeout = ["--detect-ms", "10000"];
-    let mut cluster = Cluster::with(env!("CARGO_BIN_EXE_muster"), &long_timeout);
+    let mut cluster = Cluster::new(env!("CARGO_BIN_EXE_muster"));
     cluster.start_worker("a", 1);
     let daemon = cluster.start_worker("b", 1);
     let settings = [

@@ -18,8 +18,8 @@ use std::time::Duration;
 
 use muster_cluster::splitmix::SplitMix64;
 use muster_tests::{
-    Cluster, Failpoints, PausedRank, Sandbox, Signal, TrainCommand, TrainOutcome, TrainProcess,
-    baseline_hashes, eventually, list_processes,
+    Cluster, Failpoints, PausedRank, SHORT_DETECT, Sandbox, Signal, TrainCommand, TrainOutcome,
+    TrainProcess, baseline_hashes, eventually, list_processes,
 };
 use serde_json::Value;
 
@@ -360,7 +360,7 @@ fn ten_seeds_match_a_fault_free_run() {
 #[test]
 fn partitioned_worker_is_excluded_and_rejoins() {
     const JOB: &str = "digits-mlp";
-    let mut cluster = Cluster::new(BINARY);
+    let mut cluster = Cluster::with(BINARY, &[SHORT_DETECT]);
     for worker in ["a", "b"] {
         cluster.start_worker_as(worker, worker, &["--threads", "1"]);
     }

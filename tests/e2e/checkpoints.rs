@@ -362,9 +362,7 @@ fn checkpoint_steps_on_disk(folder: &Path) -> BTreeSet<String> {
 #[test]
 fn checkpoints_do_not_accumulate_while_coordinator_is_down() {
     const NUM_RETAINED: usize = 2;
-    // A long timeout, so that a process that stalls on a busy machine is not declared lost.
-    let long_timeout = ["--detect-ms", "10000"];
-    let mut cluster = Cluster::with(BINARY, &long_timeout);
+    let mut cluster = Cluster::new(BINARY);
     let failpoints = Failpoints::new();
     // Pause the job after the third checkpoint, which makes the first one obsolete.
     let pause = failpoints.pause_at(0, 10);

@@ -15,11 +15,6 @@ use serde_json::Value;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Returns a cluster whose failure timeout tolerates process stalls on a busy machine.
-fn tolerant_cluster() -> Cluster {
-    Cluster::with(env!("CARGO_BIN_EXE_muster"), &["--detect-ms", "10000"])
-}
-
 fn submit(cluster: &Cluster, arguments: &[&str]) -> Value {
     let command_line = [
         &["submit", "mlp.toml", "--json", "--set", "train.epochs=4"],
@@ -31,7 +26,7 @@ fn submit(cluster: &Cluster, arguments: &[&str]) -> Value {
 
 #[test]
 fn submitted_job_queues_with_a_reason_then_runs_and_is_shown() {
-    let mut cluster = tolerant_cluster();
+    let mut cluster = Cluster::new(env!("CARGO_BIN_EXE_muster"));
     assert!(cluster.run_ok(&["ps"]).contains("no jobs"));
     assert!(cluster.run_ok(&["nodes"]).contains("no workers"));
     let reply = submit(&cluster, &["--set", "workers.min=3"]);
@@ -160,7 +155,7 @@ fn doctor_checks_clocks_and_connectivity() {
 
 #[test]
 fn cancelled_job_stops_and_survives_coordinator_restart() {
-    let mut cluster = tolerant_cluster();
+    let mut cluster = Cluster::new(env!("CARGO_BIN_EXE_muster"));
     let worker = cluster.start_worker("a", 2);
     submit(&cluster, &["--set", "train.epochs=4000"]);
     eventually(TIMEOUT, "some steps", || {

@@ -8,7 +8,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 use std::time::Duration;
 
-use muster_tests::{Cluster, Network, Signal, eventually};
+use muster_tests::{Cluster, LONG_DETECT, Network, Signal, eventually};
 
 const BINARY: &str = env!("CARGO_BIN_EXE_muster");
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -124,7 +124,8 @@ fn worker_follows_names_that_resolve_late_and_then_move() {
         command
             .args(["coordinator", "--peers", "1=c0:4600,2=c1:4600,3=c2:4600"])
             .args(["--id", &(member + 1).to_string(), "--data", &names[member]])
-            .args(["--checkpoints", "checkpoints", "--gather-ms", "0"]);
+            .args(["--checkpoints", "checkpoints", "--gather-ms", "0"])
+            .arg(LONG_DETECT);
         cluster.spawn(&names[index], &mut command);
     };
     let wait_for_all_members = |cluster: &Cluster| {

@@ -2,7 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
-use muster_tests::Sandbox;
+use muster_tests::{Sandbox, with_default_detect};
 
 #[test]
 fn ended_local_runs_are_verified_and_compared() {
@@ -10,7 +10,7 @@ fn ended_local_runs_are_verified_and_compared() {
     let muster = |arguments: &str, code: i32, expected: &str| {
         let output = sandbox
             .muster()
-            .args(arguments.split(' '))
+            .args(with_default_detect(arguments.split(' ')))
             .output()
             .unwrap();
         let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();

@@ -7,7 +7,7 @@ use std::io::Write as _;
 use std::process::Command;
 use std::time::Duration;
 
-use muster_tests::{Cluster, eventually};
+use muster_tests::{Cluster, LONG_DETECT, eventually};
 
 const BINARY: &str = env!("CARGO_BIN_EXE_muster");
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -88,7 +88,7 @@ fn full_disk_refuses_jobs_but_allows_cancel_and_rm() {
     command
         .args(["coordinator", "--ready-json", "--listen=127.0.0.1:0"])
         .args(["--data=data", "--checkpoints=checkpoints"])
-        .args(["--gather-ms=0", "--disk-reserve-mib=16"])
+        .args(["--gather-ms=0", "--disk-reserve-mib=16", LONG_DETECT])
         .current_dir(cluster.sandbox.path())
         .env("MUSTER_STATE", cluster.sandbox.state_dir());
     let (pid, address) = cluster.spawn_coordinator("coordinator", &mut command);

@@ -7,7 +7,7 @@ use std::fs;
 use std::io::Write as _;
 use std::process::Command;
 
-use muster_tests::Sandbox;
+use muster_tests::{LONG_DETECT, Sandbox};
 
 /// A minimal job file for tabular data.
 const TABULAR_JOB: &str = r#"model.family = "mlp"
@@ -149,6 +149,7 @@ fn detected_data_format_is_printed_before_training() {
     train.args([
         "train",
         "own.toml",
+        LONG_DETECT,
         "--workers",
         "1",
         "--set",

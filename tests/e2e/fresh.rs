@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use muster_tests::{Sandbox, TrainCommand};
+use muster_tests::{LONG_DETECT, Sandbox, TrainCommand};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const STEPS: u64 = 60;
@@ -69,7 +69,7 @@ fn rerunning_finished_job_reports_nothing_to_do() {
         .finish()
         .assert_completed(&sandbox, "the first run");
     let mut rerun = sandbox.muster();
-    rerun.args(["train", "small.toml", "--workers", "2"]);
+    rerun.args(["train", "small.toml", LONG_DETECT, "--workers", "2"]);
     rerun.args([
         "--set",
         "train.steps=60",

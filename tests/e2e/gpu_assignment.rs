@@ -12,7 +12,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use muster_tests::{ReservedPort, Sandbox, eventually};
+use muster_tests::{ReservedPort, Sandbox, eventually, with_default_detect};
 
 const BINARY: &str = env!("CARGO_BIN_EXE_muster");
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -53,7 +53,7 @@ impl<'a> Machine<'a> {
 
     pub(crate) fn muster(&self, arguments: &str) -> Command {
         let mut command = self.sandbox.muster();
-        command.args(arguments.split(' '));
+        command.args(with_default_detect(arguments.split(' ')));
         command.env_remove("CUDA_VISIBLE_DEVICES");
         command.env("LD_LIBRARY_PATH", self.sandbox.path());
         command.env("STANDIN_FAULTS", self.sandbox.path());
@@ -65,7 +65,7 @@ impl<'a> Machine<'a> {
 
     /// Returns a `muster run` command for a script that can use the variables of [`FIND_GPU`].
     fn run(&self, options: &str, script: &str) -> Command {
-        let mut command = self.muster(&format!("run --detect-ms 10000 {options} -- sh -c"));
+        let mut command = self.muster(&format!("run {options} -- sh -c"));
         command.arg(format!("{FIND_GPU}; {script}"));
         command
     }

@@ -2,7 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
-use muster_tests::{Cluster, ReservedPort};
+use muster_tests::{Cluster, ReservedPort, with_default_detect};
 
 /// The start of the line that mentions the local run.
 const NOTE: &str = "twin: using the cluster's job";
@@ -75,7 +75,10 @@ fn every_command_means_the_clusters_job_unless_it_gets_local() {
     let run_at = |coordinator: &str, line: &str| {
         let mut command = cluster.sandbox.muster();
         command.env("MUSTER_COORDINATOR", coordinator);
-        let output = command.args(line.split(' ')).output().unwrap();
+        let output = command
+            .args(with_default_detect(line.split(' ')))
+            .output()
+            .unwrap();
         let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
         (output.status.code(), text)
     };
@@ -85,7 +88,7 @@ fn every_command_means_the_clusters_job_unless_it_gets_local() {
         assert_eq!(code, Some(0), "{line}: {text}");
         text
     };
-    let train = format!("train {JOB} --set=train.steps=4 --nproc=1 --detect-ms=10000");
+    let train = format!("train {JOB} --set=train.steps=4 --nproc=1");
     run_ok(&train);
     run_ok(&format!("submit {JOB} --set=train.steps=6"));
     run_ok("wait twin");

@@ -13,7 +13,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use muster_tests::{Cluster, ControlGroup, Network, Sandbox, Signal, eventually, list_processes};
+use muster_tests::{
+    Cluster, ControlGroup, LONG_DETECT, Network, Sandbox, Signal, eventually, list_processes,
+};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -191,6 +193,7 @@ fn long_lived_processes_raise_their_open_file_limit() {
         "--data",
         "data",
         "--ready-json",
+        LONG_DETECT,
         "--listen",
         "127.0.0.1:0",
     ]);
@@ -309,7 +312,7 @@ fn failed_allocation_is_reported_once_as_lack_of_memory() {
     for backtrace in ["0", "1"] {
         let sandbox = Sandbox::new(BINARY);
         let mut train = sandbox.muster();
-        train.args(["train", "mlp.toml", "--workers", "1"]);
+        train.args(["train", "mlp.toml", LONG_DETECT, "--workers", "1"]);
         train.args(["--set", "model.hidden=[26000,26000]"]);
         let limit = format!("export RUST_BACKTRACE={backtrace} && ulimit -v 2500000");
         let output = with_shell_prelude(&train, &limit).output().unwrap();
@@ -331,6 +334,7 @@ fn job_over_memory_limit_fails_quickly_with_the_cause() {
     train.args([
         "train",
         "mlp.toml",
+        LONG_DETECT,
         "--workers",
         "2",
         "--set",

@@ -11,7 +11,7 @@ mod tables;
 
 use std::fs;
 
-use muster_tests::{Cluster, Sandbox, TrainCommand, TrainOutcome};
+use muster_tests::{Cluster, Sandbox, TrainCommand, TrainOutcome, with_default_detect};
 use serde_json::Value;
 
 /// Returns a sandbox with `trees.csv`, in which every seventh label is wrong, and the job file that
@@ -56,7 +56,7 @@ fn write(sandbox: &Sandbox, file: &str, content: impl AsRef<[u8]>) {
 fn run(sandbox: &Sandbox, line: &str, code: i32) -> [String; 2] {
     let output = sandbox
         .muster()
-        .args(line.split_whitespace())
+        .args(with_default_detect(line.split_whitespace()))
         .output()
         .unwrap();
     let outputs =

@@ -16,11 +16,6 @@ use serde_json::Value;
 const TIMEOUT: Duration = Duration::from_secs(60);
 const BINARY: &str = env!("CARGO_BIN_EXE_muster");
 
-/// Returns a cluster whose failure timeout tolerates process stalls on a busy machine.
-fn tolerant_cluster() -> Cluster {
-    Cluster::with(BINARY, &["--detect-ms", "5000"])
-}
-
 fn combined_output(output: &Output) -> String {
     let output_text = [&output.stdout[..], &output.stderr].concat();
     String::from_utf8(output_text).unwrap()
@@ -36,7 +31,7 @@ fn wait_for_last_exit(cluster: &mut Cluster, name: &str) -> (Option<i32>, String
 
 #[test]
 fn workers_and_coordinators_report_the_version_and_commit_of_their_binary() {
-    let mut cluster = tolerant_cluster();
+    let mut cluster = Cluster::new(BINARY);
     cluster.start_worker_as("a", "a", &[]);
     let number = env!("CARGO_PKG_VERSION");
     let commit = env!("GIT_COMMIT");
@@ -58,7 +53,7 @@ fn workers_and_coordinators_report_the_version_and_commit_of_their_binary() {
 
 #[test]
 fn duplicate_worker_name_is_rejected_until_first_worker_is_gone() {
-    let mut cluster = tolerant_cluster();
+    let mut cluster = Cluster::new(BINARY);
     let first = cluster.start_worker_as("a", "one", &[]);
     cluster.wait_for_workers(1);
     let incarnation = |cluster: &Cluster| cluster.json(&["nodes", "--json"])["incarnation"].clone();
@@ -114,7 +109,7 @@ fn other_local_users_are_rejected() {
         command.args(arguments).env("MUSTER_STATE", "/nowhere");
         command.stdin(Stdio::null()).output()
     };
-    let cluster = tolerant_cluster();
+    let cluster = Cluster::new(BINARY);
     if run_as_other_user(&cluster, &["--version"]).is_err() {
         eprintln!("SKIPPED: another user cannot run {BINARY}");
         return;
@@ -204,7 +199,7 @@ fn coordinator_reports_and_survives_open_file_limit() {
 fn job_logs_contain_events_and_rank_output() {
     const RANK_OUTPUT: &str = "output from the rank";
     let failpoints = Failpoints::new();
-    let mut cluster = tolerant_cluster();
+    let mut cluster = Cluster::new(BINARY);
     cluster.use_failpoints(&failpoints);
     cluster.start_worker("a", 1);
     let pause = failpoints.pause_at(0, 20);

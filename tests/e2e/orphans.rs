@@ -26,8 +26,7 @@ fn steps_setting() -> String {
 
 /// Starts a coordinator. Use [`start_daemon`] to add workers.
 fn cluster(failpoints: &Failpoints) -> Cluster {
-    // A long timeout, so that a process that stalls on a busy machine is not declared lost.
-    let mut cluster = Cluster::with(BINARY, &["--detect-ms", "10000"]);
+    let mut cluster = Cluster::new(BINARY);
     cluster.use_failpoints(failpoints);
     cluster
 }

@@ -8,7 +8,9 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use muster_tests::{Cluster, Failpoints, Network, baseline_hashes, eventually, list_processes};
+use muster_tests::{
+    Cluster, Failpoints, Network, SHORT_DETECT, baseline_hashes, eventually, list_processes,
+};
 use serde_json::Value;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_muster");
@@ -179,7 +181,7 @@ fn ranks_continue_while_partitioned_from_coordinator_and_report_later() {
 /// Cuts links between the machines of a three-rank job. All three can still reach the coordinator.
 /// Returns the two workers that the job continues with.
 fn survivors_after_cuts(network: Network, cuts: &[(&str, &str)]) -> BTreeSet<String> {
-    let fixture = Fixture::new(network, &["a", "b", "c"], &[]);
+    let fixture = Fixture::new(network, &["a", "b", "c"], &[SHORT_DETECT]);
     fixture.cluster.wait_for_workers(3);
     // All ranks must be at the same step, because a rank that is ahead of all others is never
     // excluded. Only a three-rank world has a rank 2.
@@ -253,7 +255,11 @@ fn checkpoint_from_abandoned_world_is_rejected() {
     let Some(network) = Network::enter(name) else {
         return;
     };
-    let fixture = Fixture::new(network, &["a", "b", "c"], &["--fallback-after-ms", "2000"]);
+    let fixture = Fixture::new(
+        network,
+        &["a", "b", "c"],
+        &[SHORT_DETECT, "--fallback-after-ms=2000"],
+    );
     fixture.cluster.wait_for_workers(3);
     let _ = fixture.cluster.run_ok(&["drain", "c"]);
     let writer = fixture.failpoints.pause_when(|point| {

@@ -7,7 +7,7 @@ use std::fs;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
-use muster_tests::{Cluster, Sandbox, Signal, eventually, list_processes};
+use muster_tests::{Cluster, LONG_DETECT, Sandbox, Signal, eventually, list_processes};
 use serde_json::Value;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -23,7 +23,7 @@ fn sandbox() -> Sandbox {
 /// Returns a `muster run` command with these options that runs a shell script.
 fn run(sandbox: &Sandbox, options: &[&str], script: &str) -> Command {
     let mut command = sandbox.muster();
-    command.args(["run", "--detect-ms", "10000"]).args(options);
+    command.args(["run", LONG_DETECT]).args(options);
     command.args(["--name", "script", "--", "sh", "-c", script]);
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
     command

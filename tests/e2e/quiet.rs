@@ -7,7 +7,7 @@ use std::os::unix::process::CommandExt as _;
 use std::process::{Child, Command};
 use std::time::Duration;
 
-use muster_tests::{Failpoints, Sandbox, Signal, eventually};
+use muster_tests::{Failpoints, Sandbox, Signal, eventually, with_default_detect};
 
 use crate::containers::{children, in_pid_namespace};
 
@@ -76,7 +76,7 @@ impl<'a> Session<'a> {
 
 fn command(sandbox: &Sandbox, arguments: &str) -> Command {
     let mut command = sandbox.muster();
-    command.args(arguments.split(' '));
+    command.args(with_default_detect(arguments.split(' ')));
     command
 }
 
@@ -93,7 +93,7 @@ fn assert_once(output: &str, texts: &[&str]) {
 }
 
 fn train(sandbox: &Sandbox, options: &str, failpoints: &Failpoints) -> Command {
-    let arguments = format!("train mlp.toml --detect-ms=20000 --set=name=a {options}");
+    let arguments = format!("train mlp.toml --set=name=a {options}");
     let mut command = command(sandbox, &arguments);
     command.envs([failpoints.env_var()]);
     command

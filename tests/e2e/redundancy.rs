@@ -238,10 +238,7 @@ fn redundancy_can_change_on_resume() {
 #[test]
 fn without_redundancy_ranks_hand_over_segments_before_leaving() {
     const JOB: &str = "digits";
-    // A long timeout, so that a rank that stalls on a busy machine is not declared lost, along with
-    // its segments.
-    let long_timeout = ["--detect-ms", "10000"];
-    let mut cluster = Cluster::with(BINARY, &long_timeout);
+    let mut cluster = Cluster::new(BINARY);
     for name in ["a", "b", "c"] {
         cluster.start_worker(name, 1);
     }

@@ -10,7 +10,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use muster_tests::{
-    Cluster, Failpoints, Sandbox, Signal, TrainCommand, TrainOutcome, eventually, list_processes,
+    Cluster, Failpoints, SHORT_DETECT, Sandbox, Signal, TrainCommand, TrainOutcome, eventually,
+    list_processes,
 };
 use serde_json::Value;
 
@@ -153,7 +154,7 @@ fn second_stop_request_exits_without_losing_committed_steps() {
 fn cluster_job_resumes_with_fewer_workers_after_all_processes_are_killed() {
     const JOB: &str = "digits";
     let failpoints = Failpoints::new();
-    let mut cluster = Cluster::with(BINARY, &["--fallback-after-ms", "2000"]);
+    let mut cluster = Cluster::with(BINARY, &[SHORT_DETECT, "--fallback-after-ms=2000"]);
     cluster.use_failpoints(&failpoints);
     for name in ["a", "b", "c"] {
         cluster.start_worker(name, 1);

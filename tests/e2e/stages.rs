@@ -115,7 +115,7 @@ fn wait_for_world_steps(cluster: &Cluster, size: usize) -> Value {
 
 #[test]
 fn scaled_world_is_repartitioned() {
-    let mut cluster = Cluster::with(BINARY, &["--detect-ms", "10000"]);
+    let mut cluster = Cluster::new(BINARY);
     cluster.start_worker("a", 4);
     let model = ["model.hidden=[96,96,96]", "schedule.kind=constant"];
     let stages = [
@@ -189,7 +189,7 @@ fn remove_first_rank(cluster: &Cluster, job: &Value) {
 fn too_few_ranks_for_the_model_keep_their_state_and_wait() {
     let groups: Option<Vec<_>> = (0..4).map(|_| ControlGroup::new(245_000_000)).collect();
     let Some(groups) = groups else { return };
-    let mut cluster = Cluster::with(BINARY, &["--detect-ms", "10000"]);
+    let mut cluster = Cluster::new(BINARY);
     let start = |cluster: &mut Cluster, number: usize| {
         let pid = cluster.start_worker(&format!("w{number}"), 1);
         fs::write(groups[number].procs_file(), pid.to_string()).unwrap();

@@ -20,10 +20,7 @@ fn show_job(cluster: &Cluster) -> Value {
 
 /// Starts these workers, waits until all are connected, and submits the job.
 fn start_job(workers: &[&str], max: u32, spares: u32, failpoints: &Failpoints) -> Cluster {
-    // A long timeout, so that a process that stalls on a busy machine is not declared lost, which
-    // would create an extra world.
-    let long_timeout = ["--detect-ms", "10000"];
-    let mut cluster = Cluster::with(BINARY, &long_timeout);
+    let mut cluster = Cluster::new(BINARY);
     cluster.use_failpoints(failpoints);
     for worker in workers {
         cluster.start_worker(worker, 1);

@@ -11,7 +11,9 @@ use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use muster_tests::{Failpoints, Network, Sandbox, Signal, baseline_hashes, eventually};
+use muster_tests::{
+    Failpoints, LONG_DETECT, Network, Sandbox, Signal, baseline_hashes, eventually,
+};
 
 const BINARY: &str = env!("CARGO_BIN_EXE_muster");
 const STEPS_SETTING: &str = "train.steps=120";
@@ -37,7 +39,7 @@ fn slurm_env(task: u32, num_tasks: u32) -> Vec<(&'static str, String)> {
 
 fn task(sandbox: &Sandbox, task: u32, num_tasks: u32, setting: &str) -> Command {
     let mut command = sandbox.muster();
-    command.args(["train", "small.toml", "--set", setting]);
+    command.args(["train", "small.toml", LONG_DETECT, "--set", setting]);
     command.envs(slurm_env(task, num_tasks));
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
     command
@@ -201,8 +203,8 @@ fn listed_hosts_join_over_ssh() {
     let path = format!("{}:{path}", sandbox.path().display());
     let run = |hosts: &str| {
         let mut command = sandbox.muster();
-        command.args([
-            "run", "--hosts", hosts, "--export", "DATA", "--nproc", "3", "--", "sh", "-c",
+        command.args(["run", LONG_DETECT]).args([
+            "--hosts", hosts, "--export", "DATA", "--nproc", "3", "--", "sh", "-c",
         ]);
         command.arg(
             "echo $RANK of $WORLD_SIZE, ${SSH_CONNECTION:-here}

@@ -8,7 +8,7 @@ mod nodes;
 use std::fs;
 use std::process::{Child, Command, Stdio};
 
-use muster_tests::{Network, Sandbox, list_processes};
+use muster_tests::{LONG_DETECT, Network, Sandbox, list_processes};
 
 /// A script that prints its rank variables and its arguments.
 const SCRIPT: &str = r#"import os, sys
@@ -28,7 +28,9 @@ fn sandbox_with(file: &str, script: &str) -> Sandbox {
 /// Returns `muster run` with these arguments.
 fn launcher(sandbox: &Sandbox, arguments: &str) -> Command {
     let mut command = sandbox.muster();
-    command.arg("run").args(arguments.split_whitespace());
+    command
+        .args(["run", LONG_DETECT])
+        .args(arguments.split_whitespace());
     command.env_remove("OMP_NUM_THREADS");
     command
 }

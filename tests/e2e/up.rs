@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use muster_tests::{
     Failpoints, Sandbox, Signal, baseline_hashes, eventually, find_leader, group_status,
-    list_processes, parse_hashes,
+    list_processes, parse_hashes, with_default_detect,
 };
 use serde_json::Value;
 
@@ -96,9 +96,9 @@ impl<'a> LocalCluster<'a> {
         arguments: &[&str],
     ) -> Self {
         let log = std::fs::File::create(sandbox.path().join("up.log")).unwrap();
+        let words = ["up", "--json", "--workers", "2", "--port", "0"];
         command
-            .args(["up", "--json", "--workers", "2", "--port", "0"])
-            .args(arguments)
+            .args(with_default_detect([&words, arguments].concat()))
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(log);

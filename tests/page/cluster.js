@@ -11,6 +11,9 @@ const CHROMIUM = process.env.CHROMIUM ?? "/usr/bin/chromium";
 const ROOT = join(import.meta.dirname, "../..");
 export const NVML_STANDIN = join(MUSTER, "../deps/libmuster_standin_nvml.so");
 
+// A busy machine can stall a process for seconds, which is not a failure.
+const LONG_DETECT = "--detect-ms=10000";
+
 const environment = (state) => ({ ...process.env, MUSTER_STATE: state, XDG_CONFIG_HOME: state });
 
 /** Starts a program that prints a line when it is ready, and returns it with that line. */
@@ -27,7 +30,7 @@ async function start(args, state) {
 /** Starts one coordinator with these options, and returns the URL of its dashboard. */
 export async function coordinator(...options) {
   const state = mkdtempSync(join(tmpdir(), "muster-page-"));
-  const [child, ready] = await start(["coordinator", "--data", join(state, "data"), "--listen", "127.0.0.1:0", "--ready-json", ...options], state);
+  const [child, ready] = await start(["coordinator", "--data", join(state, "data"), "--listen", "127.0.0.1:0", "--ready-json", LONG_DETECT, ...options], state);
   const { addr, dashboard } = JSON.parse(ready);
   const muster = (...args) => execFileSync(MUSTER, [...args, "--coordinator", addr], { cwd: ROOT, env: environment(state) }).toString().trim();
   const end = async () => {
@@ -69,7 +72,7 @@ export function launchBrowser() {
 
 export async function cluster() {
   const state = mkdtempSync(join(tmpdir(), "muster-page-"));
-  const [up, ready] = await start(["up", "--workers", "3", "--coordinators", "3", "--json"], state);
+  const [up, ready] = await start(["up", "--workers", "3", "--coordinators", "3", LONG_DETECT, "--json"], state);
   const { coordinators, dashboard } = JSON.parse(ready);
   const to = ["--coordinator", coordinators.map(({ addr }) => addr).join(",")];
   const [served, address] = await start(["dashboard", ...to], state);

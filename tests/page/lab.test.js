@@ -17,7 +17,7 @@ let page;
 before(async () => {
   browser = await launchBrowser();
   // A rank that the browser starves of CPU time must not restart, and repeat its log.
-  lab = await coordinator("--detect-ms=10000");
+  lab = await coordinator();
   stopWorker = daemon(lab.state, "worker", "--name=w", "--devices=2", "--join", lab.addr);
   page = await browser.newPage();
   page.setDefaultTimeout(TIMEOUT_MS);

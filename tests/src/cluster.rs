@@ -16,6 +16,7 @@ use std::time::Duration;
 use rustix::process::Signal;
 use serde_json::Value;
 
+use crate::detect::with_default_detect;
 use crate::failpoints::Failpoints;
 use crate::network::{Machine, Network};
 use crate::outcome::parse_hashes;
@@ -211,18 +212,12 @@ impl Cluster {
     pub fn start_coordinator_with(&mut self, arguments: &[&str]) -> u32 {
         let data = self.data();
         self.coordinator = self.children.len();
+        let mut words = vec!["coordinator", "--ready-json", "--listen", &self.address];
+        words.extend(self.settings.iter().map(String::as_str));
+        words.extend(arguments);
         let mut command = self.sandbox.muster();
-        command
-            .args([
-                "coordinator",
-                "--ready-json",
-                "--listen",
-                &self.address,
-                "--data",
-            ])
-            .arg(data)
-            .args(&self.settings)
-            .args(arguments);
+        command.args(with_default_detect(words));
+        command.arg("--data").arg(data);
         let (pid, address) = self.spawn_coordinator(COORDINATOR, &mut command);
         self.address = address;
         pid

@@ -17,6 +17,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::cluster::Cluster;
+use crate::detect::with_default_detect;
 use crate::network::{Machine, Network};
 use crate::wait::eventually;
 
@@ -149,13 +150,15 @@ impl Group {
     #[must_use]
     pub fn command(&self, id: u64) -> Command {
         let member = &self.members[&id];
+        let mut words = vec!["coordinator", "--ready-json"];
+        words.extend(self.settings.iter().map(String::as_str));
         let mut command = self.cluster.sandbox.muster();
         command
-            .args(["coordinator", "--ready-json", "--id", &id.to_string()])
+            .args(with_default_detect(words))
+            .args(["--id", &id.to_string()])
             .args(["--listen", &member.address, "--data"])
             .arg(self.data(id))
-            .args(&member.group_arguments)
-            .args(&self.settings);
+            .args(&member.group_arguments);
         command
     }
 

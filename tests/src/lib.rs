@@ -13,12 +13,14 @@
 //! 10. [`S3`]: an S3 server that can be made slow or faulty.
 //! 11. [`ReservedPort`]: a port that no other test can take before its server starts.
 //! 12. [`seed_range`]: the seeds that a randomized test runs.
+//! 13. [`LONG_DETECT`] and [`SHORT_DETECT`]: the default heartbeat timeout, and one to wait for.
 //!
 //! Helpers panic on failure, like assertions, and print the program's output.
 
 mod baseline;
 mod cluster;
 mod control_group;
+mod detect;
 mod failpoints;
 mod group;
 mod linearizability;
@@ -35,6 +37,7 @@ mod wait;
 pub use baseline::baseline_hashes;
 pub use cluster::{Cluster, Machines};
 pub use control_group::ControlGroup;
+pub use detect::{LONG_DETECT, SHORT_DETECT, with_default_detect};
 pub use failpoints::{Failpoint, Failpoints, PausedRank, Point};
 pub use group::{Group, find_leader, group_status};
 pub use linearizability::{Model, Operation, linearizable};

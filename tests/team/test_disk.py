@@ -58,7 +58,7 @@ class DiskTest(unittest.TestCase):
         (self.folder / "data.csv").write_text("".join(rows))
         (self.folder / "job.toml").write_text(JOB)
 
-    def start_cluster(self, size, flags=("--compress-from-mib=1", "--gather-ms=0", "--detect-ms=10000")):
+    def start_cluster(self, size, flags=("--compress-from-mib=1", "--gather-ms=0")):
         self.flags = flags
         self.addresses = {member: free_address() for member in range(1, size + 1)}
         addresses = ",".join(self.addresses.values())
@@ -71,7 +71,7 @@ class DiskTest(unittest.TestCase):
     def start_member(self, member):
         peers = ",".join(f"{number}={address}" for number, address in self.addresses.items())
         arguments = [f"--id={member}", f"--data={member}", f"--peers={peers}", "--checkpoints=checkpoints"]
-        arguments += ["--ready-json", *self.flags]
+        arguments += ["--ready-json", "--detect-ms=10000", *self.flags]
         self.members[member] = self.spawn(member, COORDINATOR, "coordinator", *arguments)
         self.dashboards[member] = json.loads(self.members[member].stdout.readline())["dashboard"]
 

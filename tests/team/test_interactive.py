@@ -40,7 +40,8 @@ class Interactive(unittest.TestCase):
         (self.root / "muster").symlink_to(os.environ["MUSTER"])
         self.environment = {"PATH": f"{self.root}:{os.environ['PATH']}", "SHELL": "/bin/sh", "LANG": "C.UTF-8"}
         self.coordinator = self.start(
-            "coordinator --secure --data ../data --listen 127.0.0.1:0 --gather-ms 0 --ready-json", user="admin"
+            "coordinator --secure --data ../data --listen 127.0.0.1:0 --gather-ms 0 --detect-ms 10000 --ready-json",
+            user="admin",
         )
         address = re.search(r"127\.0\.0\.1:\d+", self.coordinator.stdout.readline())[0]
         self.environment["MUSTER_COORDINATOR"] = address

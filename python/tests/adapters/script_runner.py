@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from launcher import MUSTER, final_hashes
+from launcher import MUSTER, final_hashes, with_default_detect
 from warm_python import warm_python
 
 TIMEOUT_S = 240
@@ -55,8 +55,9 @@ class ScriptRunner:
         """
         Path(folder).mkdir(parents=True, exist_ok=True)
         command = [warm_python(*self._modules), *map(str, arguments)]
-        launcher = ["sh", "-c", 'export KILLS_LAUNCHER_PID=$$; exec "$@"', "sh", MUSTER, "run", "--name", "job"]
-        commands = [[*launcher, *own, *options, "--", *command] for own in _launchers(ranks)]
+        launcher = ["sh", "-c", 'export KILLS_LAUNCHER_PID=$$; exec "$@"', "sh", MUSTER]
+        runs = [with_default_detect("run", "--name", "job", *own, *options) for own in _launchers(ranks)]
+        commands = [[*launcher, *run, "--", *command] for run in runs]
         with tempfile.TemporaryDirectory() as markers, tempfile.TemporaryFile("w+", errors="replace") as log:
             environment = {
                 **os.environ,

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import torch
 import transformers
-from launcher import MUSTER
+from launcher import LONG_DETECT, MUSTER
 from script_runner import TIMEOUT_S
 from transformers_case import RUNNER, TransformersTest
 from warm_python import warm_python
@@ -111,7 +111,9 @@ class RanksTest(AdaptTest):
         expected = self.train("--adapt", "--shards=2", lr_scheduler_type="constant")
         folder = self.folder()
         place = {"cwd": folder, "env": os.environ | {"MUSTER_STATE": str(self.folder())}, "stdout": subprocess.PIPE}
-        cluster = self.enterContext(subprocess.Popen([MUSTER, "up", "--workers=2", "--port=0", "--json"], **place))
+        cluster = self.enterContext(
+            subprocess.Popen([MUSTER, "up", LONG_DETECT, "--workers=2", "--port=0", "--json"], **place)
+        )
         self.addCleanup(cluster.terminate)
         self.assertIn(b"coordinator", cluster.stdout.readline())
         for ranks, epochs in ((2, 1), (1, 2)):

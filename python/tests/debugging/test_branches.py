@@ -7,7 +7,7 @@ import subprocess
 
 import pytest
 from branch_case import BranchCase
-from launcher import MUSTER
+from launcher import LONG_DETECT, MUSTER
 from replay_case import TESTS, contents
 from warm_python import warm_python
 
@@ -89,7 +89,7 @@ class ClusterTest(EveryKind, BranchCase):
 
     def setUp(self):
         super().setUp()
-        command = [MUSTER, "up", "--workers=2", "--port=0", "--json"]
+        command = [MUSTER, "up", LONG_DETECT, "--workers=2", "--port=0", "--json"]
         cluster = self.enterContext(subprocess.Popen(command, env=self.environment, stdout=subprocess.PIPE))
         self.addCleanup(cluster.terminate)
         self.assertIn(b"coordinator", cluster.stdout.readline())

@@ -58,7 +58,7 @@ class DiffTest(LauncherTest):
 
     def train(self, name, kind=None, step=None, tensor=None, nproc=1):
         change = json.dumps([kind, step, tensor])
-        options = "--shards=4", "--checkpoint-every=8", "--detect-ms=20000"
+        options = "--shards=4", "--checkpoint-every=8"
         self.muster("run", f"--name={name}", f"--nproc={nproc}", *options, "train.py", change)
 
     def diff(self, name, code=1):

@@ -16,7 +16,6 @@ def in_groups(*options, shards=1):
 
 
 def train(options, ranks=2, folder=None, code=0, **settings):
-    options = ["--detect-ms=10000", *options]
     variables = {"SETTINGS": json.dumps(settings), "GLOO_SOCKET_IFNAME": "lo"}
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as temporary:
         outcome = RUNNER.run(folder or temporary, [LOOP], ranks, options, **variables)

@@ -7,7 +7,7 @@ import subprocess
 import time
 from pathlib import Path
 
-from launcher import MUSTER, TIMEOUT_S, LauncherTest
+from launcher import LONG_DETECT, MUSTER, TIMEOUT_S, LauncherTest
 from warm_python import warm_python
 
 HERE = Path(__file__).resolve().parent
@@ -32,7 +32,7 @@ class GroupTest(LauncherTest):
         """Start ``muster run`` in a folder, and return its ``Launcher``."""
         options = [f"--nproc={groups * size}", f"--group-size={size}", f"--shards={shards}", *options]
         command = [python or group_python(), *map(str, script)]
-        return self.launch(folder, "--detect-ms=5000", *options, command=command, **VARIABLES | variables)
+        return self.launch(folder, *options, command=command, **VARIABLES | variables)
 
     def run_groups(self, *arguments, code=0, **options):
         """Like ``start_groups``, but wait for the exit code, and return the output."""
@@ -44,14 +44,14 @@ class GroupTest(LauncherTest):
 class Cluster:
     """A coordinator with one job. ``prefix`` is a command that runs another one, such as in a namespace."""
 
-    def __init__(self, test, folder, listen="127.0.0.1:0", prefix=(), detect_ms=1000):
+    def __init__(self, test, folder, listen="127.0.0.1:0", prefix=(), detect=LONG_DETECT):
         self._test = test
         self.folder = folder
         self._prefix = prefix
         self.workers = {}
         self._variables = os.environ | VARIABLES | {"XDG_CONFIG_HOME": f"{folder}/config"}
         self._variables |= {"MUSTER_STATE": f"{folder}/disk/state", "MUSTER_CACHE": f"{folder}/disk/cache"}
-        options = ["--ready-json", f"--listen={listen}", f"--data={folder}/disk/data", f"--detect-ms={detect_ms}"]
+        options = ["--ready-json", f"--listen={listen}", f"--data={folder}/disk/data", detect]
         coordinator = self._start([*prefix, MUSTER, "coordinator", *options], subprocess.PIPE)
         self._variables["MUSTER_COORDINATOR"] = json.loads(coordinator.stdout.readline())["addr"]
         test.addCleanup(coordinator.stdout.close)

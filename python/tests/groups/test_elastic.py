@@ -95,7 +95,7 @@ class ElasticTest(ShardedCase):
     @pytest.mark.full
     def test_lone_group_shrinks_and_grows_back(self):
         faults = Faults(folder := self.folder())
-        cluster = Cluster(self, folder, detect_ms=5000)
+        cluster = Cluster(self, folder)
         (folder / "slow").touch()
         for name in "abcd":
             cluster.start_worker(name)

@@ -8,6 +8,7 @@ from collections import Counter
 import pytest
 from faults import KINDS, POINTS, Faults
 from group_support import ROOT, Cluster, group_python
+from launcher import SHORT_DETECT
 from sharded_case import ShardedCase, result, script
 
 NUM_SEEDS = int(os.environ.get("GROUP_SEEDS", 5))
@@ -96,7 +97,7 @@ class RandomFailureTest(ShardedCase):
 
     def check(self, layout, groups, size, num_seeds):
         faults = Faults(folder := self.folder())
-        cluster = Cluster(self, folder)
+        cluster = Cluster(self, folder, detect=SHORT_DETECT)
         for number in range(2 * groups):
             cluster.start_worker(f"w{number}", devices=size // 2)
         cluster.submit([group_python(), *script(folder, layout)], groups, size)

@@ -53,7 +53,7 @@ class MachineTest(ShardedCase):
         hub = self.namespace("hub")
         ip(f"-n {hub} link add switch up type bridge")
         ip(f"-n {hub} address add 10.9.0.100/24 dev switch")
-        cluster = Cluster(self, folder, "10.9.0.100:4600", ["ip", "netns", "exec", hub], detect_ms=3000)
+        cluster = Cluster(self, folder, "10.9.0.100:4600", ["ip", "netns", "exec", hub], detect="--detect-ms=3000")
         first = self.start_machine(cluster, hub, 1)
         self.start_machine(cluster, hub, 2)
         cluster.submit([sys.executable, *script(folder)], groups=1, size=4)
@@ -104,7 +104,7 @@ class MemoryTest(ShardedCase):
 
         prefixes = [self.limited(number, LIMIT_BYTES) for number in range(8)]
         faults = Faults(folder := self.folder())
-        cluster = Cluster(self, folder, detect_ms=10_000)
+        cluster = Cluster(self, folder)
         faults.arm("kill rank", "step", position=5, step=2)
         for number, prefix in enumerate(prefixes):
             cluster.start_worker(f"w{number}", prefix=prefix)

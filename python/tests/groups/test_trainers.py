@@ -32,7 +32,7 @@ class TrainerCase(GroupTest):
         """Run the framework's own trainer as torchrun would."""
         folder = self.folder()
         command = self.command("stock", options)
-        flags = f"--nproc={size}", "--max-restarts=0", "--detect-ms=20000"
+        flags = f"--nproc={size}", "--max-restarts=0"
         launcher = self.launch(folder, *flags, command=command, **VARIABLES)
         self.assertEqual(launcher.wait(), 0, launcher.read())
         return folder

@@ -14,7 +14,7 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-from launcher import MUSTER, LauncherTest
+from launcher import MUSTER, LauncherTest, with_default_detect
 
 MANAGEMENT = 0
 DATA = 1
@@ -63,7 +63,9 @@ class Host:
         """Start this host's launcher of the job ``job``."""
         first = self.site.hosts[0].address()
         nodes = [f"--nnodes={len(self.site.hosts)}", f"--node-rank={self.number}", f"--master-addr={first}"]
-        return self.start(MUSTER, "run", "--name=job", *nodes, *options, "--", *command, **variables)
+        return self.start(
+            MUSTER, *with_default_detect("run", "--name=job", *nodes, *options), "--", *command, **variables
+        )
 
     def log(self):
         return self.site.read(f"{self.name}.log")

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from hosts import SiteTest
-from launcher import MUSTER
+from launcher import MUSTER, with_default_detect
 
 SOURCE = Path(__file__).with_name("phased_loop.py").read_text()
 ENDLESS = 100_000
@@ -60,8 +60,8 @@ class Job:
         if nodes:
             rendezvous.append("--rdzv-conf=last_call_timeout=5")
         for host in hosts:
-            arguments = ["run", "--name=job", *rendezvous, *self._options, "--", *self._command]
-            host.start(MUSTER, *arguments, **self._variables)
+            arguments = with_default_detect("run", "--name=job", *rendezvous, *self._options)
+            host.start(MUSTER, *arguments, "--", *self._command, **self._variables)
 
     def show(self):
         return self.hosts[0].call(MUSTER, "show", "job", **self._variables)
@@ -103,7 +103,7 @@ class JobTest(SiteTest):
         if (mode, num_steps) not in _hashes:
             ranks = "--nproc=2" if mode.kind == "fsdp" else "--nproc=1"
             command = [sys.executable, "main.py", mode.kind, str(num_steps)]
-            launcher = self.launch(self.folder(main=SOURCE), *mode.options, ranks, "--detect-ms=20000", command=command)
+            launcher = self.launch(self.folder(main=SOURCE), *mode.options, ranks, command=command)
             self.assertEqual(launcher.wait(), 0, launcher.read())
             _hashes[mode, num_steps] = (launcher.folder / "hash").read_text()
         return _hashes[mode, num_steps]

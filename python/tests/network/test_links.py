@@ -8,6 +8,7 @@ from dataclasses import replace
 
 import pytest
 from hosts import DATA, Host
+from launcher import SHORT_DETECT
 from phased_job import DEVICE, ENDLESS, HOST, ONE_GROUP, SOURCE, TWO_GROUPS, Job, JobTest
 
 PATIENT = "--detect-ms=5000"
@@ -16,7 +17,7 @@ PATIENT = "--detect-ms=5000"
 class DeadLinkTest(JobTest):
     def break_link(self, mode, fault, number, *options):
         """Break the link of a host that trains, and wait until the other two hosts train."""
-        job = self.job(mode, *options, COMPUTE_S="0.5")
+        job = self.job(mode, SHORT_DETECT, *options, COMPUTE_S="0.5")
         # Groups keep one host as a replacement.
         job.launch(*job.hosts, nodes=2 if mode.kind == "fsdp" else None)
         job.wait_until(lambda: job.step() >= 2)

@@ -1,12 +1,14 @@
 """A rank that saves for a long time is not mistaken for one that hangs."""
 
 import pytest
+from launcher import SHORT_DETECT
 from phased_job import DEVICE, TRAINER, JobTest
 
 
 class LongSaveTest(JobTest):
     def assert_save_completes(self, mode, seconds, *options, loses_a_host=True, **variables):
-        job = self.job(mode, *options, num_steps=4, SAVE_S=str(seconds), **variables)
+        # The hang limit is at least 600 times the heartbeat timeout.
+        job = self.job(mode, SHORT_DETECT, *options, num_steps=4, SAVE_S=str(seconds), **variables)
         job.launch(*job.hosts)
         job.wait_until(lambda: job.entries(phase="save"))
         save = job.entries(phase="save")[0]
@@ -36,7 +38,7 @@ class LongSaveTest(JobTest):
 
     @pytest.mark.full
     def test_hang_limit_ends_a_save(self):
-        job = self.job(DEVICE, "--hang-timeout=10m", num_steps=4, SAVE_S="100000")
+        job = self.job(DEVICE, SHORT_DETECT, "--hang-timeout=10m", num_steps=4, SAVE_S="100000")
         job.launch(*job.hosts)
         self.assertEqual(job.hosts[0].wait(timeout_s=1000), 0, job.site.logs())
         self.assertIn("it stopped responding", job.site.logs())

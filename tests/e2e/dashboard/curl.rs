@@ -5,7 +5,7 @@ use std::io::{BufRead as _, BufReader, Read as _};
 use std::path::PathBuf;
 use std::process::{Child, ChildStdout, Command, Stdio};
 
-use muster_tests::Cluster;
+use muster_tests::{Cluster, with_default_detect};
 use serde_json::Value;
 
 use super::TIMEOUT;
@@ -32,8 +32,9 @@ impl Site {
         mut muster: Command,
         arguments: &[&str],
     ) -> Self {
-        muster.args(["coordinator", "--ready-json", "--listen", &cluster.address]);
-        muster.arg("--data").arg(cluster.data()).args(arguments);
+        let words = ["coordinator", "--ready-json", "--listen", &cluster.address];
+        muster.args(with_default_detect([&words, arguments].concat()));
+        muster.arg("--data").arg(cluster.data());
         // With `--tree`, the coordinator exits when its standard input is closed.
         let line = first_line(cluster, "coordinator", muster.stdin(Stdio::piped()));
         let ready: Value = serde_json::from_str(&line).unwrap();

@@ -110,7 +110,7 @@ fn errors_of_the_script_take_no_gpu_out_of_service() {
 
 #[test]
 fn cluster_names_a_faulty_gpu_and_returns_it_to_service() {
-    let mut cluster = Cluster::with(BINARY, &["--detect-ms", "10000"]);
+    let mut cluster = Cluster::new(BINARY);
     let sandbox = Sandbox::new(BINARY);
     let machine = Machine::new(&sandbox, 3);
     let mut worker = machine.muster(&format!("worker --name w --join {}", cluster.address()));

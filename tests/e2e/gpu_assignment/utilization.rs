@@ -14,7 +14,7 @@ use crate::dashboard::http_get;
 /// Starts a cluster whose worker has one GPU for each of `loads`, with that utilization. GPU `i`
 /// uses `i + 1` GiB. The worker numbers the GPUs in the opposite order to NVML.
 fn start_cluster(loads: &[&str]) -> Cluster {
-    let mut cluster = Cluster::with(BINARY, &["--gather-ms", "0", "--detect-ms", "10000"]);
+    let mut cluster = Cluster::with(BINARY, &["--gather-ms", "0"]);
     let machine = Machine::new(&cluster.sandbox, loads.len() as u32);
     machine.write("gpu.toml", GPU_JOB);
     let visible: Vec<String> = (0..loads.len()).rev().map(|gpu| gpu.to_string()).collect();

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use muster_tests::{Cluster, S3, Sandbox, baseline_hashes};
+use muster_tests::{Cluster, LONG_DETECT, S3, Sandbox, baseline_hashes};
 
 use super::{BINARY, DATA, IMAGE_JOB, SHORT, TUNING_JOB, failure, start_worker, text, train};
 use crate::image_folders::add_images;
@@ -99,7 +99,7 @@ fn local_run_with_a_partitioned_model_in_a_bucket_is_found_by_name() {
     let Some(s3) = S3::enter(test) else { return };
     let sandbox = Sandbox::new(BINARY);
     let muster = |line: &str| run(&sandbox, &s3, &line.split(' ').collect::<Vec<_>>(), 0);
-    let train = format!("train small.toml --workers=2 --set={SHORT}");
+    let train = format!("train small.toml {LONG_DETECT} --workers=2 --set={SHORT}");
     muster(&format!("{train} --set=name=plain"));
     let folder = s3.url("runs");
     muster(&format!(

@@ -13,7 +13,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 fn killed_and_interrupted_sweep_resumes_to_the_same_results() {
     let rates: Vec<String> = (1..=6).map(|rate| format!("{rate}e-3")).collect();
     let line = format!(
-        "train trees.toml --detect-ms 10000 --set train.epochs=4 --set checkpoint.every_steps=5 --set \
+        "train trees.toml --set train.epochs=4 --set checkpoint.every_steps=5 --set \
              optimizer.learning_rate={}",
         rates.join(",")
     );

@@ -52,7 +52,7 @@ pub(crate) fn kill_supervisors(cluster: &Cluster, victims: &[&str]) {
 }
 
 fn assert_nothing_survives(victims: &[&str]) {
-    let mut cluster = Cluster::with(BINARY, &["--gather-ms", "0", "--detect-ms", "10000"]);
+    let mut cluster = Cluster::with(BINARY, &["--gather-ms", "0"]);
     let folder = cluster.sandbox.path().join("project");
     fs::create_dir(&folder).unwrap();
     fs::write(folder.join("run.sh"), SCRIPT).unwrap();

@@ -1,6 +1,6 @@
 //! Tests of the logs, job statuses and array results that scripts depend on.
 
-use muster_tests::Group;
+use muster_tests::{Group, SHORT_DETECT};
 use rustix::process::Signal;
 
 use super::*;
@@ -199,7 +199,7 @@ fn job_without_processes_is_waiting_and_keeps_its_remaining_time() {
 
 #[test]
 fn progress_advances_while_the_worker_of_rank_0_is_down() {
-    let mut cluster = Cluster::new(BINARY);
+    let mut cluster = Cluster::with(BINARY, &[SHORT_DETECT]);
     let workers = ["a", "b"].map(|name| (name, cluster.start_worker(name, 1)));
     cluster.submit(
         "small.toml",

@@ -9,7 +9,7 @@ use std::process::{Child, Command, Output, Stdio};
 use std::thread;
 use std::time::Duration;
 
-use muster_tests::{Machine, Network, S3, Sandbox, eventually};
+use muster_tests::{LONG_DETECT, Machine, Network, S3, Sandbox, eventually};
 use serde_json::Value;
 
 use super::{BINARY, TIMEOUT};
@@ -207,6 +207,7 @@ impl Site {
                 Location::FileStores => self.on_disk("checkpoints").display().to_string(),
             };
             command.args(["coordinator", "--dashboard=none", "--gather-ms=200"]);
+            command.arg(LONG_DETECT);
             command
                 .args(["--checkpoints", &checkpoints])
                 .args(self.member_arguments(name));

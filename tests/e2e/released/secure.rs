@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use muster_tests::{Cluster, Machines, Network, S3, eventually, parse_hashes};
+use muster_tests::{Cluster, LONG_DETECT, Machines, Network, S3, eventually, parse_hashes};
 use serde_json::Value;
 
 use super::{
@@ -115,9 +115,15 @@ impl Site {
     fn start_coordinator(&mut self, arguments: &[&str]) {
         let data = format!("{DISK}/data");
         let checkpoints = format!("{DISK}/checkpoints");
-        let command = ["coordinator", "--listen", ADDRESS, "--gather-ms=200"];
+        let command = [
+            "coordinator",
+            "--listen",
+            ADDRESS,
+            "--gather-ms=200",
+            LONG_DETECT,
+        ];
         let folders = ["--data", &data, "--checkpoints", &checkpoints];
-        self.start("coordinator", &[&command, &folders, arguments].concat());
+        self.start("coordinator", &[&command[..], &folders, arguments].concat());
     }
 
     /// Starts a worker. Without a token, it needs its recorded key.

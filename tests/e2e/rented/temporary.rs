@@ -3,7 +3,7 @@
 use std::fs;
 use std::process::Stdio;
 
-use muster_tests::{Failpoints, Network, Signal, eventually};
+use muster_tests::{Failpoints, Network, SHORT_DETECT, Signal, eventually};
 use serde_json::json;
 
 use super::fleet::{Fleet, SUBMITTER, TIMEOUT};
@@ -173,7 +173,7 @@ fn worker_with_unstored_outputs_of_an_unknown_job_is_not_safe() {
     restore.args(["coordinator", "restore", "backup", "--data", &data]);
     let output = restore.output().unwrap();
     assert!(output.status.success(), "{output:?}");
-    fleet.cluster.start_coordinator();
+    fleet.cluster.start_coordinator_with(&[SHORT_DETECT]);
     fleet.cluster.wait_for_workers(1);
     // The command begins while the worker cannot be asked.
     fleet.cluster.sandbox.kill(fleet.pid("w1"), Signal::STOP);

@@ -5,7 +5,7 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::Path;
 use std::process::Command;
 
-use muster_tests::Signal;
+use muster_tests::{LONG_DETECT, Signal};
 
 use super::{
     JOB, assert_contains, cluster, hide_project, project, restore_project, start_worker,
@@ -235,7 +235,8 @@ fn run_on_hosts_sends_its_folder_and_brings_the_outputs_back() {
     // The host keeps its working directory from one run to the next.
     for expected in ["runs=x", "runs=xx"] {
         let mut command = cluster.sandbox.muster();
-        command.args(["run", "--hosts", "a", "--name", "p", "--", "sh", "run.sh"]);
+        command.args(["run", LONG_DETECT]);
+        command.args(["--hosts", "a", "--name", "p", "--", "sh", "run.sh"]);
         command.current_dir(&folder).env("PATH", &path);
         command.env("SSH_CONNECTION", "127.0.0.1 1 127.0.0.1 22");
         let output = command

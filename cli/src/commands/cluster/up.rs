@@ -65,6 +65,9 @@ pub(crate) struct Up {
     /// 32 MiB is replaced by a compressed form, which `muster logs --events` reads
     #[arg(long)]
     no_compress_events: bool,
+    /// The coordinators' heartbeat timeout (for tests on a busy machine)
+    #[arg(long, value_name = "MS", hide = true)]
+    detect_ms: Option<u64>,
     /// Print one JSON line when the cluster is ready
     #[arg(long)]
     json: bool,
@@ -113,6 +116,7 @@ impl Up {
         if self.no_compress_events {
             arguments.push("--no-compress-events".to_owned());
         }
+        arguments.extend(self.detect_ms.map(|ms| format!("--detect-ms={ms}")));
         let coordinators = CoordinatorGroup {
             folder: folder.to_owned(),
             host: Ipv4Addr::LOCALHOST.into(),
