@@ -38,8 +38,8 @@ pub(crate) struct JobArguments {
     /// Discard any earlier run with this name and start over
     #[arg(long)]
     pub(crate) fresh: bool,
-    /// For a finished program that trains with muster.Run: run the code after its loop again, even
-    /// if nothing has changed
+    /// For a finished job: keep its weights whatever has changed, and run the code after a
+    /// program's loop again
     #[arg(long, conflicts_with = "fresh")]
     pub(crate) rerun: bool,
     /// Continue the job with this name even if it was started from another folder or machine

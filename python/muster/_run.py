@@ -17,7 +17,7 @@ from muster._checks.versions import warn_if_torch_is_untested
 from muster._checks.warnings import Warnings
 from muster._data.phases import Phase, Steps, create_source
 from muster._data.sources import LoaderSource
-from muster._host import startup
+from muster._host import kept_rank, startup
 from muster._host.determinism import choose_determinism
 from muster._host.drawn_seeds import SEED_WATCH
 from muster._host.relaunch import default_shards, expect_run, is_relaunch_expected, require_ranks
@@ -159,7 +159,7 @@ class Run:
     @property
     def is_first(self) -> bool:
         """Whether this process is the first rank (rank 0). Use it to print and write files from one rank only."""
-        return self._first_rank.is_first
+        return kept_rank.note_answer(self._first_rank.is_first)
 
     @property
     def in_first_group(self) -> bool:

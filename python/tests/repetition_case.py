@@ -4,7 +4,7 @@ import json
 import os
 import subprocess
 
-from launcher import MUSTER
+from launcher import LONG_DETECT, MUSTER
 from replay_case import ReplayCase
 from warm_python import warm_python
 
@@ -103,7 +103,7 @@ class RepetitionCase(ReplayCase):
 class ClusterRepetitionCase(RepetitionCase):
     def setUp(self):
         super().setUp()
-        command = [MUSTER, "up", "--workers=1", "--port=0", "--json"]
+        command = [MUSTER, "up", "--workers=1", "--port=0", "--json", LONG_DETECT]
         cluster = subprocess.Popen(command, env=self.environment, stdout=subprocess.PIPE)
         self.addCleanup(cluster.wait)
         self.addCleanup(cluster.stdout.close)

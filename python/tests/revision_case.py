@@ -3,7 +3,7 @@
 import json
 import subprocess
 
-from launcher import MUSTER
+from launcher import LONG_DETECT, MUSTER
 from replay_case import ReplayCase
 from warm_python import warm_python
 
@@ -76,7 +76,7 @@ class LocalCase(RevisionCase):
 class ClusterCase(RevisionCase):
     def setUp(self):
         super().setUp()
-        command = [MUSTER, "up", "--workers=1", "--port=0", "--json"]
+        command = [MUSTER, "up", "--workers=1", "--port=0", "--json", LONG_DETECT]
         cluster = subprocess.Popen(command, env=self.environment, stdout=subprocess.PIPE)
         self.addCleanup(cluster.wait)
         self.addCleanup(cluster.stdout.close)

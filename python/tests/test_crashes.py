@@ -51,6 +51,12 @@ if run.is_first:
     print(model.weight.tolist(), file=open("weights", "w"))
 """
 
+FIND_RANK = """
+def rank_process():
+    return int(muster._plan.launch_plan().socket.split("-")[2])
+
+"""
+
 
 class CrashTest(LauncherTest):
     def start(self, folder, *options, python=None, **faults):
@@ -70,6 +76,16 @@ class CrashTest(LauncherTest):
 
     def steps(self, launcher, kind):
         return [event["step"] for event in self.events(launcher, kind)]
+
+    def test_process_that_remembers_its_rank_starts_again_before_it_becomes_the_first(self):
+        program = PROGRAM.replace("for step in", "is_main = run.is_first\nfor step in")
+        program = program.replace("if run.is_first:\n    print", "if is_main:\n    print")
+        # The first rank's own process dies, so the other one takes its place.
+        program = program.replace('crash("SIGSTOP")', "os.kill(rank_process(), 9)")
+        program = program.replace("def crash", FIND_RANK + "def crash")
+        launcher = self.launch(self.folder(main=program), "--nproc=2", command=(sys.executable, "main.py"), STOP="1")
+        self.assertEqual(launcher.wait(), 0, launcher.read())
+        self.assert_has_undisturbed_weights(launcher)
 
     def assert_has_undisturbed_weights(self, launcher):
         folder = self.folder(main=PROGRAM)

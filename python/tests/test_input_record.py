@@ -1,10 +1,15 @@
 """Tests of the boot package's record of inputs, in plain Python processes with a plan that is written here."""
 
+import atexit
+import compileall
 import json
 import os
 import shutil
 import subprocess
 import sys
+import tempfile
+import time
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -17,6 +22,16 @@ recorder = sys.modules["_muster_startup.inputs"].recorder
 """
 
 
+@cache
+def compiled_boot_package():
+    """Return a copy of the boot package in a folder with the name that a keeper gives it."""
+    root = tempfile.mkdtemp(prefix="muster-boot-")
+    atexit.register(shutil.rmtree, root)
+    folder = shutil.copytree(BOOT, Path(root, "site-packages"))
+    compileall.compile_dir(folder, quiet=1)
+    return folder
+
+
 class Site:
     """A project, a folder outside it, and the record of one submission."""
 
@@ -24,8 +39,9 @@ class Site:
         self.project = root / "project"
         self.outside = root / "outside"
         self.record = root / "store" / "record"
-        self.boot = shutil.copytree(BOOT, root / "site-packages")
+        self.boot = compiled_boot_package()
         self.snapshot = None
+        self.has_checkpoint = False
         for folder in (self.project, self.outside, self.record / "copies"):
             folder.mkdir(parents=True)
         (self.record / "key").write_bytes(bytes(32))
@@ -34,14 +50,33 @@ class Site:
         for name, text in files.items():
             (self.project / name.replace("_", ".")).write_text(text)
 
-    def run(self, code, rerun=None, kind="run", submission_id="first", **variables):
+    def run(self, code, rerun=None, kind="run", submission_id="first", is_first=True, **variables):
+        inputs = {"folder": str(self.record), "project": str(self.project), "rerun": rerun, "submitted_s": 0}
+        plan = {"kind": kind, "is_first": is_first, "submission_id": submission_id, "inputs": inputs}
+        plan["exits_folder"] = tempfile.mkdtemp(prefix="muster-boot-", dir=self.record.parent)
+        return self._run_with_plan(HEADER + code, plan, variables)
+
+    def run_in_sandbox(self, code):
+        folder = self.project.with_name("sandbox")
+        (folder / "changes").mkdir(parents=True)
+        (folder / "plan.json").write_text(json.dumps({"writable": [str(folder)]}))
+        return self._run_with_plan(code, {"kind": "run", "is_first": True, "sandbox_folder": str(folder)}, {})
+
+    def submit_again(self, *entries):
+        """Start the record of the next command, which inherits what the job has written."""
+        inherited = [entry for kind in ("written", "set_up", "period") for entry in self.entries(kind)]
+        inherited.append({"kind": "period", "time_ns": time.time_ns(), "is_training": False})
+        for journal in self.record.glob("*.jsonl"):
+            journal.unlink()
+        (self.record / "inherited.jsonl").write_text("".join(f"{json.dumps(it)}\n" for it in (*inherited, *entries)))
+        self.has_checkpoint = True
+
+    def _run_with_plan(self, code, fields, variables):
         plan = dict.fromkeys(("sandbox_folder", "exits_folder", "relaunch_file", "input_file", "answers_file"))
-        plan |= {"kind": kind, "job": "job", "is_first": True, "is_preloading": False, "gpus": None, "rank_gpus": None}
-        plan["submission_id"] = submission_id
-        plan["snapshot"] = self.snapshot
-        plan["inputs"] = {"folder": str(self.record), "project": str(self.project), "rerun": rerun, "submitted_s": 0}
+        plan |= {"job": "job", "is_preloading": False, "gpus": None, "rank_gpus": None, "inputs": None}
+        plan |= {"snapshot": self.snapshot, "has_checkpoint": self.has_checkpoint, **fields}
         variables |= {"MUSTER_PROGRAM_PLAN": json.dumps(plan), "PYTHONPATH": f"{self.boot}:{self.outside}"}
-        command = [sys.executable, "-B", "-c", HEADER + code]
+        command = [sys.executable, "-B", "-c", code]
         result = subprocess.run(command, cwd=self.project, env=os.environ | variables, capture_output=True, text=True)
         assert result.returncode == 0, result.stderr
         return result.stdout + result.stderr
@@ -129,10 +164,53 @@ open("state.txt", "w").write("written")
     assert "reads state.txt as the job wrote it" in output
 
 
-def test_restart_that_cannot_have_the_files_of_the_start_warns_before_its_loop(site):
+def test_restart_reads_the_configuration_from_outside_the_project_and_names_another_small_file(site):
     code = f"""
-open({str(site.outside / "base.yaml")!r}).read(), open("big.bin").close()
-os.path.exists("extra.json") and open("extra.json").read()
+print(open({str(site.outside / "base.yaml")!r}).read(), open({str(site.outside / "penalty")!r}).read())
+recorder.enter_loop(), recorder.complete_step()
+print(*map(os.path.basename, recorder.edited_inputs))
+"""
+    for text, expected in (("old", ["old", "old"]), ("new", ["old", "new", "penalty"])):
+        (site.outside / "base.yaml").write_text(text)
+        (site.outside / "penalty").write_text(text)
+        assert site.run(code).partition("note:")[0].split() == expected
+
+
+def test_pinned_module_keeps_its_path_and_lines_until_the_job_writes_it(site):
+    code = """
+import importlib, inspect, reward
+print(reward.scale.__code__.co_filename, inspect.getsource(reward.scale).split()[-1], reward.scale())
+recorder.enter_loop(), recorder.complete_step()
+"""
+    site.write(reward_py="def scale(): return 1")
+    expected = site.run(code)
+    site.write(reward_py="# edited\ndef scale(): return 2")
+    rewrite = "open('reward.py', 'w').write('SCALE = 3'); print(importlib.reload(reward).SCALE)"
+    assert site.run(code + rewrite) == expected + "3\n"
+
+
+def test_queued_script_reads_the_submitted_configuration_unless_its_own_command_has_changed_it(site, tmp_path):
+    (tmp_path / "snapshot" / "files").mkdir(parents=True)
+    for name in ("a.json", "b.json"):
+        (tmp_path / "snapshot" / "files" / name).write_text("submitted")
+    root = str(tmp_path / "snapshot")
+    site.snapshot = {
+        "root": root,
+        "folder": str(site.project),
+        "pinned_files": [],
+        "config_files": ["a.json", "b.json"],
+    }
+    site.write(b_json="edited")
+    code = (
+        "os.system('echo own > b.json'); print(os.path.exists('a.json'), open('a.json').read(), open('b.json').read())"
+    )
+    assert site.run(code, kind="script").split()[:3] == ["True", "submitted", "own"]
+
+
+def test_restart_that_cannot_have_the_files_of_the_start_warns_before_its_loop(site):
+    code = """
+open("big.bin").close()
+assert os.path.exists("extra.json") and open("extra.json").read() == "{}"
 try:
     open("override.json")
 except OSError:
@@ -140,12 +218,11 @@ except OSError:
 recorder.enter_loop()
 """
     site.write(big_bin="x" * 2_000_000, extra_json="{}")
-    (site.outside / "base.yaml").write_text("old")
     assert site.run(code) + site.run(code) == ""
     site.write(big_bin="y" * 2_000_001, override_json="{}")
     (site.project / "extra.json").unlink()
-    (site.outside / "base.yaml").write_text("new")
-    assert "base.yaml, big.bin, extra.json, override.json changed after the job started" in site.run(code)
+    output = site.run(f"{code}print(recorder.edited_inputs)")
+    assert "big.bin changed after the job started" in output and "['override.json']" in output
 
 
 def test_script_reads_the_submitted_version_of_a_named_file_until_any_process_writes_it(site, tmp_path):
@@ -175,6 +252,7 @@ def write_results(site):
     (site.project / "out").mkdir()
     (site.project / "out" / "c.txt").write_text("old")
     site.write(a_txt="old", b_txt="old", same_txt="old", log_txt="old")
+    site.submit_again()
 
 
 def texts(folder):
@@ -192,11 +270,9 @@ def test_rerun_keeps_a_copy_of_each_result_that_it_changes(site):
 def test_reruns_within_one_second_keep_separate_copies(site):
     site.write(a_txt="trained")
     for name in ("first", "second"):
+        site.submit_again()
         code = f"recorder.enter_loop(), recorder.leave_loop(1)\nprint({name!r}, end='', file=open('a.txt', 'w'))"
         site.run(code, rerun="after_loop", submission_id=name)
-        # Each submission has a record of its own.
-        for journal in site.record.glob("*.jsonl"):
-            journal.unlink()
     assert sorted(copy.read_text() for copy in site.project.glob("muster-replaced/*/a.txt")) == ["first", "trained"]
 
 
@@ -225,5 +301,6 @@ def test_rerun_for_missing_outputs_changes_no_file(site):
 
 def test_job_that_trains_after_all_keeps_no_copies(site):
     site.write(log_txt="old")
-    site.run("open('log.txt', 'w').write('new'); recorder.enter_loop(); recorder.complete_step()", rerun="after_loop")
+    site.submit_again()
+    site.run("open('log.txt', 'w').write('new'); recorder.enter_loop(); recorder.complete_step()", rerun="extension")
     assert os.listdir(site.project) == ["log.txt"]

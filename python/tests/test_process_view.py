@@ -19,7 +19,7 @@ FUNCTIONAL_IMPORT = ", torch.distributed._functional_collectives" if HAS_FUNCTIO
 HEADER = f"""\
 import os, sys, torch, torch.distributed as dist, torch.distributed.nn{FUNCTIONAL_IMPORT}
 view = sys.modules["_muster_startup.process_view"].view
-def in_framework(expression): return eval(expression, dict(__name__="accelerate.state", os=os, dist=dist))
+def in_framework(expression): return eval(expression, dict(__name__="torch.nn", os=os, dist=dist))
 """
 
 
@@ -209,3 +209,14 @@ dist.all_reduce(torch.ones(1))
     output = run(code, exit_code=1, kind="groups", variables=variables)
     assert "place 2 4 4 1" in output
     assert "all_reduce at train.py:10: it would reach only one of the replica groups" in output
+
+
+def test_local_rank_alone_can_divide_data_and_a_second_rank_remembers_its_answer(run):
+    code = "os.environ['LOCAL_RANK']; print(view.line_that_reads_rank(), view.has_denied_first)"
+    assert run(code) == "train.py:4 False"
+    assert run(code, is_first=False) == "train.py:4 True"
+
+
+def test_own_module_with_the_name_of_a_framework_sees_the_processes(run, tmp_path):
+    (tmp_path / "datasets.py").write_text("import os\nsize = os.environ.get('WORLD_SIZE')")
+    assert run("import datasets; print(datasets.size)") == "4"

@@ -101,6 +101,5 @@ class SubmittedProgramTest(ProgramTest):
         steps = [event["step"] for event in events if event["event"] == "step"]
         self.assertEqual(steps, list(range(1, recorded["to"] + 1)), "no step is trained again")
         self.assertEqual(events[-1]["arena_hash"], recorded["undisturbed"]["arena_hash"])
-        before, warning, after = self.muster("program", "logs", "train").stdout.partition("warning: no step was left")
-        self.assertTrue(warning, "the code after the loop has run without the loop")
-        self.assert_reports_no_change(before + after)
+        self.assertIn("running the code after its loop again", submission.stderr)
+        self.assert_reports_no_change(self.muster("program", "logs", "train").stdout)

@@ -45,19 +45,20 @@ class LocalTest(RepetitionCase):
         self.start()
         (self.directory / "model.safetensors").unlink()
         before = self.files()
-        self.assertRegex(self.start(), "(?s)no existing file is replaced.*model.safetensors is missing")
+        self.assertRegex(self.start(), "because model.safetensors is missing")
         after = self.files()
         self.assertTrue(after.pop("model.safetensors"))
         self.assertEqual(after, before)
         self.assertIn("steps in this process: 4", self.start())
 
-        self.assertIn("not saved have their initial values", self.start("--rerun"))
+        self.assertIn("the previous curve.", self.start("--rerun"))
         self.assertEqual((self.copies("curve.txt"), self.copies("model.safetensors")), ([CURVE], []))
         self.assertEqual(len(list(self.directory.glob("muster-replaced/*/curve.pt"))), 1)
 
         self.edit("report.py", "print(curve,", "print(curve[-1],")
+        before = self.files()
         self.assertRegex(self.start(code=1), "(?s)IndexError.*because report.py changed")
-        self.assertEqual(self.state(), "completed")
+        self.assertEqual((self.state(), self.files()), ("completed", before))
         self.edit("report.py", "print(curve[-1],", "print('fixed',")
         self.start()
         self.assertEqual(self.copies("curve.txt"), [CURVE, "[]\n"])
@@ -85,11 +86,114 @@ class LocalTest(RepetitionCase):
         self.assertIn("resuming from step 2", output)
         self.assertNotRegex(output, "changed|note:")
 
-    def test_loop_that_ended_with_break_continues_with_a_warning(self):
+    def test_break_finishes_a_job_until_an_input_changes(self):
         self.edit("train.py", "# end of the step", "if len(curve) == 1: break")
         self.start()
-        self.assertRegex(self.start(), r"warning: .*`break` at step 1.*run\.stop\(\)")
-        self.assertEqual((self.directory / "curve.txt").read_text(), "[1]\n")
+        before = self.files()
+        self.assertIn("already complete", self.start())
+        (self.directory / "model.safetensors").unlink()
+        self.assertIn("completed at step 1", self.start())
+        self.assertEqual(self.files()["model.safetensors"][0], before["model.safetensors"][0])
+
+        self.assertIn("continues past the `break`", self.start(PENALTY="0.1"))
+        self.assertEqual(((self.directory / "curve.txt").read_text(), self.copies("curve.txt")), ("[1]\n", ["[0]\n"]))
+
+    def test_comment_is_no_change_and_an_edit_is_located(self):
+        self.start()
+        self.edit("train.py", "# end of the step", "# another remark")
+        self.assertIn("already complete", self.start())
+        self.edit("train.py", "steps in this process", "steps here")
+        self.assertRegex(self.start(), "(?s)steps here: 0.*because train.py changed")
+
+        # No gradient shows this change, nor that of an argument which the program ignores.
+        self.edit("train.py", "# another remark", "assert run.step < 100")
+        before = self.files()
+        self.assertRegex(self.start(code=2), "train.py changed. Its weights were trained before that.*--rerun")
+        self.edit("train.py", "assert run.step < 100", "")
+        self.assertRegex(self.start(arguments=["late"], code=2), "`late` was added.*--fresh")
+        self.assertEqual(self.files(), before)
+        self.assertIn("steps here: 0", self.start("--rerun", arguments=["late"]))
+
+    def test_change_that_the_record_misses_is_found_by_recomputing(self):
+        self.edit("train.py", "os.environ.get", "os.environ.copy().get")
+        self.start()
+        self.assertRegex(self.start(PENALTY="0.5", code=2), "not recorded.*another gradient.*--fresh")
+
+    def test_program_with_random_gradients_counts_as_unchanged(self):
+        self.edit("train.py", "loss.backward()", "(loss * int.from_bytes(os.urandom(2), 'big') / 1e5).backward()")
+        self.start()
+        self.assertRegex(self.start(), "(?s)differ in every run.*already complete")
+
+    def test_configuration_that_is_written_back_and_an_array_index_are_inputs(self):
+        self.edit(
+            "train.py", "penalty =", "json.dump(config, open('sft.json', 'w')), os.getenv('LSB_JOBINDEX')\npenalty ="
+        )
+        self.start()
+        self.assertIn("the environment variable LSB_JOBINDEX changed", self.start(LSB_JOBINDEX="2", code=2))
+        self.edit("sft.json", "}", ', "late": 1}')
+        self.assertIn("sft.json changed", self.start(code=2))
+
+    def test_lost_variable_stops_a_rerun_that_was_not_asked_for(self):
+        self.edit("train.py", 'muster_local = ["curve"]', "open('arguments', 'w').write(str(os.getpid()))")
+        self.edit("train.py", "curve.append(run.step)", "curve.extend([run.step] * 5000)")
+        self.start()
+        (self.directory / "curve.pt").unlink()
+        before = self.files()
+        for _ in range(2):
+            self.assertRegex(self.start(code=1), "reads curve, .*run.state.*--fresh. --rerun would write .*curve.txt")
+            self.assertEqual(self.files(), before)
+        self.assertIn("the initial value of curve (--rerun)", self.start("--rerun"))
+
+    def test_replaced_output_is_written_again_and_a_deleted_one_of_the_loop_is_named(self):
+        self.edit("train.py", "# end of the step", "torch.save(run.step, 'last.pt')")
+        self.start()
+        model = self.directory / "model.safetensors"
+        trained = model.read_bytes()
+        model.write_text("another job's")
+        self.assertIn("model.safetensors has been replaced", self.start())
+        self.assertEqual((model.read_bytes(), self.copies("model.safetensors")), (trained, ["another job's"]))
+        (self.directory / "last.pt").unlink()
+        self.assertRegex(self.start(code=2), "last.pt is missing, which only its training loop writes")
+
+    def test_refused_resume_changes_no_file(self):
+        set_up = (
+            "import shutil; shutil.rmtree('out', True); os.mkdir('out'); open('out/id', 'w').write(str(os.getpid()))"
+        )
+        self.edit("train.py", "config =", f"{set_up}\nconfig =")
+        self.edit("train.py", "# end of the step", "torch.save(1, f'out/{run.step}.pt'); assert run.step < 2")
+        self.start(code=1)
+        for name, old, new in (("labels.txt", "1 " * 16, "2 " * 16), ("train.py", "Linear(4, 1)", "Linear(4, 2)")):
+            self.edit(name, old, new)
+            before = self.files()
+            self.assertNotEqual(self.try_muster("run", *self.command(1, ())).returncode, 0)
+            self.assertEqual(self.files(), before)
+
+    def test_restart_that_fails_keeps_the_state_of_its_rank(self):
+        self.edit("train.py", "config =", "assert not os.path.exists('taken')\nconfig =")
+        (self.root / "crash.sh").write_text("touch taken")
+        self.start(code=1)
+        (self.directory / "taken").unlink()
+        self.assertIn("resuming from step 2", self.start())
+
+    def test_fork_keeps_a_copy_of_each_result_of_its_parent(self):
+        self.start()
+        parent = self.files()["model.safetensors"][0]
+        self.muster("fork", "train", "longer", "--step=4", "--detect-ms=20000", "--set=program.variables=['PENALTY=1']")
+        self.assertEqual(self.copies("curve.txt"), [CURVE])
+        self.assertEqual(self.files()["model.safetensors"][0], parent)
+
+    def test_restart_in_the_second_phase_keeps_the_files_of_the_first(self):
+        saves = "torch.save(model.weight.tolist(), 'first.pt'); run.export('first.safetensors')"
+        first = "for step in first:\n for a, b in step: error(model(a) - b).backward()\n optimizer.step()"
+        phases = "first, second = (run.steps(Rows(), batch_size=size, epochs=1) for size in (16, 4))"
+        self.edit("train.py", "curve = []", f"curve = []\n{phases}\n{first}\n{saves}")
+        self.edit("train.py", "in run.steps(Rows(), batch_size=4, epochs=int(sys.argv[1])):", "in second:")
+        self.start("--name=undisturbed")
+        expected = self.files()
+        (self.root / "crash.sh").touch()
+        self.assertIn("resumed in phase 2", self.start())
+        for name in ("first.pt", "first.safetensors"):
+            self.assertEqual(self.files()[name][0], expected[name][0])
 
     def test_fresh_start_that_fails_keeps_the_old_checkpoints(self):
         self.start()
@@ -167,13 +271,23 @@ class ClusterTest(ClusterRepetitionCase):
 
         self.edit("report.py", "print(curve,", "print(curve[-1],")
         self.assertIn("because report.py changed", self.start(code=1))
-        self.assertEqual((self.state(), self.copies("curve.txt")), ("completed", [CURVE]))
+        self.assertEqual((self.state(), self.files()["curve.txt"]), ("completed", before["curve.txt"]))
         self.assertIn("already ended", self.muster("submit", "--after=train", "--", "true", code=2))
 
         key = (self.root / "state/inputs/key").read_bytes()
         self.assertNotIn(key.hex(), self.muster("show", "train", "--json"))
         self.muster("rm", "train", "--yes")
         self.assertEqual([path.name for path in (self.root / "state/inputs").iterdir()], ["key"])
+
+    def test_queued_job_reads_the_configuration_that_its_command_does_not_name(self):
+        self.start()
+        expected = self.files()["model.safetensors"][0]
+        self.submit("--fresh", "--hold")
+        self.edit("sft.json", "0.05", "0.5")
+        self.assertIn("keeps the code that it was submitted with", self.submit(code=2))
+        self.muster("release", "train")
+        self.muster("wait", "train")
+        self.assertEqual(self.files()["model.safetensors"][0], expected)
 
     def test_queued_job_reads_the_submitted_file_and_a_failed_fresh_start_keeps_its_checkpoints(self):
         self.start(arguments=["sft.json"])

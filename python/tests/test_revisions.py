@@ -15,7 +15,7 @@ class BothPlaces:
     def test_finished_job_gives_its_weights_only_to_code_that_trains_the_same(self):
         self.start("2")
         self.edit("first.txt", "second.txt")
-        self.assertRegex(self.start("2"), "warning: .* train.py changed; .* gets the old weights")
+        self.assertIn("running the code after its loop again, because train.py changed", self.start("2"))
         self.assertEqual(self.read("second.txt"), self.read("first.txt"))
 
         self.edit("second.txt", "third.txt")

@@ -57,13 +57,23 @@ fn finished_run_extends_with_new_settings_identically_on_any_workers() {
         assert!(rates.all(|rate| *rate == 0.0005));
         assert_eq!(outcome.final_event()["step"], 70);
         hashes.push(outcome.hashes());
-        // These steps have already run, so the new learning rate has no effect.
-        let rerun = run(
-            &sandbox,
-            1,
-            &["train.steps=40", "optimizer.learning_rate=0.5"],
+        // These steps have already run, so the new learning rate would have no effect.
+        let settings = ["--set=train.steps=40", "--set=optimizer.learning_rate=0.5"];
+        let train = |options: &[&str]| {
+            let mut command = sandbox.muster();
+            command.args(["train", "mlp.toml", "--json", "--detect-ms=10000"]);
+            command.args(settings).args(options).output().unwrap()
+        };
+        let refused = train(&[]);
+        assert_eq!(refused.status.code(), Some(2), "{refused:?}");
+        assert!(String::from_utf8_lossy(&refused.stderr).contains("--rerun"));
+        let accepted = train(&["--rerun"]);
+        assert!(accepted.status.success(), "{accepted:?}");
+        let events = String::from_utf8_lossy(&accepted.stdout);
+        assert!(
+            !events.contains(r#""event":"step""#),
+            "no step was left to run"
         );
-        assert_eq!(rerun.steps(), [0; 0], "no step was left to run");
     }
     assert_eq!(hashes[0], hashes[1]);
 }

@@ -62,7 +62,10 @@ impl Branch {
         let parent =
             (job.spec.name != source.job.spec.name.base()).then(|| source.job.name.clone());
         let mut recorded = source.continuation.source.clone();
-        if parent.is_none() {
+        let mut inheritance = source.continuation.inheritance.clone();
+        if parent.is_some() {
+            inheritance.mark_as_foreign();
+        } else {
             let alias = source.job.spec.table().source().remove_entry(ALIAS);
             recorded.extend(alias);
         }
@@ -75,7 +78,7 @@ impl Branch {
             },
             copy,
             source: recorded,
-            inheritance: source.continuation.inheritance.clone(),
+            inheritance,
             is_held,
             is_json,
         }

@@ -118,7 +118,7 @@ fn spans(
     let Some(current) = &request.current_code else {
         return job.spans(records, from_step, request.step);
     };
-    let last_saved = current.first_step - 1;
+    let last_saved = from_step.max(current.first_step - 1);
     let mut spans = job.spans(records, from_step, last_saved);
     spans.retain(|span| span.from_step < span.last_step);
     let spec = current.spec.as_deref().cloned();

@@ -3,16 +3,18 @@
 //!
 //! 1. `differences` compares the command with an earlier submission.
 //! 2. `repetition` decides whether the program of a finished job starts at all.
-//! 3. `recompute` measures the effect of a change on a finished job.
+//! 3. `recompute` runs the program of a finished job in a sandbox, to compare its gradients.
+//! 4. `finished` combines the last two, and refuses a command that would get another's weights.
 
 pub(crate) mod differences;
+mod finished;
 mod recompute;
 mod repetition;
 
 use muster_client::Client;
 use muster_cluster::job::JobSpec;
-use muster_cluster::job::program_settings::{LEFT_LOOP_REASON, NO_TRAINING_REASON};
-use muster_cluster::job::source::{CODE, EDITED, INPUT_RECORD, RERUN, Source};
+use muster_cluster::job::program_settings::NO_TRAINING_REASON;
+use muster_cluster::job::source::{CODE, EDITED, INPUT_RECORD, LEFT_LOOP, RERUN, Source};
 use muster_cluster::job::spec::StopSpec;
 use muster_cluster::text::format_count;
 use muster_program::input_record::Rerun;
@@ -27,7 +29,6 @@ use crate::notice::{self, WarningKind};
 use crate::sources::Sources;
 use crate::text::escape_control_chars;
 use differences::{Differences, KnownEdits};
-use recompute::{Finding, known_length, recompute};
 use repetition::{Decision, Repetition};
 
 /// The variable with which a user accepts the weights of another experiment.
@@ -55,9 +56,13 @@ pub struct Changes {
     descriptions: Vec<String>,
     /// The values of the new submission's source that identify its code.
     pub code: Source,
+    /// The same if no step follows. An edit after the loop then makes no new revision.
+    code_of_rerun: Source,
     pub action: Action,
     /// Whether the user has been warned that these changes may train nothing.
     pub has_warned: bool,
+    /// Whether the job has finished with `break`, and must not train its remaining steps.
+    has_left_loop: bool,
     inheritance: Inheritance,
 }
 
@@ -84,31 +89,47 @@ impl Changes {
         let mut source = start_record(store, spec, &self.inheritance);
         if let Action::Rerun(mode) = self.action {
             source.insert(RERUN.to_owned(), mode.as_str().to_owned());
+            source.extend(
+                self.has_left_loop
+                    .then(|| (LEFT_LOOP.to_owned(), "true".to_owned())),
+            );
         }
         source
     }
 
-    /// Warns that a job which had already finished has not run with these changes.
+    /// Warns that a built-in model which had already finished has not run with these changes.
     pub fn warn_unused(&self, job: &str) {
         warn_untrained(job, &self.descriptions);
-    }
-
-    /// Warns if a built-in model resumes at `step` with no step left for these changes. Only the
-    /// ranks know the length of an epoch, so [`warn_if_untrained`] reports such a job once it ends.
-    pub fn warn_if_no_step_is_left(&self, job: &str, spec: &JobSpec, step: u64) {
-        let is_at_end = matches!(spec.stop, StopSpec::Steps(num_steps) if num_steps <= step);
-        if is_at_end && !spec.is_program() {
-            self.warn_unused(job);
-        }
     }
 
     fn text(&self) -> String {
         escape_control_chars(&self.descriptions.join(", ")).to_string()
     }
 
+    /// Names the changes with which a job continues to train.
+    fn note_resume(&self, job: &JobRecord) {
+        if self.descriptions.is_empty() {
+            return;
+        }
+        let name = &job.name;
+        let step = job.checkpoint_step();
+        let mut note = format!(
+            "job {name} is at step {step}, and since then {}",
+            self.text()
+        );
+        if job.view.state == JobState::Failed {
+            note += &format!(
+                ". It keeps the weights with which it failed; if those have diverged, start over with \
+                 --fresh, or go back with `muster rewind {name} --to STEP`"
+            );
+        }
+        notice::note(&note);
+    }
+
     /// Adopts and reports the decision about a repeated command.
     fn follow(&mut self, job: &str, decision: Decision) {
         self.action = decision.action;
+        self.code = std::mem::take(&mut self.code_of_rerun);
         self.inheritance.extend(decision.inheritance);
         let reason = escape_control_chars(&decision.reason).to_string();
         if let Action::Rerun(_) = self.action {
@@ -118,7 +139,7 @@ impl Changes {
         } else if !reason.is_empty() {
             note_limits(job, &[reason]);
         }
-        // An earlier command has warned of these.
+        // The user has accepted these, now or with an earlier command.
         if !self.descriptions.is_empty() {
             let text = self.text();
             notice::note(&format!(
@@ -149,7 +170,7 @@ impl Reviewer {
     /// Reports how `spec` differs from the job that it continues, and decides what it does.
     ///
     /// # Errors
-    /// Returns an error if the job has finished, and the changed program computes other gradients.
+    /// Returns an error if the job has finished, and a changed command adds no step to it.
     pub async fn review(
         &mut self,
         job: &JobRecord,
@@ -159,68 +180,71 @@ impl Reviewer {
     ) -> Result<Changes, Failure> {
         let requested = spec;
         let spec = &Box::new(spec.clone().continuing(job.spec.table()));
-        if job.checkpoint_step() > 0 {
+        let step = job.checkpoint_step();
+        if step > 0 {
             warn_about_idle_ranks(requested, spec);
         }
         let (mut changes, trained) = Box::pin(self.compare(job, spec, sources)).await;
-        let step = job.checkpoint_step();
-        // The events of a built-in model report its changes, and a script resumes by itself.
-        if !spec.is_program() || step == 0 {
+        // A script resumes by itself, and the coordinator refuses the changes that cannot resume.
+        if step == 0 || !job.spec.table().can_resume_with(spec.table()) {
             return Ok(changes);
         }
-        // The coordinator refuses these changes.
-        if !job.spec.table().can_resume_with(spec.table()) {
+        if !finished::is_finished(job) {
+            // The events of a built-in model report its changes.
+            if spec.is_program() {
+                note_limits(&job.name, &trained.inputs.limits);
+                changes.note_resume(job);
+            }
             return Ok(changes);
+        }
+        if !spec.is_program() {
+            finished::check_built_in(job, spec, &changes, is_rerun_requested)?;
+            return Ok(changes);
+        }
+        let latest = (&job.spec, u64::MAX);
+        let last = Differences::find(job, latest, spec, sources, &mut self.known_edits);
+        let mut last = Box::pin(last).await;
+        last.locate_edits(spec);
+        let repetition = Repetition {
+            job,
+            spec,
+            trained: &trained,
+            last: &last,
+            is_requested: is_rerun_requested || is_forced(spec),
+        };
+        Box::pin(finished::review(
+            &repetition,
+            &mut changes,
+            &mut self.has_recomputed,
+        ))
+        .await?;
+        Ok(changes)
+    }
+
+    /// Examines a command whose job has not ended, and has another snapshot of the program's folder.
+    ///
+    /// # Errors
+    /// Returns an error if code or configuration differs, because the job keeps its own.
+    pub async fn review_running(
+        &mut self,
+        job: &JobRecord,
+        sources: Option<&Sources>,
+    ) -> Result<(), Failure> {
+        let latest = (&job.spec, u64::MAX);
+        let differences = Differences::find(job, latest, &job.spec, sources, &mut self.known_edits);
+        let edited = Box::pin(differences)
+            .await
+            .inputs
+            .names(|change| change.is_source);
+        if edited.is_empty() {
+            return Ok(());
         }
         let name = &job.name;
-        let is_at_end = known_length(job.view.total_steps).is_some_and(|length| step >= length);
-        let has_completed =
-            job.view.state == JobState::Completed && job.view.reason != NO_TRAINING_REASON;
-        let is_finished = has_completed || is_at_end;
-        let has_left_loop = has_completed && job.view.reason.starts_with(LEFT_LOOP_REASON);
-        if is_finished && !has_left_loop {
-            let latest = (&job.spec, u64::MAX);
-            let last = Differences::find(job, latest, spec, sources, &mut self.known_edits);
-            let last = Box::pin(last).await;
-            let repetition = Repetition {
-                job,
-                spec,
-                trained: &trained,
-                last: &last,
-                is_requested: is_rerun_requested || is_forced(spec),
-            };
-            let decision = Box::pin(repetition.decide()).await;
-            if let Some(decision) = decision {
-                changes.follow(name, decision);
-                return Ok(changes);
-            }
-        }
-        note_limits(name, &trained.inputs.limits);
-        if !changes.descriptions.is_empty() {
-            let finding = if !is_finished {
-                Finding::HasStepsLeft
-            } else if is_forced(spec) || self.has_recomputed {
-                Finding::Inconclusive
-            } else {
-                self.has_recomputed = true;
-                Box::pin(recompute(job, spec)).await?
-            };
-            report_finding(job, &finding, &changes.text())?;
-            changes.has_warned = matches!(finding, Finding::Inconclusive);
-            if changes.has_warned && !has_left_loop {
-                changes.action = Action::Rerun(Rerun::AfterLoop);
-            }
-        }
-        if has_left_loop {
-            notice::warn(
-                WarningKind::Unknowable,
-                &format!(
-                    "job {name} left its loop with `break` at step {step}, so this command trains it \
-                 further, and replaces its results; to end training for good, call run.stop() instead"
-                ),
-            );
-        }
-        Ok(changes)
+        Err(Failure::bad_input(format!(
+            "{} changed, but job {name} has not ended, and keeps the code that it was submitted with; \
+             to switch, run `muster cancel {name}` and submit it again",
+            escape_control_chars(&name_some(&edited))
+        )))
     }
 
     /// Reports the changes of a job that has been submitted, and has found checkpoints that its
@@ -230,7 +254,11 @@ impl Reviewer {
             return;
         }
         let (changes, _) = Box::pin(self.compare(job, &job.spec, sources)).await;
-        changes.warn_if_no_step_is_left(&job.name, &job.spec, job.checkpoint_step());
+        if matches!(job.spec.stop, StopSpec::Steps(last) if last <= job.checkpoint_step())
+            && !job.spec.is_program()
+        {
+            warn_untrained(&job.name, &changes.descriptions);
+        }
         if job.spec.is_program() && !changes.descriptions.is_empty() {
             notice::warn(
                 WarningKind::Unknowable,
@@ -254,50 +282,25 @@ impl Reviewer {
         let revision = job.spec_at(job.checkpoint_step());
         let earlier = (&revision, u64::MAX);
         let differences = Differences::find(job, earlier, spec, sources, &mut self.known_edits);
-        let differences = Box::pin(differences).await;
-        let edited = differences.inputs.names(|change| change.affects_training);
-        let code = sources.map(|sources| code_after(&revision, sources, &edited));
+        let mut differences = Box::pin(differences).await;
+        let code_of = |differences: &Differences| {
+            let edited = differences.inputs.names(|change| change.affects_training);
+            let code = sources.map(|sources| code_after(&revision, sources, &edited));
+            code.unwrap_or_default()
+        };
+        let code = code_of(&differences);
+        if finished::is_finished(job) {
+            differences.locate_edits(spec);
+        }
         let changes = Changes {
             descriptions: differences.of_training(),
-            code: code.unwrap_or_default(),
+            code,
+            code_of_rerun: code_of(&differences),
             inheritance: differences.inputs.inheritance.clone(),
             ..Changes::default()
         };
         (changes, differences)
     }
-}
-
-/// Names the changes since a job's last step, once.
-fn report_finding(job: &JobRecord, finding: &Finding, text: &str) -> Result<(), Failure> {
-    let name = &job.name;
-    let step = job.checkpoint_step();
-    match finding {
-        Finding::HasStepsLeft if job.view.state == JobState::Failed => notice::note(&format!(
-            "job {name} is at step {step}, and since then {text}. It keeps the weights with which \
-             it failed; if those have diverged, start over with --fresh, or go back with `muster \
-             rewind {name} --to STEP`"
-        )),
-        Finding::HasStepsLeft => notice::note(&format!(
-            "job {name} is at step {step}, and since then {text}"
-        )),
-        Finding::Inconclusive => notice::warn(
-            WarningKind::Unknowable,
-            &format!(
-                "job {name} was trained to step {step}, and since then {text}; if no step is left, \
-             the code after the loop gets the old weights. To train again, pass --fresh or choose \
-             another name"
-            ),
-        ),
-        Finding::Differs(differing_step) => {
-            return Err(Failure::bad_input(format!(
-                "job {name} has already finished at step {step}, and since then {text}. Step \
-                 {differing_step} now has another gradient, so the job's weights belong to \
-                 another experiment; pass --fresh to replace them, or choose another name. To \
-                 use them as they are, set {FORCE_VARIABLE}=1"
-            )));
-        }
-    }
-    Ok(())
 }
 
 fn note_limits(job: &str, limits: &[String]) {

@@ -18,6 +18,8 @@ use std::process::Command;
 use std::sync::Once;
 use std::{fs, io};
 
+use muster_cluster::job::JobSpec;
+use muster_program::jobs::ImageSpec;
 use muster_program::launch::plan::SANDBOX_ENV_VAR;
 use muster_program::launch::sandbox_hook;
 use muster_storage::{TemporaryFolder, deletion};
@@ -123,6 +125,11 @@ impl Sandbox {
     fn temporary_folder(&self) -> PathBuf {
         self.folder.join(CHANGES_DIR).join("tmp")
     }
+}
+
+/// Whether this machine's sandbox keeps every process of a job from changing real files.
+pub(crate) fn is_safe(spec: &JobSpec) -> bool {
+    enter::has_landlock() || matches!(ImageSpec::from_table(spec.table()), Ok(Some(_)))
 }
 
 /// Returns advice to append to an error, if the program's `output` suggests a refused write.

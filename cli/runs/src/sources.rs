@@ -53,16 +53,30 @@ pub struct Sources {
     archive: Vec<u8>,
     /// Whether the folder was too large to be searched or saved whole.
     pub(crate) is_partial: bool,
+    /// Whether the folder has a configuration file, which the program may also write.
+    pub has_config: bool,
     /// The hash of each file that the command names. It may be ignored, or outside the folder.
     named: BTreeMap<String, String>,
     digest: String,
+}
+
+/// The result of searching a folder. See the fields of [`Sources`].
+#[derive(Default)]
+struct Packed {
+    archive: Vec<u8>,
+    is_partial: bool,
+    has_config: bool,
 }
 
 impl Sources {
     /// Reads the sources in `root`, except those in the `excluded` paths. A folder that this machine
     /// cannot read has none.
     pub(crate) fn read(root: &Path, command: &[String], excluded: Vec<PathBuf>) -> Self {
-        let (archive, is_partial) = pack(root, command, &excluded).unwrap_or_default();
+        let Packed {
+            archive,
+            is_partial,
+            has_config,
+        } = pack(root, command, &excluded).unwrap_or_default();
         let names = named_files(root, command).into_iter();
         let hashes = names.filter_map(|name| Some((hash_file(&root.join(&name)).ok()?, name)));
         let named: BTreeMap<String, String> = hashes.map(|(hash, name)| (name, hash)).collect();
@@ -73,6 +87,7 @@ impl Sources {
         }
         Self {
             root: root.to_owned(),
+            has_config,
             excluded,
             archive,
             is_partial,
@@ -227,7 +242,7 @@ fn is_output(text: &str) -> bool {
 }
 
 /// Returns the archive of the sources, and whether it may lack some.
-fn pack(root: &Path, command: &[String], excluded: &[PathBuf]) -> io::Result<(Vec<u8>, bool)> {
+fn pack(root: &Path, command: &[String], excluded: &[PathBuf]) -> io::Result<Packed> {
     let kind = |name: &Path| FileKind::of(&name.to_string_lossy());
     let selection = archive::select(root, excluded, MAX_BYTES)?;
     let mut files = selection.files;
@@ -243,6 +258,7 @@ fn pack(root: &Path, command: &[String], excluded: &[PathBuf]) -> io::Result<(Ve
             }
         }
     }
+    let has_config = files.iter().any(|(name, _)| kind(name) == FileKind::Config);
     files.retain(|(name, bytes)| is_source(&name.to_string_lossy(), *bytes));
     let named = named_files(root, command).into_iter().map(PathBuf::from);
     let is_inside = |name: &PathBuf| name.is_relative() && name.iter().all(|part| part != "..");
@@ -267,7 +283,11 @@ fn pack(root: &Path, command: &[String], excluded: &[PathBuf]) -> io::Result<(Ve
     }
     let mut bytes = Vec::new();
     archive::pack_readable(root, &names, &mut bytes)?;
-    Ok((bytes, selection.is_partial || names.len() < num_files))
+    Ok(Packed {
+        archive: bytes,
+        is_partial: selection.is_partial || names.len() < num_files,
+        has_config,
+    })
 }
 
 #[cfg(test)]

@@ -31,6 +31,8 @@ pub const SHELL: &str = "shell";
 pub const INPUT_RECORD: &str = "input_record";
 /// Present if the job had finished, and only the code after its loop is expected to run.
 pub const RERUN: &str = "rerun";
+/// Present with [`RERUN`] if the job has steps left, but has finished by leaving its loop.
+pub const LEFT_LOOP: &str = "left_loop";
 
 /// The name of the sweep with which the job was submitted.
 pub const SWEEP: &str = "sweep";

@@ -2,6 +2,8 @@
 
 - ``plan`` reads the launch plan, which decides everything that the other modules do.
 - ``imports`` delays a change to a module until the program imports it.
+- ``origin`` tells whose code a module is. ``environment`` observes ``os.environ``.
+- ``files`` intercepts file operations, and protects a job's files from the code that a later process repeats.
 - ``inputs`` records what the program reads and writes, apart from the operations that are ``unobserved``.
 - ``saved_files`` gives the program the version of an edited file that is in that record, or in its ``snapshot``.
 - ``patches`` replaces the functions of libraries.

@@ -3,7 +3,7 @@
 import os
 import sys
 
-from . import exits, launchers
+from . import exits, launchers, origin
 from .imports import when_imported
 from .plan import LaunchPlan
 
@@ -12,13 +12,6 @@ if TYPE_CHECKING:
     from types import ModuleType
     from typing import Any
 
-# Each framework, and the module that defines its `Trainer`.
-_FRAMEWORKS = {
-    "transformers": "transformers.trainer",
-    "lightning": "lightning.pytorch.trainer.trainer",
-    "pytorch_lightning": "pytorch_lightning.trainer.trainer",
-}
-_TOOLS = ("axolotl", "llamafactory")
 _OLDEST_ADAPTED_PYTHON = (3, 10)
 
 _HINT = (
@@ -35,11 +28,13 @@ def install(plan: LaunchPlan) -> None:
         _take_over_from_launcher()
         launchers.install(plan)
         _show_processes(plan)
-        for package in (*_FRAMEWORKS, *_TOOLS):
-            when_imported(package, _adapt)
+        for package, framework in origin.FRAMEWORKS.items():
+            if "adapt" in framework:
+                when_imported(package, _adapt)
     elif plan.is_first and (plan.relaunch_file or plan.kind != "script"):
-        for module in _FRAMEWORKS.values():
-            when_imported(module, _add_hint)
+        for framework in origin.FRAMEWORKS.values():
+            if "trainer_module" in framework:
+                when_imported(framework["trainer_module"], _add_hint)
 
 
 def _take_over_from_launcher() -> None:
@@ -59,6 +54,8 @@ def _show_processes(plan: LaunchPlan) -> None:
 
 
 def _adapt(library: "ModuleType") -> None:
+    if origin.of_module(library.__name__) != origin.FRAMEWORK:
+        return
     try:
         package = __import__("muster._adapt", fromlist=["install"])
     except ModuleNotFoundError as error:

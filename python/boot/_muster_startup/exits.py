@@ -39,7 +39,7 @@ def install(plan: LaunchPlan) -> None:
 
 def is_outermost_python() -> bool:
     """Returns whether no other Python process of the program has started this one."""
-    return os.environ.get(_OUTERMOST_VARIABLE) == str(os.getpid())
+    return os.environ.get(_OUTERMOST_VARIABLE, str(os.getpid())) == str(os.getpid())
 
 
 def has_training_ancestor() -> bool:

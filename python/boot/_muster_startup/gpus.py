@@ -7,7 +7,7 @@ the program gets all assigned GPUs.
 import os
 import sys
 
-from . import exits
+from . import environment, exits
 from .plan import LaunchPlan
 
 _VARIABLE = "CUDA_VISIBLE_DEVICES"
@@ -22,13 +22,7 @@ def install(plan: LaunchPlan) -> None:
     if text is None or exits.has_training_ancestor():
         return
     assigned = text.split(",") if text else []
-
-    class Environment(type(os.environ)):  # type: ignore[misc]
-        def __setitem__(self, name: str, value: str) -> None:
-            is_selection = name == _VARIABLE and isinstance(value, str)
-            super().__setitem__(name, _select(value, assigned, plan) if is_selection else value)
-
-    os.environ.__class__ = Environment
+    environment.change_assignments(_VARIABLE, lambda value: _select(value, assigned, plan))
     os.environ[_VARIABLE] = os.environ.get(_VARIABLE, text)
 
 

@@ -71,8 +71,7 @@ def _run_script(script: str, interpreter: str) -> None:
         sys.exit(2)
     names = vars(sys.modules["__main__"])
     names.update(__file__=path, __cached__=None, __loader__=SourceFileLoader("__main__", path))
-    # `inspect`, and so `triton.jit` and `torch.jit.script`, read the file under whose name the code is compiled.
-    exec(compile(source, file.name, "exec", dont_inherit=True), names)
+    exec(compile(source, path, "exec", dont_inherit=True), names)
 
 
 def _print_uncaught(error: BaseException) -> None:

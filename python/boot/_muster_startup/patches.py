@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-import builtins
-import io
 import sys
 from collections.abc import Callable
-from contextlib import suppress
 from functools import update_wrapper
-from types import MethodType, ModuleType
-from typing import Any
+from types import BuiltinFunctionType, MethodType, ModuleType
 
 from .imports import when_imported
 
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
+
 # Receives the original function, followed by the arguments of a call.
-Substitute = Callable[..., Any]
+Substitute = Callable[..., "Any"]
 
 
 def patch(module: str, substitutes: dict[str, Substitute]) -> None:
@@ -33,7 +33,9 @@ def wrap(original: Any, substitute: Substitute) -> Any:
             return isinstance(value, original)
 
         members = {"__call__": call, "__instancecheck__": is_instance}
-        return type("Substitute", (type,), members)(original.__name__, (), {})
+        return type("Substitute", (type,), members)(original.__name__, (), {"__module__": original.__module__})
+    if isinstance(original, (BuiltinFunctionType, _Function)):
+        return _Function(original, substitute)
 
     def wrapper(*args: Any, **kwargs: Any) -> Any:
         return substitute(original, *args, **kwargs)
@@ -42,10 +44,9 @@ def wrap(original: Any, substitute: Substitute) -> Any:
 
 
 class _Function:
-    """Takes the place of a built-in function. Like that, it does not become a method if a class stores it."""
+    """Takes the place of a built-in function. Like that, it does not become a method, and is pickled by its name."""
 
     def __init__(self, original: Any, substitute: Substitute) -> None:
-        # This copies the attributes of a function that has already been replaced.
         update_wrapper(self, original)
         self._original = original
         self._substitute = substitute
@@ -55,25 +56,6 @@ class _Function:
 
     def __reduce__(self) -> str:
         return str(self._original.__name__)
-
-
-def replace_function(module: ModuleType, name: str, substitute: Substitute) -> None:
-    """Replace a built-in function of ``os`` or ``io``."""
-    original = getattr(module, name)
-    function = _Function(original, substitute)
-    # Pickle finds a function by its module and name.
-    function.__module__ = module.__name__
-    setattr(module, name, function)
-    # In Python 3.10, `pathlib` has its own references.
-    accessor = getattr(sys.modules.get("pathlib"), "_NormalAccessor", None)
-    if getattr(accessor, name, None) is original:
-        setattr(accessor, name, function)
-
-
-def replace_open(substitute: Substitute) -> None:
-    """Replace the built-in ``open``."""
-    replace_function(io, "open", substitute)
-    builtins.open = io.open
 
 
 def _apply(module: ModuleType, substitutes: dict[str, Substitute]) -> None:
@@ -92,10 +74,10 @@ def _apply(module: ModuleType, substitutes: dict[str, Substitute]) -> None:
 
 
 def _replace_aliases(wrappers: dict[int, Any]) -> None:
-    """Update the names that modules have already imported, or bound to a method."""
-    for module in list(sys.modules.values()):
-        # Ordinary attribute access would load a lazy module.
-        with suppress(AttributeError):
+    """Update the names that other modules have already imported, or bound to a method. Pickle looks there too."""
+    for module_name, module in list(sys.modules.items()):
+        if issubclass(type(module), ModuleType) and not module_name.startswith(__package__):
+            # Ordinary attribute access would load a lazy module.
             names = object.__getattribute__(module, "__dict__")
             for name, value in list(names.items()):
                 if id(value) in wrappers:

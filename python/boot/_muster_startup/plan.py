@@ -17,6 +17,7 @@ class SnapshotPlan:
         self.root: str = values["root"]
         self.folder: str = values["folder"]
         self.pinned_files: list[str] = values["pinned_files"]
+        self.config_files: list[str] = values.get("config_files", [])
 
 
 class InputsPlan:
@@ -25,9 +26,10 @@ class InputsPlan:
     def __init__(self, values: "dict[str, Any]") -> None:
         self.folder: str = values["folder"]
         self.project: str = values["project"]
-        # If the job has finished, either "after_loop" or "missing_outputs".
+        # If the job has finished, "after_loop", "missing_outputs", "requested" or "extension".
         self.rerun: str | None = values["rerun"]
         self.submitted_s: int | None = values["submitted_s"]
+        self.wrapper_started_ns: int = values.get("wrapper_started_ns") or 0
 
 
 class LaunchPlan:

@@ -8,12 +8,20 @@ from typing import Any, NoReturn
 
 from muster._adapt import _internals as internals
 from muster._adapt import ranks
-from muster._host.startup import process_view
+from muster._host.startup import process_view, when_imported
+from muster._origin import FRAMEWORKS
 from muster._plan import launch_plan
 from muster._warnings import refusal_error
 
 
-def install(module: ModuleType) -> None:
+def install(num_replicas: int) -> None:
+    """Adapt each of Lightning's packages when it is imported."""
+    for framework in FRAMEWORKS.values():
+        if framework.get("adapt") == "lightning":
+            when_imported(framework["trainer_module"], _adapt)
+
+
+def _adapt(module: ModuleType) -> None:
     """Adapt the module that defines ``Trainer``. The adapter loads later, because it may be importing Lightning."""
     package = module.__name__.partition(".")[0]
     fabric = "lightning.fabric" if package == "lightning" else "lightning_fabric"

@@ -10,8 +10,10 @@ from contextvars import ContextVar
 from functools import partial, wraps
 from typing import Any
 
+from muster._adapt import ranks
 from muster._adapt._internals import wrap_on_import
 from muster._adapt.deepspeed import arguments, variables
+from muster._host.startup import process_view
 
 # Set during a training or prediction step. A loss may be multiplied by `world_size` to undo DDP's averaging, so there
 # `world_size` must be the real number of processes.
@@ -25,6 +27,8 @@ def install(num_replicas: int) -> None:
     wrap_arguments("TrainingArguments.world_size", partial(_counting_all_replicas, num_replicas=num_replicas))
     wrap_on_import("transformers.trainer", "Trainer.__new__", _constructing_adapted_class)
     wrap_on_import("accelerate.state", "PartialState.__init__", _hiding_deepspeed)
+    if view := process_view():
+        ranks.install_for_transformers(view)
 
 
 def _loading_adapter(original: Callable[[Any], None], num_replicas: int) -> Callable[[Any], None]:

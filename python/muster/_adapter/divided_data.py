@@ -25,7 +25,7 @@ from muster._warnings import Refusal, require_allowed, warn
 
 _NUM_VALIDATION_SAMPLES = 4
 
-_RANK_NAMES = "process_index, global_rank, get_rank or RANK"
+_RANK_NAMES = "process_index, global_rank, get_rank, RANK or LOCAL_RANK"
 
 
 @dataclass(frozen=True)
@@ -108,7 +108,12 @@ def _run_trial(trial: startup.SecondRank, line: str) -> _Data | None:
             f"{line} reads the rank, and a trial run as rank 1 failed ({error}); if the program divides its data by"
             f" {_RANK_NAMES}, only a part of it is trained on"
         )
-        warn(require_allowed("failed-trial", message), kind="accepted")
+        view = startup.process_view()
+        if view and launch_plan().has_gpu and view.reads_only_device_rank():
+            # The trial has no second GPU, which such a program is likely to have asked for.
+            warn(message, kind="unknowable")
+        else:
+            warn(require_allowed("failed-trial", message), kind="accepted")
         return None
     return data
 

@@ -17,7 +17,7 @@ from types import FrameType
 from typing import Any
 
 from muster._adapter.divisions import Divisions, find_divisions
-from muster._host.libraries import is_installed
+from muster._origin import is_installed
 from muster._scan.exclusions import instance_dict
 from muster._warnings import Refusal, require_allowed, warn
 

@@ -22,6 +22,7 @@ from accelerate import PartialState
 
 from muster import _warnings
 from muster._adapter.run import AdapterRun
+from muster._host import kept_rank
 from muster._host.relaunch import expect_run, has_process_group, require_ranks
 from muster._internals import others
 from muster._loop.barrier import BARRIER
@@ -35,7 +36,7 @@ def is_first() -> bool:
     """Return whether this process is the one that prints and writes files."""
     if _run is not None:
         return _run.is_first
-    return launch_plan().is_first
+    return kept_rank.note_answer(launch_plan().is_first)
 
 
 def takes_part_in_saving() -> bool:

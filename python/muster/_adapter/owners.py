@@ -18,8 +18,8 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader, Dataset, Sampler
 
-from muster._host.libraries import is_installed
 from muster._internals import pytorch
+from muster._origin import is_installed
 from muster._scan.exclusions import MODULE_INTERNALS, Scope, local_keys
 from muster._scan.graph import CONTAINERS, SCALARS, Kind, kind_of
 from muster._scan.owners import Owner, data_owners, members

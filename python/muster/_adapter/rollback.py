@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from muster._data.generators import OwnedGenerators
-from muster._host.libraries import is_installed
+from muster._origin import is_installed
 from muster._scan.graph import CONTAINERS, MISSING, Named, children, fields, set_field, walk
 
 # Longer containers usually hold data. The first limit applies to saving them, and the second to searching their items.

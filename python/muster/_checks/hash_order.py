@@ -8,7 +8,7 @@ from contextlib import suppress
 from functools import cache
 
 from muster._host.console import print_line
-from muster._host.libraries import is_installed
+from muster._origin import is_installed
 
 _ORDERED_BY_HASH = ("set", "frozenset", "hash")
 _INDEPENDENT_OF_ORDER = ("sorted", "len", "min", "max", "any", "all")

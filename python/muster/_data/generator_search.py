@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from muster._host.libraries import is_installed
+from muster._origin import is_installed
 from muster._scan.generators import GENERATORS, GLOBAL_GENERATORS
 from muster._scan.graph import function_variables, is_library_function
 

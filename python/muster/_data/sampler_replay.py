@@ -14,6 +14,7 @@ import torch
 
 from muster._data.samples import unwrap_all
 from muster._host.seeds import is_unseeded
+from muster._origin import FRAMEWORKS
 from muster._scan.exclusions import instance_dict
 from muster._scan.generators import GENERATORS, GLOBAL_GENERATORS, generator_state
 from muster._scan.graph import MISSING
@@ -24,7 +25,7 @@ _Epoch = TypeVar("_Epoch")
 _State = list[dict[str, Any]]
 
 # The samplers of these packages take their order from `set_epoch`, the global generators or the samplers they wrap.
-_FRAMEWORKS = ("accelerate", "builtins", "lightning", "lightning_fabric", "muster", "pytorch_lightning", "torch")
+_FRAMEWORKS = {"builtins", "muster", *(name for name, row in FRAMEWORKS.items() if row.get("has_plain_samplers"))}
 
 _MAX_DEPTH = 3
 

@@ -14,15 +14,13 @@ from typing import NoReturn
 import torch
 
 from muster._internals import frames
+from muster._origin import FRAMEWORK, FRAMEWORKS, of_module
 from muster._plan import launch_plan
 from muster._types import JsonObject
 from muster._warnings import refusal_error, warn
 
 # The maximum time to wait for the restart. A local run reads only the reports of the ranks on its first node.
 _RELAUNCH_TIMEOUT_S = 3600
-
-# The frameworks whose own trainers become distributed if they find torchrun's variables.
-_DISTRIBUTED_FRAMEWORKS = ("accelerate", "deepspeed", "ignite", "lightning", "lightning_fabric", "pytorch_lightning")
 
 _stock_trainer_hooks: list["torch.utils.hooks.RemovableHandle"] = []
 
@@ -128,8 +126,10 @@ def expect_run() -> None:
 
 
 def _on_update_without_run(*_: object) -> None:
-    callers = frames.calling_packages()
-    if framework := next((name for name in _DISTRIBUTED_FRAMEWORKS if name in callers), None):
+    callers = {module.partition(".")[0] for module in frames.calling_modules() if of_module(module) == FRAMEWORK}
+    if framework := next(
+        (name for name, row in FRAMEWORKS.items() if row.get("is_launcher") and name in callers), None
+    ):
         if launch_plan().adapted_replicas:
             raise SystemExit(
                 f"error: --adapt does not support a training loop with {framework}, only trainers; run it without"

@@ -21,11 +21,27 @@ _Data = TypeVar("_Data")
 class InputRecorder(Protocol):
     """The part of the package that records what the program reads, and needs to know the phase for that."""
 
+    is_first: bool
+    is_refused: bool
+    edited_inputs: list[str]
+
+    @property
+    def rerun(self) -> Literal["after_loop", "missing_outputs", "requested", "extension"] | None:
+        """The reason why the program of a finished job runs. It is None once a step has been trained."""
+
     @property
     def has_job_trained(self) -> bool:
         """Whether any process of this submission has completed a step."""
 
     def enter_loop(self) -> None: ...
+
+    def record_loop(self, frames: list[FrameType]) -> None: ...
+
+    def begin_repeated_code(self, phase: int) -> None: ...
+
+    def end_repeated_code(self) -> None: ...
+
+    def describe_results(self) -> str: ...
 
     def complete_step(self) -> None: ...
 
@@ -53,6 +69,7 @@ class ProcessView(Protocol):
     is_first: bool
     shard: int | None
     has_read_world_size: bool
+    has_denied_first: bool
     second_rank: SecondRank
 
     def __hash__(self) -> int: ...
@@ -72,6 +89,8 @@ class ProcessView(Protocol):
     def world_size(self, frame: FrameType) -> int | None: ...
 
     def line_that_reads_rank(self) -> str | None: ...
+
+    def reads_only_device_rank(self) -> bool: ...
 
     def create_data(self, create: Callable[[], _Data], is_equal: Callable[[_Data, _Data], bool]) -> _Data: ...
 
@@ -108,6 +127,16 @@ def follow_run(step: int, *, is_first: bool) -> None:
         package.prompts.follow_run(step, is_first)
     if view := process_view():
         view.is_first = is_first
+    if recorder := input_recorder():
+        recorder.is_first = is_first
+
+
+def refusal(message: str) -> SystemExit:
+    """Return an exit that refuses to continue a job. If no step was trained, its changes to files are undone."""
+    if recorder := input_recorder():
+        recorder.is_refused = True
+    # `muster run` shows this message only once, although every rank prints it.
+    return SystemExit(f"error: {message}")
 
 
 def when_imported(name: str, callback: Callable[[ModuleType], None]) -> None:

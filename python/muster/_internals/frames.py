@@ -4,6 +4,8 @@ import sys
 import traceback
 from types import FrameType
 
+from muster import _origin
+
 
 def is_importing(module: str) -> bool:
     """Return whether an import of ``module`` is waiting for its parent package."""
@@ -32,7 +34,7 @@ def calling_frame() -> FrameType:
     return sys._getframe(2)
 
 
-def calling_packages() -> set[str]:
-    """Return the top-level packages of all functions on this thread's stack."""
+def calling_user_frame() -> FrameType | None:
+    """Return the innermost frame of the user's own code."""
     stack = traceback.walk_stack(sys._getframe())
-    return {str(frame.f_globals.get("__name__")).partition(".")[0] for frame, _ in stack}
+    return next((frame for frame, _ in stack if _origin.of_frame(frame) == _origin.USER), None)

@@ -3,7 +3,7 @@
 import torch
 
 from muster._checks.hash_order import note_hash_order
-from muster._host import hang_limit
+from muster._host import hang_limit, kept_rank
 from muster._host.numerics import numerics
 from muster._host.rank import create_host
 from muster._loop.context import RunContext
@@ -37,6 +37,7 @@ def negotiate_backend(context: RunContext) -> HostBackend:
         "is_on_device": is_on_device(state.device),
         "resident_problem": resident_problem(state),
         "can_upload": True,
+        "keeps_rank": kept_rank.end_set_up(),
         "num_shards": settings.num_shards,
         "has_explicit_shards": settings.has_explicit_shards,
         "seed": None if settings.has_explicit_seed else settings.seed,

@@ -11,6 +11,7 @@ from typing import Any
 
 from muster._checks.warnings import Warnings
 from muster._data.phases import PhaseSchedule
+from muster._host.startup import refusal
 from muster._plan import launch_plan
 from muster._replay.session import REPLAY
 from muster._serialize import dumps, loads
@@ -83,7 +84,7 @@ class Identity:
         if conflict and not self._is_forced:
             if REPLAY:
                 REPLAY.refuse(f"the job and its program now have {conflict}; restore the files that the job read")
-            raise _refusal(
+            raise refusal(
                 f"this job is at step {step} of another experiment: the saved run and this program have {conflict};"
                 f" {_NEW_JOB_ADVICE}. To continue it anyway, set {FORCE_VARIABLE}=1"
             )
@@ -118,7 +119,7 @@ class Identity:
         if is_cut_short or not self._state.has_initial_settings:
             self._warnings.warn("settings", message, kind="unknowable")
             return
-        raise _refusal(
+        raise refusal(
             f"{problem}, so its model belongs to another experiment; {_NEW_JOB_ADVICE}. To extend the run, raise its"
             f" number of epochs; to use its model as it is, set {FORCE_VARIABLE}=1"
         )
@@ -141,7 +142,7 @@ class Identity:
         first, *others = (Experiment(**loads(data)) for data in announced)
         for other in (*others, self._own):
             if conflict := first.conflict(other):
-                raise _refusal(
+                raise refusal(
                     f"the ranks have {conflict}; load the same files on every rank, and call torch.manual_seed(0)"
                     " before creating the model and the data"
                 )
@@ -201,8 +202,3 @@ class Identity:
     def _saved(self) -> Experiment | None:
         """Return the saved experiment. A state from an earlier release has none."""
         return Experiment(**loads(self._state.experiment)) if self._state.experiment else None
-
-
-def _refusal(message: str) -> SystemExit:
-    """Return an exit with a message that `muster run` shows only once, although every rank prints it."""
-    return SystemExit(f"error: {message}")

@@ -11,9 +11,11 @@ from muster._loop.actions import Action, Finish, Seek
 from muster._loop.backend import Backend
 from muster._loop.context import BEFORE_INNER_LOOP, BETWEEN_PHASES, RunContext
 from muster._loop.evaluation import ON_REQUEST, Evaluation, Evaluator
+from muster._loop.repetition import check_inputs, check_rerun
 from muster._loop.step import Step
 from muster._plan import launch_plan
 from muster._probe.profiler import BETWEEN_STEPS, MUSTER, PROFILER, UPDATING
+from muster._scan.script import script_frames
 from muster._tensors.dtensor import local
 from muster._warnings import warn
 
@@ -124,8 +126,7 @@ class OuterLoop:
         These cases cannot be distinguished here. The rank waits for the program's exit code, and keeps the step only if
         that is 0.
         """
-        if self._recorder:
-            self._recorder.leave_loop(self._context.step)
+        self._record_loop_end()
         if not self.backend.supports_break:
             self._has_abandoned_step = True
             self.backend.leave_loop("invalid")
@@ -188,8 +189,13 @@ class OuterLoop:
         schedule = self._schedule
         if self._has_finished:
             return False
+        if self._recorder:
+            self._recorder.record_loop(script_frames()[::-1])
+            if number:
+                self._recorder.end_repeated_code()
         variables = self._context.variables
         if variables:
+            variables.is_rerun = self._rerun() not in (None, "extension")
             variables.enter_phase(number, schedule.phases[number].source)
         if number == 0:
             self._connect()
@@ -216,6 +222,8 @@ class OuterLoop:
     def _leave_phase(self, number: int) -> None:
         """Prepare for the code between two loops. If that code is being rerun, give it copies of the tensors."""
         self._leave_variables()
+        if self._schedule.number > number and self._recorder:
+            self._recorder.begin_repeated_code(number)
         if self._schedule.number > number and not self.is_skipping_phases:
             self.is_skipping_phases = True
             # The run's own phase reloads the state from there.
@@ -248,30 +256,30 @@ class OuterLoop:
         context.seed(self._endpoint.num_shards)
         if context.identity:
             context.identity.check_finished(context.step)
-        if context.variables:
+        if self._recorder:
+            check_rerun(self._recorder, context)
+        if context.variables and not self._rerun():
             context.variables.refuse_conflicts()
         for name, parameter in self._state.parameters:
             if local(parameter).isnan().any():
                 advice = "start over with --fresh and a lower learning rate, or go back with `muster rewind`"
                 context.warnings.warn("NaN", f"{name} contains NaN after the last step; {advice}", kind="unknowable")
-        if self._recorder:
-            self._warn_if_nothing_was_trained(self._recorder)
-            self._recorder.leave_loop(context.step)
+        self._record_loop_end()
 
-    def _warn_if_nothing_was_trained(self, recorder: startup.InputRecorder) -> None:
-        if self._context.step and (protection := recorder.protect_results()):
-            self._context.warnings.warn(
-                "no steps",
-                "no step was left, so the code after the loop has the trained weights and run.state, but lists and"
-                f" other variables that are not saved have their initial values; {protection}",
-                kind="unknowable",
-            )
+    def _record_loop_end(self) -> None:
+        if self._recorder:
+            self._recorder.record_loop(script_frames()[::-1])
+            self._recorder.leave_loop(self._context.step)
+
+    def _rerun(self) -> str | None:
+        return self._recorder.rerun if self._recorder else None
 
     def _begin_step(self, step: Step, action: Action) -> None:
         context = self._context
         if self._recorder:
             # The program may have left this loop or an earlier one.
             self._recorder.enter_loop()
+            check_inputs(self._recorder)
         if not context.hooks.prints_notices:
             self.print_notices()
         if context.probe:

@@ -1,5 +1,6 @@
 """``VariableChanges``: turns the changes of one phase's variables into entries of the state. See ADR 79."""
 
+import io
 import operator
 import time
 from collections import deque
@@ -95,6 +96,9 @@ class VariableChanges:
         # A running total may be assigned for the first time before the inner loop, at the start of an epoch.
         is_of_batch = is_new and not (previous and is_number(value))
         if is_inner and (is_of_batch or namespace.role is not Role.SCRIPT):
+            return None
+        # A loop may reuse the name of a file that it opens. No later process could use that object.
+        if issubclass(type(value), (io.TextIOWrapper, io.BufferedReader, io.BufferedWriter)):
             return None
         if namespace.role is Role.STATE and not is_number(value):
             return None

@@ -65,6 +65,10 @@ class LoopVariables:
         self._unsaved_step = 0
         self._reported: set[str] = set()
         self._conflicts: list[str] = []
+        # The variables that the code after the loop may read, and whose last value this process lacks.
+        self.lost_results: list[str] = []
+        # Whether the caller reports them, because the job has no step left.
+        self.is_rerun = False
         # The times of the entries that this process has not restored. Older ones must not take their place.
         self._skipped_times: dict[str, int] = {}
 
@@ -286,10 +290,19 @@ class LoopVariables:
             has_changed = entry.kind != "temporary" and entry.value != (entry.initial or None)
             if is_own and has_changed and not is_batch and name not in self._reported:
                 names.append(name)
-        if names:
+            if is_own and has_changed and self._may_be_result(entry) and name not in self.lost_results:
+                self.lost_results.append(name)
+        if names and not self.is_rerun:
             self._reported.update(names)
             advice = f"if training or a saved model depends on that, {self._advice}"
             warn(f"{cause}, so {', '.join(names)} started over; {advice}", kind="unknowable")
+
+    def _may_be_result(self, entry: Entry) -> bool:
+        """Return whether the code after the loop reads a variable, or the object through which it was found."""
+        variable = Variable(self._changes.watch.namespaces[entry.prefix], entry.key)
+        while variable.namespace.parent:
+            variable = variable.namespace.parent
+        return variable.may_be_result
 
     def _assign(self, entry: Entry) -> None:
         variable = Variable(self._changes.watch.namespaces[entry.prefix], entry.key)

@@ -12,9 +12,9 @@ from pathlib import Path
 from types import FrameType
 from typing import Any
 
+from muster import _origin as origin
 from muster._internals import distributed
 
-_LIBRARY_PREFIXES = ("<", f"{Path(__file__).parents[1]}/", f"{Path(os.__file__).parent}/")
 _NO_TIMEOUT = timedelta(days=20)
 
 
@@ -35,7 +35,7 @@ def stop_in_user_code(folder: Path, header: str) -> None:
 
     def trace(frame: FrameType, event: str, argument: object) -> Any:
         file = frame.f_code.co_filename
-        is_library = file.startswith(_LIBRARY_PREFIXES) or "-packages/" in file
+        is_library = file.startswith("<") or origin.of_file(file) != origin.USER
         if is_library and frame.f_code.co_name != "forward":
             return None
         if event != "line":

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from torch import nn
 
-from muster._host.libraries import is_installed
+from muster._origin import is_installed
 from muster._plan import launch_plan
 from muster._scan.exclusions import LOCAL_DECLARATION
 from muster._scan.owners import CONTENTS, Attribute
@@ -54,7 +54,7 @@ class Findings:
         if self._is_reported(name) or name in self._pending or self._scanner.is_local(attribute):
             return
         finding = (name, problem.description, problem.remedy, self._declaration(attribute))
-        if launch_plan().adapted_replicas and _is_from_library(type(self._scanner.owners[attribute[0]].value)):
+        if launch_plan().adapted_replicas and is_installed(type(self._scanner.owners[attribute[0]].value).__module__):
             finding = (name, problem.description, _LIBRARY_REMEDY, "")
         self._pending[name] = finding
         self.unsent.append(finding)
@@ -110,12 +110,6 @@ class Findings:
         if is_function:
             return f'{owner.value.__name__}.{LOCAL_DECLARATION} = ["{key}"]'
         return f'{LOCAL_DECLARATION} = ["{key}"] in {type(owner.value).__name__}'
-
-
-def _is_from_library(cls: type) -> bool:
-    """Return whether a class is from a library, which the user cannot be asked to edit."""
-    # The tools are often installed in editable mode.
-    return is_installed(cls.__module__) or cls.__module__.startswith(("axolotl.", "llamafactory."))
 
 
 def _abbreviate(names: list[str]) -> list[str]:

@@ -28,7 +28,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from muster._host.libraries import is_installed
+from muster._origin import is_installed
 from muster._scan.exclusions import instance_dict, is_skipped
 from muster._scan.generators import GENERATORS
 

@@ -11,7 +11,7 @@ from typing import Any
 
 from torch.utils.data import Dataset
 
-from muster._host.libraries import is_installed
+from muster._origin import is_installed
 
 # The packages whose frames can be between the script's loop and Muster.
 LOOP_WRAPPERS = ("muster", "accelerate", "tqdm", "rich")

@@ -17,8 +17,8 @@ from torch.utils.data import DataLoader
 
 from muster._adapter.main_process import is_first
 from muster._host import hang_limit
-from muster._host.libraries import is_installed
 from muster._internals import frames
+from muster._origin import is_installed
 from muster.accelerate import _internals as internals
 from muster.accelerate._batches import Stage
 from muster.accelerate._data import PreparedLoader, TrainingData

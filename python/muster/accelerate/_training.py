@@ -15,9 +15,9 @@ from torch.utils.data import DataLoader
 from muster._adapter.batch_line import describe_shards
 from muster._adapter.main_process import set_run, warn
 from muster._host.console import print_line
-from muster._host.libraries import is_installed
 from muster._internals import frames
 from muster._loop.step import Step
+from muster._origin import is_installed
 from muster._plan import launch_plan
 from muster._types import Batch
 from muster._warnings import Kind

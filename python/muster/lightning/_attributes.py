@@ -18,8 +18,8 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset
 from torchmetrics import Metric
 
-from muster._host.libraries import is_installed
 from muster._internals import pytorch
+from muster._origin import is_installed
 from muster._scan.clocks import clock_of
 from muster._scan.exclusions import local_keys
 from muster._scan.graph import SCALARS

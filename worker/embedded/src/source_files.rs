@@ -22,7 +22,7 @@ pub(crate) fn read(folder: &Path) -> io::Result<Files> {
             for (inner_name, text) in read(&path)? {
                 files.insert(format!("{name}/{inner_name}"), text);
             }
-        } else if name.ends_with(".py") || name == "py.typed" {
+        } else if name.ends_with(".py") || name == "py.typed" || name == "frameworks.json" {
             files.insert(name, fs::read_to_string(path)?);
         }
     }

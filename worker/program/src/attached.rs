@@ -101,6 +101,8 @@ pub struct ProgramTrainer {
     /// The value of `is_rank_zero` that was last sent to the program.
     was_rank_zero: bool,
     position: Position,
+    /// Whether the job has finished with `break`, so that a loaded state has no step left.
+    has_left_loop: bool,
     requested_end: Option<EarlyEnd>,
     /// The early end that all ranks have agreed on.
     agreed_end: Option<EarlyEnd>,

@@ -25,10 +25,14 @@ pub const KEY_BYTES: usize = 32;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Rerun {
-    /// The code after the loop may replace results. Their earlier versions are kept.
+    /// The code after the loop has changed, and may replace results. Their earlier versions are kept.
     AfterLoop,
-    /// It only adds the outputs that are missing, and replaces no file.
+    /// It only writes the outputs that were deleted or replaced, and changes no other result.
     MissingOutputs,
+    /// The user has asked for that code, even if it lacks some of the loop's variables.
+    Requested,
+    /// The command has changed, and the program refuses it unless it has more steps.
+    Extension,
 }
 
 impl Rerun {
@@ -38,6 +42,8 @@ impl Rerun {
         match self {
             Self::AfterLoop => "after_loop",
             Self::MissingOutputs => "missing_outputs",
+            Self::Requested => "requested",
+            Self::Extension => "extension",
         }
     }
 }
@@ -58,7 +64,13 @@ impl RecordPlan {
     pub(crate) fn from_table(table: &Table) -> Self {
         let folder = table.source_value(source::INPUT_RECORD).map(PathBuf::from);
         let rerun = table.source_value(source::RERUN);
-        let mut modes = [Rerun::AfterLoop, Rerun::MissingOutputs].into_iter();
+        let mut modes = [
+            Rerun::AfterLoop,
+            Rerun::MissingOutputs,
+            Rerun::Requested,
+            Rerun::Extension,
+        ]
+        .into_iter();
         Self {
             submitted_s: folder.as_deref().and_then(creation_time),
             folders: Vec::from_iter(folder),
@@ -67,7 +79,8 @@ impl RecordPlan {
     }
 
     /// Returns the first folder in which this process can record.
-    pub(crate) fn usable_folder(&self) -> Option<&Path> {
+    #[must_use]
+    pub fn usable_folder(&self) -> Option<&Path> {
         let is_usable = |folder: &&Path| {
             access(folder.join(KEY_FILE), Access::READ_OK).is_ok()
                 && access(folder.join(COPIES_DIR), Access::WRITE_OK).is_ok()

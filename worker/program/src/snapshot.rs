@@ -4,7 +4,8 @@
 //! lead to the user's data. Only the code comes from the snapshot:
 //!
 //! - Python loads the submitted version of each script and module (`python/boot`).
-//! - It also reads the submitted version of each small file that the command names.
+//! - It also reads the submitted version of each small file that the command names, and of the
+//!   small configuration files, unless the job has written them.
 //! - An edited shell script or executable that the command names is replaced by its copy.
 //! - If edited code would run nevertheless, the file is named and the program does not start.
 //!
@@ -40,6 +41,9 @@ const INDEX_FILE: &str = "index.json";
 
 /// The size limit of a file that is read in its submitted version because the command names it.
 const MAX_PINNED_BYTES: u64 = 1 << 20;
+
+/// The number of further configuration files that are. A data set may have one for each sample.
+const MAX_CONFIG_FILES: usize = 500;
 
 /// Completes an unpacked snapshot in the directory `root`.
 ///
@@ -100,11 +104,25 @@ impl SharedSnapshot {
             root: self.root.clone(),
             folder: self.folder.clone(),
             pinned_files: pinned.map(str::to_owned).collect(),
+            config_files: Vec::new(),
         }
     }
 
-    /// Like [`Self::plan`], but Python also opens the submitted version of each edited
-    /// configuration file. A job itself must not do so, because it may have made the edit.
+    /// Returns the small configuration files, starting with those in the fewest folders.
+    #[must_use]
+    pub fn config_files(&self) -> Vec<&str> {
+        let names = self.index.files.keys().map(String::as_str);
+        let mut names = Vec::from_iter(names.filter(|name| FileKind::of(name) == FileKind::Config));
+        names.sort_by_key(|name| name.matches('/').count());
+        names
+            .into_iter()
+            .filter(|name| self.is_small(name))
+            .take(MAX_CONFIG_FILES)
+            .collect()
+    }
+
+    /// Like [`Self::plan`], for a replay, which has no record of the files that the job has written.
+    /// Python opens the submitted version of each edited configuration file.
     #[must_use]
     pub fn plan_with_configs(&self, command: &[String]) -> SnapshotPlan {
         let mut plan = self.plan(command);
@@ -119,10 +137,6 @@ impl SharedSnapshot {
     /// themselves, it returns the configuration files whose edits must be refused.
     #[must_use]
     pub fn named_small_files(&self, command: &[String]) -> Vec<&str> {
-        let is_small = |name: &&str| {
-            let copy = self.root.join(FILES_DIR).join(name).metadata();
-            self.index.over_limit.is_some() || copy.is_ok_and(|it| it.len() <= MAX_PINNED_BYTES)
-        };
         let arguments = command.iter().skip(1);
         let names = arguments.filter_map(|word| {
             self.name_of(word)
@@ -133,7 +147,7 @@ impl SharedSnapshot {
         let script = files.find(|name| FileKind::of(name) == FileKind::Python);
         names
             .filter(|name| FileKind::of(name) != FileKind::Script && Some(*name) != script)
-            .filter(is_small)
+            .filter(|name| self.is_small(name))
             .collect()
     }
 
@@ -236,6 +250,11 @@ impl SharedSnapshot {
             Some(names) => Err(self.refusal(&names, "the command replaces or ignores PYTHONPATH")),
             None => Ok(()),
         }
+    }
+
+    fn is_small(&self, name: &str) -> bool {
+        let copy = self.root.join(FILES_DIR).join(name).metadata();
+        self.index.over_limit.is_some() || copy.is_ok_and(|it| it.len() <= MAX_PINNED_BYTES)
     }
 
     /// Returns the name of the submitted file at a path, if there is one.

@@ -17,6 +17,7 @@ use std::path::{Path, PathBuf};
 use muster_cluster::ids::{Generation, History};
 use muster_cluster::job::JobSpec;
 use muster_program::jobs::ProgramSpec;
+use muster_program::launch::plan::SnapshotPlan;
 use muster_program::node::Node;
 use muster_program::snapshot::{
     self, ARCHIVE_INPUT, FILES_DIR, FRESH_INPUT, FileKind, INDEX_INPUT, Index, ORIGIN_INPUT,
@@ -103,8 +104,22 @@ pub(crate) fn prepare(
             folder,
             index,
         };
-        check_edits(&snapshot, &program.command).map_err(RankError::HostUnusable)?;
-        program.plan.snapshot = Some(snapshot.plan(&program.command));
+        let mut plan = snapshot.plan(&program.command);
+        // Without a record, an edit may be the work of an earlier world. It may also be that of a
+        // job that this one has waited for.
+        let knows_writes =
+            program.plan.record.usable_folder().is_some() || assignment.generation == 1;
+        if knows_writes && spec.queue.after.is_empty() {
+            plan.config_files = snapshot
+                .config_files()
+                .into_iter()
+                .map(str::to_owned)
+                .collect();
+            plan.config_files
+                .retain(|name| !plan.pinned_files.contains(name));
+        }
+        check_edits(&snapshot, &plan, &program.command).map_err(RankError::HostUnusable)?;
+        program.plan.snapshot = Some(plan);
     } else if let Some(reason) = &index.over_limit {
         return Err(RankError::HostUnusable(format!(
             "this machine does not have the program's folder {shown} ({finding}), which was not \
@@ -277,7 +292,11 @@ fn unpack(file: File, root: &Path, is_archive: bool) -> io::Result<Index> {
 }
 
 /// Logs how the folder differs from its snapshot. Returns an error if edited code would run.
-fn check_edits(snapshot: &SharedSnapshot, command: &[String]) -> Result<(), String> {
+fn check_edits(
+    snapshot: &SharedSnapshot,
+    plan: &SnapshotPlan,
+    command: &[String],
+) -> Result<(), String> {
     let code = snapshot.edited(&FileKind::CODE);
     let folder = snapshot.folder.display();
     snapshot.command(command)?;
@@ -311,7 +330,7 @@ fn check_edits(snapshot: &SharedSnapshot, command: &[String]) -> Result<(), Stri
     let data = snapshot.index.files.keys().map(String::as_str);
     let data = data.filter(|name| FileKind::of(name) == FileKind::Other);
     others.extend(data.filter(|name| !snapshot.folder.join(name).exists()));
-    others.retain(|name| !pinned.contains(name));
+    others.retain(|name| !pinned.contains(name) && !plan.config_files.iter().any(|it| it == name));
     if !others.is_empty() {
         log_warning!(
             Unknowable,

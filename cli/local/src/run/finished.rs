@@ -47,8 +47,8 @@ impl Run<'_> {
             }
         }
         self.reporter.message(&format!(
-            "job {job} is already complete, so its program was not started; pass --rerun to run the \
-             code after its loop again, or --fresh to train again"
+            "job {job} is already complete; pass --rerun to run the code after \
+             its loop again, or --fresh to train again"
         ));
         if let Some(output) = self.output.take() {
             output.repeat(client, job, submission_s, loop_end_s).await;

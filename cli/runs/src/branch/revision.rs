@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use muster_cluster::job::JobSpec;
-use muster_cluster::job::source::{INPUT_RECORD, RERUN, Source};
+use muster_cluster::job::source::{INPUT_RECORD, LEFT_LOOP, RERUN, Source};
 use muster_program::jobs::{ProgramSpec, parse_range};
 use muster_program::snapshot::name_some;
 
@@ -74,7 +74,7 @@ impl Continuation {
                 .iter()
                 .flat_map(Project::to_source),
         );
-        for key in [ALIAS, INPUT_RECORD, RERUN] {
+        for key in [ALIAS, INPUT_RECORD, LEFT_LOOP, RERUN] {
             source.remove(key);
         }
         let sources = read_sources(job, &spec);

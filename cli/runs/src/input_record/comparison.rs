@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use muster_program::jobs::ProgramSpec;
 use muster_program::snapshot::name_some;
@@ -14,6 +15,9 @@ use super::{libraries, variables};
 
 /// The number of files that a record inherits, in each of which a long job may have read others.
 const MAX_INHERITED_FILES: usize = 50_000;
+
+/// The time after a program's last entry in which it may still close its files.
+const EXIT_TIME: Duration = Duration::from_secs(10);
 
 /// An input that has changed.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -69,23 +73,65 @@ impl InputRecord {
             // The changed program may import other modules. It records its own again.
             entries.retain(|entry| !matches!(entry, Entry::File(file) if file.is_code));
         }
-        let written = self.written.clone().into_iter();
-        entries.extend(written.map(|(name, phase)| Entry::Written { name, phase }));
+        entries.extend(self.writes());
         let limits = comparison.limits.iter().cloned();
         entries.extend(limits.map(|subject| Entry::Limit { subject }));
         comparison
     }
 
-    /// Returns the entries with which a run that only adds missing outputs stands for this one.
+    /// Returns the entries with which a run that only writes the `stale` outputs stands for this one.
     #[must_use]
-    pub fn results(&self) -> Inheritance {
-        let outputs = self.outputs.clone().map(|names| Entry::Outputs { names });
+    pub fn results(&self, stale: BTreeSet<String>) -> Inheritance {
         let end = self
             .loop_end
             .map(|(step, time)| Entry::LeftLoop { step, time });
-        Inheritance {
-            entries: outputs.into_iter().chain(end).collect(),
+        let mut entries = self.writes();
+        entries.push(Entry::StaleOutputs { names: stale });
+        entries.extend(end);
+        Inheritance { entries }
+    }
+
+    /// Returns the entries from which a later process tells the files of training.
+    fn writes(&self) -> Vec<Entry> {
+        let mut entries = Vec::new();
+        for (name, write) in &self.written {
+            let after_loop = write.is_replaced_after_loop.then_some(Phase::After);
+            for phase in BTreeSet::from_iter([write.phase].into_iter().chain(after_loop)) {
+                let name = name.clone();
+                let is_replaced = write.is_replaced;
+                entries.push(Entry::Written {
+                    name,
+                    phase,
+                    is_replaced,
+                });
+            }
         }
+        let phase = Phase::Start;
+        let set_up = self.set_up_until.clone().into_iter();
+        entries.extend(set_up.map(|(name, until_ns)| Entry::SetUp {
+            name,
+            until_ns,
+            phase,
+        }));
+        entries.extend(self.foreign.clone().map(|names| Entry::Foreign { names }));
+
+        // A killed job may have trained for any time after its last entry.
+        let exit = self.modified.filter(|_| self.has_exited());
+        let end = exit.map_or_else(SystemTime::now, |it| SystemTime::now().min(it + EXIT_TIME));
+        let end_ns = end
+            .duration_since(UNIX_EPOCH)
+            .unwrap_or_default()
+            .as_nanos();
+        let mut periods = self.periods.clone();
+        if periods.last().is_some_and(|(_, is_training)| *is_training) {
+            periods.insert((end_ns.try_into().unwrap_or(i64::MAX), false));
+        }
+        let periods = periods.into_iter();
+        entries.extend(periods.map(|(time_ns, is_training)| Entry::Period {
+            time_ns,
+            is_training,
+        }));
+        entries
     }
 
     fn compare_variables(&self, program: &ProgramSpec, comparison: &mut Comparison) {
@@ -158,6 +204,13 @@ impl InputRecord {
                     comparison.add(file.name.clone(), file.phase, is_source(file));
                 }
                 FileState::Unreachable => comparison.has_unreachable_files = true,
+            }
+        }
+        // A program may read its configuration, and write it back.
+        for (name, left) in &self.output_files {
+            let read = self.files.get(name).filter(|it| it.size.is_some());
+            if let Some(read) = read.filter(|_| comparer.file_state(left) == FileState::Changed) {
+                comparison.add(name.clone(), read.phase, true);
             }
         }
         if unchanged.len() > MAX_INHERITED_FILES {

@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
+use muster_program::launch::hint::Stack;
 use serde::{Deserialize, Serialize};
 
 /// The facts that the command knows before the program starts.
@@ -49,14 +50,44 @@ pub(super) enum Entry {
         name: String,
         #[serde(default)]
         phase: Phase,
+        /// Whether it was written from its start. Other jobs may append to the same log.
+        #[serde(default)]
+        is_replaced: bool,
+    },
+    /// Set-up code has created a folder, or has written a file until this time while others trained.
+    SetUp {
+        name: String,
+        until_ns: i64,
+        #[serde(default)]
+        phase: Phase,
+    },
+    /// The job has begun or ceased to train. The files that change in between are its own.
+    Period {
+        time_ns: i64,
+        is_training: bool,
+    },
+    /// The first rank has entered or left a training loop at these lines.
+    Loop {
+        lines: Stack,
+    },
+    /// The outputs that the program of a finished job is to write again.
+    StaleOutputs {
+        names: BTreeSet<String>,
+    },
+    /// The job continues a fork's parent, or trains past a `break`. These files are from before that.
+    Foreign {
+        names: BTreeSet<String>,
     },
     /// Some inputs were left out.
     Limit {
         subject: String,
     },
-    /// A process has exited, and the code after the loop has left these files.
+    /// A process has exited, and the job has left these files.
     Outputs {
         names: BTreeSet<String>,
+        /// The state of those that are complete.
+        #[serde(default)]
+        files: Vec<FileEntry>,
     },
     /// A process has completed a step.
     Trained,

@@ -149,7 +149,7 @@ impl<'a> FileComparer<'a> {
     }
 
     /// Returns the path of a recorded name. A file outside the project may have moved with it.
-    fn locate(&self, name: &str) -> PathBuf {
+    pub(super) fn locate(&self, name: &str) -> PathBuf {
         let path = self.project.join(name);
         let old_project = &self.record.header.project;
         if Path::new(name).is_relative() || old_project == self.project {

@@ -3,8 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 use muster_program::input_record::COPIES_DIR;
+use muster_program::launch::hint::Stack;
 
 use super::entry::{Entry, FileEntry, FolderEntry, Header, LibrariesEntry, Phase};
 use super::key::Key;
@@ -17,6 +19,15 @@ pub(super) const COMMAND_FILE: &str = "command.jsonl";
 /// The start of the name of each machine's file, which continues with its host name.
 const MACHINE_PREFIX: &str = "machine-";
 
+/// The ways in which a job has written a file.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Write {
+    /// The loop if that has written it, and otherwise the latest phase.
+    pub(super) phase: Phase,
+    pub(super) is_replaced: bool,
+    pub(super) is_replaced_after_loop: bool,
+}
+
 /// The merged entries of a record.
 #[derive(Debug)]
 pub struct InputRecord {
@@ -27,16 +38,22 @@ pub struct InputRecord {
     pub(super) folders: BTreeMap<String, FolderEntry>,
     pub(super) libraries: Vec<LibrariesEntry>,
     pub(super) variables: BTreeMap<String, Phase>,
-    /// The latest phase in which each file was written. A restart keeps the files of training.
-    pub(super) written: BTreeMap<String, Phase>,
+    pub(super) written: BTreeMap<String, Write>,
+    /// The `SetUp` entries by name, and the `Period` entries.
+    pub(super) set_up_until: BTreeMap<String, i64>,
+    pub(super) periods: BTreeSet<(i64, bool)>,
+    pub(super) loops: BTreeSet<Stack>,
+    /// The `Foreign` entry, without the files that the job has written since.
+    pub(super) foreign: Option<BTreeSet<String>>,
     /// The inputs that were left out, as phrases for the user.
     pub(super) limits: BTreeSet<String>,
-    /// The files that the code after the loop has left, if it has exited without an exception.
+    /// The files that the job has left, if its program has exited without an exception.
     pub(super) outputs: Option<BTreeSet<String>>,
+    pub(super) output_files: BTreeMap<String, FileEntry>,
+    /// The time of the last entry of any machine.
+    pub(super) modified: Option<SystemTime>,
     /// The last step of the loop, and the Unix time at which the first process left it there.
     pub(super) loop_end: Option<(u64, f64)>,
-    /// Whether any machine of the job has reached the folder.
-    has_machine: bool,
     has_trained: bool,
     has_left_loop: bool,
 }
@@ -59,21 +76,26 @@ impl InputRecord {
             variables: BTreeMap::new(),
             written: BTreeMap::new(),
             limits: BTreeSet::new(),
+            set_up_until: BTreeMap::new(),
+            periods: BTreeSet::new(),
+            loops: BTreeSet::new(),
+            foreign: None,
             outputs: None,
+            output_files: BTreeMap::new(),
+            modified: None,
             loop_end: None,
-            has_machine: false,
             has_trained: false,
             has_left_loop: false,
         };
         record.read_file(INHERITED_FILE, None);
         record.has_left_loop = false;
         record.read_file(COMMAND_FILE, None);
-        let inherited_outputs = record.outputs.take();
         for entry in fs::read_dir(folder).ok()?.flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
             let machine = name.strip_prefix(MACHINE_PREFIX);
             if let Some(machine) = machine.and_then(|rest| rest.strip_suffix(".jsonl")) {
-                record.has_machine = true;
+                let modified = entry.metadata().and_then(|it| it.modified()).ok();
+                record.modified = record.modified.max(modified);
                 // Each machine's last process knows all of that machine's outputs.
                 let others = record.outputs.take();
                 record.read_file(&name, Some(machine));
@@ -82,7 +104,6 @@ impl InputRecord {
                 }
             }
         }
-        record.outputs = record.outputs.or(inherited_outputs);
         Some(record)
     }
 
@@ -96,7 +117,7 @@ impl InputRecord {
     /// Whether no machine of the job has reached the record.
     #[must_use]
     pub fn was_out_of_reach(&self) -> bool {
-        !self.has_machine
+        self.modified.is_none()
     }
 
     /// Whether the program has run the code after its loop to the end.
@@ -111,24 +132,18 @@ impl InputRecord {
         self.loop_end.map(|(_, time)| time)
     }
 
-    /// Returns the files that the code after the loop has left, and that are no longer there.
-    #[must_use]
-    pub fn missing_outputs(&self, project: &Path) -> Vec<String> {
-        let outputs = self.outputs.iter().flatten();
-        // Another machine's own disks cannot be examined.
-        let visible = outputs.filter(|name| self.header.is_local || Path::new(name).is_relative());
-        let missing = visible.filter(|name| project.join(name).symlink_metadata().is_err());
-        missing.cloned().collect()
-    }
-
     /// Iterates over the project's files of which the record has a copy, with that copy.
     pub(crate) fn project_copies(&self) -> impl Iterator<Item = (&str, PathBuf)> {
         self.files.values().filter_map(|file| {
-            let digest = file.digest.as_deref().filter(|_| file.has_copy)?;
             let is_input = Path::new(&file.name).is_relative() && !self.is_written(&file.name);
-            let copy = self.folder.join(COPIES_DIR).join(digest);
-            is_input.then_some((file.name.as_str(), copy))
+            is_input.then_some((file.name.as_str(), self.copy_of(file)?))
         })
+    }
+
+    /// Returns the path of a file's copy, if the program has made one.
+    pub(super) fn copy_of(&self, file: &FileEntry) -> Option<PathBuf> {
+        let digest = file.digest.as_deref().filter(|_| file.has_copy)?;
+        Some(self.folder.join(COPIES_DIR).join(digest))
     }
 
     /// Whether the job has written a file, or has moved a folder above it into place.
@@ -174,12 +189,46 @@ impl InputRecord {
                 *known = phase.min(*known);
             }
             Entry::Libraries(libraries) => self.libraries.push(libraries),
-            Entry::Written { name, phase } => {
-                let latest = self.written.entry(name).or_insert(phase);
-                *latest = phase.max(*latest);
+            Entry::Written {
+                name,
+                phase,
+                is_replaced,
+            } => {
+                if let Some(foreign) = self.foreign.as_mut().filter(|_| machine.is_some()) {
+                    foreign.remove(&name);
+                }
+                let write = self.written.entry(name).or_default();
+                write.is_replaced |= is_replaced;
+                write.is_replaced_after_loop |= is_replaced && phase == Phase::After;
+                if phase == Phase::Loop || write.phase == Phase::Start {
+                    write.phase = phase;
+                }
             }
+            Entry::SetUp {
+                name,
+                until_ns,
+                phase,
+            } => {
+                self.set_up_until
+                    .extend((phase == Phase::Start).then_some((name, until_ns)));
+            }
+            Entry::Period {
+                time_ns,
+                is_training,
+            } => _ = self.periods.insert((time_ns, is_training)),
+            Entry::Loop { lines } => _ = self.loops.insert(lines),
+            Entry::Foreign { names } => self.foreign = Some(names),
             Entry::Limit { subject } => _ = self.limits.insert(subject),
-            Entry::Outputs { names } => self.outputs = Some(names),
+            Entry::Outputs { names, files } => {
+                self.outputs = Some(names);
+                for mut file in files {
+                    file.machine = machine.map(str::to_owned);
+                    let known = self.output_files.get(&file.name);
+                    if known.is_none_or(|known| known.modified_ns <= file.modified_ns) {
+                        self.output_files.insert(file.name.clone(), file);
+                    }
+                }
+            }
             Entry::Trained => self.has_trained = true,
             Entry::LeftLoop { step, time } => {
                 self.has_left_loop = true;
@@ -190,7 +239,7 @@ impl InputRecord {
                     self.loop_end = Some((step, time));
                 }
             }
-            Entry::Unknown => {}
+            Entry::StaleOutputs { .. } | Entry::Unknown => {}
         }
     }
 }

@@ -41,6 +41,16 @@ impl Inheritance {
     pub fn extend(&mut self, other: Self) {
         self.entries.extend(other.entries);
     }
+
+    /// Makes the job keep a copy of each file from before this point that it replaces or deletes.
+    pub fn mark_as_foreign(&mut self) {
+        let written = self.entries.iter().filter_map(|entry| match entry {
+            Entry::Written { name, .. } => Some(name.clone()),
+            _ => None,
+        });
+        let names = written.collect();
+        self.entries.push(Entry::Foreign { names });
+    }
 }
 
 /// The records of one job.

@@ -265,7 +265,12 @@ fn stored_record_is_still_read() {
     site.write("train.py", "edited");
     let record = site.read();
     assert!(record.is_filled() && record.limits.is_empty());
-    assert_eq!(record.missing_outputs(&site.path("")), ["result.txt"]);
+    let missing = StaleOutput {
+        name: "result.txt".to_owned(),
+        is_missing: true,
+        can_be_rewritten: true,
+    };
+    assert_eq!(record.stale_outputs(&site.path("")), [missing]);
     assert_eq!(
         site.changes(),
         ["the environment variable RECORDED_PENALTY", "train.py"]

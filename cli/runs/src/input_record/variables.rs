@@ -12,7 +12,7 @@ use super::key::Key;
 pub(super) const ALL: &str = "*";
 
 /// The variables that a launcher, a scheduler or a terminal sets anew for each start.
-const LAUNCH_NAMES: [&str; 29] = [
+const LAUNCH_NAMES: [&str; 28] = [
     "_",
     "COLORTERM",
     "COLUMNS",
@@ -22,7 +22,6 @@ const LAUNCH_NAMES: [&str; 29] = [
     "GROUP_RANK",
     "HOST",
     "HOSTNAME",
-    "JOB_COMPLETION_INDEX",
     "LINES",
     "LOCAL_RANK",
     "LOCAL_WORLD_SIZE",
@@ -70,8 +69,14 @@ const LAUNCH_PREFIXES: [&str; 22] = [
     "XDG_",
 ];
 
-/// An exception, because it selects the experiment, and stays the same when a job is requeued.
-const ARRAY_INDEX: &str = "SLURM_ARRAY_TASK_ID";
+/// The indices of a task in each scheduler's array. They select the experiment, and stay the same
+/// when a job is requeued.
+const ARRAY_INDICES: [&str; 4] = [
+    "LSB_JOBINDEX",
+    "PBS_ARRAYID",
+    "PBS_ARRAY_INDEX",
+    "SLURM_ARRAY_TASK_ID",
+];
 
 /// Returns the digests of the variables that `program` inherits from this process, and that can be
 /// inputs. Those that the job sets are compared as its settings.
@@ -91,5 +96,5 @@ fn can_be_input(name: &str) -> bool {
         || LAUNCH_PREFIXES
             .iter()
             .any(|prefix| name.starts_with(prefix));
-    !is_from_launch || name == ARRAY_INDEX
+    !is_from_launch || ARRAY_INDICES.contains(&name)
 }

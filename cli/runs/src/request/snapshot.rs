@@ -190,24 +190,16 @@ fn write_origin(root: &Path, selection: &Selection) -> io::Result<tempfile::Name
     Ok(file)
 }
 
-/// Warns if a job that is already running has another snapshot than the one in `inputs`.
-pub async fn warn_if_outdated(client: &Client, job: &str, inputs: &BTreeMap<String, String>) {
+/// Whether a job that is already running has another snapshot than the one in `inputs`.
+pub async fn is_outdated(client: &Client, job: &str, inputs: &BTreeMap<String, String>) -> bool {
     let running = client.ledger(job).await.ok();
     let running = running.and_then(|ledger| convert::job_from_proto(ledger.job_spec?).ok());
-    let Some(running) = running else { return };
+    let Some(running) = running else { return false };
     let differs = |key: &str| {
         let digest = inputs.get(key);
         digest.is_some_and(|digest| running.input(key) != Some(digest.as_str()))
     };
-    if differs(ARCHIVE_INPUT) || differs(INDEX_INPUT) {
-        notice::warn(
-            WarningKind::Unknowable,
-            &format!(
-                "the program's folder has changed, but job {job} keeps the code that it was \
-             submitted with; to switch, run `muster cancel {job}` and submit it again"
-            ),
-        );
-    }
+    differs(ARCHIVE_INPUT) || differs(INDEX_INPUT)
 }
 
 /// Returns Muster's own files and folders, which may lie inside the program's folder. The job file

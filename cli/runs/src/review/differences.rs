@@ -1,6 +1,7 @@
 //! Compares a command with one earlier submission of its job, and describes the differences.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use muster_cluster::job::JobSpec;
 use muster_cluster::job::table::Change;
@@ -48,6 +49,14 @@ impl Differences {
             record,
             inputs,
             settings: describe_settings(earlier, spec),
+        }
+    }
+
+    /// For a finished job, disregards edited comments, and tells the code after the loop from the rest.
+    pub(super) fn locate_edits(&mut self, spec: &JobSpec) {
+        if let Some((record, folder)) = self.record.as_ref().zip(spec.table().get("program.folder"))
+        {
+            record.locate_edits(Path::new(folder), &mut self.inputs);
         }
     }
 

@@ -11,13 +11,11 @@ use muster_runs::branch::Source;
 use muster_runs::branch::copy::{self, Original};
 use muster_runs::lock::is_in_use;
 use muster_runs::name_use::{NameUse, login_name};
-use muster_runs::notice::warning;
 use muster_runs::past_runs;
 
 use super::launch::Options;
 use crate::failure::{Failure, Outcome};
 use crate::job_handle::Intent;
-use crate::render::output::eprint_line;
 
 const COMMAND_KEY: &str = "program.command";
 
@@ -45,7 +43,7 @@ pub(crate) struct Fork {
     /// Start from the checkpoint of this step that a rewind has abandoned
     #[arg(long)]
     abandoned: bool,
-    /// Run a program's command unchanged, even though it may overwrite the parent's output files
+    /// Run a program's command unchanged, even though it may replace the parent's output files
     #[arg(long)]
     same_outputs: bool,
     #[command(flatten)]
@@ -138,10 +136,6 @@ impl Fork {
                 self.new
             )));
         }
-        eprint_line(&warning!(
-            Unknowable,
-            "the fork overwrites any output file of job {name} whose path is unchanged"
-        ));
         Ok(())
     }
 }

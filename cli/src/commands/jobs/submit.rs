@@ -264,7 +264,7 @@ impl Submit {
                 None => None,
             };
             let job = existing.get(request.job.spec.name.as_str());
-            let store = self.record_store(request, job);
+            let store = self.record_store(request, job, sources.as_deref());
             let job = job.filter(|_| !request.is_fresh);
             let changes = match job.filter(|job| self.keeps_results_of(request, job)) {
                 Some(job) => {
@@ -294,7 +294,12 @@ impl Submit {
 
     /// Returns the store for the input record of a request, which continues or replaces `job`. A
     /// script needs one if it may turn out to train with `muster.Run`, or may write a pinned file.
-    fn record_store(&self, request: &JobRequest, job: Option<&v1::JobView>) -> Option<RecordStore> {
+    fn record_store(
+        &self,
+        request: &JobRequest,
+        job: Option<&v1::JobView>,
+        sources: Option<&Sources>,
+    ) -> Option<RecordStore> {
         let spec = &request.job.spec;
         let command = spec.table().strings("program.command").ok()?;
         let folder = Path::new(spec.table().get("program.folder")?);
@@ -304,7 +309,9 @@ impl Submit {
         };
         let (program, arguments) = command.split_first()?;
         let may_be_run = !self.kind_guess.is_empty() && is_python(Path::new(program));
-        let is_needed = !spec.is_script() || may_be_run || arguments.iter().any(is_data_file);
+        let has_config = sources.is_some_and(|it| it.has_config) && spec.queue.after.is_empty();
+        let has_pins = has_config || arguments.iter().any(is_data_file);
+        let is_needed = !spec.is_script() || may_be_run || has_pins;
         // A job that has not ended keeps the record that it has.
         let is_open =
             |job: &v1::JobView| !JobState::parse(&job.state).is_some_and(JobState::has_ended);

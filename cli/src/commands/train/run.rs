@@ -71,8 +71,8 @@ pub(crate) struct Run {
     /// over
     #[arg(long)]
     fresh: bool,
-    /// For a finished program that trains with muster.Run: run the code after its loop again, even
-    /// if nothing has changed
+    /// For a finished program that trains with muster.Run: run the code after its loop again with
+    /// its weights, whatever has changed
     #[arg(long, conflicts_with = "fresh")]
     rerun: bool,
     /// For a program that trains with muster.Run: continue the job with this name even if it was

@@ -1,11 +1,8 @@
 """Records what a program reads, so that the next command can tell what has changed. See ADR 74.
 
 - ``recorder``: follows a process through its phases. The ``muster`` package calls it.
-- ``hooks``: observes file operations, and ``variables`` the reads of environment variables.
-- ``reads``, ``writes`` and ``modules``: turn those into entries of the ``journal``.
+- ``reads``, ``writes`` and ``modules``: turn its file operations and imports into entries of the ``journal``.
 - ``places``: tells the user's files from all others.
-- ``results``: protects the results of a finished job whose program runs again.
-- ``restart``: protects the files of a running job from the set-up code of a restarted process.
 """
 
 from ..plan import LaunchPlan

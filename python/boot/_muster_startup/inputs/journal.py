@@ -46,11 +46,24 @@ class Journal:
         self.variables: set[str] = set()
         self.library_modules: set[str] = set()
         self.limits: set[str] = set()
-        # The files that the job has ever written, with a phase other than the start if it has written them in one.
+        # The files that the job has ever written. The phase is the loop if that has written them, or else the latest.
         self.written: dict[str, str] = {}
-        # The files that this submission has written, with the last phase.
+        # Those that an earlier submission has written, and that this one has written, with its last phase.
+        self.inherited: set[str] = set()
         self.written_now: dict[str, str] = {}
-        self.earlier_outputs: list[str] = []
+        # The files that the job has written from their start, and has not only appended to.
+        self.replaced: set[str] = set()
+        # The files and folders that this submission has created, and the files of which it has kept a copy.
+        self.created: dict[str, None] = {}
+        self.copied: dict[str, None] = {}
+        # The folders that set-up code has created, and the files that it has written while other ranks trained.
+        self.set_up_until: dict[str, int] = {}
+        # The outputs that a finished job is to write again.
+        self.stale_outputs: set[str] = set()
+        # The files from before a fork or a `break`, or None if the job has neither.
+        self.foreign: set[str] | None = None
+        # The times at which the job has begun or ceased to train, and whether it has begun.
+        self._periods: list[tuple[int, bool]] = []
         self.has_trained = False
         self.has_left_loop = False
         # The number of recorded files by phase and extension. The extension "*" has the total.
@@ -89,6 +102,10 @@ class Journal:
         """Records that some inputs were left out. ``subject`` names them for the user."""
         if subject not in self.limits:
             self.add({"kind": "limit", "subject": subject})
+
+    def was_training_at(self, time_ns: int) -> bool:
+        """Returns whether the job was in or after its loop at some time."""
+        return max((period for period in self._periods if period[0] <= time_ns), default=(0, False))[1]
 
     def refresh(self) -> None:
         """Reads what the other processes on this machine have added."""
@@ -145,15 +162,24 @@ class Journal:
 
     def _apply(self, entry: "Entry", origin: str) -> None:
         kind = entry["kind"]
-        if kind == "written" and self.written.get(entry["name"], START) == START:
-            self.written[entry["name"]] = entry.get("phase", START)
-        if origin == _INHERITED_FILE:
-            if kind == "outputs":
-                self.earlier_outputs = entry["names"]
+        if entry.get("is_new") and origin != _INHERITED_FILE:
+            self.created[entry["name"]] = None
+        if kind == "written":
+            self._apply_written(entry, origin)
+        elif kind == "set_up" and entry.get("phase", START) == START:
+            self.set_up_until[entry["name"]] = entry["until_ns"]
+        elif kind == "period":
+            self._periods.append((entry["time_ns"], entry["is_training"]))
+        elif kind == "stale_outputs":
+            self.stale_outputs = set(entry["names"])
+        elif kind == "foreign":
+            self.foreign = set(entry["names"])
+        elif origin == _INHERITED_FILE:
+            return
         elif kind == "file":
             self._apply_file(entry, origin)
-        elif kind == "written":
-            self.written_now[entry["name"]] = entry["phase"]
+        elif kind == "copy":
+            self.copied[entry["name"]] = None
         elif kind == "folder":
             self.folders.add(entry["name"])
         elif kind == "variable":
@@ -166,6 +192,17 @@ class Journal:
             self.has_trained = True
         elif kind == "left_loop":
             self.has_left_loop = True
+
+    def _apply_written(self, entry: "Entry", origin: str) -> None:
+        name = entry["name"]
+        phase = entry.get("phase", START)
+        self.written[name] = max(phase, self.written.get(name, START), key=(START, AFTER, LOOP).index)
+        if entry.get("is_replaced"):
+            self.replaced.add(name)
+        if origin == _INHERITED_FILE:
+            self.inherited.add(name)
+        else:
+            self.written_now[name] = phase
 
     def _apply_file(self, entry: "Entry", origin: str) -> None:
         name = entry["name"]

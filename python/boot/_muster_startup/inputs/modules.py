@@ -3,9 +3,8 @@
 import os
 import sys
 
+from .. import origin
 from .journal import Journal
-
-_LIBRARY_FOLDERS = ("site-packages", "dist-packages")
 
 
 def module_files() -> "dict[str, str]":
@@ -17,9 +16,8 @@ def module_files() -> "dict[str, str]":
             file = object.__getattribute__(module, "__dict__").get("__file__")
         except AttributeError:
             continue
-        if isinstance(file, str) and file.startswith("/") and not name.startswith(("muster.", "_muster_startup")):
+        if isinstance(file, str) and file.startswith("/") and origin.of_file(file) != origin.MUSTER:
             files[name] = file
-    files.pop("muster", None)
     return files
 
 
@@ -29,10 +27,8 @@ def record_libraries(journal: Journal, files: "dict[str, str]", phase: str) -> N
     for name, file in files.items():
         if "." in name or name == "sitecustomize" or name in journal.library_modules:
             continue
-        folder = os.path.dirname(file)
-        if not folder.endswith(_LIBRARY_FOLDERS):
-            folder = os.path.dirname(folder)
-        if folder.endswith(_LIBRARY_FOLDERS):
+        if origin.of_file(file) == origin.LIBRARY:
+            folder = os.path.dirname(file.removesuffix("/__init__.py"))
             by_folder.setdefault(folder, []).append(name)
     for folder, modules in by_folder.items():
         distributions = [name for name in os.listdir(folder) if name.endswith(".dist-info")]

@@ -16,29 +16,33 @@ _EXCLUDED_PARTS = (
     "/torchinductor_",
     "/muster-boot-",
     "/muster-replaced/",
-    "/muster-discarded-",
 )
 
 # The variables that move a cache, or the settings of a tool.
 _FOLDER_VARIABLES = (
-    "HF_DATASETS_CACHE",
-    "HF_HOME",
-    "HF_HUB_CACHE",
-    "MPLCONFIGDIR",
-    "MUSTER_CACHE",
-    "MUSTER_STATE",
-    "NUMBA_CACHE_DIR",
-    "PYTHONPYCACHEPREFIX",
-    "TORCH_EXTENSIONS_DIR",
-    "TORCH_HOME",
-    "TORCHINDUCTOR_CACHE_DIR",
-    "TRANSFORMERS_CACHE",
-    "TRITON_CACHE_DIR",
-    "WANDB_CACHE_DIR",
-    "XDG_CACHE_HOME",
-    "XDG_CONFIG_HOME",
-    "XDG_STATE_HOME",
+    *("MPLCONFIGDIR", "MUSTER_CACHE", "MUSTER_STATE", "NUMBA_CACHE_DIR", "PYTHONPYCACHEPREFIX", "TORCH_EXTENSIONS_DIR"),
+    *("HF_DATASETS_CACHE", "TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR", "WANDB_CACHE_DIR"),
 )
+# People point these at a scratch folder that also has their own files. Libraries use the entries that start so.
+_TOOL_ENTRIES = ("fontconfig/", "huggingface/", "matplotlib/", "muster/", "pip/", "torch/", "uv/", "wandb/")
+_HUB_ENTRIES = (".locks/", "datasets--", "models--", "version")
+_SHARED_FOLDER_VARIABLES = {
+    **dict.fromkeys(("XDG_CACHE_HOME", "XDG_CONFIG_HOME", "XDG_STATE_HOME"), _TOOL_ENTRIES),
+    **dict.fromkeys(("HF_HUB_CACHE", "TRANSFORMERS_CACHE"), _HUB_ENTRIES),
+    "HF_HOME": (
+        ".",
+        "accelerate/",
+        "assets/",
+        "datasets/",
+        "hub/",
+        "metrics/",
+        "modules/",
+        "stored_",
+        "token/",
+        "xet/",
+    ),
+    "TORCH_HOME": ("hub/",),
+}
 
 _MAX_CACHED_FOLDERS = 4096
 
@@ -58,7 +62,7 @@ class Places:
             folders += [prefix, os.path.join(prefix, "bin"), os.path.join(prefix, "lib")]
         for folder in folders:
             self.exclude(folder)
-        for name in _FOLDER_VARIABLES:
+        for name in (*_FOLDER_VARIABLES, *_SHARED_FOLDER_VARIABLES):
             self.on_variable_set(name, os.environ.get(name, ""))
         # Tools keep their settings and credentials in the hidden files of the home directory.
         self._exclude_prefix(os.path.join(os.path.expanduser("~"), "."))
@@ -71,6 +75,8 @@ class Places:
         """Follows a cache that the program moves."""
         if value and name in _FOLDER_VARIABLES:
             self.exclude(value)
+        for start in _SHARED_FOLDER_VARIABLES.get(name, ()) if value else ():
+            self._exclude_prefix(os.path.join(os.path.abspath(value), start))
 
     def name_of(self, path: str) -> "str | None":
         """Returns the name of a user's file, which is relative if the file is in the project, or else None."""
@@ -120,9 +126,3 @@ class Places:
         if not any(project.startswith(prefix) for project in self._prefixes):
             self._excluded += (prefix,)
             self.forget_folders()
-
-
-def resolve(path: "str | bytes | os.PathLike[str]", dir_fd: "int | None") -> str:
-    """Returns the absolute form of a path that may be relative to an open folder."""
-    folder = "" if dir_fd is None or dir_fd < 0 else os.readlink(f"/proc/self/fd/{dir_fd}")
-    return os.path.abspath(os.path.join(folder, os.fsdecode(path)))

@@ -24,11 +24,15 @@ _MAX_CODE_BYTES = 16 << 20
 
 _REFRESH_INTERVAL = 64
 
+# Outside the project, only these files are copied. Another one may be a key.
+_CONFIG_EXTENSIONS = (".cfg", ".gin", ".ini", ".json", ".jsonnet", ".toml", ".yaml", ".yml")
+
 
 class Reads:
     """The reads of one process."""
 
-    def __init__(self, journal: Journal, places: Places) -> None:
+    def __init__(self, journal: Journal, places: Places, submitted_s: "int | None") -> None:
+        self._submitted_s = submitted_s or 0
         self._journal = journal
         self._places = places
         self.phase = START
@@ -45,6 +49,11 @@ class Reads:
         """Starts a phase, which has its own limits."""
         self.phase = phase
         self.full_extensions.clear()
+
+    def forget_relative_paths(self) -> None:
+        """Prepares for another working directory."""
+        self.handled.clear()
+        self._places.forget_folders()
 
     def add_file(self, path: str, *, source: "str | None" = None, may_copy: bool = True) -> None:
         """Records a file that is about to be opened. The program reads ``source`` in its place, if that is given."""
@@ -82,8 +91,8 @@ class Reads:
             return
         entry = self._describe(name, status)
         if self._may_digest(extension, status.st_size):
-            is_copied = may_copy and self.phase == START and self._places.is_in_project(path)
-            self._add_contents(entry, source or path, is_copied=is_copied)
+            is_copyable = extension in _CONFIG_EXTENSIONS or self._places.is_in_project(path)
+            self._add_contents(entry, source or path, is_copied=may_copy and is_copyable and self.phase == START)
         self._add(entry)
 
     def add_code(self, path: str, submitted_copy: "str | None") -> "str | None":
@@ -94,10 +103,6 @@ class Reads:
         journal = self._journal
         source = submitted_copy or path
         is_present = os.path.isfile(source)
-        if is_present:
-            journal.refresh()
-        if name in journal.written:
-            return submitted_copy
         known = journal.files.get(name)
         if known is not None and "size" in known:
             is_as_recorded = self._matches(known, source)
@@ -130,7 +135,13 @@ class Reads:
         if known is None or name in self._journal.written:
             return None
         copy = self._copy_of(known)
-        return None if copy is None or self._matches(known, path) else copy
+        return copy if copy and not self._matches(known, path) and self._is_edit(known, path) else None
+
+    def edited_names(self) -> "list[str]":
+        """Returns the small files with which the job has started, and of which this process has read an edit."""
+        entries = [self._journal.files[name] for name, is_same in self._is_as_recorded.items() if not is_same]
+        small = [entry for entry in entries if "digest" in entry and entry["name"] not in self._journal.written]
+        return sorted(entry["name"] for entry in small if self._is_edit(entry, self._places.path_of(entry["name"])))
 
     def has_edited_files(self) -> bool:
         """Returns whether any file has a :meth:`saved_version`."""
@@ -158,6 +169,11 @@ class Reads:
             if is_as_recorded is False:
                 names.append(name)
         return sorted(names)
+
+    def _is_edit(self, entry: "Entry", path: str) -> bool:
+        """Returns False for another machine's own version of a file outside the project."""
+        is_same_file = entry["origin"] == self._journal.own_file or self._places.is_in_project(path)
+        return is_same_file or (os.path.exists(path) and os.path.getmtime(path) > self._submitted_s)
 
     def _is_rewritten(self, entry: "Entry", path: str) -> bool:
         """Returns whether this is a restart, and reads another version of a file than the job has started with."""

@@ -5,11 +5,13 @@ import os
 import sys
 import time
 
-from .. import exits
+from .. import environment, exits, origin
+from ..files import intercept
+from ..files.policies import Operation
 from ..plan import InputsPlan, LaunchPlan
 from ..unobserved import call_unobserved
 from ..warnings import warn
-from . import hooks, modules, variables
+from . import modules
 from .journal import AFTER, LOOP, START, Journal
 from .places import Places
 from .reads import Reads
@@ -17,14 +19,21 @@ from .writes import Writes
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from typing import Any
+    from types import FrameType
 
-    from .restart import EarlierFiles
-    from .results import KeptCopies, UnchangedFiles
+    from ..files.guard import Guard
 
 # Tells the processes that the training process spawns, such as loader workers, in which phase it is.
 _PHASE_VARIABLE = "MUSTER_PROGRAM_PHASE"
 
+# The libraries that read the variables which the user's code or configuration names. Dynamo does so for compiled code.
+_AGENTS = (
+    *("click.core", "configargparse", "decouple", "environs", "jsonargparse", "omegaconf.resolvers", "typer.core"),
+    "torch._dynamo.variables",
+)
+
+# CLOCK_REALTIME_COARSE, from which Linux takes the times of files. It lags behind the ordinary clock.
+_CLOCK_OF_FILES = 5
 _MAX_NAMED_FILES = 5
 
 
@@ -39,27 +48,35 @@ class Recorder:
         if plan.snapshot:
             own_folders.append(plan.snapshot.root)
         self.places = Places(inputs.project, own_folders)
-        self.reads = Reads(self._journal, self.places)
+        self.reads = Reads(self._journal, self.places, inputs.submitted_s)
         self.writes = Writes(self._journal, self.places)
         # A torchrun script manages its own state, so only its writes matter.
         self._records_reads = plan.kind != "script"
         self._phase = START
         self._started_ns = time.time_ns()
+        self._command_started_ns = 0
+        self._has_begun_step = False
         self._has_trained = False
         self.has_entered_loop = False
-        self._copies: KeptCopies | None = None
-        self._unchanged: UnchangedFiles | None = None
-        self._earlier_files: EarlierFiles | None = None
+        # The `muster` package updates this.
+        self.is_first = plan.is_first
+        self.guard: Guard | None = None
+        # The `muster` package sets this if it refuses to continue the job. Its changes to files are then undone.
+        self.is_refused = False
+        # The files of which this process has read another version than the job's, which could not be kept.
+        self.edited_inputs: list[str] = []
         self._journal.refresh_all()
-        hooks.install(self)
+        intercept.observe(self)
+        intercept.command_listeners.append(lambda: self.adopt_changes(since_ns=self._command_started_ns))
         if self._records_reads:
-            variables.observe(self._on_variable, lambda path: self.places.name_of(path) is not None)
+            environment.listen(self._on_variable)
         # The children then need not read the same entries, as the workers of each epoch would.
         os.register_at_fork(before=self._journal.refresh)
 
     def begin_program(self, plan: LaunchPlan) -> None:
         """Prepares a process that is about to run its script. It may be a fork of the one that made this object."""
         self._plan = plan
+        self.is_first = plan.is_first
         self._started_ns = time.time_ns()
         call_unobserved(self._journal.refresh_all)
         folder, _, phase = os.environ.get(_PHASE_VARIABLE, "").rpartition(":")
@@ -68,16 +85,18 @@ class Recorder:
         elif self._journal.has_left_loop and exits.may_follow_training(plan):
             # A wrapper runs another program after the training, such as an evaluation.
             self._enter(AFTER)
-        if self._inputs.rerun == "missing_outputs":
-            from .results import UnchangedFiles
+        is_late = plan.has_checkpoint or self._journal.has_trained
+        is_guarded = is_late and (self._phase == START or not self._journal.has_trained)
+        if self._records_reads and plan.exits_folder and (is_guarded or self._journal.foreign is not None):
+            from ..files.guard import Guard
 
-            self._unchanged = UnchangedFiles(self.writes)
-        elif self._inputs.rerun and not self._journal.has_trained:
-            self._keep_copies()
-        elif self._phase == START and self._records_reads and (plan.has_checkpoint or self._journal.has_trained):
-            from .restart import EarlierFiles
-
-            self._earlier_files = EarlierFiles(self._journal, self.places)
+            self.guard = Guard(self._journal, self.places, plan, self._inputs)
+            if self._phase == START and is_late:
+                self.guard.begin_set_up("set-up")
+        if self._phase == START and self._journal.was_training_at(self._started_ns):
+            self.writes.is_joining = not plan.is_first
+            if plan.is_first and not exits.may_follow_training(plan):
+                self._mark_period(is_training=False)
         atexit.register(call_unobserved, self._on_exit)
 
     @property
@@ -86,52 +105,86 @@ class Recorder:
         call_unobserved(self._journal.refresh_all)
         return self._journal.has_trained
 
+    @property
+    def rerun(self) -> "str | None":
+        """The reason why the program of a finished job runs, or None if it has no result to write."""
+        is_idle = self._inputs.rerun == "missing_outputs" and not self._journal.stale_outputs
+        return None if is_idle or self.has_job_trained else self._inputs.rerun
+
+    def describe_results(self) -> str:
+        """Names the files that the code after the loop has written before."""
+        return _name_some([name for name, phase in self._journal.written.items() if phase == AFTER])
+
     def note_late_start(self) -> None:
         """Records that the script has been running without this object."""
         self._journal.add_limit("files and variables from before `import muster`, because PYTHONPATH was replaced")
 
     def enter_loop(self) -> None:
-        """Called when a training loop begins. Warns if this process has not started as the job did."""
+        """Called when the first training loop begins, and before each step."""
         if not self.has_entered_loop:
             self.has_entered_loop = True
             call_unobserved(self._end_start)
+        elif not self._has_begun_step:
+            self._has_begun_step = True
+            self.end_repeated_code()
+            if not self._journal.was_training_at(time.time_ns()):
+                self._mark_period(is_training=True)
+        if self._phase == AFTER:
+            self.writes.resume_loop()
         if self._phase != LOOP:
             self._enter(LOOP)
 
+    def begin_repeated_code(self, phase: int) -> None:
+        """Called before the code after a training phase that an earlier process has completed."""
+        if self.guard and not self.guard.is_in_set_up:
+            self.guard.begin_set_up(f"phase-{phase}")
+
+    def end_repeated_code(self) -> None:
+        """Discards what that code, or the set-up code, has done to the files of training."""
+        for note in call_unobserved(self.guard.end_set_up) if self.guard else ():
+            _report(f"note: {note}")
+
     def complete_step(self) -> None:
         """Called after each step."""
-        self.writes.record_growth()
-        if self._has_trained:
-            return
-        self._has_trained = True
-        self._journal.add({"kind": "trained"})
-        if self._copies:
-            call_unobserved(self._copies.discard)
-        if self._unchanged:
-            self._unchanged.is_active = False
-        self._copies = None
-        self._unchanged = None
+        self.writes.flush()
+        if not self._has_trained:
+            self._has_trained = True
+            self._journal.add({"kind": "trained"})
+            if self.guard:
+                call_unobserved(self.guard.begin_training)
 
     def leave_loop(self, step: int) -> None:
         """Called when a training loop ends, in any way."""
+        self.end_repeated_code()
         call_unobserved(self._record_modules)
+        call_unobserved(self.writes.end_loop)
         self._journal.add({"kind": "left_loop", "step": step, "time": time.time()})
         self._enter(AFTER)
 
+    def record_loop(self, frames: "list[FrameType]") -> None:
+        """Records the lines that lead to a training loop, outermost first. The code after them affects no step."""
+        places = [(self.places.name_of(frame.f_code.co_filename), frame.f_lineno) for frame in frames]
+        if self.is_first:
+            self._journal.add({"kind": "loop", "lines": [place for place in places if place[0]]})
+
     def protect_results(self) -> "str | None":
         """Called after the last loop. If nothing was trained, returns a clause about the job's earlier results."""
-        call_unobserved(self._journal.refresh_all)
-        if self._journal.has_trained:
-            return None
-        if self._unchanged:
-            return "no existing file is replaced"
-        if not self._copies:
-            self._keep_copies()
-        return "any file that it replaces is kept in muster-replaced"
+        return None if self.has_job_trained else "any file that it replaces is kept in muster-replaced"
+
+    def adopt_changes(self, since_ns: int) -> None:
+        """Counts as the job's own the files with a saved version that one of its commands has changed."""
+        snapshot = self._plan.snapshot
+        names = [name for name, entry in self._journal.files.items() if "digest" in entry]
+        names += [*snapshot.pinned_files, *snapshot.config_files] if snapshot else []
+        for path in map(self.places.path_of, names) if self._phase == START and since_ns else ():
+            if os.path.exists(path) and os.stat(path).st_ctime_ns > since_ns:
+                self.writes.add(Operation.APPEND, path)
 
     def code_to_run(self, path: str, submitted_copy: "str | None") -> "str | None":
         """Records a Python file. Returns the copy to run in its place, if there is one."""
-        if not self._records_reads or _is_in_muster_package(path):
+        if call_unobserved(self.writes.is_own, path):
+            return None
+        if not self._records_reads:
             return submitted_copy
         try:
             copy: str | None = call_unobserved(self.reads.add_code, path, submitted_copy)
@@ -145,40 +198,51 @@ class Recorder:
         """Returns whether the record may have a module whose name ends with this part."""
         return name in self._journal.module_names
 
-    def destination(self, path: "Any") -> "Any":
-        """Returns the path that native code writes in place of ``path``."""
-        protection = self._unchanged or self._earlier_files
-        return protection.destination(path) if protection else path
-
     def on_read(self, path: str, source: "str | None" = None) -> None:
         """Handles a file that is opened for reading. The program gets ``source`` in its place, if that is given."""
-        if self._records_reads and not _is_in_muster_package(path):
+        if self._records_reads and origin.of_file(path) != origin.MUSTER:
             self.reads.add_file(path, source=source)
 
-    def on_write(self, path: str, *, keeps_contents: bool) -> None:
-        """Handles a file that is written, moved or deleted."""
-        if self._copies and not keeps_contents:
-            self._copies.before_change(path)
-        if self._earlier_files and not keeps_contents:
-            self._earlier_files.add_own(path)
-        self.writes.add(path)
-
-    def on_update(self, path: str) -> None:
-        """Handles an existing file that is opened for both reading and writing."""
-        if self.writes.is_own(path) or not self._records_reads:
-            self.on_write(path, keeps_contents=False)
-        else:
+    def on_change(self, operation: Operation, path: str, *, follows: bool = False, is_exclusive: bool = False) -> None:
+        """Handles any other operation on a real file. ``follows`` says that it changes the target of a link."""
+        if self.guard:
+            self.guard.before_change(operation, os.path.realpath(path) if follows and os.path.islink(path) else path)
+        if operation is Operation.CREATE_FOLDER:
+            self.writes.add_folder(path)
+        elif operation is Operation.UPDATE and os.path.isfile(path) and not self.writes.is_own(path):
             self.writes.add_updatable(path)
-            self.reads.add_file(path, may_copy=False)
+            if self._records_reads:
+                self.reads.add_file(path, may_copy=False)
+        elif operation in (Operation.MOVE, Operation.REMOVE) or not os.path.isdir(path):
+            self.writes.add(operation, path, is_exclusive=is_exclusive)
 
     def on_list(self, path: str) -> None:
         """Handles a folder that is listed."""
-        if self._records_reads and not _is_in_muster_package(path):
+        if self._records_reads and origin.of_file(f"{path}/") != origin.MUSTER:
             self.reads.add_folder(path)
 
-    def _on_variable(self, name: str) -> None:
+    def on_command(self, command: str) -> None:
+        """Handles a process that is about to start."""
+        if intercept.find_saved_version and self._phase == START:
+            self._command_started_ns = _separate_file_times()
+        self.writes.flush()
+        if self.guard:
+            self.guard.before_command(command)
+
+    def _on_variable(self, name: str, frame: "FrameType") -> None:
+        if name in self._journal.variables:
+            return
+        file = frame.f_globals.get("__file__") or frame.f_code.co_filename
+        is_user = origin.of_file(file) == origin.USER and self.places.name_of(file) is not None
+        if is_user or origin.module_of(frame).startswith(_AGENTS):
+            self._add_variable(name)
+
+    def _add_variable(self, name: str) -> None:
         if name not in self._journal.variables:
             self._journal.add({"kind": "variable", "name": name, "phase": self._phase})
+
+    def _mark_period(self, *, is_training: bool) -> None:
+        self._journal.add({"kind": "period", "time_ns": _separate_file_times(), "is_training": is_training})
 
     def _note_search_path(self, path: str) -> None:
         """Makes PYTHONPATH an input if it leads to the user's code outside the project."""
@@ -187,7 +251,7 @@ class Recorder:
             return
         entries = filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))
         if name.startswith(tuple(os.path.join(os.path.abspath(entry), "") for entry in entries)):
-            self._on_variable("PYTHONPATH")
+            self._add_variable("PYTHONPATH")
 
     def _enter(self, phase: str) -> None:
         self._phase = phase
@@ -195,22 +259,14 @@ class Recorder:
         self.writes.phase = phase
         os.environ[_PHASE_VARIABLE] = f"{self._inputs.folder}:{phase}"
 
-    def _keep_copies(self) -> None:
-        from .results import KeptCopies
-
-        started = time.strftime("%Y-%m-%d-%H%M%S", time.gmtime(self._inputs.submitted_s))
-        # Two commands may start within one second, and must not share a folder.
-        suffix = f"-{self._plan.submission_id[:6]}" if self._plan.submission_id else ""
-        self._copies = KeptCopies(self.writes, self.places.project, f"{self._plan.job}-{started}{suffix}")
-
     def _end_start(self) -> None:
-        if self._earlier_files and (kept := self._earlier_files.finish()):
-            _report(f"note: the program tried to delete {_name_some(kept)} again, but a restart keeps the job's files")
+        self.end_repeated_code()
         self._record_modules()
         self._journal.refresh_all()
-        self.writes.record_updates()
-        self.writes.watch_open_files()
+        self.writes.end_set_up()
+        self.edited_inputs = self.reads.edited_names()
         names = self.reads.unrestored_names(runs_submitted_scripts=self._plan.snapshot is not None)
+        names = [name for name in names if name not in self.edited_inputs]
         if names:
             warn(
                 f"{_name_some(names)} changed after the job started, and this process may train with the"
@@ -226,7 +282,7 @@ class Recorder:
         try:
             modules.record_libraries(self._journal, files, self._phase)
             for file in files.values():
-                if "/site-packages/" in file or self.places.name_of(file) in self._journal.files:
+                if origin.of_file(file) != origin.USER or self.places.name_of(file) in self._journal.files:
                     continue
                 if file.endswith(".py"):
                     self.code_to_run(file, submitted_copy=None)
@@ -244,9 +300,15 @@ class Recorder:
 
     def _on_exit(self) -> None:
         try:
-            self.writes.record_updates()
-            if self._copies and (note := self._copies.finish()):
-                _report(f"note: {note}")
+            self.writes.flush_updates()
+            has_failed = self.is_refused or bool(exits.uncaught_exceptions())
+            if self.guard:
+                self._journal.refresh_all()
+                is_unasked = self._inputs.rerun in ("after_loop", "missing_outputs")
+                if not self._journal.has_trained and (self.is_refused or (has_failed and is_unasked)):
+                    self.guard.copies.undo()
+                elif self._phase == AFTER and (note := self.guard.copies.finish()):
+                    _report(f"note: {note}")
             if self._phase != AFTER:
                 return
             self._journal.refresh_all()
@@ -255,7 +317,7 @@ class Recorder:
                 # These may have affected the training.
                 self.reads.enter(LOOP)
                 self._record_named_files()
-            if not exits.uncaught_exceptions():
+            if not has_failed and (self.is_first or self.writes.has_written_results):
                 self.writes.record_outputs()
         except (OSError, ValueError):
             # A file has vanished, or the program has closed its standard error.
@@ -272,7 +334,9 @@ def _name_some(names: "list[str]") -> str:
     return f"{listed} and {num_others} more" if num_others > 0 else listed
 
 
-def _is_in_muster_package(path: str) -> bool:
-    """Returns whether a path is in a checkout of Muster, whose files a traceback may read."""
-    file = getattr(sys.modules.get("muster"), "__file__", None)
-    return isinstance(file, str) and path.startswith(file[: -len("__init__.py")])
+def _separate_file_times() -> int:
+    """Returns a time that is after every earlier change of a file, and before every later one."""
+    now_ns = time.time_ns()
+    while time.clock_gettime_ns(_CLOCK_OF_FILES) <= now_ns:
+        time.sleep(time.clock_getres(_CLOCK_OF_FILES) / 4)
+    return now_ns

@@ -1,16 +1,28 @@
 """Records the files that a program writes. They are never inputs, and never replaced by a saved version."""
 
-import fcntl
 import os
+import time
 from contextlib import suppress
 
-from .journal import AFTER, START, Journal
+from ..files import handles
+from ..files.policies import Operation
+from .journal import AFTER, LOOP, START, Journal
 from .places import Places
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from .journal import Entry
 
 # The number of written files that are recorded in each submission, apart from those that the job has also read.
 _MAX_FILES = 10_000
 # The further number after the loop, so that the files of a long run do not crowd out its results.
 _MAX_RESULTS = 2000
+# The outputs that count by their contents. All others count by their size and time.
+_MAX_DIGESTED_OUTPUTS = 128
+_MAX_DIGESTED_BYTES = 1 << 20
+
+# The end of a set-up that is still running, or has been killed.
+_NEVER_NS = (1 << 63) - 1
 
 
 class Writes:
@@ -20,79 +32,132 @@ class Writes:
         self._journal = journal
         self._places = places
         self.phase = START
+        # Whether other ranks may be training while this process is in its set-up code.
+        self.is_joining = False
+        self.has_written_results = False
+        # The entries of new files that may be temporary. They are forgotten if the file is deleted before a flush.
+        self._pending: dict[str, Entry] = {}
+        self._flushing_pid = 0
+        self._set_up_names: set[str] = set()
         # The files that were opened for reading and writing, with their modification times. Many are only read.
         self._updatable: dict[str, int] = {}
-        # The sizes of the open files that the loop has not written yet.
-        self._open_sizes: dict[str, int] = {}
+        # The descriptors that were open when the loop began and have not been written since, with paths and sizes.
+        self._open_files: dict[int, tuple[str, int]] = {}
 
-    def add(self, path: str) -> None:
-        """Records a file that is about to be written, replaced or deleted."""
+    def add(self, operation: Operation, path: str, *, is_exclusive: bool = False) -> None:
+        """Records an operation that is about to change a file, or to move a folder."""
         name = self._places.name_of(path)
         journal = self._journal
-        if name is None or journal.written_now.get(name) in (self.phase, AFTER):
+        if name is None:
             return
-        # A job generates modules before its loop. Replacing code that it is already running is an edit.
-        if self.phase != START and journal.files.get(name, {}).get("is_code"):
+        self.has_written_results |= self.phase == AFTER
+        if name in self._pending and operation in (Operation.REMOVE, Operation.MOVE):
+            # Another process may have recorded it as an input.
+            journal.refresh()
+            if name not in journal.files:
+                del self._pending[name]
+                return
+        if self.is_joining and self.phase == START and name not in self._set_up_names:
+            self._set_up_names.add(name)
+            journal.add({"kind": "set_up", "name": name, "until_ns": _NEVER_NS})
+        is_replaced = operation is Operation.REPLACE or is_exclusive
+        if journal.written_now.get(name) == self.phase and (name in journal.replaced or not is_replaced):
             return
-        limit = _MAX_FILES + _MAX_RESULTS if self.phase == AFTER else _MAX_FILES
-        if len(journal.written_now) < limit or name in journal.files:
-            journal.add({"kind": "written", "name": name, "phase": self.phase})
-        elif self.phase == AFTER:
-            journal.add_limit(f"outputs after the first {_MAX_RESULTS}")
+        is_new = not os.path.lexists(path)
+        entry = {"kind": "written", "name": name, "phase": self.phase, "is_replaced": is_replaced, "is_new": is_new}
+        if is_new and (is_exclusive or (self.phase == LOOP and self._flushing_pid == os.getpid())):
+            self._pending[name] = entry
+        else:
+            self._add(entry)
 
-    def watch_open_files(self) -> None:
-        """Notes the files that the program has opened for writing before its loop, and keeps open, such as logs."""
-        with suppress(OSError):
-            paths = [path for path in _files_open_for_writing() if self._places.name_of(path) in self._journal.written]
-            self._open_sizes = {path: os.path.getsize(path) for path in paths}
-
-    def record_growth(self) -> None:
-        """Records those of the open files that have grown since."""
-        for path, size in list(self._open_sizes.items()):
-            with suppress(OSError):
-                if os.path.getsize(path) != size:
-                    del self._open_sizes[path]
-                    self.add(path)
+    def add_folder(self, path: str) -> None:
+        """Records a folder that set-up code is about to create, so that a restart can create it again."""
+        name = self._places.name_of(os.path.realpath(path))
+        if self.phase != LOOP and name and len(self._journal.created) < _MAX_FILES and not os.path.lexists(path):
+            self._journal.add({"kind": "set_up", "name": name, "until_ns": 0, "is_new": True, "phase": self.phase})
 
     def add_updatable(self, path: str) -> None:
         """Notes a file that is opened with a mode such as ``r+``."""
-        self._updatable.setdefault(os.path.abspath(path), os.stat(path).st_mtime_ns)
-
-    def record_updates(self) -> None:
-        """Records those of the updatable files that have changed."""
-        for path, modified_ns in list(self._updatable.items()):
-            if not os.path.exists(path) or os.stat(path).st_mtime_ns != modified_ns:
-                self.add(path)
+        self._updatable.setdefault(path, os.stat(path).st_mtime_ns)
 
     def is_own(self, path: str) -> bool:
         """Returns whether the job has ever written a file."""
         self._journal.refresh()
-        return self._places.name_of(path) in self._journal.written
-
-    def name_of_earlier_file(self, path: str) -> "str | None":
-        """Returns the name of a user's file that has contents from before this submission, or else None."""
         name = self._places.name_of(path)
-        if name is None or not os.path.isfile(path) or not os.path.getsize(path):
-            return None
-        self._journal.refresh_all()
-        return None if name in self._journal.written_now else name
+        return name in self._journal.written or name in self._pending
+
+    def flush(self) -> None:
+        """Records the pending files, and those that have changed through a handle."""
+        for name in list(self._pending):
+            if entry := self._pending.pop(name, None):
+                self._add(entry)
+        for descriptor, (path, size) in list(self._open_files.items()):
+            with suppress(OSError):
+                if os.path.getsize(path) != size:
+                    del self._open_files[descriptor]
+                    self.add(Operation.APPEND, path)
+
+    def flush_updates(self) -> None:
+        """Like ``flush``, and records those of the updatable files that have changed."""
+        for path, modified_ns in list(self._updatable.items()):
+            if not os.path.exists(path) or os.stat(path).st_mtime_ns != modified_ns:
+                self.add(Operation.APPEND, path)
+        self.flush()
+
+    def end_set_up(self) -> None:
+        """Notes the files that the program keeps open for its loop, such as logs."""
+        self._flushing_pid = os.getpid()
+        self.flush_updates()
+        for name in self._set_up_names:
+            self._journal.add({"kind": "set_up", "name": name, "until_ns": time.time_ns()})
+        with suppress(OSError):
+            paths = {number: path for number, path in handles.open_for_writing().items() if self.is_own(path)}
+            handles.flush_text_files(set(paths))
+            self._open_files = {number: (path, os.path.getsize(path)) for number, path in paths.items()}
+
+    def end_loop(self) -> None:
+        """Tells the logs of the loop from the open text files that only the code after it writes."""
+        text_files = handles.flush_text_files(set(self._open_files))
+        self.flush()
+        self.phase = AFTER
+        for descriptor in text_files & self._open_files.keys():
+            self.add(Operation.APPEND, self._open_files[descriptor][0])
+        self._open_files = {}
+
+    def resume_loop(self) -> None:
+        """Counts the files that were written after a ``break`` as those of training, because another phase follows."""
+        for name, phase in list(self._journal.written_now.items()):
+            if phase == AFTER:
+                self._journal.add({"kind": "written", "name": name, "phase": LOOP})
 
     def record_outputs(self) -> None:
-        """Records the files that the code after the loop has written, and has not deleted."""
+        """Records the results that the job has not deleted, and the inputs that it has written back."""
         journal = self._journal
         # The machine's last entry counts, so it must include the files of every process that has exited before.
         with journal.locked():
             journal.refresh()
-            names = {name for name, phase in journal.written_now.items() if phase == AFTER}
-            names.update(journal.earlier_outputs)
-            existing = sorted(name for name in names if os.path.lexists(self._places.path_of(name)))
-            journal.add({"kind": "outputs", "names": existing})
+            names = [name for name, phase in journal.written.items() if phase != START or name in journal.files]
+            is_foreign = (journal.foreign or set()) - journal.written_now.keys()
+            names = [name for name in names if name not in is_foreign and os.path.lexists(self._places.path_of(name))]
+            # Other jobs may append to the same log, and an open file may still change.
+            is_open = set(map(self._places.name_of, handles.open_for_writing().values()))
+            complete = [name for name in reversed(names) if name in journal.replaced and name not in is_open]
+            paths = {name: path for name in complete if os.path.isfile(path := self._places.path_of(name))}
+            files = [self._describe(*item, number < _MAX_DIGESTED_OUTPUTS) for number, item in enumerate(paths.items())]
+            journal.add({"kind": "outputs", "names": sorted(names), "files": files})
 
+    def _describe(self, name: str, path: str, may_digest: bool) -> "Entry":
+        status = os.stat(path)
+        entry: Entry = {"name": name, "phase": AFTER, "size": status.st_size, "modified_ns": status.st_mtime_ns}
+        if may_digest and status.st_size <= _MAX_DIGESTED_BYTES:
+            with open(path, "rb") as file:
+                entry["digest"] = self._journal.digest(file.read())
+        return entry
 
-def _files_open_for_writing() -> "list[str]":
-    paths = []
-    for name in os.listdir("/proc/self/fd"):
-        with suppress(OSError):
-            if fcntl.fcntl(int(name), fcntl.F_GETFL) & os.O_ACCMODE == os.O_WRONLY:
-                paths.append(os.readlink(f"/proc/self/fd/{name}"))
-    return [path for path in paths if os.path.isabs(path)]
+    def _add(self, entry: "Entry") -> None:
+        journal = self._journal
+        limit = _MAX_FILES + _MAX_RESULTS if self.phase == AFTER else _MAX_FILES
+        if len(journal.written_now) < limit or entry["name"] in journal.files:
+            journal.add(entry)
+        elif self.phase == AFTER:
+            journal.add_limit(f"outputs after the first {_MAX_RESULTS}")

@@ -2,13 +2,17 @@
 
 - ``callers``: tells the program's code, which gets this view, from the frameworks, which the adapters control.
 - ``views``: the answers for each kind of job. The ``muster`` package reports the progress of training to them.
-- ``distributed`` and ``variables``: give those answers through ``torch.distributed`` and ``os.environ``.
+- ``distributed``: gives those answers through ``torch.distributed``. This module does so for torchrun's variables.
 - ``one_process``: the collectives of a job with one shard.
 - ``seeds``: gives every process the first rank's seed if the program adds its rank to it.
 """
 
+import os
+from functools import partial
+
+from .. import environment
 from ..plan import LaunchPlan
-from . import distributed, seeds, variables
+from . import callers, distributed, seeds
 from .views import GroupView, ReplicaView, View
 
 # The view of this process, once it has one.
@@ -26,5 +30,14 @@ def install(plan: LaunchPlan) -> None:
         view = ReplicaView(plan)
         if not plan.is_first:
             seeds.install()
-    variables.install(view)
+    for name in ("LOCAL_RANK", "LOCAL_WORLD_SIZE", "RANK", "WORLD_SIZE"):
+        environment.answer(name, partial(_find_variable, view, os.environb.get(name.encode())))
     distributed.install(view)
+
+
+def _find_variable(view: View, initial: "bytes | None", name: str) -> "str | None":
+    """The frameworks would take these variables as an order to create a process group. An assignment overrides them."""
+    frame = callers.find_caller()
+    is_shown = callers.is_program(frame) and os.environb.get(name.encode()) == initial
+    value = view.variable(name, frame) if is_shown else None
+    return None if value is None else str(value)

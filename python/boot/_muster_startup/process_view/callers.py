@@ -4,20 +4,12 @@ import os
 import sys
 from functools import lru_cache
 
+from .. import origin
+from ..origin import module_of
+
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from types import FrameType
-
-# These see a single process or replica group. Muster computes what they would exchange, and decides which one writes.
-_FRAMEWORKS = frozenset(
-    (
-        *("accelerate", "datasets", "peft", "sentence_transformers", "transformers", "trl"),
-        *("lightning", "lightning_fabric", "lightning_utilities", "pytorch_lightning", "torchmetrics"),
-        *("axolotl", "deepspeed", "llamafactory"),
-        *("bitsandbytes", "muster", "torch", "torchao", "triton"),
-        *("clearml", "comet_ml", "mlflow", "swanlab", "wandb"),
-    )
-)
 
 # These modules ask for whoever has called them.
 _FORWARDING_MODULES = ("_muster_startup.", "collections.abc.", "os.", "torch.utils.data.distributed.")
@@ -34,38 +26,30 @@ _AGENTS = (
 def find_caller() -> "FrameType":
     """Returns the frame on whose behalf the current function runs."""
     frame = sys._getframe(1)
-    while frame.f_back is not None and _is_forwarding(_module_of(frame)):
+    while frame.f_back is not None and _is_forwarding(module_of(frame)):
         frame = frame.f_back
     return frame
 
 
 def is_program(frame: "FrameType") -> bool:
     """Returns whether a frame belongs to the script, or to a library other than the frameworks."""
-    return is_program_module(_module_of(frame))
+    return is_program_module(module_of(frame))
 
 
 def is_program_module(module: str) -> bool:
-    """Returns whether a module's code gets the view."""
-    return module in _AGENTS or module.partition(".")[0] not in _FRAMEWORKS
+    """Returns whether a module's code gets the view. Muster computes what the frameworks would exchange."""
+    return module in _AGENTS or origin.of_module(module) not in (origin.FRAMEWORK, origin.MUSTER)
 
 
 def describe(frame: "FrameType") -> str:
     """Returns the program's line that has led to a frame, such as ``train.py:12``."""
     current: FrameType | None = frame
     while current is not None:
-        module = _module_of(current)
+        module = module_of(current)
         if is_program_module(module) and module not in _AGENTS and not _is_forwarding(module):
             return f"{_short_path(current)}:{current.f_lineno}"
         current = current.f_back
     return f"{_short_path(frame)}:{frame.f_lineno}"
-
-
-def _module_of(frame: "FrameType") -> str:
-    name = frame.f_globals.get("__name__")
-    if name == "__main__":
-        # `python -m` may run a framework's launcher.
-        name = getattr(frame.f_globals.get("__spec__"), "name", name)
-    return str(name)
 
 
 @lru_cache(maxsize=1024)
@@ -74,8 +58,7 @@ def _is_forwarding(module: str) -> bool:
 
 
 def _short_path(frame: "FrameType") -> str:
-    # The code may come from the saved copy of an edited file.
-    path = str(frame.f_globals.get("__file__") or frame.f_code.co_filename)
+    path = frame.f_code.co_filename
     _, separator, in_library = path.rpartition("-packages/")
     if separator:
         return in_library

@@ -10,16 +10,8 @@ import operator
 from collections.abc import Callable
 from typing import Any
 
+from ..origin import FRAMEWORKS
 from ..patches import patch
-
-_SEEDING_FUNCTIONS = {
-    "lightning.fabric.utilities.seed": ("seed_everything",),
-    "lightning_fabric.utilities.seed": ("seed_everything",),
-    "numpy.random": ("seed",),
-    "random": ("seed",),
-    "torch": ("manual_seed",),
-    "torch.cuda": ("manual_seed", "manual_seed_all"),
-}
 
 
 class _RankDependent(int):
@@ -48,7 +40,10 @@ class _RankDependent(int):
 
 def install() -> None:
     """Patches the seeding functions of a process that does not start as the first rank."""
-    for module, names in _SEEDING_FUNCTIONS.items():
+    functions = {"numpy.random": ["seed"], "random": ["seed"]}
+    for framework in FRAMEWORKS.values():
+        functions.update(framework.get("seeding", {}))
+    for module, names in functions.items():
         patch(module, dict.fromkeys(names, _seed_as_first))
 
 

@@ -40,6 +40,8 @@ class View:
         self.shard: int | None = None
         self.second_rank = second_rank.install(plan)
         self.has_read_world_size = False
+        # Whether the program may remember that it is not rank 0. Its rank then restarts it before it becomes that.
+        self.has_denied_first = False
         # The first line of the current phase that has read "rank", "device_rank" or "world_size".
         self._reads: dict[str, str] = {}
         self._warned: set[str] = set()
@@ -87,9 +89,11 @@ class View:
 
     def line_that_reads_rank(self) -> "str | None":
         """Returns the line in which the program has learned enough to divide its data, if there is one."""
-        if "rank" in self._reads:
-            return self._reads["rank"]
-        return self._reads.get("device_rank") if "world_size" in self._reads else None
+        return self._reads.get("rank") or self._reads.get("device_rank")
+
+    def reads_only_device_rank(self) -> bool:
+        """Returns whether that line may do no more than to select a GPU."""
+        return "rank" not in self._reads and "world_size" not in self._reads
 
     def create_data(self, create: "Callable[[], _Data]", is_equal: "Callable[[_Data, _Data], bool]") -> "_Data":
         """Returns the result of ``create``, which may read the rank without a warning if rank 1 gets equal data."""
@@ -192,7 +196,10 @@ class ReplicaView(View):
             return self.shard
         if self.is_first:
             return 0
-        return seeds.other_rank() if self.phase == BEFORE_TRAINING else 1
+        if self.phase != BEFORE_TRAINING:
+            return 1
+        self.has_denied_first = True
+        return seeds.other_rank()
 
 
 class GroupView(View):

@@ -110,10 +110,16 @@ impl Scenario {
             is_fresh = true;
             output = self.submit_target(target, num_steps, &["--fresh"]);
         }
-        if is_refusal(&output, "now has another gradient") {
-            let last_versions = work.at(num_steps).into_iter().filter_map(|mut it| it.pop());
-            let mut trained_with = last_versions.map(|it| it.training);
-            assert!(trained_with.any(|it| it != version.training), "{output:?}");
+        let has_other_gradient = is_refusal(&output, "now has another gradient");
+        if has_other_gradient || is_refusal(&output, "Its weights were trained before that") {
+            let last_versions = work.at(num_steps).into_iter();
+            let mut trained_with = last_versions.filter_map(|mut it| it.pop());
+            // Without a record of the program's loop, an edit after it is refused too.
+            let is_cause = |it: Version| {
+                it.training != version.training
+                    || !has_other_gradient && target.differs(it, version)
+            };
+            assert!(trained_with.any(is_cause), "{output:?}");
             let after = self.job_of(target).unwrap();
             for key in ["state", "history", "revisions", "last_checkpoint"] {
                 assert_eq!(
@@ -318,6 +324,10 @@ impl Scenario {
         let mut trained_with = candidates.iter().map(|steps| *steps.last().unwrap());
         if !trained_with.clone().all(|it| target.differs(it, version)) {
             return;
+        }
+        if String::from_utf8_lossy(&submitted.stderr).contains("running the code after its loop") {
+            let is_harmless = trained_with.any(|it| it.training == version.training);
+            return assert!(is_harmless, "an edited loss has run again: {submitted:?}");
         }
         if target.trainer == Trainer::Model {
             return assert!(

@@ -5,7 +5,8 @@ use std::io;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use muster_cluster::job::JobSpec;
+use muster_cluster::job::{JobSpec, source};
+use muster_training::resident::ResidentState as _;
 use muster_training::{Error, Progress, Step, log_warning};
 
 use super::audit::Audit;
@@ -66,6 +67,7 @@ impl ProgramTrainer {
             is_rank_zero,
             position: Position::BetweenSteps,
             was_rank_zero: is_rank_zero,
+            has_left_loop: spec.table().source_value(source::LEFT_LOOP).is_some(),
             requested_end: None,
             agreed_end: None,
             has_requested_stop: false,
@@ -116,6 +118,32 @@ impl ProgramTrainer {
             None => log_warning!(Speed, "restarting the program {place}"),
         }
         let _restart = RestartGuard::begin();
+        let result = self.relaunch();
+        if result.is_err() {
+            // The program has made no step, so the job can still save the one that it has reached.
+            let resident = self.resident.as_ref();
+            self.is_state_intact = resident.is_none_or(Resident::is_complete_on_host);
+        }
+        result
+    }
+
+    /// Ends a program that has become the first rank, but may remember being another one. The next
+    /// call starts it again.
+    pub(super) fn end_if_promoted(&mut self) -> Result<(), Error> {
+        let is_waiting = matches!(self.position, Position::BetweenSteps | Position::InStep);
+        if !(self.is_rank_zero && self.hello.keeps_rank && is_waiting) {
+            return Ok(());
+        }
+        tracing::info!("the program has read its rank, so it starts again as the first one");
+        self.copy_to_host()?;
+        self.position = Position::Exited;
+        if let Some(resident) = &mut self.resident {
+            resident.on_exit(true);
+        }
+        self.process.kill()
+    }
+
+    fn relaunch(&mut self) -> Result<(), Error> {
         let hello = self.process.relaunch(self.is_rank_zero)?;
         if hello.tensors != self.hello.tensors {
             return Err(Error::Incompatible(

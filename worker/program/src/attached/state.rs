@@ -5,7 +5,7 @@ use std::ops::Range;
 use muster_training::checkpoint::{
     self, CheckpointError, FileKind, Files, restore_flat_params_in_parts,
 };
-use muster_training::{Error, HashScope, Progress};
+use muster_training::{EarlyEnd, Error, HashScope, Progress};
 
 use super::errors::load_error;
 use super::pieces::Upload;
@@ -179,7 +179,8 @@ impl ProgramTrainer {
                 extra::recorded_end(&record, progress.step.0, self.hello.total_steps)
             })
             .flatten();
-        self.requested_end = self.requested_end.max(recorded);
+        let left = self.has_left_loop.then_some(EarlyEnd::LoopExited);
+        self.requested_end = self.requested_end.max(recorded.or(left));
         Ok(())
     }
 

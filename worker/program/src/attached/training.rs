@@ -274,11 +274,15 @@ impl Program for ProgramTrainer {
     fn on_world_joined(&mut self, rank: u32, size: u32) {
         self.world_size = size;
         self.is_rank_zero = rank == 0;
+        // If the program has been killed meanwhile, the next call reports that.
+        let _ = self.end_if_promoted();
     }
 
     fn finish(&mut self, stopped: bool) -> Result<(), Error> {
         self.copy_to_host()?;
-        let has_run_to_end = !self.is_interrupted && (self.was_rank_zero || !self.is_rank_zero);
+        self.end_if_promoted()?;
+        let has_run_to_end = !self.is_interrupted
+            && (self.was_rank_zero && !self.hello.keeps_rank || !self.is_rank_zero);
         match (self.position, stopped) {
             // If this rank has replaced a failed rank 0, the code after the loop must run again,
             // because only rank 0 writes the results.

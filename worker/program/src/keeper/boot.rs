@@ -2,6 +2,7 @@
 //! the training process has ended. A shell or a launcher around that process may hide it.
 
 use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use std::{fs, io};
 
 use muster_embedded::BOOT;
@@ -10,6 +11,7 @@ use muster_training::log_warning;
 use rustix::process::Pid;
 
 use super::exit::{ExitReason, UNKNOWN_SIGNAL};
+use super::processes::is_python;
 use crate::input_record;
 use crate::launch::Launch;
 use crate::launch::plan::{BootFiles, Inherited, InputsPlan, LaunchPlan};
@@ -26,6 +28,9 @@ const EXITS_DIR: &str = "exits";
 
 /// The input record of a keeper that can reach no other.
 const INPUTS_DIR: &str = "inputs";
+
+/// The time by which the clock of a file system may be behind this machine's.
+const FILE_CLOCK_LAG: Duration = Duration::from_millis(10);
 
 /// The names of the exit records, starting with the one that counts most.
 const RECORDS: [&str; 2] = ["training", "starting"];
@@ -83,7 +88,7 @@ impl Boot {
         }
         // A trial runs in a sandbox, and no later command continues it.
         if inherited.sandbox_folder.is_none() {
-            files.inputs = self.choose_input_record(plan, &launch.folder);
+            files.inputs = self.choose_input_record(plan, &launch);
         }
         if role == Role::Program {
             files.exits_folder = self.clear_records().map(|it| it.display().to_string());
@@ -117,10 +122,9 @@ impl Boot {
         Ok(self.0.insert(folder).path().join(MODULES_DIR))
     }
 
-    /// Returns the record for a program that trains with `muster.Run`, or that has pinned files.
-    fn choose_input_record(&self, plan: &LaunchPlan, project: &Path) -> Option<InputsPlan> {
-        let snapshot = plan.snapshot.as_ref();
-        if plan.run().is_none() && snapshot.is_none_or(|it| it.pinned_files.is_empty()) {
+    /// Returns the record for a program that trains with `muster.Run`, or that has a snapshot.
+    fn choose_input_record(&self, plan: &LaunchPlan, launch: &Launch) -> Option<InputsPlan> {
+        if plan.run().is_none() && plan.snapshot.is_none() {
             return None;
         }
         let folder = match plan.record.usable_folder() {
@@ -131,9 +135,15 @@ impl Boot {
                 own
             }
         };
+        let has_wrapper = !launch
+            .command
+            .first()
+            .is_some_and(|it| is_python(Path::new(it)));
+        let started = (SystemTime::now() - FILE_CLOCK_LAG).duration_since(UNIX_EPOCH);
         Some(InputsPlan {
             folder,
-            project: project.to_owned(),
+            project: launch.folder.clone(),
+            wrapper_started_ns: started.ok().filter(|_| has_wrapper).map(|it| it.as_nanos()),
             rerun: plan.record.rerun,
             submitted_s: plan.record.submitted_s,
         })

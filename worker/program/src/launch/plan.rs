@@ -112,6 +112,8 @@ pub struct SnapshotPlan {
     pub folder: PathBuf,
     /// The files of which `open` reads the submitted version, unless the job has written them.
     pub pinned_files: Vec<String>,
+    /// Further such files. A process sees the edits that follow its first read of one.
+    pub config_files: Vec<String>,
 }
 
 /// The facts from which a program tells whether it belongs to a new run. Lightning picks its log
@@ -206,6 +208,8 @@ pub(crate) struct InputsPlan {
     pub(crate) project: PathBuf,
     pub(crate) rerun: Option<Rerun>,
     pub(crate) submitted_s: Option<u64>,
+    /// The Unix time from which changes to files are those of a shell around the program.
+    pub(crate) wrapper_started_ns: Option<u128>,
 }
 
 /// A plan as Python reads it: one object with the fields of all three parts.

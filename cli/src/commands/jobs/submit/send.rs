@@ -8,7 +8,7 @@ use muster_cluster::job::source::SWEEP;
 use muster_proto::v1;
 use muster_runs::job_record::JobRecord;
 use muster_runs::request::inputs;
-use muster_runs::request::snapshot::warn_if_outdated;
+use muster_runs::request::snapshot::is_outdated;
 use muster_runs::review::{Action, Reviewer};
 
 use super::{Attempt, Reviewed, Submit};
@@ -158,7 +158,10 @@ impl<'a> Sender<'a> {
         if reply.status() == v1::SubmitStatus::AlreadyRunning {
             // The files have been sent, so this only looks up their digests.
             let inputs = inputs::upload(client, item.request).await?;
-            warn_if_outdated(client, &reply.job, &inputs).await;
+            if is_outdated(client, &reply.job, &inputs).await {
+                let job = Box::pin(JobRecord::fetch(&reply.job, client, None)).await?;
+                Box::pin(self.reviewer.review_running(&job, item.sources.as_deref())).await?;
+            }
         }
         self.print(&reply);
         self.num_submitted += 1;
@@ -175,11 +178,6 @@ impl<'a> Sender<'a> {
                     let sources = item.sources.as_deref();
                     Box::pin(self.reviewer.review_imported(&job, sources)).await;
                 }
-            }
-            v1::SubmitStatus::Resumed => {
-                let spec = &item.request.job.spec;
-                item.changes
-                    .warn_if_no_step_is_left(&reply.job, spec, reply.step);
             }
             _ => {}
         }

@@ -62,6 +62,9 @@ pub(in crate::attached) struct Hello {
     /// Whether the package carries out the command `Upload`.
     #[serde(default)]
     pub(in crate::attached) can_upload: bool,
+    /// Whether the program may remember that it has not started as the first rank.
+    #[serde(default)]
+    pub(in crate::attached) keeps_rank: bool,
 }
 
 fn outdated_package() -> Option<String> {

@@ -3,31 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
-/// The subpackages of `muster` that create a run for a framework.
-const ADAPTERS: [&str; 6] = [
-    "accelerate",
-    "lightning",
-    "pytorch_lightning",
-    "sentence_transformers",
-    "transformers",
-    "trl",
-];
-
-/// The packages and the classes that become distributed if they find torchrun's variables.
-const FRAMEWORKS: [&str; 5] = [
-    "accelerate",
-    "lightning",
-    "lightning_fabric",
-    "pytorch_lightning",
-    "transformers",
-];
-const STOCK_TRAINERS: [&str; 5] = [
-    "Accelerator",
-    "Fabric",
-    "PartialState",
-    "Seq2SeqTrainer",
-    "Trainer",
-];
+use super::frameworks;
 
 /// A simple statement, or the header of a block.
 pub(super) struct Statement {
@@ -111,7 +87,7 @@ impl Statement {
     }
 }
 
-fn words(text: &str) -> impl Iterator<Item = &str> {
+pub(super) fn words(text: &str) -> impl Iterator<Item = &str> {
     text.split(|c: char| !c.is_alphanumeric() && c != '_')
 }
 
@@ -142,18 +118,14 @@ pub(super) fn is_from_muster(name: &str) -> bool {
 
 pub(super) fn is_adapter(name: &str) -> bool {
     is_from_muster(name)
-        && name
-            .split('.')
-            .nth(1)
-            .is_some_and(|it| ADAPTERS.contains(&it))
+        && (name.split('.').nth(1).and_then(frameworks::find)).is_some_and(|it| it.has_adapter)
 }
 
 pub(super) fn is_stock_trainer(name: &str) -> bool {
     let mut parts = name.split('.');
-    parts.next().is_some_and(|it| FRAMEWORKS.contains(&it))
-        && parts
-            .next_back()
-            .is_some_and(|it| STOCK_TRAINERS.contains(&it))
+    let framework = parts.next().and_then(frameworks::find);
+    let class = framework.zip(parts.next_back());
+    class.is_some_and(|(framework, class)| framework.stock_classes.iter().any(|it| it == class))
 }
 
 /// Joins continuation lines, and removes comments and the strings that cannot be names.
@@ -189,7 +161,7 @@ fn logical_lines(source: &str) -> String {
 }
 
 /// Splits a text that starts with a quote into the contents of that string and the text after it.
-fn split_string(text: &str) -> (&str, &str) {
+pub(super) fn split_string(text: &str) -> (&str, &str) {
     let is_triple = text.starts_with("\"\"\"") || text.starts_with("'''");
     let (quote, body) = text.split_at(if is_triple { 3 } else { 1 });
     let mut characters = body.char_indices();
