@@ -167,6 +167,7 @@ class LocalTest(RepetitionCase):
             before = self.files()
             self.assertNotEqual(self.try_muster("run", *self.command(1, ())).returncode, 0)
             self.assertEqual(self.files(), before)
+            self.edit(name, new, old)
 
     def test_restart_that_fails_keeps_the_state_of_its_rank(self):
         self.edit("train.py", "config =", "assert not os.path.exists('taken')\nconfig =")

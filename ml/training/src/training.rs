@@ -63,6 +63,8 @@ pub trait TrainingState: Evaluation + std::fmt::Debug {
     fn values(&self, range: Range<usize>) -> Result<Vec<SharedValues>, DeviceError>;
     fn load_state(&mut self, progress: Progress, parts: Vec<Vec<f32>>) -> Result<(), Error>;
     fn restore(&mut self, files: &Files, identity: &str) -> Result<(), CheckpointError>;
+    /// Called before the process fails, if the checkpoint belongs to another model or job.
+    fn refuse_to_resume(&mut self) {}
     fn snapshot(&self) -> Result<Snapshot, DeviceError>;
     fn parameter_hash(&self) -> Result<String, DeviceError>;
     fn optimizer_hash(&self) -> Result<Option<String>, DeviceError>;

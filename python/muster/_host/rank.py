@@ -18,6 +18,7 @@ from torch import Tensor
 
 from muster._host.files import accessible_path
 from muster._host.relaunch import require_ranks, second_loop_error
+from muster._host.startup import refusal
 from muster._host.tree import parent_and_sibling
 from muster._plan import launch_plan
 from muster._tensors.memory import create_file, map_file
@@ -25,6 +26,7 @@ from muster._types import JsonObject
 
 # The actions that a host can request. The values are part of the wire protocol.
 COMPUTE, UPDATE, LOAD_STATE, FINISH, EVALUATE, EVALUATED, COMBINE, COMMAND, CONTINUE, GATHERED = range(1, 11)
+_REFUSE = 11
 
 _VERSION = 2
 # Takes the place of the shard in a request for an all-gather.
@@ -164,6 +166,8 @@ class Rank:
         header = _receive_exactly(self._connection, _REPLY_HEADER.size)
         action, shard, step, is_first, length = _REPLY_HEADER.unpack(header)
         body = _receive_exactly(self._connection, length)
+        if action == _REFUSE:
+            raise refusal(None)
         if action == EVALUATED:
             metrics = {name: float(value) for name, value in json.loads(body or "{}").items()}
             return Reply(action, shard, step, bool(is_first), metrics=metrics)

@@ -131,12 +131,15 @@ def follow_run(step: int, *, is_first: bool) -> None:
         recorder.is_first = is_first
 
 
-def refusal(message: str) -> SystemExit:
-    """Return an exit that refuses to continue a job. If no step was trained, its changes to files are undone."""
+def refusal(message: str | None) -> SystemExit:
+    """Return an exit that refuses to continue a job. If no step was trained, its changes to files are undone.
+
+    ``message`` is None if the rank reports the reason.
+    """
     if recorder := input_recorder():
         recorder.is_refused = True
     # `muster run` shows this message only once, although every rank prints it.
-    return SystemExit(f"error: {message}")
+    return SystemExit(f"error: {message}" if message else 1)
 
 
 def when_imported(name: str, callback: Callable[[ModuleType], None]) -> None:

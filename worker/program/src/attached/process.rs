@@ -31,6 +31,7 @@ const MAX_CRASHES: u32 = 2;
 
 /// The maximum time to wait for a killed program to exit.
 const KILL_TIMEOUT: Duration = Duration::from_secs(60);
+const UNDO_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A program that starts in less than this time is always restarted in place, because replacing its
 /// rank requires a state transfer.
@@ -304,6 +305,11 @@ impl Process {
             Ok(ExitReason::Code(0)) => Ok(()),
             exit_reason => Err(self.to_error(exit_reason)),
         }
+    }
+
+    /// Gives a refused program the time to undo its changes to files. It is killed with the rank.
+    pub(super) fn await_exit_after_refusal(&mut self) {
+        let _ = self.events.recv_timeout(UNDO_TIMEOUT);
     }
 
     /// Kills the program once it is no longer needed.

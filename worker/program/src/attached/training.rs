@@ -157,6 +157,13 @@ impl TrainingState for ProgramTrainer {
         result.map_err(|error| load_error(&error))
     }
 
+    fn refuse_to_resume(&mut self) {
+        if self.position == Position::BetweenSteps && self.send(Reply::Refuse).is_ok() {
+            self.process.await_exit_after_refusal();
+            self.position = Position::Exited;
+        }
+    }
+
     fn snapshot(&self) -> Result<Snapshot, DeviceError> {
         let range = self.state_range(0..self.num_state_values());
         let values = if self.snapshots_in_place() {

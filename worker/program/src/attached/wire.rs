@@ -8,7 +8,7 @@
 //!                  digest of the sample indices: 32 bytes, length: u32, metrics as JSON,
 //!                  length: u32, the payload of the shard, or else a status as JSON
 //! reply          = kind: u32 (1 compute, 2 update, 3 load state, 4 finish, 5 evaluate,
-//!                  6 evaluated, 7 combine, 8 command, 9 continue, 10 gathered),
+//!                  6 evaluated, 7 combine, 8 command, 9 continue, 10 gathered, 11 refuse),
 //!                  shard or validation chunk: u32, step: u64, is rank 0: u32, length: u32, body
 //! body           = update, combine: the payload of every shard, each with its length as a u32
 //!                  gathered: likewise, the message of each program that takes part
@@ -202,6 +202,8 @@ pub(super) enum Reply<'a> {
     Continue,
     /// Continue an update with the result of its all-gather.
     Gathered(&'a [Vec<u8>]),
+    /// Undo the changes to files, and exit. The job's checkpoint does not fit this program.
+    Refuse,
 }
 
 fn read_array<const N: usize>(stream: &mut impl Read) -> io::Result<[u8; N]> {
@@ -350,6 +352,7 @@ impl Reply<'_> {
             Reply::Command(_) => (8, 0, 0),
             Reply::Continue => (9, 0, 0),
             Reply::Gathered(_) => (10, 0, 0),
+            Reply::Refuse => (11, 0, 0),
         };
         let mut bytes = kind.to_le_bytes().to_vec();
         bytes.extend(shard.to_le_bytes());

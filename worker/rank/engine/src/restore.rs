@@ -103,6 +103,9 @@ async fn load_checkpoint<P: Process>(
         }
         restored = trainer.restore(&files, &identity);
     }
+    if let Err(CheckpointError::Mismatch { .. } | CheckpointError::Malformed { .. }) = restored {
+        trainer.refuse_to_resume();
+    }
     restored.map_err(|error| match error {
         CheckpointError::Interrupted { reason } => RankError::Fault(reason),
         error => fatal(&error),
