@@ -62,9 +62,8 @@ def _adapt(library: "ModuleType") -> None:
         if error.name not in ("muster", "muster._adapt"):
             raise
         # A tool could catch an ImportError, and train without the adapter.
-        raise SystemExit(
-            f"--adapt needs Muster's Python package in {sys.executable}; install the version of the muster command"
-        ) from None
+        advice = "install the version of the muster command"
+        raise SystemExit(f"error: --adapt needs Muster's Python package in {sys.executable}; {advice}") from None
     package.install(library.__name__)
 
 

@@ -87,12 +87,12 @@ def _replace_deepspeed_launcher(plan: LaunchPlan, module: "Any") -> None:
         options = module.parse_args(args)
         # DeepSpeed ignores a host file that does not exist.
         if options.hostfile != module.DLTS_HOSTFILE and os.path.isfile(options.hostfile):
-            raise SystemExit(
-                f"--adapt does not support DeepSpeed's host file ({options.hostfile}); remove --hostfile, and pass"
+            raise _unsupported(
+                f"DeepSpeed's host file ({options.hostfile}); remove --hostfile, and pass"
                 " --nnodes or --hosts to `muster run`"
             )
         if options.autotuning:
-            raise SystemExit("--adapt does not support DeepSpeed's --autotuning; remove it")
+            raise _unsupported("DeepSpeed's --autotuning; remove it")
         hosts = options.include.split("@")
         num_processes = options.num_gpus if options.num_gpus > 0 else len(hosts[0].split(","))
         _check_size(plan, num_nodes=max(options.num_nodes, len(hosts)), num_processes=num_processes)
@@ -116,8 +116,8 @@ def _replace_accelerate_deepspeed(plan: LaunchPlan, module: "Any") -> None:
 
 def _refuse_deepspeed_engine(plan: LaunchPlan, module: "Any") -> None:
     def refuse(name: str, remedy: str, *_: object, **__: object) -> None:
-        raise SystemExit(
-            f"--adapt does not support {name}; {remedy}, or use `muster run` without --adapt as a replacement for"
+        raise _unsupported(
+            f"{name}; {remedy}, or use `muster run` without --adapt as a replacement for"
             " torchrun, which restarts from your last checkpoint"
         )
 
@@ -147,13 +147,17 @@ def _keep_placement(plan: LaunchPlan, module: "Any") -> None:
 
 
 def _refuse_cloud(*_: object, **__: object) -> None:
-    raise SystemExit("--adapt does not support Axolotl's --cloud, which each rank would start; use `muster submit`")
+    raise _unsupported("Axolotl's --cloud, which each rank would start; use `muster submit`")
+
+
+def _unsupported(text: str) -> SystemExit:
+    return SystemExit(f"error: --adapt does not support {text}")
 
 
 def _check_size(plan: LaunchPlan, num_nodes: int, num_processes: int) -> None:
     if num_nodes > 1:
-        raise SystemExit(
-            f"--adapt does not support a launcher with {num_nodes} nodes inside the command; remove its --nnodes,"
+        raise _unsupported(
+            f"a launcher with {num_nodes} nodes inside the command; remove its --nnodes,"
             " --num_nodes, --num_machines or NNODES, and pass --nnodes or --hosts to `muster run`"
         )
     num_shards = plan.adapted_replicas or 1
