@@ -3,7 +3,6 @@
 import argparse
 import dis
 import inspect
-import sys
 from collections import deque
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, is_dataclass
@@ -19,7 +18,7 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader, Dataset, Sampler
 
 from muster._internals import pytorch
-from muster._origin import is_installed
+from muster._origin import PYTHON, is_installed, of_module
 from muster._scan.exclusions import MODULE_INTERNALS, Scope, local_keys
 from muster._scan.graph import CONTAINERS, SCALARS, Kind, kind_of
 from muster._scan.owners import Owner, data_owners, members
@@ -173,6 +172,6 @@ def _holds_settings(value: Any) -> bool:
         for base in type(value).__mro__
     ):
         return True
-    is_standard = type(value).__module__.partition(".")[0] in sys.stdlib_module_names
+    is_standard = of_module(type(value).__module__) == PYTHON
     plain = (*SCALARS, *CONTAINERS, Tensor, torch.dtype, torch.device)
     return not is_standard and all(isinstance(item, plain) for item in vars(value).values())

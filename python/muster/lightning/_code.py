@@ -3,12 +3,13 @@
 import dis
 import inspect
 import re
-import sys
 from collections.abc import Iterator
 from functools import cache
 from itertools import pairwise
 from types import CodeType
 from typing import Any
+
+from muster import _origin as origin
 
 # The instructions that consume a whole collection, in any version of Python.
 _READ_OPCODES = re.compile(r"CALL|JUMP|TO_BOOL|UNARY_NOT|GET_ITER")
@@ -20,8 +21,9 @@ _AVERAGING = re.compile(r"(mul|lerp)_$|(^|_)(ema|momentum|update_parameters)($|_
 
 def is_library(value: object) -> bool:
     """Return whether a class or function belongs to Lightning, PyTorch or Python itself."""
-    package = (getattr(value, "__module__", None) or "").partition(".")[0]
-    return package in ("lightning", "pytorch_lightning", "torch", "torchmetrics") or package in sys.stdlib_module_names
+    module = getattr(value, "__module__", None) or ""
+    is_named_so = module.partition(".")[0] in ("lightning", "pytorch_lightning", "torch", "torchmetrics")
+    return origin.of_module(module) == (origin.FRAMEWORK if is_named_so else origin.PYTHON)
 
 
 def uses_argument(hook: Any, position: int) -> bool:
