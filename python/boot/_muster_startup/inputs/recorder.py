@@ -183,7 +183,10 @@ class Recorder:
     def code_to_run(self, path: str, submitted_copy: "str | None") -> "str | None":
         """Records a Python file. Returns the copy to run in its place, if there is one."""
         if call_unobserved(self.writes.is_own, path):
-            return None
+            # A module may be reloaded, but a running script ignores what its loop writes over it.
+            is_script = os.path.abspath(path) == os.path.abspath(sys.argv[0] if sys.argv else "")
+            if not is_script or self._journal.written.get(self.places.name_of(path) or "", START) == START:
+                return None
         if not self._records_reads:
             return submitted_copy
         try:
