@@ -141,7 +141,7 @@ class RanksTest(unittest.TestCase):
         first = self.run_job("stop")
         self.assertEqual((first.steps("checkpoint"), first.end()["evaluation"]), ([7], {"classes": 3, "step": 7}))
         self.assertIn("run.stop() after step 7", first.named("finished")[0]["reason"])
-        self.assertEqual(self.run_job(nproc="1").steps(), [])
+        self.assertEqual(self.run_job(nproc="1", options=["--rerun"]).steps(), [])
         extended = self.run_job("stop-in-evaluation", epochs=4)
         self.assertEqual((extended.steps(), extended.end()["step"]), ([8, 9, 10], 10))
 

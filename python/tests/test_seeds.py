@@ -38,7 +38,8 @@ class SeedTest(EverydayCase):
         folder = f"--set=checkpoint.folder={self.directory}/saved"
         self.start(folder, SEED="1")
         self.assertIn("bitwise identical", self.muster("replay", "train", "--step=2", "--from-start", SEED="2"))
-        refusal = self.start(folder, "--nproc=2", SEED="2", code=1)
+        self.assertIn("SEED changed", self.start(folder, SEED="2", code=2))
+        refusal = self.start(folder, "--nproc=2", "--rerun", SEED="2", code=1)
         self.assertEqual(refusal.count("seed changed from 1 to 2"), 1, refusal)
         # Only the checkpoint knows the seed now.
         self.start(folder, "--state=other", SEED="2", EPOCHS="2")

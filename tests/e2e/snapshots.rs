@@ -148,9 +148,11 @@ fn unchanged_code_is_not_sent_again_and_a_running_job_keeps_its_code() {
         "{notices}"
     );
     write(&cluster, &[("run.sh", "echo ran B")]);
+    let refusal = cluster.run(&["submit", "project/job.toml"]);
+    assert_eq!(refusal.status.code(), Some(2), "{refusal:?}");
     assert_contains(
-        &submit(&cluster, &[]),
-        &["keeps the code", "muster cancel p"],
+        &String::from_utf8_lossy(&refusal.stderr),
+        &["run.sh changed", "keeps the code", "muster cancel p"],
     );
     start_worker(&mut cluster, "w");
     wait_for_log(&cluster, "ran A");

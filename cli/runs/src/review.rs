@@ -102,6 +102,15 @@ impl Changes {
         warn_untrained(job, &self.descriptions);
     }
 
+    /// Warns if a built-in model resumes at `step` with no step left for these changes. Only the
+    /// ranks know the length of an epoch, so [`warn_if_untrained`] reports such a job once it ends.
+    pub fn warn_if_no_step_is_left(&self, job: &str, spec: &JobSpec, step: u64) {
+        let is_at_end = matches!(spec.stop, StopSpec::Steps(num_steps) if num_steps <= step);
+        if is_at_end && !spec.is_program() {
+            self.warn_unused(job);
+        }
+    }
+
     fn text(&self) -> String {
         escape_control_chars(&self.descriptions.join(", ")).to_string()
     }
@@ -254,11 +263,7 @@ impl Reviewer {
             return;
         }
         let (changes, _) = Box::pin(self.compare(job, &job.spec, sources)).await;
-        if matches!(job.spec.stop, StopSpec::Steps(last) if last <= job.checkpoint_step())
-            && !job.spec.is_program()
-        {
-            warn_untrained(&job.name, &changes.descriptions);
-        }
+        changes.warn_if_no_step_is_left(&job.name, &job.spec, job.checkpoint_step());
         if job.spec.is_program() && !changes.descriptions.is_empty() {
             notice::warn(
                 WarningKind::Unknowable,

@@ -87,7 +87,7 @@ pub(super) async fn review(
         _ if repetition.is_requested => {
             changes.follow(name, rerun(Rerun::Requested, "you asked for that"))
         }
-        Finding::Same { .. } if known_length(job.view.total_steps).is_some() => {
+        Finding::Same { .. } if is_at_end(job) => {
             return Err(refusal(
                 job,
                 changes,

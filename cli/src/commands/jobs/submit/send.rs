@@ -179,6 +179,11 @@ impl<'a> Sender<'a> {
                     Box::pin(self.reviewer.review_imported(&job, sources)).await;
                 }
             }
+            v1::SubmitStatus::Resumed => {
+                let spec = &item.request.job.spec;
+                item.changes
+                    .warn_if_no_step_is_left(&reply.job, spec, reply.step);
+            }
             _ => {}
         }
         if let v1::SubmitStatus::Queued | v1::SubmitStatus::Resumed = reply.status() {
