@@ -1,6 +1,7 @@
 """Prints warnings, each with a declared kind, and refuses results that are known to be wrong. See ADR 78."""
 
 import logging
+import sys
 import threading
 from typing import Literal
 
@@ -21,7 +22,13 @@ class Refusal(RuntimeError):
 
 def warn(message: str, *, kind: Kind) -> None:
     """Print a warning in this process."""
-    logging.getLogger("muster").warning("warning: %s", message, extra={"kind": kind})
+    logger = logging.getLogger("muster")
+    logger.warning("warning: %s", message, extra={"kind": kind})
+    # The program may send its own log to a file, or show only errors there.
+    handlers = logger.handlers + logging.root.handlers
+    is_in_files = handlers and all(isinstance(handler, logging.FileHandler) for handler in handlers)
+    if (is_in_files or not logger.isEnabledFor(logging.WARNING)) and logger.level <= logging.WARNING:
+        print(f"warning: {message}", file=sys.stderr, flush=True)
 
 
 def refusal_error(message: str, error_type: type[Exception] = ValueError) -> BaseException:

@@ -5,6 +5,8 @@ Run this file as a script to print the number of warnings of each kind.
 
 import ast
 import re
+import subprocess
+import sys
 from collections import Counter
 from functools import cache
 from pathlib import Path
@@ -150,6 +152,13 @@ def test_manual_lists_the_names_of_all_refusals():
 )
 def test_undeclared_warning_is_rejected(code):
     assert len(Findings({"example.py": code}).problems) == 1
+
+
+@pytest.mark.parametrize("options", ["", "filename='train.log'", "level=logging.ERROR"])
+def test_warning_is_printed_once_whatever_the_program_logs(tmp_path, options):
+    code = f"import logging; logging.basicConfig({options}); import muster._warnings as w; w.warn('slow', kind='speed')"
+    result = subprocess.run([sys.executable, "-c", code], cwd=tmp_path, capture_output=True, text=True, check=True)
+    assert result.stderr.count("warning: slow") == 1
 
 
 if __name__ == "__main__":
