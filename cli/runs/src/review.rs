@@ -126,7 +126,7 @@ impl Changes {
             "job {name} is at step {step}, and since then {}",
             self.text()
         );
-        if job.view.state == JobState::Failed {
+        if job.view.state == JobState::Failed && !finished::is_finished(job) {
             note += &format!(
                 ". It keeps the weights with which it failed; if those have diverged, start over with \
                  --fresh, or go back with `muster rewind {name} --to STEP`"

@@ -73,7 +73,7 @@ class SlicedCheckpointTest(DeviceCase):
             path.unlink()
         self.run_loop(whole, 1, [], steps=2)
         self.assertEqual(self.export(folder, 2), self.export(whole, 2))
-        resumed = self.run_loop(folder, 1, ["--checkpoint-every", "4"], steps=5)
+        resumed = self.run_loop(folder, 1, ["--checkpoint-every", "4", "--rerun"], steps=5)
         self.assertEqual([line["step"] for line in lines(resumed, "step")], [3, 4, 5])
         self.assertEqual(self.state_hashes(resumed), self.state_hashes(first))
         self.assertEqual(len(self.files(folder, 4, "segment")), 32)
