@@ -136,6 +136,16 @@ PARTS = [
         loop="Path(f'{f}-{{run.step}}.png').write_bytes(bytes([run.step]))",
     ),
     Part(
+        before="{v} = open('{f}.log', 'w')",
+        loop="print(run.step, file={v})",
+        after="{v}.close()",
+    ),
+    Part(
+        before="{v} = tempfile.mkdtemp(dir='..')\ntorch.save(model.state_dict(), f'{{{v}}}/best.pt')",
+        loop="if run.step == 1:\n    torch.save(model.state_dict(), f'{{{v}}}/best.pt')",
+        after="shutil.copy(f'{{{v}}}/best.pt', '{f}.pt')",
+    ),
+    Part(
         before="{v} = open('{f}.txt', 'w')",
         after="print(model.weight.tolist(), file={v})\n{v}.close()",
     ),
@@ -150,7 +160,7 @@ PARTS = [
 ]
 
 _PROGRAM = """\
-import glob, gzip, json, os, shutil, sqlite3, subprocess, sys
+import glob, gzip, json, os, shutil, sqlite3, subprocess, sys, tempfile
 from pathlib import Path
 import muster, torch
 

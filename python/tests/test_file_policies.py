@@ -191,6 +191,76 @@ log.write("{value}"), recorder.complete_step(), recorder.leave_loop(1), result.w
     assert texts(site.project) == {"log": "12", "result": "2"}
 
 
+def test_kill_loses_no_buffered_line_of_a_completed_step(tmp_path):
+    site = Site(tmp_path)
+    for step in (1, 2):
+        site.run(f"""
+import gzip
+logs = [open("text", "w"), gzip.open("text.gz", "wt")]
+{TRAIN}
+logs.append(open("late", "a"))
+for log in logs:
+    log.write("{step}")
+recorder.complete_step()
+{"os._exit(0)" if step == 1 else "logs[1].close()"}
+""")
+    assert [(site.project / name).read_text() for name in ("text", "late")] == ["12", "12"]
+    assert gzip.decompress((site.project / "text.gz").read_bytes()) == b"12"
+
+
+def test_rank_that_becomes_the_first_continues_its_log(tmp_path):
+    site = Site(tmp_path)
+    code = f"""
+log = open("log", "w")
+{TRAIN}
+os.system("echo 1 >> log")
+recorder.complete_step()
+recorder.follow_role(is_first=True)
+log.write("2")
+"""
+    site.run(code, is_first=False)
+    assert texts(site.project) == {"log": "1\n2"}
+
+
+def test_restart_can_rewrite_an_open_file_from_its_start(tmp_path):
+    site = Site(tmp_path)
+    for step in (1, 2):
+        site.run(f"file = open('step', 'w')\n{TRAIN}file.seek(0); file.write('{step}'); recorder.complete_step()")
+    assert texts(site.project) == {"step": "2"}
+
+
+def test_link_of_the_loop_survives_a_shell_command(site):
+    site.run(f"{TRAIN}os.symlink('best/model.pt', 'run/latest'); recorder.complete_step()")
+    site.run(f"os.system('rm -rf run'); assert not os.path.lexists('run/latest')\n{TRAIN}")
+    assert (site.project / "run/latest").readlink() == Path("best/model.pt")
+
+
+def test_files_of_training_continue_in_the_folder_that_each_process_chooses(tmp_path):
+    site = Site(tmp_path)
+    steps = {
+        1: "write('best', 'a', '1'); write('last', 'w', '1'); write('old', 'w', '1'); write('rows', 'a', '1')",
+        2: "write('last', 'w', '2'); write('rows', 'a', '2'); os.remove(f'{folder}/old')",
+        3: "write('rows', 'a', '3')",
+    }
+    script = f"""
+folder = os.environ["FOLDER"]
+os.makedirs(folder)
+def write(name, mode, text):
+    with open(f"{{folder}}/{{name}}", mode) as file:
+        file.write(text)
+write("best", "w", "initial ")
+{TRAIN}
+exec(os.environ["STEP"])
+recorder.complete_step()
+"""
+    site.write(train_py=script)
+    for step, code in steps.items():
+        site.run("import runpy; runpy.run_path('train.py', globals())", FOLDER=f"runs/{step}/weights", STEP=code)
+    first = {"best": "initial 1", "last": "1", "old": "1", "rows": "1"}
+    assert texts(site.project / "runs/1/weights") == first
+    assert texts(site.project / "runs/3/weights") == {"best": "initial 1", "last": "2", "rows": "123"}
+
+
 def test_streams_maps_and_databases_that_stay_open_keep_what_training_has_written(tmp_path):
     site = Site(tmp_path)
     for value in (1, 2):

@@ -64,7 +64,7 @@ class Site:
 
     def submit_again(self, *entries):
         """Start the record of the next command, which inherits what the job has written."""
-        inherited = [entry for kind in ("written", "set_up", "period") for entry in self.entries(kind)]
+        inherited = [entry for kind in ("written", "site", "set_up", "period") for entry in self.entries(kind)]
         inherited.append({"kind": "period", "time_ns": time.time_ns(), "is_training": False})
         for journal in self.record.glob("*.jsonl"):
             journal.unlink()

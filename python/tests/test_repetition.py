@@ -185,6 +185,21 @@ class LocalTest(RepetitionCase):
         self.assertEqual(self.copies("curve.txt"), [CURVE])
         self.assertEqual(self.files()["model.safetensors"][0], parent)
 
+    def test_best_weights_in_a_temporary_folder_survive_a_kill_and_are_never_the_initial_ones(self):
+        set_up = "import tempfile; folder = tempfile.TemporaryDirectory(dir='..'); best = folder.name + '/best.pt'"
+        self.edit("train.py", "curve = []", f"curve = []\n{set_up}\ntorch.save('initial', best)")
+        self.edit("train.py", "# end of the step", "if run.step == 1: torch.save('trained', best)")
+        self.edit("train.py", "report.write(curve)", "report.write(torch.load(best))")
+        (self.root / "crash.sh").touch()
+        self.start()
+        self.assertEqual((self.directory / "curve.txt").read_text(), "trained\n")
+
+        self.start("--fresh")
+        self.edit("train.py", "steps in this process", "steps here")
+        before = self.files()
+        self.assertRegex(self.start(code=1), "best.pt, which is still as the code before the loop wrote it")
+        self.assertEqual(self.files(), before)
+
     def test_restart_in_the_second_phase_keeps_the_files_of_the_first(self):
         saves = "torch.save(model.weight.tolist(), 'first.pt'); run.export('first.safetensors')"
         first = "for step in first:\n for a, b in step: error(model(a) - b).backward()\n optimizer.step()"

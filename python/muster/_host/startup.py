@@ -21,9 +21,9 @@ _Data = TypeVar("_Data")
 class InputRecorder(Protocol):
     """The part of the package that records what the program reads, and needs to know the phase for that."""
 
-    is_first: bool
     is_refused: bool
     edited_inputs: list[str]
+    on_outdated_read: Callable[[str, str], None]
 
     @property
     def rerun(self) -> Literal["after_loop", "missing_outputs", "requested", "extension"] | None:
@@ -34,6 +34,8 @@ class InputRecorder(Protocol):
         """Whether any process of this submission has completed a step."""
 
     def enter_loop(self) -> None: ...
+
+    def follow_role(self, *, is_first: bool) -> None: ...
 
     def record_loop(self, frames: list[FrameType]) -> None: ...
 
@@ -128,7 +130,7 @@ def follow_run(step: int, *, is_first: bool) -> None:
     if view := process_view():
         view.is_first = is_first
     if recorder := input_recorder():
-        recorder.is_first = is_first
+        recorder.follow_role(is_first=is_first)
 
 
 def refusal(message: str | None) -> SystemExit:

@@ -11,7 +11,7 @@ from muster._loop.actions import Action, Finish, Seek
 from muster._loop.backend import Backend
 from muster._loop.context import BEFORE_INNER_LOOP, BETWEEN_PHASES, RunContext
 from muster._loop.evaluation import ON_REQUEST, Evaluation, Evaluator
-from muster._loop.repetition import check_inputs, check_rerun
+from muster._loop.repetition import check_inputs, check_rerun, refuse_outdated_file
 from muster._loop.step import Step
 from muster._plan import launch_plan
 from muster._probe.profiler import BETWEEN_STEPS, MUSTER, PROFILER, UPDATING
@@ -150,6 +150,7 @@ class OuterLoop:
 
     def _connect(self) -> None:
         if self._recorder:
+            self._recorder.on_outdated_read = refuse_outdated_file
             self._recorder.enter_loop()
         self._plan_state()
         self._backend = self._create_backend(self._context)

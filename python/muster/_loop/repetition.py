@@ -16,6 +16,16 @@ def check_inputs(recorder: InputRecorder) -> None:
         warn(require_allowed("changed-input", message), kind="accepted")
 
 
+def refuse_outdated_file(name: str, lost: str) -> None:
+    """Refuse to read the initial version of a file, such as the best weights, whose trained version is lost."""
+    message = (
+        f"the program reads {name}, which is still as the code before the loop wrote it. The loop has written {lost}"
+        " in its place, which is deleted or belongs to the parent of this fork. Give the file a fixed path, or keep"
+        " its contents in run.state, and start over with --fresh"
+    )
+    warn(require_allowed("lost-variable", message), kind="accepted")
+
+
 def check_rerun(recorder: InputRecorder, context: RunContext) -> None:
     """Refuse to run the code after the loop of a finished job, unless it has all that it had the first time."""
     protection = recorder.protect_results()

@@ -106,6 +106,16 @@ impl InputRecord {
                 });
             }
         }
+        let trained = self
+            .written
+            .iter()
+            .filter(|(_, it)| it.phase == Phase::Loop);
+        let paths = trained.flat_map(|(name, _)| Path::new(name).ancestors());
+        for name in BTreeSet::from_iter(paths.filter_map(Path::to_str)) {
+            let site = self.sites.get(name).cloned();
+            let name = name.to_owned();
+            entries.extend(site.map(|site| Entry::Site { name, site }));
+        }
         let phase = Phase::Start;
         let set_up = self.set_up_until.clone().into_iter();
         entries.extend(set_up.map(|(name, until_ns)| Entry::SetUp {

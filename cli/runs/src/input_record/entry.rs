@@ -61,6 +61,12 @@ pub(super) enum Entry {
         #[serde(default)]
         phase: Phase,
     },
+    /// Set-up code has created a path. Another process may create another one at the same `site`,
+    /// which is a digest of the line.
+    Site {
+        name: String,
+        site: String,
+    },
     /// The job has begun or ceased to train. The files that change in between are its own.
     Period {
         time_ns: i64,

@@ -39,7 +39,8 @@ pub struct InputRecord {
     pub(super) libraries: Vec<LibrariesEntry>,
     pub(super) variables: BTreeMap<String, Phase>,
     pub(super) written: BTreeMap<String, Write>,
-    /// The `SetUp` entries by name, and the `Period` entries.
+    /// The `Site` and `SetUp` entries by name, and the `Period` entries.
+    pub(super) sites: BTreeMap<String, String>,
     pub(super) set_up_until: BTreeMap<String, i64>,
     pub(super) periods: BTreeSet<(i64, bool)>,
     pub(super) loops: BTreeSet<Stack>,
@@ -76,6 +77,7 @@ impl InputRecord {
             variables: BTreeMap::new(),
             written: BTreeMap::new(),
             limits: BTreeSet::new(),
+            sites: BTreeMap::new(),
             set_up_until: BTreeMap::new(),
             periods: BTreeSet::new(),
             loops: BTreeSet::new(),
@@ -216,6 +218,7 @@ impl InputRecord {
                 time_ns,
                 is_training,
             } => _ = self.periods.insert((time_ns, is_training)),
+            Entry::Site { name, site } => _ = self.sites.insert(name, site),
             Entry::Loop { lines } => _ = self.loops.insert(lines),
             Entry::Foreign { names } => self.foreign = Some(names),
             Entry::Limit { subject } => _ = self.limits.insert(subject),

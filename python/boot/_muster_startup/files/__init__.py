@@ -5,4 +5,5 @@
 - ``view``: the copy-on-write file system to which an operation may be diverted.
 - ``guard``: applies the policies in a process that starts after its job has trained.
 - ``copies`` and ``handles``: its copies of replaced files, and its treatment of the files that stay open.
+- ``succession``: continues the files of training if each process chooses other paths for them.
 """

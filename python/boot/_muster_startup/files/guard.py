@@ -16,7 +16,7 @@ from stat import S_ISDIR, S_ISLNK, S_ISREG
 
 from .. import origin
 from ..inputs.journal import AFTER, LOOP, START, Journal
-from ..inputs.places import Places
+from ..inputs.places import Places, lineage
 from ..plan import InputsPlan, LaunchPlan
 from ..unobserved import call_unobserved
 from . import handles, intercept, policies
@@ -59,7 +59,7 @@ class Facts:
     def is_foreign(self) -> bool:
         """Whether the job has not written the file, nor moved a folder with it, since its fork or its ``break``."""
         foreign = self._journal.foreign
-        return foreign is not None and (self.name in foreign or self._journal.inherited.isdisjoint(_lineage(self.name)))
+        return foreign is not None and (self.name in foreign or self._journal.inherited.isdisjoint(lineage(self.name)))
 
     @cached_property
     def is_from_training(self) -> bool:
@@ -85,7 +85,7 @@ class Facts:
         """Whether this is a user's file that this submission has not created."""
         if self.is_own or not (S_ISREG(self._mode) or S_ISLNK(self._mode)):
             return False
-        if not self._journal.created.keys().isdisjoint(_lineage(self.name)):
+        if not self._journal.created.keys().isdisjoint(lineage(self.name)):
             return False
         return self._guard.places.name_of(self._path) is not None or self.is_from_training
 
@@ -106,7 +106,8 @@ class Guard:
         self._views_folder = plan.exits_folder
         self._view_folder = ""
         self._created: set[str] = set()
-        self._held: dict[str, FileIO] = {}
+        # The files that a running command may delete. A link is represented by its target.
+        self._held: dict[str, FileIO | str] = {}
         self._refreshed_s = 0.0
         folders = {os.path.dirname(places.path_of(name)) for name in journal.written}
         self._recorded_folders = {os.path.realpath(folder): folder for folder in folders}
@@ -153,7 +154,7 @@ class Guard:
 
     def has_created(self, path: str) -> bool:
         """Returns whether this process has created a path, or a folder above it."""
-        return not self._created.isdisjoint(_lineage(path))
+        return not self._created.isdisjoint(lineage(path))
 
     def as_recorded(self, path: str) -> str:
         """Returns a path as the journal has it, which may be through a link to its folder."""
@@ -162,11 +163,13 @@ class Guard:
 
     def before_change(self, operation: Operation, path: str) -> None:
         """Prepares for an operation on a real file. A diverted one arrives here only if it has bypassed the view."""
-        if not self._policies() or (self._view_folder and path.startswith(self._view_folder)):
+        if not self._policies() or path.startswith(f"{self._views_folder}/"):
             return
         if not mode_of(path):
-            if not self._has_trained or operation is Operation.CREATE_FOLDER:
-                self._created.update((path, os.path.realpath(path)))
+            self._created.update((path, os.path.realpath(path)))
+        elif self._has_trained and path in self._created and operation in (Operation.REMOVE, Operation.MOVE):
+            # A loop may use a temporary file in each step.
+            self._created -= {path, os.path.realpath(path)}
         elif operation is Operation.MOVE and S_ISDIR(mode_of(path)):
             for name in os.listdir(path):
                 self.before_change(operation, f"{path}/{name}")
@@ -194,13 +197,15 @@ class Guard:
         named = [os.path.abspath(word) for word in re.findall(r"[^\s'\",\[\]()*]+", command)]
         folders = dict.fromkeys([*named, *recorded, *map(os.path.dirname, recorded + named)])
         listed = (f"{folder}/{name}" for folder in folders if os.path.isdir(folder) for name in os.listdir(folder))
-        for path in map(os.path.realpath, chain(recorded, listed)):
+        entries = (os.path.split(path) for path in chain(recorded, listed))
+        unlinked = (os.path.join(os.path.realpath(folder), name) for folder, name in entries)
+        for path in chain.from_iterable((path, os.path.realpath(path)) for path in unlinked):
             if len(self._held) == _MAX_HELD_FILES:
                 break
-            if path not in self._held and S_ISREG(mode_of(path)):
+            if path not in self._held and (S_ISREG(mode := mode_of(path)) or S_ISLNK(mode)):
                 decision = self._decide(Operation.REMOVE, path)
                 if decision is Decision.DIVERT:
-                    self._held[path] = FileIO(path)
+                    self._held[path] = FileIO(path) if S_ISREG(mode) else os.readlink(path)
                 elif decision is Decision.COPY_FIRST and path.startswith(tuple(named)):
                     self.before_change(Operation.MOVE, path)
 
@@ -213,7 +218,10 @@ class Guard:
                 while not mode_of(os.path.dirname(deleted)):
                     deleted = os.path.dirname(deleted)
                 os.makedirs(os.path.dirname(path), exist_ok=True)
-                copy_file(f"/proc/self/fd/{file.fileno()}", path, publish=os.replace, follows=True)
+                if isinstance(file, str):
+                    os.symlink(file, path)
+                else:
+                    copy_file(f"/proc/self/fd/{file.fileno()}", path, publish=os.replace, follows=True)
                 view.hide(deleted)
         self._held = {}
 
@@ -250,11 +258,6 @@ class Guard:
             # A second attempt fails, as it did in the first start.
             self.journal.set_up_until.pop(facts.name)
         return decision
-
-
-def _lineage(path: str) -> list[str]:
-    """Returns a path and the folders above it."""
-    return [path[: match.start()] for match in re.finditer("/|$", path)]
 
 
 def _is_called_by_program() -> bool:

@@ -12,6 +12,9 @@ from itertools import count
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+    from typing import Any
+
     from .view import View
 
 _MAP_SHARED_FIXED = 0x11
@@ -27,30 +30,42 @@ def open_for_writing() -> dict[int, str]:
     return paths
 
 
-def flush_text_files(descriptors: set[int]) -> set[int]:
-    """Flushes those of some descriptors that belong to plain text files, and returns them."""
-    flushed = set()
-    for file in gc.get_objects() if descriptors else ():
+def find_buffered_files(descriptors: set[int]) -> list[Any]:
+    """Returns the file objects that keep a buffer for one of some descriptors."""
+    compressed = getattr(sys.modules.get("gzip"), "GzipFile", None)
+    kinds = set(map(id, (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom, compressed)))
+    found = []
+    for file in [each for each in gc.get_objects() if id(type(each)) in kinds] if descriptors else ():
+        with suppress(AttributeError, OSError, ValueError):
+            found += [file] if file.fileno() in descriptors else []
+    return found
+
+
+def flush(files: Iterable[Any]) -> set[int]:
+    """Flushes file objects. Returns the descriptors of the plain text files among them."""
+    text_files = set()
+    for file in files:
         with suppress(OSError, ValueError):
-            is_text = type(file) is io.TextIOWrapper and type(file.buffer) in (io.BufferedWriter, io.BufferedRandom)
-            if is_text and type(file.buffer.raw) is io.FileIO and file.fileno() in descriptors:
-                file.flush()
-                flushed.add(file.fileno())
-    return flushed
+            file.flush()
+            if type(getattr(getattr(file, "buffer", None), "raw", None)) is io.FileIO:
+                text_files.add(file.fileno())
+    return text_files
 
 
 def continue_in_real_files(view: View, *, is_first: bool, has_steps: bool) -> list[str]:
     """Moves each handle on a diverted file to the real one. Returns a note for each stream that needs another name."""
     _reconnect_databases(view)
     diverted = {number: path for number, path in open_for_writing().items() if view.original_path(path) != path}
-    text_files = flush_text_files(set(diverted))
+    text_files = flush(find_buffered_files(set(diverted)))
     mapped = {copy for copy in set(diverted.values()) if _remap(copy, view.original_path(copy))}
     notes = []
     for descriptor, copy in diverted.items():
         # The first rank may have deleted the real file.
         with suppress(OSError):
             if descriptor in text_files or copy in mapped:
-                reopen(descriptor, view.original_path(copy), None)
+                # A program may go back to the start of its file, which appending would prevent.
+                path = view.original_path(copy)
+                reopen(descriptor, path, os.path.getsize(path) if is_first else None)
             elif has_steps:
                 notes += _continue_stream(descriptor, copy, view.original_path(copy), may_replace=is_first)
     return notes

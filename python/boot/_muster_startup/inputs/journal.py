@@ -22,6 +22,9 @@ START = "start"
 LOOP = "loop"
 AFTER = "after"
 
+# The start of the site of a path that `tempfile` has chosen.
+TEMPORARY = "temporary-"
+
 # The entries that the command has taken over from the job's previous record.
 _INHERITED_FILE = "inherited.jsonl"
 # The entries that the command has made for the shell scripts around the program.
@@ -58,6 +61,8 @@ class Journal:
         self.copied: dict[str, None] = {}
         # The folders that set-up code has created, and the files that it has written while other ranks trained.
         self.set_up_until: dict[str, int] = {}
+        # For the paths that set-up code has created, a digest of the line that has done so.
+        self.sites: dict[str, str] = {}
         # The outputs that a finished job is to write again.
         self.stale_outputs: set[str] = set()
         # The files from before a fork or a `break`, or None if the job has neither.
@@ -168,6 +173,8 @@ class Journal:
             self._apply_written(entry, origin)
         elif kind == "set_up" and entry.get("phase", START) == START:
             self.set_up_until[entry["name"]] = entry["until_ns"]
+        elif kind == "site":
+            self.sites[entry["name"]] = entry["site"]
         elif kind == "period":
             self._periods.append((entry["time_ns"], entry["is_training"]))
         elif kind == "stale_outputs":

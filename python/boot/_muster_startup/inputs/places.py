@@ -1,6 +1,7 @@
 """Tells the user's files from those of the system, of installed libraries and of caches."""
 
 import os
+import re
 import sys
 
 _SYSTEM_FOLDERS = ("/proc", "/sys", "/etc", "/run", "/usr", "/lib", "/lib64", "/var/lib", "/var/cache", "/dev/fd")
@@ -14,6 +15,7 @@ _EXCLUDED_PARTS = (
     "/.git/",
     "/.hg/",
     "/torchinductor_",
+    "/.muster/",
     "/muster-boot-",
     "/muster-replaced/",
 )
@@ -126,3 +128,8 @@ class Places:
         if not any(project.startswith(prefix) for project in self._prefixes):
             self._excluded += (prefix,)
             self.forget_folders()
+
+
+def lineage(path: str) -> "list[str]":
+    """Returns a path and the folders above it."""
+    return [path[: match.start()] for match in re.finditer("/|$", path)]

@@ -8,6 +8,7 @@ import time
 from .. import environment, exits, origin
 from ..files import intercept
 from ..files.policies import Operation
+from ..files.succession import Succession
 from ..plan import InputsPlan, LaunchPlan
 from ..unobserved import call_unobserved
 from ..warnings import warn
@@ -19,6 +20,7 @@ from .writes import Writes
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from collections.abc import Callable
     from types import FrameType
 
     from ..files.guard import Guard
@@ -50,6 +52,7 @@ class Recorder:
         self.places = Places(inputs.project, own_folders)
         self.reads = Reads(self._journal, self.places, inputs.submitted_s)
         self.writes = Writes(self._journal, self.places)
+        self._succession = Succession(self._journal, self.places)
         # A torchrun script manages its own state, so only its writes matter.
         self._records_reads = plan.kind != "script"
         self._phase = START
@@ -58,8 +61,11 @@ class Recorder:
         self._has_begun_step = False
         self._has_trained = False
         self.has_entered_loop = False
-        # The `muster` package updates this.
         self.is_first = plan.is_first
+        # Whether an earlier process may have written files of training that this one needs.
+        self._is_successor = False
+        # The `muster` package sets this. It gets the name of a file that is read, and that of its lost version.
+        self.on_outdated_read: Callable[[str, str], None] = lambda *_: None
         self.guard: Guard | None = None
         # The `muster` package sets this if it refuses to continue the job. Its changes to files are then undone.
         self.is_refused = False
@@ -86,6 +92,7 @@ class Recorder:
             # A wrapper runs another program after the training, such as an evaluation.
             self._enter(AFTER)
         is_late = plan.has_checkpoint or self._journal.has_trained
+        self._is_successor = is_late
         is_guarded = is_late and (self._phase == START or not self._journal.has_trained)
         if self._records_reads and plan.exits_folder and (is_guarded or self._journal.foreign is not None):
             from ..files.guard import Guard
@@ -127,12 +134,22 @@ class Recorder:
         elif not self._has_begun_step:
             self._has_begun_step = True
             self.end_repeated_code()
+            self._take_over_files()
             if not self._journal.was_training_at(time.time_ns()):
                 self._mark_period(is_training=True)
         if self._phase == AFTER:
             self.writes.resume_loop()
         if self._phase != LOOP:
             self._enter(LOOP)
+
+    def follow_role(self, *, is_first: bool) -> None:
+        """Called whenever the rank tells this process whether it is the first."""
+        is_promoted = is_first and not self.is_first
+        self.is_first = is_first
+        if is_promoted and self._has_begun_step:
+            self._is_successor = True
+            self._take_over_files()
+            self.writes.continue_logs()
 
     def begin_repeated_code(self, phase: int) -> None:
         """Called before the code after a training phase that an earlier process has completed."""
@@ -146,7 +163,7 @@ class Recorder:
 
     def complete_step(self) -> None:
         """Called after each step."""
-        self.writes.flush()
+        call_unobserved(self.writes.end_step)
         if not self._has_trained:
             self._has_trained = True
             self._journal.add({"kind": "trained"})
@@ -156,6 +173,7 @@ class Recorder:
     def leave_loop(self, step: int) -> None:
         """Called when a training loop ends, in any way."""
         self.end_repeated_code()
+        self._take_over_files()
         call_unobserved(self._record_modules)
         call_unobserved(self.writes.end_loop)
         self._journal.add({"kind": "left_loop", "step": step, "time": time.time()})
@@ -203,11 +221,17 @@ class Recorder:
 
     def on_read(self, path: str, source: "str | None" = None) -> None:
         """Handles a file that is opened for reading. The program gets ``source`` in its place, if that is given."""
+        self._check_outdated(path)
         if self._records_reads and origin.of_file(path) != origin.MUSTER:
             self.reads.add_file(path, source=source)
 
     def on_change(self, operation: Operation, path: str, *, follows: bool = False, is_exclusive: bool = False) -> None:
         """Handles any other operation on a real file. ``follows`` says that it changes the target of a link."""
+        if operation in (Operation.MOVE, Operation.UPDATE):
+            self._check_outdated(path)
+        self._succession.before_change(operation, path)
+        if self._phase == START and self._records_reads:
+            self._succession.add(operation, path)
         if self.guard:
             self.guard.before_change(operation, os.path.realpath(path) if follows and os.path.islink(path) else path)
         if operation is Operation.CREATE_FOLDER:
@@ -231,6 +255,20 @@ class Recorder:
         self.writes.flush()
         if self.guard:
             self.guard.before_command(command)
+
+    def _take_over_files(self) -> None:
+        if self._is_successor:
+            self._is_successor = False
+            linked = call_unobserved(self._succession.take_over)
+            self.reads.handled.clear()
+            if (names := sorted(name for name in linked if not os.path.isabs(name))) and self.is_first:
+                _report(f"note: this process has chosen new paths, so the job's files continue as {_name_some(names)}")
+
+    def _check_outdated(self, path: str) -> None:
+        outdated = self._succession.outdated
+        if outdated and self.is_first and (name := self.places.name_of(path)) and name in outdated:
+            self.on_outdated_read(name, outdated[name])
+            del outdated[name]
 
     def _on_variable(self, name: str, frame: "FrameType") -> None:
         if name in self._journal.variables:

@@ -3,14 +3,17 @@
 import os
 import time
 from contextlib import suppress
+from weakref import WeakSet
 
 from ..files import handles
 from ..files.policies import Operation
-from .journal import AFTER, LOOP, START, Journal
-from .places import Places
+from .journal import AFTER, LOOP, START, TEMPORARY, Journal
+from .places import Places, lineage
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from typing import Any
+
     from .journal import Entry
 
 # The number of written files that are recorded in each submission, apart from those that the job has also read.
@@ -43,6 +46,13 @@ class Writes:
         self._updatable: dict[str, int] = {}
         # The descriptors that were open when the loop began and have not been written since, with paths and sizes.
         self._open_files: dict[int, tuple[str, int]] = {}
+        # The open files that are flushed after each step, and their descriptors with their paths.
+        self._logs: WeakSet[Any] = WeakSet()
+        self._log_paths: dict[int, str] = {}
+        # The position of each plain text file among them when the loop began.
+        self._positions: dict[int, int] = {}
+        self._may_have_new_logs = False
+        self._searched_s = 0.0
 
     def add(self, operation: Operation, path: str, *, is_exclusive: bool = False) -> None:
         """Records an operation that is about to change a file, or to move a folder."""
@@ -51,6 +61,7 @@ class Writes:
         if name is None:
             return
         self.has_written_results |= self.phase == AFTER
+        self._may_have_new_logs = True
         if name in self._pending and operation in (Operation.REMOVE, Operation.MOVE):
             # Another process may have recorded it as an input.
             journal.refresh()
@@ -111,13 +122,28 @@ class Writes:
         for name in self._set_up_names:
             self._journal.add({"kind": "set_up", "name": name, "until_ns": time.time_ns()})
         with suppress(OSError):
-            paths = {number: path for number, path in handles.open_for_writing().items() if self.is_own(path)}
-            handles.flush_text_files(set(paths))
-            self._open_files = {number: (path, os.path.getsize(path)) for number, path in paths.items()}
+            self._find_logs()
+            self._positions = {number: os.lseek(number, 0, os.SEEK_CUR) for number in handles.flush(self._logs)}
+            self._open_files = {number: (path, os.path.getsize(path)) for number, path in self._log_paths.items()}
+
+    def end_step(self) -> None:
+        """Flushes the program's logs. A completed step is never repeated, so a kill would lose its buffered lines."""
+        if self._may_have_new_logs and time.monotonic() - self._searched_s > 1:
+            self._searched_s = time.monotonic()
+            with suppress(OSError):
+                self._find_logs()
+        handles.flush(self._logs)
+        self.flush()
+
+    def continue_logs(self) -> None:
+        """Moves to the end of the logs that this process has opened, but only the previous first rank has written."""
+        for descriptor in handles.flush(self._logs) & self._positions.keys():
+            if os.lseek(descriptor, 0, os.SEEK_CUR) == self._positions[descriptor]:
+                os.lseek(descriptor, 0, os.SEEK_END)
 
     def end_loop(self) -> None:
         """Tells the logs of the loop from the open text files that only the code after it writes."""
-        text_files = handles.flush_text_files(set(self._open_files))
+        text_files = handles.flush(self._logs)
         self.flush()
         self.phase = AFTER
         for descriptor in text_files & self._open_files.keys():
@@ -139,12 +165,23 @@ class Writes:
             names = [name for name, phase in journal.written.items() if phase != START or name in journal.files]
             is_foreign = (journal.foreign or set()) - journal.written_now.keys()
             names = [name for name in names if name not in is_foreign and os.path.lexists(self._places.path_of(name))]
+            # A later exit handler, or the system, deletes these.
+            temporary = {name for name, site in journal.sites.items() if site.startswith(TEMPORARY)}
+            names = [name for name in names if temporary.isdisjoint(lineage(name))]
             # Other jobs may append to the same log, and an open file may still change.
             is_open = set(map(self._places.name_of, handles.open_for_writing().values()))
             complete = [name for name in reversed(names) if name in journal.replaced and name not in is_open]
             paths = {name: path for name in complete if os.path.isfile(path := self._places.path_of(name))}
             files = [self._describe(*item, number < _MAX_DIGESTED_OUTPUTS) for number, item in enumerate(paths.items())]
             journal.add({"kind": "outputs", "names": sorted(names), "files": files})
+
+    def _find_logs(self) -> None:
+        self._may_have_new_logs = False
+        paths = {number: path for number, path in handles.open_for_writing().items() if self.is_own(path)}
+        files = handles.find_buffered_files({number for number, _ in paths.items() - self._log_paths.items()})
+        # A binary file that stays open in the loop may be a checkpoint, for whose thread a flush would wait.
+        self._logs.update(file for file in files if self.phase == START or hasattr(file, "encoding"))
+        self._log_paths = paths
 
     def _describe(self, name: str, path: str, may_digest: bool) -> "Entry":
         status = os.stat(path)
