@@ -21,6 +21,7 @@ CLEAN_UPS = [
     "Path('out').mkdir(exist_ok=True)\nfor path in list(Path('out').glob('*.*')):\n    path.unlink()",
     "if os.path.isdir('out'):\n    os.rename('out', 'old')\n    shutil.rmtree('old')\nos.makedirs('out')",
     "subprocess.run(['rm', '-rf', 'out'], check=True)\nos.makedirs('out')",
+    "shutil.rmtree('out', ignore_errors=True)\nos.system('mkdir -p out')",
     "subprocess.Popen(['rm', '-rf', 'out']).wait()\nos.makedirs('out')",
     "os.system('rm -rf out')\nassert not os.path.exists('out')\nos.mkdir('out')",
 ]

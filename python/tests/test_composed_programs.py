@@ -56,7 +56,9 @@ class Project:
         # A warm interpreter is outside the sandbox in which Muster checks a finished job, and so are its commands.
         self.python = root / "python"
         cold = (
-            f'[ "$MUSTER_SANDBOX" ] && exec {sys.executable} "$@"\n' if re.search("subprocess\\.|rm -", program) else ""
+            f'[ "$MUSTER_SANDBOX" ] && exec {sys.executable} "$@"\n'
+            if re.search("subprocess\\.|rm -|mkdir -", program)
+            else ""
         )
         self.python.write_text(f'#!/bin/sh\n{cold}exec {warm_python()} "$@"\n')
         self.python.chmod(0o755)

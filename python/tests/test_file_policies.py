@@ -65,6 +65,7 @@ COMMANDS = [
     "subprocess.check_call(['rm', '-r', 'run'])",
     "subprocess.Popen(['rm', path]).wait()",
     "os.popen('mv run/best elsewhere').close()",
+    "shutil.rmtree('run'); os.system('mkdir -p run/best'); open('run/best/other', 'w').write('new')",
 ]
 IMPORTS = "import gzip, os, pathlib, shutil, subprocess, sys\n"
 LISTING = "\nprint(sorted((str(it), it.is_file() and it.read_text()) for it in pathlib.Path().rglob('*')))\n"
@@ -227,6 +228,11 @@ def test_restart_can_rewrite_an_open_file_from_its_start(tmp_path):
     for step in (1, 2):
         site.run(f"file = open('step', 'w')\n{TRAIN}file.seek(0); file.write('{step}'); recorder.complete_step()")
     assert texts(site.project) == {"step": "2"}
+
+
+def test_program_reads_what_a_command_has_written_over_a_deleted_file(site):
+    code = "os.remove('run/train.log'); os.system('echo new > run/train.log'); print(open('run/train.log').read())"
+    assert site.run(code) == "new\n\n"
 
 
 def test_link_of_the_loop_survives_a_shell_command(site):

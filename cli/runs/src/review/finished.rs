@@ -85,7 +85,7 @@ pub(super) async fn review(
         Finding::HasStepsLeft if !changes.has_left_loop => changes.note_resume(job),
         Finding::Differs(step) => return Err(other_experiment(job, &changes.text(), step)),
         _ if repetition.is_requested => {
-            changes.follow(name, rerun(Rerun::Requested, "you asked for that"))
+            changes.follow(name, rerun(Rerun::Requested, "you asked for that"));
         }
         Finding::Same { .. } if is_at_end(job) => {
             return Err(refusal(

@@ -108,13 +108,16 @@ class Guard:
         self._created: set[str] = set()
         # The files that a running command may delete. A link is represented by its target.
         self._held: dict[str, FileIO | str] = {}
+        # The start of the last command, and the folders that it may create.
+        self._command_started_ns = 0
+        self._command_folders: list[str] = []
         self._refreshed_s = 0.0
         folders = {os.path.dirname(places.path_of(name)) for name in journal.written}
         self._recorded_folders = {os.path.realpath(folder): folder for folder in folders}
         started = time.strftime("%Y-%m-%d-%H%M%S", time.gmtime(inputs.submitted_s))
         # Two commands may start within one second, and must not share a folder.
         self.copies = Copies(journal, places.project, f"{plan.job}-{started}-{(plan.submission_id or '')[:6]}")
-        intercept.command_listeners.append(self._put_back)
+        intercept.command_listeners.append(self._after_command)
         if self._adds_missing:
             self._open_view("set-up")
 
@@ -186,15 +189,17 @@ class Guard:
                 # Its times will no longer show that.
                 self.journal.add({"kind": "written", "name": facts.name, "phase": LOOP})
 
-    def before_command(self, command: str) -> None:
+    def before_command(self, command: str, started_ns: int) -> None:
         """Opens the latest files of training, so that they can be put back if a command such as ``rm`` deletes them."""
+        named = [os.path.abspath(word) for word in re.findall(r"[^\s'\",;&\[\]()*]+", command)]
+        self._command_started_ns = started_ns
+        self._command_folders = named if "mkdir" in command else []
         if not (self.is_in_set_up and _DELETING_COMMAND.search(command)):
             return
         self.journal.refresh_all()
         names = chain(reversed(self.journal.written), self.journal.set_up_until)
         recorded = [self.places.path_of(name) for name in names]
         # Native code may have written further files beside them, or in the folders that the command names.
-        named = [os.path.abspath(word) for word in re.findall(r"[^\s'\",\[\]()*]+", command)]
         folders = dict.fromkeys([*named, *recorded, *map(os.path.dirname, recorded + named)])
         listed = (f"{folder}/{name}" for folder in folders if os.path.isdir(folder) for name in os.listdir(folder))
         entries = (os.path.split(path) for path in chain(recorded, listed))
@@ -208,6 +213,20 @@ class Guard:
                     self._held[path] = FileIO(path) if S_ISREG(mode) else os.readlink(path)
                 elif decision is Decision.COPY_FIRST and path.startswith(tuple(named)):
                     self.before_change(Operation.MOVE, path)
+
+    def _after_command(self) -> None:
+        """Shows the program what a command has created at the real paths that its view hides."""
+        if (view := intercept.view) and self.is_in_set_up and self._command_started_ns:
+            for folder in (each for path in self._command_folders for each in lineage(os.path.realpath(path))):
+                if S_ISDIR(mode_of(folder)) and not mode_of(view.for_reading(folder)):
+                    view.create_folder(folder, 0o777)
+            view.restore(self._was_written_by_command)
+        self._put_back()
+
+    def _was_written_by_command(self, path: str) -> bool:
+        is_written = S_ISREG(mode_of(path)) and os.lstat(path).st_mtime_ns > self._command_started_ns
+        # The other ranks may be writing to the files of training.
+        return is_written and not (self.has_peers and Facts(self, path).is_from_training)
 
     def _put_back(self) -> None:
         view = intercept.view

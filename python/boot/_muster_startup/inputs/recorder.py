@@ -250,11 +250,11 @@ class Recorder:
 
     def on_command(self, command: str) -> None:
         """Handles a process that is about to start."""
-        if intercept.find_saved_version and self._phase == START:
+        if (self.guard and self.guard.is_in_set_up) or (intercept.find_saved_version and self._phase == START):
             self._command_started_ns = _separate_file_times()
         self.writes.flush()
         if self.guard:
-            self.guard.before_command(command)
+            self.guard.before_command(command, self._command_started_ns)
 
     def _take_over_files(self) -> None:
         if self._is_successor:
