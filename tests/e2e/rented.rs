@@ -6,6 +6,7 @@
 mod drains;
 mod failing_stores;
 mod fleet;
+mod moves;
 mod outputs;
 mod release;
 mod replacement;

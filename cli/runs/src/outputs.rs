@@ -10,9 +10,9 @@ use std::time::Duration;
 use muster_client::Client;
 use muster_cluster::state::generation_of_archive;
 use muster_cluster::text::format_count;
-use muster_program::snapshot::{hash_file, name_some};
+use muster_program::snapshot::name_some;
 use muster_proto::{convert, v1};
-use muster_rank::{OutputsSummary, ProgramFolder};
+use muster_rank::{OutputsSummary, ProgramFolder, hash_entry};
 use muster_storage::{archive, durable, is_network_file_system};
 
 use crate::failure::Failure;
@@ -198,11 +198,20 @@ pub async fn collect(
             }
         }
     }
+    let folders = collected.files.iter().flat_map(|it| it.ancestors().skip(1));
+    let folders = BTreeSet::from_iter(folders);
+    directories.sort_by_key(|(_, _, summary)| summary.generation);
+    for (_, _, summary) in &directories {
+        let is_downloaded = |name: &Path| folders.contains(name);
+        let finished = summary.listing.finish_folders(destination, is_downloaded);
+        finished.map_err(failed)?;
+    }
     durable::sync_names(destination, &collected.files).map_err(failed)?;
     Ok(collected)
 }
 
-/// Returns the copies of each file, without those that a script has taken along to another worker.
+/// Returns the copies of each file, without those that a script has deleted or replaced, or has taken
+/// along to another worker.
 fn newest_versions<'a>(directories: &[(&'a str, Staged, OutputsSummary)]) -> Versions<'a> {
     let mut versions = Versions::new();
     for (worker, files, summary) in directories {
@@ -211,7 +220,9 @@ fn newest_versions<'a>(directories: &[(&'a str, Staged, OutputsSummary)]) -> Ver
             .filter(|(other, _, it)| other != worker && it.continues(summary));
         let successors = Vec::from_iter(successors.map(|(_, files, _)| files));
         for (name, staged) in files {
-            if successors.iter().all(|files| !files.contains_key(name)) {
+            let mut listings = directories.iter().map(|(_, _, it)| &it.listing);
+            let is_obsolete = listings.any(|it| it.is_obsolete(name, staged));
+            if !is_obsolete && successors.iter().all(|files| !files.contains_key(name)) {
                 versions
                     .entry(name.clone())
                     .or_default()
@@ -340,7 +351,13 @@ impl Source<'_> {
             }
             let into = into.with_extension(age.to_string());
             match (self.read(Some(stored), &into, problems).await, &mut result) {
-                (Ok(Fetched::Files { files: older, .. }), Ok(Fetched::Files { files, .. })) => {
+                (
+                    Ok(Fetched::Files {
+                        files: mut older, ..
+                    }),
+                    Ok(Fetched::Files { files, summary }),
+                ) => {
+                    older.retain(|name, staged| !summary.listing.is_obsolete(name, staged));
                     add_older_files(files, older, worker);
                 }
                 (Ok(_), Ok(Fetched::Files { .. })) => {}
@@ -446,7 +463,7 @@ fn unpack(
     if let Some(names) = &summary.skipped {
         notice::warn(
             WarningKind::Service,
-            &format!("skipped links and special files in {folder} on {worker}: {names}"),
+            &format!("skipped special files, and links that leave {folder} on {worker}: {names}"),
         );
     }
     archive::unpack(BufReader::new(file), into)?;
@@ -467,6 +484,9 @@ fn unpack(
             "cannot read {name} in {folder} on {worker}: {reason}"
         ));
     }
+    summary.listing.apply(into)?;
+    let entries = archive::list(into, |_| false)?.into_iter();
+    names.extend(entries.filter_map(|(name, it)| it.is_symlink().then_some(name)));
     let files = names.iter().map(|name| (name.clone(), into.join(name)));
     Ok(Fetched::Files {
         files: files.collect(),
@@ -480,7 +500,7 @@ fn merge<'a>(versions: &'a Versions<'_>) -> io::Result<Vec<(PathBuf, &'a Path)>>
     for (name, copies) in versions {
         let mut hashes = BTreeSet::new();
         for (_, staged) in copies.iter().filter(|_| copies.len() > 1) {
-            hashes.insert(hash_file(staged)?);
+            hashes.insert(hash_entry(staged)?);
         }
         // Another worker may have a file where this one has a directory.
         let is_blocked = name
@@ -505,7 +525,7 @@ fn place(staged: &Path, destination: &Path, name: &Path, may_overwrite: bool) ->
     archive::create_dirs(destination, name.parent().unwrap_or(Path::new("")))?;
     let path = destination.join(name);
     if !may_overwrite && path.symlink_metadata().is_ok() {
-        return if hash_file(&path).ok() == Some(hash_file(staged)?) {
+        return if hash_entry(&path).ok() == Some(hash_entry(staged)?) {
             Ok(())
         } else {
             Err(io::Error::other(

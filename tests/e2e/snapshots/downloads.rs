@@ -31,7 +31,7 @@ fn outputs_of_all_workers_are_merged_without_overwriting_local_files() {
     let mut cluster = cluster();
     let job = "name = 'p'\nprogram.command = ['sh', 'run.sh']\nworkers = { min = 2, max = 2 }";
     let script = "mkdir -p out; echo same > out/model; echo ${MUSTER_WORK##*-} > log
-        echo changed > input; ln -sf input link; echo wrote $RANK; exec sleep 100";
+        echo changed > input; ln -sf input link; ln -sf /etc outward; echo wrote $RANK; exec sleep 100";
     write(
         &cluster,
         &[("job.toml", job), ("run.sh", script), ("input", "")],
@@ -47,12 +47,13 @@ fn outputs_of_all_workers_are_merged_without_overwriting_local_files() {
         assert_eq!(output.status.code(), Some(code), "{output:?}");
         String::from_utf8(output.stderr).unwrap()
     };
-    assert_contains(&download(&[], 0), &["skipped links", "on b: link"]);
+    assert_contains(&download(&[], 0), &["links that leave", "on b: outward"]);
     let folder = cluster.sandbox.path().join("muster-outputs/p");
     let expected = [
         "by-worker/a/log=a",
         "by-worker/b/log=b",
         "input=changed",
+        "link=changed",
         "out/model=same",
     ];
     assert_eq!(contents(&folder), expected);
@@ -69,7 +70,10 @@ fn outputs_of_all_workers_are_merged_without_overwriting_local_files() {
     wait_for_output(&cluster, &["nodes", "--json"], "\"connected\":false");
     assert_contains(&download(&["-o", "rest"], 1), &["worker b is offline"]);
     let rest = contents(&cluster.sandbox.path().join("rest"));
-    assert_eq!(rest, ["input=changed", "log=a", "out/model=same"]);
+    assert_eq!(
+        rest,
+        ["input=changed", "link=changed", "log=a", "out/model=same"]
+    );
 }
 
 #[test]

@@ -6,6 +6,7 @@
 
 mod earlier_outputs;
 mod job_files;
+mod listing;
 mod outputs;
 mod stored_outputs;
 mod work_folder;
@@ -32,6 +33,7 @@ use muster_trainer::log_warning;
 use crate::shared::Shared;
 use earlier_outputs::Destination;
 pub use job_files::handle_job_files;
+pub use listing::{Listing, hash_entry};
 pub use outputs::{OutputsSummary, ProgramFolder, write_outputs};
 pub use stored_outputs::{OutputsRequest, verify_outputs};
 use work_folder::{CACHE_KIND, WorkFolder, cache_key};

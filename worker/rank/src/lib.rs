@@ -76,7 +76,8 @@ pub mod nccl {
 pub use checkpoints::{CHECKPOINT_SERVER_ENV_VAR, CheckpointServer, LOCAL_RUN_ENV_VAR, folder_of};
 pub use class::{check_cpu_features, class, probe};
 pub use code::{
-    OutputsRequest, OutputsSummary, ProgramFolder, handle_job_files, verify_outputs, write_outputs,
+    Listing, OutputsRequest, OutputsSummary, ProgramFolder, handle_job_files, hash_entry,
+    verify_outputs, write_outputs,
 };
 pub use exec::enter;
 pub use image::{image_bytes, release_images, try_container};

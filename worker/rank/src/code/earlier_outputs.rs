@@ -1,15 +1,17 @@
 //! Gives a script the files that it wrote on other machines, so that it finds its own checkpoints.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, BufReader};
 use std::path::Path;
 
 use muster_cluster::copies;
-use muster_program::snapshot::{FileKind, Index, hash_file};
+use muster_program::snapshot::{FileKind, Index};
 use muster_proto::v1;
 use muster_storage::{archive, deletion, durable};
 use muster_trainer::log_warning;
 
+use super::listing::{Versions, delete_versions, hash_entry};
 use super::outputs::{OutputsSummary, directory_id};
 use super::stored_outputs::verify_outputs;
 use super::work_folder::WorkFolder;
@@ -43,6 +45,7 @@ impl Destination<'_> {
         if generation >= earlier.generation {
             return Ok(());
         }
+        let mut obsolete = Versions::new();
         for stored in &earlier.archives {
             let worker = &stored.worker;
             let Some(file) = stored
@@ -63,20 +66,26 @@ impl Destination<'_> {
                 shared.files.fetch_input(&file.name, &mut archive)?;
             }
             verify_outputs(&archive, file)?;
-            self.install(archive, generation)?;
+            self.install(archive, generation, &mut obsolete)?;
             tracing::info!("restored the files that the script wrote on {worker}");
         }
         Ok(())
     }
 
     /// Moves the files of an archive into place. `generation` is the last world that has run here.
-    fn install(&self, mut file: File, generation: u64) -> io::Result<()> {
+    /// `obsolete` collects the versions that any rank has deleted or replaced, which the archive of
+    /// another rank may still have.
+    fn install(&self, mut file: File, generation: u64, obsolete: &mut Versions) -> io::Result<()> {
         let summary = OutputsSummary::split_from(&mut file)?;
         // A rename needs both paths on one file system.
         let staging = self.root.join(".muster-restore");
         deletion::delete_all(&staging)?;
         archive::unpack(BufReader::new(file), &staging)?;
+        summary.listing.apply(&staging)?;
         durable::sync_tree(&staging)?;
+        obsolete.extend(summary.listing.obsolete.iter().cloned());
+        delete_versions(&staging, obsolete)?;
+        delete_versions(self.root, obsolete)?;
         let own = OutputsSummary {
             directory_id: directory_id(self.work, self.root)?,
             generation,
@@ -85,26 +94,36 @@ impl Destination<'_> {
         // The script has started over elsewhere if it never got this directory's files.
         let keeps_own_files = generation > 0 && !summary.continues(&own);
         let mut names = Vec::new();
+        let mut folders = BTreeSet::new();
         for (name, metadata) in archive::list(&staging, |_| false)? {
             let text = name.to_string_lossy();
-            if !metadata.is_file() || summary.unread.contains_key(&*text) {
+            if summary.unread.contains_key(&*text) {
+                continue;
+            }
+            if metadata.is_dir() {
+                archive::create_dirs(self.root, &name)?;
+                folders.insert(name);
                 continue;
             }
             let staged = staging.join(&name);
             let path = self.root.join(&name);
-            archive::create_dirs(self.root, name.parent().unwrap_or(Path::new("")))?;
             if self.is_replaced_by_submission(&text, &summary) {
                 keep_copy(&staged, &path, &text)?;
                 continue;
             }
-            if keeps_own_files && path.is_file() && hash_file(&path)? != hash_file(&staged)? {
+            let is_own_file =
+                keeps_own_files && path.symlink_metadata().is_ok_and(|it| it.is_file());
+            if is_own_file && hash_entry(&path)? != hash_entry(&staged)? {
                 keep_copy(&path, &path, &text)?;
             }
             fs::rename(&staged, &path)?;
             names.push(name);
         }
         deletion::delete_all(&staging)?;
+        let is_restored = |name: &Path| folders.contains(name);
+        summary.listing.finish_folders(self.root, is_restored)?;
         durable::sync_names(self.root, &names)?;
+        self.work.record_shared(&summary.listing)?;
         let mut ancestors = self.work.ancestors()?;
         let source = (summary.directory_id, summary.generation);
         for (id, generation) in summary.ancestors.into_iter().chain([source]) {
@@ -125,7 +144,7 @@ impl Destination<'_> {
 
 /// Moves the version of `path` that is at `source` to a name beside `path`.
 fn keep_copy(source: &Path, path: &Path, name: &str) -> io::Result<()> {
-    let suffix = format!(".replaced-{}", &hash_file(source)?[..8]);
+    let suffix = format!(".replaced-{}", &hash_entry(source)?[..8]);
     let mut backup = path.as_os_str().to_owned();
     backup.push(&suffix);
     fs::rename(source, backup)?;

@@ -1,21 +1,22 @@
 //! Packs the files that a job has created or changed in its working directory. This runs under the
 //! job's account, because root must not open a path that a user chooses.
 //!
-//! The result is an archive, a line break, and an [`OutputsSummary`] as JSON. The summary comes
-//! last so that it can report an error in the middle of the archive.
+//! The result is an archive, its [`Listing`] as JSON, a line break, and an [`OutputsSummary`] as JSON.
+//! The summary comes last so that it can report an error in the middle of the archive.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
-use std::io::{self, BufWriter, ErrorKind, Read as _, Seek as _, SeekFrom, Write};
+use std::io::{self, BufReader, BufWriter, ErrorKind, Read as _, Seek as _, SeekFrom, Write};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
-use muster_program::snapshot::{Origin, hash_file, name_some};
+use muster_program::snapshot::{FileKind, Origin, hash_file, name_some};
 use muster_storage::archive;
 use serde::{Deserialize, Serialize};
 
+use super::listing::{Listing, Version, Versions};
 use super::work_folder::WorkFolder;
 
 /// The maximum size of a summary, which names only a few paths.
@@ -60,7 +61,7 @@ pub struct OutputsSummary {
     pub program_folder: ProgramFolder,
     /// The [`archive::digest`] of the files that were read. Older releases send none.
     pub digest: Option<String>,
-    /// The links and special files that were left out, if any.
+    /// The outward links and special files that were left out, if any.
     pub skipped: Option<String>,
     /// The files and directories that could not be read, with the reasons. The archive may have a
     /// damaged entry for such a file.
@@ -68,10 +69,12 @@ pub struct OutputsSummary {
     pub unread: BTreeMap<String, String>,
     /// The reason why the archive is incomplete, if it is.
     pub error: Option<String>,
-    /// The number of files in the archive. Known only to the process that packed them.
+    /// The length of the listing, which precedes the summary.
+    #[serde(default)]
+    pub listing_bytes: u64,
     #[serde(skip)]
-    pub num_files: usize,
-    /// The files that exceeded the size limit. Known only to that process too.
+    pub listing: Listing,
+    /// The files that exceeded the size limit. Known only to the process that packed them.
     #[serde(skip)]
     pub over_limit: Vec<String>,
 }
@@ -106,7 +109,7 @@ impl ProgramFolder {
 
 /// The folder in which a job has written its outputs on this machine.
 pub(super) struct OutputsFolder {
-    work: WorkFolder,
+    pub(super) work: WorkFolder,
     pub(super) root: PathBuf,
     /// The time of the job's first start, if `root` is the machine's own copy of the project. The
     /// files that have changed since then count as outputs.
@@ -133,11 +136,6 @@ impl OutputsFolder {
             changed_since,
         })
     }
-
-    /// Returns a folder of Muster's own, for temporary files.
-    pub(super) fn scratch(&self) -> &Path {
-        self.work.path()
-    }
 }
 
 impl OutputsSummary {
@@ -152,7 +150,7 @@ impl OutputsSummary {
         generation.is_some_and(|generation| *generation >= other.generation)
     }
 
-    /// Removes the summary from the result of [`write_outputs`], and rewinds to the archive.
+    /// Removes the summary and the listing from the result of [`write_outputs`], and rewinds to the archive.
     ///
     /// # Errors
     /// Returns an error if the file does not end with a summary.
@@ -165,8 +163,16 @@ impl OutputsSummary {
             let summary: Self = serde_json::from_slice(&end[at..]).ok()?;
             Some((at as u64, summary))
         });
-        let (at, summary) = split.ok_or_else(|| io::Error::other("the reply is incomplete"))?;
-        file.set_len(start + at)?;
+        let incomplete = || io::Error::other("the reply is incomplete");
+        let (at, mut summary) = split.ok_or_else(incomplete)?;
+        let archive_bytes = (start + at).checked_sub(summary.listing_bytes);
+        let archive_bytes = archive_bytes.ok_or_else(incomplete)?;
+        if summary.listing_bytes > 0 {
+            file.seek(SeekFrom::Start(archive_bytes))?;
+            let listing = BufReader::new(&*file).take(summary.listing_bytes);
+            summary.listing = serde_json::from_reader(listing)?;
+        }
+        file.set_len(archive_bytes)?;
         file.rewind()?;
         Ok(summary)
     }
@@ -196,6 +202,9 @@ pub(super) fn write_within(
             .map(|error| error.to_string()),
         Err(error) => Some(error.to_string()),
     };
+    let listing = serde_json::to_vec(&summary.listing)?;
+    summary.listing_bytes = listing.len() as u64;
+    out.write_all(&listing)?;
     write!(out, "\n{}", serde_json::to_string(&summary)?)?;
     out.flush().map(|()| summary)
 }
@@ -255,14 +264,15 @@ fn pack(
             .changed_since
             .is_none_or(|since| (it.ctime(), it.ctime_nsec()) >= since)
     };
-    for (name, metadata) in archive::list(&root, is_skipped)? {
-        if !is_new(&metadata) {
+    let entries = archive::list(&root, is_skipped)?;
+    for (name, metadata) in entries.iter().filter(|(_, it)| is_new(it)) {
+        if metadata.is_file() && is_submitted(name) {
             continue;
         }
-        if !metadata.is_file() && !metadata.is_dir() {
+        if !summary.listing.add(&root, name, metadata) {
             skipped.push(name.display().to_string());
-        } else if metadata.is_file() && !is_submitted(&name) {
-            outputs.push((metadata.len(), name));
+        } else if metadata.is_file() {
+            outputs.push((metadata.len(), name.clone()));
         }
     }
     outputs.sort();
@@ -271,8 +281,8 @@ fn pack(
         total = total.saturating_add(*bytes).saturating_add(ENTRY_BYTES);
         total <= max_bytes
     });
-    summary.num_files = fitting.count();
-    let excess = outputs.split_off(summary.num_files).into_iter().rev();
+    let num_files = fitting.count();
+    let excess = outputs.split_off(num_files).into_iter().rev();
     summary.over_limit = excess.map(|(_, it)| it.display().to_string()).collect();
     let mut outputs: Vec<PathBuf> = outputs.into_iter().map(|(_, name)| name).collect();
     outputs.sort();
@@ -292,10 +302,37 @@ fn pack(
         let message = format!("cannot read {count} files, such as {name}: {error}");
         return Err(io::Error::other(message));
     }
+    // An archive that lacks a file must not retire its predecessor.
+    if unread.is_empty() && summary.over_limit.is_empty() {
+        summary.listing.obsolete = obsolete_versions(work, &submitted, &entries)?;
+    }
     for (name, error) in unread {
         summary
             .unread
             .insert(name.display().to_string(), error.to_string());
     }
     Ok(())
+}
+
+/// Returns the versions that other directories may have, and that are not among this one's `entries`.
+fn obsolete_versions(
+    work: &WorkFolder,
+    submitted: &BTreeMap<String, String>,
+    entries: &[(PathBuf, fs::Metadata)],
+) -> io::Result<Versions> {
+    let mut obsolete = work.shared_versions()?;
+    for (name, metadata) in entries {
+        obsolete.remove(&Version::of(name, metadata));
+    }
+    let present = BTreeSet::from_iter(entries.iter().map(|(name, _)| name.as_path()));
+    for (name, hash) in submitted {
+        let version = Version::submitted(name, hash);
+        // Each start puts the submitted code back.
+        if present.contains(Path::new(name)) || FileKind::of(name).is_code() {
+            obsolete.remove(&version);
+        } else if work.files().join(name).symlink_metadata().is_err() {
+            obsolete.insert(version);
+        }
+    }
+    Ok(obsolete)
 }

@@ -74,7 +74,7 @@ impl OutputsRequest<'_> {
             reply.skipped = Self::name_outputs(&folder)?;
             return Ok(None);
         }
-        let mut archive = tempfile::tempfile_in(folder.scratch())?;
+        let mut archive = tempfile::tempfile_in(folder.work.path())?;
         let summary = write_within(Ok(&folder), self.max_bytes, &archive)?;
         if let Some(error) = summary.error {
             return Err(io::Error::other(error));
@@ -93,9 +93,12 @@ impl OutputsRequest<'_> {
         }
         reply.problem = problems.join("; ");
         reply.directory_id = summary.directory_id;
-        if summary.num_files == 0 {
+        if summary.listing.is_empty() {
             return Ok(None);
         }
+        let lock = folder.work.create_and_lock()?;
+        folder.work.record_shared(&summary.listing)?;
+        drop(lock);
         let mut hasher = blake3::Hasher::new();
         archive.rewind()?;
         hasher.update_reader(&archive)?;

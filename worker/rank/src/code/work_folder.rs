@@ -19,6 +19,8 @@ use muster_trainer::log_warning;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::listing::{Listing, Versions};
+
 /// The file that lists the submitted files which have been copied and synced.
 const SUBMITTED_FILE: &str = "submitted.json";
 
@@ -34,6 +36,9 @@ const PROJECT_COPY_FILE: &str = "project-copy.json";
 
 /// The file with the directory's [`Ancestors`].
 const ANCESTORS_FILE: &str = "ancestors.json";
+
+/// The file with the versions that the directory has stored or received, which others may have too.
+const SHARED_FILE: &str = "shared.json";
 
 /// The working directories whose files were copied into another one, directly or through others.
 /// Maps the id of each to the last world that had run there.
@@ -119,6 +124,18 @@ impl WorkFolder {
 
     pub(super) fn record_ancestors(&self, ancestors: &Ancestors) -> io::Result<()> {
         self.write(ANCESTORS_FILE, ancestors)
+    }
+
+    pub(super) fn shared_versions(&self) -> io::Result<Versions> {
+        self.read(SHARED_FILE)
+    }
+
+    /// Records the versions in an archive of this directory, or in one that has been restored here.
+    /// The caller holds the lock.
+    pub(super) fn record_shared(&self, listing: &Listing) -> io::Result<()> {
+        let mut versions = self.shared_versions()?;
+        versions.extend(listing.versions());
+        self.write(SHARED_FILE, &versions)
     }
 
     /// Records that the job runs in the machine's own copy of a project, unless it has done so before.
@@ -232,6 +249,8 @@ impl WorkFolder {
         let files = self.files();
         if !files.try_exists()? {
             self.record(&Index::default())?;
+            // The job has not deleted the files that were here.
+            deletion::delete_all(&self.0.join(SHARED_FILE))?;
             durable::create_folder(&files, 0o777)?;
         }
         let previous = self.submitted()?;

@@ -1,0 +1,350 @@
+//! The state of a working directory that its archive lacks: times, modes, links and deletions.
+
+use std::collections::BTreeSet;
+use std::ffi::OsString;
+use std::fs::{self, Metadata, Permissions};
+use std::io::{self, ErrorKind};
+use std::os::unix::ffi::OsStringExt as _;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink};
+use std::path::{Component, Path, PathBuf};
+
+use muster_program::snapshot::hash_file;
+use muster_storage::archive;
+use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_OMIT};
+use serde::{Deserialize, Serialize};
+
+const NANOS_PER_SECOND: i64 = 1_000_000_000;
+
+/// The entries of an archive. Those of earlier releases have an empty listing.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Listing {
+    entries: Vec<Entry>,
+    /// The versions that other directories or archives may have, and that the job has since deleted
+    /// or replaced. A file that is merely absent from an archive may never have reached its machine.
+    pub(super) obsolete: Versions,
+}
+
+pub(super) type Versions = BTreeSet<Version>;
+
+/// One state of a path, which stays the same when the path is restored elsewhere.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct Version(Name, Stamp);
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Stamp {
+    Folder,
+    ModifiedNs(i64),
+    /// The file of the snapshot, with its hash.
+    Submitted(String),
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Entry {
+    name: Name,
+    kind: Kind,
+    mode: u32,
+    modified_ns: i64,
+}
+
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Kind {
+    File,
+    Folder,
+    Link(Name),
+}
+
+/// A relative path, which need not be UTF-8.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(from = "EncodedName", into = "EncodedName")]
+struct Name(PathBuf);
+
+#[derive(Serialize, Deserialize)]
+#[serde(untagged)]
+enum EncodedName {
+    Text(String),
+    Bytes(Vec<u8>),
+}
+
+impl Listing {
+    /// Adds an entry below `root`. Returns false for a special file, or a link that leaves `root`.
+    pub(super) fn add(&mut self, root: &Path, name: &Path, metadata: &Metadata) -> bool {
+        let kind = if metadata.is_file() {
+            Kind::File
+        } else if metadata.is_dir() {
+            Kind::Folder
+        } else if let Some(target) = inward_target(root, name) {
+            Kind::Link(Name(target))
+        } else {
+            return false;
+        };
+        self.entries.push(Entry {
+            name: Name(name.to_owned()),
+            kind,
+            mode: metadata.mode() & 0o777,
+            modified_ns: modified_ns(metadata),
+        });
+        true
+    }
+
+    /// Whether the listing has nothing but folders.
+    pub(super) fn is_empty(&self) -> bool {
+        self.obsolete.is_empty() && self.entries.iter().all(|it| it.kind == Kind::Folder)
+    }
+
+    /// Iterates over the listed and the obsolete versions.
+    pub(super) fn versions(&self) -> impl Iterator<Item = Version> {
+        let listed = self.entries.iter().map(|entry| {
+            let stamp = match entry.kind {
+                Kind::Folder => Stamp::Folder,
+                Kind::File | Kind::Link(_) => Stamp::ModifiedNs(entry.modified_ns),
+            };
+            Version(entry.name.clone(), stamp)
+        });
+        listed.chain(self.obsolete.iter().cloned())
+    }
+
+    /// Whether the job has deleted or replaced the version of `name` that is at `path`.
+    #[must_use]
+    pub fn is_obsolete(&self, name: &Path, path: &Path) -> bool {
+        let metadata = path.symlink_metadata();
+        metadata.is_ok_and(|it| self.obsolete.contains(&Version::of(name, &it)))
+    }
+
+    /// Completes a folder that has only the unpacked archive. The listing is not trusted.
+    ///
+    /// # Errors
+    /// Returns an error if an entry or a link's target leaves `root`, or the disk fails.
+    pub fn apply(&self, root: &Path) -> io::Result<()> {
+        for entry in &self.entries {
+            let name = &entry.name.0;
+            let path = root.join(name);
+            let parent = name.parent().filter(|_| name.file_name().is_some());
+            archive::create_dirs(root, parent.ok_or_else(|| leaves_folder(name))?)?;
+            match &entry.kind {
+                Kind::Folder => archive::create_dirs(root, name)?,
+                Kind::File if path.symlink_metadata().is_ok_and(|it| it.is_file()) => {
+                    fs::set_permissions(&path, Permissions::from_mode(entry.mode & 0o777))?;
+                    set_modified(&path, entry.modified_ns)?;
+                }
+                // It has vanished while the archive was being written.
+                Kind::File => {}
+                Kind::Link(target) if is_inward(name, &target.0) => {
+                    symlink(&target.0, &path)?;
+                    set_modified(&path, entry.modified_ns)?;
+                }
+                Kind::Link(_) => return Err(leaves_folder(name)),
+            }
+        }
+        Ok(())
+    }
+
+    /// Gives the selected folders their modes and times, once their contents are in place.
+    ///
+    /// # Errors
+    /// Returns an error if the disk fails.
+    pub fn finish_folders(
+        &self,
+        root: &Path,
+        is_selected: impl Fn(&Path) -> bool,
+    ) -> io::Result<()> {
+        let folders = self.entries.iter().filter(|it| it.kind == Kind::Folder);
+        for entry in folders.filter(|it| is_selected(&it.name.0)) {
+            let path = root.join(&entry.name.0);
+            // The next restore has to write there.
+            let permissions = Permissions::from_mode(entry.mode & 0o777 | 0o700);
+            let changed = fs::set_permissions(&path, permissions);
+            match changed.and_then(|()| set_modified(&path, entry.modified_ns)) {
+                // A copy of the project may have folders of another account.
+                Err(error) if error.kind() == ErrorKind::PermissionDenied => {}
+                result => result?,
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Version {
+    pub(super) fn of(name: &Path, metadata: &Metadata) -> Self {
+        let stamp = if metadata.is_dir() {
+            Stamp::Folder
+        } else {
+            Stamp::ModifiedNs(modified_ns(metadata))
+        };
+        Self(Name(name.to_owned()), stamp)
+    }
+
+    pub(super) fn submitted(name: &str, hash: &str) -> Self {
+        Self(Name(name.into()), Stamp::Submitted(hash.to_owned()))
+    }
+}
+
+/// Deletes the entries below `root` that are exactly one of `versions`. A folder has to be empty.
+pub(super) fn delete_versions(root: &Path, versions: &Versions) -> io::Result<()> {
+    if versions.is_empty() {
+        return Ok(());
+    }
+    let submitted = versions
+        .iter()
+        .filter(|it| matches!(it.1, Stamp::Submitted(_)));
+    let submitted = BTreeSet::from_iter(submitted.map(|it| &it.0.0));
+    let is_unreadable = |folder: &Path| fs::read_dir(folder).is_err();
+    let is_skipped = |folder: &Path| archive::is_generated(folder) || is_unreadable(folder);
+    for (name, metadata) in archive::list(root, is_skipped)?.iter().rev() {
+        let path = root.join(name);
+        let is_submitted = submitted.contains(name)
+            && hash_file(&path).is_ok_and(|hash| {
+                versions.contains(&Version(Name(name.clone()), Stamp::Submitted(hash)))
+            });
+        if !is_submitted && !versions.contains(&Version::of(name, metadata)) {
+            continue;
+        }
+        if !metadata.is_dir() {
+            fs::remove_file(&path)?;
+        } else if fs::read_dir(&path)?.next().is_none() {
+            fs::remove_dir(&path)?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns a hash of a file's contents, or of a link's target.
+///
+/// # Errors
+/// Returns an error if `path` is neither, or cannot be read.
+pub fn hash_entry(path: &Path) -> io::Result<String> {
+    match fs::read_link(path) {
+        Ok(target) => Ok(blake3::hash(target.as_os_str().as_encoded_bytes()).to_string()),
+        Err(_) => hash_file(path),
+    }
+}
+
+/// Returns the target of a link in a form that also works below another root.
+fn inward_target(root: &Path, name: &Path) -> Option<PathBuf> {
+    let mut target = fs::read_link(root.join(name)).ok()?;
+    if target.is_absolute() {
+        let real_root = root.canonicalize().ok()?;
+        let inside = target.strip_prefix(root);
+        let inside = inside.or_else(|_| target.strip_prefix(&real_root)).ok()?;
+        let up = name.parent()?.iter().map(|_| Component::ParentDir);
+        target = PathBuf::from_iter(up.chain(Path::new(".").join(inside).components()));
+    }
+    is_inward(name, &target).then_some(target)
+}
+
+/// Whether a link stays below its root. After another link, `..` could lead anywhere, so it may
+/// only come first.
+fn is_inward(name: &Path, target: &Path) -> bool {
+    let is_normal = |part: &Component<'_>| matches!(part, Component::Normal(_));
+    let parts = Vec::from_iter(target.components().filter(|it| *it != Component::CurDir));
+    let num_up = parts.iter().take_while(|it| **it == Component::ParentDir);
+    let num_up = num_up.count();
+    num_up < name.components().filter(is_normal).count() && parts[num_up..].iter().all(is_normal)
+}
+
+fn modified_ns(metadata: &Metadata) -> i64 {
+    let whole_ns = metadata.mtime().saturating_mul(NANOS_PER_SECOND);
+    whole_ns.saturating_add(metadata.mtime_nsec())
+}
+
+fn set_modified(path: &Path, modified_ns: i64) -> io::Result<()> {
+    let times = Timestamps {
+        last_access: Timespec {
+            tv_sec: 0,
+            tv_nsec: UTIME_OMIT,
+        },
+        last_modification: Timespec {
+            tv_sec: modified_ns.div_euclid(NANOS_PER_SECOND),
+            tv_nsec: modified_ns.rem_euclid(NANOS_PER_SECOND),
+        },
+    };
+    Ok(rustix::fs::utimensat(
+        CWD,
+        path,
+        &times,
+        AtFlags::SYMLINK_NOFOLLOW,
+    )?)
+}
+
+fn leaves_folder(name: &Path) -> io::Error {
+    io::Error::new(
+        ErrorKind::InvalidData,
+        format!("{name:?} leaves its folder"),
+    )
+}
+
+impl From<Name> for EncodedName {
+    fn from(name: Name) -> Self {
+        match name.0.into_os_string().into_string() {
+            Ok(text) => Self::Text(text),
+            Err(bytes) => Self::Bytes(bytes.into_vec()),
+        }
+    }
+}
+
+impl From<EncodedName> for Name {
+    fn from(name: EncodedName) -> Self {
+        Self(match name {
+            EncodedName::Text(text) => text.into(),
+            EncodedName::Bytes(bytes) => OsString::from_vec(bytes).into(),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_links_that_stay_inside_are_listed_and_they_work_elsewhere() {
+        let [source, target] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let root = source.path();
+        fs::create_dir(root.join("a")).unwrap();
+        let mut listing = Listing::default();
+        let odd = PathBuf::from(OsString::from_vec(b"a/\xff".to_vec()));
+        for (name, destination, is_listed) in [
+            (Path::new("a/up"), Path::new("../b"), true),
+            (&odd, &root.join("b"), true),
+            (Path::new("a/root"), Path::new(".."), true),
+            (Path::new("a/out"), Path::new("../../b"), false),
+            (Path::new("through"), Path::new("a/root/.."), false),
+            (Path::new("absolute"), Path::new("/etc"), false),
+        ] {
+            symlink(destination, root.join(name)).unwrap();
+            let metadata = root.join(name).symlink_metadata().unwrap();
+            assert_eq!(listing.add(root, name, &metadata), is_listed, "{name:?}");
+        }
+        let text = serde_json::to_string(&listing).unwrap();
+        let listing: Listing = serde_json::from_str(&text).unwrap();
+        fs::write(target.path().join("b"), "restored").unwrap();
+        listing.apply(target.path()).unwrap();
+        for name in [Path::new("a/up"), &odd, Path::new("a/root/b")] {
+            assert_eq!(fs::read(target.path().join(name)).unwrap(), b"restored");
+        }
+    }
+
+    #[test]
+    fn forged_listing_changes_nothing_outside_its_folder() {
+        let link = |target: &str| json!({ "link": target });
+        for entries in [
+            vec![("../outside", json!("file"))],
+            vec![("..", json!("folder"))],
+            vec![("a", link("../outside"))],
+            vec![("././a", link("../outside"))],
+            vec![("a", link(".")), ("a/b", link("../outside"))],
+        ] {
+            let folder = tempfile::tempdir().unwrap();
+            let root = folder.path().join("root");
+            fs::create_dir(&root).unwrap();
+            let entry =
+                |(name, kind)| json!({ "name": name, "kind": kind, "mode": 0, "modified_ns": 0 });
+            let listing = json!({ "entries": Vec::from_iter(entries.into_iter().map(entry)), "obsolete": [] });
+            let listing: Listing = serde_json::from_value(listing).unwrap();
+            assert!(listing.apply(&root).is_err(), "{listing:?}");
+            assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1);
+        }
+    }
+}
