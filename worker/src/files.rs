@@ -29,6 +29,7 @@ use muster_proto::v1;
 use muster_security::Connector;
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
+use tokio_util::task::TaskTracker;
 
 use crate::child::LaunchOptions;
 use crate::error::Error;
@@ -41,9 +42,10 @@ use transfers::Transfers;
 /// The variable that marks the workers of a run on one machine, which have no files to exchange.
 pub const ONE_MACHINE_ENV_VAR: &str = "MUSTER_TREE_ONE_MACHINE";
 
-/// The time for which a worker that is shutting down waits until its files have been copied. Spot
-/// instances and Kubernetes usually allow 30 s.
+/// The total time for which a worker that is shutting down waits while none of its files is being
+/// stored or sent. Spot instances and Kubernetes usually allow at least 30 s.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(20);
+const HAND_OVER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The file store and the tasks that serve it.
 #[derive(Debug)]
@@ -54,6 +56,7 @@ pub(crate) struct Files {
     members: Arc<Members>,
     launch: LaunchOptions,
     status: Arc<Status>,
+    outgoing: TaskTracker,
     max_output_bytes: u64,
 }
 
@@ -71,6 +74,7 @@ impl Files {
             members,
             launch,
             status: Arc::new(Status::new(options.trusts_checkpoint_folders)),
+            outgoing: TaskTracker::default(),
             max_output_bytes: options.max_output_bytes,
         })
     }
@@ -89,6 +93,7 @@ impl Files {
             self.store.clone(),
             unstored::Unstored::new(&self.launch.state_folder),
             leader,
+            self.outgoing.clone(),
             self.max_output_bytes,
         ));
         let serving_ranks = async {
@@ -111,18 +116,34 @@ impl Files {
     /// Waits until this worker's checkpoint files and outputs have enough copies elsewhere.
     pub(crate) async fn hand_over(&self) -> Result<(), Error> {
         let folders = self.store.listings();
-        let released = tokio::time::timeout(HAND_OVER_TIMEOUT, self.status.leave());
+        let released = async {
+            tokio::select! {
+                is_released = self.status.leave() => Some(is_released),
+                () = self.until_stalled() => None,
+            }
+        };
         if folders.iter().all(|it| names::is_inputs_folder(&it.folder)) {
             // A job that was sent its code may just have ended, which only the leader knows.
             if !folders.is_empty() && self.max_output_bytes > 0 && self.status.is_connected() {
-                released.await.map_err(|_| Error::HandOver)?;
+                released.await.ok_or(Error::HandOver)?;
             }
             return Ok(());
         }
         tracing::info!("waiting for other machines to copy this worker's checkpoint files");
-        if released.await != Ok(true) {
+        if released.await != Some(true) {
             return Err(Error::HandOver);
         }
         Ok(())
+    }
+
+    /// Returns once a hand-over has waited for too long. Each transfer has its own time limits.
+    async fn until_stalled(&self) {
+        let mut waited = Duration::ZERO;
+        while waited < HAND_OVER_TIMEOUT {
+            tokio::time::sleep(HAND_OVER_POLL_INTERVAL).await;
+            if self.outgoing.is_empty() {
+                waited += HAND_OVER_POLL_INTERVAL;
+            }
+        }
     }
 }

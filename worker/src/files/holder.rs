@@ -159,7 +159,7 @@ pub(super) async fn run(
                 folders: Vec::new(),
             };
             tokio::select! {
-                () = peers::serve(&listener, &transfers.store, secret) => {}
+                () = peers::serve(&listener, &transfers.store, &transfers.outgoing, secret) => {}
                 () = reconnect(transfers, status, launch, &hello, host) => {}
             }
             io::Result::Ok(())
@@ -311,6 +311,9 @@ async fn send(transfers: Arc<Transfers>, order: v1::SendFile, launch: LaunchOpti
     let transfers = &*transfers;
     let order = &order;
     let launch = &launch;
+    // A user's download does not make the worker's files safe.
+    let _outgoing =
+        (order.store.is_some() || order.key.is_some()).then(|| transfers.outgoing.token());
     // The outputs are stored once, even if the reply has to be sent again.
     let mut reply = None;
     let mut patience = Duration::ZERO;

@@ -13,6 +13,7 @@ use muster_filestore::{FileStore, names, peer};
 use muster_proto::v1;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpListener;
+use tokio_util::task::TaskTracker;
 use v1::store_request::Operation;
 
 use super::wire;
@@ -53,17 +54,23 @@ fn set_timeouts(stream: &TcpStream) -> io::Result<()> {
 }
 
 /// Serves `store` to other workers until the future is dropped.
-pub(super) async fn serve(listener: &TcpListener, store: &FileStore, secret: peer::Secret) {
+pub(super) async fn serve(
+    listener: &TcpListener,
+    store: &FileStore,
+    outgoing: &TaskTracker,
+    secret: peer::Secret,
+) {
     let credentials = credentials(peer::token(&secret));
     let acceptor = Arc::new(Acceptor::new(PROTOCOL, credentials, HANDSHAKE_TIMEOUT));
     loop {
         let store = store.clone();
+        let outgoing = outgoing.clone();
         let acceptor = Arc::clone(&acceptor);
         let started = listener.accept().await.and_then(|(stream, _)| {
             let stream = stream.into_std()?;
             let thread = std::thread::Builder::new().name("files".to_owned());
             thread.spawn(move || {
-                if let Err(error) = answer(stream, &acceptor, &store, &secret) {
+                if let Err(error) = answer(stream, &acceptor, &store, &outgoing, &secret) {
                     tracing::debug!(%error, "a transfer for another worker failed");
                 }
             })
@@ -78,6 +85,7 @@ fn answer(
     stream: TcpStream,
     acceptor: &Acceptor,
     store: &FileStore,
+    outgoing: &TaskTracker,
     secret: &peer::Secret,
 ) -> io::Result<()> {
     stream.set_nonblocking(false)?;
@@ -111,6 +119,7 @@ fn answer(
         bytes: bytes.unwrap_or_default(),
         ..v1::StoreReply::default()
     };
+    let _outgoing = file.is_some().then(|| outgoing.token());
     wire::write(&mut channel.writer, &reply, file)
 }
 
@@ -188,7 +197,9 @@ mod tests {
             token: peer::token(&secret).to_vec(),
             ticket: peer::ticket(&secret, &own.folder).as_bytes().to_vec(),
         };
-        tokio::spawn(async move { serve(&listener, &served, secret).await });
+        tokio::spawn(
+            async move { serve(&listener, &served, &TaskTracker::default(), secret).await },
+        );
         let transfers = tokio::task::spawn_blocking(move || {
             put(&peer, &local, &own).unwrap();
             local.remove(&own).unwrap();

@@ -11,6 +11,7 @@ use muster_cluster::copies::COORDINATORS;
 use muster_filestore::{FileStore, chunks, names, on_thread};
 use muster_proto::v1;
 use muster_storage::is_out_of_space;
+use tokio_util::task::TaskTracker;
 use tonic::{Code, Status};
 
 use super::leader::{Client, Leader};
@@ -35,6 +36,8 @@ pub(super) struct Transfers {
     pub(super) store: FileStore,
     pub(super) unstored: Unstored,
     pub(super) leader: Leader,
+    /// Has a token for each file that is being stored or sent.
+    pub(super) outgoing: TaskTracker,
     /// The size limit of one job's stored outputs; 0 stores none.
     pub(super) max_output_bytes: u64,
     /// Lets concurrent requests for one file share one transfer, by file name.
@@ -49,6 +52,7 @@ impl Transfers {
         store: FileStore,
         unstored: Unstored,
         leader: Leader,
+        outgoing: TaskTracker,
         max_output_bytes: u64,
     ) -> Self {
         Self {
@@ -56,6 +60,7 @@ impl Transfers {
             store,
             unstored,
             leader,
+            outgoing,
             max_output_bytes,
             locks: Mutex::default(),
             unreachable: Mutex::default(),
