@@ -346,6 +346,7 @@ impl Clients for ClientsService {
                         .unwrap_or_default()
                         .to_owned(),
                     restored_ms: coordinator.state().restored_ms,
+                    uptime_ms: now.monotonic_ms,
                     // The report names other users' jobs.
                     pools: coordinator
                         .pools_report()

@@ -207,7 +207,14 @@ fn kept_machine_is_reported_and_one_command_releases_it() {
             .contains(&format!("--release {name}"))
     );
     let _ = cluster.run_ok(&["cancel", "j"]);
-    let _ = cluster.run_ok(&release);
+    let refusal = cluster.run(&release);
+    let advice = String::from_utf8_lossy(&refusal.stderr);
+    assert!(!refusal.status.success(), "{advice}");
+    let (_, options) = advice.split_once("repeat this command with ").unwrap();
+    assert!(options.contains("--discard-unknown"), "{advice}");
+    let _ = cluster.run_ok(&Vec::from_iter(
+        release.into_iter().chain(options.split_whitespace()),
+    ));
     let log = wait_for_log(&cluster, "its machine is gone");
 
     for line in ["warning: keeping", "no machines for job j"] {

@@ -11,4 +11,5 @@ pub(crate) mod nodes;
 mod open_ports;
 pub(crate) mod policy;
 mod shared_checkpoints;
+mod unique_files;
 pub(crate) mod up;

@@ -37,6 +37,8 @@ pub(crate) struct Fleet {
 #[derive(Debug)]
 struct Launch {
     job: String,
+    /// The times before and after the provider's call.
+    requested_ms: u64,
     created_ms: u64,
     was_listed: bool,
 }
@@ -250,6 +252,7 @@ impl Fleet {
     pub(crate) fn launch(&mut self, name: &str, claim: &Claim, now_ms: u64) -> Decision {
         let launch = Launch {
             job: claim.job.clone(),
+            requested_ms: now_ms,
             created_ms: now_ms,
             was_listed: false,
         };

@@ -16,8 +16,9 @@ pub struct Observation {
     pub workers: BTreeMap<String, Worker>,
     /// The open jobs, in queue order.
     pub demands: Vec<Demand>,
-    /// The time since the cluster was last restored from a backup, if it was.
-    pub restored_ms_ago: Option<u64>,
+    /// The time since the leader has last read its log from a disk, which may have been rolled back
+    /// or restored. `None` stands for never.
+    pub restarted_ms_ago: Option<u64>,
 }
 
 /// A machine that a provider lists. Its worker has the same name.

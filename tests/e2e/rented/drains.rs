@@ -146,3 +146,19 @@ fn removal_names_the_checkpoints_that_no_other_machine_has() {
     let expected = "job digits, on w1 and w2: the checkpoint of step 120 (step-00000120-";
     assert!(warnings.contains(expected), "{warnings}");
 }
+
+#[test]
+fn drain_of_a_silent_worker_fails_because_its_files_are_unknown() {
+    let test = "drain_of_a_silent_worker_fails_because_its_files_are_unknown";
+    let Some(network) = Network::enter(test) else {
+        return;
+    };
+    let mut fleet = Fleet::new(network, &[]);
+    fleet.add_worker("w1");
+    fleet.cluster.wait_for_workers(1);
+    destroy_all(&mut fleet, &["w1"]);
+    let output = fleet.cluster.run(&["drain", "w1", "--wait"]);
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(1), "{output:?}");
+    assert!(error.contains("has not listed them"), "{error}");
+}

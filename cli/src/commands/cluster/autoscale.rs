@@ -18,6 +18,7 @@ use muster_runs::state::state_folder;
 
 use self::observe::Cluster;
 use self::pools_file::{PoolsFile, ProviderSettings};
+use self::release::Release;
 use self::session::Session;
 use crate::arguments::{parse_address, parse_duration};
 use crate::connect::ClusterArguments;
@@ -39,9 +40,16 @@ pub(crate) struct Autoscale {
     /// Print the decisions of one pass, and change nothing
     #[arg(long)]
     dry_run: bool,
-    /// Destroy this machine, which the autoscaler keeps, with any files on it; then exit
+    /// Destroy this machine, which the autoscaler keeps, or list the files that would be lost; then
+    /// exit
     #[arg(long, value_name = "MACHINE", conflicts_with = "dry_run")]
     release: Option<String>,
+    /// With --release: give up this job's files on the machine (repeatable)
+    #[arg(long, value_name = "JOB", requires = "release")]
+    discard: Vec<String>,
+    /// With --release: destroy a machine that does not answer, and so cannot list its files
+    #[arg(long, requires = "release")]
+    discard_unknown: bool,
     /// Time between passes
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = parse_duration)]
     interval: Duration,
@@ -71,7 +79,12 @@ impl Autoscale {
         };
         let providers = file.providers(pools, &settings)?;
         if let Some(name) = &self.release {
-            Box::pin(release::release(&cluster, &providers, name)).await?;
+            let release = Release {
+                name,
+                discarded_jobs: &self.discard,
+                discards_unknown: self.discard_unknown,
+            };
+            Box::pin(release.run(&cluster, &providers)).await?;
             return Ok(ExitCode::SUCCESS);
         }
         let mut session = Session::new(cluster, file, settings, providers)?;

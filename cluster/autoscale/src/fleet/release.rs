@@ -3,7 +3,8 @@
 //! A machine with a worker is drained first, and destroyed once a later observation shows that its
 //! files are safe. Its drain is never undone, because another autoscaler may be destroying it.
 //!
-//! Only the machine's own report shows that. A silent machine is kept, unless it never joined.
+//! Only the machine's own report shows that. A silent machine is kept, unless a leader that has been
+//! running since before its creation does not know it.
 
 use std::collections::BTreeSet;
 
@@ -156,8 +157,9 @@ impl Fleet {
             return self.destroy(machine, SAFE, plan);
         } else if worker.is_some() {
             format!("it has been offline for {timeout}")
-        } else if may_predate_restore(machine, seen) {
-            "the backup from which the cluster was restored does not know it".to_owned()
+        } else if self.may_predate_restart(machine, seen, now_ms) {
+            "it is older than the coordinator's last start, which may have lost the record of it"
+                .to_owned()
         } else if timers.has_joined {
             "it has joined, but the cluster no longer has a record of it".to_owned()
         } else {
@@ -166,6 +168,17 @@ impl Fleet {
         };
         let reason = format!("{reason}, and its disk may have the only copy of a file");
         plan.kept_machines.insert(name.clone(), reason);
+    }
+
+    /// Whether a machine may be older than the leader's process, so that the log may have lost it.
+    fn may_predate_restart(&self, machine: &Machine, seen: &Observation, now_ms: u64) -> bool {
+        let max_age_ms = match self.launches.get(&machine.name) {
+            Some(launch) => now_ms
+                .saturating_sub(launch.requested_ms)
+                .max(machine.age_ms),
+            None => machine.age_ms + AGE_MARGIN_MS,
+        };
+        seen.restarted_ms_ago.is_some_and(|ms| ms <= max_age_ms)
     }
 
     /// Cleans up after a worker whose machine is not listed.
@@ -195,12 +208,6 @@ impl Fleet {
         plan.decisions
             .push(self.decision(&machine.name, Action::Destroy { id }, reason));
     }
-}
-
-/// Whether a machine may be older than the last restore, so that the cluster may have forgotten it.
-fn may_predate_restore(machine: &Machine, seen: &Observation) -> bool {
-    let max_age_ms = machine.age_ms + AGE_MARGIN_MS;
-    seen.restored_ms_ago.is_some_and(|ms| ms <= max_age_ms)
 }
 
 /// Returns the state of a worker's files, asks for it again, and notes any that keep the machine.

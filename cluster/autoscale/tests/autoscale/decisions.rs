@@ -251,14 +251,31 @@ fn machine_without_a_record_is_kept_unless_it_cannot_have_joined() {
 
     let mut case = Case::new(&["max = 3"], &[]);
     case.list("a-c-0");
-    case.seen.restored_ms_ago = Some(MINUTE_MS);
+    case.seen.restarted_ms_ago = Some(MINUTE_MS);
     case.at_minute(0, &expect![""]);
-    case.at_minute(1, &expect!["keep a-c-0: the backup from which the cluster was restored does not know it, and its disk may have the only copy of a file"]);
-    // The provider rounds the age of a machine that was created just before the restore.
-    case.seen.restored_ms_ago = Some(HOUR_MS + 900);
-    case.at_minute(2, &expect!["keep a-c-0: the backup from which the cluster was restored does not know it, and its disk may have the only copy of a file"]);
-    case.seen.restored_ms_ago = Some(2 * HOUR_MS);
+    case.at_minute(1, &expect!["keep a-c-0: it is older than the coordinator's last start, which may have lost the record of it, and its disk may have the only copy of a file"]);
+    // The provider rounds the age of a machine that was created just before the start.
+    case.seen.restarted_ms_ago = Some(HOUR_MS + 900);
+    case.at_minute(2, &expect!["keep a-c-0: it is older than the coordinator's last start, which may have lost the record of it, and its disk may have the only copy of a file"]);
+    case.seen.restarted_ms_ago = Some(2 * HOUR_MS);
     case.at_minute(2, &expect!["destroy a-c-0: it did not join within 20m"]);
+}
+
+#[test]
+fn own_launch_that_never_joins_is_destroyed_only_if_the_leader_is_older() {
+    let kept = expect![
+        "keep a-c-0: it is older than the coordinator's last start, which may have lost the record of it, and its disk may have the only copy of a file"
+    ];
+    let destroyed = expect!["destroy a-c-0: it did not join within 20m"];
+    for (uptime_ms, expected) in [(HOUR_MS - 1, kept), (HOUR_MS + 1, destroyed)] {
+        let mut case = Case::new(&["max = 1"], &[demand("j", 1..=1)]);
+        case.at_minute(0, &expect!["create a-c-0: job j needs 1 rank"]);
+        case.seen.demands.clear();
+        case.list("a-c-0");
+        case.at_minute(59, &expect![""]);
+        case.seen.restarted_ms_ago = Some(uptime_ms);
+        case.at_minute(60, &expected);
+    }
 }
 
 #[test]

@@ -65,7 +65,7 @@ impl Process {
                     machines,
                     workers: world.workers(&self.to_examine),
                     demands: world.demands(),
-                    restored_ms_ago: None,
+                    restarted_ms_ago: None,
                 };
                 bug(&mut seen);
                 let plan = self.autoscaler.decide(&seen, world.now_ms);

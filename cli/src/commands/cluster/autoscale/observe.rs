@@ -107,7 +107,7 @@ impl Cluster {
     }
 
     /// Returns all workers, with the state of the files of those in `to_examine`, and the time since
-    /// the cluster was restored from a backup.
+    /// the leader's process has started.
     pub(super) async fn workers(
         &self,
         to_examine: &BTreeSet<String>,
@@ -115,8 +115,7 @@ impl Cluster {
         let v1::ListNodesReply {
             nodes,
             cluster_id,
-            restored_ms,
-            now_ms,
+            uptime_ms,
             ..
         } = self.client.nodes().await?;
         // Another cluster knows none of the workers, so all machines would seem never to have joined.
@@ -129,7 +128,7 @@ impl Cluster {
             BTreeMap::from_iter(nodes.iter().map(|it| (it.worker.clone(), worker(it))));
         self.examine(&mut workers, to_examine).await?;
 
-        Ok((workers, restored_ms.map(|ms| now_ms.saturating_sub(ms))))
+        Ok((workers, Some(uptime_ms)))
     }
 
     async fn examine(
@@ -163,8 +162,18 @@ impl Cluster {
 
 fn files(worker: &String, copies: &[v1::OnlyCopy], is_safe: bool) -> Files {
     let is_stuck = |it: &&v1::OnlyCopy| it.workers.contains(worker) && !it.problem.is_empty();
-    match copies.iter().find(is_stuck) {
-        Some(copy) => Files::Stuck(format!("{}; {}", only_copy(copy), copy.problem)),
+    let describe = |copy: &v1::OnlyCopy| format!("{}; {}", only_copy(copy), copy.problem);
+    let stuck = Vec::from_iter(copies.iter().filter(is_stuck));
+    match stuck.split_first() {
+        Some((first, [])) => Files::Stuck(describe(first)),
+        Some((first, others)) => {
+            let jobs = BTreeSet::from_iter(others.iter().map(|it| it.job.as_str()));
+            let jobs = Vec::from_iter(jobs).join(", ");
+            Files::Stuck(format!(
+                "{}; it also has unique files of {jobs}",
+                describe(first)
+            ))
+        }
         None if is_safe => Files::Safe,
         None => Files::Movable,
     }

@@ -250,7 +250,7 @@ impl Session {
 
     /// Reads the workers first. A job that starts in between would otherwise seem to need a machine.
     async fn observe_cluster(&self, seen: &mut Observation) -> Result<(), Failure> {
-        (seen.workers, seen.restored_ms_ago) =
+        (seen.workers, seen.restarted_ms_ago) =
             self.cluster.workers(&self.workers_to_examine).await?;
         seen.demands = self.cluster.demands().await?;
         Ok(())

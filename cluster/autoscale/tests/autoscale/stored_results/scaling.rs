@@ -90,7 +90,7 @@ impl World {
                 .map(|node| (node.worker.clone(), self.worker(&node)))
                 .collect(),
             demands: demands.collect(),
-            restored_ms_ago: restored_ms.map(|ms| self.leader.now.wall_ms - ms),
+            restarted_ms_ago: restored_ms.map(|ms| self.leader.now.wall_ms - ms),
         }
     }
 
