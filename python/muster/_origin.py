@@ -30,7 +30,7 @@ with open(os.path.join(_HERE, "frameworks.json"), "rb") as _file:
 def of_file(path: str) -> str:
     """Returns the origin of a file by its place. The files of an editable installation are the user's."""
     package_file = getattr(sys.modules.get("muster"), "__file__", None) or __file__
-    if path.startswith((f"{_HERE}/", f"{os.path.dirname(package_file)}/")):
+    if path.startswith((f"{_HERE}/", package_file[: package_file.rfind("/") + 1])):
         return MUSTER
     if "/site-packages/" in path or "/dist-packages/" in path:
         return LIBRARY
