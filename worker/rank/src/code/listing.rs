@@ -26,6 +26,13 @@ pub struct Listing {
 
 pub(super) type Versions = BTreeSet<Version>;
 
+/// The versions that a directory has stored or received, and that others may therefore have too.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct SharedVersions {
+    listed: Versions,
+    obsolete: Versions,
+}
+
 /// One state of a path, which stays the same when the path is restored elsewhere.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Version(Name, Stamp);
@@ -69,7 +76,12 @@ enum EncodedName {
 
 impl Listing {
     /// Adds an entry below `root`. Returns false for a special file, or a link that leaves `root`.
-    pub(super) fn add(&mut self, root: &Path, name: &Path, metadata: &Metadata) -> bool {
+    pub(super) fn add(
+        &mut self,
+        root: &Path,
+        (name, metadata): &(PathBuf, Metadata),
+        shared: &SharedVersions,
+    ) -> bool {
         let kind = if metadata.is_file() {
             Kind::File
         } else if metadata.is_dir() {
@@ -83,26 +95,20 @@ impl Listing {
             name: Name(name.to_owned()),
             kind,
             mode: metadata.mode() & 0o777,
-            modified_ns: modified_ns(metadata),
+            modified_ns: shared.listed_time_ns(name, metadata),
         });
         true
+    }
+
+    /// Removes the files that the archive lacks. Its receiver would take them for deleted.
+    pub(super) fn retain_files(&mut self, is_packed: impl Fn(&PathBuf) -> bool) {
+        let is_kept = |entry: &Entry| entry.kind != Kind::File || is_packed(&entry.name.0);
+        self.entries.retain(is_kept);
     }
 
     /// Whether the listing has nothing but folders.
     pub(super) fn is_empty(&self) -> bool {
         self.obsolete.is_empty() && self.entries.iter().all(|it| it.kind == Kind::Folder)
-    }
-
-    /// Iterates over the listed and the obsolete versions.
-    pub(super) fn versions(&self) -> impl Iterator<Item = Version> {
-        let listed = self.entries.iter().map(|entry| {
-            let stamp = match entry.kind {
-                Kind::Folder => Stamp::Folder,
-                Kind::File | Kind::Link(_) => Stamp::ModifiedNs(entry.modified_ns),
-            };
-            Version(entry.name.clone(), stamp)
-        });
-        listed.chain(self.obsolete.iter().cloned())
     }
 
     /// Whether the job has deleted or replaced the version of `name` that is at `path`.
@@ -165,12 +171,43 @@ impl Listing {
     }
 }
 
+impl SharedVersions {
+    pub(super) fn add(&mut self, listing: &Listing) {
+        let version =
+            |it: &Entry| Version::new(&it.name.0, it.kind == Kind::Folder, it.modified_ns);
+        self.listed.extend(listing.entries.iter().map(version));
+        self.obsolete.extend(listing.obsolete.iter().cloned());
+    }
+
+    /// Returns the versions that are not among a directory's `entries`.
+    pub(super) fn missing_from(&self, entries: &[(PathBuf, Metadata)]) -> Versions {
+        let mut missing = &self.listed | &self.obsolete;
+        for (name, metadata) in entries {
+            let time_ns = self.listed_time_ns(name, metadata);
+            missing.remove(&Version::new(name, metadata.is_dir(), time_ns));
+        }
+        missing
+    }
+
+    /// A file may return with its old time, as from a backup name. It then gets the next nanosecond,
+    /// because other directories still call its old version obsolete.
+    fn listed_time_ns(&self, name: &Path, metadata: &Metadata) -> i64 {
+        let mut times_ns = modified_ns(metadata)..i64::MAX;
+        let is_new = |time_ns: &i64| !self.obsolete.contains(&Version::new(name, false, *time_ns));
+        times_ns.find(is_new).unwrap_or(i64::MAX)
+    }
+}
+
 impl Version {
-    pub(super) fn of(name: &Path, metadata: &Metadata) -> Self {
-        let stamp = if metadata.is_dir() {
+    fn of(name: &Path, metadata: &Metadata) -> Self {
+        Self::new(name, metadata.is_dir(), modified_ns(metadata))
+    }
+
+    fn new(name: &Path, is_folder: bool, modified_ns: i64) -> Self {
+        let stamp = if is_folder {
             Stamp::Folder
         } else {
-            Stamp::ModifiedNs(modified_ns(metadata))
+            Stamp::ModifiedNs(modified_ns)
         };
         Self(Name(name.to_owned()), stamp)
     }
@@ -314,8 +351,9 @@ mod tests {
             (Path::new("absolute"), Path::new("/etc"), false),
         ] {
             symlink(destination, root.join(name)).unwrap();
-            let metadata = root.join(name).symlink_metadata().unwrap();
-            assert_eq!(listing.add(root, name, &metadata), is_listed, "{name:?}");
+            let entry = (name.to_owned(), root.join(name).symlink_metadata().unwrap());
+            let is_added = listing.add(root, &entry, &SharedVersions::default());
+            assert_eq!(is_added, is_listed, "{name:?}");
         }
         let text = serde_json::to_string(&listing).unwrap();
         let listing: Listing = serde_json::from_str(&text).unwrap();
@@ -323,6 +361,57 @@ mod tests {
         listing.apply(target.path()).unwrap();
         for name in [Path::new("a/up"), &odd, Path::new("a/root/b")] {
             assert_eq!(fs::read(target.path().join(name)).unwrap(), b"restored");
+        }
+    }
+
+    /// Lists a directory as a store does, without the file `omitted`.
+    fn store(root: &Path, shared: &mut SharedVersions, omitted: &str) -> Listing {
+        let entries = archive::list(root, |_| false).unwrap();
+        let mut listing = Listing::default();
+        for entry in &entries {
+            listing.add(root, entry, shared);
+        }
+        listing.retain_files(|name| name != Path::new(omitted));
+        listing.obsolete = shared.missing_from(&entries);
+        shared.add(&listing);
+        listing
+    }
+
+    #[test]
+    fn file_that_never_arrived_is_not_obsolete() {
+        let [first, second] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        for name in ["large", "small"] {
+            fs::write(first.path().join(name), name).unwrap();
+        }
+        let mut received = SharedVersions::default();
+        received.add(&store(
+            first.path(),
+            &mut SharedVersions::default(),
+            "large",
+        ));
+        let emptied = store(second.path(), &mut received, "");
+        delete_versions(first.path(), &emptied.obsolete).unwrap();
+        assert!(first.path().join("large").exists() && !first.path().join("small").exists());
+    }
+
+    #[test]
+    fn file_that_returns_under_its_old_name_is_not_obsolete() {
+        let [source, target] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let [model, backup] = ["model", "backup"].map(|name| source.path().join(name));
+        let mut shared = SharedVersions::default();
+        fs::write(&model, "").unwrap();
+        store(source.path(), &mut shared, "");
+        fs::rename(&model, &backup).unwrap();
+        let renamed = store(source.path(), &mut shared, "");
+        assert!(renamed.is_obsolete(Path::new("model"), &backup));
+
+        fs::rename(&backup, &model).unwrap();
+        let returned = store(source.path(), &mut shared, "");
+        let restored = target.path().join("model");
+        fs::write(&restored, "").unwrap();
+        returned.apply(target.path()).unwrap();
+        for listing in [renamed, returned] {
+            assert!(!listing.is_obsolete(Path::new("model"), &restored));
         }
     }
 

@@ -16,7 +16,7 @@ use muster_program::snapshot::{FileKind, Origin, hash_file, name_some};
 use muster_storage::archive;
 use serde::{Deserialize, Serialize};
 
-use super::listing::{Listing, Version, Versions};
+use super::listing::{Listing, SharedVersions, Version, Versions};
 use super::work_folder::WorkFolder;
 
 /// The maximum size of a summary, which names only a few paths.
@@ -265,11 +265,12 @@ fn pack(
             .is_none_or(|since| (it.ctime(), it.ctime_nsec()) >= since)
     };
     let entries = archive::list(&root, is_skipped)?;
-    for (name, metadata) in entries.iter().filter(|(_, it)| is_new(it)) {
+    let shared = work.shared_versions()?;
+    for entry @ (name, metadata) in entries.iter().filter(|(_, it)| is_new(it)) {
         if metadata.is_file() && is_submitted(name) {
             continue;
         }
-        if !summary.listing.add(&root, name, metadata) {
+        if !summary.listing.add(&root, entry, &shared) {
             skipped.push(name.display().to_string());
         } else if metadata.is_file() {
             outputs.push((metadata.len(), name.clone()));
@@ -302,9 +303,12 @@ fn pack(
         let message = format!("cannot read {count} files, such as {name}: {error}");
         return Err(io::Error::other(message));
     }
+    let is_read = |name: &PathBuf| unread.iter().all(|(other, _)| other != name);
+    let is_packed = |name: &PathBuf| outputs.binary_search(name).is_ok() && is_read(name);
+    summary.listing.retain_files(is_packed);
     // An archive that lacks a file must not retire its predecessor.
     if unread.is_empty() && summary.over_limit.is_empty() {
-        summary.listing.obsolete = obsolete_versions(work, &submitted, &entries)?;
+        summary.listing.obsolete = obsolete_versions(work, &shared, &submitted, &entries);
     }
     for (name, error) in unread {
         summary
@@ -317,13 +321,11 @@ fn pack(
 /// Returns the versions that other directories may have, and that are not among this one's `entries`.
 fn obsolete_versions(
     work: &WorkFolder,
+    shared: &SharedVersions,
     submitted: &BTreeMap<String, String>,
     entries: &[(PathBuf, fs::Metadata)],
-) -> io::Result<Versions> {
-    let mut obsolete = work.shared_versions()?;
-    for (name, metadata) in entries {
-        obsolete.remove(&Version::of(name, metadata));
-    }
+) -> Versions {
+    let mut obsolete = shared.missing_from(entries);
     let present = BTreeSet::from_iter(entries.iter().map(|(name, _)| name.as_path()));
     for (name, hash) in submitted {
         let version = Version::submitted(name, hash);
@@ -334,5 +336,5 @@ fn obsolete_versions(
             obsolete.insert(version);
         }
     }
-    Ok(obsolete)
+    obsolete
 }

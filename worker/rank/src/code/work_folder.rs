@@ -19,7 +19,7 @@ use muster_trainer::log_warning;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::listing::{Listing, Versions};
+use super::listing::{Listing, SharedVersions};
 
 /// The file that lists the submitted files which have been copied and synced.
 const SUBMITTED_FILE: &str = "submitted.json";
@@ -37,7 +37,7 @@ const PROJECT_COPY_FILE: &str = "project-copy.json";
 /// The file with the directory's [`Ancestors`].
 const ANCESTORS_FILE: &str = "ancestors.json";
 
-/// The file with the versions that the directory has stored or received, which others may have too.
+/// The file with the directory's [`SharedVersions`].
 const SHARED_FILE: &str = "shared.json";
 
 /// The working directories whose files were copied into another one, directly or through others.
@@ -126,7 +126,7 @@ impl WorkFolder {
         self.write(ANCESTORS_FILE, ancestors)
     }
 
-    pub(super) fn shared_versions(&self) -> io::Result<Versions> {
+    pub(super) fn shared_versions(&self) -> io::Result<SharedVersions> {
         self.read(SHARED_FILE)
     }
 
@@ -134,7 +134,7 @@ impl WorkFolder {
     /// The caller holds the lock.
     pub(super) fn record_shared(&self, listing: &Listing) -> io::Result<()> {
         let mut versions = self.shared_versions()?;
-        versions.extend(listing.versions());
+        versions.add(listing);
         self.write(SHARED_FILE, &versions)
     }
 
