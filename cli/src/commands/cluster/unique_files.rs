@@ -44,8 +44,9 @@ impl UniqueFiles {
             let moving = status.copies.iter().filter(|it| it.problem.is_empty());
             let mut jobs = Vec::from_iter(moving.map(|it| &it.job));
             jobs.dedup();
+            let mut holders = status.copies.iter().flat_map(|it| &it.workers);
             let is_reported = status.safe_workers.iter().any(|it| it == worker)
-                || node.connected && !status.copies.is_empty();
+                || node.connected && holders.any(|it| it == worker);
             let silence = Duration::from_millis(node.last_seen_ms_ago);
             if !jobs.is_empty() {
                 deadline = Instant::now() + REPORT_TIMEOUT;
