@@ -235,6 +235,11 @@ def test_program_reads_what_a_command_has_written_over_a_deleted_file(site):
     assert site.run(code) == "new\n\n"
 
 
+def test_open_log_continues_after_a_command_has_appended_to_it(site):
+    site.run(f"log = open('run/train.log', 'w'); os.system('echo gpu >> run/train.log')\n{TRAIN}log.write('step 2')")
+    assert (site.project / "run/train.log").read_text() == "header\nstep 1\ngpu\nstep 2"
+
+
 def test_link_of_the_loop_survives_a_shell_command(site):
     site.run(f"{TRAIN}os.symlink('best/model.pt', 'run/latest'); recorder.complete_step()")
     site.run(f"os.system('rm -rf run'); assert not os.path.lexists('run/latest')\n{TRAIN}")
@@ -265,6 +270,36 @@ recorder.complete_step()
     first = {"best": "initial 1", "last": "1", "old": "1", "rows": "1"}
     assert texts(site.project / "runs/1/weights") == first
     assert texts(site.project / "runs/3/weights") == {"best": "initial 1", "last": "2", "rows": "123"}
+
+
+def test_new_paths_get_only_the_files_that_they_stand_for(tmp_path):
+    site = Site(tmp_path)
+    script = f"""
+import shutil
+number = os.environ["NUMBER"]
+def save(name, text):
+    open(name, "w").write(text)
+if not os.path.exists("loss"):
+    save("loss", "inf")
+save(f"config-{{number}}", "config")
+save(f"rows-{{number}}", "")
+os.mkdir(number)
+{TRAIN}
+save("loss", "1")
+open(f"rows-{{number}}", "a").write(number)
+exec(os.environ["STEP"])
+recorder.complete_step()
+"""
+    site.write(train_py=script)
+    steps = {
+        "1": "save('1/best', '1'); shutil.rmtree('1')",
+        "2": "save('2/best', '2')",
+        "3": "os.system('cat 3/best > seen; echo 3 > 3/best')",
+    }
+    for number, code in steps.items():
+        site.run("import runpy; runpy.run_path('train.py', globals())", NUMBER=number, STEP=code)
+    expected = {"config-2": "config", "rows-2": "2", "seen": "2", "2/best": "2", "3/best": "3\n"}
+    assert expected.items() <= texts(site.project).items()
 
 
 def test_streams_maps_and_databases_that_stay_open_keep_what_training_has_written(tmp_path):

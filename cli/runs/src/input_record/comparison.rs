@@ -95,10 +95,9 @@ impl InputRecord {
     fn writes(&self) -> Vec<Entry> {
         let mut entries = Vec::new();
         for (name, write) in &self.written {
-            let after_loop = write.is_replaced_after_loop.then_some(Phase::After);
-            for phase in BTreeSet::from_iter([write.phase].into_iter().chain(after_loop)) {
+            for phase in &write.replaced_in | &BTreeSet::from([write.phase]) {
                 let name = name.clone();
-                let is_replaced = write.is_replaced;
+                let is_replaced = write.replaced_in.contains(&phase);
                 entries.push(Entry::Written {
                     name,
                     phase,
@@ -114,7 +113,11 @@ impl InputRecord {
         for name in BTreeSet::from_iter(paths.filter_map(Path::to_str)) {
             let site = self.sites.get(name).cloned();
             let name = name.to_owned();
-            entries.extend(site.map(|site| Entry::Site { name, site }));
+            entries.extend(site.map(|(site, time_ns)| Entry::Site {
+                name,
+                site,
+                time_ns,
+            }));
         }
         let phase = Phase::Start;
         let set_up = self.set_up_until.clone().into_iter();

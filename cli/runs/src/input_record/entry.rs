@@ -62,10 +62,11 @@ pub(super) enum Entry {
         phase: Phase,
     },
     /// Set-up code has created a path. Another process may create another one at the same `site`,
-    /// which is a digest of the line.
+    /// which is a digest of the calling lines.
     Site {
         name: String,
         site: String,
+        time_ns: i64,
     },
     /// The job has begun or ceased to train. The files that change in between are its own.
     Period {

@@ -23,7 +23,7 @@ impl InputRecord {
         let comparer = FileComparer::new(self, project);
         let mut stale = Vec::new();
         for name in self.outputs.iter().flatten() {
-            let write = self.written.get(name).copied().unwrap_or_default();
+            let write = self.written.get(name).cloned().unwrap_or_default();
             // Another machine's own disks cannot be examined.
             let is_visible = self.header.is_local || Path::new(name).is_relative();
             let is_missing = comparer.locate(name).symlink_metadata().is_err();
@@ -36,7 +36,8 @@ impl InputRecord {
                 stale.push(StaleOutput {
                     name: name.clone(),
                     is_missing,
-                    can_be_rewritten: write.phase == Phase::After || write.is_replaced_after_loop,
+                    can_be_rewritten: write.phase == Phase::After
+                        || write.replaced_in.contains(&Phase::After),
                 });
             }
         }

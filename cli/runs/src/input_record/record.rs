@@ -20,12 +20,12 @@ pub(super) const COMMAND_FILE: &str = "command.jsonl";
 const MACHINE_PREFIX: &str = "machine-";
 
 /// The ways in which a job has written a file.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Write {
     /// The loop if that has written it, and otherwise the latest phase.
     pub(super) phase: Phase,
-    pub(super) is_replaced: bool,
-    pub(super) is_replaced_after_loop: bool,
+    /// The phases that have written it from its start.
+    pub(super) replaced_in: BTreeSet<Phase>,
 }
 
 /// The merged entries of a record.
@@ -40,7 +40,7 @@ pub struct InputRecord {
     pub(super) variables: BTreeMap<String, Phase>,
     pub(super) written: BTreeMap<String, Write>,
     /// The `Site` and `SetUp` entries by name, and the `Period` entries.
-    pub(super) sites: BTreeMap<String, String>,
+    pub(super) sites: BTreeMap<String, (String, i64)>,
     pub(super) set_up_until: BTreeMap<String, i64>,
     pub(super) periods: BTreeSet<(i64, bool)>,
     pub(super) loops: BTreeSet<Stack>,
@@ -200,8 +200,7 @@ impl InputRecord {
                     foreign.remove(&name);
                 }
                 let write = self.written.entry(name).or_default();
-                write.is_replaced |= is_replaced;
-                write.is_replaced_after_loop |= is_replaced && phase == Phase::After;
+                write.replaced_in.extend(is_replaced.then_some(phase));
                 if phase == Phase::Loop || write.phase == Phase::Start {
                     write.phase = phase;
                 }
@@ -218,7 +217,11 @@ impl InputRecord {
                 time_ns,
                 is_training,
             } => _ = self.periods.insert((time_ns, is_training)),
-            Entry::Site { name, site } => _ = self.sites.insert(name, site),
+            Entry::Site {
+                name,
+                site,
+                time_ns,
+            } => _ = self.sites.insert(name, (site, time_ns)),
             Entry::Loop { lines } => _ = self.loops.insert(lines),
             Entry::Foreign { names } => self.foreign = Some(names),
             Entry::Limit { subject } => _ = self.limits.insert(subject),

@@ -220,7 +220,9 @@ class Guard:
             for folder in (each for path in self._command_folders for each in lineage(os.path.realpath(path))):
                 if S_ISDIR(mode_of(folder)) and not mode_of(view.for_reading(folder)):
                     view.create_folder(folder, 0o777)
-            view.restore(self._was_written_by_command)
+            # A copy that is open continues in its real file when the loop begins.
+            is_open = set(map(view.original_path, handles.open_for_writing().values()))
+            view.restore(lambda path: path not in is_open and self._was_written_by_command(path))
         self._put_back()
 
     def _was_written_by_command(self, path: str) -> bool:

@@ -1,13 +1,15 @@
 """Continues the files of training in a process whose set-up code chooses new paths, as with ``mkdtemp`` or a timestamp.
 
-Two paths stand for each other if the same line of the user's code has created them, in different processes.
+Two paths stand for each other if the same lines of the user's code have created them, in different processes.
 """
 
 from __future__ import annotations
 
 import os
 import sys
+import time
 from collections import Counter
+from contextlib import suppress
 
 from .. import origin
 from ..inputs.journal import LOOP, START, TEMPORARY, Journal
@@ -17,6 +19,8 @@ from .policies import Operation
 
 # A line that creates more paths than this prepares data.
 _MAX_PATHS_PER_LINE = 16
+# Further files become hard links, so that a restart takes seconds however many checkpoints there are.
+_MAX_COPIED_BYTES = 1 << 30
 
 
 class Succession:
@@ -25,10 +29,11 @@ class Succession:
     def __init__(self, journal: Journal, places: Places) -> None:
         self._journal = journal
         self._places = places
-        self._counts: Counter[tuple[str, int, int]] = Counter()
+        self._counts: Counter[object] = Counter()
         self._sites: dict[str, str] = {}
-        # The files that may be hard links to those of another process.
+        # The files that come from another process, and may be hard links.
         self._linked: set[str] = set()
+        self._copied_bytes = 0
         # The files that only set-up code has written, each with the lost file that the loop has written in its place.
         self.outdated: dict[str, str] = {}
 
@@ -37,72 +42,86 @@ class Succession:
         name = self._places.name_of(path)
         if name is None or name in self._sites or operation in (Operation.REMOVE, Operation.MOVE):
             return
-        frame = sys._getframe(1)
+        # These imports would slow down the start of every Python process.
+        import linecache
+        import traceback
+
+        lines = []
         prefix = ""
-        while frame.f_back and origin.of_file(frame.f_code.co_filename) != origin.USER:
-            prefix = TEMPORARY if origin.module_of(frame) == "tempfile" else prefix
-            frame = frame.f_back
+        for frame, number in traceback.walk_stack(sys._getframe()):
+            if origin.of_file(frame.f_code.co_filename) == origin.USER:
+                lines.append((frame.f_code.co_filename, number))
+            elif origin.module_of(frame) == "tempfile":
+                prefix = TEMPORARY
         # One call may create the folders above its own too.
         depth = path.count("/") if operation is Operation.CREATE_FOLDER else 0
-        line = (frame.f_code.co_filename, frame.f_lineno, depth)
-        self._counts[line] += 1
-        if self._counts[line] > _MAX_PATHS_PER_LINE:
+        self._counts[depth, tuple(lines)] += 1
+        if (count := self._counts[depth, tuple(lines)]) > _MAX_PATHS_PER_LINE:
             return
-        import linecache
-
         # The text of a line survives the edits above it.
-        if text := linecache.getline(*line[:2]).partition("#")[0].strip():
-            self._sites[name] = prefix + self._journal.digest(ascii((text, depth, self._counts[line])).encode())[:16]
+        texts = [text for line in lines if (text := linecache.getline(*line).partition("#")[0].strip())]
+        if texts:
+            site = self._sites[name] = prefix + self._journal.digest(ascii((texts, depth, count)).encode())[:16]
             if name not in self._journal.sites and not os.path.lexists(path):
-                self._journal.add({"kind": "site", "name": name, "site": self._sites[name]})
+                self._journal.add({"kind": "site", "name": name, "site": site, "time_ns": time.time_ns()})
 
-    def take_over(self) -> list[str]:
-        """Links the files that the loop has written at other processes' paths. Returns the links."""
+    def take_over(self, *, is_first: bool) -> list[str]:
+        """Gets the files that the loop has written at other processes' paths. Returns their new names."""
         journal = self._journal
         journal.refresh_all()
         created = [name for name, site in self._sites.items() if journal.sites.get(name) == site]
         own = {self._sites[name]: name for name in created if os.path.lexists(self._places.path_of(name))}
         shared = {folder for name in self._sites for folder in lineage(name)}
         successors = {name: own[site] for name, site in journal.sites.items() if site in own and name not in shared}
-        sources: dict[str, set[str]] = {}
+        sources: dict[str, dict[str, int]] = {}
         for source in [name for name, phase in journal.written.items() if phase == LOOP and successors]:
             for folder in successors.keys() & lineage(source):
-                sources.setdefault(successors[folder] + source[len(folder) :], set()).add(source)
+                # Each process may append to a file of its own, and a merge of those would count copied rows twice.
+                if LOOP in journal.replaced.get(source, ()) or (is_first and folder != source):
+                    name = successors[folder] + source[len(folder) :]
+                    sources.setdefault(name, {})[source] = journal.created_ns[folder]
         is_open = set(map(self._places.name_of, handles.open_for_writing().values())) if sources else set()
         names = [name for name in sources if journal.written.get(name, START) == START and name not in is_open]
-        return [name for name in names if self._link(name, sources[name])]
+        return [name for name in names if self._fetch(name, sources[name])]
 
     def before_change(self, operation: Operation, path: str) -> None:
         """Keeps a change from reaching the earlier file through its link."""
         name = self._places.name_of(path) or ""
         self.outdated.pop(name, None)
-        if name in self._linked and operation is not Operation.REMOVE and os.path.isfile(path):
+        is_linked = name in self._linked and os.path.isfile(path) and os.lstat(path).st_nlink > 1
+        if is_linked and operation is not Operation.REMOVE:
             from .view import copy_file
 
             copy_file(path, path, publish=os.replace)
         self._linked.discard(name)
 
-    def _link(self, name: str, sources: set[str]) -> bool:
+    def _fetch(self, name: str, created_ns: dict[str, int]) -> bool:
+        """Gets the newest of some sources. ``created_ns`` has the time at which each one's process has chosen it."""
         from .view import copy_file
 
         path = self._places.path_of(name)
+        latest = max(created_ns, key=created_ns.__getitem__)
+        # A fork's parent may have written its file after the step of the fork.
+        usable = map(self._places.path_of, created_ns.keys() - (self._journal.foreign or set()))
+        statuses = {source: os.lstat(source) for source in usable if os.path.lexists(source)}
         is_replaceable = name in self._journal.written or name in self._linked or not os.path.lexists(path)
         self._linked.add(name)
-        try:
-            # A fork's parent may have written its file after the step of the fork.
-            if is_replaceable and sources.isdisjoint(self._journal.foreign or ()):
-                newest = max(map(self._places.path_of, sources), key=lambda each: os.lstat(each).st_mtime_ns)
+        # If the latest is gone, the program has deleted it, such as with its temporary folder.
+        if is_replaceable and self._places.path_of(latest) in statuses:
+            newest = max(statuses, key=lambda source: statuses[source].st_mtime_ns)
+            self._copied_bytes += statuses[newest].st_size
+            with suppress(OSError):
                 os.makedirs(os.path.dirname(path), exist_ok=True)
-                if os.path.lexists(path):
-                    os.remove(path)
-                try:
-                    os.link(newest, path, follow_symlinks=False)
-                except OSError:
+                if self._copied_bytes > _MAX_COPIED_BYTES and statuses[newest].st_dev == _device_of(path):
+                    os.link(newest, f"{path}.muster", follow_symlinks=False)
+                    os.replace(f"{path}.muster", path)
+                else:
                     copy_file(newest, path, publish=os.replace)
                 return True
-        except OSError:
-            # The program has deleted a source, such as with its temporary folder.
-            pass
         if name in self._journal.written:
-            self.outdated[name] = max(sources)
+            self.outdated[name] = latest
         return False
+
+
+def _device_of(path: str) -> int:
+    return os.stat(os.path.dirname(path)).st_dev

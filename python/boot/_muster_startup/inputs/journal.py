@@ -54,15 +54,16 @@ class Journal:
         # Those that an earlier submission has written, and that this one has written, with its last phase.
         self.inherited: set[str] = set()
         self.written_now: dict[str, str] = {}
-        # The files that the job has written from their start, and has not only appended to.
-        self.replaced: set[str] = set()
+        # The files that the job has written from their start, and has not only appended to, with the phases.
+        self.replaced: dict[str, set[str]] = {}
         # The files and folders that this submission has created, and the files of which it has kept a copy.
         self.created: dict[str, None] = {}
         self.copied: dict[str, None] = {}
         # The folders that set-up code has created, and the files that it has written while other ranks trained.
         self.set_up_until: dict[str, int] = {}
-        # For the paths that set-up code has created, a digest of the line that has done so.
+        # For the paths that set-up code has created, a digest of the lines that have done so, and the time.
         self.sites: dict[str, str] = {}
+        self.created_ns: dict[str, int] = {}
         # The outputs that a finished job is to write again.
         self.stale_outputs: set[str] = set()
         # The files from before a fork or a `break`, or None if the job has neither.
@@ -175,6 +176,7 @@ class Journal:
             self.set_up_until[entry["name"]] = entry["until_ns"]
         elif kind == "site":
             self.sites[entry["name"]] = entry["site"]
+            self.created_ns[entry["name"]] = entry["time_ns"]
         elif kind == "period":
             self._periods.append((entry["time_ns"], entry["is_training"]))
         elif kind == "stale_outputs":
@@ -205,7 +207,7 @@ class Journal:
         phase = entry.get("phase", START)
         self.written[name] = max(phase, self.written.get(name, START), key=(START, AFTER, LOOP).index)
         if entry.get("is_replaced"):
-            self.replaced.add(name)
+            self.replaced.setdefault(name, set()).add(phase)
         if origin == _INHERITED_FILE:
             self.inherited.add(name)
         else:

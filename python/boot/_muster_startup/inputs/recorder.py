@@ -259,7 +259,7 @@ class Recorder:
     def _take_over_files(self) -> None:
         if self._is_successor:
             self._is_successor = False
-            linked = call_unobserved(self._succession.take_over)
+            linked = call_unobserved(self._succession.take_over, is_first=self.is_first)
             self.reads.handled.clear()
             if (names := sorted(name for name in linked if not os.path.isabs(name))) and self.is_first:
                 _report(f"note: this process has chosen new paths, so the job's files continue as {_name_some(names)}")

@@ -72,7 +72,8 @@ class Writes:
             self._set_up_names.add(name)
             journal.add({"kind": "set_up", "name": name, "until_ns": _NEVER_NS})
         is_replaced = operation is Operation.REPLACE or is_exclusive
-        if journal.written_now.get(name) == self.phase and (name in journal.replaced or not is_replaced):
+        is_news = is_replaced and self.phase not in journal.replaced.get(name, ())
+        if journal.written_now.get(name) == self.phase and not is_news:
             return
         is_new = not os.path.lexists(path)
         entry = {"kind": "written", "name": name, "phase": self.phase, "is_replaced": is_replaced, "is_new": is_new}
