@@ -110,13 +110,16 @@ fn largest_outputs_are_left_out_of_the_stored_copy_with_a_notice() {
     assert_contains(&String::from_utf8(output.stderr).unwrap(), &[notice]);
     assert_contains(&cluster.run_ok(&["show", "p"]), &[notice]);
     wait_for_log(&cluster, notice);
-    assert_contains(&cluster.run_ok(&["download", "p"]), &["large, small"]);
+    assert_contains(&cluster.run_ok(&["download", "p"]), &["large, link, small"]);
 
     fs::remove_dir_all(cluster.sandbox.path().join("disk-w")).unwrap();
     let output = cluster.run(&["download", "p", "-o", "rest"]);
     assert_eq!(output.status.code(), Some(1), "{output:?}");
     assert_contains(&String::from_utf8(output.stderr).unwrap(), &[notice]);
-    assert_eq!(contents(&cluster.sandbox.path().join("rest")), ["small=1"]);
+    assert_eq!(
+        contents(&cluster.sandbox.path().join("rest")),
+        ["link=1", "small=1"]
+    );
 }
 
 #[test]
