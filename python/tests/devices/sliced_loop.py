@@ -21,10 +21,17 @@ data = TensorDataset(torch.randn(12, 1500))
 model = nn.Sequential(nn.Linear(1500, 1501), nn.BatchNorm1d(1501), nn.Linear(1501, 3).bfloat16()).to(device)
 optimizer = torch.optim.AdamW(model.parameters(), amsgrad=True, foreach=False)
 run = muster.Run(model, optimizer, shards=3)
-if "OLD_PACKAGE" in os.environ and run.is_first:
-    # An older package ignores this command, so the rank takes the snapshot from the host copy.
+if "HOST_CHECKSUMS" in os.environ and run.is_first:
+    # If the device does not compute the checksums, the rank takes the snapshot from the host copy.
     execute = Resident.execute
-    Resident.execute = lambda self, command: Status() if command["name"] == "snapshot" else execute(self, command)
+
+    def execute_without_checksums(self, command):
+        if command["name"] != "snapshot" or not command["plan"]["summed"]:
+            return execute(self, command)
+        open(os.environ["HOST_CHECKSUMS"], "w").close()
+        return Status()
+
+    Resident.execute = execute_without_checksums
 for step in run.steps(data, 12, count=int(os.environ["STEPS"])):
     for (x,) in step:
         kill_point("forward", run.step + 1, run.is_first)

@@ -94,6 +94,8 @@ class SlicedCheckpointTest(DeviceCase):
 
     @pytest.mark.full
     def test_device_and_host_compute_the_same_checksums(self):
+        withheld = self.folder() / "withheld"
         options = [*DEVICE, "--checkpoint-every", "1", "--json"]
-        outcome = self.run_loop(self.folder(), "2:2", options, steps=2, device="cuda", OLD_PACKAGE="1")
+        outcome = self.run_loop(self.folder(), "2:2", options, steps=2, device="cuda", HOST_CHECKSUMS=str(withheld))
+        self.assertTrue(withheld.exists())
         self.assertEqual(outcome.steps("checkpoint"), [1, 2])
