@@ -133,8 +133,8 @@ fn stored_outputs(stored: &v1::StoredOutputs) -> Value {
         "worker": stored.worker,
         "folder": stored.folder,
         "file": (!file.name.is_empty()).then_some(&file.name),
-        "bytes": file.bytes,
-        "holders": file.holders,
+        "bytes": stored.total_bytes(),
+        "holders": stored.fewest_holders().unwrap_or_default(),
         "problem": (!stored.problem.is_empty()).then_some(&stored.problem),
     })
 }

@@ -227,6 +227,9 @@ impl ClusterState {
                 Ok(Effect::ManifestRejected { job, step })
             }
             Command::RecordOutputs { job, record } => self.record_outputs(&job, record),
+            Command::RecordWorkerOutputs { job, record } => {
+                self.record_worker_outputs(&job, *record)
+            }
             Command::EndBeforeStoring { job, generation } => {
                 self.end_before_storing(&job, generation)
             }

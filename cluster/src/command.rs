@@ -14,7 +14,7 @@ use crate::job::{Error, JobSpec, ProgramSettings};
 use crate::policy::Policy;
 use crate::state::{
     AutoDrain, ClockStep, DeviceLocation, Eviction, JobFiles, Manifest, OutputsRecord,
-    SuspectShards, World,
+    SuspectShards, WorkerOutputs, World,
 };
 
 pub use crate::device::NumericsClass;
@@ -177,7 +177,13 @@ pub enum Command {
         /// The new holders, by file name.
         holders: BTreeMap<String, Vec<String>>,
     },
-    /// Records where the outputs of a finished program are stored, or why they are not.
+    /// Records where the outputs of one of a job's workers are stored, or why they are not.
+    RecordWorkerOutputs {
+        /// The job that ran the program. It may have been submitted again since.
+        job: JobName,
+        record: Box<WorkerOutputs>,
+    },
+    /// Records the outputs of all of a job's workers. Only the logs of earlier releases have this.
     RecordOutputs {
         /// The job that ran the program. It may have been submitted again since.
         job: JobName,
@@ -367,6 +373,7 @@ impl Command {
             | Command::RejectManifest { job, .. }
             | Command::RecordHolders { job, .. }
             | Command::RecordOutputs { job, .. }
+            | Command::RecordWorkerOutputs { job, .. }
             | Command::EndBeforeStoring { job, .. }
             | Command::ConfigureProgram { job, .. }
             | Command::CorrectKind { job, .. }

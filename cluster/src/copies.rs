@@ -4,6 +4,7 @@
 
 mod cleanup;
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::ids::FolderId;
@@ -37,6 +38,8 @@ pub struct Holder {
     pub is_temporary: bool,
     /// Whether copies to it have been failing, so that another holder is needed in the meantime.
     pub is_failing: bool,
+    /// Whether it has no room for the job's outputs. It still takes checkpoints.
+    pub refuses_outputs: bool,
 }
 
 impl Holder {
@@ -73,6 +76,8 @@ pub struct Plan {
     pub holders: BTreeMap<String, Vec<String>>,
     /// Whether a file has too few copies on workers, even if no machine can take one.
     pub is_incomplete: bool,
+    /// Whether a file is only on holders that are leaving.
+    pub is_endangered: bool,
 }
 
 /// Returns all checkpoints that a job can resume from.
@@ -147,7 +152,22 @@ pub fn plan(job: &Job, folder: FolderId, holders: &[Holder]) -> Plan {
     let mut plan = Plan::default();
     let manifests = checkpoints(job).filter(|it| FolderId::of_folder(&it.folder) == Some(folder));
     let files = manifests.flat_map(|manifest| &manifest.files);
-    let files = files.chain(job.outputs.files_in(folder));
+    place(job, files, holders, &mut plan);
+    let mut with_room = Cow::Borrowed(holders);
+    for index in (0..holders.len()).filter(|it| holders[*it].refuses_outputs) {
+        with_room.to_mut()[index].accepts_copies = false;
+    }
+    place(job, job.outputs.files_in(folder), &with_room, &mut plan);
+    rescue_abandoned(job, folder, holders, &mut plan);
+    plan
+}
+
+fn place<'a>(
+    job: &Job,
+    files: impl Iterator<Item = &'a FileRef>,
+    holders: &[Holder],
+    plan: &mut Plan,
+) {
     for file in files.filter(|file| !file.holders.is_empty()) {
         let has_file = |holder: &&Holder| holder.files.contains(&file.name);
         let mut sources: Vec<&Holder> = holders.iter().filter(has_file).collect();
@@ -163,12 +183,13 @@ pub fn plan(job: &Job, folder: FolderId, holders: &[Holder]) -> Plan {
         }
         // A running job soon retires its files, so only those of other jobs are moved.
         if !job.has_world() {
-            relieve_coordinators(&file.name, &mut counted, holders, &mut plan);
+            relieve_coordinators(&file.name, &mut counted, holders, plan);
         }
         let mut names: Vec<String> = counted.iter().map(|holder| holder.name.clone()).collect();
         let is_complete = counted.len() == NUM_COPIES && has_lasting(&counted);
         if !is_complete {
             plan.is_incomplete = true;
+            plan.is_endangered |= counted.is_empty();
             for holder in next_copies(job, &counted, holders) {
                 plan.copies.push((file.name.clone(), holder.name.clone()));
             }
@@ -190,8 +211,6 @@ pub fn plan(job: &Job, folder: FolderId, holders: &[Holder]) -> Plan {
             plan.holders.insert(file.name.clone(), names);
         }
     }
-    rescue_abandoned(job, folder, holders, &mut plan);
-    plan
 }
 
 /// Makes one copy of each abandoned file that only leaving holders have.

@@ -3,6 +3,7 @@
 //! Heartbeats, rank progress and metrics are not replicated; the leader observes them.
 
 mod branch;
+mod earlier_outputs;
 mod hash;
 mod job_files;
 mod ledger;
@@ -31,12 +32,13 @@ use crate::response_cache::ResponseCache;
 use crate::segments::NUM_SEGMENTS;
 
 pub use branch::{Branch, BranchRecord};
+pub use earlier_outputs::{EarlierOutputs, Move};
 pub use job_files::{EarlierFolders, JobFiles, RecordedProgress, folder_name, is_folder_of};
 pub use ledger::LedgerEntry;
 pub use manifest::{FileRef, FoundCheckpoints, Manifest, Provenance};
 pub use outcome::{Outcome, OutcomeKind, ProgramFailure, StopReason, StopSignal};
 pub use outputs::{
-    JobOutputs, OUTPUTS_PREFIX, OutputsRecord, STORING_OUTPUTS, StoredOutputs,
+    JobOutputs, OUTPUTS_PREFIX, OutputsRecord, STORING_OUTPUTS, StoredOutputs, WorkerOutputs,
     generation_of_archive,
 };
 pub use queue::{Eviction, QueueState};
@@ -44,7 +46,7 @@ pub use revision::Revision;
 pub(crate) use usage::Charge;
 pub use usage::{Account, Usage};
 pub use wall_clock::{ClockStep, Shift, WallClock};
-pub use work_folders::{EarlierOutputs, WorkFolderState};
+pub use work_folders::WorkFolderState;
 pub use world::{
     CatchUp, DeviceLocation, Placement, RankRecovery, RecoveryPlan, SuspectShards, World,
 };
@@ -436,7 +438,7 @@ impl Job {
         let manifests = manifests.chain(&mut self.manifests);
         let files = manifests.flat_map(|manifest| &mut manifest.files);
         let outputs = self.outputs.stored.iter_mut();
-        files.chain(outputs.filter_map(|it| it.file.as_mut()))
+        files.chain(outputs.flat_map(|it| it.file.iter_mut().chain(&mut it.parts)))
     }
 
     /// Replaces the holders of the checkpoint files that `holders` names.

@@ -8,7 +8,8 @@
 //!    answer to whether a job's checkpoint folder is shared; `upload`: its copies to the
 //!    coordinators.
 //! 5. `records`: the manifests that workers keep beside the files, for a log that has lost them.
-//! 6. `outputs`: the leader's task that has the outputs of finished programs stored.
+//! 6. `outputs`: the leader's task that has the outputs of programs stored; `worker_outputs`: its
+//!    part for one worker.
 //! 7. `only_copies`: the files that would be lost with some workers; `unlisted`: those that no job
 //!    lists. `losses`: the leader's task that reports the files that are gone.
 //!
@@ -31,6 +32,7 @@ mod retention_plan;
 mod service;
 mod unlisted;
 mod upload;
+mod worker_outputs;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -74,7 +76,12 @@ pub(crate) fn open(
         event_files,
         logs: logs.clone(),
     };
-    let outputs = outputs::run(driver.clone(), directory.clone(), logs.clone());
+    let outputs = outputs::run(
+        driver.clone(),
+        directory.clone(),
+        mirror.clone(),
+        logs.clone(),
+    );
     let repair = repair::run(driver.clone(), directory.clone(), mirror.clone(), logs);
     let losses = losses::run(driver.clone(), directory.clone(), mirror.clone());
     let maintenance = mirror.clone().maintain();

@@ -200,6 +200,9 @@ fn command_to_proto(stamped: &StampedCommand) -> v1::StampedCommand {
             generation,
             reason,
         } => Wire::CorrectKind(program::correction_to_proto(job, *generation, reason)),
+        Command::RecordWorkerOutputs { job, record } => {
+            Wire::RecordWorkerOutputs(outputs::worker_to_proto(job, record))
+        }
         Command::EndBeforeStoring { job, generation } => {
             Wire::EndBeforeStoring(outputs::end_to_proto(job, *generation))
         }
@@ -347,6 +350,7 @@ fn command_from_proto(message: v1::StampedCommand) -> Result<StampedCommand, Bad
         Wire::RecordOutputs(record) => outputs::from_proto(record)?,
         Wire::ConfigureProgram(message) => program::from_proto(&message)?,
         Wire::CorrectKind(message) => program::correction_from_proto(message)?,
+        Wire::RecordWorkerOutputs(record) => outputs::worker_from_proto(record)?,
         Wire::EndBeforeStoring(end) => outputs::end_from_proto(&end)?,
         Wire::Finish(finish) => Command::Finish {
             job: job_name(&finish.job)?,

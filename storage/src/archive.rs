@@ -9,7 +9,7 @@ mod select;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, Metadata};
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{self, BufReader, ErrorKind, Read, Write};
 use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Component, Path, PathBuf};
 
@@ -63,6 +63,8 @@ pub struct Packed {
     pub failures: Vec<(PathBuf, io::Error)>,
     /// The [`digest`] of the other files, as they were read.
     pub digest: String,
+    /// The hash of each of them.
+    pub hashes: BTreeMap<PathBuf, blake3::Hash>,
 }
 
 /// Writes an archive of regular files that may change meanwhile, and omits those that have vanished.
@@ -79,7 +81,7 @@ pub fn pack_readable(root: &Path, files: &[PathBuf], out: impl Write) -> io::Res
             Ok(file) => {
                 let appended = append_file(&mut builder, name, file);
                 match appended.map_err(|error| with_path(&root.join(name), &error))? {
-                    Some(hash) => _ = hashes.insert(name, hash),
+                    Some(hash) => _ = hashes.insert(name.clone(), hash),
                     None => failures.push((name.clone(), invalid(SHRANK))),
                 }
             }
@@ -89,7 +91,11 @@ pub fn pack_readable(root: &Path, files: &[PathBuf], out: impl Write) -> io::Res
     }
     builder.into_inner()?.flush()?;
     let digest = combine(&hashes);
-    Ok(Packed { failures, digest })
+    Ok(Packed {
+        failures,
+        digest,
+        hashes,
+    })
 }
 
 /// Returns a hash of the names and contents of `files`, which are relative to `root`.
@@ -102,12 +108,15 @@ pub fn digest(root: &Path, files: &[PathBuf]) -> io::Result<String> {
         let path = root.join(name);
         let mut hasher = blake3::Hasher::new();
         let hash = File::open(&path).and_then(|file| Ok(hasher.update_reader(file)?.finalize()));
-        hashes.insert(name, hash.map_err(|error| with_path(&path, &error))?);
+        hashes.insert(
+            name.clone(),
+            hash.map_err(|error| with_path(&path, &error))?,
+        );
     }
     Ok(combine(&hashes))
 }
 
-fn combine(hashes: &BTreeMap<&PathBuf, blake3::Hash>) -> String {
+fn combine(hashes: &BTreeMap<PathBuf, blake3::Hash>) -> String {
     let mut hasher = blake3::Hasher::new();
     for (name, hash) in hashes {
         hasher.update(name.as_os_str().as_encoded_bytes());
@@ -206,7 +215,8 @@ fn append(builder: &mut tar::Builder<impl Write>, root: &Path, name: &Path) -> i
 }
 
 /// A reader that hashes what passes through it.
-struct Hashing<R>(R, blake3::Hasher);
+#[derive(Debug)]
+pub struct Hashing<R>(pub R, pub blake3::Hasher);
 
 impl<R: Read> Read for Hashing<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
@@ -228,7 +238,8 @@ fn append_file(
     let size = metadata.len();
     let mut header = header(EntryType::Regular, is_executable, size);
     let mut contents = Hashing(file.take(size), blake3::Hasher::new());
-    let padded = (&mut contents).chain(io::repeat(0)).take(size);
+    let buffered = BufReader::with_capacity(size.clamp(1, 1 << 20) as usize, &mut contents);
+    let padded = buffered.chain(io::repeat(0)).take(size);
     builder.append_data(&mut header, name, padded)?;
     Ok((contents.0.limit() == 0).then(|| contents.1.finalize()))
 }
@@ -258,7 +269,10 @@ fn extract(entry: &mut tar::Entry<'_, impl Read>, into: &Path, name: &Path) -> i
         .create_new(true)
         .mode(if is_executable { 0o777 } else { 0o666 })
         .open(into.join(name))?;
-    if io::copy(entry, &mut file)? == entry.size() {
+    // The standard buffer would take a system call for every 8 KiB.
+    let capacity = entry.size().clamp(1, 1 << 20) as usize;
+    let size = entry.size();
+    if io::copy(&mut BufReader::with_capacity(capacity, entry), &mut file)? == size {
         Ok(())
     } else {
         Err(invalid("the archive ends inside this file"))

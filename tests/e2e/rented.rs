@@ -8,6 +8,7 @@ mod failing_stores;
 mod fleet;
 mod moves;
 mod outputs;
+mod random_moves;
 mod release;
 mod replacement;
 mod temporary;

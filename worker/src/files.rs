@@ -5,7 +5,8 @@
 //! 2. `transfers`: fetching a file, and giving it a second copy.
 //! 3. `ranks`: the requests of this worker's ranks.
 //! 4. `holder`: the stream on which the worker lists its files and receives orders.
-//! 5. `outputs`: reading the files that a program wrote; `stored_outputs`: keeping them.
+//! 5. `outputs`: reading the files that a program wrote; `stored_outputs`: keeping them, as
+//!    `packer` receives them.
 //!    `unstored`: the record of those that are not kept yet.
 //! 6. `job_files`: the orders to measure or delete a job's files.
 
@@ -13,6 +14,7 @@ mod holder;
 mod job_files;
 mod leader;
 mod outputs;
+mod packer;
 mod peers;
 mod ranks;
 mod stored_outputs;
@@ -116,20 +118,22 @@ impl Files {
     /// Waits until this worker's checkpoint files and outputs have enough copies elsewhere.
     pub(crate) async fn hand_over(&self) -> Result<(), Error> {
         let folders = self.store.listings();
+        let unstored = unstored::Unstored::new(&self.launch.state_folder).names();
+        let has_outputs = self.max_output_bytes > 0 && unstored.is_ok_and(|it| !it.is_empty());
         let released = async {
             tokio::select! {
-                is_released = self.status.leave() => Some(is_released),
+                is_released = self.status.leave(has_outputs) => Some(is_released),
                 () = self.until_stalled() => None,
             }
         };
-        if folders.iter().all(|it| names::is_inputs_folder(&it.folder)) {
+        if !has_outputs && folders.iter().all(|it| names::is_inputs_folder(&it.folder)) {
             // A job that was sent its code may just have ended, which only the leader knows.
             if !folders.is_empty() && self.max_output_bytes > 0 && self.status.is_connected() {
                 released.await.ok_or(Error::HandOver)?;
             }
             return Ok(());
         }
-        tracing::info!("waiting for other machines to copy this worker's checkpoint files");
+        tracing::info!("waiting for other machines to copy this worker's checkpoints and outputs");
         if released.await != Some(true) {
             return Err(Error::HandOver);
         }

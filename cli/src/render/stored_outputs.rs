@@ -18,16 +18,16 @@ pub(crate) fn lines(job: &v1::JobView) -> Vec<String> {
     }
     let archives = job.outputs.iter().filter_map(|stored| {
         let worker = &stored.worker;
-        let file = stored
-            .file
-            .as_ref()
-            .filter(|it| !copies::is_lost(&it.holders))?;
-        let place = if file.holders.is_empty() {
+        let holders = stored.fewest_holders().filter(|it| !copies::is_lost(it))?;
+        let place = if holders.is_empty() {
             format!("in {}", stored.folder)
         } else {
-            format!("on {}", file.holders.join(" and "))
+            format!("on {}", holders.join(" and "))
         };
-        let line = format!("outputs of {worker}: {} {place}", format_bytes(file.bytes));
+        let line = format!(
+            "outputs of {worker}: {} {place}",
+            format_bytes(stored.total_bytes())
+        );
         Some(escape_control_chars(&line))
     });
     archives.chain(warnings(job)).collect()
@@ -40,7 +40,7 @@ pub(crate) fn warnings(job: &v1::JobView) -> impl Iterator<Item = String> {
     let outputs = newest.into_values().filter_map(|stored| {
         let name = &job.job;
         let worker = &stored.worker;
-        let problem = match stored.file.as_ref().map(|file| &file.holders[..]) {
+        let problem = match stored.fewest_holders() {
             Some(holders) if copies::is_lost(holders) => {
                 let text = warning!(
                     Service,

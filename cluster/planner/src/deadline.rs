@@ -32,6 +32,7 @@ pub(super) fn next(
     let has_timer = observed.silent_since_ms.values().any(may_return)
         || !plan.commands.is_empty()
         || !plan.closing.is_empty()
+        || plan.waits.values().any(|wait| wait.waits_for_more_ranks)
         || !plan.imbalanced.is_empty();
     if has_timer {
         return Deadline::Periodic;

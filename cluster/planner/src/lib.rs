@@ -34,6 +34,7 @@ mod recovery;
 mod relocation;
 mod requirements;
 mod reservations;
+mod script_files;
 mod standby;
 mod start_failures;
 mod straggler;

@@ -22,7 +22,7 @@ use super::relocation::{self, OtherClasses};
 use super::reservations::Reservations;
 use super::verdict::{CloseDirective, Verdict, Wait};
 use super::workers::Workers;
-use super::{balance, devices, exclusion, recovery, standby, suspect_shards};
+use super::{balance, devices, exclusion, recovery, script_files, standby, suspect_shards};
 
 /// A job fails after this many consecutive worlds have ended without applying a step.
 pub const MAX_WORLDS_WITHOUT_PROGRESS: u32 = 5;
@@ -195,7 +195,13 @@ impl<'a> Pass<'a> {
                 }
             }
             Task::FindRanks => {
+                let num_commands = self.plan.commands.len();
                 self.plan_standby(&running, allotment);
+                if self.plan.commands.len() == num_commands && standby::is_short_of_ranks(&running)
+                {
+                    let suspension = relocation::suspend_past_budget(&running);
+                    self.plan.commands.extend(suspension);
+                }
                 if let Some(others) = self.other_classes(&running) {
                     self.class_change = self.class_change.take().or(others.move_stalled());
                     if let Some(wait) = self.plan.waits.get_mut(running.name) {
@@ -351,7 +357,16 @@ impl<'a> Pass<'a> {
             kind_reason,
             position: self.reservations.position(job, kind),
         };
-        match place_world(&mut available, state, request, self.clock) {
+        let since = request.since;
+        let placed = place_world(&mut available, state, request, self.clock);
+        let awaited_files = match &placed {
+            Ok(Command::StartWorld { world, .. }) => script_files::wait(running, world, since),
+            _ => None,
+        };
+        // Such a wait is the job's own, and other jobs may use the free devices during a long one.
+        let awaits_files = awaited_files.is_some();
+        let awaits_worker = (awaited_files.as_ref()).is_some_and(|it| it.waits_for_more_ranks);
+        match awaited_files.map_or(placed, Err) {
             Ok(command) => {
                 if is_new {
                     self.num_searches_left -= 1;
@@ -362,13 +377,15 @@ impl<'a> Pass<'a> {
                 self.plan.commands.push(command);
             }
             Err(wait) => {
-                if is_new && allotment.is_none() {
+                if is_new && allotment.is_none() && !awaits_files {
                     self.reservations.record_wait(job, &wait);
                 }
                 if !is_new {
                     self.plan.idle.insert(name.clone());
+                    let suspension = relocation::suspend_past_budget(running);
+                    self.plan.commands.extend(suspension);
                 }
-                if !self.schedule.is_allotted {
+                if !self.schedule.is_allotted && !awaits_worker {
                     self.reservations.reserve(name, job, kind);
                 }
                 self.plan.waits.insert(name.clone(), wait);

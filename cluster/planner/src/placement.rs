@@ -14,7 +14,9 @@ use muster_cluster::device::{Device, NumericsClass};
 use muster_cluster::ids::{JobName, ProcessId, WorkerName};
 use muster_cluster::job::variables;
 use muster_cluster::segment_assignment;
-use muster_cluster::state::{ClusterState, DeviceLocation, Job, Placement, SuspectShards, World};
+use muster_cluster::state::{
+    ClusterState, DeviceLocation, Job, Placement, StoredOutputs, SuspectShards, World,
+};
 use muster_cluster::tree::IndexRange;
 
 use super::balance;
@@ -230,9 +232,9 @@ impl<'a> WorldRequest<'a> {
             })
         };
         // A script may have saved its state on the disks of its last workers.
-        let mut outputs = job.outputs.stored.iter();
-        let has_unstored_files = outputs.any(|it| !it.problem.is_empty() || !it.skipped.is_empty());
-        let may_have_state = job.queue.eviction.is_some() || has_unstored_files;
+        let may_have_state = job.queue.eviction.is_some()
+            || job.outputs.stored.iter().any(StoredOutputs::is_incomplete)
+            || !job.workers_with_due_outputs().is_empty();
         let previous = (job.ledger.last()).filter(|_| job.spec.is_script() && may_have_state);
         let previous_ranks = previous.iter().flat_map(|world| &world.ranks);
         let previous_workers: BTreeSet<_> =

@@ -4,24 +4,45 @@
 //! its files. Programs that reduce on their devices send one sum between machines for each subtree
 //! that a machine holds, so its shards should be contiguous (ADR 45).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use muster_cluster::ids::{RankId, WorkerName};
 use muster_cluster::state::{CatchUp, ClusterState, Job, World};
 
-/// Orders the ranks of a script by machine. Machines are ordered by their lowest worker name. Does
-/// nothing for other kinds of job.
+/// Orders the ranks of a script by machine. Machines are ordered by their first worker in
+/// [`worker_order`]. Does nothing for other kinds of job.
 pub(super) fn group_by_machine<T>(ranks: &mut [(&WorkerName, T)], job: &Job, state: &ClusterState) {
     if !job.spec.is_script() {
         return;
     }
     let host = |worker: &WorkerName| state.nodes.get(worker).map(|node| &node.host);
-    ranks.sort_by_key(|(worker, _)| *worker);
+    let order = worker_order(ranks.iter().map(|(worker, _)| *worker).collect(), job);
+    let positions: BTreeMap<&WorkerName, usize> = order.into_iter().zip(0..).collect();
+    ranks.sort_by_key(|(worker, _)| positions[worker]);
     let mut first_workers = BTreeMap::new();
     for (worker, _) in ranks.iter() {
-        first_workers.entry(host(worker)).or_insert(*worker);
+        first_workers
+            .entry(host(worker))
+            .or_insert(positions[worker]);
     }
     ranks.sort_by_key(|(worker, _)| first_workers[&host(worker)]);
+}
+
+/// Orders the workers of a script's next world. If its files move with its ranks, a worker keeps its
+/// place, and a new worker or else the last one takes that of a lost one. Others are ordered by name.
+fn worker_order<'a>(mut workers: BTreeSet<&'a WorkerName>, job: &Job) -> Vec<&'a WorkerName> {
+    let previous = job.ledger.last().filter(|_| job.outputs.is_enabled);
+    let previous = previous.iter().flat_map(|world| &world.ranks);
+    let mut previous = Vec::from_iter(previous.map(|rank| &rank.location.worker));
+    previous.dedup();
+    let mut places = VecDeque::from_iter(previous.into_iter().map(|it| workers.take(it)));
+    let mut order = Vec::new();
+    while let Some(place) = places.pop_front() {
+        let last = || std::iter::from_fn(|| places.pop_back()).flatten().next();
+        order.extend(place.or_else(|| workers.pop_first()).or_else(last));
+    }
+    order.extend(workers);
+    order
 }
 
 /// Returns the indices of ranks on `workers` in an order that makes each machine's shards

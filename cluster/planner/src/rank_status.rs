@@ -161,6 +161,10 @@ impl<'a> RunningJob<'a> {
         if let Some(cause) = observed_world.and_then(|observations| observations.exits.get(&rank)) {
             return RankStatus::Gone(cause.clone());
         }
+        // An earlier leader has seen the exit.
+        if self.job.outputs.ahead.get(worker.as_str()) == Some(&self.job.generation) {
+            return RankStatus::Gone("it has exited".to_owned());
+        }
         if let Some(reason) = self.job.excluded_workers.get(worker) {
             return RankStatus::Gone(format!("its worker is excluded because {reason}"));
         }
@@ -169,6 +173,8 @@ impl<'a> RunningJob<'a> {
         }
         let any_rank_closed =
             observed_world.is_some_and(|observations| !observations.close_reports.is_empty());
+        // A script cannot continue without one of its ranks.
+        let is_broken = any_rank_closed || self.job.spec.is_script() && self.has_exited_rank();
         let report = observed_world.and_then(|observations| observations.close_reports.get(&rank));
         match (presence, report) {
             (Presence::Restarted, _) => RankStatus::Gone("its worker restarted".to_owned()),
@@ -178,8 +184,7 @@ impl<'a> RunningJob<'a> {
             // Once other ranks have closed the world, this rank cannot complete another step. If it
             // returns, it is fenced off.
             (Presence::SilentForMs(ms), _)
-                if any_rank_closed
-                    && self.effective_silence_ms(rank, ms) > self.timeouts.detect_ms =>
+                if is_broken && self.effective_silence_ms(rank, ms) > self.timeouts.detect_ms =>
             {
                 RankStatus::Unreachable("no heartbeat from its worker".to_owned())
             }
@@ -189,6 +194,12 @@ impl<'a> RunningJob<'a> {
                 self.status_without_report(rank, placement.process, any_rank_closed)
             }),
         }
+    }
+
+    fn has_exited_rank(&self) -> bool {
+        let mut stored = self.job.outputs.ahead.values();
+        self.observed_world.is_some_and(|it| !it.exits.is_empty())
+            || stored.any(|it| *it == self.job.generation)
     }
 
     /// Returns the status of a rank that has recently announced a later report. Such a rank enforces

@@ -65,9 +65,11 @@ pub(super) fn decide(running: &RunningJob<'_>) -> Verdict {
         .max()
     else {
         // A missed heartbeat does not prove a failure: an unreachable rank may return with the only
-        // copy of the state.
+        // copy of the state. The ranks of a script have none.
         let is_unreachable = |status: &RankStatus<'_>| matches!(status, RankStatus::Unreachable(_));
-        if let Some(rank) = statuses.iter().position(is_unreachable) {
+        if !running.job.spec.is_script()
+            && let Some(rank) = statuses.iter().position(is_unreachable)
+        {
             let worker = &world.ranks[rank].location.worker;
             return close(format!(
                 "{reason}; waiting for rank {rank} on {worker} because no reachable rank \

@@ -14,6 +14,9 @@ use super::placement::summarize_workers;
 use super::rank_status::{RankStatus, RunningJob};
 use super::workers::Pool;
 
+/// The time for which a job past its pool's budget waits for a worker that may be restarting.
+const REPLACEMENT_WAIT_MS: u64 = 20_000;
+
 /// Suspends a job with one logical shard whose worker is draining. Such a job has no room for a
 /// second rank, so its standby only holds a device and proves that the job can start there.
 pub(super) fn move_only_rank(running: &RunningJob<'_>) -> Option<Command> {
@@ -22,6 +25,24 @@ pub(super) fn move_only_rank(running: &RunningJob<'_>) -> Option<Command> {
         return None;
     }
     suspend(running, &drain_purpose(running)?)
+}
+
+/// Suspends a job that has been waiting for ranks on the machines of a pool that may create no more.
+/// They can then be released.
+pub(super) fn suspend_past_budget(running: &RunningJob<'_>) -> Option<Command> {
+    let job = running.job;
+    let observed = running.observed;
+    let closed_ms = running.observed_world.and_then(|it| it.closing_since_ms);
+    let closed_for_ms = closed_ms.map(|it| running.now_ms.saturating_sub(it));
+    let idle_for_ms = (job.queue.idle_since_ms).map(|it| observed.wall_ms.saturating_sub(it));
+    let is_paid =
+        |worker| observed.over_budget.contains(worker) && observed.connected.contains_key(worker);
+    let is_stranded = closed_for_ms.max(idle_for_ms) >= Some(REPLACEMENT_WAIT_MS)
+        && job.standbys.is_empty()
+        && job.locations().any(|it| is_paid(&it.worker));
+    let reason =
+        "suspended because it lacks ranks, and its pool's max_machine_hours_per_day is used up";
+    evict(running, reason.to_owned()).filter(|_| is_stranded)
 }
 
 /// A pool, and one of its machines if the job must stay on one.
@@ -153,13 +174,17 @@ fn drain_purpose(running: &RunningJob<'_>) -> Option<String> {
 
 /// Suspends a running job. `purpose` says where it moves to.
 pub(super) fn suspend(running: &RunningJob<'_>, purpose: &str) -> Option<Command> {
+    evict(running, format!("suspended to move it {purpose}"))
+}
+
+fn evict(running: &RunningJob<'_>, reason: String) -> Option<Command> {
     (running.job.phase == Phase::Running).then(|| {
         Command::Queue(QueueCommand::Evict {
             job: running.name.clone(),
             generation: running.job.generation,
             eviction: Eviction {
                 requeues: true,
-                reason: format!("suspended to move it {purpose}"),
+                reason,
             },
         })
     })

@@ -134,6 +134,7 @@ fn describe(command: &Command) -> (String, String) {
         | Command::RejectManifest { .. }
         | Command::RecordHolders { .. }
         | Command::RecordOutputs { .. }
+        | Command::RecordWorkerOutputs { .. }
         | Command::EndBeforeStoring { .. }
         | Command::ConfigureProgram { .. }
         | Command::CorrectKind { .. }

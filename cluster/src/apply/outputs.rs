@@ -5,7 +5,7 @@ use crate::access::JobSecrets;
 use crate::command::Submission;
 use crate::ids::{Generation, JobName};
 use crate::job::JobSpec;
-use crate::state::{ClusterState, JobOutputs, OutputsRecord, Phase};
+use crate::state::{ClusterState, JobOutputs, OutputsRecord, Phase, WorkerOutputs};
 
 /// The first version of the submission rules under which outputs are stored.
 const FIRST_RULES_VERSION: u32 = 4;
@@ -54,6 +54,31 @@ impl ClusterState {
         if record.generation <= job.generation {
             job.outputs.record(record, job.generation);
         }
+        self.end_if_stored(name)
+    }
+
+    pub(super) fn record_worker_outputs(
+        &mut self,
+        name: &JobName,
+        record: WorkerOutputs,
+    ) -> CommandResult {
+        let job = self.job_mut(name)?;
+        if let Some(worker) = record.stored.as_ref().map(|it| &it.worker) {
+            if job.accepts_outputs(worker, record.generation) {
+                job.outputs.add(record);
+            } else {
+                job.outputs.retire(record.stored.unwrap_or_default());
+            }
+        }
+        if job.workers_with_due_outputs().is_empty() {
+            job.outputs
+                .advance(job.last_ended_generation(), job.generation);
+        }
+        self.end_if_stored(name)
+    }
+
+    fn end_if_stored(&mut self, name: &JobName) -> CommandResult {
+        let job = self.job_mut(name)?;
         match job.phase.clone() {
             _ if job.is_storing_outputs() => {}
             Phase::Storing(outcome) => return self.conclude(name, outcome),

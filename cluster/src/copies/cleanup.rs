@@ -11,7 +11,7 @@ use std::fmt;
 use super::checkpoint_files;
 use crate::ids::{FolderId, History, Step};
 use crate::retirement::{Commits, RecentFiles, Retirement, Verdict};
-use crate::state::{Job, Manifest, OUTPUTS_PREFIX};
+use crate::state::{Job, Manifest, OUTPUTS_PREFIX, StoredOutputs};
 
 const RECORD_PREFIX: &str = "record-";
 
@@ -125,14 +125,16 @@ impl StoreFolder<'_> {
         };
         let replaced = job.replaced_checkpoints.iter().filter(|it| self.has(it));
         let old_outputs = job.outputs.replaced.iter().filter(|it| it.is_in(self.id));
-        let old_outputs = old_outputs.filter_map(|it| Some(&it.file.as_ref()?.name));
+        let old_outputs = old_outputs
+            .flat_map(StoredOutputs::files)
+            .map(|it| &it.name);
         let old_outputs: BTreeSet<&String> = old_outputs.collect();
         let replaced: BTreeSet<&String> = replaced
             .flat_map(|it| &it.files)
             .map(|it| &it.name)
             .collect();
 
-        let may_record_outputs = !job.workers_with_due_outputs().is_empty();
+        let may_record_outputs = job.has_world() || !job.workers_with_due_outputs().is_empty();
         let mut cleanup = Cleanup::default();
         let mut has_kept_file = false;
         for name in files.iter().filter(|it| RecordName::parse(it).is_none()) {

@@ -1,6 +1,6 @@
 //! The stored copies of the files that a job's program wrote on its workers.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::manifest::FileRef;
 use crate::ids::{FolderId, Generation};
@@ -21,8 +21,12 @@ pub struct JobOutputs {
     pub is_enabled: bool,
     /// Whether the job ends only once they are recorded.
     pub is_awaited: bool,
-    /// The newest world that a record covers.
+    /// The newest world that the records of all workers cover.
     pub generation: Generation,
+    /// The workers whose records cover a later world, each with that world.
+    pub ahead: BTreeMap<String, Generation>,
+    /// The last world whose working directories `--fresh` or a rewind has discarded.
+    pub discarded_generation: Generation,
     /// The archives to keep, and the failures to store one, oldest first.
     pub stored: Vec<StoredOutputs>,
     /// The archives that later ones have retired, oldest first.
@@ -47,9 +51,28 @@ pub struct StoredOutputs {
     /// If the worker has no working directory, identifies the program's folder there. Only clients
     /// interpret this.
     pub program_folder: String,
+    /// The tar archives with the contents that `file` only lists. Other entries may share them.
+    pub parts: Vec<FileRef>,
+    /// The last world for which the directory was prepared. Earlier releases did not record it.
+    pub last_world: Option<Generation>,
+    /// Set once another worker's archive has all files of this one, to its [`Self::generation`].
+    pub superseded: Option<Generation>,
 }
 
-/// The result of storing a job's outputs, after one of its runs or for a drain.
+/// The result of storing a job's outputs on one worker.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct WorkerOutputs {
+    /// The newest world that the worker has finished with.
+    pub generation: Generation,
+    /// The entry with its new parts. `None` if no worker is left to ask.
+    pub stored: Option<StoredOutputs>,
+    /// The names of the stored parts that the entry has too.
+    pub reused: Vec<String>,
+    /// The names of the archives whose files it has taken over.
+    pub superseded: Vec<String>,
+}
+
+/// The result of storing a job's outputs on all of its workers, as earlier releases recorded it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OutputsRecord {
     /// The newest world that had ended.
@@ -82,7 +105,27 @@ impl StoredOutputs {
     /// Returns the world after which the archive was made, which its name records.
     #[must_use]
     pub fn generation(&self) -> Option<Generation> {
-        generation_of_archive(&self.file.as_ref()?.name)
+        (self.superseded).or_else(|| generation_of_archive(&self.file.as_ref()?.name))
+    }
+
+    /// Iterates over the archive and its parts.
+    pub fn files(&self) -> impl Iterator<Item = &FileRef> {
+        self.file.iter().chain(&self.parts)
+    }
+
+    /// Whether the worker has outputs that the entry lacks.
+    #[must_use]
+    pub fn is_incomplete(&self) -> bool {
+        !self.problem.is_empty() || !self.skipped.is_empty()
+    }
+
+    /// Whether the worker has reported a directory or a problem. A directory without outputs is
+    /// recorded too, to show that nothing is missing.
+    fn is_informative(&self) -> bool {
+        self.file.is_some()
+            || self.is_incomplete()
+            || self.directory_id != 0
+            || self.is_in_program_folder()
     }
 
     /// Whether this entry makes an older one unnecessary. `is_run_complete` says that no worker had
@@ -106,16 +149,94 @@ impl StoredOutputs {
 impl JobOutputs {
     /// Iterates over the archives to keep.
     pub fn files(&self) -> impl Iterator<Item = &FileRef> {
-        self.stored.iter().filter_map(|it| it.file.as_ref())
+        self.stored.iter().flat_map(StoredOutputs::files)
     }
 
     /// Iterates over the archives to keep in one folder.
     pub fn files_in(&self, folder: FolderId) -> impl Iterator<Item = &FileRef> {
         let stored = self.stored.iter().filter(move |it| it.is_in(folder));
-        stored.filter_map(|it| it.file.as_ref())
+        stored.flat_map(StoredOutputs::files)
     }
 
-    /// Adds a record, unless a newer one is there. `current` is the job's generation.
+    /// Returns the newest world that the records of a worker cover.
+    #[must_use]
+    pub fn generation_of(&self, worker: &str) -> Generation {
+        let ahead = self.ahead.get(worker).copied();
+        ahead.unwrap_or_default().max(self.generation)
+    }
+
+    /// Adds a worker's entry. If a part that it reuses was retired meanwhile, the worker stays due.
+    pub(crate) fn add(&mut self, record: WorkerOutputs) {
+        let Some(mut new) = record.stored else { return };
+        let reused = (record.reused.iter()).map(|name| self.files().find(|it| it.name == *name));
+        let Some(reused) = reused.map(|it| it.cloned()).collect::<Option<Vec<_>>>() else {
+            return;
+        };
+        if new.file.is_none() {
+            // These parts were stored before a failure.
+            self.retire(new.clone());
+            new.parts.clear();
+        }
+        new.parts.extend(reused);
+        self.ahead.insert(new.worker.clone(), record.generation);
+        let folder = FolderId::of_folder(&new.folder);
+        for old in std::mem::take(&mut self.stored) {
+            let is_same_folder = FolderId::of_folder(&old.folder) == folder;
+            let is_superseded = (old.file.iter()).any(|it| record.superseded.contains(&it.name));
+            if is_same_folder && new.is_informative() && new.replaces(&old, false) {
+                self.retire(old);
+            } else if is_superseded {
+                self.stored.push(StoredOutputs {
+                    superseded: old.generation(),
+                    file: None,
+                    parts: Vec::new(),
+                    ..old.clone()
+                });
+                self.retire(old);
+            } else {
+                self.stored.push(old);
+            }
+        }
+        self.stored.extend(new.is_informative().then_some(new));
+    }
+
+    /// Records that no worker has outputs due up to the world `ended`. `current` is the job's
+    /// generation. A run that has ended retires the archives of discarded runs.
+    pub(crate) fn advance(&mut self, ended: Generation, current: Generation) {
+        self.generation = ended.max(self.generation);
+        self.ahead.retain(|_, generation| *generation > ended);
+        let Some(newest) = self.stored.last().filter(|_| ended == current) else {
+            return;
+        };
+        let folder = FolderId::of_folder(&newest.folder);
+        let entries = std::mem::take(&mut self.stored).into_iter();
+        let (run, discarded): (Vec<_>, Vec<_>) =
+            entries.partition(|it| FolderId::of_folder(&it.folder) == folder);
+        let is_complete = run.iter().all(|it| it.problem.is_empty());
+        for old in discarded {
+            if run.iter().any(|new| new.replaces(&old, is_complete)) {
+                self.retire(old);
+            } else {
+                self.stored.push(old);
+            }
+        }
+        self.stored.extend(run);
+    }
+
+    /// Allows the deletion of an entry's files, unless another entry lists them.
+    pub(crate) fn retire(&mut self, mut entry: StoredOutputs) {
+        for part in &mut entry.parts {
+            part.hash.clear();
+            part.holders.clear();
+        }
+        if entry.files().next().is_some() {
+            self.replaced.push(entry);
+        }
+        let excess = self.replaced.len().saturating_sub(MAX_REPLACED);
+        self.replaced.drain(..excess);
+    }
+
+    /// Adds a record of an earlier release, unless a newer one is there. `current` is the job's generation.
     pub(crate) fn record(&mut self, record: OutputsRecord, current: Generation) {
         if record.generation <= self.generation {
             return;

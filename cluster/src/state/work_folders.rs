@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Job, LedgerEntry, StoredOutputs, World};
+use super::{Job, StoredOutputs, World};
 use crate::ids::{FolderId, Generation, WorkerName};
 use crate::job::JobSpec;
 
@@ -21,19 +21,6 @@ pub enum WorkFolderState<'a> {
     Unrecorded,
     /// The records show no outputs there. Only the worker can confirm that.
     Unknown,
-}
-
-/// The stored files with which a script continues on a machine that lacks them.
-#[derive(Debug, PartialEq, Eq)]
-pub struct EarlierOutputs<'a> {
-    /// The world before the current one.
-    pub previous_generation: Generation,
-    /// The world whose files `archives` have.
-    pub generation: Generation,
-    /// The archive of rank 0's worker is the last one.
-    pub archives: Vec<&'a StoredOutputs>,
-    /// The reasons why these are not all files of the previous world.
-    pub problems: Vec<String>,
 }
 
 impl JobSpec {
@@ -70,20 +57,52 @@ impl Job {
         }
     }
 
-    /// Returns the workers that the job's ranks have left since its last record of outputs.
+    /// Returns the workers that the job's ranks have left since their last records. A script's files
+    /// go with its rank's number, so a worker that has given up a number counts too.
     #[must_use]
     pub fn workers_with_due_outputs(&self) -> BTreeSet<&WorkerName> {
         if !self.outputs.is_enabled {
             return BTreeSet::new();
         }
+        let writing = self.writing_world().map_or(&[][..], |world| &world.ranks);
+        let staying = BTreeSet::from_iter(writing.iter().map(|rank| &rank.location.worker));
+        let is_script = self.spec.is_script();
+        let mut due = BTreeSet::new();
         let worlds = self.ledger.iter().rev();
-        let worlds = worlds.take_while(|world| world.generation > self.outputs.generation);
-        let ranks = worlds.flat_map(|world| &world.ranks);
-        let mut workers: BTreeSet<_> = ranks.map(|rank| &rank.location.worker).collect();
-        for rank in self.writing_world().iter().flat_map(|world| &world.ranks) {
-            workers.remove(&rank.location.worker);
+        for world in worlds.take_while(|world| world.generation > self.outputs.generation) {
+            for (number, rank) in world.ranks.iter().enumerate() {
+                let worker = &rank.location.worker;
+                let has_stayed = if is_script {
+                    (writing.get(number)).is_some_and(|it| it.location.worker == *worker)
+                } else {
+                    staying.contains(worker)
+                };
+                if !has_stayed && world.generation > self.outputs.generation_of(worker.as_str()) {
+                    due.insert(worker);
+                }
+            }
         }
-        workers
+        due
+    }
+
+    /// Whether a worker's archive after the world `generation` is new, and is still the state of its
+    /// directory.
+    pub(crate) fn accepts_outputs(&self, worker: &str, generation: Generation) -> bool {
+        let is_current = generation == self.generation;
+        let mut due = self.workers_with_due_outputs().into_iter();
+        generation > self.outputs.generation_of(worker)
+            && generation <= self.generation
+            && (is_current || due.any(|it| it.as_str() == worker))
+    }
+
+    /// Returns the newest entry of each worker of the last world.
+    pub fn last_outputs(&self) -> impl Iterator<Item = &StoredOutputs> {
+        let last = self.ledger.last();
+        let last = last.filter(|it| it.generation > self.outputs.discarded_generation);
+        let ranks = last.into_iter().flat_map(|world| &world.ranks);
+        let workers = BTreeSet::from_iter(ranks.map(|rank| rank.location.worker.as_str()));
+        let entry = |worker| self.outputs.stored.iter().rfind(|it| it.worker == worker);
+        workers.into_iter().filter_map(entry)
     }
 
     /// Returns the state of the job's working directory on a worker. `folder` is the job's current
@@ -96,17 +115,16 @@ impl Job {
         let Some(last) = last.filter(|_| self.spec.may_have_work_folders()) else {
             return WorkFolderState::Safe;
         };
-        if last.generation > self.last_ended_generation() {
+        let is_recorded = last.generation <= self.outputs.generation_of(worker.as_str());
+        if !is_recorded && last.generation > self.last_ended_generation() {
             return WorkFolderState::InUse;
         }
-        if self.outputs.is_enabled && last.generation > self.outputs.generation {
+        if !is_recorded && self.outputs.is_enabled {
             return WorkFolderState::Due;
         }
         let entries = || self.work_folder_entries(folder);
         match entries().rfind(|it| it.worker == worker.as_str()) {
-            Some(entry) if !entry.problem.is_empty() || !entry.skipped.is_empty() => {
-                WorkFolderState::Unstored(entry)
-            }
+            Some(entry) if entry.is_incomplete() => WorkFolderState::Unstored(entry),
             Some(entry) => match entry.generation() {
                 Some(generation) if generation >= last.generation => WorkFolderState::Safe,
                 Some(_) => WorkFolderState::Unrecorded,
@@ -117,45 +135,6 @@ impl Job {
         }
     }
 
-    /// Whether the rank of a script on `worker` must wait until the files of other workers are stored.
-    #[must_use]
-    pub fn awaits_earlier_outputs(&self, worker: &WorkerName) -> bool {
-        self.spec.is_script()
-            && self.outputs.is_enabled
-            && (self.earlier_worlds().next())
-                .is_some_and(|world| !workers_of(world).contains(&worker))
-            && !self.workers_with_due_outputs().is_empty()
-    }
-
-    /// Returns the newest stored files of a script that has run before. `folder` is its current one.
-    #[must_use]
-    pub fn earlier_outputs(&self, folder: FolderId) -> Option<EarlierOutputs<'_>> {
-        if !self.spec.is_script() || !self.outputs.is_enabled {
-            return None;
-        }
-        let previous = self.earlier_worlds().next()?;
-        let mut worlds = self.earlier_worlds();
-        let stored = worlds.find_map(|world| {
-            let archives = self.archives_of(folder, world);
-            (!archives.is_empty()).then_some((world.generation, archives))
-        });
-        let (generation, archives) = stored.unwrap_or_default();
-        let workers = workers_of(previous).into_iter();
-        let problems = workers.filter_map(|worker| self.missing_outputs(folder, previous, worker));
-        Some(EarlierOutputs {
-            previous_generation: previous.generation,
-            generation,
-            archives,
-            problems: problems.collect(),
-        })
-    }
-
-    /// Iterates over the worlds before the current one that used its folders, newest first.
-    fn earlier_worlds(&self) -> impl Iterator<Item = &LedgerEntry> {
-        let worlds = self.ledger.iter().rev().skip(1);
-        worlds.take_while(|it| it.history >= self.earlier_folders.first_history)
-    }
-
     fn work_folder_entries(
         &self,
         folder: FolderId,
@@ -163,53 +142,4 @@ impl Job {
         let entries = self.outputs.stored.iter();
         entries.filter(move |it| it.is_in(folder) && !it.is_in_program_folder())
     }
-
-    fn archives_of(&self, folder: FolderId, world: &LedgerEntry) -> Vec<&StoredOutputs> {
-        let archive = |worker: &WorkerName| {
-            self.work_folder_entries(folder).rfind(|it| {
-                it.worker == worker.as_str() && it.generation() >= Some(world.generation)
-            })
-        };
-        workers_of(world)
-            .into_iter()
-            .rev()
-            .filter_map(archive)
-            .collect()
-    }
-
-    /// Returns the reason why the files that a worker had in the `previous` world are not available.
-    fn missing_outputs(
-        &self,
-        folder: FolderId,
-        previous: &LedgerEntry,
-        worker: &WorkerName,
-    ) -> Option<String> {
-        let mut entries = self.outputs.stored.iter();
-        let entry = entries.rfind(|it| it.is_in(folder) && it.worker == worker.as_str());
-        let is_outdated =
-            |it: &&StoredOutputs| it.generation().is_some_and(|it| it < previous.generation);
-        let location = previous
-            .ranks
-            .iter()
-            .find(|it| it.location.worker == *worker)?;
-        let has_stayed = self.world.iter().flat_map(|it| &it.ranks).any(|rank| {
-            rank.location.worker == *worker
-                && rank.location.incarnation == location.location.incarnation
-        });
-        let problem = match entry.filter(|it| !is_outdated(it)) {
-            _ if has_stayed => return None,
-            None => "they were not stored, for example because the worker was lost",
-            Some(entry) if !entry.problem.is_empty() => &entry.problem,
-            Some(entry) if !entry.skipped.is_empty() => "the worker has --max-stored-outputs 0",
-            Some(_) => return None,
-        };
-        Some(format!("on {worker}, {problem}"))
-    }
-}
-
-/// Returns the workers of a world, in the order of their first ranks.
-fn workers_of(world: &LedgerEntry) -> Vec<&WorkerName> {
-    let mut seen = BTreeSet::new();
-    let workers = world.ranks.iter().map(|rank| &rank.location.worker);
-    workers.filter(|worker| seen.insert(*worker)).collect()
 }

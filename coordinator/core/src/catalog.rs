@@ -198,8 +198,12 @@ impl CatalogEntry {
         let stored = job
             .stored_checkpoints()
             .map(|it| (&it.folder, &it.files[..]));
-        let outputs = job.outputs.stored.iter().filter(|it| it.file.is_some());
-        for (folder, files) in stored.chain(outputs.map(|it| (&it.folder, it.file.as_slice()))) {
+        let outputs = job.outputs.stored.iter();
+        let outputs = outputs.flat_map(|it| it.files().map(|file| (&it.folder, file)));
+        // Archives share their parts.
+        let outputs = BTreeMap::from_iter(outputs.map(|it| (&it.1.name, it))).into_values();
+        let outputs = outputs.map(|(folder, file)| (folder, std::slice::from_ref(file)));
+        for (folder, files) in stored.chain(outputs) {
             if !own.contains(folder) {
                 entry.imported_folders.insert(folder.clone());
                 continue;

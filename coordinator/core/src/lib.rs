@@ -59,7 +59,7 @@ mod stranded;
 mod timings;
 pub mod view;
 
-pub use coordinator::{Coordinator, Input, Now, Output, Reply, ReplyTo};
+pub use coordinator::{Coordinator, DueOutputs, Input, Now, Output, Reach, Reply, ReplyTo};
 pub use exec_target::ExecTarget;
 pub use job_key::{JobKey, RemovedJobs};
 pub use links::Session;

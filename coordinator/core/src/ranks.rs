@@ -219,20 +219,35 @@ impl WorldTracker {
         let ranks = world.ranks.iter();
         let ready = ranks.map(|rank| self.addresses.get(&rank.process));
         let addresses: Option<Vec<&str>> = ready
+            .map(|ready| ready.filter(|it| !is_preparing(it, world)))
             .map(|ready| ready.map(|ready| ready.address.as_str()))
             .collect();
         addresses.map(convert::peers)
     }
 
+    /// Whether every rank has reported that it has the files for this world.
+    #[must_use]
+    pub fn is_prepared(&self, world: &World) -> bool {
+        world.ranks.iter().all(|rank| {
+            let ready = self.addresses.get(&rank.process);
+            ready.is_some_and(|it| it.generation == Some(world.generation.0))
+        })
+    }
+
     /// Returns true if the world consists of new processes and cannot have run a step yet. This
     /// holds as long as some rank has started but is not ready, because peer addresses are sent
-    /// only when all ranks are ready.
+    /// only when all ranks are ready. It also holds while a script's rank is getting its files.
     #[must_use]
     pub fn cannot_have_started(&self, world: &World) -> bool {
         let mut processes = world.ranks.iter().map(|rank| rank.process);
         let is_starting =
             |process| self.pids.contains_key(&process) && !self.addresses.contains_key(&process);
+        let mut ready = world
+            .ranks
+            .iter()
+            .filter_map(|it| self.addresses.get(&it.process));
         world.recovery.is_none() && processes.any(is_starting)
+            || ready.any(|it| is_preparing(it, world))
     }
 
     /// Returns the processes that a standby must connect to: the world's ranks, and the standbys
@@ -512,4 +527,9 @@ fn optimizer_hash_from_parts(parts: &[v1::CheckpointPart]) -> Option<String> {
     };
     let digests: Option<Vec<[u8; 32]>> = (0..NUM_SEGMENTS).map(digest).collect();
     Some(optimizer_hash(&digests?))
+}
+
+/// Whether a process has yet to prepare its files for a world.
+fn is_preparing(ready: &v1::Ready, world: &World) -> bool {
+    ready.generation.is_some_and(|it| it != world.generation.0)
 }

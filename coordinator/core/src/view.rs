@@ -242,6 +242,7 @@ impl Coordinator {
                 let failing = waiting.as_ref().and_then(|_| self.failing_worker_note());
                 let pool = waiting.as_ref().and_then(|_| self.pool_note(name));
                 let cause = waiting.or_else(|| self.pulling_note(name, job));
+                let cause = cause.or_else(|| self.move_note(name, job));
                 let cause = cause.or_else(stall).or_else(|| self.offline_note(job));
                 let reasons = reasons
                     .chain(cause)
@@ -298,6 +299,7 @@ impl Coordinator {
             checkpoint_folder: (job.spec.checkpoint.folder.as_ref())
                 .map_or_else(String::new, |folder| folder.display().to_string()),
             is_storing_outputs: job.is_storing_outputs(),
+            discarded_generation: job.outputs.discarded_generation.0,
             outputs: self.current_outputs(job),
             program_folders: self.program_folders(job),
             temporary_holders: self.temporary_holders(job),

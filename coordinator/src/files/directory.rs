@@ -25,6 +25,9 @@ const RELAY_TIMEOUT: Duration = Duration::from_secs(120);
 /// The time that workers get to reconnect to a new leader before their absence matters.
 const RECONNECT_TIME: Duration = Duration::from_secs(2);
 
+/// The time for which a holder without room for a job's outputs is not offered them again.
+const REFUSAL_BACKOFF: Duration = Duration::from_secs(15);
+
 type Chunk = Result<v1::FileChunk, Status>;
 type ChunkSender = mpsc::Sender<Chunk>;
 
@@ -54,6 +57,8 @@ pub(super) struct State {
     transfers: BTreeMap<Vec<u8>, ChunkSender>,
     /// Set if the latest copy from a worker to the coordinators has failed.
     pub(super) upload_failure: Option<UploadFailure>,
+    /// The time at which a holder had no room for a job's outputs, by folder and holder.
+    refusals: BTreeMap<(String, String), Instant>,
 }
 
 /// A failed copy from a worker to the coordinators.
@@ -134,6 +139,21 @@ impl Worker {
 }
 
 impl State {
+    /// Records that a holder has no room for the outputs in a folder.
+    pub(super) fn record_refusal(&mut self, folder: &str, holder: &str) {
+        self.refusals.retain(|_, at| at.elapsed() < REFUSAL_BACKOFF);
+        let key = (folder.to_owned(), holder.to_owned());
+        self.refusals.insert(key, Instant::now());
+    }
+
+    /// Returns the holders that have recently had no room for the outputs in a folder.
+    pub(super) fn refusing_holders(&self, folder: &str) -> BTreeSet<String> {
+        let refusals = self.refusals.range((folder.to_owned(), String::new())..);
+        let refusals = refusals.take_while(|((it, _), _)| it == folder);
+        let recent = refusals.filter(|(_, at)| at.elapsed() < REFUSAL_BACKOFF);
+        recent.map(|((_, holder), _)| holder.clone()).collect()
+    }
+
     /// Whether copies to the coordinators have been failing.
     pub(super) fn is_upload_failing(&self) -> bool {
         (self.upload_failure.as_ref()).is_some_and(UploadFailure::is_recent)
@@ -375,11 +395,16 @@ impl Registration {
                 worker.plans.remove(&probe.job);
                 worker.probes.insert(probe.job.clone(), probe);
             }
-            Report::FetchFailed(v1::FetchFailed { key, reason }) => {
-                let v1::FileKey { folder, name } = key.unwrap_or_default();
-                tracing::warn!(worker = self.name, "cannot copy {name:?}: {reason:?}");
-                worker.failed_at = Some(Instant::now());
-                worker.fetching.remove(&(folder.clone(), name));
+            Report::FetchFailed(failure) => {
+                let v1::FileKey { folder, name } = failure.key.unwrap_or_default();
+                let reason = failure.reason;
+                worker.fetching.remove(&(folder.clone(), name.clone()));
+                if failure.is_refused {
+                    state.record_refusal(&folder, &self.name);
+                } else {
+                    tracing::warn!(worker = self.name, "cannot copy {name:?}: {reason:?}");
+                    worker.failed_at = Some(Instant::now());
+                }
                 state.unsettled.insert(folder);
             }
             Report::JobFiles(v1::JobFilesReport { id, results }) => {

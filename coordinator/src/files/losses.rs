@@ -137,6 +137,7 @@ impl Search {
         for stored in &job.outputs.stored {
             let describe = || format!("the outputs of {}", stored.worker);
             examine(&stored.folder, stored.file.as_slice(), &describe);
+            examine(&stored.folder, &stored.parts, &describe);
         }
         losses
     }

@@ -2,15 +2,15 @@
 //! coordinator also copies the files that it has missed, and removes those that no job needs.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use muster_cluster::copies::{self, StoreFolder};
 use muster_cluster::ids::{FolderId, JobName};
-use muster_cluster::state::{Job, JobFiles};
+use muster_cluster::state::{Job, JobFiles, OUTPUTS_PREFIX};
 use muster_coordinator_core::Coordinator;
+use muster_filestore::space::Margin;
 use muster_filestore::{FileStore, StoredFile, chunks, names, on_thread};
 use muster_proto::v1::files_client::FilesClient;
 use muster_proto::{address, v1};
@@ -20,12 +20,8 @@ use tokio_stream::Stream;
 use tonic::{Code, Status};
 
 use crate::driver_handle::Handle;
-use crate::system::free_bytes;
 
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(5);
-
-/// The disk space that files leave free for the Raft log.
-const RESERVED_BYTES: u64 = 256 << 20;
 
 /// Inputs that no open job uses are kept for a week, so that a resubmission sends nothing. While
 /// all inputs exceed `MAX_INPUT_BYTES`, they are kept only for an hour.
@@ -41,30 +37,16 @@ const SUBMISSION_TIME: Duration = Duration::from_secs(600);
 #[derive(Clone, Debug)]
 pub(super) struct Mirror {
     pub(super) store: FileStore,
-    data: PathBuf,
     driver: Handle,
     connector: Connector,
-    /// The total size of the files that are being received.
-    incoming_bytes: Arc<AtomicU64>,
-}
-
-/// Counts a file in [`Mirror::incoming_bytes`] until it is dropped.
-struct Reservation<'a>(&'a AtomicU64, u64);
-
-impl Drop for Reservation<'_> {
-    fn drop(&mut self) {
-        self.0.fetch_sub(self.1, Ordering::Relaxed);
-    }
 }
 
 impl Mirror {
     pub(super) fn open(data: &Path, driver: Handle, connector: Connector) -> Self {
         Self {
             store: FileStore::open(data.join("files")),
-            data: data.to_owned(),
             driver,
             connector,
-            incoming_bytes: Arc::default(),
         }
     }
 
@@ -90,20 +72,14 @@ impl Mirror {
         bytes: u64,
         content: impl Stream<Item = Result<v1::FileChunk, Status>> + Unpin,
     ) -> Result<(), Status> {
-        let free = free_bytes(&self.data).unwrap_or(u64::MAX);
-        let available =
-            |incoming: u64| free.saturating_sub(RESERVED_BYTES).saturating_sub(incoming);
-        let reserve = |incoming| (bytes <= available(incoming)).then(|| incoming + bytes);
-        let reserved =
-            (self.incoming_bytes).fetch_update(Ordering::Relaxed, Ordering::Relaxed, reserve);
-        if let Err(available) = reserved.map_err(available) {
-            return Err(Status::resource_exhausted(format!(
-                "the file has {bytes} bytes, but a coordinator has room for only {available} in \
-                 {}; free up space there, or use a bucket",
-                self.data.display()
-            )));
-        }
-        let _reservation = Reservation(&self.incoming_bytes, bytes);
+        let margin = if key.name.starts_with(OUTPUTS_PREFIX) {
+            Margin::CoordinatorOutputs
+        } else {
+            Margin::Log
+        };
+        let _reservation = self.store.reserve(bytes, margin).map_err(|error| {
+            Status::resource_exhausted(format!("a coordinator's disk is too full: {error}"))
+        })?;
         let to_status = |error| chunks::to_status(&error);
         let incoming = self.store.begin(key).map_err(to_status)?;
         let incoming = chunks::receive(content, incoming, bytes).await?;
@@ -293,14 +269,16 @@ impl Mirror {
             });
             missing
         });
+        // Outputs that do not fit must not keep a checkpoint from being copied.
+        let mut result = Ok(());
         for key in needed.await? {
             match self.pull(&key).await {
                 // The file may have been retired in the meantime.
-                Err(status) if status.code() != Code::NotFound => return Err(status),
+                Err(status) if status.code() != Code::NotFound => result = Err(status),
                 _ => {}
             }
         }
-        Ok(())
+        result
     }
 
     async fn remove_unused(&self) -> Result<(), Status> {

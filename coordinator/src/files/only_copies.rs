@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use muster_cluster::copies;
 use muster_cluster::ids::{FolderId, WorkerName};
-use muster_cluster::state::{FileRef, Job, StoredOutputs, WorkFolderState};
+use muster_cluster::state::{FileRef, Job, OUTPUTS_PREFIX, StoredOutputs, WorkFolderState};
 use muster_filestore::names;
 use muster_proto::{convert, v1};
 use tokio::task::JoinSet;
@@ -29,6 +29,8 @@ const MAX_LISTINGS: usize = 8;
 const LISTING_TIMEOUT: Duration = Duration::from_secs(120);
 
 const OFFLINE: &str = "the worker is offline";
+
+const NO_ROOM: &str = "the coordinators have no room for them; download them, or add a worker";
 
 const NOT_STORED: &str = "they were not stored when the job ended";
 
@@ -187,18 +189,18 @@ impl Survey {
     fn add_stored_files(&mut self, job: &Job) {
         let checkpoints = job.stored_checkpoints().map(|manifest| {
             let kind = format!("the checkpoint of step {}", manifest.step);
-            (kind, &manifest.folder, &manifest.files[..])
+            (kind, &manifest.folder, Vec::from_iter(&manifest.files))
         });
         let archives = job.outputs.stored.iter().map(|stored| {
             let kind = format!("the stored outputs of {}", stored.worker);
-            (kind, &stored.folder, stored.file.as_slice())
+            (kind, &stored.folder, stored.files().collect())
         });
         let mut seen = BTreeSet::new();
         for (kind, folder, files) in checkpoints.chain(archives) {
             let mut names = Vec::new();
             let mut holders = BTreeMap::new();
             // A file without holders is in a shared folder or a bucket.
-            for file in files.iter().filter(|file| !file.holders.is_empty()) {
+            for file in files.into_iter().filter(|file| !file.holders.is_empty()) {
                 let key = names::key(&names::manifest_folder(folder), &file.name);
                 let only = self.only_holders(job, file, &key);
                 if !only.is_empty() && seen.insert((folder, &file.name)) {
@@ -215,7 +217,7 @@ impl Survey {
             };
             self.found.push(v1::OnlyCopy {
                 job: job.spec.name.to_string(),
-                problem: copy_problem(&self.directory.lock(), *presence),
+                problem: copy_problem(&self.directory.lock(), *presence, folder, names[0]),
                 workers: holders.into_keys().collect(),
                 files,
             });
@@ -393,10 +395,13 @@ fn storing_problem(entry: &StoredOutputs) -> String {
 }
 
 /// Returns the reason why a file cannot be copied from its best holder; empty if it can.
-fn copy_problem(state: &State, presence: Presence) -> String {
+fn copy_problem(state: &State, presence: Presence, folder: &str, name: &str) -> String {
+    let refusing = state.refusing_holders(&names::manifest_folder(folder));
+    let is_refused = name.starts_with(OUTPUTS_PREFIX) && refusing.contains(copies::COORDINATORS);
     let failure = state.upload_failure.as_ref();
     match failure.filter(|it| it.is_repeated && it.is_recent()) {
         _ if presence == Presence::Offline => OFFLINE.to_owned(),
+        _ if is_refused => NO_ROOM.to_owned(),
         Some(failure) => format!("cannot copy it to the coordinators: {}", failure.reason),
         None => String::new(),
     }

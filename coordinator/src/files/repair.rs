@@ -11,6 +11,7 @@ use muster_cluster::ids::{FolderId, JobName, Step};
 use muster_cluster::retirement::Commits;
 use muster_cluster::state::Job;
 use muster_coordinator_core::Coordinator;
+use muster_filestore::space::Margin;
 use muster_filestore::{names, peer};
 use muster_proto::v1;
 use tokio::task::JoinHandle;
@@ -188,7 +189,7 @@ impl Repair {
                 };
                 let holders = match sharing {
                     Sharing::Shared => Vec::new(),
-                    _ => self.holders(&cluster, job, Files::new()),
+                    _ => self.holders(&cluster, job, folder, Files::new()),
                 };
                 plans::send(&self.directory, job, workers, sharing, folder, &holders);
             }
@@ -251,14 +252,16 @@ impl Repair {
     }
 
     /// Returns the coordinators and the online workers, sorted by name.
-    fn holders(&self, cluster: &Cluster, job: &Job, mut files: Files) -> Vec<Holder> {
+    fn holders(&self, cluster: &Cluster, job: &Job, folder: &str, mut files: Files) -> Vec<Holder> {
         let state = self.directory.lock();
+        let refusing = state.refusing_holders(folder);
         let coordinators = Holder {
             name: COORDINATORS.to_owned(),
             machine: self.machine.clone(),
             files: files.remove(COORDINATORS).unwrap_or_default(),
             accepts_copies: true,
             is_failing: state.is_upload_failing(),
+            refuses_outputs: refusing.contains(COORDINATORS),
             ..Holder::default()
         };
         let workers = self.online.iter().filter_map(|name| {
@@ -273,6 +276,7 @@ impl Repair {
                 is_leaving: worker.is_leaving || self.drained.contains(name),
                 is_temporary: cluster.temporary.contains(name),
                 is_failing: false,
+                refuses_outputs: refusing.contains(name),
             })
         });
         std::iter::once(coordinators).chain(workers).collect()
@@ -315,20 +319,26 @@ impl Repair {
             }
             return Ok(());
         }
-        let plan = copies::plan(job, id, &self.holders(cluster, job, files));
-        let may_recover = self
-            .directory
-            .lock()
-            .workers
-            .values()
-            .any(has_failed_recently);
+        let mut holders = self.holders(cluster, job, &folder, files);
+        let mut plan = copies::plan(job, id, &holders);
+        if !self.have_coordinators_room(job, &plan) {
+            self.directory.lock().record_refusal(&folder, COORDINATORS);
+            holders[0].refuses_outputs = true;
+            plan = copies::plan(job, id, &holders);
+        }
+        let is_refused = holders.iter().any(|it| it.refuses_outputs);
+        let may_recover =
+            is_refused || (self.directory.lock().workers.values()).any(has_failed_recently);
         let is_watched =
             !job.has_ended() || !plan.copies.is_empty() || plan.is_incomplete && may_recover;
         if is_watched && !self.watched.contains(&folder) {
             self.watched.push_back(folder.clone());
         }
         for (set, is_member) in [
-            (&mut self.copying, !plan.copies.is_empty()),
+            (
+                &mut self.copying,
+                !plan.copies.is_empty() || is_refused && plan.is_endangered,
+            ),
             (&mut self.incomplete, plan.is_incomplete),
         ] {
             if is_member {
@@ -338,6 +348,22 @@ impl Repair {
             };
         }
         self.carry_out(job, &folder, plan).await
+    }
+
+    /// Whether the coordinators can take all outputs that `plan` gives them. A part alone is of no use.
+    fn have_coordinators_room(&self, job: &Job, plan: &Plan) -> bool {
+        // The room that an upload has reserved would count twice.
+        if self.upload.as_ref().is_some_and(|it| !it.is_finished()) {
+            return true;
+        }
+        let copies = plan.copies.iter().filter(|(_, to)| to == COORDINATORS);
+        let names = BTreeSet::from_iter(copies.map(|(name, _)| name));
+        let sizes = names.into_iter().filter_map(|name| {
+            let file = job.outputs.files().find(|it| it.name == *name)?;
+            Some(file.bytes)
+        });
+        let bytes = sizes.fold(0, u64::saturating_add);
+        bytes == 0 || bytes <= self.mirror.store.room(Margin::CoordinatorOutputs)
     }
 
     /// Lets a job adopt the newest record in a folder that the log lacks. Returns whether there
@@ -440,6 +466,10 @@ impl Repair {
 
     /// Starts to copy a file, unless its destination is already busy with it.
     fn copy(&mut self, job: &Job, key: v1::FileKey, destination: &str) {
+        let mut files = copies::checkpoint_files(job).chain(copies::abandoned_files(job));
+        let bytes = files
+            .find(|it| it.name == key.name)
+            .map_or(0, |it| it.bytes);
         let mut state = self.directory.lock();
         let peers = state.sources(&key, destination, &self.online);
         if let Some(worker) = state.workers.get_mut(destination) {
@@ -455,17 +485,16 @@ impl Repair {
                         peers,
                         is_lost: false,
                     }),
+                    bytes,
                 }));
             }
         } else if destination == COORDINATORS
             && self.upload.as_ref().is_none_or(JoinHandle::is_finished)
             && let Some(source) = peers.into_iter().next()
-            && let Some(file) = (copies::checkpoint_files(job).chain(copies::abandoned_files(job)))
-                .find(|it| it.name == key.name)
         {
             let directory = self.directory.clone();
             let mirror = self.mirror.clone();
-            let upload = upload(directory, mirror, source.worker, key, file.bytes);
+            let upload = upload(directory, mirror, source.worker, key, bytes);
             self.upload = Some(crate::task::spawn(upload));
         }
     }

@@ -63,7 +63,7 @@ impl AllowedJob {
         let manifest = manifests.find(|it| it.files.iter().any(|other| other.name == file));
         // A submitter chooses the folders of imported checkpoints.
         let mut stored = self.job.outputs.stored.iter();
-        let stored = stored.find(|it| it.file.iter().any(|other| other.name == file));
+        let stored = stored.find(|it| it.files().any(|other| other.name == file));
         let folder = (manifest.map(|it| &it.folder)).or(stored.map(|it| &it.folder));
         let folder = folder.map(|folder| names::manifest_folder(folder));
         let folder = folder.filter(|it| names::job_of(it) == Some(self.job.spec.name.as_str()));

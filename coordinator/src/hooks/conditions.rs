@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use muster_filestore::space::{COORDINATOR_ALERT_BYTES, WORKER_ALERT_PERCENT};
 use muster_proto::v1;
 
 use super::hook::{Message, Trigger};
@@ -10,11 +11,6 @@ use super::hook::{Message, Trigger};
 /// Time without contact after which a worker is considered lost. A worker that restarts reconnects
 /// within this time.
 const WORKER_TIMEOUT_MS: u64 = 30_000;
-
-/// Low disk space thresholds: free bytes for a coordinator, and the free fraction of the disk for a
-/// worker.
-const MIN_FREE_BYTES: u64 = 5_000_000_000;
-const MIN_FREE_FRACTION: f64 = 0.05;
 
 /// A condition is reported after it is present in `CHECKS_TO_REPORT` consecutive checks, and
 /// cleared after it is absent in `CHECKS_TO_CLEAR`. Coordinators are often briefly unreachable, and
@@ -168,7 +164,7 @@ impl Conditions {
             }
             let machine = node.machine.clone().unwrap_or_default();
             let free_fraction = machine.disk_free_bytes as f64 / machine.disk_total_bytes as f64;
-            if node.connected && free_fraction < MIN_FREE_FRACTION {
+            if node.connected && free_fraction * 100.0 < WORKER_ALERT_PERCENT as f64 {
                 add(
                     Trigger::Disk,
                     name,
@@ -179,7 +175,7 @@ impl Conditions {
                 );
             }
         }
-        if free_bytes < MIN_FREE_BYTES {
+        if free_bytes < COORDINATOR_ALERT_BYTES {
             let free = free_bytes as f64 / 1e9;
             let text = format!(
                 "the leader coordinator has {free:.1} GB of disk space left and will exit \

@@ -1,8 +1,11 @@
 //! Protobuf conversions of a job's stored outputs.
 
 use muster_cluster::command::Command;
+use muster_cluster::copies;
 use muster_cluster::ids::{Generation, JobName};
-use muster_cluster::state::{EarlierOutputs, JobOutputs, OutputsRecord, StoredOutputs};
+use muster_cluster::state::{
+    EarlierOutputs, JobOutputs, OutputsRecord, StoredOutputs, WorkerOutputs,
+};
 
 use super::error::BadMessage;
 use super::values::job_name;
@@ -26,6 +29,28 @@ pub(super) fn from_proto(message: v1::RecordOutputs) -> Result<Command, BadMessa
     })
 }
 
+pub(super) fn worker_to_proto(job: &JobName, record: &WorkerOutputs) -> v1::RecordWorkerOutputs {
+    v1::RecordWorkerOutputs {
+        job: job.to_string(),
+        generation: record.generation.0,
+        stored: record.stored.as_ref().map(Into::into),
+        reused: record.reused.clone(),
+        superseded: record.superseded.clone(),
+    }
+}
+
+pub(super) fn worker_from_proto(message: v1::RecordWorkerOutputs) -> Result<Command, BadMessage> {
+    Ok(Command::RecordWorkerOutputs {
+        job: job_name(&message.job)?,
+        record: Box::new(WorkerOutputs {
+            generation: Generation(message.generation),
+            stored: message.stored.map(Into::into),
+            reused: message.reused,
+            superseded: message.superseded,
+        }),
+    })
+}
+
 pub(super) fn end_to_proto(job: &JobName, generation: Generation) -> v1::EndBeforeStoring {
     v1::EndBeforeStoring {
         job: job.to_string(),
@@ -40,6 +65,26 @@ pub(super) fn end_from_proto(message: &v1::EndBeforeStoring) -> Result<Command, 
     })
 }
 
+impl v1::StoredOutputs {
+    /// Returns the size of the archive with its parts.
+    #[must_use]
+    pub fn total_bytes(&self) -> u64 {
+        let files = self.file.iter().chain(&self.parts);
+        files.fold(0, |total, file| total.saturating_add(file.bytes))
+    }
+
+    /// Returns the holders of the archive, or those of a part that is closer to being lost.
+    #[must_use]
+    pub fn fewest_holders(&self) -> Option<&[String]> {
+        let holders = self
+            .file
+            .iter()
+            .chain(&self.parts)
+            .map(|it| &it.holders[..]);
+        holders.min_by_key(|it| (!copies::is_lost(it), it.len()))
+    }
+}
+
 impl From<&StoredOutputs> for v1::StoredOutputs {
     fn from(stored: &StoredOutputs) -> Self {
         Self {
@@ -50,6 +95,9 @@ impl From<&StoredOutputs> for v1::StoredOutputs {
             directory_id: stored.directory_id,
             skipped: stored.skipped.clone(),
             program_folder: stored.program_folder.clone(),
+            parts: stored.parts.iter().map(Into::into).collect(),
+            last_world: stored.last_world.map(|it| it.0),
+            superseded: stored.superseded.map(|it| it.0),
         }
     }
 }
@@ -64,6 +112,9 @@ impl From<v1::StoredOutputs> for StoredOutputs {
             directory_id: message.directory_id,
             skipped: message.skipped,
             program_folder: message.program_folder,
+            parts: message.parts.into_iter().map(Into::into).collect(),
+            last_world: message.last_world.map(Generation),
+            superseded: message.superseded.map(Generation),
         }
     }
 }
@@ -76,6 +127,10 @@ impl From<&JobOutputs> for v1::JobOutputs {
             generation: outputs.generation.0,
             stored: outputs.stored.iter().map(Into::into).collect(),
             replaced: outputs.replaced.iter().map(Into::into).collect(),
+            ahead: (outputs.ahead.iter())
+                .map(|(worker, generation)| (worker.clone(), generation.0))
+                .collect(),
+            discarded_generation: outputs.discarded_generation.0,
         }
     }
 }
@@ -88,6 +143,10 @@ impl From<v1::JobOutputs> for JobOutputs {
             generation: Generation(message.generation),
             stored: message.stored.into_iter().map(Into::into).collect(),
             replaced: message.replaced.into_iter().map(Into::into).collect(),
+            ahead: (message.ahead.into_iter())
+                .map(|(worker, generation)| (worker, Generation(generation)))
+                .collect(),
+            discarded_generation: Generation(message.discarded_generation),
         }
     }
 }
@@ -99,6 +158,8 @@ impl From<EarlierOutputs<'_>> for v1::EarlierOutputs {
             generation: outputs.generation.0,
             archives: outputs.archives.into_iter().map(Into::into).collect(),
             problems: outputs.problems,
+            has_own: outputs.has_own,
+            is_pending: false,
         }
     }
 }

@@ -2,7 +2,7 @@
 //! A file's name contains its hash, so every machine can verify a file by itself.
 //!
 //! 1. [`names`]: the names of folders and files.
-//! 2. [`FileStore`]: the files on one machine's disk.
+//! 2. [`FileStore`]: the files on one machine's disk. [`space`]: the room that they leave.
 //! 3. [`chunks`]: files as gRPC streams.
 //! 4. [`peer`]: the identity and credentials of a worker's file server.
 //!
@@ -15,6 +15,7 @@
 pub mod chunks;
 pub mod names;
 pub mod peer;
+pub mod space;
 mod store;
 
 pub use store::{FileStore, Incoming, StoredFile};

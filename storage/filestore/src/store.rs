@@ -14,6 +14,7 @@ use tokio::sync::Notify;
 
 use crate::chunks::CHUNK_BYTES;
 use crate::names;
+use crate::space::{Margin, Reservation, Space};
 
 /// The folder of the files that are being received.
 const INCOMING: &str = ".incoming";
@@ -25,6 +26,7 @@ pub struct FileStore(Arc<Inner>);
 #[derive(Debug)]
 struct Inner {
     root: PathBuf,
+    space: Space,
     changed_folders: Mutex<BTreeSet<String>>,
     changed: Notify,
 }
@@ -48,6 +50,7 @@ impl FileStore {
         deletion::delete_or_warn(&root.join(INCOMING));
         Self(Arc::new(Inner {
             root,
+            space: Space::default(),
             changed_folders: Mutex::default(),
             changed: Notify::new(),
         }))
@@ -61,18 +64,31 @@ impl FileStore {
         Ok(self.0.root.join(&key.folder).join(&key.name))
     }
 
-    /// Starts to receive a file.
+    /// Returns the size of the files that the disk can take without using `margin`.
+    #[must_use]
+    pub fn room(&self, margin: Margin) -> u64 {
+        self.0.space.room(&self.0.root, margin)
+    }
+
+    /// Reserves the room for a file until it has been received.
+    ///
+    /// # Errors
+    /// Returns `StorageFull` if the file would use `margin`.
+    pub fn reserve(&self, bytes: u64, margin: Margin) -> io::Result<Reservation> {
+        self.0.space.reserve(&self.0.root, bytes, margin)
+    }
+
+    /// Starts to receive a file. Its name may change until it is complete.
     ///
     /// # Errors
     /// Returns an error if the key is invalid or no file can be created.
     pub fn begin(&self, key: &FileKey) -> io::Result<Incoming> {
-        let path = self.path(key)?;
+        self.path(key)?;
         let incoming = self.0.root.join(INCOMING);
         durable::create_folder(&incoming, 0o700)?;
         Ok(Incoming {
             store: self.clone(),
             key: key.clone(),
-            path,
             file: NamedTempFile::new_in(incoming)?,
             hasher: blake3::Hasher::new(),
         })
@@ -257,12 +273,20 @@ impl FileStore {
 pub struct Incoming {
     store: FileStore,
     key: FileKey,
-    path: PathBuf,
     file: NamedTempFile,
     hasher: blake3::Hasher,
 }
 
 impl Incoming {
+    /// Like [`Self::finish`], for a file whose name was not known at its start.
+    ///
+    /// # Errors
+    /// Returns the same errors.
+    pub fn finish_as(mut self, name: &str) -> io::Result<()> {
+        name.clone_into(&mut self.key.name);
+        self.finish()
+    }
+
     /// Verifies the file, and adds it to the store durably.
     ///
     /// # Errors
@@ -274,7 +298,7 @@ impl Incoming {
         }
         let folder = self.store.0.root.join(&self.key.folder);
         durable::create_folder(&folder, 0o700)?;
-        durable::persist(self.file, &self.path)?;
+        durable::persist(self.file, &self.store.path(&self.key)?)?;
         self.store.mark_changed(&self.key.folder);
         Ok(())
     }

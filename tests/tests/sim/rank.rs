@@ -106,6 +106,7 @@ async fn run(
 ) {
     let spec = convert::job_from_proto(assignment.job_spec.clone().unwrap_or_default()).unwrap();
     let ready = v1::Ready {
+        generation: None,
         replication_address: address.clone(),
         address,
     };

@@ -249,6 +249,7 @@ impl Agent {
             pid: process.pid.unwrap_or_default(),
             address: process.ready.address.clone(),
             replication_address: process.ready.replication_address.clone(),
+            ready_generation: process.ready.generation,
         });
         let hello = v1::WorkerHello {
             open_logs: Vec::new(),

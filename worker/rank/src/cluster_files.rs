@@ -44,6 +44,12 @@ impl ClusterFiles {
         receive(stream, into_result(reply)?.bytes, into)
     }
 
+    /// Opens one of the job's stored files. Its end is early if the daemon exits.
+    pub(crate) fn open(&self, name: &str) -> io::Result<io::Take<TcpStream>> {
+        let (stream, reply) = self.get(name)?;
+        Ok(stream.take(into_result(reply)?.bytes))
+    }
+
     /// Has the daemon record that the program will write to this machine's disk.
     pub(crate) fn use_work_folder(&self, usage: v1::WorkFolderUse) -> io::Result<()> {
         let (_, reply) = self.call(Operation::UseWorkFolder(usage))?;

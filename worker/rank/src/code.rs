@@ -4,18 +4,21 @@
 //! folder, the program runs there (see `muster_program::snapshot`). Otherwise it runs in a working
 //! directory of its own, from which `muster download` collects its outputs.
 
+mod destination;
 mod earlier_outputs;
 mod job_files;
 mod listing;
 mod outputs;
+mod parts;
 mod stored_outputs;
+mod unpack;
 mod work_folder;
+mod workplace;
 
 use std::fs::File;
 use std::io::{self, BufReader, ErrorKind, Seek as _};
 use std::path::{Path, PathBuf};
 
-use muster_cluster::ids::{Generation, History};
 use muster_cluster::job::JobSpec;
 use muster_program::jobs::ProgramSpec;
 use muster_program::launch::plan::SnapshotPlan;
@@ -31,17 +34,20 @@ use muster_storage::{archive, is_network_file_system};
 use muster_trainer::log_warning;
 
 use crate::shared::Shared;
-use earlier_outputs::Destination;
 pub use job_files::handle_job_files;
 pub use listing::{Listing, hash_entry};
 pub use outputs::{OutputsSummary, ProgramFolder, write_outputs};
-pub use stored_outputs::{OutputsRequest, verify_outputs};
+pub use stored_outputs::OutputsRequest;
+pub use unpack::{Part, verify_outputs};
 use work_folder::{CACHE_KIND, WorkFolder, cache_key};
+pub(crate) use workplace::Workplace;
 
 /// The submitted files of a program.
 pub(crate) struct Code {
     /// The directory that has them. It is the program's own folder if they were not sent.
     pub(crate) source_dir: PathBuf,
+    /// The folder in which the program runs, if only this machine has it.
+    pub(crate) workplace: Option<Workplace>,
     _entry: Option<Entry>,
 }
 
@@ -68,6 +74,7 @@ pub(crate) fn prepare(
         (None, None) => {
             return Ok(Code {
                 source_dir: folder,
+                workplace: None,
                 _entry: None,
             });
         }
@@ -89,17 +96,18 @@ pub(crate) fn prepare(
         .unwrap_or_default();
     let locate = || WorkFolder::locate(&assignment.job, folder_id);
     let is_launched = Node::from_env().is_ok_and(|node| node.is_some());
+    let mut workplace = None;
     if place != Place::WorkFolder {
         tracing::info!("running in {shown}: {finding}");
         if place == Place::ProjectCopy && !is_launched && !is_network_file_system(&folder) {
             let work = locate().and_then(|work| work.use_project_copy(&folder).map(|()| work));
             let work = work.map_err(|error| work_folder_error(&error))?;
-            let destination = Destination {
-                work: &work,
-                root: &folder,
-                index: &index,
-            };
-            begin_world(shared, assignment, &destination, Some(folder_id))?;
+            workplace = Some(Workplace {
+                work,
+                root: folder.clone(),
+                index: index.clone(),
+                folder_id: Some(folder_id.to_owned()),
+            });
         }
         let snapshot = SharedSnapshot {
             root,
@@ -133,17 +141,12 @@ pub(crate) fn prepare(
             locate().and_then(|work| work.fill(&source_dir, &index, fresh_id).map(|()| work));
         let work_folder = work.map_err(|error| work_folder_error(&error))?;
         let work = work_folder.files();
-        let destination = Destination {
-            work: &work_folder,
-            root: &work,
-            index: &index,
-        };
-        begin_world(
-            shared,
-            assignment,
-            &destination,
-            Some(folder_id).filter(|_| !is_launched),
-        )?;
+        workplace = Some(Workplace {
+            work: work_folder,
+            root: work.clone(),
+            index,
+            folder_id: (!is_launched).then(|| folder_id.to_owned()),
+        });
         tracing::info!(
             "using the submitted copy of {shown}, because {finding}; running in {}",
             work.display()
@@ -154,43 +157,9 @@ pub(crate) fn prepare(
     }
     Ok(Code {
         source_dir,
+        workplace,
         _entry: Some(entry),
     })
-}
-
-/// Prepares a folder on this machine's own disk for a world. `folder_id` is absent for a local run,
-/// whose launcher collects the outputs.
-fn begin_world(
-    shared: &Shared,
-    assignment: &v1::Assignment,
-    destination: &Destination<'_>,
-    folder_id: Option<&str>,
-) -> Result<(), RankError> {
-    let work = destination.work;
-    let _lock = work
-        .create_and_lock()
-        .map_err(|error| work_folder_error(&error))?;
-    // A standby has no generation. Its outputs are stored only if it becomes a rank.
-    if let Some(folder_id) = folder_id.filter(|_| assignment.generation > 0) {
-        let usage = v1::WorkFolderUse {
-            folder_suffix: folder_id.to_owned(),
-            generation: assignment.generation,
-        };
-        let recorded = shared.files.use_work_folder(usage);
-        recorded
-            .map_err(|error| transfer_error("cannot record the job's working directory", &error))?;
-    }
-    if let Some(earlier) = &assignment.earlier_outputs {
-        let restored = destination.restore(shared, earlier);
-        restored.map_err(|error| {
-            transfer_error("cannot get the files of the script's last run", &error)
-        })?;
-    }
-    let recorded = work.record_world(
-        History(assignment.history),
-        Generation(assignment.generation),
-    );
-    recorded.map_err(|error| work_folder_error(&error))
 }
 
 /// Returns the place in which the program runs, and the reason.

@@ -76,7 +76,7 @@ pub mod nccl {
 pub use checkpoints::{CHECKPOINT_SERVER_ENV_VAR, CheckpointServer, LOCAL_RUN_ENV_VAR, folder_of};
 pub use class::{check_cpu_features, class, probe};
 pub use code::{
-    Listing, OutputsRequest, OutputsSummary, ProgramFolder, handle_job_files, hash_entry,
+    Listing, OutputsRequest, OutputsSummary, Part, ProgramFolder, handle_job_files, hash_entry,
     verify_outputs, write_outputs,
 };
 pub use exec::enter;

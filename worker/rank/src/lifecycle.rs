@@ -43,7 +43,7 @@ pub(crate) fn run_lifecycle(
     telemetry::begin(assignment);
     let (mut spec, mut job) = parse_job(assignment, class)?;
     // The submitted files stay in the cache while this value exists.
-    let _code = match &mut job {
+    let code = match &mut job {
         Job::Program(program) => {
             let code = code::prepare(shared, assignment, &spec, program)?;
             environment::activate(program, &code.source_dir, assignment)?;
@@ -52,13 +52,17 @@ pub(crate) fn run_lifecycle(
         }
         Job::Model(_) => None,
     };
+    let workplace = code.as_ref().and_then(|code| code.workplace.as_ref());
     let mut job = match job {
         Job::Program(mut program) if spec.is_script() => {
             let _watcher = KindWatcher::start(shared, assignment, &mut program);
-            return program::run_lifecycle(shared, assignment, spec, program, host);
+            return program::run_lifecycle(shared, assignment, spec, program, workplace, host);
         }
         job => job,
     };
+    if let Some(workplace) = workplace {
+        workplace.begin_world(shared, assignment)?;
+    }
     store.prepare(assignment).map_err(RankError::HostUnusable)?;
     checkpoints::report_newer(shared, &*store, assignment);
     let _samples = match &mut job {
@@ -93,6 +97,7 @@ pub(crate) fn run_lifecycle(
                 Some(preferred) => format!("{preferred},{feed_address}"),
                 None => feed_address.to_string(),
             },
+            generation: None,
         };
         let process = RankProcess::new(ProcessResources {
             shared: Arc::clone(shared),

@@ -34,6 +34,7 @@ use muster_trainer::log_warning;
 use v1::rank_report::Report;
 
 use crate::class::CURRENT_EXE;
+use crate::code::Workplace;
 use crate::shared::Shared;
 use crate::transport::listen;
 
@@ -54,6 +55,7 @@ struct ProgramRunner<'a> {
     shared: &'a Arc<Shared>,
     spec: JobSpec,
     program_spec: ProgramSpec,
+    workplace: Option<&'a Workplace>,
     /// The trace id of the submission.
     trace: Vec<u8>,
     host: IpAddr,
@@ -109,6 +111,7 @@ pub(crate) fn run_lifecycle(
     assignment: &v1::Assignment,
     spec: JobSpec,
     program_spec: ProgramSpec,
+    workplace: Option<&Workplace>,
     host: IpAddr,
 ) -> Result<(), RankError> {
     shared.update(|control| control.machine().on_prepared(SETTINGS, Some(0)));
@@ -120,7 +123,6 @@ pub(crate) fn run_lifecycle(
     }
     completed::warn_if_completed(&assignment.trace);
     let listener = listen(host, spec.is_encrypted())?;
-    let address = listener.addr().to_string();
     let exit_slot = Arc::new(ExitSlot::default());
     let thread_shared = Arc::clone(shared);
     let thread_slot = Arc::clone(&exit_slot);
@@ -133,6 +135,7 @@ pub(crate) fn run_lifecycle(
         shared,
         spec,
         program_spec,
+        workplace,
         trace: assignment.trace.clone(),
         host,
         listener,
@@ -160,11 +163,7 @@ pub(crate) fn run_lifecycle(
     };
     let prepared = runner.program.prepare(&launch, modules.as_deref());
     prepared.map_err(|error| keeper_lost(&error))?;
-    let ready = Report::Ready(v1::Ready {
-        address: address.clone(),
-        replication_address: address,
-    });
-    shared.update(|control| control.report(ready));
+    runner.report_ready(0);
     let next_world = || shared.wait_for(|control| control.next_world().map(Ok));
     let mut next = match assignment.generation {
         0 => runner.stand_by()?,
@@ -182,6 +181,32 @@ pub(crate) fn run_lifecycle(
 }
 
 impl ProgramRunner<'_> {
+    /// Reports that the rank is listening, and has its files for the world `generation`. The launcher
+    /// of a local run moves no files, so its ranks are ready for every world at once.
+    fn report_ready(&self, generation: u64) {
+        let address = self.listener.addr().to_string();
+        let ready = Report::Ready(v1::Ready {
+            address: address.clone(),
+            replication_address: address,
+            generation: self.node.is_none().then_some(generation),
+        });
+        self.shared.update(|control| control.report(ready));
+    }
+
+    /// Gets the script's files for a world. The other ranks wait for this one's address until then.
+    fn prepare_files(&self, assignment: &v1::Assignment) -> Result<(), RankError> {
+        if (assignment.earlier_outputs.as_ref()).is_some_and(|it| it.is_pending) {
+            return Ok(());
+        }
+        if let Some(workplace) = self.workplace {
+            workplace.begin_world(self.shared, assignment)?;
+        }
+        if self.node.is_none() {
+            self.report_ready(assignment.generation);
+        }
+        Ok(())
+    }
+
     /// Waits on standby for the next world. There is no state to replicate, so the process is
     /// always ready to join.
     fn stand_by(&self) -> Result<Option<v1::Assignment>, RankError> {

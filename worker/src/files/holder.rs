@@ -110,8 +110,8 @@ impl Status {
     }
 
     /// Announces the shutdown, and waits until no copy is left to make. Returns `false` if there is
-    /// no leader.
-    pub(super) async fn leave(&self) -> bool {
+    /// no leader. With `has_outputs`, which have no second copy yet, the caller limits that wait.
+    pub(super) async fn leave(&self, has_outputs: bool) -> bool {
         self.0.send_modify(|state| {
             state.is_leaving = true;
             state.report(Report::Leaving(v1::FileDone {}));
@@ -122,6 +122,7 @@ impl Status {
             if tokio::time::timeout(RECONNECT_TIMEOUT, connected)
                 .await
                 .is_err()
+                && !has_outputs
             {
                 return false;
             }
@@ -295,13 +296,19 @@ async fn fetch(
 ) {
     let _permit = fetches.acquire().await;
     let location = order.location.unwrap_or_default();
-    let fetched = transfers.fetch(&order.job, &location).await;
-    let key = location.key.unwrap_or_default();
+    let key = location.key.clone().unwrap_or_default();
+    let reservation = peers::reserve(&transfers.store, &key, order.bytes);
+    let is_refused = reservation.is_err();
+    let fetched = match reservation {
+        Ok(_reservation) => transfers.fetch(&order.job, &location).await,
+        Err(error) => Err(error),
+    };
     let _ = reports.send(match fetched {
         Ok(_) => Report::Listing(transfers.store.listing(&key.folder)),
         Err(error) => Report::FetchFailed(v1::FetchFailed {
             key: Some(key),
             reason: error.to_string(),
+            is_refused,
         }),
     });
 }

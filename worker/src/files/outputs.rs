@@ -21,12 +21,12 @@ pub(super) async fn open(
     launch: &LaunchOptions,
 ) -> io::Result<impl AsyncRead + Send + Unpin + use<>> {
     // The process exits once its output is complete or closed, and the runtime reaps it.
-    let output = packer(order, launch, &[]).await?.spawn()?.stdout.take();
+    let output = command(order, launch, &[]).await?.spawn()?.stdout.take();
     output.ok_or_else(|| io::ErrorKind::BrokenPipe.into())
 }
 
 /// Returns the command that runs `muster outputs` with `options`, under the job's account.
-pub(super) async fn packer(
+pub(super) async fn command(
     order: &v1::SendFile,
     launch: &LaunchOptions,
     options: &[String],

@@ -6,9 +6,11 @@ use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_cluster::state::OUTPUTS_PREFIX;
 use muster_collective::tcp::channel::{Acceptor, Channel};
 use muster_collective::tcp::seal::{BODY_BYTES, Protocol};
 use muster_collective::tcp::{Credentials, Token};
+use muster_filestore::space::{Margin, Reservation};
 use muster_filestore::{FileStore, names, peer};
 use muster_proto::v1;
 use socket2::{SockRef, TcpKeepalive};
@@ -105,6 +107,7 @@ fn answer(
         Some(Operation::Put(name)) if !names::is_inputs_folder(&request.folder) => {
             let key = names::key(&request.folder, name);
             let received = wire::receive_all(&mut channel.reader, request.bytes, |content| {
+                let _reservation = reserve(store, &key, request.bytes)?;
                 store.receive(&key, content, request.bytes)
             });
             received.map(|()| None)
@@ -121,6 +124,17 @@ fn answer(
     };
     let _outgoing = file.is_some().then(|| outgoing.token());
     wire::write(&mut channel.writer, &reply, file)
+}
+
+/// Reserves the room for a copy that this worker is to keep, if it has outputs. A checkpoint may use
+/// the whole disk.
+pub(super) fn reserve(
+    store: &FileStore,
+    key: &v1::FileKey,
+    bytes: u64,
+) -> io::Result<Option<Reservation>> {
+    let is_limited = key.name.starts_with(OUTPUTS_PREFIX) && !store.contains(key);
+    (is_limited.then(|| store.reserve(bytes, Margin::WorkerOutputs))).transpose()
 }
 
 /// Sends a request, and returns the connection with the size of the file that follows the reply.

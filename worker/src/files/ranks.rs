@@ -7,6 +7,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use muster_cluster::copies::RecordName;
+use muster_cluster::state::OUTPUTS_PREFIX;
+use muster_filestore::space::Margin;
 use muster_filestore::{names, on_thread};
 use muster_proto::v1;
 use muster_storage::is_out_of_space;
@@ -94,7 +96,17 @@ async fn get(
     loop {
         let location = transfers.locate(job, name).await;
         let is_lost = location.as_ref().is_ok_and(|location| location.is_lost);
-        let fetched = async { transfers.fetch(job, &location?).await };
+        let fetched = async {
+            let location = location?;
+            let key = location.key.clone().unwrap_or_default();
+            let is_surplus = name.starts_with(OUTPUTS_PREFIX) && !transfers.store.contains(&key);
+            let found = transfers.fetch(job, &location).await?;
+            // The rank is about to unpack it, and can still read it once it is removed.
+            if is_surplus && transfers.store.room(Margin::WorkerOutputs) < found.1 {
+                transfers.store.remove(&key)?;
+            }
+            io::Result::Ok(found)
+        };
         let error = match fetched.await {
             Ok((file, bytes)) => {
                 let reply = v1::StoreReply {

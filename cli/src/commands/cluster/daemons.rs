@@ -99,9 +99,9 @@ pub(crate) struct Worker {
     #[arg(long)]
     trust_checkpoint_folders: bool,
     /// Size limit for the outputs of one job that this worker stores on a second machine or in the
-    /// job's bucket; 0 stores none
-    #[arg(long, value_name = "SIZE", default_value = "1GB", value_parser = parse_output_limit)]
-    max_stored_outputs: u64,
+    /// job's bucket; 0 stores none [default: the free space there]
+    #[arg(long, value_name = "SIZE", value_parser = parse_output_limit)]
+    max_stored_outputs: Option<u64>,
     /// Run jobs beneath this existing control group, such as /system.slice/muster-jobs.service
     /// [default: the worker's own]
     #[arg(long, value_name = "PATH")]
@@ -196,7 +196,7 @@ impl Worker {
             max_output_bytes: if self.tree {
                 0
             } else {
-                self.max_stored_outputs
+                self.max_stored_outputs.unwrap_or(u64::MAX)
             },
             cgroup: self.cgroup,
             health_check: self.health_check.map(|command| muster_worker::HealthCheck {

@@ -5,6 +5,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use muster_program::snapshot::name_some;
+use muster_runs::notice::{self, WarningKind};
 use muster_runs::outputs::{collect, default_folder};
 use muster_runs::review::warn_if_untrained_on;
 
@@ -18,8 +19,8 @@ use crate::render::output::print_lines;
 #[command(
     after_help = "Works while the job runs and after it has ended. A file that differs between workers is \
          saved as by-worker/WORKER/NAME.\n\nExit code: 0 if every file was downloaded, 1 if a \
-         file could not be read or saved, or a worker that ran the job's last ranks is \
-         offline or no longer has the files, and they are not stored.\n\nExample: muster download digits --output results"
+         file could not be read or saved, or a worker is offline or no longer has its files, and they \
+         are not stored. For a muster.Run program, only its last workers count.\n\nExample: muster download digits --output results"
 )]
 pub(crate) struct Download {
     /// The job's name
@@ -30,6 +31,9 @@ pub(crate) struct Download {
     /// Overwrite local files that differ
     #[arg(long)]
     force: bool,
+    /// Exit with 0 even if some of the job's files are lost or unavailable
+    #[arg(long)]
+    partial: bool,
     #[command(flatten)]
     lookup: JobLookup<ClusterArguments>,
     /// Print the result as JSON
@@ -70,7 +74,10 @@ impl Download {
             lines = vec![result.to_string()];
         }
         print_lines(lines);
-        if collected.problems.is_empty() {
+        if collected.problems.is_empty() || self.partial && !collected.has_unsaved_files {
+            for problem in &collected.problems {
+                notice::warn(WarningKind::Service, problem);
+            }
             Ok(ExitCode::SUCCESS)
         } else {
             Err(Failure::failed(collected.problems.join("\n")))

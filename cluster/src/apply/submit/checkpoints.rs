@@ -82,6 +82,9 @@ impl Job {
         let Some(new) = new_id.map(StorageIds::from) else {
             return;
         };
+        if self.outputs.is_enabled {
+            self.outputs.discarded_generation = self.generation;
+        }
         match &mut self.ids {
             Some(ids) if self.spec.owner == owner => ids.folder = new.folder,
             // Another user's job shares only the name. It neither resumes from the checkpoints of

@@ -40,35 +40,6 @@ impl Coordinator {
         Some(format!("pulling the image on {}", rank.location.worker))
     }
 
-    /// Iterates over the jobs that will continue, but have left outputs on a `drained` worker. A
-    /// script needs them wherever it continues, so for it any worker counts.
-    pub fn jobs_leaving_workers(
-        &self,
-        drained: BTreeSet<String>,
-    ) -> impl Iterator<Item = &JobName> {
-        self.state.open_jobs().filter_map(move |(name, job)| {
-            let is_script = job.spec.is_script();
-            if drained.is_empty() && !is_script || job.is_storing_outputs() {
-                return None;
-            }
-            let is_idle = job.has_world() && job.last_ended_generation() == job.generation;
-            if is_idle && !self.have_ranks_exited(name, job) {
-                return None;
-            }
-            let mut workers = job.workers_with_due_outputs().into_iter();
-            let is_due = workers.any(|it| is_script || drained.contains(it.as_str()));
-            is_due.then_some(name)
-        })
-    }
-
-    /// Whether all ranks of a job's world are known to have exited. A rank whose worker is offline
-    /// may still return.
-    fn have_ranks_exited(&self, name: &JobName, job: &Job) -> bool {
-        let world = self.leader.worlds.get(name).map(|it| &it.observed);
-        let world = world.filter(|world| world.generation == job.generation);
-        world.is_some_and(|world| world.exits.len() == placements(job).count())
-    }
-
     /// Returns the number of a job's ranks that have exited, or whose workers are offline.
     pub(crate) fn num_lost_ranks(&self, name: &JobName, job: &Job) -> usize {
         let world = self

@@ -45,7 +45,11 @@ impl Coordinator {
         }
         let was_storing = matches!(
             command,
-            Some(Command::RecordOutputs { .. } | Command::EndBeforeStoring { .. })
+            Some(
+                Command::RecordOutputs { .. }
+                    | Command::RecordWorkerOutputs { .. }
+                    | Command::EndBeforeStoring { .. }
+            )
         );
         let ranks_ended_s = self.ranks_ended_s(name).filter(|_| was_storing);
         let end = job.outcome().map(|outcome| (outcome.kind, outcome.step));
@@ -103,7 +107,8 @@ impl Coordinator {
             ) => match &job.phase {
                 Phase::Ended(outcome) => {
                     let ended_s = ranks_ended_s.unwrap_or(self.time_s());
-                    self.finished_event(job, outcome, ended_s, command.and_then(outputs_problem))
+                    let problem = command.and_then(|it| outputs_problem(it, job));
+                    self.finished_event(job, outcome, ended_s, problem)
                 }
                 _ => return,
             },
@@ -264,18 +269,20 @@ impl Coordinator {
 }
 
 /// Describes the outputs that a record shows to be missing, or to be on only one machine.
-fn outputs_problem(command: &Command) -> Option<String> {
+fn outputs_problem(command: &Command, job: &Job) -> Option<String> {
     const MAX_NAMED_WORKERS: usize = 3;
-    let Command::RecordOutputs { record, .. } = command else {
-        return None;
+    let entries = match command {
+        Command::RecordOutputs { record, .. } => Vec::from_iter(&record.stored),
+        Command::RecordWorkerOutputs { .. } => Vec::from_iter(job.last_outputs()),
+        _ => return None,
     };
-    let problems = record.stored.iter().filter_map(|stored| {
+    let problems = entries.into_iter().filter_map(|stored| {
         let worker = &stored.worker;
         if !stored.problem.is_empty() {
             let problem = &stored.problem;
             return Some(format!("not all outputs on {worker} are stored: {problem}"));
         }
-        let has_one_holder = stored.file.as_ref()?.holders.len() == 1;
+        let has_one_holder = (stored.files()).any(|it| it.holders == std::slice::from_ref(worker));
         has_one_holder.then(|| format!("the outputs of {worker} are stored only on that worker"))
     });
     let mut problems: Vec<String> = problems.collect();

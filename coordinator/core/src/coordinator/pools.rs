@@ -54,6 +54,7 @@ impl Coordinator {
 
     /// Keeps new processes off the machines of pools that have used their daily budget.
     pub(super) fn enforce_budgets(&mut self) {
+        self.leader.observed.over_budget.clear();
         let Some(report) = self.pools_report() else {
             // The next plan must see the workers that an expired report has closed.
             self.leader.pools = None;
@@ -67,13 +68,15 @@ impl Coordinator {
             return;
         }
         let tag = self.cluster_tag();
-        let recovering = self.recovering_workers();
-        let closed = self.state.nodes.keys().filter(|worker| {
-            let pool = pools::pool_of(worker.as_str(), &tag);
-            pool.is_some_and(|pool| exhausted.contains(pool)) && !recovering.contains(worker)
+        let over_budget = self.state.nodes.keys().filter(|worker| {
+            pools::pool_of(worker.as_str(), &tag).is_some_and(|pool| exhausted.contains(pool))
         });
+        let over_budget = BTreeSet::from_iter(over_budget.cloned());
+        let recovering = self.recovering_workers();
+        let closed = over_budget.iter().filter(|it| !recovering.contains(it));
         let closed = Vec::from_iter(closed.cloned());
         self.leader.observed.leaving.extend(closed);
+        self.leader.observed.over_budget = over_budget;
     }
 
     /// Whether the autoscaler's report has expired since the last decision.

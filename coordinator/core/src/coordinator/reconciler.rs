@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use muster_cluster::ids::{Generation, JobName, ProcessId, RankId, Step, StorageIds};
-use muster_cluster::state::{Job, Phase, Placement, World};
+use muster_cluster::state::{Job, Move, Phase, Placement, World};
 use muster_cluster::tree::IndexRange;
 use muster_planner::CloseDirective;
 use muster_proto::{convert, v1};
@@ -30,8 +30,19 @@ impl Coordinator {
     /// size are limited by the send budget, so a large world receives them over several ticks.
     pub(super) fn send_missing_directives(&mut self, outputs: &mut Vec<Output>) {
         let cluster_id = self.cluster_id();
+        let mut moves = BTreeMap::new();
+        for (name, job) in self.state.open_jobs() {
+            // A world in which every rank is ready has its files.
+            let tracker = self.leader.worlds.get(name);
+            let is_starting = |world| !tracker.is_some_and(|it| it.is_prepared(world));
+            if job.spec.is_script() && job.world.as_ref().is_some_and(is_starting) {
+                let found = self.move_of(job, self.storage_ids(job).folder);
+                moves.extend(found.map(|it| (name, it)));
+            }
+        }
         let send_budget = &mut self.send_budget;
-        send_budget.has_backlog = false;
+        // The wait for an offline holder ends without any event.
+        send_budget.has_backlog = moves.values().any(Result::is_err);
         for (name, job) in self.state.open_jobs() {
             let Some(world) = &job.world else { continue };
             let tracker = self
@@ -51,6 +62,7 @@ impl Coordinator {
                 world,
                 tracker,
                 is_ending,
+                current_move: moves.get(name),
                 peers: OnceCell::new(),
                 assignment: OnceCell::new(),
                 closing: self
@@ -223,6 +235,8 @@ struct Reconciler<'a> {
     /// Whether the job's end has been proposed. Ranks then get no peer addresses, because any step
     /// that they ran would be lost.
     is_ending: bool,
+    /// The files of a script that is starting again, unless it has to wait for them.
+    current_move: Option<&'a Result<Move<'a>, String>>,
     /// The ranks' addresses, or `None` until all ranks are listening. Computed on first use.
     peers: OnceCell<Option<v1::Peers>>,
     /// The part of the assignment that all ranks share, and its size in bytes. Computed on first
@@ -255,9 +269,9 @@ impl Reconciler<'_> {
         let key = rank_key(self.name, self.world, rank, placement.process);
         let is_new = |sent: &mut Option<Generation>| sent.replace(generation) != Some(generation);
         if sent.assigned != Some(generation) {
-            let is_stopping =
-                matches!(self.job.phase, Phase::Stopping(_)) || self.closing.is_some();
-            if !is_stopping && self.job.awaits_earlier_outputs(&placement.location.worker) {
+            let is_ending = matches!(self.job.phase, Phase::Stopping(_))
+                || matches!(self.closing, Some(CloseDirective::Now(_)));
+            if !is_ending && self.current_move.is_some_and(Result::is_err) {
                 return;
             }
             let (assignment, num_bytes) = self.assignment.get_or_init(|| {
@@ -278,6 +292,13 @@ impl Reconciler<'_> {
                 process,
                 cuda: placement.location.device.cuda(),
                 extra_gpus: placement.location.extra_gpus.clone(),
+                earlier_outputs: self.current_move.map(|found| match found {
+                    Ok(found) => found.outputs_for(&placement.location.worker).into(),
+                    Err(_) => v1::EarlierOutputs {
+                        is_pending: true,
+                        ..v1::EarlierOutputs::default()
+                    },
+                }),
                 ..assignment.clone()
             }));
         }
@@ -433,7 +454,7 @@ impl Reconciler<'_> {
             committed_step: job.committed_step().0,
             is_configurable: is_rank && job.is_configurable(),
             can_correct_kind: job.can_correct_kind(),
-            earlier_outputs: job.earlier_outputs(self.ids.folder).map(Into::into),
+            earlier_outputs: None,
             branch_step: job.branches.last().map(|it| it.branch.from_step.0),
             job_spec: Some(convert::job_to_proto(&job.spec)),
             class: class.map(Into::into),

@@ -201,6 +201,7 @@ impl Coordinator {
             let ready = v1::Ready {
                 address: running.address,
                 replication_address: running.replication_address,
+                generation: running.ready_generation,
             };
             tracker.record_ready(process, ready, role == ProcessRole::Standby);
         }

@@ -316,6 +316,7 @@ fn restarted_coordinator_keeps_the_running_world() {
             pid: fake_pid(key),
             address: fake_address(key),
             replication_address: fake_replication_address(key.process),
+            ready_generation: None,
         };
         let worker = if key.rank == 0 { "a" } else { "b" };
         sessions.push(harness.hello(worker, 1, vec![running]));
@@ -467,6 +468,7 @@ fn new_leader_completes_a_recovery_in_progress() {
             pid: fake_pid(key),
             address: fake_address(key),
             replication_address: fake_replication_address(key.process),
+            ready_generation: None,
         };
         sessions.push(harness.hello(worker, 1, vec![running]));
     }

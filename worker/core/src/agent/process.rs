@@ -100,7 +100,7 @@ impl Process {
             return;
         }
         if let Report::Ready(ready) = report {
-            // A process sends this only once, possibly with the key of an earlier world.
+            // This holds beyond the world whose key it has.
             self.ready = ready.clone();
         } else if matches!(
             report,

@@ -110,6 +110,7 @@ fn ready(address: &str) -> Report {
     Report::Ready(v1::Ready {
         address: address.to_owned(),
         replication_address: address.to_owned(),
+        generation: None,
     })
 }
 
@@ -183,6 +184,7 @@ fn running_rank(key: v1::RankKey, address: &str) -> v1::RunningRank {
         pid: 77,
         address: address.to_owned(),
         replication_address: address.to_owned(),
+        ready_generation: None,
     }
 }
 

@@ -96,6 +96,7 @@ mod tests {
         let ready = Report::Ready(v1::Ready {
             address: "127.0.0.1:4000".to_owned(),
             replication_address: "127.0.0.1:4001".to_owned(),
+            generation: None,
         });
         let closed = Report::Closed(v1::Closed::default());
         for report in [ready.clone(), part(5), part(10), closed.clone()] {

@@ -1,39 +1,63 @@
 //! Gives a script the files that it wrote on other machines, so that it finds its own checkpoints.
+//! The directory changes only once all of them have arrived.
 
 use std::collections::BTreeSet;
-use std::fs::{self, File};
-use std::io::{self, BufReader};
-use std::path::Path;
+use std::fs::{self, File, Metadata};
+use std::io::{self, BufReader, Read};
+use std::path::{Path, PathBuf};
 
-use muster_cluster::copies;
-use muster_program::snapshot::{FileKind, Index};
+use muster_program::snapshot::{FileKind, Index, hash_file};
 use muster_proto::v1;
 use muster_storage::{archive, deletion, durable};
 use muster_trainer::log_warning;
 
-use super::listing::{Versions, delete_versions, hash_entry};
-use super::outputs::{OutputsSummary, directory_id};
-use super::stored_outputs::verify_outputs;
+use super::listing::{Version, Versions, delete_versions, hash_entry, modified_ns};
+use super::outputs::{OutputsSummary, STAGING_DIR, directory_id, list_readable};
+use super::parts::{Content, KnownContents};
+use super::unpack::verify_outputs;
 use super::work_folder::WorkFolder;
-use crate::shared::Shared;
 
-/// A folder in which a script is about to run.
-pub(super) struct Destination<'a> {
-    pub(super) work: &'a WorkFolder,
-    pub(super) root: &'a Path,
+/// Opens one of the files of an entry.
+pub(super) type Fetch<'a> =
+    &'a dyn Fn(&v1::StoredOutputs, &v1::FileRef) -> io::Result<Box<dyn Read>>;
+
+/// A folder on this machine's own disk in which a script is about to run.
+pub(super) struct Restore<'a> {
+    work: &'a WorkFolder,
+    root: &'a Path,
     /// The submitted files.
-    pub(super) index: &'a Index,
+    index: &'a Index,
+    /// The identity of the directory, with the last world that it was prepared for.
+    own: OutputsSummary,
+    known: KnownContents,
+    /// The versions that any rank has deleted or replaced, which the archive of another may still have.
+    obsolete: Versions,
+    /// The files that an archive with a higher precedence has.
+    taken: BTreeSet<PathBuf>,
 }
 
-impl Destination<'_> {
-    /// Adds the stored files, unless the script has run here since they were written. The caller
+/// An archive whose files are not in the directory yet.
+struct Source<'a> {
+    stored: &'a v1::StoredOutputs,
+    summary: OutputsSummary,
+    /// Whether it has the files of this worker's first rank.
+    is_own: bool,
+    /// The folder in which it is unpacked.
+    staging: PathBuf,
+}
+
+impl<'a> Restore<'a> {
+    /// Adds the stored files to `root`, unless it was prepared for its current ranks before. The caller
     /// holds the directory's lock, and then records the new world.
-    pub(super) fn restore(&self, shared: &Shared, earlier: &v1::EarlierOutputs) -> io::Result<()> {
-        let generation = self
-            .work
-            .last_world()?
-            .map_or(0, |(_, generation)| generation.0);
-        if generation >= earlier.previous_generation {
+    pub(super) fn run(
+        work: &'a WorkFolder,
+        root: &'a Path,
+        index: &'a Index,
+        earlier: &v1::EarlierOutputs,
+        fetch: Fetch<'_>,
+    ) -> io::Result<()> {
+        let generation = work.last_world()?.map_or(0, |(_, generation)| generation.0);
+        if generation >= earlier.generation {
             return Ok(());
         }
         for problem in &earlier.problems {
@@ -42,109 +66,245 @@ impl Destination<'_> {
                 "the script may start over, because it lacks files of its last run: {problem}"
             );
         }
-        if generation >= earlier.generation {
+        let restore = Self {
+            work,
+            root,
+            index,
+            own: OutputsSummary {
+                directory_id: directory_id(work, root)?,
+                generation,
+                ancestors: work.ancestors()?,
+                ..OutputsSummary::default()
+            },
+            known: work.contents()?,
+            obsolete: Versions::new(),
+            taken: BTreeSet::new(),
+        };
+        let staging = root.join(STAGING_DIR);
+        deletion::delete_all(&staging)?;
+        let restored = restore.restore(earlier, fetch);
+        deletion::delete_or_warn(&staging);
+        restored
+    }
+
+    fn restore(mut self, earlier: &v1::EarlierOutputs, fetch: Fetch<'_>) -> io::Result<()> {
+        let mut sources = Vec::new();
+        for (number, stored) in earlier.archives.iter().rev().enumerate() {
+            sources.extend(self.open(stored, number, earlier.has_own && number == 0, fetch)?);
+        }
+        if sources.is_empty() {
             return Ok(());
         }
-        let mut obsolete = Versions::new();
-        for stored in &earlier.archives {
-            let worker = &stored.worker;
-            let Some(file) = stored
-                .file
-                .as_ref()
-                .filter(|it| !copies::is_lost(&it.holders))
-            else {
-                log_warning!(
-                    Unknowable,
-                    "the script may start over, because the files that it wrote on {worker} are lost"
-                );
-                continue;
-            };
-            let mut archive = tempfile::tempfile_in(self.work.path())?;
-            if file.holders.is_empty() {
-                muster_storage::open(&stored.folder)?.get(&file.name, &mut archive)?;
-            } else {
-                shared.files.fetch_input(&file.name, &mut archive)?;
-            }
-            verify_outputs(&archive, file)?;
-            self.install(archive, generation, &mut obsolete)?;
-            tracing::info!("restored the files that the script wrote on {worker}");
+        let entries = list_readable(self.root, &mut Vec::new())?;
+        let deleted_here = self.work.shared_versions()?.missing_from(&entries);
+        for source in &sources {
+            self.obsolete
+                .extend(source.summary.listing.obsolete.iter().cloned());
         }
+        for source in &sources {
+            self.stage(source, &deleted_here, fetch)?;
+        }
+        delete_versions(self.root, &self.obsolete)?;
+        for source in &mut sources {
+            self.install(source)?;
+        }
+        for source in sources.iter().rev() {
+            let is_restored = |name: &Path| {
+                self.root
+                    .join(name)
+                    .symlink_metadata()
+                    .is_ok_and(|it| it.is_dir())
+            };
+            source
+                .summary
+                .listing
+                .finish_folders(self.root, is_restored)?;
+        }
+        self.work.record_contents(&self.known)?;
+        self.work.record_ancestors(&self.own.ancestors)
+    }
+
+    /// Fetches an archive without its parts, unless the directory has had its files.
+    fn open<'s>(
+        &self,
+        stored: &'s v1::StoredOutputs,
+        number: usize,
+        is_own: bool,
+        fetch: Fetch<'_>,
+    ) -> io::Result<Option<Source<'s>>> {
+        let has_had = |directory_id, generation| {
+            directory_id == self.own.directory_id && generation <= self.own.generation
+                || (self.own.ancestors.get(&directory_id)).is_some_and(|it| *it >= generation)
+        };
+        let is_known = (stored.last_world).is_some_and(|it| has_had(stored.directory_id, it));
+        let Some(head) = stored.file.as_ref().filter(|_| !is_known) else {
+            return Ok(None);
+        };
+        let mut file: File = tempfile::tempfile_in(self.work.path())?;
+        io::copy(&mut fetch(stored, head)?, &mut file)?;
+        verify_outputs(&file, head)?;
+        let summary = OutputsSummary::split_from(&mut file)?;
+        if has_had(summary.directory_id, summary.generation) {
+            return Ok(None);
+        }
+        let staging = self.root.join(STAGING_DIR).join(number.to_string());
+        archive::unpack(BufReader::new(file), &staging)?;
+        Ok(Some(Source {
+            stored,
+            summary,
+            is_own,
+            staging,
+        }))
+    }
+
+    /// Completes an unpacked archive with the files that the directory needs from its parts.
+    fn stage(
+        &mut self,
+        source: &Source<'_>,
+        deleted_here: &Versions,
+        fetch: Fetch<'_>,
+    ) -> io::Result<()> {
+        let listing = &source.summary.listing;
+        // The script has not deleted the files of a later world; someone has freed up space.
+        let is_later = source.summary.generation > self.own.generation;
+        let is_obsolete =
+            |it: &Version| self.obsolete.contains(it) || !is_later && deleted_here.contains(it);
+        let mut present = Vec::new();
+        let is_wanted = |name: &Path, version: &Version, content: &Content| {
+            let path = self.root.join(name);
+            let found = path.symlink_metadata().ok();
+            let found = found.filter(|it| Version::of(name, it) == *version);
+            let found = found.filter(|it| {
+                (self.known.find(&path, it)).is_some_and(|known| known.hash == content.hash)
+            });
+            let is_missing = found.is_none();
+            present.extend(found.map(|it| (it, content.clone())));
+            is_missing && !is_obsolete(version) && !self.taken.contains(name)
+        };
+        for part in listing.parts_with(&source.stored.parts, is_wanted)? {
+            part.unpack(fetch(source.stored, part.file)?, &source.staging)?;
+        }
+        listing.apply(&source.staging)?;
+        delete_versions(&source.staging, &self.obsolete)?;
+        if !is_later {
+            delete_versions(&source.staging, deleted_here)?;
+        }
+        let mut names = Vec::from_iter(listing.names(&self.obsolete).map(Path::to_owned));
+        for (name, metadata) in archive::list(&source.staging, |_| false)? {
+            if metadata.is_dir() {
+                continue;
+            }
+            if self.taken.contains(&name) {
+                fs::remove_file(source.staging.join(name))?;
+            } else {
+                names.push(name);
+            }
+        }
+        self.taken.extend(names);
+        for (metadata, content) in present {
+            self.known.insert(&metadata, content);
+        }
+        durable::sync_tree(&source.staging)
+    }
+
+    /// Moves the staged files into place, and records that the directory has them.
+    fn install(&mut self, source: &mut Source<'_>) -> io::Result<()> {
+        let mut names = BTreeSet::new();
+        for (name, staged) in archive::list(&source.staging, |_| false)? {
+            if self.make_way(source, &name, &staged)? {
+                if staged.is_dir() {
+                    archive::create_dirs(self.root, &name)?;
+                } else {
+                    fs::rename(source.staging.join(&name), self.root.join(&name))?;
+                    names.insert(name);
+                }
+            }
+        }
+        let summary = &mut source.summary;
+        for (name, _, content) in summary.listing.contents().filter(|it| names.contains(it.0)) {
+            self.known
+                .insert(&self.root.join(name).symlink_metadata()?, content.clone());
+        }
+        durable::sync_names(self.root, &Vec::from_iter(names))?;
+        if summary.listing.retain_present(self.root, &self.obsolete) && summary.listing_bytes > 0 {
+            self.work
+                .record_absorbed(summary.directory_id, summary.generation)?;
+        }
+        self.work.record_shared(&summary.listing)?;
+        let ancestors = std::mem::take(&mut summary.ancestors).into_iter();
+        for (id, generation) in ancestors.chain([(summary.directory_id, summary.generation)]) {
+            let known = self.own.ancestors.entry(id).or_default();
+            *known = generation.max(*known);
+        }
+        tracing::info!(
+            "restored the files that the script wrote on {}",
+            source.stored.worker
+        );
         Ok(())
     }
 
-    /// Moves the files of an archive into place. `generation` is the last world that has run here.
-    /// `obsolete` collects the versions that any rank has deleted or replaced, which the archive of
-    /// another rank may still have.
-    fn install(&self, mut file: File, generation: u64, obsolete: &mut Versions) -> io::Result<()> {
-        let summary = OutputsSummary::split_from(&mut file)?;
-        // A rename needs both paths on one file system.
-        let staging = self.root.join(".muster-restore");
-        deletion::delete_all(&staging)?;
-        archive::unpack(BufReader::new(file), &staging)?;
-        summary.listing.apply(&staging)?;
-        durable::sync_tree(&staging)?;
-        obsolete.extend(summary.listing.obsolete.iter().cloned());
-        delete_versions(&staging, obsolete)?;
-        delete_versions(self.root, obsolete)?;
-        let own = OutputsSummary {
-            directory_id: directory_id(self.work, self.root)?,
-            generation,
-            ..OutputsSummary::default()
+    /// Decides between a staged entry and the one at its path, and returns whether the staged one wins.
+    /// A different local one is then moved aside.
+    fn make_way(&self, source: &Source<'_>, name: &Path, staged: &Metadata) -> io::Result<bool> {
+        let summary = &source.summary;
+        let text = name.to_string_lossy();
+        let path = self.root.join(name);
+        let is_folder = |it: &Path| {
+            self.root
+                .join(it)
+                .symlink_metadata()
+                .is_ok_and(|it| it.is_dir())
         };
-        // The script has started over elsewhere if it never got this directory's files.
-        let keeps_own_files = generation > 0 && !summary.continues(&own);
-        let mut names = Vec::new();
-        let mut folders = BTreeSet::new();
-        for (name, metadata) in archive::list(&staging, |_| false)? {
-            let text = name.to_string_lossy();
-            if summary.unread.contains_key(&*text) {
-                continue;
-            }
-            if metadata.is_dir() {
-                archive::create_dirs(self.root, &name)?;
-                folders.insert(name);
-                continue;
-            }
-            let staged = staging.join(&name);
-            let path = self.root.join(&name);
-            if self.is_replaced_by_submission(&text, &summary) {
-                keep_copy(&staged, &path, &text)?;
-                continue;
-            }
-            let is_own_file =
-                keeps_own_files && path.symlink_metadata().is_ok_and(|it| it.is_file());
-            if is_own_file && hash_entry(&path)? != hash_entry(&staged)? {
-                keep_copy(&path, &path, &text)?;
-            }
-            fs::rename(&staged, &path)?;
-            names.push(name);
+        if !name.ancestors().skip(1).all(is_folder) || summary.unread.contains_key(&*text) {
+            return Ok(false);
         }
-        deletion::delete_all(&staging)?;
-        let is_restored = |name: &Path| folders.contains(name);
-        summary.listing.finish_folders(self.root, is_restored)?;
-        durable::sync_names(self.root, &names)?;
-        self.work.record_shared(&summary.listing)?;
-        let mut ancestors = self.work.ancestors()?;
-        let source = (summary.directory_id, summary.generation);
-        for (id, generation) in summary.ancestors.into_iter().chain([source]) {
-            let known = ancestors.entry(id).or_default();
-            *known = generation.max(*known);
+        let submitted = self.index.files.get(&*text).filter(|_| !staged.is_dir());
+        // The submitted version takes precedence if it is code, or if the user has changed it.
+        if submitted.is_some_and(|hash| {
+            FileKind::of(&text).is_code() || summary.originals.get(&*text) != Some(hash)
+        }) {
+            keep_copy(&source.staging.join(name), &path, &text)?;
+            return Ok(false);
         }
-        self.work.record_ancestors(&ancestors)
-    }
-
-    /// Whether the submitted version of a file takes precedence: it is code, or the user has changed it.
-    fn is_replaced_by_submission(&self, name: &str, summary: &OutputsSummary) -> bool {
-        let submitted = self.index.files.get(name);
-        submitted.is_some_and(|hash| {
-            FileKind::of(name).is_code() || summary.originals.get(name) != Some(hash)
-        })
+        let Ok(local) = path.symlink_metadata() else {
+            return Ok(true);
+        };
+        if local.is_dir() && staged.is_dir()
+            || submitted.is_some_and(|hash| hash_file(&path).is_ok_and(|it| it == *hash))
+        {
+            return Ok(true);
+        }
+        let is_newer = modified_ns(staged) >= modified_ns(&local);
+        let wins = match summary.generation.cmp(&self.own.generation) {
+            // A directory that no script has used has only the files of a project.
+            _ if self.own.generation == 0 => true,
+            std::cmp::Ordering::Greater => is_newer,
+            // The directory was another rank's in that world, and takes over this rank's number.
+            std::cmp::Ordering::Equal => source.is_own,
+            std::cmp::Ordering::Less => source.is_own && is_newer,
+        };
+        // The archives of earlier releases name no obsolete versions.
+        let is_outdated =
+            self.own.generation == 0 || summary.listing_bytes == 0 && summary.continues(&self.own);
+        let is_kept = || -> io::Result<bool> {
+            Ok(!is_outdated && hash_entry(&path)? != hash_entry(&source.staging.join(name))?)
+        };
+        if wins && (local.is_dir() || staged.is_dir() || is_kept()?) {
+            keep_copy(&path, &path, &text)?;
+        }
+        Ok(wins)
     }
 }
 
 /// Moves the version of `path` that is at `source` to a name beside `path`.
 fn keep_copy(source: &Path, path: &Path, name: &str) -> io::Result<()> {
-    let suffix = format!(".replaced-{}", &hash_entry(source)?[..8]);
+    let metadata = source.symlink_metadata()?;
+    let hash = if metadata.is_dir() {
+        blake3::hash(&modified_ns(&metadata).to_le_bytes()).to_string()
+    } else {
+        hash_entry(source)?
+    };
+    let suffix = format!(".replaced-{}", &hash[..8]);
     let mut backup = path.as_os_str().to_owned();
     backup.push(&suffix);
     fs::rename(source, backup)?;

@@ -1,6 +1,6 @@
 //! The state of a working directory that its archive lacks: times, modes, links and deletions.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::fs::{self, Metadata, Permissions};
 use std::io::{self, ErrorKind};
@@ -12,6 +12,8 @@ use muster_program::snapshot::hash_file;
 use muster_storage::archive;
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_OMIT};
 use serde::{Deserialize, Serialize};
+
+use super::parts::Content;
 
 const NANOS_PER_SECOND: i64 = 1_000_000_000;
 
@@ -52,6 +54,9 @@ struct Entry {
     kind: Kind,
     mode: u32,
     modified_ns: i64,
+    /// The place of a file that is not in the archive itself.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    content: Option<Content>,
 }
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -65,7 +70,7 @@ enum Kind {
 /// A relative path, which need not be UTF-8.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(from = "EncodedName", into = "EncodedName")]
-struct Name(PathBuf);
+pub(super) struct Name(pub(super) PathBuf);
 
 #[derive(Serialize, Deserialize)]
 #[serde(untagged)]
@@ -96,6 +101,7 @@ impl Listing {
             kind,
             mode: metadata.mode() & 0o777,
             modified_ns: shared.listed_time_ns(name, metadata),
+            content: None,
         });
         true
     }
@@ -104,6 +110,40 @@ impl Listing {
     pub(super) fn retain_files(&mut self, is_packed: impl Fn(&PathBuf) -> bool) {
         let is_kept = |entry: &Entry| entry.kind != Kind::File || is_packed(&entry.name.0);
         self.entries.retain(is_kept);
+    }
+
+    /// Records which files are in parts.
+    pub(super) fn set_contents(&mut self, contents: &BTreeMap<PathBuf, Content>) {
+        for entry in &mut self.entries {
+            entry.content = contents.get(&entry.name.0).cloned();
+        }
+    }
+
+    /// Iterates over the files that are in parts, each with its version.
+    pub(super) fn contents(&self) -> impl Iterator<Item = (&Path, Version, &Content)> {
+        let entries = self.entries.iter();
+        entries.filter_map(|it| Some((&*it.name.0, it.version(), it.content.as_ref()?)))
+    }
+
+    /// Iterates over the names of the files and links whose versions are not `obsolete`.
+    pub(super) fn names(&self, obsolete: &Versions) -> impl Iterator<Item = &Path> {
+        let files = self.entries.iter().filter(|it| it.kind != Kind::Folder);
+        let files = files.filter(|it| !obsolete.contains(&it.version()));
+        files.map(|it| &*it.name.0)
+    }
+
+    /// Removes the entries whose versions are not below `root`. Returns whether all of those files
+    /// and links are `obsolete`.
+    pub(super) fn retain_present(&mut self, root: &Path, obsolete: &Versions) -> bool {
+        let mut is_whole = true;
+        self.entries.retain(|entry| {
+            let found = root.join(&entry.name.0).symlink_metadata();
+            let is_present =
+                found.is_ok_and(|it| Version::of(&entry.name.0, &it) == entry.version());
+            is_whole &= is_present || obsolete.contains(&entry.version());
+            is_present
+        });
+        is_whole
     }
 
     /// Whether the listing has nothing but folders.
@@ -118,7 +158,7 @@ impl Listing {
         metadata.is_ok_and(|it| self.obsolete.contains(&Version::of(name, &it)))
     }
 
-    /// Completes a folder that has only the unpacked archive. The listing is not trusted.
+    /// Completes a folder that has only the unpacked archive and its parts. The listing is not trusted.
     ///
     /// # Errors
     /// Returns an error if an entry or a link's target leaves `root`, or the disk fails.
@@ -134,7 +174,7 @@ impl Listing {
                     fs::set_permissions(&path, Permissions::from_mode(entry.mode & 0o777))?;
                     set_modified(&path, entry.modified_ns)?;
                 }
-                // It has vanished while the archive was being written.
+                // It has vanished while the archive was being written, or it is not needed.
                 Kind::File => {}
                 Kind::Link(target) if is_inward(name, &target.0) => {
                     symlink(&target.0, &path)?;
@@ -171,11 +211,16 @@ impl Listing {
     }
 }
 
+impl Entry {
+    fn version(&self) -> Version {
+        Version::new(&self.name.0, self.kind == Kind::Folder, self.modified_ns)
+    }
+}
+
 impl SharedVersions {
     pub(super) fn add(&mut self, listing: &Listing) {
-        let version =
-            |it: &Entry| Version::new(&it.name.0, it.kind == Kind::Folder, it.modified_ns);
-        self.listed.extend(listing.entries.iter().map(version));
+        self.listed
+            .extend(listing.entries.iter().map(Entry::version));
         self.obsolete.extend(listing.obsolete.iter().cloned());
     }
 
@@ -199,7 +244,7 @@ impl SharedVersions {
 }
 
 impl Version {
-    fn of(name: &Path, metadata: &Metadata) -> Self {
+    pub(super) fn of(name: &Path, metadata: &Metadata) -> Self {
         Self::new(name, metadata.is_dir(), modified_ns(metadata))
     }
 
@@ -280,7 +325,7 @@ fn is_inward(name: &Path, target: &Path) -> bool {
     num_up < name.components().filter(is_normal).count() && parts[num_up..].iter().all(is_normal)
 }
 
-fn modified_ns(metadata: &Metadata) -> i64 {
+pub(super) fn modified_ns(metadata: &Metadata) -> i64 {
     let whole_ns = metadata.mtime().saturating_mul(NANOS_PER_SECOND);
     whole_ns.saturating_add(metadata.mtime_nsec())
 }

@@ -2,7 +2,8 @@
 //! job's account, because root must not open a path that a user chooses.
 //!
 //! The result is an archive, its [`Listing`] as JSON, a line break, and an [`OutputsSummary`] as JSON.
-//! The summary comes last so that it can report an error in the middle of the archive.
+//! The summary comes last so that it can report an error in the middle of the archive. If files are in
+//! [parts](super::parts), a marker precedes the archive, at which earlier releases fail.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,6 +18,7 @@ use muster_storage::archive;
 use serde::{Deserialize, Serialize};
 
 use super::listing::{Listing, SharedVersions, Version, Versions};
+use super::parts::Content;
 use super::work_folder::WorkFolder;
 
 /// The maximum size of a summary, which names only a few paths.
@@ -33,6 +35,12 @@ const MAX_ENTRIES: usize = 1000;
 
 /// An allowance for the headers and padding of one file in an archive.
 const ENTRY_BYTES: u64 = 1024;
+
+/// The start of outputs that have parts.
+const PARTS_MARKER: &[u8] = b"muster outputs 2\n";
+
+/// The folder in which a restore unpacks its files. A rename needs both paths on one file system.
+pub(super) const STAGING_DIR: &str = ".muster-restore";
 
 /// The variable in which the worker passes the path of the submitter's folder.
 const FOLDER_ENV_VAR: &str = "MUSTER_OUTPUTS_PROGRAM_FOLDER";
@@ -150,7 +158,15 @@ impl OutputsSummary {
         generation.is_some_and(|generation| *generation >= other.generation)
     }
 
-    /// Removes the summary and the listing from the result of [`write_outputs`], and rewinds to the archive.
+    /// Writes the listing and the summary, which follow the archive.
+    pub(super) fn write(&mut self, mut out: impl Write) -> io::Result<()> {
+        let listing = serde_json::to_vec(&self.listing)?;
+        self.listing_bytes = listing.len() as u64;
+        out.write_all(&listing)?;
+        write!(out, "\n{}", serde_json::to_string(self)?)
+    }
+
+    /// Removes the summary and the listing from the result of [`write_outputs`], and seeks to the archive.
     ///
     /// # Errors
     /// Returns an error if the file does not end with a summary.
@@ -173,7 +189,9 @@ impl OutputsSummary {
             summary.listing = serde_json::from_reader(listing)?;
         }
         file.set_len(archive_bytes)?;
-        file.rewind()?;
+        let has_parts = summary.listing.contents().next().is_some();
+        let marker_bytes = if has_parts { PARTS_MARKER.len() } else { 0 };
+        file.seek(SeekFrom::Start(marker_bytes as u64))?;
         Ok(summary)
     }
 }
@@ -184,29 +202,21 @@ impl OutputsSummary {
 /// # Errors
 /// Returns an error if `out` fails. Any other error is part of the summary.
 pub fn write_outputs(job: &str, cluster: &str, out: impl Write) -> io::Result<()> {
-    let folder = OutputsFolder::locate(job, cluster, false);
-    write_within(folder.as_ref(), u64::MAX, out).map(drop)
-}
-
-/// Like [`write_outputs`], but leaves out the largest files until the rest fit into `max_bytes`.
-pub(super) fn write_within(
-    folder: Result<&OutputsFolder, &io::Error>,
-    max_bytes: u64,
-    out: impl Write,
-) -> io::Result<OutputsSummary> {
     let mut out = BufWriter::with_capacity(1 << 18, out);
-    let mut summary = OutputsSummary::default();
-    summary.error = match folder {
-        Ok(folder) => pack(folder, max_bytes, &mut summary, &mut out)
-            .err()
-            .map(|error| error.to_string()),
-        Err(error) => Some(error.to_string()),
-    };
-    let listing = serde_json::to_vec(&summary.listing)?;
-    summary.listing_bytes = listing.len() as u64;
-    out.write_all(&listing)?;
-    write!(out, "\n{}", serde_json::to_string(&summary)?)?;
-    out.flush().map(|()| summary)
+    let packed = OutputsFolder::locate(job, cluster, false).and_then(|folder| {
+        let mut outputs = Outputs::find(&folder, u64::MAX)?;
+        if outputs.summary.folder.is_none() {
+            return Ok(outputs.summary);
+        }
+        let names = Vec::from_iter(outputs.files.iter().map(|(name, _)| name.clone()));
+        outputs.finish(&names, &mut out)
+    });
+    let mut summary = packed.unwrap_or_else(|error| OutputsSummary {
+        error: Some(error.to_string()),
+        ..OutputsSummary::default()
+    });
+    summary.write(&mut out)?;
+    out.flush()
 }
 
 /// Combines a directory's inode number, which may be reused, with its creation time, which some file
@@ -224,98 +234,130 @@ pub(super) fn directory_id(work: &WorkFolder, root: &Path) -> io::Result<u64> {
     Ok(metadata.ino() ^ u64::try_from(created.as_nanos()).unwrap_or_default())
 }
 
-fn pack(
-    folder: &OutputsFolder,
-    max_bytes: u64,
-    summary: &mut OutputsSummary,
-    out: impl Write,
-) -> io::Result<()> {
-    let work = &folder.work;
-    let root = folder.root.clone();
-    if !root.exists() {
-        summary.missing_folder = Some(root.display().to_string());
-        summary.program_folder = ProgramFolder::examine();
-        return Ok(());
+/// The outputs in a working directory, while they are being packed.
+pub(super) struct Outputs {
+    root: PathBuf,
+    pub(super) summary: OutputsSummary,
+    /// The files that fit, sorted by name.
+    pub(super) files: Vec<(PathBuf, fs::Metadata)>,
+    pub(super) unread: Vec<(PathBuf, io::Error)>,
+    /// The files that are in parts.
+    pub(super) contents: BTreeMap<PathBuf, Content>,
+}
+
+impl Outputs {
+    /// Lists the outputs. Leaves out the largest files until the rest fit into `max_bytes`.
+    pub(super) fn find(folder: &OutputsFolder, max_bytes: u64) -> io::Result<Self> {
+        let work = &folder.work;
+        let root = &folder.root;
+        let mut outputs = Self {
+            root: root.clone(),
+            summary: OutputsSummary::default(),
+            files: Vec::new(),
+            unread: Vec::new(),
+            contents: BTreeMap::new(),
+        };
+        let summary = &mut outputs.summary;
+        if !root.exists() {
+            summary.missing_folder = Some(root.display().to_string());
+            summary.program_folder = ProgramFolder::examine();
+            return Ok(outputs);
+        }
+        summary.folder = Some(root.display().to_string());
+        summary.directory_id = directory_id(work, root)?;
+        summary.generation = work.last_world()?.map_or(0, |(_, generation)| generation.0);
+        summary.ancestors = work.ancestors()?;
+        let submitted = work.submitted()?.files;
+        let is_submitted = |name: &Path| {
+            let hash = name.to_str().and_then(|name| submitted.get(name));
+            hash.is_some_and(|hash| hash_file(&root.join(name)).is_ok_and(|found| found == *hash))
+        };
+        let is_new = |it: &fs::Metadata| {
+            (folder.changed_since).is_none_or(|since| (it.ctime(), it.ctime_nsec()) >= since)
+        };
+        let entries = list_readable(root, &mut outputs.unread)?;
+        let shared = work.shared_versions()?;
+        let mut skipped = Vec::new();
+        let files = &mut outputs.files;
+        for entry @ (name, metadata) in entries.iter().filter(|(_, it)| is_new(it)) {
+            if metadata.is_file() && is_submitted(name) {
+                continue;
+            }
+            if !summary.listing.add(root, entry, &shared) {
+                skipped.push(name.display().to_string());
+            } else if metadata.is_file() {
+                files.push(entry.clone());
+            }
+        }
+        files.sort_by_key(|(_, it)| it.len());
+        let mut total: u64 = 0;
+        let fitting = files.iter().take_while(|(_, it)| {
+            total = total.saturating_add(it.len()).saturating_add(ENTRY_BYTES);
+            total <= max_bytes
+        });
+        let num_files = fitting.count();
+        let excess = files.split_off(num_files).into_iter().rev();
+        summary.over_limit = excess.map(|(it, _)| it.display().to_string()).collect();
+        files.sort_by(|a, b| a.0.cmp(&b.0));
+        let originals =
+            (files.iter()).filter_map(|(name, _)| submitted.get_key_value(name.to_str()?));
+        let originals = originals.map(|(name, hash)| (name.clone(), hash.clone()));
+        summary.originals = originals.take(MAX_ORIGINALS).collect();
+        summary.skipped = (!skipped.is_empty()).then(|| name_some(&skipped));
+        summary.listing.obsolete = obsolete_versions(work, &shared, &submitted, &entries);
+        Ok(outputs)
     }
-    summary.folder = Some(root.display().to_string());
-    summary.directory_id = directory_id(work, &root)?;
-    summary.generation = work.last_world()?.map_or(0, |(_, generation)| generation.0);
-    summary.ancestors = work.ancestors()?;
-    let submitted = work.submitted()?.files;
-    let is_submitted = |name: &Path| {
-        let hash = name.to_str().and_then(|name| submitted.get(name));
-        hash.is_some_and(|hash| hash_file(&root.join(name)).is_ok_and(|found| found == *hash))
-    };
-    let mut outputs = Vec::new();
-    let mut skipped = Vec::new();
-    let unread = RefCell::new(Vec::new());
-    let is_skipped = |folder: &Path| {
+
+    /// Writes the archive of the files that are not in parts, and returns the summary to follow it.
+    pub(super) fn finish(
+        &mut self,
+        names: &[PathBuf],
+        mut out: impl Write,
+    ) -> io::Result<OutputsSummary> {
+        if !self.contents.is_empty() {
+            out.write_all(PARTS_MARKER)?;
+        }
+        let packed = archive::pack_readable(&self.root, names, out)?;
+        self.unread.extend(packed.failures);
+        if let Some((name, error)) = self.unread.get(MAX_UNREAD_FILES) {
+            let count = self.unread.len();
+            let name = name.display();
+            let message = format!("cannot read {count} files, such as {name}: {error}");
+            return Err(io::Error::other(message));
+        }
+        let mut summary = std::mem::take(&mut self.summary);
+        summary.digest = Some(packed.digest);
+        let listing = &mut summary.listing;
+        listing.retain_files(|it| packed.hashes.contains_key(it) || self.contents.contains_key(it));
+        listing.set_contents(&self.contents);
+        // An archive that lacks a file must not retire its predecessor.
+        if !self.unread.is_empty() || !summary.over_limit.is_empty() {
+            listing.obsolete.clear();
+        }
+        let unread = self.unread.iter();
+        let unread = unread.map(|(name, error)| (name.display().to_string(), error.to_string()));
+        summary.unread = unread.collect();
+        Ok(summary)
+    }
+}
+
+/// Lists the entries of a working directory, and adds the folders that cannot be read to `unread`.
+pub(super) fn list_readable(
+    root: &Path,
+    unread: &mut Vec<(PathBuf, io::Error)>,
+) -> io::Result<Vec<(PathBuf, fs::Metadata)>> {
+    let unread = RefCell::new(unread);
+    archive::list(root, |folder| {
         archive::is_generated(folder)
+            || folder == root.join(STAGING_DIR)
             || fs::read_dir(folder).err().is_some_and(|error| {
                 if error.kind() != ErrorKind::NotFound {
-                    let name = folder.strip_prefix(&root).unwrap_or(folder);
+                    let name = folder.strip_prefix(root).unwrap_or(folder);
                     unread.borrow_mut().push((name.to_owned(), error));
                 }
                 true
             })
-    };
-    let is_new = |it: &fs::Metadata| {
-        folder
-            .changed_since
-            .is_none_or(|since| (it.ctime(), it.ctime_nsec()) >= since)
-    };
-    let entries = archive::list(&root, is_skipped)?;
-    let shared = work.shared_versions()?;
-    for entry @ (name, metadata) in entries.iter().filter(|(_, it)| is_new(it)) {
-        if metadata.is_file() && is_submitted(name) {
-            continue;
-        }
-        if !summary.listing.add(&root, entry, &shared) {
-            skipped.push(name.display().to_string());
-        } else if metadata.is_file() {
-            outputs.push((metadata.len(), name.clone()));
-        }
-    }
-    outputs.sort();
-    let mut total: u64 = 0;
-    let fitting = outputs.iter().take_while(|(bytes, _)| {
-        total = total.saturating_add(*bytes).saturating_add(ENTRY_BYTES);
-        total <= max_bytes
-    });
-    let num_files = fitting.count();
-    let excess = outputs.split_off(num_files).into_iter().rev();
-    summary.over_limit = excess.map(|(_, it)| it.display().to_string()).collect();
-    let mut outputs: Vec<PathBuf> = outputs.into_iter().map(|(_, name)| name).collect();
-    outputs.sort();
-    let originals = outputs
-        .iter()
-        .filter_map(|name| submitted.get_key_value(name.to_str()?));
-    let originals = originals.map(|(name, hash)| (name.clone(), hash.clone()));
-    summary.originals = originals.take(MAX_ORIGINALS).collect();
-    summary.skipped = (!skipped.is_empty()).then(|| name_some(&skipped));
-    let mut unread = unread.into_inner();
-    let packed = archive::pack_readable(&root, &outputs, out)?;
-    summary.digest = Some(packed.digest);
-    unread.extend(packed.failures);
-    if let Some((name, error)) = unread.get(MAX_UNREAD_FILES) {
-        let count = unread.len();
-        let name = name.display();
-        let message = format!("cannot read {count} files, such as {name}: {error}");
-        return Err(io::Error::other(message));
-    }
-    let is_read = |name: &PathBuf| unread.iter().all(|(other, _)| other != name);
-    let is_packed = |name: &PathBuf| outputs.binary_search(name).is_ok() && is_read(name);
-    summary.listing.retain_files(is_packed);
-    // An archive that lacks a file must not retire its predecessor.
-    if unread.is_empty() && summary.over_limit.is_empty() {
-        summary.listing.obsolete = obsolete_versions(work, &shared, &submitted, &entries);
-    }
-    for (name, error) in unread {
-        summary
-            .unread
-            .insert(name.display().to_string(), error.to_string());
-    }
-    Ok(())
+    })
 }
 
 /// Returns the versions that other directories may have, and that are not among this one's `entries`.

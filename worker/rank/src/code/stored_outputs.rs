@@ -1,15 +1,22 @@
-//! Prepares the archive of a finished job's outputs, and uploads it if the job has a bucket. Like
-//! `outputs`, this runs under the job's account.
+//! Packs a job's outputs for storage, and uploads them if the job has a bucket. Like `outputs`, this
+//! runs under the job's account.
 
-use std::fs::File;
-use std::io::{self, Seek as _, Write};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, Write};
 
 use muster_cluster::partition::format_bytes;
 use muster_program::snapshot::name_some;
-use muster_proto::{frame, v1};
-use muster_trainer::checkpoint::{self, FileRef};
+use muster_proto::v1;
+use muster_storage::archive;
+use v1::packer_message::Message;
 
-use super::outputs::{OutputsFolder, ProgramFolder, write_within};
+use super::destination::Destination;
+use super::listing::Name;
+use super::outputs::{Outputs, OutputsFolder, OutputsSummary, ProgramFolder};
+use super::parts::{Content, Division, Group, KnownContents};
+
+/// The number of directories that a reply names as absorbed.
+const MAX_ABSORBED: usize = 256;
 
 /// A worker's request to store the outputs of a job.
 #[derive(Debug)]
@@ -18,67 +25,125 @@ pub struct OutputsRequest<'a> {
     pub job: &'a str,
     /// The id that ends the names of the job's folders, in hex.
     pub folder_id: &'a str,
-    /// The start of the archive's name.
-    pub prefix: &'a str,
     /// The limit for the total size of the files. With 0, they are only named.
     pub max_bytes: u64,
-    /// The job's checkpoint folder, if it is a URL.
-    pub bucket: Option<&'a str>,
-    /// Whether the outputs include those in the machine's own copy of the job's project.
-    pub includes_project_copy: bool,
+    /// The leader's order.
+    pub order: v1::StoreOutputs,
 }
 
 impl OutputsRequest<'_> {
-    /// Writes a frame with a [`v1::StoredOutputs`]. The archive follows, unless it is in the bucket.
+    /// Writes frames with [`v1::PackerMessage`]s, of which the last has the reply.
     ///
     /// # Errors
-    /// Returns an error if `out` fails. Any other error is part of the frame.
-    pub fn answer(&self, mut out: impl Write) -> io::Result<()> {
-        let mut reply = v1::StoredOutputs::default();
-        let archive = self.pack(&mut reply).unwrap_or_else(|error| {
+    /// Returns an error if `out` fails. Any other error is part of the reply.
+    pub fn answer(&self, out: impl Write + Send) -> io::Result<()> {
+        let mut destination = Destination::new(&self.order, out);
+        let mut reply = v1::StoreOutputsReply::default();
+        if let Err(error) = self.pack(&mut destination, &mut reply) {
             reply.problem = error.to_string();
-            None
-        });
-        out.write_all(&frame::encode(&reply))?;
-        if let Some(mut archive) = archive {
-            io::copy(&mut archive, &mut out)?;
         }
-        out.flush()
+        destination.send(Message::Reply(reply))
     }
 
-    /// Names some of the outputs, largest first. Returns an empty text if there are none.
-    fn name_outputs(folder: &OutputsFolder) -> io::Result<String> {
-        let summary = write_within(Ok(folder), 0, io::sink())?;
-        if let Some(error) = summary.error {
-            return Err(io::Error::other(error));
-        }
-        let mut names = summary.over_limit;
-        names.extend(summary.unread.into_keys());
-        Ok(if names.is_empty() {
-            String::new()
-        } else {
-            name_some(&names)
-        })
-    }
-
-    /// Returns the archive if the worker has to store it.
-    fn pack(&self, reply: &mut v1::StoredOutputs) -> io::Result<Option<File>> {
-        let folder = OutputsFolder::locate(self.job, self.folder_id, self.includes_project_copy)?;
+    fn pack(
+        &self,
+        destination: &mut Destination<'_, impl Write + Send>,
+        reply: &mut v1::StoreOutputsReply,
+    ) -> io::Result<()> {
+        let folder =
+            OutputsFolder::locate(self.job, self.folder_id, self.order.includes_project_copy)?;
         if !folder.root.exists() {
             if let ProgramFolder::Found(origin) = ProgramFolder::examine() {
                 reply.program_folder = serde_json::to_string(&origin.shortened())?;
             }
-            return Ok(None);
+            return Ok(());
         }
+        let work = &folder.work;
         if self.max_bytes == 0 {
-            reply.skipped = Self::name_outputs(&folder)?;
-            return Ok(None);
+            let outputs = Outputs::find(&folder, 0)?;
+            reply.last_world = Some(outputs.summary.generation);
+            let mut names = outputs.summary.over_limit;
+            names.extend(
+                outputs
+                    .unread
+                    .iter()
+                    .map(|(it, _)| it.display().to_string()),
+            );
+            if !names.is_empty() {
+                reply.skipped = name_some(&names);
+            }
+            return Ok(());
         }
-        let mut archive = tempfile::tempfile_in(folder.work.path())?;
-        let summary = write_within(Ok(&folder), self.max_bytes, &archive)?;
-        if let Some(error) = summary.error {
-            return Err(io::Error::other(error));
+        // A restore ends first, and the next world waits.
+        let _lock = destination.while_reporting(|| work.create_and_lock())?;
+        let mut outputs = Outputs::find(&folder, self.max_bytes)?;
+        reply.directory_id = outputs.summary.directory_id;
+        reply.last_world = Some(outputs.summary.generation);
+        let is_whole = outputs.unread.is_empty() && outputs.summary.over_limit.is_empty();
+        if is_whole && outputs.summary.listing.is_empty() {
+            return Ok(());
         }
+        let division = self.divide(&folder, &outputs, destination)?;
+        let reused = BTreeSet::from_iter(division.reused.values().map(|it| it.part.clone()));
+        outputs.contents = division.reused;
+        let groups = division.parts.iter().chain([&division.rest]);
+        destination.send(Message::TotalBytes(groups.map(|it| it.bytes).sum()))?;
+        for group in &division.parts {
+            let pack =
+                |out: &mut dyn Write| archive::pack_readable(&folder.root, &group.names, out);
+            let (part, packed) = destination.store(work, group.bytes, pack)?;
+            outputs.unread.extend(packed.failures);
+            for (name, hash) in packed.hashes {
+                let content = Content {
+                    part: part.name.clone(),
+                    member: Name(name.clone()),
+                    hash: hash.to_string(),
+                };
+                outputs.contents.insert(name, content);
+            }
+        }
+        outputs.summary.listing.set_contents(&outputs.contents);
+        let listing_bytes = serde_json::to_vec(&outputs.summary.listing)?.len() as u64;
+        let pack = |out: &mut dyn Write| {
+            let mut summary = outputs.finish(&division.rest.names, &mut *out)?;
+            summary.write(out).map(|()| summary)
+        };
+        let (file, summary) = destination.store(work, division.rest.bytes + listing_bytes, pack)?;
+        work.record_shared(&summary.listing)?;
+        let mut known = KnownContents::default();
+        for (name, metadata) in &outputs.files {
+            if let Some(content) = outputs.contents.remove(name) {
+                known.insert(metadata, content);
+            }
+        }
+        work.record_contents(&known)?;
+        destination.delete_retired();
+        reply.problem = self.describe_omissions(&summary);
+        reply.file = Some(file);
+        reply.reused = Vec::from_iter(reused);
+        reply.absorbed = newest_absorbed(work.absorbed()?, &summary);
+        Ok(())
+    }
+
+    fn divide(
+        &self,
+        folder: &OutputsFolder,
+        outputs: &Outputs,
+        destination: &mut Destination<'_, impl Write + Send>,
+    ) -> io::Result<Division> {
+        if !self.order.takes_parts {
+            return Ok(Division {
+                rest: Group::of(&outputs.files),
+                ..Division::default()
+            });
+        }
+        let stored = self.order.stored_parts.iter();
+        let stored = BTreeMap::from_iter(stored.map(|it| (&*it.name, it.bytes)));
+        let known = folder.work.contents()?;
+        destination.while_reporting(|| Ok(known.divide(&folder.root, &outputs.files, &stored)))
+    }
+
+    fn describe_omissions(&self, summary: &OutputsSummary) -> String {
         let mut problems = Vec::new();
         if !summary.over_limit.is_empty() {
             problems.push(format!(
@@ -91,39 +156,15 @@ impl OutputsRequest<'_> {
             let names: Vec<&String> = summary.unread.keys().collect();
             problems.push(format!("cannot read {}", name_some(&names)));
         }
-        reply.problem = problems.join("; ");
-        reply.directory_id = summary.directory_id;
-        if summary.listing.is_empty() {
-            return Ok(None);
-        }
-        let lock = folder.work.create_and_lock()?;
-        folder.work.record_shared(&summary.listing)?;
-        drop(lock);
-        let mut hasher = blake3::Hasher::new();
-        archive.rewind()?;
-        hasher.update_reader(&archive)?;
-        archive.rewind()?;
-        let hash = hasher.finalize().to_hex().to_string();
-        let file = FileRef {
-            name: format!("{}-{}.tar", self.prefix, &hash[..16]),
-            bytes: hasher.count(),
-            hash,
-            holders: Vec::new(),
-        };
-        if let Some(bucket) = self.bucket {
-            let content = checkpoint::map_download(archive.try_clone()?, &file)?;
-            muster_storage::open(bucket)?.put(&file.name, &[&content[..]])?;
-        }
-        reply.file = Some((&file).into());
-        Ok(self.bucket.is_none().then_some(archive))
+        problems.join("; ")
     }
 }
 
-/// Checks a downloaded archive against the hash that the cluster has recorded.
-///
-/// # Errors
-/// Returns an error if the archive differs or cannot be read.
-pub fn verify_outputs(mut archive: &File, expected: &v1::FileRef) -> io::Result<()> {
-    archive.rewind()?;
-    checkpoint::map_download(archive.try_clone()?, &expected.clone().into()).map(drop)
+/// Returns the directories whose files the new archive has. Workers may share the directory itself.
+fn newest_absorbed(absorbed: BTreeMap<u64, u64>, summary: &OutputsSummary) -> BTreeMap<u64, u64> {
+    let mut absorbed = Vec::from_iter(absorbed);
+    absorbed.push((summary.directory_id, summary.generation));
+    absorbed.sort_by_key(|(_, generation)| *generation);
+    let excess = absorbed.len().saturating_sub(MAX_ABSORBED);
+    absorbed.into_iter().skip(excess).collect()
 }

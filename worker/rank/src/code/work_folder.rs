@@ -20,6 +20,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::listing::{Listing, SharedVersions};
+use super::parts::KnownContents;
 
 /// The file that lists the submitted files which have been copied and synced.
 const SUBMITTED_FILE: &str = "submitted.json";
@@ -39,6 +40,12 @@ const ANCESTORS_FILE: &str = "ancestors.json";
 
 /// The file with the directory's [`SharedVersions`].
 const SHARED_FILE: &str = "shared.json";
+
+/// The file with those of its [`Ancestors`] that have lost no file to another version.
+const ABSORBED_FILE: &str = "absorbed.json";
+
+/// The file with the directory's [`KnownContents`].
+const CONTENTS_FILE: &str = "contents.json";
 
 /// The working directories whose files were copied into another one, directly or through others.
 /// Maps the id of each to the last world that had run there.
@@ -124,6 +131,24 @@ impl WorkFolder {
 
     pub(super) fn record_ancestors(&self, ancestors: &Ancestors) -> io::Result<()> {
         self.write(ANCESTORS_FILE, ancestors)
+    }
+
+    pub(super) fn absorbed(&self) -> io::Result<Ancestors> {
+        self.read(ABSORBED_FILE)
+    }
+
+    pub(super) fn record_absorbed(&self, directory_id: u64, generation: u64) -> io::Result<()> {
+        let mut absorbed = self.absorbed()?;
+        absorbed.insert(directory_id, generation);
+        self.write(ABSORBED_FILE, &absorbed)
+    }
+
+    pub(super) fn contents(&self) -> io::Result<KnownContents> {
+        self.read(CONTENTS_FILE)
+    }
+
+    pub(super) fn record_contents(&self, contents: &KnownContents) -> io::Result<()> {
+        self.write(CONTENTS_FILE, contents)
     }
 
     pub(super) fn shared_versions(&self) -> io::Result<SharedVersions> {
@@ -249,8 +274,16 @@ impl WorkFolder {
         let files = self.files();
         if !files.try_exists()? {
             self.record(&Index::default())?;
-            // The job has not deleted the files that were here.
-            deletion::delete_all(&self.0.join(SHARED_FILE))?;
+            // The job has not deleted the files that were here, and needs them again.
+            for name in [
+                SHARED_FILE,
+                WORLD_FILE,
+                ANCESTORS_FILE,
+                ABSORBED_FILE,
+                CONTENTS_FILE,
+            ] {
+                deletion::delete_all(&self.0.join(name))?;
+            }
             durable::create_folder(&files, 0o777)?;
         }
         let previous = self.submitted()?;

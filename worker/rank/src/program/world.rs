@@ -63,6 +63,7 @@ impl ProgramRunner<'_> {
         if !self.shared.update(|control| control.enter(plan, revoke)) {
             return Err(RankError::Closed);
         }
+        self.prepare_files(assignment)?;
         let peers = self.shared.wait_for(|control| control.peers(generation))?;
         let addresses = parse(&convert::addresses(&peers).map_err(|error| fatal(&error))?)?;
         let mut group = self.connect(assignment, &addresses, &revoker)?;

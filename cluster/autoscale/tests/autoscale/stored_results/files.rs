@@ -7,7 +7,8 @@ use muster_autoscale::Files;
 use muster_cluster::command::Command;
 use muster_cluster::copies::{self, COORDINATORS, Holder};
 use muster_cluster::ids::WorkerName;
-use muster_cluster::state::{FileRef, Job, OutputsRecord, StoredOutputs};
+use muster_cluster::state::{FileRef, Job, StoredOutputs, WorkerOutputs};
+use muster_coordinator_core::DueOutputs;
 
 use super::machines::Machine;
 use super::{PlantedBug, World};
@@ -15,21 +16,30 @@ use crate::testing;
 
 impl World {
     pub(super) fn store_outputs(&mut self) {
-        let core = &self.leader.core;
-        let ended = core.jobs_storing_outputs();
-        let names = ended.chain(core.jobs_leaving_workers(BTreeSet::new()));
-        let jobs = Vec::from_iter(names.filter_map(|name| core.job(name)));
-        for job in jobs {
-            let workers = job.workers_with_due_outputs().into_iter();
-            let stored = Vec::from_iter(workers.filter_map(|worker| self.store(&job, worker)));
-            let names = stored.iter().flat_map(|it| &it.file);
-            self.reported.extend(names.map(|file| file.name.clone()));
-            let record = OutputsRecord {
-                generation: job.last_ended_generation(),
-                stored,
-            };
-            let job = job.spec.name.clone();
-            assert!(self.leader.apply(Command::RecordOutputs { job, record }));
+        let none = BTreeSet::new();
+        for DueOutputs { job, workers } in self.leader.core.due_outputs(&none, &none) {
+            let mut records = Vec::new();
+            for (worker, generation) in workers {
+                let stored = self.store(&job, &worker).unwrap_or_else(|| StoredOutputs {
+                    worker: worker.to_string(),
+                    ..StoredOutputs::default()
+                });
+                self.reported
+                    .extend(stored.files().map(|it| it.name.clone()));
+                records.push((generation, Some(stored)));
+            }
+            for (generation, stored) in records.into_iter().chain([(job.generation, None)]) {
+                let record = Box::new(WorkerOutputs {
+                    generation,
+                    stored,
+                    ..WorkerOutputs::default()
+                });
+                let job = job.spec.name.clone();
+                assert!(
+                    self.leader
+                        .apply(Command::RecordWorkerOutputs { job, record })
+                );
+            }
         }
     }
 
@@ -155,6 +165,7 @@ impl World {
                 is_temporary: temporary.contains(name)
                     && self.bug != PlantedBug::MachinesSeemToLast,
                 is_failing: false,
+                refuses_outputs: false,
             }
         };
         let online = self.machines.iter().filter(|it| it.session.is_some());

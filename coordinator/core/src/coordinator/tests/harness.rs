@@ -366,6 +366,7 @@ fn ready_report(key: &v1::RankKey) -> v1::Ready {
     v1::Ready {
         address: fake_address(key),
         replication_address: fake_replication_address(key.process),
+        generation: None,
     }
 }
 

@@ -95,6 +95,7 @@ fn new_leader_resends_follow_directives_and_relearns_standby_progress() {
         pid: fake_pid(key),
         address: fake_address(key),
         replication_address: fake_replication_address(key.process),
+        ready_generation: None,
     };
     let a = harness.hello("a", 1, vec![running_rank(&rank_a)]);
     let b = harness.hello("b", 1, vec![running_rank(&rank_b)]);
