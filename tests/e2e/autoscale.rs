@@ -212,6 +212,9 @@ fn kept_machine_is_reported_and_one_command_releases_it() {
     assert!(!refusal.status.success(), "{advice}");
     let (_, options) = advice.split_once("repeat this command with ").unwrap();
     assert!(options.contains("--discard-unknown"), "{advice}");
+    let refusal = cluster.run(&[&release[..], &["--discard-unknown"]].concat());
+    let error = String::from_utf8_lossy(&refusal.stderr);
+    assert!(error.contains("--discard j"), "{error}");
     let _ = cluster.run_ok(&Vec::from_iter(
         release.into_iter().chain(options.split_whitespace()),
     ));

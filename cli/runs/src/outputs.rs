@@ -144,24 +144,9 @@ pub async fn collect(
         );
     }
     let mut directories = Vec::new();
-    let is_script = spec.as_ref().is_some_and(JobSpec::is_script);
+    let mut missing = Vec::new();
     last_generations.retain(|_, generation| *generation > view.discarded_generation);
     for (number, (&worker, &last_generation)) in last_generations.iter().enumerate() {
-        let report_missing = |problem: String, problems: &mut Vec<String>| {
-            // Another program loses workers as a matter of course, and its checkpoint has its results.
-            let has_files = |it: &v1::StoredOutputs| it.worker == worker && !it.problem.is_empty();
-            if is_script
-                || view.outputs.iter().any(has_files)
-                || last_ranks.iter().any(|rank| rank.worker == worker)
-            {
-                problems.push(problem);
-            } else {
-                notice::warn(
-                    WarningKind::Service,
-                    &format!("{problem}; it had left the job earlier"),
-                );
-            }
-        };
         let is_online = nodes.iter().any(|it| it.worker == worker && it.connected);
         let into = staging.path().join(number.to_string());
         let source = Source {
@@ -178,17 +163,30 @@ pub async fn collect(
         {
             Ok(Fetched::Offline) => {
                 let problem = format!("worker {worker} is offline, so any files on it are missing");
-                report_missing(problem, &mut collected.problems);
+                missing.push((worker, problem));
             }
             Ok(Fetched::NoWorkFolder(summary)) => match check_shared(&summary, worker, folder) {
                 Ok(()) => collected.shared_workers.push(worker.to_owned()),
-                Err(problem) => report_missing(problem, &mut collected.problems),
+                Err(problem) => missing.push((worker, problem)),
             },
             Ok(Fetched::Files { files, summary }) => directories.push((worker, files, summary)),
             Err(error) => {
                 let problem = format!("cannot get the files on worker {worker}: {error}");
                 collected.problems.push(problem);
             }
+        }
+    }
+    // Another program has its results in its checkpoint, or in the folder that its workers share.
+    let is_shared = directories.is_empty() && !collected.shared_workers.is_empty();
+    let needs_all = spec.as_ref().is_some_and(JobSpec::is_script) && !is_shared;
+    for (worker, problem) in missing {
+        let has_files = |it: &v1::StoredOutputs| it.worker == worker && !it.problem.is_empty();
+        let is_last = last_ranks.iter().any(|rank| rank.worker == worker);
+        if needs_all || is_last || view.outputs.iter().any(has_files) {
+            collected.problems.push(problem);
+        } else {
+            let text = format!("{problem}; it had left the job earlier");
+            notice::warn(WarningKind::Service, &text);
         }
     }
     let versions = newest_versions(&directories);

@@ -9,7 +9,7 @@ use muster_cluster::command::Command;
 use muster_cluster::ids::{ProcessId, RankId, Step};
 use muster_cluster::job::spec::Redundancy;
 use muster_cluster::segment_assignment::{self, RankSegments};
-use muster_cluster::state::{DeviceLocation, Placement, SuspectShards, World};
+use muster_cluster::state::{DeviceLocation, Phase, Placement, SuspectShards, World};
 use muster_cluster::tree::IndexRange;
 
 use super::interrupted_step::{computed_shards, plan_recovery_step, usable_segments};
@@ -64,6 +64,18 @@ impl<'a> NextWorld<'a> {
     /// Decides whether to start a world from the survivors' state, to fail the job, or to wait.
     pub(super) fn decide(self) -> Verdict {
         let running = self.running;
+        let job = running.job;
+        // The scripts have exited, and another world would only renumber the ranks and their files.
+        if let Phase::Stopping(stop) = job.phase
+            && job.spec.is_script()
+            && job.outputs.is_enabled
+        {
+            return Verdict::Recover(Command::Finish {
+                job: running.name.clone(),
+                generation: job.generation,
+                outcome: job.outcome_at_checkpoint(stop.into(), self.reason),
+            });
+        }
         let num_without_progress = self.num_without_progress();
         let restarts = running.job.spec.restarts;
         if restarts.is_some_and(|max| num_without_progress > max) {

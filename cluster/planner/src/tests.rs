@@ -107,6 +107,8 @@ scenarios! {
     poison
     poison_single_rank
     programs
+    script_ranks
+    past_the_budget
     program_rank_order
     random_failures_at_one_step
     stop

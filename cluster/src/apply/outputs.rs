@@ -63,9 +63,10 @@ impl ClusterState {
         record: WorkerOutputs,
     ) -> CommandResult {
         let job = self.job_mut(name)?;
-        if let Some(worker) = record.stored.as_ref().map(|it| &it.worker) {
-            if job.accepts_outputs(worker, record.generation) {
-                job.outputs.add(record);
+        if let Some(stored) = &record.stored {
+            if job.accepts_outputs(&stored.worker, record.generation) {
+                let kept = job.outputs_of_other_ranks(stored);
+                job.outputs.add(record, &kept);
             } else {
                 job.outputs.retire(record.stored.unwrap_or_default());
             }

@@ -8,6 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{Job, LedgerEntry, StoredOutputs};
 use crate::ids::{FolderId, Generation, WorkerName};
 
+/// The size above which a worker gets only its own and rank 0's files, unless the number of ranks has
+/// changed. A move would otherwise take time and space that grow with the square of that number.
+const MAX_OPTIONAL_BYTES: u64 = 16_000_000_000;
+
 /// The stored files with which a script continues on one worker.
 #[derive(Debug, PartialEq, Eq)]
 pub struct EarlierOutputs<'a> {
@@ -18,7 +22,9 @@ pub struct EarlierOutputs<'a> {
     pub generation: Generation,
     /// A later archive takes precedence.
     pub archives: Vec<&'a StoredOutputs>,
-    /// Whether the last archive is that of the worker's first rank.
+    /// The number of the worker's first rank.
+    pub first_rank: u32,
+    /// Whether the last archive is that rank's.
     pub has_own: bool,
     /// The files that the worker does not get, with the reasons.
     pub problems: Vec<String>,
@@ -86,22 +92,40 @@ impl Job {
         new: &StoredOutputs,
         absorbed: &BTreeMap<u64, Generation>,
     ) -> Vec<String> {
-        let numbers = |entry: &StoredOutputs| {
-            let mut worlds = self.ledger.iter().rev();
-            let world = worlds.find(|it| Some(it.generation) == entry.last_world)?;
-            Some(BTreeSet::from_iter(numbers_of(world, &entry.worker)))
-        };
-        let Some(taken) = numbers(new).filter(|_| new.file.is_some() && !new.is_incomplete())
-        else {
+        let is_complete = new.file.is_some() && !new.is_incomplete();
+        let Some(taken) = self.numbers_in(new).filter(|_| is_complete) else {
             return Vec::new();
         };
         let is_superseded = |old: &&StoredOutputs| {
             !old.is_incomplete()
                 && absorbed.get(&old.directory_id).copied() >= old.last_world
-                && numbers(old).is_some_and(|it| it.is_subset(&taken))
+                && self.numbers_in(old).is_some_and(|it| it.is_subset(&taken))
         };
         let superseded = self.outputs.stored.iter().filter(is_superseded);
         (superseded.filter_map(|it| Some(it.file.as_ref()?.name.clone()))).collect()
+    }
+
+    /// Returns the names of a worker's earlier archives that its `new` one must not replace, because
+    /// they are the last stored files of other ranks.
+    pub(crate) fn outputs_of_other_ranks(&self, new: &StoredOutputs) -> BTreeSet<String> {
+        let Some(taken) = self.numbers_in(new).filter(|_| self.spec.is_script()) else {
+            return BTreeSet::new();
+        };
+        let earlier = self
+            .outputs
+            .stored
+            .iter()
+            .filter(|it| it.worker == new.worker);
+        let others =
+            earlier.filter(|it| self.numbers_in(it).is_some_and(|it| !it.is_subset(&taken)));
+        (others.filter_map(|it| Some(it.file.as_ref()?.name.clone()))).collect()
+    }
+
+    /// Returns the numbers of the ranks that had last run in an entry's directory.
+    fn numbers_in(&self, entry: &StoredOutputs) -> Option<BTreeSet<usize>> {
+        let mut worlds = self.ledger.iter().rev();
+        let world = worlds.find(|it| Some(it.generation) == entry.last_world)?;
+        Some(BTreeSet::from_iter(numbers_of(world, &entry.worker)))
     }
 }
 
@@ -131,12 +155,16 @@ impl<'a> Move<'a> {
             previous_generation: self.worlds[self.worlds.len() - 2].generation,
             generation: self.worlds[first].generation,
             archives: Vec::new(),
+            first_rank: own.first().map_or(0, |it| *it as u32),
             has_own: false,
             problems: Vec::new(),
         };
+        // The stored files of a number that returns are outdated if rank 0 has run since.
+        let age = |number| last_world(self.source_of(number, current.generation, &mut None)?);
         let (kept, new): (Vec<usize>, Vec<usize>) =
-            own.iter().partition(|it| **it < before.ranks.len());
+            (own.iter()).partition(|it| **it < before.ranks.len() || age(**it) >= age(0));
         let others = (0..before.ranks.len()).filter(|it| !own.contains(it));
+        let mut optional = Vec::new();
         for number in kept.iter().copied().chain(others).chain(new) {
             // Rank 0 reports the losses of the numbers that are gone.
             let is_reported =
@@ -152,7 +180,15 @@ impl<'a> Move<'a> {
             if !is_outdated && !outputs.archives.iter().any(|it| std::ptr::eq(*it, source)) {
                 outputs.has_own |= kept.first() == Some(&number);
                 outputs.archives.push(source);
+                optional.extend((number > 0 && !own.contains(&number)).then_some(source));
             }
+        }
+        let files = optional.iter().flat_map(|it| it.files());
+        let sizes = BTreeMap::from_iter(files.map(|it| (&it.name, it.bytes))).into_values();
+        if current.ranks.len() == before.ranks.len()
+            && sizes.fold(0, u64::saturating_add) > MAX_OPTIONAL_BYTES
+        {
+            (outputs.archives).retain(|it| !optional.iter().any(|other| std::ptr::eq(*it, *other)));
         }
         outputs.archives.reverse();
         outputs
@@ -163,7 +199,7 @@ impl<'a> Move<'a> {
     fn source_of(
         &self,
         number: usize,
-        since: Generation,
+        mut since: Generation,
         problem: &mut Option<String>,
     ) -> Option<&'a StoredOutputs> {
         let (current, earlier) = self.worlds.split_last()?;
@@ -173,6 +209,10 @@ impl<'a> Move<'a> {
             match self.find(old.worker.as_str(), world.generation) {
                 Finding::Stored(stored) => return Some(stored),
                 Finding::Nothing { has_run: true } => return None,
+                // No script has been told of the losses before this world.
+                Finding::Nothing { has_run: false } if world.generation == since => {
+                    since.0 = since.0.saturating_sub(1);
+                }
                 Finding::Nothing { has_run: false } => {}
                 Finding::Missing(reason) => {
                     let has_stayed = location(current).is_some_and(|it| {

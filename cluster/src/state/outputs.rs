@@ -70,6 +70,8 @@ pub struct WorkerOutputs {
     pub reused: Vec<String>,
     /// The names of the archives whose files it has taken over.
     pub superseded: Vec<String>,
+    /// The names of the archives that the worker's interrupted attempts have left.
+    pub abandoned: Vec<String>,
 }
 
 /// The result of storing a job's outputs on all of its workers, as earlier releases recorded it.
@@ -119,6 +121,12 @@ impl StoredOutputs {
         !self.problem.is_empty() || !self.skipped.is_empty()
     }
 
+    /// Whether the entry has an archive, all of which is in a bucket or on another machine.
+    fn outlives_worker(&self) -> bool {
+        let own = std::slice::from_ref(&self.worker);
+        self.file.is_some() && self.files().all(|it| it.holders != own)
+    }
+
     /// Whether the worker has reported a directory or a problem. A directory without outputs is
     /// recorded too, to show that nothing is missing.
     fn is_informative(&self) -> bool {
@@ -166,12 +174,22 @@ impl JobOutputs {
     }
 
     /// Adds a worker's entry. If a part that it reuses was retired meanwhile, the worker stays due.
-    pub(crate) fn add(&mut self, record: WorkerOutputs) {
+    /// `kept` names the worker's archives that only a successor may retire.
+    pub(crate) fn add(&mut self, record: WorkerOutputs, kept: &BTreeSet<String>) {
         let Some(mut new) = record.stored else { return };
         let reused = (record.reused.iter()).map(|name| self.files().find(|it| it.name == *name));
         let Some(reused) = reused.map(|it| it.cloned()).collect::<Option<Vec<_>>>() else {
             return;
         };
+        let abandoned = record.abandoned.into_iter().map(|name| FileRef {
+            name,
+            ..FileRef::default()
+        });
+        self.retire(StoredOutputs {
+            folder: new.folder.clone(),
+            parts: abandoned.collect(),
+            ..StoredOutputs::default()
+        });
         if new.file.is_none() {
             // These parts were stored before a failure.
             self.retire(new.clone());
@@ -179,13 +197,19 @@ impl JobOutputs {
         }
         new.parts.extend(reused);
         self.ahead.insert(new.worker.clone(), record.generation);
+        // A worker that is about to vanish must not take the last version with it.
+        let is_safe = new.outlives_worker();
         let folder = FolderId::of_folder(&new.folder);
         for old in std::mem::take(&mut self.stored) {
             let is_same_folder = FolderId::of_folder(&old.folder) == folder;
             let is_superseded = (old.file.iter()).any(|it| record.superseded.contains(&it.name));
-            if is_same_folder && new.is_informative() && new.replaces(&old, false) {
+            let is_failure = old.file.is_none() && !old.problem.is_empty();
+            let is_replaced = (new.is_informative() || is_failure)
+                && new.replaces(&old, false)
+                && !old.file.iter().any(|it| kept.contains(&it.name));
+            if is_same_folder && is_replaced && (is_safe || !old.outlives_worker()) {
                 self.retire(old);
-            } else if is_superseded {
+            } else if is_superseded && is_safe {
                 self.stored.push(StoredOutputs {
                     superseded: old.generation(),
                     file: None,

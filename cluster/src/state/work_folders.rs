@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Job, StoredOutputs, World};
+use super::{Job, Phase, StoredOutputs, World};
 use crate::ids::{FolderId, Generation, WorkerName};
 use crate::job::JobSpec;
 
@@ -90,9 +90,20 @@ impl Job {
     pub(crate) fn accepts_outputs(&self, worker: &str, generation: Generation) -> bool {
         let is_current = generation == self.generation;
         let mut due = self.workers_with_due_outputs().into_iter();
-        generation > self.outputs.generation_of(worker)
+        let is_new = generation > self.outputs.generation_of(worker)
             && generation <= self.generation
-            && (is_current || due.any(|it| it.as_str() == worker))
+            && (is_current || due.any(|it| it.as_str() == worker));
+        is_new || is_current && self.failed_outputs().any(|it| it.worker == worker)
+    }
+
+    /// Iterates over the failures to store any of the files with which a suspended script is to continue.
+    pub fn failed_outputs(&self) -> impl Iterator<Item = &StoredOutputs> {
+        let is_suspended = self.spec.is_script() && self.phase == Phase::Queued;
+        let entries = is_suspended
+            .then(|| self.last_outputs())
+            .into_iter()
+            .flatten();
+        entries.filter(|it| it.file.is_none() && !it.problem.is_empty())
     }
 
     /// Returns the newest entry of each worker of the last world.

@@ -3,7 +3,7 @@
 //! the storing again.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use muster_cluster::ids::{Generation, JobName, WorkerName};
 use muster_cluster::state::{Job, WorkerOutputs};
@@ -27,6 +27,9 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The time for which a worker may be offline. It may be restarting, or the leader may be new.
 pub(super) const RECONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The interval at which a worker tries again to store the files that a script is waiting for.
+const RETRY_INTERVAL: Duration = Duration::from_secs(60);
+
 /// The size limit of a worker's reply, which becomes part of a log entry.
 const MAX_REPLY_BYTES: u64 = 32 << 10;
 
@@ -42,6 +45,7 @@ pub(super) async fn run(driver: Handle, directory: Directory, mirror: Mirror, lo
     let mut tasks = JoinSet::<Key>::new();
     // The owner of each job.
     let mut started = BTreeMap::<Key, String>::new();
+    let mut retried_at = Instant::now();
     loop {
         tokio::select! {
             () = driver.outputs_due.notified() => {}
@@ -54,7 +58,11 @@ pub(super) async fn run(driver: Handle, directory: Directory, mirror: Mirror, lo
         }
         let busy = started.clone();
         let leaving = leaving_workers(&directory);
-        let due = driver.read_local(move |it, _| next_jobs(it, &leaving, &busy));
+        let retries = retried_at.elapsed() >= RETRY_INTERVAL;
+        if retries {
+            retried_at = Instant::now();
+        }
+        let due = driver.read_local(move |it, _| next_jobs(it, &leaving, &busy, retries));
         for (DueOutputs { job, workers }, folder) in due.await.unwrap_or_default() {
             let mut workers = Vec::from_iter(workers.into_iter().map(|it| (Some(it.0), it.1)));
             if workers.is_empty() {
@@ -111,13 +119,18 @@ fn next_jobs(
     coordinator: &Coordinator,
     leaving: &BTreeSet<String>,
     busy: &BTreeMap<Key, String>,
+    retries: bool,
 ) -> Vec<(DueOutputs, String)> {
     let mut jobs = BTreeMap::<String, BTreeSet<JobName>>::new();
     for ((job, _), owner) in busy {
         jobs.entry(owner.clone()).or_default().insert(job.clone());
     }
     let mut next = Vec::new();
-    for due in coordinator.due_outputs(&drained_workers(coordinator), leaving) {
+    let mut all = coordinator.due_outputs(&drained_workers(coordinator), leaving);
+    if retries {
+        all.extend(coordinator.failed_outputs());
+    }
+    for due in all {
         let spec = &due.job.spec;
         let own = jobs.entry(spec.owner.clone()).or_default();
         let is_urgent = due.workers.keys().any(|it| leaving.contains(it.as_str()));

@@ -112,8 +112,8 @@ struct Repair {
     incomplete: BTreeSet<String>,
     /// The records whose adoption has been decided, by folder and name.
     examined: BTreeSet<(String, String)>,
-    /// The transfer of one file from a worker to the coordinators.
-    upload: Option<JoinHandle<()>>,
+    /// The transfer of one file to the coordinators, and the worker that is sending it.
+    upload: Option<(String, JoinHandle<()>)>,
 }
 
 /// Runs until the future is dropped.
@@ -222,6 +222,13 @@ impl Repair {
         let changed = online.symmetric_difference(&self.online);
         for worker in changed.chain(drained.symmetric_difference(&self.drained)) {
             state.unsettle(worker);
+        }
+        // The stream of a machine that has vanished stays open for longer than a hand-over waits.
+        let is_lost = |(worker, _): &mut (String, _)| !online.contains(worker);
+        if online.iter().any(|it| state.workers[it].is_leaving)
+            && let Some((_, upload)) = self.upload.take_if(is_lost)
+        {
+            upload.abort();
         }
         self.online = online;
         self.drained = drained;
@@ -350,10 +357,14 @@ impl Repair {
         self.carry_out(job, &folder, plan).await
     }
 
+    fn is_uploading(&self) -> bool {
+        (self.upload.as_ref()).is_some_and(|(_, it)| !it.is_finished())
+    }
+
     /// Whether the coordinators can take all outputs that `plan` gives them. A part alone is of no use.
     fn have_coordinators_room(&self, job: &Job, plan: &Plan) -> bool {
         // The room that an upload has reserved would count twice.
-        if self.upload.as_ref().is_some_and(|it| !it.is_finished()) {
+        if self.is_uploading() {
             return true;
         }
         let copies = plan.copies.iter().filter(|(_, to)| to == COORDINATORS);
@@ -489,13 +500,13 @@ impl Repair {
                 }));
             }
         } else if destination == COORDINATORS
-            && self.upload.as_ref().is_none_or(JoinHandle::is_finished)
+            && !self.is_uploading()
             && let Some(source) = peers.into_iter().next()
         {
             let directory = self.directory.clone();
             let mirror = self.mirror.clone();
-            let upload = upload(directory, mirror, source.worker, key, bytes);
-            self.upload = Some(crate::task::spawn(upload));
+            let upload = upload(directory, mirror, source.worker.clone(), key, bytes);
+            self.upload = Some((source.worker, crate::task::spawn(upload)));
         }
     }
 }

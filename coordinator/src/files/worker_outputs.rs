@@ -9,7 +9,9 @@ use muster_cluster::command::Command;
 use muster_cluster::copies::{self, COORDINATORS, Holder};
 use muster_cluster::ids::{Generation, WorkerName};
 use muster_cluster::job::is_url;
-use muster_cluster::state::{Job, OUTPUTS_PREFIX, Phase, StoredOutputs, WorkerOutputs};
+use muster_cluster::state::{
+    Job, OUTPUTS_PREFIX, Phase, StoredOutputs, WorkerOutputs, generation_of_archive,
+};
 use muster_coordinator_core::{Coordinator, Reach};
 use muster_filestore::space::Margin;
 use muster_filestore::{names, peer};
@@ -28,6 +30,9 @@ const NUM_PEERS: usize = 3;
 
 /// The number of retired archives that each order deletes from a bucket.
 const NUM_RETIRED: usize = 4;
+
+/// The number of abandoned archives that one record retires.
+const MAX_ABANDONED: usize = 64;
 
 /// The storing of a job's outputs.
 #[derive(Clone)]
@@ -49,7 +54,9 @@ impl Task {
         logs: &Logs,
     ) -> Result<(), Status> {
         // A job on spot machines loses workers as a matter of course.
-        let last = (self.job.ledger.last()).filter(|_| self.job.is_storing_outputs());
+        let is_suspended = self.job.spec.is_script() && !self.job.has_world();
+        let last =
+            (self.job.ledger.last()).filter(|_| is_suspended || self.job.is_storing_outputs());
         let mut last = last.iter().flat_map(|world| &world.ranks);
         let is_required = last.any(|rank| rank.location.worker == *worker);
         let mut reply = v1::StoreOutputsReply::default();
@@ -78,6 +85,7 @@ impl Task {
             generation,
             reused: reply.reused,
             superseded: self.job.superseded_outputs(&stored, &absorbed),
+            abandoned: self.abandoned_files(&stored, generation),
             stored: Some(stored),
         })
         .await
@@ -97,8 +105,34 @@ impl Task {
         Ok(())
     }
 
+    /// Returns the unlisted archives that a worker has made itself, and that its `new` one replaces.
+    fn abandoned_files(&self, new: &StoredOutputs, generation: Generation) -> Vec<String> {
+        let state = self.directory.lock();
+        let is_complete = new.file.is_some() && !new.is_incomplete();
+        let worker = state.workers.get(&new.worker).filter(|_| is_complete);
+        let files = worker.and_then(|it| it.files.get(&names::manifest_folder(&self.folder)));
+        let listed = BTreeSet::from_iter(
+            self.job
+                .outputs
+                .files()
+                .chain(new.files())
+                .map(|it| &it.name),
+        );
+        let is_own = |name: &&String| {
+            let made = generation_of_archive(name).filter(|it| *it <= generation);
+            made.is_some_and(|it| name.starts_with(&prefix(&new.worker, it)))
+        };
+        let own = files.into_iter().flatten().filter(is_own);
+        own.filter(|it| !listed.contains(it))
+            .take(MAX_ABANDONED)
+            .cloned()
+            .collect()
+    }
+
     async fn log_problem(&self, stored: &StoredOutputs, logs: &Logs) {
-        if stored.problem.is_empty() {
+        let is_repeated =
+            |it: &StoredOutputs| it.worker == stored.worker && it.problem == stored.problem;
+        if stored.problem.is_empty() || self.job.failed_outputs().any(is_repeated) {
             return;
         }
         let job = &self.job;
@@ -255,10 +289,8 @@ impl Task {
         if !has_destination && self.expects_workers().await {
             return Err(Status::not_found("no second machine has connected yet"));
         }
-        // The holders of a file are recorded by its name, so equal archives need different names.
-        let worker_hash = blake3::hash(worker.as_bytes()).to_hex();
         let mut store = v1::StoreOutputs {
-            prefix: format!("{OUTPUTS_PREFIX}g{}-{}", generation.0, &worker_hash[..8]),
+            prefix: prefix(worker, generation),
             includes_project_copy: temporary.contains(worker),
             takes_parts: true,
             stored_parts,
@@ -331,6 +363,13 @@ impl Task {
             ..v1::CheckpointPlan::default()
         })
     }
+}
+
+/// Returns the start of the names of a worker's archives after a world. The holders of a file are
+/// recorded by its name, so equal archives need different names.
+fn prefix(worker: &str, generation: Generation) -> String {
+    let worker_hash = blake3::hash(worker.as_bytes()).to_hex();
+    format!("{OUTPUTS_PREFIX}g{}-{}", generation.0, &worker_hash[..8])
 }
 
 /// Returns the online workers that may be given a user's files, sorted by name.

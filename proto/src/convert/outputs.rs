@@ -36,6 +36,7 @@ pub(super) fn worker_to_proto(job: &JobName, record: &WorkerOutputs) -> v1::Reco
         stored: record.stored.as_ref().map(Into::into),
         reused: record.reused.clone(),
         superseded: record.superseded.clone(),
+        abandoned: record.abandoned.clone(),
     }
 }
 
@@ -47,6 +48,7 @@ pub(super) fn worker_from_proto(message: v1::RecordWorkerOutputs) -> Result<Comm
             stored: message.stored.map(Into::into),
             reused: message.reused,
             superseded: message.superseded,
+            abandoned: message.abandoned,
         }),
     })
 }
@@ -63,6 +65,14 @@ pub(super) fn end_from_proto(message: &v1::EndBeforeStoring) -> Result<Command, 
         job: job_name(&message.job)?,
         generation: Generation(message.generation),
     })
+}
+
+impl v1::EarlierOutputs {
+    /// Returns the encoded length of the message.
+    #[must_use]
+    pub fn num_bytes(&self) -> usize {
+        prost::Message::encoded_len(self)
+    }
 }
 
 impl v1::StoredOutputs {
@@ -160,6 +170,7 @@ impl From<EarlierOutputs<'_>> for v1::EarlierOutputs {
             problems: outputs.problems,
             has_own: outputs.has_own,
             is_pending: false,
+            first_rank: outputs.first_rank,
         }
     }
 }

@@ -1,12 +1,15 @@
 //! A script that moves between machines finds its files as it has left them.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
+use std::process::Command;
 
-use muster_tests::{Network, eventually};
+use muster_tests::{Network, S3, Signal, eventually};
+use serde_json::json;
 
 use super::fleet::{Fleet, SUBMITTER, TIMEOUT};
-use super::outputs::show;
+use super::outputs::{download, show, submit, wait};
 
 /// Prints the files at each start, and again once it has changed them.
 const SCRIPT: &str = r#"
@@ -87,4 +90,188 @@ fn script_keeps_its_times_modes_links_and_deletions_when_it_moves_and_returns() 
         left.contains(&described) && model.mode() & 0o777 == 0o600,
         "{left}"
     );
+}
+
+/// Follows `printf`. Adds a checkpoint of 4 MB at each start, and keeps the last three.
+const ROTATING: &str = "x >> model; n=$(wc -c < model); echo found $n: $(cksum ckpt-* | cksum); \
+    head -c 4000000 /dev/urandom > ckpt-$n; rm -f ckpt-$((n - 3)); \
+    echo left $n: $(cksum ckpt-* | cksum); sleep 600 #";
+
+/// Moves such a script over six machines. `sizes` returns the size of each archive that outlives them.
+fn rotate_checkpoints(
+    fleet: &mut Fleet,
+    options: &[&str],
+    sizes: impl Fn(&Fleet) -> BTreeSet<(String, u64)>,
+) {
+    fleet.add_worker_with("w1", &["--temporary"]);
+    submit(fleet, ROTATING, options);
+    let mut stored = BTreeSet::new();
+    for start in 1..=5 {
+        let left = listing(fleet, &format!("left {start}:"));
+        fleet.add_worker_with(&format!("w{}", start + 1), &["--temporary"]);
+        let worker = format!("w{start}");
+        let _ = fleet.cluster.run_ok(&["drain", &worker, "--wait"]);
+        // The next drain would wait until the connection of a vanished worker times out.
+        fleet.cluster.network().halt(fleet.cluster.machine(&worker));
+        fleet.cluster.wait_for_workers(1);
+        assert_eq!(listing(fleet, &format!("found {}:", start + 1)), left);
+        let earlier = std::mem::replace(&mut stored, sizes(fleet));
+        let sent_bytes: u64 = stored.difference(&earlier).map(|it| it.1).sum();
+        assert!((4_000_000..4_100_000).contains(&sent_bytes), "{stored:?}");
+    }
+    eventually(TIMEOUT, "the first checkpoint to be deleted", || {
+        let names = sizes(fleet);
+        (!names.iter().any(|it| it.0.contains("outputs-g1-"))).then_some(())
+    });
+    listing(fleet, "left 6:");
+    let _ = fleet.cluster.run_ok(&["hold", "p"]);
+    let _ = fleet.cluster.run_ok(&["drain", "w6", "--wait"]);
+    fleet.destroy("w6");
+    fleet.cluster.wait_for_workers(0);
+    assert_eq!(download(fleet), "xxxxxx");
+    let saved = fleet.disk_of(SUBMITTER).join("saved");
+    let mut summed = Command::new("sh");
+    let summed = summed
+        .args(["-c", "echo '' $(cksum ckpt-* | cksum)"])
+        .current_dir(saved);
+    let summed = String::from_utf8(summed.output().unwrap().stdout).unwrap();
+    assert_eq!(summed.trim_end(), listing(fleet, "left 6:"));
+}
+
+#[test]
+fn each_move_sends_only_the_new_checkpoint() {
+    let Some(network) = Network::enter("each_move_sends_only_the_new_checkpoint") else {
+        return;
+    };
+    rotate_checkpoints(&mut Fleet::new(network, &[]), &[], |fleet| {
+        let files = muster_storage::archive::list(&fleet.cluster.data().join("files"), |_| false);
+        let files = files.unwrap().into_iter();
+        let files = files.map(|(name, it)| (name.display().to_string(), it.len()));
+        files.filter(|it| it.0.contains("outputs-")).collect()
+    });
+}
+
+#[test]
+fn bucket_gets_only_the_new_checkpoint() {
+    let Some(network) = Network::enter("bucket_gets_only_the_new_checkpoint") else {
+        return;
+    };
+    let s3 = S3::bind(Network::HOST);
+    let mut fleet = Fleet::new(network, &[]);
+    fleet.cluster.environment.extend(s3.variables());
+    fleet.cluster.sandbox.environment = s3.variables();
+    let folder = format!("--set=checkpoint.folder={}", s3.url("runs"));
+    rotate_checkpoints(&mut fleet, &[&folder], |_| {
+        let keys = s3.keys().into_iter().filter(|it| it.contains("outputs-"));
+        (keys.map(|key| (key.clone(), s3.get(&key).len() as u64))).collect()
+    });
+}
+
+#[test]
+fn survivor_of_a_shrinking_script_gets_the_files_of_rank_zero() {
+    let test = "survivor_of_a_shrinking_script_gets_the_files_of_rank_zero";
+    let Some(network) = Network::enter(test) else {
+        return;
+    };
+    let mut fleet = Fleet::new(network, &[]);
+    fleet.add_worker("w1");
+    fleet.add_worker("w2");
+    fleet.cluster.wait_for_workers(2);
+    let script = "''; [ $WORLD_SIZE = 2 ] || exec echo found: $(cat model shard-*); \
+        echo of-$RANK > model; echo $RANK > shard-$RANK; echo left $RANK:; sleep 600 #";
+    submit(&fleet, script, &["--set=workers.max=2"]);
+    for label in ["left 0:", "left 1:"] {
+        listing(&fleet, label);
+    }
+    let _ = fleet.cluster.run_ok(&["drain", "w1", "--wait"]);
+    assert_eq!(listing(&fleet, "found:"), " of-0 0 1");
+}
+
+#[test]
+fn script_waits_for_the_machine_whose_files_are_not_stored() {
+    let test = "script_waits_for_the_machine_whose_files_are_not_stored";
+    let Some(network) = Network::enter(test) else {
+        return;
+    };
+    let mut fleet = Fleet::new(network, &[]);
+    fleet.add_worker_with("w1", &["--max-stored-outputs=1MB"]);
+    submit(&fleet, ROTATING, &[]);
+    let left = listing(&fleet, "left 1:");
+    fleet.add_worker("w2");
+    let _ = fleet.cluster.run_ok(&["drain", "w1"]);
+    eventually(TIMEOUT, "the job to wait", || {
+        let reason = show(&fleet)["reason"].to_string();
+        reason.contains("waiting up to 1h for w1").then_some(())
+    });
+    let _ = fleet.cluster.run_ok(&["drain", "w1", "--undo"]);
+    assert_eq!(listing(&fleet, "found 2:"), left);
+
+    // Once that machine is gone, the script gets none of the partial archive, and is told so.
+    listing(&fleet, "left 2:");
+    fleet.cluster.sandbox.kill(fleet.pid("w1"), Signal::TERM);
+    assert!(listing(&fleet, "lacks files of its last run").contains("leaves out ckpt-"));
+    eventually(TIMEOUT, "the script to start over", || {
+        let log = fleet.cluster.run_ok(&["logs", "p"]);
+        (log.matches("found 1:").count() == 2).then_some(())
+    });
+}
+
+#[test]
+fn outputs_that_would_fill_the_coordinators_disk_stay_on_their_worker() {
+    let test = "outputs_that_would_fill_the_coordinators_disk_stay_on_their_worker";
+    let Some(network) = Network::enter(test) else {
+        return;
+    };
+    let mut fleet = Fleet::new(network, &[]);
+    fleet.cluster.kill_coordinator();
+    let mut mount = Command::new("mount");
+    mount.args(["-t", "tmpfs", "-o", "size=400m,mode=700", "small"]);
+    let coordinator = fleet.cluster.machine("coordinator");
+    let mut mount =
+        (fleet.cluster.network()).command_on(coordinator, mount.arg(fleet.cluster.data()));
+    assert!(mount.status().unwrap().success());
+    fleet.cluster.start_coordinator();
+    fleet.add_worker("w1");
+    submit(&fleet, "''; truncate -s 100M a b c d; printf large", &[]);
+    assert!(wait(&fleet).contains("stored only on w1"));
+    let output = fleet.cluster.run(&["drain", "w1", "--wait"]);
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(
+        error.contains("the coordinators have no room"),
+        "{output:?}"
+    );
+    let _ = fleet.cluster.run_ok(&["drain", "w1", "--undo"]);
+
+    submit(&fleet, "small", &["--set=name=next"]);
+    let _ = fleet.cluster.run_ok(&["wait", "next"]);
+    let next = fleet.cluster.json(&["show", "next", "--json"]);
+    assert_eq!(
+        next["outputs"][0]["holders"],
+        json!(["(coordinators)", "w1"])
+    );
+    assert_eq!(show(&fleet)["outputs"][0]["holders"], json!(["w1"]));
+    assert_eq!(download(&fleet), "large");
+}
+
+#[test]
+#[ignore = "sends its files over a slow link for half a minute"]
+fn hand_over_lasts_as_long_as_it_makes_progress() {
+    let Some(network) = Network::enter("hand_over_lasts_as_long_as_it_makes_progress") else {
+        return;
+    };
+    let mut fleet = Fleet::new(network, &[]);
+    fleet.add_worker("w1");
+    submit(&fleet, ROTATING, &[]);
+    let left = listing(&fleet, "left 1:");
+    let mut limit = Command::new("tc");
+    limit.args("qdisc add dev eth0 root tbf rate 1mbit burst 16kb latency 200ms".split(' '));
+    let mut limit = (fleet.cluster.network()).command_on(fleet.cluster.machine("w1"), &limit);
+    assert!(limit.status().unwrap().success());
+    let pid = fleet.pid("w1");
+    fleet.cluster.sandbox.kill(pid, Signal::TERM);
+    let worker = fleet.cluster.children.iter_mut().find(|it| it.id() == pid);
+    assert!(worker.unwrap().wait().unwrap().success());
+    fleet.destroy("w1");
+    fleet.add_worker("w2");
+    assert_eq!(listing(&fleet, "found 2:"), left);
 }

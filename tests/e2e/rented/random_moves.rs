@@ -20,7 +20,8 @@ const LIST: &str = r"list() { (cd $1 2>/dev/null || exit 0
     find . -mindepth 1 $2 -printf '%P:%y:%m:%l:%T@\n' | sed 's/....$//' | sort
     find . -type f -exec cksum {} + | sort -k3) | tr '\n' ' '; }";
 
-/// Changes the files at each start, and again when it is told to stop. All ranks write `state`.
+/// Changes the files at each start, and again when it is told to stop. All ranks write `state`,
+/// and now and then delete their copies of a peer's files.
 const SCRIPT: &str = r#"
 journal=$JOURNAL/$RANK; own=r$RANK
 note() { echo "$1|$(cat state 2>/dev/null)|$(list $own)|$(list $own '! -type d')" >> $journal; }
@@ -40,6 +41,7 @@ change() {
         7) [ -L $path ] || chmod 600 $path ;;
         esac 2>/dev/null
     done
+    [ $((RANDOM % 4)) != 0 ] || rm -rf r$((RANK + 1))
     echo $RANK-$RANDOM > state
     note $1
 }
@@ -141,9 +143,17 @@ impl Trial {
             let is_ready = |rank| self.lines(rank).last().unwrap().starts_with("ready|");
             (0..self.num_ranks).all(is_ready).then_some(())
         });
+        eventually(TIMEOUT, "a warning about each loss", || {
+            (self.num_warnings() >= self.num_losses).then_some(())
+        });
         let job = show(&self.fleet);
         let ranks = job["ranks"].as_array().unwrap().iter();
         (ranks.map(|it| it["worker"].as_str().unwrap().to_owned())).collect()
+    }
+
+    fn num_warnings(&self) -> usize {
+        let log = self.fleet.cluster.run_ok(&["logs", "p"]);
+        log.matches("lacks files of its last run").count()
     }
 
     fn reclaim(&mut self, worker: &str, restarts_coordinator: bool) {
@@ -262,11 +272,9 @@ impl Trial {
         self.wait_for_ranks();
         self.run(&["cancel", "p"]);
         let _ = self.fleet.cluster.run(&["wait", "p"]);
+        println!("{}", self.fleet.cluster.run_ok(&["logs", "p"]));
         let expected = Vec::from_iter((0..self.num_ranks).map(|it| self.check_journal(it)));
-        let log = self.fleet.cluster.run_ok(&["logs", "p"]);
-        let num_warnings = log.matches("lacks files of its last run").count();
-        assert!(num_warnings >= self.num_losses, "{log}");
-        assert!(num_warnings == 0 || self.num_losses > 0, "{log}");
+        assert!(self.num_warnings() == 0 || self.num_losses > 0);
         let download = ["download", "p", "-o", "saved"];
         let output = self
             .fleet
@@ -279,7 +287,8 @@ impl Trial {
         for (rank, expected) in expected.iter().enumerate() {
             let script = format!("{LIST}\nlist {}/r{rank} '! -type d'", saved.display());
             let listed = Command::new("bash").args(["-c", &script]).output().unwrap();
-            assert_eq!(String::from_utf8_lossy(&listed.stdout), **expected);
+            let listed = String::from_utf8_lossy(&listed.stdout);
+            assert_eq!(listed, **expected, "{output:?}");
         }
     }
 }

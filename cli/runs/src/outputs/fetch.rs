@@ -72,11 +72,15 @@ impl Source<'_> {
             return Ok(Fetched::none());
         }
         // A suspended script has stored its outputs too.
-        let newest = entries
-            .first()
-            .and_then(|it| generation_of_archive(&it.file.as_ref()?.name));
-        let has_newest = newest.is_some_and(|generation| generation.0 >= self.last_generation);
-        let is_current = has_newest || view.outcome.is_some() && !view.is_storing_outputs;
+        let newest = entries.first().and_then(|it| {
+            let named = it
+                .file
+                .as_ref()
+                .and_then(|it| generation_of_archive(&it.name));
+            named.map(|it| it.0).or(it.superseded).or(it.last_world)
+        });
+        let has_ended = view.outcome.is_some() && !view.is_storing_outputs;
+        let is_current = newest.map_or(has_ended, |it| it >= self.last_generation);
         let is_stored = is_current && entries.first().is_some_and(|it| it.problem.is_empty());
         let mut result = if is_online {
             tokio::select! {

@@ -1,5 +1,6 @@
 //! Chooses among the versions of each file that a job's workers have, and moves them into place.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
@@ -21,22 +22,29 @@ pub(super) type Versions<'a> = BTreeMap<PathBuf, Vec<(&'a str, PathBuf)>>;
 pub(super) fn newest_versions<'a>(
     directories: &[(&'a str, Staged, OutputsSummary)],
 ) -> Versions<'a> {
-    let mut versions = Versions::new();
+    let mut copies = Vec::new();
     for (worker, files, summary) in directories {
         let successors = directories
             .iter()
             .filter(|(other, _, it)| other != worker && it.continues(summary));
         let successors = Vec::from_iter(successors.map(|(_, files, _)| files));
         for (name, staged) in files {
-            let mut listings = directories.iter().map(|(_, _, it)| &it.listing);
-            let is_obsolete = listings.any(|it| it.is_obsolete(name, staged));
+            // A rank keeps its own file, whatever a peer has done with a copy.
+            let is_borrowed = summary.listing.is_borrowed(name, staged);
+            let others = directories.iter().map(|(_, _, it)| it);
+            let mut others = others.filter(|it| is_borrowed || it.generation > summary.generation);
+            let is_obsolete = others.any(|it| it.listing.is_obsolete(name, staged));
             if !is_obsolete && successors.iter().all(|files| !files.contains_key(name)) {
-                versions
-                    .entry(name.clone())
-                    .or_default()
-                    .push((*worker, staged.clone()));
+                let copy = (*worker, staged.clone());
+                copies.push((is_borrowed, Reverse(summary.generation), name, copy));
             }
         }
+    }
+    // Equal copies may differ in their modes and times, and the first one is kept.
+    copies.sort();
+    let mut versions = Versions::new();
+    for (_, _, name, copy) in copies {
+        versions.entry(name.clone()).or_default().push(copy);
     }
     versions
 }

@@ -14,6 +14,7 @@
 //!     [again]                         it keeps its incarnation
 //!     [host=10.0.0.2]                 its address; the default is loopback
 //! silent w1 | back w1                 its stream breaks | reconnects in the same incarnation
+//! over-budget w1                      its pool has used its daily budget
 //! late tick                           the leader itself was delayed, so all timeouts restart
 //! leader                              a new leader starts with the log but no observations
 //! submit j1 workers.min=2 [fresh]     submits a small job with these overrides
@@ -138,6 +139,7 @@ impl Scenario {
                 self.observed.silent_since_ms.insert(worker(name), now_ms);
             }
             "back" => self.connect(name, self.state.nodes[&worker(name)].incarnation),
+            "over-budget" => drop(self.observed.over_budget.insert(worker(name))),
             "late" => self.restart_timeouts(),
             "leader" => self.switch_leader(),
             "submit" => {

@@ -60,10 +60,25 @@ impl Coordinator {
                 continue;
             }
             let workers = self.due_while_open(name, job, drained, leaving);
-            let job = self.job(name).filter(|_| !workers.is_empty());
+            let job = (!workers.is_empty()).then(|| self.job(name)).flatten();
             due.extend(job.map(|job| DueOutputs { job, workers }));
         }
         due
+    }
+
+    /// Returns the outputs of suspended scripts that an online worker has failed to store.
+    #[must_use]
+    pub fn failed_outputs(&self) -> Vec<DueOutputs> {
+        let jobs = self.state.open_jobs().filter_map(|(name, job)| {
+            let workers = job
+                .failed_outputs()
+                .filter_map(|it| WorkerName::new(&it.worker).ok());
+            let workers = workers.filter(|it| self.is_online(it));
+            let workers = BTreeMap::from_iter(workers.map(|it| (it, job.generation)));
+            let job = (!workers.is_empty()).then(|| self.job(name))??;
+            Some(DueOutputs { job, workers })
+        });
+        jobs.collect()
     }
 
     fn due_while_open(

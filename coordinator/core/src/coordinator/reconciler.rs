@@ -285,6 +285,18 @@ impl Reconciler<'_> {
                 return;
             }
             sent.assigned = Some(generation);
+            let earlier_outputs = self.current_move.map(|found| match found {
+                Ok(found) => found.outputs_for(&placement.location.worker).into(),
+                Err(_) => v1::EarlierOutputs {
+                    is_pending: true,
+                    ..v1::EarlierOutputs::default()
+                },
+            });
+            send_budget.charge(
+                earlier_outputs
+                    .as_ref()
+                    .map_or(0, v1::EarlierOutputs::num_bytes),
+            );
             let rank = key.rank;
             let process = key.process;
             messages.push(Message::Assignment(v1::Assignment {
@@ -292,13 +304,7 @@ impl Reconciler<'_> {
                 process,
                 cuda: placement.location.device.cuda(),
                 extra_gpus: placement.location.extra_gpus.clone(),
-                earlier_outputs: self.current_move.map(|found| match found {
-                    Ok(found) => found.outputs_for(&placement.location.worker).into(),
-                    Err(_) => v1::EarlierOutputs {
-                        is_pending: true,
-                        ..v1::EarlierOutputs::default()
-                    },
-                }),
+                earlier_outputs,
                 ..assignment.clone()
             }));
         }

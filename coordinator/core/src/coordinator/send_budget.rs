@@ -44,7 +44,12 @@ impl SendBudget {
             return false;
         }
         self.num_messages -= 1;
-        self.num_bytes = self.num_bytes.saturating_sub(num_bytes);
+        self.charge(num_bytes);
         true
+    }
+
+    /// Charges a part of a message that was built only once the budget had allowed it.
+    pub(super) fn charge(&mut self, num_bytes: usize) {
+        self.num_bytes = self.num_bytes.saturating_sub(num_bytes);
     }
 }

@@ -2,7 +2,7 @@
 
 use std::io::{self, BufWriter, Write};
 use std::sync::mpsc::{self, RecvTimeoutError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use muster_proto::{frame, v1};
 use muster_trainer::checkpoint;
@@ -22,6 +22,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 pub(super) struct Destination<'a, W> {
     order: &'a v1::StoreOutputs,
     pipe: W,
+    reported_at: Instant,
 }
 
 /// A writer that hashes an archive, and tells the worker of each piece.
@@ -34,11 +35,23 @@ struct Outgoing<'a, W> {
 
 impl<'a, W: Write + Send> Destination<'a, W> {
     pub(super) fn new(order: &'a v1::StoreOutputs, pipe: W) -> Self {
-        Self { order, pipe }
+        Self {
+            order,
+            pipe,
+            reported_at: Instant::now(),
+        }
     }
 
     pub(super) fn send(&mut self, message: Message) -> io::Result<()> {
         send(&mut self.pipe, Some(message))
+    }
+
+    /// Shows the worker that the packing has not stalled. The next message notices a broken pipe.
+    pub(super) fn report_progress(&mut self) {
+        if self.reported_at.elapsed() >= PROGRESS_INTERVAL {
+            self.reported_at = Instant::now();
+            let _ = send(&mut self.pipe, None);
+        }
     }
 
     /// Stores the archive that `write` produces, whose files take `bytes` in it.
@@ -95,10 +108,7 @@ impl<'a, W: Write + Send> Destination<'a, W> {
     }
 
     /// Runs an operation that may be long, and that ends by itself if it makes no progress.
-    pub(super) fn while_reporting<T>(
-        &mut self,
-        work: impl FnOnce() -> io::Result<T>,
-    ) -> io::Result<T> {
+    fn while_reporting<T>(&mut self, work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
         let pipe = &mut self.pipe;
         let (running, ended) = mpsc::channel::<()>();
         std::thread::scope(|scope| {

@@ -34,6 +34,14 @@ pub(super) struct Restore<'a> {
     obsolete: Versions,
     /// The files that an archive with a higher precedence has.
     taken: BTreeSet<PathBuf>,
+    /// Whether the directory already has the stored files of this worker's first rank.
+    has_own_files: bool,
+    /// The last world in which the directory has had that rank.
+    rank_generation: u64,
+    /// Whether it has had other ranks since.
+    is_renumbered: bool,
+    /// The versions that belong to that rank.
+    own_versions: Versions,
 }
 
 /// An archive whose files are not in the directory yet.
@@ -57,7 +65,9 @@ impl<'a> Restore<'a> {
         fetch: Fetch<'_>,
     ) -> io::Result<()> {
         let generation = work.last_world()?.map_or(0, |(_, generation)| generation.0);
-        if generation >= earlier.generation {
+        let ranks = work.ranks()?;
+        let rank_generation = ranks.get(&earlier.first_rank).copied().unwrap_or_default();
+        if rank_generation >= earlier.generation {
             return Ok(());
         }
         for problem in &earlier.problems {
@@ -79,6 +89,11 @@ impl<'a> Restore<'a> {
             known: work.contents()?,
             obsolete: Versions::new(),
             taken: BTreeSet::new(),
+            has_own_files: false,
+            rank_generation,
+            // The directories of earlier releases have no record of their ranks.
+            is_renumbered: !ranks.is_empty() && rank_generation < generation,
+            own_versions: Versions::new(),
         };
         let staging = root.join(STAGING_DIR);
         deletion::delete_all(&staging)?;
@@ -92,14 +107,31 @@ impl<'a> Restore<'a> {
         for (number, stored) in earlier.archives.iter().rev().enumerate() {
             sources.extend(self.open(stored, number, earlier.has_own && number == 0, fetch)?);
         }
+        self.has_own_files = earlier.has_own && !sources.first().is_some_and(|it| it.is_own);
+        let mut shared = self.work.shared_versions()?;
+        if self.is_renumbered && !self.has_own_files {
+            shared.disown();
+            self.work.record_versions(&shared)?;
+        }
         if sources.is_empty() {
             return Ok(());
         }
         let entries = list_readable(self.root, &mut Vec::new())?;
-        let deleted_here = self.work.shared_versions()?.missing_from(&entries);
+        let deleted_here = shared.missing_from(&entries);
+        let has_stayed = !self.is_renumbered && self.own.generation >= earlier.previous_generation;
+        let has_own = sources[0].is_own || self.has_own_files || has_stayed;
+        if sources[0].is_own {
+            self.own_versions = sources[0].summary.listing.own_versions();
+        } else if has_own {
+            self.own_versions = shared.own_versions(&entries);
+        }
         for source in &sources {
+            let is_kept = |it: &Version| {
+                has_own && !source.is_own && (it.is_submitted() || self.own_versions.contains(it))
+            };
+            let obsolete = source.summary.listing.obsolete.iter();
             self.obsolete
-                .extend(source.summary.listing.obsolete.iter().cloned());
+                .extend(obsolete.filter(|it| !is_kept(it)).cloned());
         }
         for source in &sources {
             self.stage(source, &deleted_here, fetch)?;
@@ -133,8 +165,15 @@ impl<'a> Restore<'a> {
         fetch: Fetch<'_>,
     ) -> io::Result<Option<Source<'s>>> {
         let has_had = |directory_id, generation| {
-            directory_id == self.own.directory_id && generation <= self.own.generation
-                || (self.own.ancestors.get(&directory_id)).is_some_and(|it| *it >= generation)
+            let received = if is_own {
+                Some(self.rank_generation).filter(|it| *it > 0)
+            } else {
+                self.own.ancestors.get(&directory_id).copied()
+            };
+            // Another rank may have changed the files that this one has left here.
+            let is_unchanged = generation == self.own.generation
+                || generation < self.own.generation && !(is_own && self.is_renumbered);
+            directory_id == self.own.directory_id && is_unchanged || received >= Some(generation)
         };
         let is_known = (stored.last_world).is_some_and(|it| has_had(stored.directory_id, it));
         let Some(head) = stored.file.as_ref().filter(|_| !is_known) else {
@@ -165,8 +204,9 @@ impl<'a> Restore<'a> {
         fetch: Fetch<'_>,
     ) -> io::Result<()> {
         let listing = &source.summary.listing;
-        // The script has not deleted the files of a later world; someone has freed up space.
-        let is_later = source.summary.generation > self.own.generation;
+        // If such files are missing here, someone has freed up space, or another rank has deleted them.
+        let is_later =
+            source.summary.generation > self.own.generation || source.is_own && self.is_renumbered;
         let is_obsolete =
             |it: &Version| self.obsolete.contains(it) || !is_later && deleted_here.contains(it);
         let mut present = Vec::new();
@@ -227,8 +267,16 @@ impl<'a> Restore<'a> {
         }
         durable::sync_names(self.root, &Vec::from_iter(names))?;
         if summary.listing.retain_present(self.root, &self.obsolete) && summary.listing_bytes > 0 {
-            self.work
-                .record_absorbed(summary.directory_id, summary.generation)?;
+            let own = (summary.directory_id, summary.generation);
+            let absorbed = std::mem::take(&mut summary.absorbed).into_iter();
+            self.work.record_absorbed(absorbed.chain([own]))?;
+        }
+        if source.is_own {
+            summary.listing.set_modes(self.root)?;
+        } else {
+            let listing = &mut summary.listing;
+            listing.borrowed = &(&listing.borrowed | &listing.own_versions()) - &self.own_versions;
+            listing.obsolete.retain(|it| self.obsolete.contains(it));
         }
         self.work.record_shared(&summary.listing)?;
         let ancestors = std::mem::take(&mut summary.ancestors).into_iter();
@@ -275,14 +323,15 @@ impl<'a> Restore<'a> {
             return Ok(true);
         }
         let is_newer = modified_ns(staged) >= modified_ns(&local);
-        let wins = match summary.generation.cmp(&self.own.generation) {
-            // A directory that no script has used has only the files of a project.
-            _ if self.own.generation == 0 => true,
-            std::cmp::Ordering::Greater => is_newer,
-            // The directory was another rank's in that world, and takes over this rank's number.
-            std::cmp::Ordering::Equal => source.is_own,
-            std::cmp::Ordering::Less => source.is_own && is_newer,
-        };
+        let is_later = summary.generation > self.own.generation && !self.has_own_files;
+        let is_borrowed = summary
+            .listing
+            .borrowed
+            .contains(&Version::of(name, staged));
+        // A directory that no script has used has only the files of a project.
+        let wins = self.own.generation == 0
+            || source.is_own && self.is_renumbered && !is_borrowed
+            || is_newer && (source.is_own || is_later);
         // The archives of earlier releases name no obsolete versions.
         let is_outdated =
             self.own.generation == 0 || summary.listing_bytes == 0 && summary.continues(&self.own);
@@ -314,3 +363,6 @@ fn keep_copy(source: &Path, path: &Path, name: &str) -> io::Result<()> {
     );
     Ok(())
 }
+
+#[cfg(test)]
+mod tests;

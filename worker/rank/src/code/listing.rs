@@ -24,6 +24,10 @@ pub struct Listing {
     /// The versions that other directories or archives may have, and that the job has since deleted
     /// or replaced. A file that is merely absent from an archive may never have reached its machine.
     pub(super) obsolete: Versions,
+    /// The entries that are unchanged copies of another rank's. Only such a copy is deleted because
+    /// another rank has deleted its own.
+    #[serde(default)]
+    pub(super) borrowed: Versions,
 }
 
 pub(super) type Versions = BTreeSet<Version>;
@@ -33,6 +37,8 @@ pub(super) type Versions = BTreeSet<Version>;
 pub(super) struct SharedVersions {
     listed: Versions,
     obsolete: Versions,
+    #[serde(default)]
+    borrowed: Versions,
 }
 
 /// One state of a path, which stays the same when the path is restored elsewhere.
@@ -96,13 +102,16 @@ impl Listing {
         } else {
             return false;
         };
-        self.entries.push(Entry {
+        let entry = Entry {
             name: Name(name.to_owned()),
             kind,
             mode: metadata.mode() & 0o777,
             modified_ns: shared.listed_time_ns(name, metadata),
             content: None,
-        });
+        };
+        self.borrowed
+            .extend(shared.borrowed.get(&entry.version()).cloned());
+        self.entries.push(entry);
         true
     }
 
@@ -123,6 +132,18 @@ impl Listing {
     pub(super) fn contents(&self) -> impl Iterator<Item = (&Path, Version, &Content)> {
         let entries = self.entries.iter();
         entries.filter_map(|it| Some((&*it.name.0, it.version(), it.content.as_ref()?)))
+    }
+
+    /// Returns the versions that the rank has written itself, or has taken over with its number.
+    pub(super) fn own_versions(&self) -> Versions {
+        &Versions::from_iter(self.entries.iter().map(Entry::version)) - &self.borrowed
+    }
+
+    /// Whether the version of `name` that is at `path` is a copy of another rank's.
+    #[must_use]
+    pub fn is_borrowed(&self, name: &Path, path: &Path) -> bool {
+        let metadata = path.symlink_metadata();
+        metadata.is_ok_and(|it| self.borrowed.contains(&Version::of(name, &it)))
     }
 
     /// Iterates over the names of the files and links whose versions are not `obsolete`.
@@ -186,6 +207,18 @@ impl Listing {
         Ok(())
     }
 
+    /// Gives the files below `root` their modes. A change of mode makes no new version.
+    pub(super) fn set_modes(&self, root: &Path) -> io::Result<()> {
+        for entry in self.entries.iter().filter(|it| it.kind == Kind::File) {
+            let path = root.join(&entry.name.0);
+            let metadata = path.symlink_metadata()?;
+            if metadata.is_file() && metadata.mode() & 0o777 != entry.mode {
+                fs::set_permissions(path, Permissions::from_mode(entry.mode & 0o777))?;
+            }
+        }
+        Ok(())
+    }
+
     /// Gives the selected folders their modes and times, once their contents are in place.
     ///
     /// # Errors
@@ -222,6 +255,21 @@ impl SharedVersions {
         self.listed
             .extend(listing.entries.iter().map(Entry::version));
         self.obsolete.extend(listing.obsolete.iter().cloned());
+        for entry in &listing.entries {
+            self.obsolete.remove(&entry.version());
+        }
+        self.borrowed = &(&self.borrowed | &listing.borrowed) - &listing.own_versions();
+    }
+
+    /// Records that all versions are copies, because the rank that wrote them has moved on.
+    pub(super) fn disown(&mut self) {
+        self.borrowed.clone_from(&self.listed);
+    }
+
+    /// Returns the versions among a directory's `entries` that are not copies of another rank's.
+    pub(super) fn own_versions(&self, entries: &[(PathBuf, Metadata)]) -> Versions {
+        let versions = entries.iter().map(|(name, it)| Version::of(name, it));
+        versions.filter(|it| !self.borrowed.contains(it)).collect()
     }
 
     /// Returns the versions that are not among a directory's `entries`.
@@ -257,6 +305,10 @@ impl Version {
         Self(Name(name.to_owned()), stamp)
     }
 
+    pub(super) fn is_submitted(&self) -> bool {
+        matches!(self.1, Stamp::Submitted(_))
+    }
+
     pub(super) fn submitted(name: &str, hash: &str) -> Self {
         Self(Name(name.into()), Stamp::Submitted(hash.to_owned()))
     }
@@ -267,9 +319,7 @@ pub(super) fn delete_versions(root: &Path, versions: &Versions) -> io::Result<()
     if versions.is_empty() {
         return Ok(());
     }
-    let submitted = versions
-        .iter()
-        .filter(|it| matches!(it.1, Stamp::Submitted(_)));
+    let submitted = versions.iter().filter(|it| it.is_submitted());
     let submitted = BTreeSet::from_iter(submitted.map(|it| &it.0.0));
     let is_unreadable = |folder: &Path| fs::read_dir(folder).is_err();
     let is_skipped = |folder: &Path| archive::is_generated(folder) || is_unreadable(folder);

@@ -59,6 +59,9 @@ pub struct OutputsSummary {
     /// The directories that this one continues: the id of each, with its last world.
     #[serde(default)]
     pub ancestors: BTreeMap<u64, u64>,
+    /// The newest of them whose files have lost none to another version.
+    #[serde(default)]
+    pub absorbed: BTreeMap<u64, u64>,
     /// The submitted files that the job has changed, each with its submitted hash.
     #[serde(default)]
     pub originals: BTreeMap<String, String>,
@@ -267,6 +270,7 @@ impl Outputs {
         summary.directory_id = directory_id(work, root)?;
         summary.generation = work.last_world()?.map_or(0, |(_, generation)| generation.0);
         summary.ancestors = work.ancestors()?;
+        summary.absorbed = work.absorbed()?;
         let submitted = work.submitted()?.files;
         let is_submitted = |name: &Path| {
             let hash = name.to_str().and_then(|name| submitted.get(name));

@@ -93,14 +93,17 @@ impl KnownContents {
         root: &Path,
         files: &[(PathBuf, Metadata)],
         stored: &BTreeMap<&str, u64>,
+        mut on_progress: impl FnMut(),
     ) -> Division {
         let mut reused = BTreeMap::new();
         let mut remaining_bytes = BTreeMap::<&str, u64>::new();
-        let mut inodes = BTreeSet::new();
-        // A member is unpacked once, so a second hard link to it is packed again.
-        for (name, metadata) in files.iter().filter(|(_, it)| inodes.insert(it.ino())) {
+        let mut members = BTreeSet::new();
+        for (name, metadata) in files {
+            on_progress();
             let content = self.find(&root.join(name), metadata);
-            if let Some(content) = content.filter(|it| stored.contains_key(&*it.part)) {
+            let content = content.filter(|it| stored.contains_key(&*it.part));
+            // A member is unpacked once, so a second file with its content is packed again.
+            if let Some(content) = content.filter(|it| members.insert((&it.part, &it.member))) {
                 *remaining_bytes.entry(&content.part).or_default() += packed_bytes(name, metadata);
                 reused.insert(name.clone(), content.clone());
             }
@@ -182,7 +185,7 @@ mod tests {
     ) -> Vec<String> {
         let files = archive::list(root, |_| false).unwrap();
         let sizes = BTreeMap::from_iter(stored.iter().map(|(name, bytes)| (&**name, *bytes)));
-        let division = known.divide(root, &files, &sizes);
+        let division = known.divide(root, &files, &sizes, || {});
         let mut described = Vec::new();
         for (number, group) in division.parts.iter().enumerate() {
             let part = format!("{prefix}{number}");
@@ -225,8 +228,9 @@ mod tests {
         let inode = forged.metadata().unwrap().ino();
         known.0.get_mut(&inode).unwrap().changed.0 -= 1;
         stored.remove("a3");
+        fs::hard_link(root.join("best"), root.join("link")).unwrap();
         let second = store(root, &mut known, &mut stored, "b");
-        assert_eq!(second, ["forged", "last", "lost"]);
+        assert_eq!(second, ["forged", "last", "link", "lost"]);
     }
 
     #[test]
@@ -237,7 +241,8 @@ mod tests {
             file.set_len(number << 20).unwrap();
         }
         let files = archive::list(folder.path(), |_| false).unwrap();
-        let division = KnownContents::default().divide(folder.path(), &files, &BTreeMap::new());
+        let division =
+            KnownContents::default().divide(folder.path(), &files, &BTreeMap::new(), || {});
         assert!(division.parts.len() as u64 <= MAX_NEW_PARTS);
         let groups = division.parts.iter().chain([&division.rest]);
         assert_eq!(groups.map(|it| it.names.len()).sum::<usize>(), 100);

@@ -15,9 +15,6 @@ use super::listing::Name;
 use super::outputs::{Outputs, OutputsFolder, OutputsSummary, ProgramFolder};
 use super::parts::{Content, Division, Group, KnownContents};
 
-/// The number of directories that a reply names as absorbed.
-const MAX_ABSORBED: usize = 256;
-
 /// A worker's request to store the outputs of a job.
 #[derive(Debug)]
 pub struct OutputsRequest<'a> {
@@ -75,7 +72,7 @@ impl OutputsRequest<'_> {
             return Ok(());
         }
         // A restore ends first, and the next world waits.
-        let _lock = destination.while_reporting(|| work.create_and_lock())?;
+        let _lock = work.create_and_lock()?;
         let mut outputs = Outputs::find(&folder, self.max_bytes)?;
         reply.directory_id = outputs.summary.directory_id;
         reply.last_world = Some(outputs.summary.generation);
@@ -121,7 +118,11 @@ impl OutputsRequest<'_> {
         reply.problem = self.describe_omissions(&summary);
         reply.file = Some(file);
         reply.reused = Vec::from_iter(reused);
-        reply.absorbed = newest_absorbed(work.absorbed()?, &summary);
+        reply.absorbed = summary.absorbed;
+        // Workers may share the directory itself.
+        reply
+            .absorbed
+            .insert(summary.directory_id, summary.generation);
         Ok(())
     }
 
@@ -140,7 +141,9 @@ impl OutputsRequest<'_> {
         let stored = self.order.stored_parts.iter();
         let stored = BTreeMap::from_iter(stored.map(|it| (&*it.name, it.bytes)));
         let known = folder.work.contents()?;
-        destination.while_reporting(|| Ok(known.divide(&folder.root, &outputs.files, &stored)))
+        Ok(known.divide(&folder.root, &outputs.files, &stored, || {
+            destination.report_progress()
+        }))
     }
 
     fn describe_omissions(&self, summary: &OutputsSummary) -> String {
@@ -158,13 +161,4 @@ impl OutputsRequest<'_> {
         }
         problems.join("; ")
     }
-}
-
-/// Returns the directories whose files the new archive has. Workers may share the directory itself.
-fn newest_absorbed(absorbed: BTreeMap<u64, u64>, summary: &OutputsSummary) -> BTreeMap<u64, u64> {
-    let mut absorbed = Vec::from_iter(absorbed);
-    absorbed.push((summary.directory_id, summary.generation));
-    absorbed.sort_by_key(|(_, generation)| *generation);
-    let excess = absorbed.len().saturating_sub(MAX_ABSORBED);
-    absorbed.into_iter().skip(excess).collect()
 }

@@ -44,6 +44,11 @@ const SHARED_FILE: &str = "shared.json";
 /// The file with those of its [`Ancestors`] that have lost no file to another version.
 const ABSORBED_FILE: &str = "absorbed.json";
 
+const MAX_ABSORBED: usize = 64;
+
+/// The file with the ranks that have used the directory. Several workers may share it.
+const RANKS_FILE: &str = "ranks.json";
+
 /// The file with the directory's [`KnownContents`].
 const CONTENTS_FILE: &str = "contents.json";
 
@@ -63,7 +68,7 @@ pub(super) fn cache_key(digest: &str, is_archive: bool) -> String {
 }
 
 /// The directory that contains a working directory and its bookkeeping.
-pub(super) struct WorkFolder(PathBuf);
+pub(super) struct WorkFolder(pub(super) PathBuf);
 
 impl WorkFolder {
     /// Returns this account's directory for a job, which may not exist yet. `folder_id` ends the
@@ -137,10 +142,26 @@ impl WorkFolder {
         self.read(ABSORBED_FILE)
     }
 
-    pub(super) fn record_absorbed(&self, directory_id: u64, generation: u64) -> io::Result<()> {
-        let mut absorbed = self.absorbed()?;
-        absorbed.insert(directory_id, generation);
-        self.write(ABSORBED_FILE, &absorbed)
+    /// Adds directories to the absorbed ones, of which only the newest are kept.
+    pub(super) fn record_absorbed(&self, new: impl Iterator<Item = (u64, u64)>) -> io::Result<()> {
+        let mut absorbed = Vec::from_iter(self.absorbed()?.into_iter().chain(new));
+        absorbed.sort_by_key(|(_, generation)| *generation);
+        let excess = absorbed.len().saturating_sub(MAX_ABSORBED);
+        self.write(
+            ABSORBED_FILE,
+            &Ancestors::from_iter(absorbed.split_off(excess)),
+        )
+    }
+
+    /// Returns the last world for which the directory was prepared, by rank number.
+    pub(super) fn ranks(&self) -> io::Result<BTreeMap<u32, u64>> {
+        self.read(RANKS_FILE)
+    }
+
+    pub(super) fn record_ranks(&self, numbers: [u32; 2], generation: u64) -> io::Result<()> {
+        let mut ranks = self.ranks()?;
+        ranks.extend(numbers.map(|it| (it, generation)));
+        self.write(RANKS_FILE, &ranks)
     }
 
     pub(super) fn contents(&self) -> io::Result<KnownContents> {
@@ -160,7 +181,11 @@ impl WorkFolder {
     pub(super) fn record_shared(&self, listing: &Listing) -> io::Result<()> {
         let mut versions = self.shared_versions()?;
         versions.add(listing);
-        self.write(SHARED_FILE, &versions)
+        self.record_versions(&versions)
+    }
+
+    pub(super) fn record_versions(&self, versions: &SharedVersions) -> io::Result<()> {
+        self.write(SHARED_FILE, versions)
     }
 
     /// Records that the job runs in the machine's own copy of a project, unless it has done so before.
@@ -278,6 +303,7 @@ impl WorkFolder {
             for name in [
                 SHARED_FILE,
                 WORLD_FILE,
+                RANKS_FILE,
                 ANCESTORS_FILE,
                 ABSORBED_FILE,
                 CONTENTS_FILE,

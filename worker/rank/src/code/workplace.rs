@@ -58,6 +58,10 @@ impl Workplace {
             History(assignment.history),
             Generation(assignment.generation),
         );
+        let earlier = assignment.earlier_outputs.as_ref();
+        let first_rank = earlier.map_or(assignment.rank, |it| it.first_rank);
+        let numbers = [first_rank, assignment.rank];
+        let recorded = recorded.and_then(|()| work.record_ranks(numbers, assignment.generation));
         recorded.map_err(|error| work_folder_error(&error))
     }
 
