@@ -324,14 +324,11 @@ impl<'a> Restore<'a> {
         }
         let is_newer = modified_ns(staged) >= modified_ns(&local);
         let is_later = summary.generation > self.own.generation && !self.has_own_files;
-        let is_borrowed = summary
-            .listing
-            .borrowed
-            .contains(&Version::of(name, staged));
+        let is_preferred =
+            source.is_own && self.is_renumbered || is_newer && (source.is_own || is_later);
+        let is_borrowed = (summary.listing.borrowed).contains(&Version::of(name, staged));
         // A directory that no script has used has only the files of a project.
-        let wins = self.own.generation == 0
-            || source.is_own && self.is_renumbered && !is_borrowed
-            || is_newer && (source.is_own || is_later);
+        let wins = self.own.generation == 0 || is_preferred && !is_borrowed;
         // The archives of earlier releases name no obsolete versions.
         let is_outdated =
             self.own.generation == 0 || summary.listing_bytes == 0 && summary.continues(&self.own);
