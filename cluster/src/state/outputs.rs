@@ -178,7 +178,10 @@ impl JobOutputs {
     pub(crate) fn add(&mut self, record: WorkerOutputs, kept: &BTreeSet<String>) {
         let Some(mut new) = record.stored else { return };
         let reused = (record.reused.iter()).map(|name| self.files().find(|it| it.name == *name));
-        let Some(reused) = reused.map(|it| it.cloned()).collect::<Option<Vec<_>>>() else {
+        let Some(reused) = reused
+            .map(Option::<&FileRef>::cloned)
+            .collect::<Option<Vec<_>>>()
+        else {
             return;
         };
         let abandoned = record.abandoned.into_iter().map(|name| FileRef {

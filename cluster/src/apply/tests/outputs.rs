@@ -1,8 +1,8 @@
 //! Tests of jobs that end only once their outputs are stored.
 
 use super::*;
-use crate::ids::FolderId;
-use crate::state::{FileRef, OutputsRecord, StoredOutputs, WorkFolderState};
+use crate::ids::{FolderId, WorkerName};
+use crate::state::{FileRef, OutputsRecord, StoredOutputs, WorkFolderState, WorkerOutputs};
 
 const PROGRAM: [&str; 2] = ["program.command=sh", "input.program.folder=0"];
 const FOLDER: FolderId = FolderId(0x0a);
@@ -164,4 +164,137 @@ fn work_folder_is_safe_only_with_a_complete_archive_of_its_last_world() {
     start_on(&mut state, "w2");
     apply(&mut state, record(5, vec![partial.clone()])).unwrap();
     check(&state, WorkFolderState::Unstored(&partial));
+}
+
+/// A script that runs on the workers that a test names, and whose workers store their files.
+struct Script(ClusterState);
+
+impl Script {
+    fn new() -> Self {
+        let mut state = ClusterState::default();
+        apply(&mut state, submit_program("a", &["program.restarts=9"])).unwrap();
+        Self(state)
+    }
+
+    fn job(&self) -> &Job {
+        &self.0.jobs[&job("a")]
+    }
+
+    fn start(&mut self, workers: &str) {
+        let mut world = world(Some(self.job()), 0, 0, 0);
+        let names = Vec::from_iter(workers.split(' '));
+        let shards = crate::tree::split_evenly(8, names.len() as u32).unwrap();
+        let ranks = names
+            .into_iter()
+            .zip(shards)
+            .zip(world.ranks[0].process.0..);
+        let ranks = ranks.map(|((name, shards), id)| placement(ProcessId(id), name, shards));
+        world.ranks = ranks.collect();
+        apply(&mut self.0, start_world("a", world, true)).unwrap();
+    }
+
+    /// Returns the record of a directory that has run in `last_world`, with a copy on `holder`.
+    fn record(&self, name: &str, last_world: u64, holder: &str) -> WorkerOutputs {
+        let generation = self
+            .job()
+            .last_ended_generation()
+            .max(Generation(last_world));
+        let mut stored = archive(name, generation.0, "");
+        let file = stored.file.as_mut().unwrap();
+        file.name += name;
+        file.holders = vec![holder.to_owned()];
+        stored.last_world = Some(Generation(last_world));
+        WorkerOutputs {
+            generation,
+            stored: Some(stored),
+            ..WorkerOutputs::default()
+        }
+    }
+
+    fn commit(&mut self, record: WorkerOutputs) {
+        let record = Box::new(record);
+        let job = job("a");
+        apply(&mut self.0, Command::RecordWorkerOutputs { job, record }).unwrap();
+    }
+
+    fn store(&mut self, name: &str, last_world: u64) {
+        self.commit(self.record(name, last_world, "other"));
+    }
+
+    fn due(&self) -> String {
+        let due = self.job().workers_with_due_outputs().into_iter();
+        Vec::from_iter(due.map(WorkerName::as_str)).join(" ")
+    }
+
+    /// Describes the archives for a worker, with the highest precedence first, and its losses.
+    fn files_for(&self, name: &str) -> String {
+        let found = self.job().current_move(FOLDER, |_| true).unwrap();
+        let outputs = found.outputs_for(&worker(name));
+        let archives = outputs.archives.iter().rev();
+        let archives = archives.map(|it| format!("{}{}", it.worker, it.last_world.unwrap().0));
+        let losses = outputs.problems.iter();
+        let losses = losses.map(|it| format!("lost {}", it.split(',').next().unwrap()));
+        Vec::from_iter(archives.chain(losses)).join(" ")
+    }
+}
+
+#[test]
+fn each_rank_gets_its_own_files_first_whatever_its_peers_do() {
+    let mut script = Script::new();
+    script.start("a b");
+    script.store("b", 1);
+    script.start("c d");
+    assert_eq!(script.due(), "a");
+    script.store("a", 1);
+    assert_eq!(
+        [script.files_for("c"), script.files_for("d")],
+        ["a1 b1", "b1 a1"]
+    );
+
+    // The survivor gives up its number, and its peer is lost.
+    script.start("d");
+    assert_eq!(script.due(), "c d");
+    script.store("d", 2);
+    assert_eq!(script.files_for("d"), "a1 d2 lost on c");
+}
+
+#[test]
+fn world_that_never_started_hides_neither_files_nor_a_loss() {
+    let mut script = Script::new();
+    script.start("a");
+    script.start("b");
+    script.store("a", 1);
+    script.start("a");
+    script.start("c");
+    script.store("a", 1);
+    assert_eq!(script.files_for("c"), "a1 lost on b");
+}
+
+#[test]
+fn archive_is_superseded_only_by_one_that_outlives_its_worker() {
+    for (holder, num_archives) in [("b", 2), ("other", 1)] {
+        let mut script = Script::new();
+        script.start("a");
+        script.start("b");
+        script.store("a", 1);
+        let mut record = script.record("b", 2, holder);
+        let absorbed = [(0, Generation(1))].into();
+        record.superseded =
+            (script.job()).superseded_outputs(record.stored.as_ref().unwrap(), &absorbed);
+        script.commit(record);
+        assert_eq!(script.job().outputs.files().count(), num_archives);
+        let state = script.job().work_folder_state(FOLDER, &worker("a"));
+        assert_eq!(state, WorkFolderState::Safe);
+    }
+}
+
+#[test]
+fn archive_that_needs_a_retired_part_is_stored_again() {
+    let mut script = Script::new();
+    script.start("a");
+    script.start("b");
+    let mut record = script.record("a", 1, "other");
+    record.reused.push("retired".to_owned());
+    script.commit(record);
+    assert_eq!(script.due(), "a");
 }

@@ -159,7 +159,7 @@ impl Coordinator {
         let mut needed = found
             .needed_archives()
             .into_iter()
-            .flat_map(|it| it.files());
+            .flat_map(StoredOutputs::files);
         let awaited = needed.find_map(|file| match self.reach(file) {
             Reach::Later(holder, limit_ms) => Some(format!(
                 "waiting up to {} for {holder}, which is offline and has the script's stored files",

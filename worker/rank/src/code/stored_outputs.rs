@@ -142,7 +142,7 @@ impl OutputsRequest<'_> {
         let stored = BTreeMap::from_iter(stored.map(|it| (&*it.name, it.bytes)));
         let known = folder.work.contents()?;
         Ok(known.divide(&folder.root, &outputs.files, &stored, || {
-            destination.report_progress()
+            destination.report_progress();
         }))
     }
 

@@ -1,7 +1,9 @@
-//! Tests of restores from archives in the format of release 0.6.0, which have no listing.
+//! Tests of restores from the archives of release 0.6.0, which have no listing, and from recorded ones.
 
 use std::collections::BTreeMap;
 use std::io::Cursor;
+use std::os::unix::fs::MetadataExt as _;
+use std::process::Command;
 use std::time::{Duration, SystemTime};
 
 use muster_cluster::ids::{Generation, History};
@@ -107,4 +109,47 @@ fn damaged_archive_leaves_the_directory_as_it_was() {
     let own = archive_of(3, &[("state", "own")]);
     assert!(directory.restore(&[other, own]).is_err());
     assert_eq!(directory.contents(), ["state=local"]);
+}
+
+#[test]
+fn recorded_archive_with_a_part_is_restored() {
+    let recording = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../../tests/released/outputs-2.tar.gz"
+    );
+    let store = tempfile::tempdir().unwrap();
+    let mut unpack = Command::new("tar");
+    unpack
+        .args(["--no-same-owner", "-xzf", recording])
+        .current_dir(&store);
+    assert!(unpack.status().unwrap().success());
+    let mut files = archive::list(store.path(), |_| false).unwrap();
+    files.sort_by_key(|(_, it)| it.len());
+    let mut files = files.into_iter().map(|(name, _)| v1::FileRef {
+        hash: blake3::hash(&fs::read(store.path().join(&name)).unwrap()).to_string(),
+        name: name.display().to_string(),
+        ..v1::FileRef::default()
+    });
+    let earlier = v1::EarlierOutputs {
+        generation: 2,
+        archives: vec![v1::StoredOutputs {
+            file: files.next(),
+            parts: files.collect(),
+            ..v1::StoredOutputs::default()
+        }],
+        ..v1::EarlierOutputs::default()
+    };
+    let fetch = |_: &v1::StoredOutputs, file: &v1::FileRef| -> io::Result<Box<dyn Read>> {
+        Ok(Box::new(File::open(store.path().join(&file.name))?))
+    };
+    let directory = Directory::after_world(0);
+    let root = directory.work.files();
+    Restore::run(&directory.work, &root, &Index::default(), &earlier, &fetch).unwrap();
+    let model = root.join("latest").metadata().unwrap();
+    assert_eq!(
+        (model.mode() & 0o777, model.mtime()),
+        (0o600, 1_700_000_000)
+    );
+    assert!(fs::read(root.join("run/model")).unwrap() == b"weights\n".repeat(150_000));
+    assert_eq!(fs::read_to_string(root.join("step")).unwrap(), "7\n");
 }
