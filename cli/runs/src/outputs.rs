@@ -206,7 +206,10 @@ pub async fn collect(
     directories.sort_by_key(|(_, _, summary)| summary.generation);
     for (_, _, summary) in &directories {
         let is_downloaded = |name: &Path| folders.contains(name);
-        let finished = summary.listing.finish_folders(destination, is_downloaded);
+        // The next download has to write there.
+        let finished = summary
+            .listing
+            .finish_folders(destination, 0o700, is_downloaded);
         finished.map_err(failed)?;
     }
     durable::sync_names(destination, &collected.files).map_err(failed)?;

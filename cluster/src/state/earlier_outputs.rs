@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{Job, LedgerEntry, StoredOutputs};
 use crate::ids::{FolderId, Generation, WorkerName};
 
-/// The size above which a worker gets only its own and rank 0's files, unless the number of ranks has
-/// changed. A move would otherwise take time and space that grow with the square of that number.
+/// The size above which a worker gets none of its peers' files, except those of rank 0 and of the ranks
+/// that a resize has removed. A move would otherwise grow with the square of the number of ranks.
 const MAX_OPTIONAL_BYTES: u64 = 16_000_000_000;
 
 /// The stored files with which a script continues on one worker.
@@ -26,6 +26,8 @@ pub struct EarlierOutputs<'a> {
     pub first_rank: u32,
     /// Whether the last archive is that rank's.
     pub has_own: bool,
+    /// Whether the rank has shared that directory with one that is now on another worker.
+    pub is_split: bool,
     /// The files that the worker does not get, with the reasons.
     pub problems: Vec<String>,
 }
@@ -157,6 +159,7 @@ impl<'a> Move<'a> {
             archives: Vec::new(),
             first_rank: own.first().map_or(0, |it| *it as u32),
             has_own: false,
+            is_split: false,
             problems: Vec::new(),
         };
         // The stored files of a number that returns are outdated if rank 0 has run since.
@@ -178,20 +181,30 @@ impl<'a> Move<'a> {
                 && !own.contains(&number)
                 && holder(before, number) == holder(current, number);
             if !is_outdated && !outputs.archives.iter().any(|it| std::ptr::eq(*it, source)) {
-                outputs.has_own |= kept.first() == Some(&number);
+                if kept.first() == Some(&number) {
+                    outputs.has_own = true;
+                    outputs.is_split = self.numbers_in(source).iter().any(|it| !own.contains(it));
+                }
                 outputs.archives.push(source);
-                optional.extend((number > 0 && !own.contains(&number)).then_some(source));
+                let is_orphaned = current.ranks.len() != before.ranks.len()
+                    && holder(before, number) != holder(current, number);
+                let is_required = number == 0 || own.contains(&number) || is_orphaned;
+                optional.extend((!is_required).then_some(source));
             }
         }
         let files = optional.iter().flat_map(|it| it.files());
         let sizes = BTreeMap::from_iter(files.map(|it| (&it.name, it.bytes))).into_values();
-        if current.ranks.len() == before.ranks.len()
-            && sizes.fold(0, u64::saturating_add) > MAX_OPTIONAL_BYTES
-        {
+        if sizes.fold(0, u64::saturating_add) > MAX_OPTIONAL_BYTES {
             (outputs.archives).retain(|it| !optional.iter().any(|other| std::ptr::eq(*it, *other)));
         }
         outputs.archives.reverse();
         outputs
+    }
+
+    fn numbers_in(&self, entry: &StoredOutputs) -> Vec<usize> {
+        let mut worlds = self.worlds.iter().rev();
+        let world = worlds.find(|it| Some(it.generation) <= last_world(entry));
+        world.map_or_else(Vec::new, |it| numbers_of(it, &entry.worker))
     }
 
     /// Returns the newest archive with the files of a rank's number. Describes in `problem` the newest

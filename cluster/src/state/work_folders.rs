@@ -58,7 +58,8 @@ impl Job {
     }
 
     /// Returns the workers that the job's ranks have left since their last records. A script's files
-    /// go with its rank's number, so a worker that has given up a number counts too.
+    /// go with its rank's number, so a worker that has given up a number counts too. So do all of them if
+    /// the number of ranks changes, because each rank may then need the files of the others.
     #[must_use]
     pub fn workers_with_due_outputs(&self) -> BTreeSet<&WorkerName> {
         if !self.outputs.is_enabled {
@@ -70,10 +71,12 @@ impl Job {
         let mut due = BTreeSet::new();
         let worlds = self.ledger.iter().rev();
         for world in worlds.take_while(|world| world.generation > self.outputs.generation) {
+            let is_resized = writing.len() != world.ranks.len() && staying.len() > 1;
             for (number, rank) in world.ranks.iter().enumerate() {
                 let worker = &rank.location.worker;
                 let has_stayed = if is_script {
-                    (writing.get(number)).is_some_and(|it| it.location.worker == *worker)
+                    !is_resized
+                        && (writing.get(number)).is_some_and(|it| it.location.worker == *worker)
                 } else {
                     staying.contains(worker)
                 };

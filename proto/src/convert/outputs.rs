@@ -171,6 +171,7 @@ impl From<EarlierOutputs<'_>> for v1::EarlierOutputs {
             has_own: outputs.has_own,
             is_pending: false,
             first_rank: outputs.first_rank,
+            is_split: outputs.is_split,
         }
     }
 }

@@ -18,8 +18,8 @@ echo x >> starts; start=$(wc -l < starts)
 list "found $start" | sed 's/ .\/starts[^ ]*//'
 case $start in
 1) mkdir -p runs/9 runs/10; echo 9 > runs/9/model; echo 10 > runs/10/model; touch -d 2020-01-01 runs/9/model runs/9
-   ln -s 10 runs/latest; chmod 600 runs/10/model; rm archive.zip ;;
-2) rm -r runs/9 runs/latest; mkdir runs/latest runs/empty; mv runs/10/model runs/latest/best; ln -s latest/best runs/best ;;
+   ln -s /etc data; ln -s 10 runs/latest; chmod 600 runs/10/model; chmod 555 runs/9; rm archive.zip ;;
+2) chmod 755 runs/9; rm -r runs/9 runs/latest; mkdir runs/latest runs/empty; mv runs/10/model runs/latest/best; ln -s latest/best runs/best ;;
 3) exit 0 ;;
 esac
 list "left $start" | sed 's/ .\/starts[^ ]*//'; sleep 600
@@ -185,6 +185,63 @@ fn survivor_of_a_shrinking_script_gets_the_files_of_rank_zero() {
     }
     let _ = fleet.cluster.run_ok(&["drain", "w1", "--wait"]);
     assert_eq!(listing(&fleet, "found:"), " of-0 0 1");
+}
+
+#[test]
+fn ranks_that_join_part_and_meet_again_find_the_newest_files() {
+    let test = "ranks_that_join_part_and_meet_again_find_the_newest_files";
+    let Some(network) = Network::enter(test) else {
+        return;
+    };
+    let mut fleet = Fleet::new(network, &[]);
+    // Rank 0 writes `model`, and each rank its own shard.
+    let marker = fleet.cluster.sandbox.path().join("phase");
+    let script = format!(
+        "''; phase=$(cat {}); echo found $phase-$RANK: $(cat model shard-*); \
+         [ $RANK != 0 ] || echo m$phase > model; echo s$phase > shard-$RANK; \
+         echo left $phase-$RANK:; sleep 600 #",
+        marker.display()
+    );
+    let run_phase = |fleet: &mut Fleet, phase: usize, workers: &[(&str, &str)], old: &[&str]| {
+        let _ = fleet.cluster.run_ok(&["hold", "p"]);
+        for worker in old {
+            let _ = fleet.cluster.run_ok(&["drain", worker, "--wait"]);
+        }
+        fs::write(&marker, phase.to_string()).unwrap();
+        for (name, devices) in workers {
+            fleet.add_worker_with(name, &["--devices", devices]);
+        }
+        eventually(TIMEOUT, "the workers", || {
+            let nodes = fleet.cluster.run_ok(&["nodes"]);
+            workers.iter().all(|it| nodes.contains(it.0)).then_some(())
+        });
+        let _ = fleet.cluster.run_ok(&["release", "p"]);
+        for rank in 0..2 {
+            listing(fleet, &format!("left {phase}-{rank}:"));
+        }
+    };
+    fs::write(&marker, "0").unwrap();
+    fleet.add_worker("w1");
+    submit(&fleet, &script, &["--set=workers.max=2"]);
+    listing(&fleet, "left 0-0:");
+    fs::write(&marker, "1").unwrap();
+    fleet.add_worker("w2");
+    assert_eq!(listing(&fleet, "found 1-1:"), " m0 s0");
+    for label in ["left 1-0:", "left 1-1:"] {
+        listing(&fleet, label);
+    }
+    run_phase(&mut fleet, 2, &[("w3", "2")], &["w1", "w2"]);
+    assert!(listing(&fleet, "found 2-1:").ends_with(" s1"));
+    run_phase(&mut fleet, 3, &[("w4", "1"), ("w5", "1")], &["w3"]);
+    fleet.run_on(SUBMITTER, &["download", "p", "-o", "saved"]);
+    let saved = fleet.disk_of(SUBMITTER).join("saved");
+    let read = |name| fs::read_to_string(saved.join(name)).unwrap();
+    assert_eq!(
+        ["model", "shard-0", "shard-1"].map(read),
+        ["m3\n", "s3\n", "s3\n"]
+    );
+    run_phase(&mut fleet, 4, &[("w6", "2")], &["w4", "w5"]);
+    assert!(listing(&fleet, "found 4-1:").ends_with(" s3"));
 }
 
 #[test]

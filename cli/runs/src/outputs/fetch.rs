@@ -67,8 +67,10 @@ impl Source<'_> {
         let worker = self.worker;
         let entries = view.outputs.iter().rev().filter(|it| it.worker == worker);
         let entries: Vec<&v1::StoredOutputs> = entries.collect();
-        let superseded = entries.first().and_then(|it| it.superseded);
-        if superseded >= Some(self.last_generation) && entries.iter().all(|it| it.file.is_none()) {
+        // Another worker's archive has the last files of this one.
+        let is_superseded =
+            entries.first().and_then(|it| it.superseded) >= Some(self.last_generation);
+        if is_superseded && entries.iter().all(|it| it.file.is_none()) {
             return Ok(Fetched::none());
         }
         // A suspended script has stored its outputs too.
@@ -82,7 +84,7 @@ impl Source<'_> {
         let has_ended = view.outcome.is_some() && !view.is_storing_outputs;
         let is_current = newest.map_or(has_ended, |it| it >= self.last_generation);
         let is_stored = is_current && entries.first().is_some_and(|it| it.problem.is_empty());
-        let mut result = if is_online {
+        let mut result = if is_online && !is_superseded {
             tokio::select! {
                 fetched = Box::pin(self.read(None, into, problems)) => fetched,
                 () = Box::pin(self.until_offline()), if is_stored => Ok(Fetched::Offline),
@@ -100,7 +102,7 @@ impl Source<'_> {
             result = Ok(Fetched::NoWorkFolder(summary));
         }
         // The job wrote no files on this worker.
-        if is_stored && entries[0].file.is_none() && live_id.is_none() {
+        if is_stored && !is_superseded && entries[0].file.is_none() && live_id.is_none() {
             result = Ok(Fetched::none());
         }
         for (age, &stored) in entries.iter().enumerate() {
@@ -124,7 +126,7 @@ impl Source<'_> {
                     if !entries[0].problem.is_empty() {
                         problems.push(describe_problem(entries[0]));
                     }
-                    if age > 0 || !is_current {
+                    if age > 0 && !is_superseded || !is_current {
                         problems.push(format!("the files of {worker} are from an earlier run"));
                     }
                 }

@@ -2,8 +2,9 @@
 //! The directory changes only once all of them have arrived.
 
 use std::collections::BTreeSet;
-use std::fs::{self, File, Metadata};
+use std::fs::{self, File, Metadata, Permissions};
 use std::io::{self, BufReader, Read};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use muster_program::snapshot::{FileKind, Index, hash_file};
@@ -67,10 +68,12 @@ impl<'a> Restore<'a> {
         let generation = work.last_world()?.map_or(0, |(_, generation)| generation.0);
         let ranks = work.ranks()?;
         let rank_generation = ranks.get(&earlier.first_rank).copied().unwrap_or_default();
-        if rank_generation >= earlier.generation {
+        // A prepared directory only updates its copies of other ranks' files.
+        let is_prepared = rank_generation >= earlier.generation;
+        if is_prepared && (earlier.archives.is_empty() || !work.shared_versions()?.has_borrowed()) {
             return Ok(());
         }
-        for problem in &earlier.problems {
+        for problem in earlier.problems.iter().filter(|_| !is_prepared) {
             log_warning!(
                 Unknowable,
                 "the script may start over, because it lacks files of its last run: {problem}"
@@ -97,32 +100,47 @@ impl<'a> Restore<'a> {
         };
         let staging = root.join(STAGING_DIR);
         deletion::delete_all(&staging)?;
-        let restored = restore.restore(earlier, fetch);
+        let restored = restore.restore(earlier, earlier.is_split && !is_prepared, fetch);
         deletion::delete_or_warn(&staging);
-        restored
+        match restored {
+            Err(error) if is_prepared => {
+                log_warning!(
+                    Unknowable,
+                    "the script keeps its older copies of other ranks' files: {error}"
+                );
+                Ok(())
+            }
+            restored => restored,
+        }
     }
 
-    fn restore(mut self, earlier: &v1::EarlierOutputs, fetch: Fetch<'_>) -> io::Result<()> {
+    /// With `is_split`, the rank's stored files may as well be those of a rank on another worker.
+    fn restore(
+        mut self,
+        earlier: &v1::EarlierOutputs,
+        is_split: bool,
+        fetch: Fetch<'_>,
+    ) -> io::Result<()> {
         let mut sources = Vec::new();
         for (number, stored) in earlier.archives.iter().rev().enumerate() {
             sources.extend(self.open(stored, number, earlier.has_own && number == 0, fetch)?);
         }
         self.has_own_files = earlier.has_own && !sources.first().is_some_and(|it| it.is_own);
         let mut shared = self.work.shared_versions()?;
-        if self.is_renumbered && !self.has_own_files {
+        if is_split || self.is_renumbered && !self.has_own_files {
             shared.disown();
             self.work.record_versions(&shared)?;
         }
         if sources.is_empty() {
             return Ok(());
         }
-        let entries = list_readable(self.root, &mut Vec::new())?;
+        let entries = list_readable(self.root, &mut Vec::new(), &mut Vec::new())?;
         let deleted_here = shared.missing_from(&entries);
         let has_stayed = !self.is_renumbered && self.own.generation >= earlier.previous_generation;
         let has_own = sources[0].is_own || self.has_own_files || has_stayed;
-        if sources[0].is_own {
+        if sources[0].is_own && !is_split {
             self.own_versions = sources[0].summary.listing.own_versions();
-        } else if has_own {
+        } else if has_own && !is_split {
             self.own_versions = shared.own_versions(&entries);
         }
         for source in &sources {
@@ -136,10 +154,15 @@ impl<'a> Restore<'a> {
         for source in &sources {
             self.stage(source, &deleted_here, fetch)?;
         }
+        let read_only = entries
+            .iter()
+            .filter(|(_, it)| it.is_dir() && it.mode() & 0o200 == 0);
+        self.set_folder_modes(read_only.clone(), 0o200);
         delete_versions(self.root, &self.obsolete)?;
         for source in &mut sources {
-            self.install(source)?;
+            self.install(source, is_split)?;
         }
+        self.set_folder_modes(read_only, 0);
         for source in sources.iter().rev() {
             let is_restored = |name: &Path| {
                 self.root
@@ -150,10 +173,26 @@ impl<'a> Restore<'a> {
             source
                 .summary
                 .listing
-                .finish_folders(self.root, is_restored)?;
+                .finish_folders(self.root, 0, is_restored)?;
         }
         self.work.record_contents(&self.known)?;
         self.work.record_ancestors(&self.own.ancestors)
+    }
+
+    /// Gives folders their listed modes, with the permissions `extra_mode`.
+    fn set_folder_modes<'e>(
+        &self,
+        folders: impl Iterator<Item = &'e (PathBuf, Metadata)>,
+        extra_mode: u32,
+    ) {
+        for (name, metadata) in folders {
+            let path = self.root.join(name);
+            if path.symlink_metadata().is_ok_and(|it| it.is_dir()) {
+                // A copy of the project may have folders of another account.
+                let _ =
+                    fs::set_permissions(path, Permissions::from_mode(metadata.mode() | extra_mode));
+            }
+        }
     }
 
     /// Fetches an archive without its parts, unless the directory has had its files.
@@ -225,6 +264,7 @@ impl<'a> Restore<'a> {
             part.unpack(fetch(source.stored, part.file)?, &source.staging)?;
         }
         listing.apply(&source.staging)?;
+        listing.add_outward_links(&source.staging)?;
         delete_versions(&source.staging, &self.obsolete)?;
         if !is_later {
             delete_versions(&source.staging, deleted_here)?;
@@ -248,7 +288,7 @@ impl<'a> Restore<'a> {
     }
 
     /// Moves the staged files into place, and records that the directory has them.
-    fn install(&mut self, source: &mut Source<'_>) -> io::Result<()> {
+    fn install(&mut self, source: &mut Source<'_>, is_split: bool) -> io::Result<()> {
         let mut names = BTreeSet::new();
         for (name, staged) in archive::list(&source.staging, |_| false)? {
             if self.make_way(source, &name, &staged)? {
@@ -273,7 +313,9 @@ impl<'a> Restore<'a> {
         }
         if source.is_own {
             summary.listing.set_modes(self.root)?;
-        } else {
+            self.finish_own(summary)?;
+        }
+        if !source.is_own || is_split {
             let listing = &mut summary.listing;
             listing.borrowed = &(&listing.borrowed | &listing.own_versions()) - &self.own_versions;
             listing.obsolete.retain(|it| self.obsolete.contains(it));
@@ -288,6 +330,25 @@ impl<'a> Restore<'a> {
             "restored the files that the script wrote on {}",
             source.stored.worker
         );
+        Ok(())
+    }
+
+    /// Restores the executable bits of submitted files, and names the folders that the rank does not get.
+    fn finish_own(&self, summary: &OutputsSummary) -> io::Result<()> {
+        let executables = summary.executables.iter();
+        for name in executables.filter(|it| self.index.files.contains_key(*it)) {
+            let path = self.root.join(name);
+            let file = path.symlink_metadata().ok().filter(Metadata::is_file);
+            if let Some(file) = file.filter(|it| it.mode() & 0o100 == 0) {
+                fs::set_permissions(path, Permissions::from_mode(file.mode() | 0o111))?;
+            }
+        }
+        if let Some(names) = &summary.generated {
+            log_warning!(
+                Unknowable,
+                "environments, caches and version control folders do not move with the script: {names}"
+            );
+        }
         Ok(())
     }
 
@@ -321,6 +382,10 @@ impl<'a> Restore<'a> {
             || submitted.is_some_and(|hash| hash_file(&path).is_ok_and(|it| it == *hash))
         {
             return Ok(true);
+        }
+        // The archive has an absolute link in its relative form.
+        if local.is_symlink() && staged.is_symlink() && modified_ns(&local) == modified_ns(staged) {
+            return Ok(false);
         }
         let is_newer = modified_ns(staged) >= modified_ns(&local);
         let is_later = summary.generation > self.own.generation && !self.has_own_files;

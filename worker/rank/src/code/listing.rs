@@ -71,6 +71,7 @@ enum Kind {
     File,
     Folder,
     Link(Name),
+    OutwardLink(Name),
 }
 
 /// A relative path, which need not be UTF-8.
@@ -86,7 +87,8 @@ enum EncodedName {
 }
 
 impl Listing {
-    /// Adds an entry below `root`. Returns false for a special file, or a link that leaves `root`.
+    /// Adds an entry below `root`. Returns false for a special file, or a link that leaves `root`, which
+    /// only a restore creates.
     pub(super) fn add(
         &mut self,
         root: &Path,
@@ -99,9 +101,12 @@ impl Listing {
             Kind::Folder
         } else if let Some(target) = inward_target(root, name) {
             Kind::Link(Name(target))
+        } else if let Ok(target) = fs::read_link(root.join(name)) {
+            Kind::OutwardLink(Name(target))
         } else {
             return false;
         };
+        let is_inside = !matches!(kind, Kind::OutwardLink(_));
         let entry = Entry {
             name: Name(name.to_owned()),
             kind,
@@ -112,7 +117,7 @@ impl Listing {
         self.borrowed
             .extend(shared.borrowed.get(&entry.version()).cloned());
         self.entries.push(entry);
-        true
+        is_inside
     }
 
     /// Removes the files that the archive lacks. Its receiver would take them for deleted.
@@ -196,12 +201,25 @@ impl Listing {
                     set_modified(&path, entry.modified_ns)?;
                 }
                 // It has vanished while the archive was being written, or it is not needed.
-                Kind::File => {}
+                Kind::File | Kind::OutwardLink(_) => {}
                 Kind::Link(target) if is_inward(name, &target.0) => {
                     symlink(&target.0, &path)?;
                     set_modified(&path, entry.modified_ns)?;
                 }
                 Kind::Link(_) => return Err(leaves_folder(name)),
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds the links that leave `root`, such as one to a data set, once nothing else is left to unpack.
+    pub(super) fn add_outward_links(&self, root: &Path) -> io::Result<()> {
+        for entry in &self.entries {
+            if let Kind::OutwardLink(target) = &entry.kind {
+                let name = &entry.name.0;
+                archive::create_dirs(root, name.parent().ok_or_else(|| leaves_folder(name))?)?;
+                symlink(&target.0, root.join(name))?;
+                set_modified(&root.join(name), entry.modified_ns)?;
             }
         }
         Ok(())
@@ -219,20 +237,21 @@ impl Listing {
         Ok(())
     }
 
-    /// Gives the selected folders their modes and times, once their contents are in place.
+    /// Gives the selected folders their modes and times, once their contents are in place. They also
+    /// get the permissions `extra_mode`.
     ///
     /// # Errors
     /// Returns an error if the disk fails.
     pub fn finish_folders(
         &self,
         root: &Path,
+        extra_mode: u32,
         is_selected: impl Fn(&Path) -> bool,
     ) -> io::Result<()> {
         let folders = self.entries.iter().filter(|it| it.kind == Kind::Folder);
         for entry in folders.filter(|it| is_selected(&it.name.0)) {
             let path = root.join(&entry.name.0);
-            // The next restore has to write there.
-            let permissions = Permissions::from_mode(entry.mode & 0o777 | 0o700);
+            let permissions = Permissions::from_mode(entry.mode & 0o777 | extra_mode);
             let changed = fs::set_permissions(&path, permissions);
             match changed.and_then(|()| set_modified(&path, entry.modified_ns)) {
                 // A copy of the project may have folders of another account.
@@ -261,7 +280,11 @@ impl SharedVersions {
         self.borrowed = &(&self.borrowed | &listing.borrowed) - &listing.own_versions();
     }
 
-    /// Records that all versions are copies, because the rank that wrote them has moved on.
+    pub(super) fn has_borrowed(&self) -> bool {
+        !self.borrowed.is_empty()
+    }
+
+    /// Records that all versions are copies, because a rank that may have written them has moved on.
     pub(super) fn disown(&mut self) {
         self.borrowed.clone_from(&self.listed);
     }
@@ -431,7 +454,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_links_that_stay_inside_are_listed_and_they_work_elsewhere() {
+    fn links_work_elsewhere_and_only_a_restore_creates_those_that_leave() {
         let [source, target] = [(); 2].map(|()| tempfile::tempdir().unwrap());
         let root = source.path();
         fs::create_dir(root.join("a")).unwrap();
@@ -454,6 +477,10 @@ mod tests {
         let listing: Listing = serde_json::from_str(&text).unwrap();
         fs::write(target.path().join("b"), "restored").unwrap();
         listing.apply(target.path()).unwrap();
+        let absolute = target.path().join("absolute");
+        assert!(absolute.symlink_metadata().is_err());
+        listing.add_outward_links(target.path()).unwrap();
+        assert_eq!(fs::read_link(absolute).unwrap(), Path::new("/etc"));
         for name in [Path::new("a/up"), &odd, Path::new("a/root/b")] {
             assert_eq!(fs::read(target.path().join(name)).unwrap(), b"restored");
         }

@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 
 use super::listing::{Listing, SharedVersions, Version, Versions};
 use super::parts::Content;
-use super::work_folder::WorkFolder;
+use super::work_folder::{BYTECODE_DIR, WorkFolder};
 
 /// The maximum size of a summary, which names only a few paths.
 const MAX_SUMMARY_BYTES: u64 = 256 << 10;
@@ -74,6 +74,12 @@ pub struct OutputsSummary {
     pub digest: Option<String>,
     /// The outward links and special files that were left out, if any.
     pub skipped: Option<String>,
+    /// The environments, caches and version control folders that were left out, if any.
+    #[serde(default)]
+    pub generated: Option<String>,
+    /// The unchanged submitted files that are executable.
+    #[serde(default)]
+    pub executables: Vec<String>,
     /// The files and directories that could not be read, with the reasons. The archive may have a
     /// damaged entry for such a file.
     #[serde(default)]
@@ -279,12 +285,19 @@ impl Outputs {
         let is_new = |it: &fs::Metadata| {
             (folder.changed_since).is_none_or(|since| (it.ctime(), it.ctime_nsec()) >= since)
         };
-        let entries = list_readable(root, &mut outputs.unread)?;
+        let mut generated = Vec::new();
+        let entries = list_readable(root, &mut outputs.unread, &mut generated)?;
+        // A machine's own copy of a project has such folders anyway.
+        let has_generated = !generated.is_empty() && folder.changed_since.is_none();
+        summary.generated = has_generated.then(|| name_some(&generated));
         let shared = work.shared_versions()?;
         let mut skipped = Vec::new();
         let files = &mut outputs.files;
         for entry @ (name, metadata) in entries.iter().filter(|(_, it)| is_new(it)) {
             if metadata.is_file() && is_submitted(name) {
+                if metadata.mode() & 0o100 != 0 && summary.executables.len() < MAX_ORIGINALS {
+                    summary.executables.push(name.display().to_string());
+                }
                 continue;
             }
             if !summary.listing.add(root, entry, &shared) {
@@ -345,22 +358,31 @@ impl Outputs {
     }
 }
 
-/// Lists the entries of a working directory, and adds the folders that cannot be read to `unread`.
+/// Lists the entries of a working directory. Adds the folders that cannot be read to `unread`, and
+/// those that are no outputs to `generated`.
 pub(super) fn list_readable(
     root: &Path,
     unread: &mut Vec<(PathBuf, io::Error)>,
+    generated: &mut Vec<String>,
 ) -> io::Result<Vec<(PathBuf, fs::Metadata)>> {
     let unread = RefCell::new(unread);
+    let generated = RefCell::new(generated);
     archive::list(root, |folder| {
-        archive::is_generated(folder)
-            || folder == root.join(STAGING_DIR)
-            || fs::read_dir(folder).err().is_some_and(|error| {
-                if error.kind() != ErrorKind::NotFound {
-                    let name = folder.strip_prefix(root).unwrap_or(folder);
-                    unread.borrow_mut().push((name.to_owned(), error));
-                }
-                true
-            })
+        let name = folder.strip_prefix(root).unwrap_or(folder);
+        if name == Path::new(STAGING_DIR) || name.ends_with(BYTECODE_DIR) {
+            return true;
+        }
+        if archive::is_generated(folder) {
+            generated.borrow_mut().push(name.display().to_string());
+            return true;
+        }
+        let Err(error) = fs::read_dir(folder) else {
+            return false;
+        };
+        if error.kind() != ErrorKind::NotFound {
+            unread.borrow_mut().push((name.to_owned(), error));
+        }
+        true
     })
 }
 

@@ -57,7 +57,7 @@ const CONTENTS_FILE: &str = "contents.json";
 pub(super) type Ancestors = BTreeMap<u64, u64>;
 
 /// The directory in which Python caches bytecode.
-const BYTECODE_DIR: &str = "__pycache__";
+pub(super) const BYTECODE_DIR: &str = "__pycache__";
 
 /// The kind of the cache entries from which working directories are filled.
 pub(super) const CACHE_KIND: &str = "code";
