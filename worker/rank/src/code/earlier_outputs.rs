@@ -346,7 +346,7 @@ impl<'a> Restore<'a> {
         if let Some(names) = &summary.generated {
             log_warning!(
                 Unknowable,
-                "environments, caches and version control folders do not move with the script: {names}"
+                "environments and caches do not move with the script: {names}"
             );
         }
         Ok(())

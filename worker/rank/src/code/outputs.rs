@@ -74,7 +74,7 @@ pub struct OutputsSummary {
     pub digest: Option<String>,
     /// The outward links and special files that were left out, if any.
     pub skipped: Option<String>,
-    /// The environments, caches and version control folders that were left out, if any.
+    /// The environments and caches that were left out, if any.
     #[serde(default)]
     pub generated: Option<String>,
     /// The unchanged submitted files that are executable.
