@@ -30,6 +30,8 @@ pub(super) struct Restore<'a> {
     index: &'a Index,
     /// The identity of the directory, with the last world that it was prepared for.
     own: OutputsSummary,
+    /// Whether no script has used it, so that it has only the files of a project.
+    is_unused: bool,
     known: KnownContents,
     /// The versions that any rank has deleted or replaced, which the archive of another may still have.
     obsolete: Versions,
@@ -65,9 +67,12 @@ impl<'a> Restore<'a> {
         earlier: &v1::EarlierOutputs,
         fetch: Fetch<'_>,
     ) -> io::Result<()> {
-        let generation = work.last_world()?.map_or(0, |(_, generation)| generation.0);
+        let last_world = work.last_world()?;
+        let generation = last_world.map_or(0, |(_, generation)| generation.0);
         let ranks = work.ranks()?;
-        let rank_generation = ranks.get(&earlier.first_rank).copied().unwrap_or_default();
+        // The directories of earlier releases have no record of their ranks.
+        let unrecorded = if ranks.is_empty() { generation } else { 0 };
+        let rank_generation = ranks.get(&earlier.first_rank).map_or(unrecorded, |it| *it);
         // A prepared directory only updates its copies of other ranks' files.
         let is_prepared = rank_generation >= earlier.generation;
         if is_prepared && (earlier.archives.is_empty() || !work.shared_versions()?.has_borrowed()) {
@@ -94,8 +99,8 @@ impl<'a> Restore<'a> {
             taken: BTreeSet::new(),
             has_own_files: false,
             rank_generation,
-            // The directories of earlier releases have no record of their ranks.
-            is_renumbered: !ranks.is_empty() && rank_generation < generation,
+            is_unused: last_world.is_none(),
+            is_renumbered: rank_generation < generation,
             own_versions: Versions::new(),
         };
         let staging = root.join(STAGING_DIR);
@@ -165,10 +170,10 @@ impl<'a> Restore<'a> {
         self.set_folder_modes(read_only, 0);
         for source in sources.iter().rev() {
             let is_restored = |name: &Path| {
-                self.root
-                    .join(name)
-                    .symlink_metadata()
-                    .is_ok_and(|it| it.is_dir())
+                let is_foreign =
+                    |it: &Metadata| !self.own_versions.contains(&Version::of(name, it));
+                let found = self.root.join(name).symlink_metadata();
+                found.is_ok_and(|it| it.is_dir() && (source.is_own || is_foreign(&it)))
             };
             source
                 .summary
@@ -392,11 +397,11 @@ impl<'a> Restore<'a> {
         let is_preferred =
             source.is_own && self.is_renumbered || is_newer && (source.is_own || is_later);
         let is_borrowed = (summary.listing.borrowed).contains(&Version::of(name, staged));
-        // A directory that no script has used has only the files of a project.
-        let wins = self.own.generation == 0 || is_preferred && !is_borrowed;
-        // The archives of earlier releases name no obsolete versions.
+        // Earlier releases recorded the world 0 for a rank that began as a standby, however long it ran.
+        let wins = self.is_unused || is_preferred && !is_borrowed && self.own.generation > 0;
+        // Their archives name no obsolete versions.
         let is_outdated =
-            self.own.generation == 0 || summary.listing_bytes == 0 && summary.continues(&self.own);
+            self.is_unused || summary.listing_bytes == 0 && summary.continues(&self.own);
         let is_kept = || -> io::Result<bool> {
             Ok(!is_outdated && hash_entry(&path)? != hash_entry(&source.staging.join(name))?)
         };

@@ -101,6 +101,18 @@ fn own_archive_takes_precedence_but_never_replaces_a_newer_file() {
 }
 
 #[test]
+fn rank_that_has_run_since_an_archive_keeps_its_files_after_an_upgrade() {
+    for recorded_world in [0, 4] {
+        let directory = Directory::after_world(recorded_world);
+        directory.write("state", SystemTime::UNIX_EPOCH);
+        directory
+            .restore(&[archive_of(3, &[("state", "own")])])
+            .unwrap();
+        assert_eq!(directory.contents(), ["state=local"]);
+    }
+}
+
+#[test]
 fn damaged_archive_leaves_the_directory_as_it_was() {
     let directory = Directory::after_world(1);
     directory.write("state", SystemTime::UNIX_EPOCH);
