@@ -290,7 +290,7 @@ impl Task {
             return Err(Status::not_found("no second machine has connected yet"));
         }
         let mut store = v1::StoreOutputs {
-            prefix: prefix(worker, generation),
+            prefix: self.unused_prefix(worker, generation),
             includes_project_copy: temporary.contains(worker),
             takes_parts: true,
             stored_parts,
@@ -306,6 +306,21 @@ impl Task {
         }
         let order = order(&self.job, &self.folder, store);
         send(&self.directory, worker, order).await
+    }
+
+    /// Returns the start of names that no failed attempt has had, whose files are being deleted.
+    fn unused_prefix(&self, worker: &str, generation: Generation) -> String {
+        let prefix = prefix(worker, generation);
+        let mut retired = self
+            .job
+            .outputs
+            .replaced
+            .iter()
+            .flat_map(StoredOutputs::files);
+        if retired.any(|it| it.name.starts_with(&prefix)) {
+            return format!("{prefix}-{:x}", wall_ms());
+        }
+        prefix
     }
 
     /// Returns the names of the files in the job's folder that were retired last.

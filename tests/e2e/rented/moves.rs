@@ -274,6 +274,44 @@ fn script_waits_for_the_machine_whose_files_are_not_stored() {
 }
 
 #[test]
+#[ignore = "waits a minute for the next attempt"]
+fn failed_store_of_a_suspended_script_is_repeated() {
+    let Some(network) = Network::enter("failed_store_of_a_suspended_script_is_repeated") else {
+        return;
+    };
+    let mut fleet = Fleet::new(network, &[]);
+    fleet.add_worker("w1");
+    let script = ROTATING.replace("x >> model;", "x >> model; truncate -s 30M large;");
+    submit(&fleet, &script, &[]);
+    let left = listing(&fleet, "left 1:");
+    // The store has room for the first part only.
+    let store = fleet.on_disk("worker/files").display().to_string();
+    let mount = |options: &str| {
+        let mut command = Command::new("mount");
+        command.args(["-t", "tmpfs", "-o", options, "small", &store]);
+        let machine = fleet.cluster.machine("w1");
+        let status = fleet
+            .cluster
+            .network()
+            .command_on(machine, &command)
+            .status();
+        assert!(status.unwrap().success());
+    };
+    mount("size=10m");
+    let _ = fleet.cluster.run_ok(&["hold", "p"]);
+    listing(&fleet, "not all outputs on w1 are stored");
+    mount("remount,size=100m");
+    eventually(TIMEOUT, "the second attempt", || {
+        show(&fleet)["outputs"][0]["file"].is_string().then_some(())
+    });
+    let _ = fleet.cluster.run_ok(&["drain", "w1", "--wait"]);
+    fleet.destroy("w1");
+    fleet.add_worker("w2");
+    let _ = fleet.cluster.run_ok(&["release", "p"]);
+    assert_eq!(listing(&fleet, "found 2:"), left);
+}
+
+#[test]
 fn outputs_that_would_fill_the_coordinators_disk_stay_on_their_worker() {
     let test = "outputs_that_would_fill_the_coordinators_disk_stay_on_their_worker";
     let Some(network) = Network::enter(test) else {
