@@ -6,7 +6,7 @@ use std::io::{self, BufReader, ErrorKind, Read, Seek as _};
 use std::path::Path;
 
 use muster_proto::v1;
-use muster_storage::archive;
+use muster_storage::{TemporaryFolder, archive};
 
 use super::listing::{Listing, Version};
 use super::parts::Content;
@@ -62,7 +62,7 @@ impl Part<'_> {
     /// # Errors
     /// Returns an error if `content` is not the recorded archive, or the disk fails.
     pub fn unpack(&self, content: impl Read, into: &Path) -> io::Result<()> {
-        let unpacked = tempfile::tempdir_in(into)?;
+        let unpacked = TemporaryFolder::new_in(into, ".muster-part-")?;
         read_verified(content, self.file, |it| {
             archive::unpack(it, unpacked.path())
         })?;
@@ -73,7 +73,7 @@ impl Part<'_> {
             }
             fs::rename(unpacked.path().join(member), into.join(name))?;
         }
-        unpacked.close()
+        Ok(())
     }
 }
 
