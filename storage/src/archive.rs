@@ -238,8 +238,9 @@ fn append_file(
     let size = metadata.len();
     let mut header = header(EntryType::Regular, is_executable, size);
     let mut contents = Hashing(file.take(size), blake3::Hasher::new());
-    let buffered = BufReader::with_capacity(size.clamp(1, 1 << 20) as usize, &mut contents);
-    let padded = buffered.chain(io::repeat(0)).take(size);
+    let padded = buffered(&mut contents, size)
+        .chain(io::repeat(0))
+        .take(size);
     builder.append_data(&mut header, name, padded)?;
     Ok((contents.0.limit() == 0).then(|| contents.1.finalize()))
 }
@@ -269,14 +270,17 @@ fn extract(entry: &mut tar::Entry<'_, impl Read>, into: &Path, name: &Path) -> i
         .create_new(true)
         .mode(if is_executable { 0o777 } else { 0o666 })
         .open(into.join(name))?;
-    // The standard buffer would take a system call for every 8 KiB.
-    let capacity = entry.size().clamp(1, 1 << 20) as usize;
     let size = entry.size();
-    if io::copy(&mut BufReader::with_capacity(capacity, entry), &mut file)? == size {
+    if io::copy(&mut buffered(entry, size), &mut file)? == size {
         Ok(())
     } else {
         Err(invalid("the archive ends inside this file"))
     }
+}
+
+/// Buffers a file of `size` bytes. `io::copy` alone would take a system call for every 8 KiB.
+fn buffered<R: Read>(file: R, size: u64) -> BufReader<R> {
+    BufReader::with_capacity(size.clamp(1, 1 << 20) as usize, file)
 }
 
 fn check_name(name: &Path) -> io::Result<()> {

@@ -176,7 +176,8 @@ pub async fn collect(
             }
         }
     }
-    // Another program has its results in its checkpoint, or in the folder that its workers share.
+    // A worker that left earlier matters only to a script with private folders. Other jobs have their
+    // results in a checkpoint or in the shared folder.
     let is_shared = directories.is_empty() && !collected.shared_workers.is_empty();
     let needs_all = spec.as_ref().is_some_and(JobSpec::is_script) && !is_shared;
     for (worker, problem) in missing {

@@ -201,6 +201,7 @@ impl<'a> Move<'a> {
         outputs
     }
 
+    /// Returns the ranks that an entry's files belong to. For an earlier release, its name gives the world.
     fn numbers_in(&self, entry: &StoredOutputs) -> Vec<usize> {
         let mut worlds = self.worlds.iter().rev();
         let world = worlds.find(|it| Some(it.generation) <= last_world(entry));
@@ -222,7 +223,7 @@ impl<'a> Move<'a> {
             match self.find(old.worker.as_str(), world.generation) {
                 Finding::Stored(stored) => return Some(stored),
                 Finding::Nothing { has_run: true } => return None,
-                // No script has been told of the losses before this world.
+                // This world never started, so it has not reported the losses before it.
                 Finding::Nothing { has_run: false } if world.generation == since => {
                     since.0 = since.0.saturating_sub(1);
                 }

@@ -308,7 +308,8 @@ impl Task {
         send(&self.directory, worker, order).await
     }
 
-    /// Returns the start of names that no failed attempt has had, whose files are being deleted.
+    /// Returns the prefix for new archives. It differs from that of a failed attempt, whose files are
+    /// being deleted.
     fn unused_prefix(&self, worker: &str, generation: Generation) -> String {
         let prefix = prefix(worker, generation);
         let mut retired = self

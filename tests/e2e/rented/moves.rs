@@ -263,7 +263,7 @@ fn script_waits_for_the_machine_whose_files_are_not_stored() {
     let _ = fleet.cluster.run_ok(&["drain", "w1", "--undo"]);
     assert_eq!(listing(&fleet, "found 2:"), left);
 
-    // Once that machine is gone, the script gets none of the partial archive, and is told so.
+    // Once that machine is gone, the script gets none of the partial archive, and the log warns.
     listing(&fleet, "left 2:");
     fleet.cluster.sandbox.kill(fleet.pid("w1"), Signal::TERM);
     assert!(listing(&fleet, "lacks files of its last run").contains("leaves out ckpt-"));
@@ -346,6 +346,19 @@ fn outputs_that_would_fill_the_coordinators_disk_stay_on_their_worker() {
     );
     assert_eq!(show(&fleet)["outputs"][0]["holders"], json!(["w1"]));
     assert_eq!(download(&fleet), "large");
+
+    let mut grow = Command::new("mount");
+    grow.args(["-o", "remount,size=2g"])
+        .arg(fleet.cluster.data());
+    let grown = fleet
+        .cluster
+        .network()
+        .command_on(coordinator, &grow)
+        .status();
+    assert!(grown.unwrap().success());
+    eventually(TIMEOUT, "the second copy", || {
+        (show(&fleet)["outputs"][0]["holders"] == json!(["(coordinators)", "w1"])).then_some(())
+    });
 }
 
 #[test]

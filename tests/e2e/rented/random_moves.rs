@@ -20,7 +20,7 @@ const LIST: &str = r"list() { (cd $1 2>/dev/null || exit 0
     find . -mindepth 1 $2 -printf '%P:%y:%m:%l:%T@\n' | sed 's/....$//' | sort
     find . -type f -exec cksum {} + | sort -k3) | tr '\n' ' '; }";
 
-/// Changes the files at each start, and again when it is told to stop. All ranks write `state`,
+/// Changes the files at each start, and again on SIGTERM. All ranks write `state`,
 /// and now and then delete their copies of a peer's files.
 const SCRIPT: &str = r#"
 journal=$JOURNAL/$RANK; own=r$RANK

@@ -10,10 +10,10 @@ mod job_files;
 mod listing;
 mod outputs;
 mod parts;
+mod private_folder;
 mod stored_outputs;
 mod unpack;
 mod work_folder;
-mod workplace;
 
 use std::fs::File;
 use std::io::{self, BufReader, ErrorKind, Seek as _};
@@ -37,17 +37,17 @@ use crate::shared::Shared;
 pub use job_files::handle_job_files;
 pub use listing::{Listing, hash_entry};
 pub use outputs::{OutputsSummary, ProgramFolder, write_outputs};
+pub(crate) use private_folder::PrivateFolder;
 pub use stored_outputs::OutputsRequest;
 pub use unpack::{Part, verify_outputs};
 use work_folder::{CACHE_KIND, WorkFolder, cache_key};
-pub(crate) use workplace::Workplace;
 
 /// The submitted files of a program.
 pub(crate) struct Code {
     /// The directory that has them. It is the program's own folder if they were not sent.
     pub(crate) source_dir: PathBuf,
     /// The folder in which the program runs, if only this machine has it.
-    pub(crate) workplace: Option<Workplace>,
+    pub(crate) private_folder: Option<PrivateFolder>,
     _entry: Option<Entry>,
 }
 
@@ -74,7 +74,7 @@ pub(crate) fn prepare(
         (None, None) => {
             return Ok(Code {
                 source_dir: folder,
-                workplace: None,
+                private_folder: None,
                 _entry: None,
             });
         }
@@ -96,13 +96,13 @@ pub(crate) fn prepare(
         .unwrap_or_default();
     let locate = || WorkFolder::locate(&assignment.job, folder_id);
     let is_launched = Node::from_env().is_ok_and(|node| node.is_some());
-    let mut workplace = None;
+    let mut private_folder = None;
     if place != Place::WorkFolder {
         tracing::info!("running in {shown}: {finding}");
         if place == Place::ProjectCopy && !is_launched && !is_network_file_system(&folder) {
             let work = locate().and_then(|work| work.use_project_copy(&folder).map(|()| work));
             let work = work.map_err(|error| work_folder_error(&error))?;
-            workplace = Some(Workplace {
+            private_folder = Some(PrivateFolder {
                 work,
                 root: folder.clone(),
                 index: index.clone(),
@@ -141,7 +141,7 @@ pub(crate) fn prepare(
             locate().and_then(|work| work.fill(&source_dir, &index, fresh_id).map(|()| work));
         let work_folder = work.map_err(|error| work_folder_error(&error))?;
         let work = work_folder.files();
-        workplace = Some(Workplace {
+        private_folder = Some(PrivateFolder {
             work: work_folder,
             root: work.clone(),
             index,
@@ -157,7 +157,7 @@ pub(crate) fn prepare(
     }
     Ok(Code {
         source_dir,
-        workplace,
+        private_folder,
         _entry: Some(entry),
     })
 }

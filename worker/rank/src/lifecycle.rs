@@ -52,16 +52,16 @@ pub(crate) fn run_lifecycle(
         }
         Job::Model(_) => None,
     };
-    let workplace = code.as_ref().and_then(|code| code.workplace.as_ref());
+    let private_folder = code.as_ref().and_then(|code| code.private_folder.as_ref());
     let mut job = match job {
         Job::Program(mut program) if spec.is_script() => {
             let _watcher = KindWatcher::start(shared, assignment, &mut program);
-            return program::run_lifecycle(shared, assignment, spec, program, workplace, host);
+            return program::run_lifecycle(shared, assignment, spec, program, private_folder, host);
         }
         job => job,
     };
-    if let Some(workplace) = workplace {
-        workplace.begin_world(shared, assignment)?;
+    if let Some(private_folder) = private_folder {
+        private_folder.begin_world(shared, assignment)?;
     }
     store.prepare(assignment).map_err(RankError::HostUnusable)?;
     checkpoints::report_newer(shared, &*store, assignment);

@@ -34,7 +34,7 @@ use muster_trainer::log_warning;
 use v1::rank_report::Report;
 
 use crate::class::CURRENT_EXE;
-use crate::code::Workplace;
+use crate::code::PrivateFolder;
 use crate::shared::Shared;
 use crate::transport::listen;
 
@@ -55,7 +55,7 @@ struct ProgramRunner<'a> {
     shared: &'a Arc<Shared>,
     spec: JobSpec,
     program_spec: ProgramSpec,
-    workplace: Option<&'a Workplace>,
+    private_folder: Option<&'a PrivateFolder>,
     /// The trace id of the submission.
     trace: Vec<u8>,
     host: IpAddr,
@@ -111,7 +111,7 @@ pub(crate) fn run_lifecycle(
     assignment: &v1::Assignment,
     spec: JobSpec,
     program_spec: ProgramSpec,
-    workplace: Option<&Workplace>,
+    private_folder: Option<&PrivateFolder>,
     host: IpAddr,
 ) -> Result<(), RankError> {
     shared.update(|control| control.machine().on_prepared(SETTINGS, Some(0)));
@@ -135,7 +135,7 @@ pub(crate) fn run_lifecycle(
         shared,
         spec,
         program_spec,
-        workplace,
+        private_folder,
         trace: assignment.trace.clone(),
         host,
         listener,
@@ -198,8 +198,8 @@ impl ProgramRunner<'_> {
         if (assignment.earlier_outputs.as_ref()).is_some_and(|it| it.is_pending) {
             return Ok(());
         }
-        if let Some(workplace) = self.workplace {
-            workplace.begin_world(self.shared, assignment)?;
+        if let Some(private_folder) = self.private_folder {
+            private_folder.begin_world(self.shared, assignment)?;
         }
         if self.node.is_none() {
             self.report_ready(assignment.generation);

@@ -59,7 +59,7 @@ pub struct OutputsSummary {
     /// The directories that this one continues: the id of each, with its last world.
     #[serde(default)]
     pub ancestors: BTreeMap<u64, u64>,
-    /// The newest of them whose files have lost none to another version.
+    /// The newest of those whose files were all restored here, without a conflict.
     #[serde(default)]
     pub absorbed: BTreeMap<u64, u64>,
     /// The submitted files that the job has changed, each with its submitted hash.

@@ -121,7 +121,9 @@ impl KnownContents {
         let mut rest = Group::default();
         for file in new() {
             if file.1.len() >= part_bytes {
-                parts.push(Group::of([file]));
+                let mut own = Group::default();
+                own.add(file);
+                parts.push(own);
                 continue;
             }
             rest.add(file);
@@ -141,12 +143,6 @@ impl KnownContents {
 }
 
 impl Group {
-    pub(super) fn of<'a>(files: impl IntoIterator<Item = &'a (PathBuf, Metadata)>) -> Self {
-        let mut group = Self::default();
-        files.into_iter().for_each(|file| group.add(file));
-        group
-    }
-
     fn add(&mut self, (name, metadata): &(PathBuf, Metadata)) {
         self.bytes += packed_bytes(name, metadata);
         self.names.push(name.clone());

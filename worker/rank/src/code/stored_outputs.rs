@@ -13,7 +13,7 @@ use v1::packer_message::Message;
 use super::destination::Destination;
 use super::listing::Name;
 use super::outputs::{Outputs, OutputsFolder, OutputsSummary, ProgramFolder};
-use super::parts::{Content, Division, Group, KnownContents};
+use super::parts::{Content, Division, KnownContents};
 
 /// A worker's request to store the outputs of a job.
 #[derive(Debug)]
@@ -133,10 +133,9 @@ impl OutputsRequest<'_> {
         destination: &mut Destination<'_, impl Write + Send>,
     ) -> io::Result<Division> {
         if !self.order.takes_parts {
-            return Ok(Division {
-                rest: Group::of(&outputs.files),
-                ..Division::default()
-            });
+            return Err(io::Error::other(
+                "the coordinators run an earlier release; upgrade them",
+            ));
         }
         let stored = self.order.stored_parts.iter();
         let stored = BTreeMap::from_iter(stored.map(|it| (&*it.name, it.bytes)));

@@ -41,7 +41,7 @@ const ANCESTORS_FILE: &str = "ancestors.json";
 /// The file with the directory's [`SharedVersions`].
 const SHARED_FILE: &str = "shared.json";
 
-/// The file with those of its [`Ancestors`] that have lost no file to another version.
+/// The file with those of its [`Ancestors`] whose files were all restored, without a conflict.
 const ABSORBED_FILE: &str = "absorbed.json";
 
 const MAX_ABSORBED: usize = 64;

@@ -14,7 +14,7 @@ use super::{transfer_error, work_folder_error};
 use crate::shared::Shared;
 
 /// The folder in which a program runs, if only this machine has it.
-pub(crate) struct Workplace {
+pub(crate) struct PrivateFolder {
     pub(super) work: WorkFolder,
     pub(super) root: PathBuf,
     /// The submitted files.
@@ -24,7 +24,7 @@ pub(crate) struct Workplace {
     pub(super) folder_id: Option<String>,
 }
 
-impl Workplace {
+impl PrivateFolder {
     /// Records that a world uses the folder, and gives a script the files of its earlier worlds.
     pub(crate) fn begin_world(
         &self,
