@@ -16,6 +16,16 @@ from torch import Tensor
 
 from muster._serialize import dumps, load, loads
 from muster._tensors.dtensor import whole
+from muster._tensors.memory import as_bytes
+
+# The limit on the entries of all shards of a step.
+MAX_ENTRIES_BYTES = 448 << 20
+
+# Some values of a large tensor, followed by their indices unless they are all of its values. Both are on the host.
+Entries = list[Tensor]
+Named = Sequence[tuple[str, Tensor]]
+
+_ENTRIES_FIELDS = ("sparse_gradients", "buffer_entries")
 
 
 @dataclass
@@ -27,10 +37,15 @@ class Results:
     metrics: dict[str, float] = field(default_factory=dict)
     sums: dict[str, Any] = field(default_factory=dict)
     gathered: dict[str, Any] = field(default_factory=dict)
-    # The indices of the parameters that received no gradient, and of those that ended up frozen.
+    # The indices of the parameters that received no gradient for the area, and of those that ended up frozen.
     without_gradient: list[int] = field(default_factory=list)
     frozen: list[int] = field(default_factory=list)
+    # The buffers whose change is in the area, and the changes of the others. See `_reduction.buffer_changes`.
     changed_buffers: list[int] = field(default_factory=list)
+    buffer_entries: dict[int, Entries] = field(default_factory=dict)
+    # The gradients that are not in the area, by parameter, and their norm. See `_reduction.sparse`.
+    sparse_gradients: dict[int, Entries] = field(default_factory=dict)
+    sparse_norm: float = 0.0
     # A description of the first non-finite value in the gradient.
     not_finite: str = ""
     # The norm of the shard's weighted gradient. In a replica group, that of each member's part, by its position.
@@ -62,14 +77,20 @@ class Results:
     experiment: bytes = b""
 
     def encode(self, limit: int) -> bytes:
-        """Serialize the results, which may take at most ``limit`` bytes."""
-        data = dumps({name: value for name, value in vars(self).items() if value or name == "weight"})
+        """Serialize the results. Without their entries, they may take at most ``limit`` bytes."""
+        fields = {name: value for name, value in vars(self).items() if value or name == "weight"}
+        # The entries follow the pickle, which would copy them several times.
+        tensors = []
+        for name in filter(fields.get, _ENTRIES_FIELDS):
+            tensors += [tensor for entries in fields[name].values() for tensor in entries]
+            fields[name] = {index: list(map(_describe, entries)) for index, entries in fields[name].items()}
+        data = dumps(fields)
         if len(data) > limit and (self.sums or self.gathered):
             raise ValueError(
                 f"the values {[*self.sums, *self.gathered]} take {len(data)} bytes in one micro-batch, but at most"
                 f" {limit} can be exchanged; reduce them first, for example from logits to predicted classes"
             )
-        return data
+        return b"".join([data, *map(_bytes_of, tensors)])
 
     @staticmethod
     def decode(data: bytes) -> list["Results"]:
@@ -77,8 +98,47 @@ class Results:
         stream = io.BytesIO(data)
         decoded = []
         while stream.tell() < len(data):
-            decoded.append(Results(**load(stream)))
+            fields = load(stream)
+            for name in filter(fields.get, _ENTRIES_FIELDS):
+                for entries in fields[name].values():
+                    entries[:] = [_read_tensor(stream, *description) for description in entries]
+            decoded.append(Results(**fields))
         return decoded
+
+
+def require_exchangeable(results: Results, parameters: Named, buffers: Named, num_shards: int) -> None:
+    """Raise an error if a shard's entries exceed their share of the limit."""
+    gradient_advice = "use a smaller batch, or create its layer with sparse=False"
+    buffer_advice = "change fewer of its elements in the inner loop, or use fewer shards"
+    sizes = [
+        (sum(tensor.nbytes for tensor in entries), f"{subject} {named[index][0]}", advice)
+        for by_index, named, subject, advice in (
+            (results.sparse_gradients, parameters, "the gradient of", gradient_advice),
+            (results.buffer_entries, buffers, "the change to the buffer", buffer_advice),
+        )
+        for index, entries in by_index.items()
+    ]
+    total = sum(size for size, _, _ in sizes)
+    if total > MAX_ENTRIES_BYTES // num_shards:
+        _, largest, advice = max(sizes)
+        raise ValueError(
+            f"a shard's sparse gradients and changes to buffers take {total >> 10} KiB, but {num_shards} shards can"
+            f" exchange at most {MAX_ENTRIES_BYTES // num_shards >> 10} KiB each; the largest is {largest}: {advice}"
+        )
+
+
+def _describe(tensor: Tensor) -> tuple[str, list[int]]:
+    return str(tensor.dtype).removeprefix("torch."), list(tensor.shape)
+
+
+def _read_tensor(stream: io.BytesIO, dtype: str, shape: list[int]) -> Tensor:
+    tensor = torch.empty(shape, dtype=getattr(torch, dtype), device="cpu")
+    stream.readinto(_bytes_of(tensor))
+    return tensor
+
+
+def _bytes_of(tensor: Tensor) -> memoryview:
+    return as_bytes(tensor).numpy().data
 
 
 def to_transferable(name: str, value: object, allow_list: bool) -> Any:

@@ -221,9 +221,7 @@ class TrainingLoopTest(unittest.TestCase):
             self.assertFalse(torch.equal(expected["layer.weight"], before["layer.weight"]), kind)
             job = make_job(kind)
             train(job)
-            # For a repeated word, a sparse gradient keeps separate entries and a dense one sums
-            # them.
-            self.assert_same(weights(job), expected, kind, error=1e-6 if kind is sparse else 0)
+            self.assert_same(weights(job), expected, kind)
 
     def test_interrupted_update_is_redone_with_identical_results(self) -> None:
         for kind in self.kinds:
@@ -305,9 +303,13 @@ class MisuseTest(unittest.TestCase):
         self.data = TensorDataset(torch.zeros(4, 1))
 
     def test_unsupported_optimizers_are_rejected_by_name(self) -> None:
-        for kind in (torch.optim.LBFGS, torch.optim.SparseAdam):
-            with self.assertRaisesRegex(TypeError, f"{kind.__name__} cannot step on averaged .* such as Adam"):
-                muster.Run(self.model, kind(self.model.parameters()))
+        with self.assertRaisesRegex(TypeError, "LBFGS cannot step on averaged .* such as Adam"):
+            muster.Run(self.model, torch.optim.LBFGS(self.model.parameters()))
+
+    def test_complex_parameter_is_rejected_with_advice_that_works(self) -> None:
+        self.model.gains = nn.Parameter(torch.ones(2, dtype=torch.complex64))
+        with self.assertRaisesRegex(TypeError, "gains is torch.complex64, .* torch.view_as_real"):
+            muster.Run(self.model, self.optimizer)
 
     def test_other_dtypes_are_rejected_with_advice(self) -> None:
         with self.assertRaisesRegex(TypeError, r"0.weight is torch.float64; .* call model.float\(\)"):

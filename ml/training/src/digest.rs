@@ -86,6 +86,28 @@ pub fn checksum(start: usize, values: &[f32]) -> u64 {
     total
 }
 
+/// Returns a checksum of the `values` at any offset `start` of a vector. The checksums of disjoint
+/// ranges add up to that of their union.
+#[must_use]
+pub fn additive_checksum(start: usize, values: &[f32]) -> u64 {
+    /// An odd number without a pattern in its bits. It makes each position's key odd.
+    const KEY_STEP: u32 = 0x9e37_79b1;
+    muster_tensor::vectorized(
+        #[inline(always)]
+        move || {
+            let mut key = (2 * start + 1) as u32;
+            key = key.wrapping_mul(KEY_STEP);
+            let mut total = 0_u64;
+            for value in values {
+                let term = u64::from(value.to_bits()).wrapping_mul(u64::from(key));
+                total = total.wrapping_add(term);
+                key = key.wrapping_add(KEY_STEP.wrapping_mul(2));
+            }
+            total
+        },
+    )
+}
+
 /// Returns the term of consecutive rows, starting with row `first`.
 fn rows_term<const N: usize>(first: usize, rows: &[[f32; ROW_LEN]; N]) -> u64 {
     let rows: [&[[u8; 8]; ROW_WORDS]; N] = rows.each_ref().map(bytemuck::cast_ref);

@@ -109,7 +109,9 @@ class SplitMeter:
         try:
             with _without_compilation(), ConstantNoise(rows, level) as noise:
                 loss, weight = self._backward(batch.collate(rows), len(rows))
-            sketches = [sketch(torch.zeros(1) if each.grad is None else each.grad) for each in self._parameters]
+            sketches = [
+                sketch(torch.zeros(1) if each.grad is None else each.grad.to_dense()) for each in self._parameters
+            ]
         finally:
             for parameter in self._parameters:
                 parameter.grad = None

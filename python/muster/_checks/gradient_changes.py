@@ -15,6 +15,7 @@ from torch import Tensor
 from muster._internals import pytorch
 from muster._results import Results
 from muster._tensors.dtensor import is_dtensor, local
+from muster._tensors.sparse import stored_values
 
 _MAX_ELEMENTS = 1024
 # Fewer elements could have the same ratio or the same bound by chance.
@@ -59,7 +60,7 @@ class GradientRecord:
             for name, parameter, gradient, version in self._versions
             if parameter.grad is gradient
             and pytorch.tensor_version(gradient) != version
-            and local(gradient).to_dense().any()
+            and stored_values(local(gradient)).any()
         )
         changes = GradientChanges(changed=next(changed, None))
         pairs = [
@@ -72,7 +73,7 @@ class GradientRecord:
         is_only_scaled = True
         for name, dtype, *samples in pairs:
             before, after = (values.float().nan_to_num(nan=0.0, posinf=0.0, neginf=0.0) for values in samples)
-            if not after.any():
+            if not after.any() or before.shape != after.shape:
                 continue
             limits = torch.finfo(dtype if dtype != torch.float64 else torch.float32)
             # The other elements have been masked, or may have underflowed.
@@ -117,12 +118,12 @@ def _is_comparable(gradient: Tensor | None) -> TypeGuard[Tensor]:
     # In an elastic replica group, a subclass stands for a gradient that has already been sent.
     if gradient is None or type(pytorch.local_tensor(gradient) if is_dtensor(gradient) else gradient) is not Tensor:
         return False
-    return not gradient.is_sparse and gradient.is_floating_point()
+    return gradient.is_floating_point()
 
 
 def _some_elements(gradient: Tensor) -> Tensor:
     """Start to copy evenly spaced elements to the host. A GPU must be synchronized before they are read."""
-    values = local(gradient).detach().reshape(-1)
+    values = stored_values(local(gradient)).detach().reshape(-1)
     # An odd stride does not keep hitting the same column.
     stride = len(values) // _MAX_ELEMENTS | 1
     return values[::stride].to("cpu", copy=True, non_blocking=values.is_cuda)

@@ -25,6 +25,8 @@ _FULL_CHECK_INTERVAL = 64
 # The same for a batch that is computed in one pass, where only an interrupted step is affected.
 _UNSPLIT_CHECK_INTERVAL = 1024
 
+_MAX_NAMED_BUFFERS = 8
+
 # Splitting a batch has the same effects in PyTorch, so the loop may have been written for them.
 _AS_IN_PYTORCH = "as under DDP or gradient accumulation"
 
@@ -120,7 +122,7 @@ class LoopMonitor:
             self._compared_step = step
             self._parameter_changes = None
             if self._is_parameter_check_due():
-                self._parameter_changes = ParameterChanges([parameter for _, parameter in self._state.parameters])
+                self._parameter_changes = ParameterChanges(self._compared_parameters(step))
 
     def check_gradients(self) -> None:
         """Record how the inner loop has changed the gradients after its last backward pass."""
@@ -152,17 +154,20 @@ class LoopMonitor:
         for result in results:
             for topic, message in result.warnings.items():
                 self._report(topic, message)
-            if not self._is_batch_split:
-                continue
-            if unexpected := [index for index in result.changed_buffers if index not in self._expected_buffers]:
-                self._warnings.warn(
-                    "buffer",
-                    f"the inner loop changes the buffer {self._state.buffers.named[unexpected[0]][0]}, which is"
-                    " averaged over micro-batches; this is right for a running mean, but to count or sum, use step.add"
-                    " and update the buffer after the inner loop",
-                    kind="unknowable",
-                )
-            self._warnings.check_metric_names(result.metrics, "compute it from step.sums or step.gathered")
+            if self._is_batch_split:
+                self._warnings.check_metric_names(result.metrics, "compute it from step.sums or step.gathered")
+
+    def check_mixed_buffers(self, indices: Sequence[int]) -> None:
+        """Warn about buffers in which several shards have changed the same element, except for running statistics."""
+        if self._is_batch_split and (unexpected := [index for index in indices if index not in self._expected_buffers]):
+            names = ", ".join(self._state.buffers.named[index][0] for index in unexpected[:_MAX_NAMED_BUFFERS])
+            self._warnings.warn(
+                "buffer",
+                f"the inner loop changes the buffer {names}, and an element that several shards change takes their"
+                " mean; this is right for a running mean, but to count, sum or append, use step.add or step.gather and"
+                " update the buffer after the inner loop",
+                kind="unknowable",
+            )
 
     def end_step(self) -> None:
         """Refuse a scheduler that has stepped, but was not passed to ``Run``."""
@@ -237,6 +242,11 @@ class LoopMonitor:
             return False
         # A change that has been right so far goes wrong when a rank takes over another shard.
         return "data" in self._warnings.topics or self._is_full_check_due() or self._is_comparison_due(self._num_steps)
+
+    def _compared_parameters(self, step: int) -> list[Tensor]:
+        """Return the parameters for a check. Reading a table takes as long as many steps, so that is done rarely."""
+        has_tables = self._is_first_step or step % _UNSPLIT_CHECK_INTERVAL == 0 or "data" in self._warnings.topics
+        return [parameter for _, parameter in (self._state.parameters if has_tables else self._state.dense_parameters)]
 
     def _describe_micro_batch(self) -> str:
         if self._num_samples < self._batch_size:

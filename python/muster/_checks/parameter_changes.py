@@ -47,9 +47,9 @@ class ParameterChanges:
         if not is_repeated:
             self._norms = norms
             self._checksum = hash(tuple(digests))
-        # The members of a replica group hold different parts of the model.
+        # The members of a replica group hold different parts of the model, and a check may leave out the tables.
         position = torch.distributed.get_rank() if launch_plan().is_in_group else 0
-        return {f"{_TOPIC} {position}": str(self._checksum)}
+        return {f"{_TOPIC} {position} {len(self._parameters)}": str(self._checksum)}
 
 
 def is_description(topic: str) -> bool:

@@ -136,9 +136,14 @@ class Accumulator:
     def _take_gradients(self, totals: dict[int, Tensor], factor: float) -> None:
         """Move each ``.grad``, times ``factor``, to ``totals``."""
         self._state.fsdp.require_reduced_gradients()
-        for index, (_, parameter) in enumerate(self._state.parameters):
+        for index, (name, parameter) in enumerate(self._state.parameters):
             if parameter.grad is None:
                 continue
+            if parameter.grad.is_sparse:
+                raise TypeError(
+                    f"{name} has a sparse gradient, which a replica group does not support; create its layer with"
+                    " sparse=False"
+                )
             gradient = _take_gradient(parameter)
             if factor == 0:
                 gradient.zero_()
@@ -154,7 +159,7 @@ def _take_gradient(parameter: Tensor) -> Tensor:
     parameter.grad = None
     if not is_dtensor(gradient):
         # The program may have assigned a tensor that it uses again.
-        return gradient.detach().to_dense().to(torch.float32, memory_format=torch.contiguous_format, copy=True)
+        return gradient.detach().to(torch.float32, memory_format=torch.contiguous_format, copy=True)
     assert is_dtensor(parameter)
     if gradient.placements != parameter.placements:
         # The gradient of a replicated parameter can be a partial sum.

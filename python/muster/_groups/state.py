@@ -150,11 +150,10 @@ class GroupState(State):
 
     def require_buffers(self, expected: Sequence[Tensor]) -> None:
         """Raise an error if the inner loop has changed a buffer. Its value would depend on this group's shards."""
-        self.buffers.absorb_reassignments()
         flags = {
-            name: (as_integers(local(buffer).clone()) != as_integers(local(old))).any().to(self.device)
-            for (name, buffer), old in zip(self.buffers.named, expected, strict=True)
-            if local(buffer).numel()
+            name: (as_integers(local(new)) != as_integers(local(old))).any().to(self.device)
+            for name, new, old in zip(self.buffer_names, self.buffers.snapshot(), expected, strict=True)
+            if new is not old and local(new).numel()
         }
         if flags and torch.stack([*flags.values()]).any():
             name = next(name for name, flag in flags.items() if flag)

@@ -28,11 +28,13 @@ from muster._types import JsonObject
 COMPUTE, UPDATE, LOAD_STATE, FINISH, EVALUATE, EVALUATED, COMBINE, COMMAND, CONTINUE, GATHERED = range(1, 11)
 _REFUSE = 11
 
-_VERSION = 2
+_VERSION = 3
 # Takes the place of the shard in a request for an all-gather.
 _ALL_GATHER = (1 << 32) - 2
 # The same in a message with a part of the gradient.
 _GRADIENT_PART = (1 << 32) - 3
+# The same in an announcement of writes to tables.
+_TABLE_ROWS = (1 << 32) - 4
 
 _REQUEST_HEADER = struct.Struct("<QII32sI")
 _REPLY_HEADER = struct.Struct("<IIQII")
@@ -119,6 +121,9 @@ class Host(Endpoint, Protocol):
     def send_gradient(self, start: int, values: Tensor) -> None:
         """Send a part of the gradient that is being computed, if the host has asked for that. Any thread may do so."""
 
+    def announce_rows(self, payload: bytes) -> None:
+        """Let the host copy rows of tables, which the program is about to write."""
+
     def report_loop_exit(self, step: int, status: Status) -> None: ...
 
 
@@ -192,6 +197,10 @@ class Rank:
         with self._send_lock:
             self._connection.sendall(head + _LENGTH.pack(len(data)))
             self._connection.sendall(data)
+
+    def announce_rows(self, payload: bytes) -> None:
+        if os.getpid() == self._pid:
+            self.request(step=0, result=ShardResult(_TABLE_ROWS, payload=payload))
 
     def check_step(self, query: JsonObject) -> list[Any]:
         """Return the spike detector's next history, and its verdict."""
@@ -270,6 +279,9 @@ class InProcessHost:
 
     def send_gradient(self, start: int, values: Tensor) -> None:
         raise AssertionError("only a rank asks for parts of the gradient")
+
+    def announce_rows(self, payload: bytes) -> None:
+        """Do nothing: no update is undone."""
 
     def check_step(self, query: JsonObject) -> list[Any]:
         raise AssertionError("only a rank detects spikes")

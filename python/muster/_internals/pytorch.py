@@ -2,7 +2,7 @@
 
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from operator import attrgetter
+from operator import attrgetter, methodcaller
 from types import CodeType
 from typing import Any
 
@@ -25,6 +25,11 @@ non_persistent_buffers: Callable[[nn.Module], set[str]] = attrgetter("_non_persi
 TORCH.require(nn.Module(), "_forward_pre_hooks", "_forward_hooks", "_backward_hooks")
 forward_pre_hooks: Callable[[nn.Module], dict[int, object]] = attrgetter("_forward_pre_hooks")
 forward_hooks: Callable[[nn.Module], dict[int, object]] = attrgetter("_forward_hooks")
+
+# The public methods refuse a sparse tensor that has several entries for one index.
+TORCH.require(Tensor, "_indices", "_values")
+sparse_indices: Callable[[Tensor], Tensor] = methodcaller("_indices")
+sparse_values: Callable[[Tensor], Tensor] = methodcaller("_values")
 
 BatchNorm: type[nn.Module] = TORCH.find("torch.nn.modules.batchnorm", "_BatchNorm")
 # The base of batch and instance normalization.
@@ -77,6 +82,34 @@ def backward_hooks(module: nn.Module) -> list[object]:
         if type(parameter) is nn.Parameter:
             registries += [gradient_hooks(parameter), accumulation_hooks.get(parameter, None)]
     return [hook for registry in registries if registry for hook in registry.values()]
+
+
+def mark_unwritten(tensor: Tensor) -> bool:
+    """Make :func:`is_unwritten` true until any code takes write access to a tensor's memory. Returns whether it can.
+
+    The memory becomes copy-on-write. It has no other owner, so a write neither copies nor moves it.
+    """
+    # PyTorch 2.3 has added these names. NumPy may have kept the address of a storage that is not resizable.
+    if not (hasattr(torch._C, "_is_cow_tensor") and tensor.untyped_storage().resizable()):
+        return False
+    try:
+        torch._lazy_clone(tensor.detach())
+    except RuntimeError:
+        return False
+    return True
+
+
+def is_unwritten(tensor: Tensor) -> bool:
+    """Return whether a tensor still has the mark of :func:`mark_unwritten`."""
+    return bool(TORCH.get(torch._C, "_is_cow_tensor")(tensor))
+
+
+def is_only_owner(tensor: Tensor) -> bool:
+    """Return whether no other tensor or array can refer to a tensor's memory."""
+    storage = tensor.untyped_storage()
+    count_uses = getattr(torch._C, "_storage_Use_Count", None)
+    # The other use is `storage`.
+    return count_uses is not None and storage.resizable() and count_uses(storage._cdata) == 2
 
 
 def will_execute(node: object) -> bool:

@@ -18,6 +18,7 @@ from muster._host.rank import ShardResult
 from muster._internals import pytorch
 from muster._results import Results, concatenate, means, to_transferable
 from muster._serialize import dumps, loads
+from muster._state.large_buffers import copy_buffer, restore_buffer
 from muster._tensors.dtensor import whole
 
 Measure = Callable[[Any], Mapping[str, Any]]
@@ -124,10 +125,10 @@ def evaluation_mode(modules: Iterable[nn.Module]) -> Iterator[None]:
     parts = [part for module in modules for part in module.modules()]
     were_training = [part.training for part in parts]
     buffers = [
-        (part, key, buffer, buffer.clone())
+        (part, key, buffer, copy_buffer(buffer))
         for part in parts
         for key, buffer in pytorch.own_buffers(part).items()
-        if buffer is not None
+        if buffer is not None and buffer.layout == torch.strided
     ]
     try:
         for part in parts:
@@ -138,6 +139,6 @@ def evaluation_mode(modules: Iterable[nn.Module]) -> Iterator[None]:
         for part, was_training in zip(parts, were_training, strict=True):
             part.training = was_training
         for part, key, buffer, value in buffers:
-            buffer.copy_(value)
+            restore_buffer(buffer, value)
             if key not in pytorch.non_persistent_buffers(part):
                 pytorch.own_buffers(part)[key] = buffer

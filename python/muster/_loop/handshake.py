@@ -31,6 +31,7 @@ def negotiate_backend(context: RunContext) -> HostBackend:
         "total_steps": schedule.total_steps,
         "batch_size": schedule.phases[0].source.batch_size or 1,
         "num_with_gradient": len(state.parameters),
+        "tables": sorted(state.table_positions),
         "num_samples": sum(phase.source.num_samples for phase in schedule.phases),
         "numerics": numerics(state.parameters[0][1].device if state.parameters else torch.device("cpu")),
         "evaluation": context.evaluation and context.evaluation.hello(),

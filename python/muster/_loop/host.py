@@ -143,7 +143,7 @@ class HostBackend(Backend):
         return Baseline()
 
     def _attach(self, *, has_state: bool) -> None:
-        self._state.attach(self.host.memory[self._state.num_elements :], has_state)
+        self._state.attach(self.host.memory[self._state.num_elements :], has_state, self.host.announce_rows)
 
     def _request(self, message: ShardResult | Status) -> Reply:
         context = self._context

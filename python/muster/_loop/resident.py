@@ -65,7 +65,9 @@ class ResidentBackend(HostBackend):
         return self.resident.exchange if self.resident else super()._create_exchange()
 
     def _create_baseline(self) -> Baseline:
-        return Baseline(self.resident.exchange.spare_views()) if self.resident else super()._create_baseline()
+        if self.resident and not self._state.table_indices:
+            return Baseline(self.resident.exchange.spare_views())
+        return super()._create_baseline()
 
     def _request(self, message: ShardResult | Status) -> Reply:
         reply = super()._request(message)

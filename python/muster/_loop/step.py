@@ -20,11 +20,13 @@ from muster._loop.actions import Action, Compute, Seek, Update
 from muster._loop.context import RunContext
 from muster._loop.spikes import SpikeCheck, is_unmeasured, shard_values
 from muster._probe.profiler import COMPUTING, DATA, MUSTER, PROFILER, REDUCTION, UPDATING
+from muster._reduction.buffer_changes import apply_changes, take_changes
 from muster._reduction.exchange import Exchange, HostExchange
 from muster._reduction.gradients import Gradients
+from muster._reduction.sparse import checksum as sparse_checksum
 from muster._reduction.tied_weights import find_tied_layers, summing_in_place
 from muster._replay.session import REPLAY
-from muster._results import Results, add, concatenate, means, sums, to_transferable
+from muster._results import Results, add, concatenate, means, require_exchangeable, sums, to_transferable
 from muster._scan.schedule import is_due
 from muster._tensors.dtensor import whole
 from muster._tensors.memory import is_on_device
@@ -54,7 +56,8 @@ class Step:
         self._num_shards = host.num_shards
         self._next_action = next_action
         state = context.state
-        self._gradients = self._gradients_type(state, context.reads, host.not_finite or context.settings.not_finite)
+        not_finite = host.not_finite or context.settings.not_finite
+        self._gradients = self._gradients_type(state, context.reads, not_finite, host.num_shards)
         self._spikes = SpikeCheck(host, state.position)
         if self._spikes.may_skip:
             self._gradients.allow_skipping(needs_exact_norms=self._spikes.skips_spikes)
@@ -276,17 +279,19 @@ class Step:
             self._monitor.check_gradients()
             self._gradients.write_contribution(area, results, self._unit_weight(), is_first, is_last)
             if is_last:
-                state.buffers.write_contribution(before, area.buffer_views, results, context.reads)
+                take_changes(state.buffers, before, area.buffer_views, results, context.reads)
             self._monitor.end_micro_batch(results)
             all_results.append(results)
         if not all_results:
             results = Results(weight=0, checksum=state.checksum)
             self._gradients.write_contribution(area, results, self._unit_weight(), is_first=True, is_last=True)
-            state.buffers.write_contribution(before, area.buffer_views, results, context.reads)
+            take_changes(state.buffers, before, area.buffer_views, results, context.reads)
             all_results.append(results)
         checksum: dict[str, float] = {}
         if purpose := (plan or {}).get("audit"):
-            checksum["checksum_high"], checksum["checksum_low"] = divmod(self._exchange.shard_checksum(), 1 << 32)
+            sparse = sparse_checksum(chain.from_iterable(all_results[-1].sparse_gradients.values()))
+            total = self._exchange.shard_checksum() ^ sparse
+            checksum["checksum_high"], checksum["checksum_low"] = divmod(total, 1 << 32)
         if purpose == "recompute":
             self._exchange.discard_shard()
             return ShardResult(shard, metrics=checksum)
@@ -294,9 +299,14 @@ class Step:
         all_results[-1].unsaved = self._unsaved.findings.unsent
         if context.identity:
             all_results[-1].experiment = context.identity.announcement(context.step, shard)
-        limit = MAX_EXCHANGED_BYTES // self.num_shards // len(all_results)
-        payload = self._exchange.end_shard(lambda: b"".join(results.encode(limit) for results in all_results))
+        payload = self._exchange.end_shard(partial(self._encode, all_results))
         return ShardResult(shard, sum(results.num_samples for results in all_results), data.digest, payload, checksum)
+
+    def _encode(self, shard: list[Results]) -> bytes:
+        state = self._context.state
+        require_exchangeable(shard[-1], state.parameters, state.buffers.named, self.num_shards)
+        limit = MAX_EXCHANGED_BYTES // self.num_shards // len(shard)
+        return b"".join(results.encode(limit) for results in shard)
 
     @contextmanager
     def _trial_pass(self) -> Iterator[None]:
@@ -411,9 +421,8 @@ class Step:
                 kind="unknowable",
             )
         if not self._gradients.skips_update():
-            changed = {index for result in results for index in result.changed_buffers}
-            with_samples = [shard for shard in shards if shard[0].num_samples]
-            state.buffers.apply(changed, area.buffer_views, fraction=len(with_samples) / len(shards))
+            mixed = apply_changes(state.buffers, [shard[-1] for shard in shards], area.buffer_views)
+            self._monitor.check_mixed_buffers(mixed)
 
     def _check_spike(self, slices: list[list[Results]], frozen: list[int]) -> None:
         """Get the rank's verdict on this step, and carry it out."""
@@ -475,16 +484,27 @@ class Step:
         return [self._gradients.num_optimizer_steps, *self._context.state.versions()]
 
     def _require_unchanged(self, versions: list[object]) -> None:
-        if self._versions() != versions:
-            advice = self._context.warnings.advice.get(
-                "inner change",
-                "only compute gradients there, and call optimizer.step() and scheduler.step() after it, in the outer"
-                " loop",
-            )
-            raise RuntimeError(
-                "the inner loop changed a parameter, a scheduler or run.state, which would make the ranks diverge;"
-                f" {advice}"
-            )
+        current = self._versions()
+        if current == versions:
+            return
+        context = self._context
+        has_stepped = current[0] != versions[0]
+        pairs = zip(context.state.parameters, versions[1:], current[1:], strict=False)
+        changed = next((named for named, old, new in pairs if old != new), None)
+        subject = "a parameter, a scheduler or run.state"
+        advice = (
+            "only compute gradients there, and call optimizer.step() and scheduler.step() after it, in the outer loop"
+        )
+        advice = context.warnings.advice.get("inner change", advice)
+        if changed and not has_stepped:
+            name, parameter = changed
+            subject = f"the parameter {name}"
+            layers = (layer for _, layer in context.state.submodules if getattr(layer, "max_norm", None) is not None)
+            if any(each is parameter for layer in layers for each in layer.parameters(recurse=False)):
+                advice = (
+                    "remove max_norm from its layer, and call weight.data.renorm_(2, 0, max_norm) after each update"
+                )
+        raise RuntimeError(f"the inner loop changed {subject}, which would make the ranks diverge; {advice}")
 
     def _current_results(self, method: str) -> Results:
         if self._results is None:

@@ -22,6 +22,7 @@ from muster._probe.values import leaves
 from muster._random import seed
 from muster._state.state import State
 from muster._tensors.dtensor import local
+from muster._tensors.sparse import coalesce, stored_values
 from muster._types import Batch
 
 _SKETCH_LENGTH = 16
@@ -82,9 +83,11 @@ class SplitMeasurement:
         sketches = []
         for name, parameter in self._state.parameters:
             if parameter.grad is not None:
-                if (sketch := _sketch(local(parameter.grad))).isfinite().all():
+                if (sketch := _sketch(local(parameter.grad).to_dense())).isfinite().all():
                     sketches.append((name, sketch.tolist()))
-                local(parameter.grad).fill_(_CONSTANT_GRADIENT)
+                if parameter.grad.is_sparse:
+                    parameter.grad.data = coalesce(parameter.grad)
+                stored_values(local(parameter.grad)).fill_(_CONSTANT_GRADIENT)
         loss = self._state.means.get("loss", numpy.nan)
         summary = {
             "sketches": sketches,

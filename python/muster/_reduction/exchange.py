@@ -68,7 +68,7 @@ class HostExchange:
 
     def __init__(self, state: State, memory: Tensor, reads: HostReads, warnings: Warnings, send: SendPart) -> None:
         self._shared = memory[: state.num_elements]
-        self._create_overlap = partial(HostOverlap, state.parameters, state.device, send)
+        self._create_overlap = partial(HostOverlap, state.dense_parameters, state.device, send)
         self._overlap: HostOverlap | None = None
         self._backoff = Backoff(warnings)
         self._obstacle: Obstacle | None = None
@@ -76,7 +76,7 @@ class HostExchange:
         # A GPU scales and accumulates its own gradients, so that they are the same as without the host copy.
         self._is_separate = is_on_device(state.device) and not state.updates_in_half_precision
         flat = torch.empty_like(self._shared, device=state.device) if self._is_separate else self._shared
-        self._area = GradientArea(state.parameters, state.buffers.shapes, flat)
+        self._area = GradientArea(state.dense_parameters, state.buffers.reduced_shapes, flat)
         if state.device.type == "cuda":
             pin(memory, state.device, self)
 
@@ -128,7 +128,7 @@ class LazyHostExchange(HostExchange):
 
     def __init__(self, state: State, memory: Tensor, reads: HostReads, warnings: Warnings, send: SendPart) -> None:
         super().__init__(state, memory, reads, warnings, send)
-        self._create_area = partial(LazyArea, state.parameters, state.buffers.shapes, state.device)
+        self._create_area = partial(LazyArea, state.dense_parameters, state.buffers.reduced_shapes, state.device)
         self._leaf: Area | None = None
 
     def begin_shard(self, shard: int, plan: Any, is_one_micro_batch: bool) -> Area:
@@ -174,9 +174,11 @@ class GroupExchange:
         self.timer = ShardTimer(state.device)
         self.group: Group | None = None
         pool_type = LazyAreaPool if state.updates_in_half_precision else AreaPool
-        self._pool = pool_type(state.parameters, state.buffers.shapes, state.device)
+        self._pool = pool_type(state.dense_parameters, state.buffers.reduced_shapes, state.device)
         self._offloading = Offloading(state.device, 4 * state.num_elements, warnings)
-        half_bytes = sum(2 * parameter.numel() for _, parameter in state.parameters if parameter.dtype in HALF_DTYPES)
+        half_bytes = sum(
+            2 * parameter.numel() for _, parameter in state.dense_parameters if parameter.dtype in HALF_DTYPES
+        )
         self._overlap_memory = OverlapMemory(state.device, half_bytes, sum_bytes=4 * state.num_elements)
         # Only the sum of the newest shard alone may be in half precision.
         self._sums: dict[Node, Area] = {}
@@ -195,7 +197,7 @@ class GroupExchange:
         self._result: Area | None = None
         # The norm of the result, if that is valid.
         self._norm: float | None = None
-        num_gradients = sum(parameter.numel() for _, parameter in state.parameters)
+        num_gradients = sum(parameter.numel() for _, parameter in state.dense_parameters)
         self._checksum = create_checksum(num_gradients, state.device, is_mean_rounded=state.updates_in_half_precision)
         self.digest = ""
 

@@ -1,4 +1,4 @@
-"""A flat vector for the gradients and the buffers of one shard, or for their mean.
+"""A flat vector for the dense gradients and the buffers of one shard, or for their mean.
 
 It is in the memory that the program shares with its Muster rank, or on the model's device.
 """
@@ -162,8 +162,6 @@ class Area(ABC):
         for gradient, view in zip(sources, self.views, strict=True):
             if gradient is None:
                 view.zero_()
-            elif gradient.is_sparse:
-                view.copy_(gradient.to_dense())
             elif not (self._moved and _is_alias(gradient, view)):
                 view.copy_(gradient)
         self.used = {index for index, gradient in enumerate(gradients) if gradient is not None}
@@ -180,7 +178,7 @@ class Area(ABC):
     def preview_sum(self, index: int, gradient: Tensor | None, factor: float, out: Tensor) -> None:
         """Write the values that :meth:`add` would give a view to ``out``. No factor may be pending."""
         out.copy_(self.views[index])
-        if gradient is not None:
+        if gradient is not None and not gradient.is_sparse:
             self._add_gradient(out, gradient.detach(), factor)
 
     def apply_pending_factor(self) -> None:
@@ -285,13 +283,18 @@ class Area(ABC):
             yield pieces[0] if is_aligned else torch.cat(pieces)
 
     def _add_gradient(self, total: Tensor, gradient: Tensor, factor: float) -> None:
-        total.add_((gradient.to_dense() if gradient.is_sparse else gradient).to(total.device), alpha=factor)
+        total.add_(gradient.to(total.device), alpha=factor)
 
     def _defers_scaling(self) -> bool:
         return self.on_gradient is not None
 
     def _report(self, index: int, parameter: Tensor) -> None:
-        if index not in self._seen and type(parameter.grad) is Tensor and self.on_gradient:
+        if (
+            index not in self._seen
+            and type(parameter.grad) is Tensor
+            and not parameter.grad.is_sparse
+            and self.on_gradient
+        ):
             self._seen.add(index)
             self.on_gradient(index)
 
@@ -301,8 +304,10 @@ class Area(ABC):
         # Move only once: the loop may have kept the first gradient before it cleared `.grad` for another pass.
         if index in self._seen or gradient is None or type(gradient) is not type(view) or gradient.requires_grad:
             return
+        if gradient.is_sparse:
+            return
         is_lent = self._is_lent(index)
-        if is_lent and (gradient.is_sparse or not _is_alias(gradient, view)):
+        if is_lent and not _is_alias(gradient, view):
             # The view may hold the partial sum of an outer backward pass, as with reentrant activation checkpointing.
             return
         if (gradient.layout, gradient.dtype, gradient.device) == (torch.strided, view.dtype, view.device):
@@ -310,7 +315,7 @@ class Area(ABC):
             # Unlike the views, each result of `.data` has a version counter of its own.
             parameter.grad = view.data if is_lent else view.data.copy_(gradient)
         elif self.on_gradient:
-            view.copy_(gradient.to_dense() if gradient.is_sparse else gradient)
+            view.copy_(gradient)
         self._seen.add(index)
         if self.on_gradient:
             self.on_gradient(index)
@@ -319,7 +324,7 @@ class Area(ABC):
         return index in self._loans and self._loans[index]() is not None
 
     def _is_misplaced(self, gradient: Tensor, view: Tensor) -> bool:
-        if not self._moved or gradient.is_sparse:
+        if not self._moved:
             return False
         return not _is_alias(gradient, view) and self._contains(gradient)
 

@@ -18,12 +18,14 @@ from torch.utils.hooks import RemovableHandle
 from muster._internals import pytorch
 from muster._plan import launch_plan
 from muster._reduction.gradient_area import Area
+from muster._reduction.sparse import SparseGradients
 from muster._results import Results
 from muster._state.state import State
 from muster._state.weights import set_gradient
 from muster._tensors.dtensor import local
 from muster._tensors.host_reads import HostReads
 from muster._tensors.memory import is_on_device
+from muster._tensors.sparse import stored_values
 from muster._types import JsonObject
 
 _MAX_LISTED_SAMPLES = 8
@@ -73,10 +75,15 @@ class NotFinite:
 class Gradients:
     """The gradients of a run's trainable parameters."""
 
-    def __init__(self, state: State, reads: HostReads, not_finite: str) -> None:
+    def __init__(self, state: State, reads: HostReads, not_finite: str, num_shards: int) -> None:
         self._named = state.parameters
         self._reads = reads
         self._parameters = [parameter for _, parameter in state.parameters]
+        self._state = state
+        # The position in an area of each parameter that has one.
+        dense_indices = (index for index in range(len(self._parameters)) if index not in state.table_indices)
+        self._area_positions = {index: position for position, index in enumerate(dense_indices)}
+        self._sparse = SparseGradients(state.parameters, num_shards)
         self._optimizer_states = state.optimizer_states
         self._policy = "scaler" if state.grad_scaler else not_finite
         self._scaler = state.grad_scaler
@@ -133,14 +140,23 @@ class Gradients:
         for index in list(self._stale_gradient_hooks):
             self._stale_gradient_hooks.pop(index).remove()
             self._parameters[index].grad = None
-        gradients = [parameter.grad if results.weight else None for parameter in self._parameters]
+        if is_first:
+            self._sparse.begin_shard()
+        factor = results.weight / unit_weight
+        gradients: list[Tensor | None] = [None] * len(self._area_positions)
         for index, parameter in enumerate(self._parameters):
-            if parameter.grad is None:
+            gradient = parameter.grad
+            parameter.grad = None
+            if gradient is not None and index in self._area_positions and not gradient.is_sparse:
+                gradients[self._area_positions[index]] = gradient if factor else None
+            else:
                 results.without_gradient.append(index)
+                if gradient is not None and factor:
+                    self._sparse.add(index, gradient, factor)
             if not parameter.requires_grad:
                 results.frozen.append(index)
-            parameter.grad = None
-        factor = results.weight / unit_weight
+        if is_last:
+            self._sparse.end_shard(results)
         if is_first:
             area.store(gradients)
         else:
@@ -152,7 +168,7 @@ class Gradients:
             area.scale(factor)
         elif area.on_gradient and not (area.is_on_device or self._needs_exact_norms):
             # This gradient needs no pass for scaling, and on a CPU, one only for its norm would slow the step down.
-            results.norms[0] = area.estimate_norm() * factor
+            results.norms[0] = math.hypot(area.estimate_norm() * factor, results.sparse_norm)
             area.scale(factor)
             area.pending_check = partial(self._scale_and_measure, area, factor, results)
         else:
@@ -160,8 +176,9 @@ class Gradients:
 
     def _scale_and_measure(self, area: Area, factor: float, results: Results) -> None:
         def record(norms: list[float]) -> None:
-            results.norms[0] = math.hypot(*norms) * factor
-            if not math.isfinite(results.norms[0]):
+            norm = math.hypot(*norms) * factor
+            results.norms[0] = math.hypot(norm, results.sparse_norm)
+            if not math.isfinite(norm):
                 results.not_finite = _UNLOCATED if area.is_on_device else area.find_not_finite()
 
         def record_scale(scale: list[float]) -> None:
@@ -196,6 +213,8 @@ class Gradients:
             problem_in_sum = ""
         else:
             problem_in_sum = area.scale_and_check(self._scale)
+        sparse_problem = self._sparse.receive([shard[-1] for shard in shards], self._scale)
+        problem_in_sum = problem_in_sum or sparse_problem
         problems = [problem_in_sum if shard[-1].not_finite == _UNLOCATED else shard[-1].not_finite for shard in shards]
         affected = [number for number, problem in enumerate(problems) if problem]
         if affected:
@@ -204,7 +223,8 @@ class Gradients:
         elif problem_in_sum:
             self.not_finite = NotFinite(problem_in_sum, shard=None, rows=[], num_others=0)
         # As in a plain loop, optimizers skip a parameter without a gradient: no momentum or weight decay applies.
-        unused = set.intersection(*(set(result.without_gradient) for result in results))
+        outside_area = set.intersection(*(set(result.without_gradient) for result in results))
+        unused = outside_area - self._sparse.means.keys()
         if self._zeroes_gradients and unused & self._had_gradient:
             self.skipped_name = self._named[min(unused & self._had_gradient)][0]
         self._had_gradient |= set(range(len(self._parameters))) - unused
@@ -217,8 +237,14 @@ class Gradients:
                 parameter.requires_grad_(is_trainable)
             if is_skipped or index in unused:
                 parameter.grad = None
+            elif index in outside_area:
+                set_gradient(parameter, self._sparse.means[index].to(self._state.update_dtype(index)))
             else:
-                set_gradient(parameter, area.gradient(index))
+                gradient = area.gradient(self._area_positions[index])
+                # As in a plain loop, the sum is dense if any micro-batch's gradient is.
+                sparse = self._sparse.means.get(index)
+                set_gradient(parameter, gradient if sparse is None else gradient.add_(sparse.to(gradient.dtype)))
+        self._state.tables.begin_update(self._sparse.means)
 
     def skips_update(self) -> bool:
         """Return whether this step's gradient is withheld from the optimizers."""
@@ -250,6 +276,7 @@ class Gradients:
             "gradient_scale": self._scale if math.isfinite(self._scale) else None,
             "gradient_norm": self._norm if self._norm is not None and math.isfinite(self._norm) else None,
             "gradient_digest": self.digest,
+            "sparse_gradient": self._sparse.summary,
             "skipped": vars(self.not_finite) if was_skipped else None,
             "verdict": self._verdict,
             "learning_rate": self._learning_rate,
@@ -274,7 +301,7 @@ class Gradients:
         if (
             self.discarded
             and stale_gradients
-            and all(gradient is None or not local(gradient).any() for gradient in stale_gradients)
+            and all(gradient is None or not stored_values(local(gradient)).any() for gradient in stale_gradients)
         ):
             raise self._accumulation_error()
         if (
@@ -321,9 +348,11 @@ class Gradients:
         # The program may have replaced the non-finite values itself.
         if self.not_finite and self._policy == "stop":
             gradients = (self._parameters[index].grad for index in indices)
-            if any(gradient is not None and not local(gradient).isfinite().all() for gradient in gradients):
+            if any(gradient is not None and not _is_finite(gradient) for gradient in gradients):
                 self.was_update_rejected = True
                 raise self.not_finite.to_error(self._step)
+        if self._sparse.means:
+            self._optimizer_states[number].require_suitable_gradients(self._sparse.means)
         self._count_optimizer_step(number)
 
     def _count_optimizer_step(self, number: int) -> None:
@@ -360,9 +389,13 @@ class Gradients:
     def _drop_stale_gradient(self, index: int, _: Tensor) -> None:
         self._stale_gradient_hooks.pop(index).remove()
         stale_gradient = self._parameters[index].grad
-        if stale_gradient is not None and stale_gradient.any():
+        if stale_gradient is not None and stored_values(stale_gradient).any():
             self._dropped.add(index)
             stale_gradient.zero_()
+
+
+def _is_finite(gradient: Tensor) -> bool:
+    return bool(stored_values(local(gradient)).isfinite().all())
 
 
 def _call_before_step(optimizer: Optimizer, callback: Callable[[], None], may_use_hook: bool) -> None:

@@ -54,7 +54,7 @@ class LazyArea(Area):
         return super().gradient(index).to(_gradient_dtype(self.named[index][1]))
 
     def _add_gradient(self, total: Tensor, gradient: Tensor, factor: float) -> None:
-        values = (gradient.to_dense() if gradient.is_sparse else gradient).to(total.device)
+        values = gradient.to(total.device)
         # On a CPU, `add_` would round its `alpha` to bfloat16.
         total.add_(values if factor == 1 else values.to(total.dtype) * factor)
 

@@ -19,6 +19,7 @@ from muster._scan.graph import Kind, fields, hidden_state, items, kind_of
 from muster._tensors.checksum import VectorChecksum
 from muster._tensors.dtensor import local
 from muster._tensors.host_reads import HostReads
+from muster._tensors.memory import as_bytes
 from muster._tensors.subclasses import flatten
 
 # The limits for one value. The tensors of a module have none, because each step computes with them anyway.
@@ -67,7 +68,7 @@ def tensor_digests(tensors: Iterable[Tensor]) -> list[int]:
         numbers: list[float] = []
         checksums.append(numbers)
         for part in _dense_parts(tensor):
-            data = _as_bytes(part)
+            data = as_bytes(part)
             if data.device.type == "cpu" and len(data) <= _MAX_CRC_BYTES:
                 numbers.append(zlib.crc32(data.numpy()))
                 continue
@@ -231,11 +232,3 @@ def _dense_parts(tensor: Tensor) -> Iterator[Tensor]:
             entries = (values if values.is_sparse else values.to_sparse()).coalesce()
             yield from _dense_parts(entries.indices())
             yield from _dense_parts(entries.values())
-
-
-def _as_bytes(tensor: Tensor) -> Tensor:
-    vector = tensor.resolve_conj().reshape(-1)
-    # A single element counts as contiguous with any stride.
-    if vector.stride(0) != 1:
-        vector = vector.clone(memory_format=torch.contiguous_format)
-    return vector.view(torch.uint8)

@@ -1,42 +1,52 @@
-"""Module buffers, such as BatchNorm's running means.
+"""Module buffers, such as BatchNorm's running means, and how the state stores them.
 
-Every shard starts from the same buffer values. After the step, each buffer is set to its mean over the shards.
 A buffer may require a gradient, so no operation here is recorded by autograd.
 """
 
-from collections.abc import Iterable, Sequence
-from functools import partial
+from collections.abc import Callable, Iterable, Sequence
+from itertools import accumulate
 
 import torch
 from torch import Tensor, nn
 
 from muster._internals import pytorch
-from muster._results import Results
-from muster._tensors.host_reads import HostReads
-from muster._tensors.memory import is_on_device
+from muster._state.large_buffers import LargeBuffer, copy_buffer, is_large, restore_buffer
 
 # The dtypes that float32 cannot hold exactly.
 _WIDE_DTYPES = (torch.int32, torch.int64, torch.float64)
 
+# Buffers are summed with the gradients, even if they turn out to be constant, up to this number of elements in total.
+# A model with many gradients may add this fraction of them instead.
+_MIN_REDUCED_SIZE = 1 << 18
+_REDUCED_FRACTION = 1 / 4
+
 
 class Buffers:
-    """The buffers of a run's models, in the order in which the state stores them."""
+    """The dense buffers of a run's models, in the order in which the state stores them."""
 
-    def __init__(self, named: list[tuple[str, Tensor]], modules: Iterable[nn.Module]) -> None:
+    def __init__(self, named: list[tuple[str, Tensor]], modules: Iterable[nn.Module], num_gradients: int) -> None:
         self.named = named
         self._tensors = [buffer for _, buffer in named]
-        self.shapes = [buffer.shape for buffer in self._tensors]
+        self._shapes = [buffer.shape for buffer in self._tensors]
         indices = {id(buffer): index for index, buffer in enumerate(self._tensors)}
         self.owners = [
             (module, key, indices[id(buffer)])
             for module in modules
             for key, buffer in pytorch.own_buffers(module).items()
-            if buffer is not None
+            if id(buffer) in indices
         ]
+        self._large = {index: LargeBuffer(*pair) for index, pair in enumerate(named) if is_large(pair[1])}
+        self.reduced = _choose_reduced(self._tensors, max(_MIN_REDUCED_SIZE, num_gradients * _REDUCED_FRACTION))
+        """The indices of the buffers that have a place in a gradient area."""
+        self.reduced_shapes = [self._shapes[index] for index in self.reduced]
         # Constants that float32 would round. Every process has them, so they need not be stored.
         self._constants = {
-            index: tensor.detach().clone() for index, tensor in enumerate(self._tensors) if not fits_float32(tensor)
+            index: copy_buffer(tensor) for index, tensor in enumerate(self._tensors) if not fits_float32(tensor)
         }
+        self.reserve_bytes = sum(tensor.nbytes for tensor in self._tensors if _may_outgrow_float32(tensor))
+        """The space to reserve for the result of :meth:`save`."""
+        # The copy of each large buffer that its view has, and whether the view is enough to restore it.
+        self._written: dict[int, tuple[Tensor, bool]] = {}
         self.replaced_caches: list[str] = []
 
     def absorb_reassignments(self) -> None:
@@ -45,7 +55,7 @@ class Buffers:
         for module, key, index in self.owners:
             name, buffer = self.named[index]
             current = pytorch.own_buffers(module).get(key)
-            shape = self.shapes[index]
+            shape = self._shapes[index]
             if current is not buffer and key in pytorch.non_persistent_buffers(module):
                 # Such a buffer is usually a cache, which must stay consistent with the module's other attributes.
                 if name not in self.replaced_caches:
@@ -63,70 +73,50 @@ class Buffers:
             pytorch.own_buffers(module)[key] = buffer
 
     def snapshot(self) -> list[Tensor]:
-        """Return a copy of the buffers' values. Call this before computing a shard."""
+        """Return a copy of the buffers' values, which must not be modified."""
         self.absorb_reassignments()
-        return [buffer.detach().clone() for buffer in self._tensors]
+        return list(map(copy_buffer, self._tensors))
 
-    @torch.no_grad()
-    def write_contribution(
-        self, before: Sequence[Tensor], outputs: Sequence[Tensor], results: Results, reads: HostReads
-    ) -> None:
-        """Write a shard's values to ``outputs``, restore the buffers, and add those that changed to ``results``."""
+    def restore(self, snapshot: Sequence[Tensor]) -> None:
+        """Return to the values of a :meth:`snapshot`."""
         self.absorb_reassignments()
-        flags: dict[torch.device, dict[int, Tensor]] = {}
-        for index, (buffer, old, output) in enumerate(zip(self._tensors, before, outputs, strict=True)):
-            if buffer.is_complex():
-                output.zero_()
-            else:
-                # For wide dtypes, send the change, which fits in float32 even if the value does not.
-                output.copy_(buffer - old if buffer.dtype in _WIDE_DTYPES else buffer)
-            if is_on_device(buffer.device):
-                flags.setdefault(buffer.device, {})[index] = (buffer != old).any()
-                buffer.copy_(old)
-            elif not torch.equal(buffer, old):
-                self._record_changes(results, [index], [True])
-                buffer.copy_(old)
-        for by_index in flags.values():
-            reads.add(torch.stack([*by_index.values()]), partial(self._record_changes, results, list(by_index)))
+        for buffer, copy in zip(self._tensors, snapshot, strict=True):
+            restore_buffer(buffer, copy)
 
-    def _record_changes(self, results: Results, indices: Sequence[int], flags: Sequence[float]) -> None:
-        for index, is_changed in zip(indices, flags, strict=True):
-            if not is_changed:
-                continue
-            if self._tensors[index].is_complex():
-                raise RuntimeError(f"the complex buffer {self.named[index][0]} changed; store it as a real tensor")
-            results.changed_buffers.append(index)
+    def check(self, is_full: bool) -> None:
+        """End a step. With ``is_full``, raise an error if a change to a large buffer has been missed."""
+        for large in self._large.values():
+            large.end_step(is_full)
 
     @torch.no_grad()
-    def apply(self, changed: Iterable[int], means: Sequence[Tensor], fraction: float = 1.0) -> None:
-        """Set the buffers that any shard changed to their means over the ``fraction`` of shards that had samples."""
-        for index in changed:
-            buffer = self._tensors[index]
-            mean = means[index]
-            if fraction != 1:
-                unchanged = 0 if buffer.dtype in _WIDE_DTYPES else buffer.to(mean)
-                mean = unchanged + (mean - unchanged) / fraction
-            if buffer.dtype in _WIDE_DTYPES:
-                buffer.add_((mean if buffer.is_floating_point() else mean.round()).to(buffer))
-            else:
-                buffer.copy_(mean)
-
-    @torch.no_grad()
-    def save(self, views: Sequence[Tensor], snapshot: Sequence[Tensor] | None = None) -> dict[int, Tensor]:
+    def save(
+        self, views: Sequence[Tensor], write: Callable[[Tensor, Tensor], None], snapshot: Sequence[Tensor] | None
+    ) -> dict[int, Tensor]:
         """Copy the buffers or a ``snapshot`` to float32 ``views``. Returns those that were rounded, by index."""
         if snapshot is None:
             self.absorb_reassignments()
+            snapshot = [self._large[i].copy() if i in self._large else each for i, each in enumerate(self._tensors)]
         exact = {}
-        for index, (buffer, view) in enumerate(zip(snapshot or self._tensors, views, strict=True)):
-            view.copy_(buffer.real if buffer.is_complex() else buffer)
-            is_constant = index in self._constants and torch.equal(buffer, self._constants[index])
-            if not is_constant and not fits_float32(buffer):
-                exact[index] = buffer
+        for index, (values, view) in enumerate(zip(snapshot, views, strict=True)):
+            written, is_restorable = self._written.get(index, (None, False))
+            if values is not written:
+                write(view, values.real if values.is_complex() else values)
+                is_constant = index in self._constants and torch.equal(values, self._constants[index])
+                is_restorable = is_constant or fits_float32(values)
+                if index in self._large:
+                    self._written[index] = values, is_restorable
+            if not is_restorable:
+                exact[index] = values
         return exact
+
+    def forget_views(self) -> None:
+        """Make the next :meth:`save` write every buffer."""
+        self._written.clear()
 
     @torch.no_grad()
     def load(self, views: Sequence[Tensor], exact: dict[int, Tensor]) -> None:
         """Restore the buffers written by :meth:`save`."""
+        self.forget_views()
         for index, (buffer, view) in enumerate(zip(self._tensors, views, strict=True)):
             constant = self._constants.get(index)
             is_constant = constant is not None and torch.equal(view, constant.real.float().cpu())
@@ -138,3 +128,20 @@ def fits_float32(tensor: Tensor) -> bool:
     if tensor.is_complex():
         return False
     return tensor.dtype not in _WIDE_DTYPES or torch.equal(tensor.float().to(tensor.dtype), tensor)
+
+
+def _may_outgrow_float32(buffer: Tensor) -> bool:
+    """Return whether a large buffer of a wide dtype is still blank, like a table of timestamps before training."""
+    return buffer.dtype in _WIDE_DTYPES and is_large(buffer) and bool(buffer.min() == buffer.max())
+
+
+def _choose_reduced(buffers: Sequence[Tensor], limit: float) -> list[int]:
+    """Return the smallest buffers whose changes float32 can hold, up to ``limit`` elements in total."""
+
+    def is_summable(buffer: Tensor) -> bool:
+        is_counter = buffer.dtype in (torch.int32, torch.int64) and not is_large(buffer)
+        return is_counter or buffer.dtype in (torch.float32, torch.bfloat16, torch.float16)
+
+    by_size = sorted((buffer.numel(), index) for index, buffer in enumerate(buffers) if is_summable(buffer))
+    totals = accumulate(size for size, _ in by_size)
+    return sorted(index for (_, index), total in zip(by_size, totals, strict=True) if total <= limit)

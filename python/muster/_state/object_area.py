@@ -72,8 +72,9 @@ class ObjectArea:
         contents = pickles.ljust(_aligned(len(pickles)), b"\0") + appendix
         if len(contents) > self._capacity:
             raise RuntimeError(
-                f"run.state, the metrics and the state of schedulers and streams grew to {len(contents)} bytes, but"
-                f" only {self._capacity} are reserved; pass a larger reserve_bytes, or keep less"
+                "run.state, the metrics, the buffers that float32 would round, and the state of schedulers and streams"
+                f" grew to {len(contents)} bytes, but only {self._capacity} are reserved; pass a larger reserve_bytes,"
+                " or keep less"
             )
         # Zero the leftover bytes of a longer previous value, so that equal states are bytewise equal.
         padded = contents.ljust(self._used_bytes, b"\0")

@@ -17,6 +17,7 @@ from muster._scan.owners import root_owner
 from muster._scan.scanner import Scanner
 from muster._state.optimizer_copy import copy_optimizer
 from muster._state.optimizer_modes import find_modes
+from muster._tensors.sparse import stored_values
 
 
 def changing_attributes(trial: Optimizer, names: Sequence[str]) -> list[str]:
@@ -26,7 +27,7 @@ def changing_attributes(trial: Optimizer, names: Sequence[str]) -> list[str]:
     scanner = Scanner([root_owner(trial, scope)], scope)
     for parameter in parameters:
         assert parameter.grad is not None
-        parameter.grad.fill_(0.5)
+        stored_values(parameter.grad).fill_(0.5)
     # A matrix decomposition may fail on these gradients.
     with suppress(RuntimeError):
         type(trial).step(trial)
@@ -81,7 +82,7 @@ def _weights_after_two_steps(optimizer: Optimizer, stand_ins: Mapping[int, Tenso
 def _step(trial: Optimizer) -> None:
     for parameter in _trained(trial):
         assert parameter.grad is not None
-        parameter.grad.normal_()
+        stored_values(parameter.grad).normal_()
     type(trial).step(trial)
 
 

@@ -17,7 +17,8 @@ from muster._state.optimizer_copy import copy_optimizer
 from muster._state.optimizer_modes import find_modes
 from muster._state.optimizer_restart import changing_attributes, require_restartable
 from muster._state.weights import set_gradient
-from muster._tensors.memory import is_on_device
+from muster._tensors.memory import is_on_device, untouched_zeros
+from muster._tensors.sparse import create_sparse
 from muster._tensors.subclasses import Wrapper, flatten, wrapper_of
 
 # These optimizers are elementwise, so the trial step can use tiny stand-ins for the real parameters.
@@ -58,12 +59,17 @@ class StateLayout(NamedTuple):
     other_bytes: int
 
 
-def find_layout(optimizer: optim.Optimizer, trained: Collection[int], added: Sequence[Tensor] = ()) -> StateLayout:
-    """Return the layout for the parameters whose ``id`` is in ``trained``. ``added`` is treated as an extra group."""
-    is_tiny = type(optimizer) in ELEMENTWISE
+def find_layout(
+    optimizer: optim.Optimizer, trained: Collection[int], added: Sequence[Tensor] = (), sparse: Collection[int] = ()
+) -> StateLayout:
+    """Return the layout for the parameters whose ``id`` is in ``trained``. ``added`` is treated as an extra group.
+
+    The parameters whose ``id`` is in ``sparse`` get a sparse gradient.
+    """
+    is_tiny = type(optimizer) in (*ELEMENTWISE, optim.SparseAdam)
     name = type(optimizer).__name__
     parameters = [*parameters_of(optimizer), *added]
-    proxies = _create_proxies(optimizer, parameters, trained, is_tiny)
+    proxies = _create_proxies(optimizer, parameters, trained, sparse, is_tiny)
     # Adagrad creates state for frozen parameters too, which never changes.
     parameters = [parameter for parameter in parameters if id(parameter) in trained]
     attributes: list[str] = []
@@ -88,8 +94,8 @@ def find_layout(optimizer: optim.Optimizer, trained: Collection[int], added: Seq
             type(trial).step(trial)
         except Exception as error:
             raise TypeError(
-                f"{name} cannot step on averaged gradients ({error}); use an optimizer that needs neither a closure nor"
-                " sparse gradients, such as Adam"
+                f"{name} cannot step on averaged gradients ({error}); use an optimizer that needs no closure, such as"
+                " Adam"
             ) from error
         if len(optimizer.state) != num_states:
             raise TypeError(f"{name} cannot be copied, because it stores a function that refers to it; use a method")
@@ -127,6 +133,8 @@ def _read_layout(
             wrappers[id(parameter)] = found
         others.append({key: value for key, value in state.items() if not torch.is_tensor(value)})
         for key, value in sorted(flatten(state)):
+            if torch.is_tensor(value) and value.is_sparse:
+                raise TypeError(f"{type(trial).__name__} keeps the sparse tensor {key!r}, which cannot be saved")
             if torch.is_tensor(value):
                 shape = parameter.shape if is_tiny and value.dim() else value.shape
                 shared = id(value) if num_uses[id(value)] > 1 else 0
@@ -155,7 +163,11 @@ def _using_values(parameter: Tensor, proxy: Tensor) -> Iterator[Tensor]:
 
 
 def _create_proxies(
-    optimizer: optim.Optimizer, parameters: Sequence[Tensor], trained: Collection[int], is_tiny: bool
+    optimizer: optim.Optimizer,
+    parameters: Sequence[Tensor],
+    trained: Collection[int],
+    sparse: Collection[int],
+    is_tiny: bool,
 ) -> dict[int, Any]:
     """Return the stand-ins for the parameters and their state in the copy, keyed by the ``id`` of the original."""
     proxies: dict[int, Any] = {}
@@ -166,10 +178,11 @@ def _create_proxies(
         is_trained = id(parameter) in trained
         state = optimizer.state.get(parameter, {})
         key: tuple[Any, ...] = (id(parameter),)
-        if is_on_device(parameter.device) and not is_tiny and not state:
+        is_sparse = id(parameter) in sparse
+        if is_on_device(parameter.device) and not (is_tiny or state or is_sparse):
             key = (groups.get(id(parameter)), is_trained, parameter.device, parameter.shape, _trial_dtype(parameter))
         if key not in shared:
-            shared[key] = _create_proxy(parameter, is_trained, is_tiny)
+            shared[key] = _create_proxy(parameter, is_trained, is_tiny, is_sparse)
         proxy = proxies[id(parameter)] = shared[key]
         if is_tiny and parameter.dim():
             # Any state that the parameter already has must shrink with it.
@@ -179,7 +192,7 @@ def _create_proxies(
     return proxies
 
 
-def _create_proxy(parameter: Tensor, is_trained: bool, is_tiny: bool) -> Tensor:
+def _create_proxy(parameter: Tensor, is_trained: bool, is_tiny: bool, is_sparse: bool = False) -> Tensor:
     """Return a parameter for the trial. A trainable one has a gradient."""
     shape = (2,) if is_tiny and parameter.dim() else parameter.shape
     if not is_trained:
@@ -187,9 +200,15 @@ def _create_proxy(parameter: Tensor, is_trained: bool, is_tiny: bool) -> Tensor:
         return nn.Parameter(torch.empty(shape, dtype=parameter.dtype, device=parameter.device), requires_grad=False)
     if is_tiny:
         proxy = nn.Parameter(torch.ones(shape, dtype=_trial_dtype(parameter), device=parameter.device))
+    elif is_sparse and not is_on_device(parameter.device):
+        proxy = nn.Parameter(untouched_zeros(shape, _trial_dtype(parameter)))
     else:
         proxy = nn.Parameter(parameter.data.to(_trial_dtype(parameter), copy=True))
-    proxy.grad = torch.zeros_like(proxy)
+    if is_sparse:
+        first_row = torch.zeros(1, 1, dtype=torch.int64, device=proxy.device)
+        proxy.grad = create_sparse(first_row, torch.zeros_like(proxy.data[:1]), shape)
+    else:
+        proxy.grad = torch.zeros_like(proxy)
     return proxy
 
 

@@ -4,7 +4,7 @@ The tensors are stored in shared memory, which survives a crash of this process.
 """
 
 import gc
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from functools import partial
 from types import MethodType
@@ -12,20 +12,22 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.optim import Adam, AdamW, Optimizer
+from torch.optim import SGD, Adam, AdamW, Optimizer, SparseAdam
 
 from muster._serialize import dumps
 from muster._state.bitsandbytes import disable_paging
 from muster._state.optimizer_modes import NUM_SWITCHES, find_modes, switching
-from muster._state.optimizer_slots import find_layout, global_state, parameters_of
+from muster._state.optimizer_slots import StateLayout, find_layout, global_state, parameters_of
 from muster._state.sharding import SHARDED, OptimizerShards
 from muster._state.upload import Read, Target, read_in_place
-from muster._state.weights import HalfWeight, Weight
+from muster._state.weights import HalfWeight, Weight, set_gradient
 from muster._tensors.memory import is_on_device, release_pages
 from muster._tensors.placement import map_tensors
 from muster._tensors.subclasses import flatten, is_wrapper, wrapper_of
 
 UNFREEZE_ADVICE = "declare it with muster.Run(..., unfreeze=[module or parameter]), so that memory is reserved for it"
+
+_ADAMS = (Adam, AdamW, SparseAdam)
 
 # The values in an optimizer's state that are not tensors, by the index of their parameter.
 ScalarState = dict[int, dict[str, Any]]
@@ -34,8 +36,13 @@ ScalarState = dict[int, dict[str, Any]]
 class OptimizerState:
     """An optimizer of a run. Parameters are identified by their index in ``weights``."""
 
-    def __init__(self, optimizer: Optimizer, weights: Sequence[Weight], declared: Sequence[Tensor]) -> None:
-        """``declared`` are the parameters that may be added to the optimizer later, with ``add_param_group``."""
+    def __init__(
+        self, optimizer: Optimizer, weights: Sequence[Weight], declared: Sequence[Tensor], sparse: Collection[int]
+    ) -> None:
+        """``declared`` are the parameters that may be added to the optimizer later, with ``add_param_group``.
+
+        ``sparse`` has the ``id`` of each parameter that is expected to get sparse gradients.
+        """
         self.optimizer = optimizer
         self._weights = weights
         self._indices = {id(weight.parameter): index for index, weight in enumerate(weights)}
@@ -54,6 +61,10 @@ class OptimizerState:
             for key, value in group.items()
             if torch.is_tensor(value)
         }
+        self.sparse = set(sparse)
+        """The ``id`` of each parameter for which the layout expects sparse gradients."""
+        self.dense_only: dict[int, str] = {}
+        """The reason why the optimizer cannot take a sparse gradient, by the ``id`` of its parameter."""
         self._prepare_storage(declared)
 
     def _prepare_storage(self, declared: Sequence[Tensor]) -> None:
@@ -71,12 +82,12 @@ class OptimizerState:
             for key, value in state.items():
                 if torch.is_tensor(value) and value.dtype == weight.parameter.dtype:
                     state[key] = value.float()
-        layout = find_layout(optimizer, self._indices)
+        layout = self._find_layout()
         self._addable: set[int] = set()
         if declared:
             # The declared parameters may be meant for another optimizer, and be unsuitable for this one.
             with suppress(TypeError):
-                layout = find_layout(optimizer, self._indices, declared)
+                layout = find_layout(optimizer, self._indices, declared, self.sparse)
                 self._addable = {id(parameter) for parameter in declared}
         self.slots, self._wrappers, self.other_bytes = layout
         # The index and the shared-memory view of each slot, by the `id` of its parameter and by its key.
@@ -84,12 +95,50 @@ class OptimizerState:
         self._is_attached = False
         self.is_present = bytes(len(self.slots))
         """Whether each slot had a value at the last save."""
-        if type(optimizer) in (Adam, AdamW) or any(isinstance(weight, HalfWeight) for weight in weights):
+        if type(optimizer) in _ADAMS or any(isinstance(weight, HalfWeight) for weight in weights):
             _wrap(optimizer, "step", self._step_context)
             _wrap(optimizer, "load_state_dict", self._using_master_weights)
         self._modes = find_modes(optimizer)
         for name, flags in self._modes.items():
             _wrap(optimizer, name, partial(switching, optimizer, weights, flags))
+
+    def _find_layout(self) -> StateLayout:
+        """Measure which gradients the optimizer accepts: the expected ones, only dense ones, or only sparse ones."""
+        own = self._indices.keys() & map(id, parameters_of(self.optimizer))
+        try:
+            return find_layout(self.optimizer, self._indices, sparse=self.sparse)
+        except TypeError as error:
+            expected = own & self.sparse
+            for sparse in (set(), own):
+                with suppress(TypeError):
+                    layout = find_layout(self.optimizer, self._indices, sparse=sparse)
+                    self.sparse = self.sparse - own | sparse
+                    self.dense_only = dict.fromkeys(expected - sparse, str(error.__cause__ or error))
+                    return layout
+            raise
+
+    def require_suitable_gradients(self, indices: Collection[int]) -> None:
+        """Prepare for a step in which these parameters may have sparse gradients, or refuse it."""
+        name = type(self.optimizer).__name__
+        parameters = {id(self._weights[index].parameter): self._weights[index].name for index in indices}
+        for group in self.optimizer.param_groups:
+            for parameter in group["params"]:
+                if id(parameter) not in parameters or parameter.grad is None or not parameter.grad.is_sparse:
+                    continue
+                problem = self.dense_only.get(id(parameter))
+                if type(self.optimizer) is SGD and group["momentum"]:
+                    # The momentum would be a sparse tensor that grows. A dense one gives the same updates.
+                    set_gradient(parameter, parameter.grad.to_dense())
+                elif self.shards and parameter in self.shards.keys:
+                    raise TypeError(
+                        f"{parameters[id(parameter)]} has a sparse gradient, so the state of {name} cannot be sharded;"
+                        " create its layer with sparse=False, or run without --shard-optimizer"
+                    )
+                elif problem:
+                    raise TypeError(
+                        f"{parameters[id(parameter)]} has a sparse gradient, which {name} cannot apply ({problem});"
+                        " create its layer with sparse=False, or give it to SparseAdam, Adagrad or SGD"
+                    )
 
     def enter_training_mode(self) -> None:
         """Call the optimizer's ``train()``, if it has modes. A rank may have missed the program's own call."""
@@ -126,8 +175,9 @@ class OptimizerState:
                 f" {UNFREEZE_ADVICE}"
             )
 
-    def attach(self, views: Sequence[Tensor]) -> None:
-        """Store the slots in ``views``, which are in the shared memory."""
+    def attach(self, views: Sequence[Tensor], write: Callable[[Tensor, Tensor], None]) -> None:
+        """Store the slots in ``views``, which are in the shared memory. ``write`` overwrites one of them."""
+        self._write = write
         self._slots_by_parameter = {}
         self._is_attached = True
         for position, (slot, view) in enumerate(zip(self.slots, views, strict=True)):
@@ -179,7 +229,7 @@ class OptimizerState:
             else:
                 is_present[position] = True
                 if not is_on_device(value.device):
-                    view.copy_(value)
+                    self._write(view, value)
                     if not self.slots[position].shared:
                         moved[key] = view
         if moved:
@@ -330,7 +380,7 @@ class OptimizerState:
             yield
 
     def _step_context(self) -> AbstractContextManager[None]:
-        if self._is_attached and type(self.optimizer) in (Adam, AdamW) and not all(self.is_present):
+        if self._is_attached and type(self.optimizer) in _ADAMS and not all(self.is_present):
             self._create_moments()
         return self._using_master_weights()
 
@@ -343,8 +393,10 @@ class OptimizerState:
                 parameter_slots = self._slots_by_parameter.get(id(parameter), {})
                 # The saved state must stay intact, because this update may still be rejected.
                 is_free = not any(self.is_present[position] for position, _ in parameter_slots.values())
-                if parameter_slots and is_free and bool(group["amsgrad"]) == ("max_exp_avg_sq" in parameter_slots):
-                    self.optimizer.state[parameter] = {key: view.zero_() for key, (_, view) in parameter_slots.items()}
+                if parameter_slots and is_free and bool(group.get("amsgrad")) == ("max_exp_avg_sq" in parameter_slots):
+                    moments = {key: view.zero_() for key, (_, view) in parameter_slots.items()}
+                    # SparseAdam counts its steps without a tensor.
+                    self.optimizer.state[parameter] = {"step": 0, **moments}
 
 
 def reject_wrappers(parts: Sequence[object]) -> None:
@@ -375,7 +427,7 @@ def require_no_optimizer(weights: Sequence[Weight]) -> None:
 
 def _fits(value: Tensor, view: Tensor) -> bool:
     """Return whether a slot can store a value. ``load_state_dict`` may have converted its dtype."""
-    if is_wrapper(value):
+    if is_wrapper(value) or value.is_sparse:
         return False
     if value.shape != view.shape:
         sizes = zip(reversed(value.shape), reversed(view.shape), strict=False)

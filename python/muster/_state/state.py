@@ -39,6 +39,7 @@ from muster._state.settings import InitialSettings, groups_of
 from muster._state.sharding import Gather, OptimizerShards, cut, shardable_slots
 from muster._state.snapshot import Plan, SnapshotBuffer
 from muster._state.structure import FrozenParameters, ModuleMembers
+from muster._state.tables import Announce, Tables, expecting_sparse_gradients, has_rows_of
 from muster._state.upload import Read, Target, Upload, read_in_place
 from muster._state.variables import SavedVariables
 from muster._state.weights import Weight, create_weight
@@ -139,15 +140,26 @@ class State:
         self.frozen = [pair for key, pair in named.items() if key not in stored]
         self._weights = [create_weight(name, parameter) for name, parameter in self.parameters]
         self.submodules = self._named([[*module.named_modules()] for module in self.modules])
+        layers = [module for _, module in self.submodules]
         buffers = [pair for key, pair in unique.items() if key not in named]
-        self.buffers = Buffers(buffers, [module for _, module in self.submodules])
         self._members = ModuleMembers(self.submodules)
         converted = prepare_layers(self.submodules)
         self._constant = [pair for pair in self.frozen if id(pair[1]) not in converted]
+        self._constant += [pair for pair in buffers if pair[1].layout != torch.strided]
         optimized = {id(parameter): parameter for part in self.optimizers for parameter in parameters_of(part)}
         self._undeclared = [parameter for key, parameter in optimized.items() if key not in stored]
         addable = [parameter for key, (_, parameter) in named.items() if key in declared and key not in optimized]
-        self.optimizer_states = [self._optimizer_type(part, self._weights, addable) for part in self.optimizers]
+        sparse = expecting_sparse_gradients(layers)
+        self.optimizer_states = [self._optimizer_type(each, self._weights, addable, sparse) for each in self.optimizers]
+        sparse.update(*(state.sparse for state in self.optimizer_states))
+        sparse.difference_update(*(state.dense_only for state in self.optimizer_states))
+        # The parameters that have no place in a gradient area, by index, and those that have one.
+        self.table_indices = {index for index, (_, each) in enumerate(self.parameters) if id(each) in sparse}
+        self.dense_parameters = [pair for pair in self.parameters if id(pair[1]) not in sparse]
+        num_gradients = sum(parameter.numel() for _, parameter in self.dense_parameters)
+        self.buffers = Buffers([pair for pair in buffers if pair[1].layout == torch.strided], layers, num_gradients)
+        # The length of a gradient area.
+        self.num_elements = num_gradients + sum(shape.numel() for shape in self.buffers.reduced_shapes)
 
     def watch_frozen(self, model: nn.Module, parameters: list[tuple[str, Any]]) -> None:
         """Add frozen parameters of a model that is not part of the state. Call this before :meth:`attach`."""
@@ -171,7 +183,7 @@ class State:
         description = describe_weights([*self.parameters, *self.buffers.named], self.weights())
         # A journal takes all of the reserved space.
         reserve_bytes = 0 if self._journal else self._reserve_bytes
-        reserve_bytes += self._appendix.reserve_bytes
+        reserve_bytes += self._appendix.reserve_bytes + self.buffers.reserve_bytes
         optimizer_bytes = sum(state.other_bytes for state in self.optimizer_states)
         self._object_area = ObjectArea(len(self._serialize()), description, reserve_bytes, optimizer_bytes)
         model = [(name, tensor.shape, torch.float32) for name, tensor in [*self.parameters, *self.buffers.named]]
@@ -187,8 +199,20 @@ class State:
             self.tensors.append(("journal", [self._reserve_bytes // 4]))
         self.tensors.append(("rest", [self._object_area.num_values]))
         self.num_model_tensors = len(model)
-        self.num_elements = sum(math.prod(shape) for _, shape, _ in model)
         self.length = sum(math.prod(shape) for _, shape in self.tensors)
+        self.table_positions = self._find_tables()
+
+    def _find_tables(self) -> dict[int, int | None]:
+        """Return the position in ``tensors`` of each table, and the index of its parameter."""
+        found: dict[int, int | None] = {index: index for index in sorted(self.table_indices)}
+        unreduced = set(range(len(self.buffers.named))).difference(self.buffers.reduced)
+        found.update((len(self.parameters) + index, None) for index in sorted(unreduced))
+        indices = {id(self.parameters[index][1]): index for index in self.table_indices}
+        slots = [slot for state in self.optimizer_states for slot in state.slots]
+        for position, slot in enumerate(slots, start=self.num_model_tensors):
+            if id(slot.parameter) in indices and has_rows_of(slot.parameter, slot.shape, slot.dtype):
+                found[position] = indices[id(slot.parameter)]
+        return found
 
     @property
     def has_initial_settings(self) -> bool:
@@ -209,6 +233,10 @@ class State:
     def updates_in_half_precision(self) -> bool:
         """Whether a half-precision parameter is trained without master weights."""
         return any(weight.update_dtype != torch.float32 for weight in self._weights)
+
+    def update_dtype(self, index: int) -> torch.dtype:
+        """Return the dtype of the gradient that optimizers see for a parameter."""
+        return self._weights[index].update_dtype
 
     def serialized_device_bytes(self) -> int:
         """Return the size of the tensors on a device that each :meth:`save` reads and serializes."""
@@ -246,7 +274,7 @@ class State:
                         ranges.append((start, start + num_values(view.shape, view.dtype)))
         return ranges
 
-    def attach(self, memory: Tensor, has_state: bool) -> None:
+    def attach(self, memory: Tensor, has_state: bool, announce: Announce = lambda rows: None) -> None:
         """Move the state into ``memory``, or load it from there if ``has_state`` is true."""
         self._offset = memory.storage_offset()
         self._memory = memory
@@ -254,12 +282,15 @@ class State:
         self._object_area.attach(memory[start : self.length])
         if self._journal:
             self._journal.attach(memory[start - self._reserve_bytes // 4 : start])
-        views = iter(split(memory, self._layout))
+        all_views = split(memory, self._layout)
+        self.tables = Tables(((all_views[at], index) for at, index in self.table_positions.items()), announce)
+        views = iter(all_views)
         for weight in self._weights:
             weight.attach(next(views))
         self._buffer_views = list(islice(views, len(self.buffers.named)))
+        self.buffers.forget_views()
         for state in self.optimizer_states:
-            state.attach(list(islice(views, len(state.slots))))
+            state.attach(list(islice(views, len(state.slots))), self.tables.write)
         self._frozen_values = FrozenParameters(self._constant)
         if has_state:
             self.load()
@@ -269,7 +300,7 @@ class State:
             if not self.moves_in_pieces:
                 self.copy_to_host()
         release_freed_memory()
-        reserve_heap(parameter for _, parameter in self.parameters)
+        reserve_heap(parameter for _, parameter in self.dense_parameters)
 
     def save(self) -> None:
         """Record the state at the end of a step. Unless it is resident, the shared memory then has all of it."""
@@ -318,14 +349,16 @@ class State:
             self._has_host_copy = self._has_weights_on_host = False
 
     def _write_to_host(self, buffers: Sequence[Tensor] | None) -> None:
+        # The copy of a resident state is several updates old, or has been freed.
+        write = Tensor.copy_ if self.is_resident else self.tables.download
         for view, values in self._device_tensors():
-            view.copy_(values)
+            write(view, values)
         self._has_host_copy = self._has_weights_on_host = True
         self._write_buffers_and_objects(buffers)
 
     def _write_buffers_and_objects(self, buffers: Sequence[Tensor] | None) -> None:
         fields = self._fields
-        if exact_buffers := self.buffers.save(self._buffer_views, buffers):
+        if exact_buffers := self.buffers.save(self._buffer_views, self.tables.write, buffers):
             fields = dumps({**loads(fields), "buffers": exact_buffers})
         self._object_area.write(fields + self._metrics, self._order, self._appendix_bytes)
 
@@ -345,6 +378,7 @@ class State:
         upload = self._upload
         self._upload = None
         read = upload.take if upload else read_in_place
+        self.tables.forget_downloads()
         for weight in self._weights:
             weight.load(read(weight.view))
         saved, (self.means, self.evaluation) = self._object_area.read()
@@ -465,6 +499,7 @@ class State:
             )
         self._frozen_values.check(self.scans.is_full)
         self._members.check()
+        self.buffers.check(self.scans.is_full)
 
     def _load_parts(self, saved: StateDict, read: Read) -> None:
         """Load the optimizers and the other parts, applying any settings that have changed since they were saved."""

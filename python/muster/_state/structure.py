@@ -15,6 +15,7 @@ from muster._scan.digests import tensor_digests
 from muster._scan.samples import last_elements
 from muster._tensors.dtensor import local
 from muster._tensors.memory import as_integers
+from muster._tensors.sparse import stored_values
 from muster._tensors.subclasses import largest_part
 
 
@@ -27,7 +28,7 @@ class ModuleMembers:
         self._checked = self._values()
 
     def check(self) -> None:
-        """Raise an error if a member was added, replaced or removed. Buffers may be reassigned."""
+        """Raise an error if a member was added, replaced or removed. Dense buffers may be reassigned."""
         values = self._values()
         if len(values) == len(self._checked) and all(map(operator.is_, values, self._checked)):
             return
@@ -50,7 +51,7 @@ class ModuleMembers:
 
     def _identities(self) -> set[tuple[int, str, int]]:
         return {
-            (index, key, 0 if members is pytorch.own_buffers(module) else id(value))
+            (index, key, 0 if members is pytorch.own_buffers(module) and _is_dense(value) else id(value))
             for index, (_, module) in enumerate(self._modules)
             for members in (pytorch.own_parameters(module), pytorch.own_submodules(module), pytorch.own_buffers(module))
             for key, value in members.items()
@@ -59,7 +60,7 @@ class ModuleMembers:
 
 
 class FrozenParameters:
-    """Detects a frozen parameter that is being updated, such as a moving average or a codebook."""
+    """Detects a frozen parameter or a sparse buffer that is being updated, such as a moving average or a codebook."""
 
     def __init__(self, named: Sequence[tuple[str, Tensor]]) -> None:
         self._named = named
@@ -80,10 +81,7 @@ class FrozenParameters:
         digests = tensor_digests(self._in_initial_placement(index) for index in suspects)
         for index, digest in zip(suspects, digests, strict=True):
             if digest != self._digests[index]:
-                raise RuntimeError(
-                    f"{self._named[index][0]} is frozen but has changed; frozen parameters are not saved, so a crash"
-                    " would lose the change; leave requires_grad on, and do not pass it to an optimizer"
-                )
+                raise _changed_error(*self._named[index])
         if not is_full or signatures != self._signatures:
             self._take_samples()
 
@@ -98,17 +96,33 @@ class FrozenParameters:
         self._signatures = self._read_signatures()
         self._batches: dict[tuple[torch.device, torch.dtype], list[Tensor]] = {}
         for _, parameter in self._named:
-            view = last_elements(parameter)
+            view = last_elements(stored_values(parameter))
             self._batches.setdefault((view.device, view.dtype), []).append(view)
         self._expected_batches = self._read_batches()
 
     def _read_signatures(self) -> list[tuple[int, int]]:
         """Return the address and the version counter of each parameter. Only a change through ``.data`` keeps both."""
-        parts = [largest_part(local(parameter)) for _, parameter in self._named]
+        parts = [stored_values(largest_part(local(parameter))) for _, parameter in self._named]
         return [(part.data_ptr(), 0 if part.is_inference() else pytorch.tensor_version(part)) for part in parts]
 
     def _read_batches(self) -> list[Tensor]:
         return [as_integers(torch.cat(views)) for views in self._batches.values()]
+
+
+def _changed_error(name: str, tensor: Tensor) -> RuntimeError:
+    if not _is_dense(tensor):
+        return RuntimeError(
+            f"{name} has changed, but a sparse tensor is not saved, so a crash would lose the change; keep its indices"
+            " and values in dense buffers, and build it from those"
+        )
+    return RuntimeError(
+        f"{name} is frozen but has changed; frozen parameters are not saved, so a crash would lose the change; leave"
+        " requires_grad on, and do not pass it to an optimizer"
+    )
+
+
+def _is_dense(tensor: Any) -> bool:
+    return bool(tensor.layout == torch.strided)
 
 
 def _is_stateless(member: object) -> bool:

@@ -240,6 +240,13 @@ class HalfWeight(Weight):
 
 def create_weight(name: str, parameter: nn.Parameter) -> Weight:
     """Return the weight for a parameter, or raise an error if its dtype or device is not supported."""
+    if parameter.is_complex():
+        raise TypeError(
+            f"{name} is {parameter.dtype}, but muster.Run trains only real parameters; store it as"
+            " torch.view_as_real(values), and call torch.view_as_complex on it in the forward pass"
+        )
+    if parameter.layout != torch.strided:
+        raise TypeError(f"{name} is a sparse tensor; train its values as a dense parameter, and build it from those")
     if parameter.dtype not in (torch.float32, *HALF_DTYPES):
         raise TypeError(
             f"{name} is {parameter.dtype}; muster.Run trains only float32, bfloat16 and float16 parameters: call"
@@ -258,7 +265,8 @@ def set_gradient(parameter: Tensor, gradient: Tensor) -> None:
         parameter.grad = gradient
     else:
         # PyTorch checks the dtype only when `.grad` is assigned.
-        parameter.grad = parameter.new_empty(()).expand(parameter.shape)
+        is_sparse = gradient.is_sparse
+        parameter.grad = gradient.to(parameter.dtype) if is_sparse else parameter.new_empty(()).expand(parameter.shape)
         parameter.grad.data = gradient
 
 

@@ -12,6 +12,7 @@ from torch import Tensor
 
 from muster._tensors.dtensor import local
 from muster._tensors.memory import is_on_device
+from muster._tensors.sparse import coalesce, stored_values
 
 # The largest element is scaled to this, so that the squares of one block fit in 63 bits.
 _FULL_SCALE = 1 << 20
@@ -25,7 +26,7 @@ _EPSILON = 1e-6
 
 def gradient_norm(parameters: Sequence[Tensor], gather: Callable[[Any], list[Any]] = lambda own: [own]) -> float:
     """Return the 2-norm of all processes' parts of the gradients. ``gather`` returns one value from each process."""
-    blocks = [block for gradient in _gradients(parameters) for block in _split(gradient)]
+    blocks = [block for gradient in _gradients(parameters) for block in _split(stored_values(coalesce(gradient)))]
     maxima = gather(_largest(_read([block.abs().max() for block in blocks])))
     largest = _largest([*maxima, _TINY])
     if not math.isfinite(largest):
@@ -40,12 +41,12 @@ def clip_gradients(parameters: Sequence[Tensor], norm: float, max_norm: float) -
     factor = max_norm / (norm + _EPSILON)
     if factor < 1:
         for gradient in _gradients(parameters):
-            gradient.mul_(factor)
+            stored_values(gradient).mul_(factor)
 
 
 def _gradients(parameters: Sequence[Tensor]) -> list[Tensor]:
     parts = (local(parameter.grad).detach() for parameter in parameters if parameter.grad is not None)
-    return [part for part in parts if part.numel()]
+    return [part for part in parts if stored_values(part).numel()]
 
 
 def _split(gradient: Tensor) -> Sequence[Tensor]:

@@ -62,6 +62,12 @@ def allocate_vector(length: int, device: torch.device) -> Tensor:
     return torch.frombuffer(memory, dtype=torch.float32)
 
 
+def untouched_zeros(shape: Sequence[int], dtype: torch.dtype) -> Tensor:
+    """Return zeros on the host, which take memory only where they are written."""
+    memory = mmap.mmap(-1, math.prod(shape) * dtype.itemsize, flags=mmap.MAP_PRIVATE)
+    return torch.frombuffer(memory, dtype=dtype).view(*shape)
+
+
 def num_values(shape: Sequence[int], dtype: torch.dtype) -> int:
     """Return the number of float32 values needed to store a tensor."""
     num_bytes = math.prod(shape) * torch.empty(0, dtype=dtype).element_size()
@@ -82,6 +88,15 @@ def split(memory: Tensor, layout: Sequence[tuple[Sequence[int], torch.dtype]]) -
         tensors.append(flat.view(shape))
         offset += 4 * num_values(shape, dtype)
     return tensors
+
+
+def as_bytes(tensor: Tensor) -> Tensor:
+    """Return the bytes of a dense tensor. They are a view if the tensor is contiguous."""
+    vector = tensor.resolve_conj().reshape(-1)
+    # A single element counts as contiguous with any stride.
+    if vector.stride(0) != 1:
+        vector = vector.clone(memory_format=torch.contiguous_format)
+    return vector.view(torch.uint8)
 
 
 def as_integers(tensor: Tensor) -> Tensor:

@@ -147,9 +147,7 @@ class Batches:
             parameter.grad = None
 
         def restore() -> None:
-            state.buffers.absorb_reassignments()
-            for (_, buffer), value in zip(state.buffers.named, buffers, strict=True):
-                buffer.detach().copy_(value)
+            state.buffers.restore(buffers)
             for parameter, gradient in gradients:
                 set_gradient(parameter, gradient)
 

@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! memory = gradient (n values), state
-//! state  = parameters and buffers (n values), optimizer and scheduler state
+//! state  = parameters and buffers (n values, and any tables), optimizer and scheduler state
 //! ```
 //!
 //! The program writes a shard's contribution to the gradient area, and later reads the mean over
@@ -40,6 +40,7 @@ mod spikes;
 mod start;
 mod state;
 mod training;
+mod undo;
 mod update;
 mod wire;
 
@@ -62,6 +63,7 @@ use process::{Exit, Process};
 use resident::{Resident, lost_state};
 pub use restarts::{LastRestart, last_restart};
 pub use start::{StartOptions, StartedProgram};
+use undo::UndoCopy;
 use wire::{Hello, LoopExit, Reply, Request};
 
 /// A rank's program, together with the job's state.
@@ -73,6 +75,7 @@ pub struct ProgramTrainer {
     resident: Option<Resident>,
     hello: Hello,
     layout: Layout,
+    num_reduced_values: usize,
     identity: String,
     num_shards: u32,
     progress: Progress,
@@ -84,8 +87,8 @@ pub struct ProgramTrainer {
     next_shard: ShardPlan,
     /// Whether the last shard's gradient differs from the parts of it that were sent early.
     has_changed_early_parts: bool,
-    /// A copy of the state before an update.
-    undo: Vec<f32>,
+    /// The state before an update.
+    undo: UndoCopy,
     is_undo_current: bool,
     /// The progress of the state in `undo`, if that is the state before the last completed change.
     revertible: Option<Progress>,
@@ -167,7 +170,7 @@ impl ProgramTrainer {
     }
 
     fn state_start(&self) -> usize {
-        self.hello.num_elements()
+        self.num_reduced_values
     }
 
     /// Returns the position in shared memory of a range of the state.
@@ -324,19 +327,23 @@ impl ProgramTrainer {
         }
     }
 
-    /// Reads the program's next request. Handles the queries and the parts that precede it.
+    /// Reads the program's next request. Handles the other messages that precede it.
     fn read_request(&mut self, mut parts: Option<&mut EarlyParts<'_>>) -> io::Result<Request> {
-        let stream = self.process.stream();
         let version = self.hello.version;
         loop {
+            let stream = self.process.stream();
             if let Some(parts) = &mut parts {
                 parts.advance_until_readable(stream);
             }
-            let request = Request::read(stream, version)?;
+            let mut request = Request::read(stream, version)?;
             if let Some(part) = &request.gradient_part {
                 if let Some(parts) = &mut parts {
                     parts.receive(part)?;
                 }
+            } else if let Some(rows) = request.rows.take() {
+                self.save_rows(rows)?;
+                let stream = self.process.stream();
+                Reply::Continue.write(version, self.is_rank_zero, Vec::new(), stream)?;
             } else if let Some(query) = &request.status.query {
                 let answer = serde_json::to_vec(&self.skip_policy.answer(query))?;
                 Reply::Continue.write(version, self.is_rank_zero, answer, stream)?;

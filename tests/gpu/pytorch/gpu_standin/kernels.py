@@ -29,6 +29,8 @@ _CHECKED = re.compile(r"pool.d_backward|nll_loss2d|upsample.*backward|grid_sampl
 _WAITING = re.compile(r"equal$|nonzero$|masked_select|_?unique|bincount|repeat_interleave")
 # These accept tensors on the CPU among those on a GPU. The state of a paged optimizer is such a tensor.
 _MIXING = re.compile(r"copy_|_?index(_put\w*)?$|_foreach_copy|_ctc|optimizer_update")
+# The kernels for sparse tensors that compute on the device themselves. The others call dense operators.
+_SPARSE = re.compile(r"_coalesce$|(add|sub|mul|addmm|mm)_?(\.|$)|sparse_mask")
 # PyTorch converts a number that is passed to these to a tensor. Other operators need an explicit one.
 _ARITHMETIC = re.compile(r"(add|sub|mul|div)_?$")
 # These can have small arguments and a large result, as in a LoRA layer.
@@ -42,25 +44,38 @@ _libraries: list[torch.library.Library] = []
 def replace_kernels(namespace: str, extra: Sequence[str] = ()) -> None:
     """Replace all CUDA kernels of a namespace, and give one to each operator in ``extra``."""
     _libraries.append(torch.library.Library(namespace, "IMPL"))
-    registered = (name.partition("::") for name in torch._C._dispatch_get_registrations_for_dispatch_key("CUDA"))
-    names = [name for own_namespace, _, name in registered if own_namespace == namespace]
+    kernels = [(name, "CUDA") for name in dict.fromkeys([*_registered(namespace, "CUDA"), *extra])]
+    kernels += [(name, "SparseCUDA") for name in filter(_SPARSE.match, _registered(namespace, "SparseCUDA"))]
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", "(?s).*Overriding a previously registered kernel")
-        for name in dict.fromkeys([*names, *extra]):
+        for name, key in kernels:
             if not _KEPT.match(name) and not _returns_view(namespace, name):
                 # The public method takes ten times as long, which every process would spend.
                 registry: Any = _libraries[-1].m
-                registry.impl(name, "CUDA", _Kernel(namespace, name), True)
+                registry.impl(name, key, _Kernel(namespace, name), True)
 
 
 def on_host(tensor: Tensor) -> Tensor:
     """Return a CPU tensor that shares the memory of a ``cuda`` tensor."""
+    if tensor.is_sparse:
+        return _convert_sparse(tensor, on_host)
     if not tensor.numel():
         return torch.empty(tensor.shape, dtype=tensor.dtype, device=_CPU)
     storage = tensor.untyped_storage()
     alias = torch._C._construct_storage_from_data_pointer(storage.data_ptr(), _CPU, storage.nbytes())
     empty = torch.empty(0, dtype=tensor.dtype, device=_CPU)
     return empty.set_(alias, tensor.storage_offset(), tensor.shape, tensor.stride())
+
+
+def _registered(namespace: str, key: str) -> list[str]:
+    registered = (name.partition("::") for name in torch._C._dispatch_get_registrations_for_dispatch_key(key))
+    return [name for own_namespace, _, name in registered if own_namespace == namespace]
+
+
+def _convert_sparse(tensor: Tensor, convert: Callable[[Tensor], Tensor]) -> Tensor:
+    indices, values = map(convert, (tensor._indices(), tensor._values()))
+    is_coalesced = tensor.is_coalesced()
+    return torch.sparse_coo_tensor(indices, values, tensor.shape, check_invariants=False, is_coalesced=is_coalesced)
 
 
 def _returns_view(namespace: str, full_name: str) -> bool:
@@ -182,6 +197,9 @@ class _Call:
         if not isinstance(value, Tensor):
             return value
         target = self._originals.get(id(value))
+        if value.is_sparse:
+            moved = _convert_sparse(value, self.to_device)
+            return moved if target is None else target.copy_(moved)
         if target is None:
             target = torch.empty_strided(value.shape, value.stride(), dtype=value.dtype, device=self.device)
         elif target.shape == value.shape:

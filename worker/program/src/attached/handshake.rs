@@ -15,7 +15,8 @@ use super::copy_policy::CopyPolicy;
 use super::memory::Memory;
 use super::resident::{Resident, lost_state};
 use super::restarts::RestartGuard;
-use super::wire::{self, Request, Welcome};
+use super::undo::UndoCopy;
+use super::wire::{self, Welcome};
 use super::{Position, ProgramTrainer, StartedProgram, extra, invalid_message, unavailable};
 
 impl ProgramTrainer {
@@ -52,12 +53,13 @@ impl ProgramTrainer {
             resident: Resident::new(spec, &hello, host)?,
             skip_policy: Self::read_skip_policy(spec, &hello)?,
             layout,
+            num_reduced_values: hello.num_elements(),
+            undo: UndoCopy::new(hello.table_ranges()),
             hello,
             identity: spec.work.identity.clone(),
             num_shards: spec.num_shards,
             progress: Progress::start(),
             not_finite: spec.work.table.get("train.not_finite").map(str::to_owned),
-            undo: Vec::new(),
             is_undo_current: false,
             revertible: None,
             is_state_intact: false,
@@ -145,7 +147,7 @@ impl ProgramTrainer {
 
     fn relaunch(&mut self) -> Result<(), Error> {
         let hello = self.process.relaunch(self.is_rank_zero)?;
-        if hello.tensors != self.hello.tensors {
+        if hello.tensors != self.hello.tensors || hello.tables != self.hello.tables {
             return Err(Error::Incompatible(
                 "the program's model or optimizer has different tensors after a restart: \
                  both must be the same on every start"
@@ -170,12 +172,8 @@ impl ProgramTrainer {
             step: step.map(|step| step.0),
             resident: self.resident.as_mut().map(Resident::on_start),
         };
-        let stream = self.process.stream();
-        let version = self.hello.version;
-        match welcome
-            .write(stream)
-            .and_then(|()| Request::read(stream, version))
-        {
+        let sent = welcome.write(self.process.stream());
+        match sent.and_then(|()| self.read_request(None)) {
             Ok(request) => {
                 self.position = Position::BetweenSteps;
                 self.record_requests(&request);

@@ -1,5 +1,6 @@
 //! Reads, replaces and restores the state of an attached program in its shared memory.
 
+use std::io;
 use std::ops::Range;
 
 use muster_training::checkpoint::{
@@ -9,7 +10,7 @@ use muster_training::{EarlyEnd, Error, HashScope, Progress};
 
 use super::errors::load_error;
 use super::pieces::Upload;
-use super::wire::Reply;
+use super::wire::{Reply, Rows};
 use super::{CallError, ProgramTrainer, extra, unavailable};
 
 impl ProgramTrainer {
@@ -161,6 +162,7 @@ impl ProgramTrainer {
     /// Asks the program to load the new state that has been written to shared memory.
     pub(super) fn adopt_state(&mut self, progress: Progress) -> Result<(), Error> {
         self.progress = progress;
+        self.undo.clear();
         self.is_undo_current = false;
         self.is_interrupted = false;
         self.revertible = None;
@@ -189,22 +191,34 @@ impl ProgramTrainer {
         self.revertible = None;
         let keeps_undo = (self.copy_policy).keeps_undo(self.world_size, self.is_rank_zero);
         if !keeps_undo || self.resident.is_some() {
-            self.undo = Vec::new();
+            self.undo.clear();
             self.is_undo_current = false;
         } else if !std::mem::replace(&mut self.is_undo_current, true) {
             let state = self.state_range(0..self.layout.len());
-            self.undo.clear();
-            self.undo
-                .extend_from_slice(&self.memory.borrow_range(state));
+            self.undo.save(&self.memory.borrow_range(state));
         }
+    }
+
+    /// Adds the rows that the program is about to write to that copy.
+    pub(super) fn save_rows(&mut self, tables: Vec<Rows>) -> io::Result<()> {
+        if !self.is_undo_current {
+            return Ok(());
+        }
+        let state = self.state_range(0..self.layout.len());
+        let state = self.memory.borrow_range(state);
+        let mut tables = tables.into_iter();
+        tables.try_for_each(|rows| self.undo.save_rows(&state, rows))
     }
 
     /// Restores the copy of the state. Returns `false` if there is none.
     pub(super) fn restore_undo_state(&mut self) -> bool {
-        if self.is_undo_current {
-            self.memory.write(self.state_start(), &self.undo);
-        }
-        self.is_undo_current
+        self.is_undo_current && self.write_undo_copy()
+    }
+
+    /// Returns `false` if the copy does not cover all changes since it was made.
+    pub(super) fn write_undo_copy(&mut self) -> bool {
+        let state = self.memory.range_mut(self.state_start(), self.layout.len());
+        self.undo.restore(state)
     }
 
     /// Restores the state after the program was killed during an update. If other ranks have the
@@ -213,6 +227,10 @@ impl ProgramTrainer {
     pub(super) fn undo_update(&mut self) -> Result<(), Error> {
         if (self.world_size <= 1 || self.process.has_crashed()) && self.restore_undo_state() {
             Ok(())
+        } else if self.world_size == 1 && self.is_undo_current {
+            Err(unavailable(
+                "the program was killed during an update that wrote rows of a table without a gradient",
+            ))
         } else if self.world_size == 1 {
             Err(unavailable(
                 "the program was killed during an update, and program.copy_state is \"never\"",

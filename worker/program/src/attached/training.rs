@@ -177,11 +177,11 @@ impl TrainingState for ProgramTrainer {
     }
 
     fn parameter_hash(&self) -> Result<String, DeviceError> {
-        Ok(self.hash(0..self.state_start()))
+        Ok(self.hash(0..self.hello.num_model_values()))
     }
 
     fn optimizer_hash(&self) -> Result<Option<String>, DeviceError> {
-        let start = self.state_start();
+        let start = self.hello.num_model_values();
         let range = self.state_range(start..self.layout.len());
         let values = self.memory.borrow_range(range);
         Ok(Some(self.hash_scope(start).hash(&values)))
@@ -438,8 +438,9 @@ impl Program for ProgramTrainer {
         let Some(progress) = self.revertible.take() else {
             return false;
         };
-        self.reclaim_state();
-        self.memory.write(self.state_start(), &self.undo);
+        if !self.write_undo_copy() {
+            return false;
+        }
         self.progress = progress;
         self.is_state_intact = true;
         true

@@ -43,13 +43,16 @@ impl ProgramTrainer {
             .next(metadata.iter().map(|entry| entry.digest));
         self.last_batch_size = metadata.iter().map(|entry| entry.metrics.num_samples).sum();
         let status = request.status;
-        let (norm, grad_digest) = match self.resident {
+        let (norm, checksum) = match self.resident {
             Some(_) => (
                 status.gradient_norm.unwrap_or(f64::NAN),
-                status.gradient_digest,
+                u64::from_str_radix(&status.gradient_digest, 16).ok(),
             ),
             None => summary,
         };
+        let (sparse_norm, sparse_checksum) = status.sparse_gradient.unwrap_or((Some(0.0), 0));
+        let checksum = sparse_norm.and(checksum.map(|sum| sum.wrapping_add(sparse_checksum)));
+        let dense_norm = norm * status.gradient_scale.unwrap_or(1.0);
         Ok(StepReport {
             step: self.progress.step,
             skipped: status.skipped.map(Into::into),
@@ -58,8 +61,8 @@ impl ProgramTrainer {
                 0 => ShardMetadata::means(metadata),
                 _ => request.metrics,
             },
-            grad_norm: norm * status.gradient_scale.unwrap_or(1.0),
-            grad_digest,
+            grad_norm: dense_norm.hypot(sparse_norm.unwrap_or(f64::NAN)),
+            grad_digest: digest::of_gradient(checksum),
             sample_digest: digest::of_samples(metadata),
             learning_rate: status.learning_rate.unwrap_or(f64::NAN),
         })
@@ -105,8 +108,9 @@ impl ProgramTrainer {
         )))
     }
 
-    /// Writes the mean of the contributions to shared memory. Returns its norm and its digest.
-    fn write_mean(&mut self, sums: &[f32]) -> (f64, String) {
+    /// Writes the mean of the contributions to shared memory. Returns its norm, and its checksum if
+    /// it is finite.
+    fn write_mean(&mut self, sums: &[f32]) -> (f64, Option<u64>) {
         let mut sum_of_squares = 0.0;
         let mut offset = 0;
         let num_gradients = self.hello.num_gradients();
@@ -120,9 +124,6 @@ impl ProgramTrainer {
             offset += mean.len();
         }
         let norm = f64::sqrt(sum_of_squares);
-        (
-            norm,
-            digest::of_gradient(norm.is_finite().then_some(checksum)),
-        )
+        (norm, norm.is_finite().then_some(checksum))
     }
 }

@@ -30,6 +30,10 @@
 //! While it computes a shard, a program may be asked for messages whose `done` is [`GRADIENT_PART`].
 //! Their payload has f32 values, and their step the index of the first. They get no reply.
 //!
+//! Before it writes to a table, a program sends a message whose `done` is [`TABLE_ROWS`], and waits
+//! for a continue. For each table, the payload has these u64 values: its number among the tables,
+//! the length of a row, the number of rows, and the rows.
+//!
 //! The Python package of release 2 uses version 0, in which a request ends after the metrics. It
 //! reports metric sums for each shard, and receives their means as the body of an update. Version 1
 //! supports neither requested evaluations nor an unknown number of steps.
@@ -53,13 +57,16 @@ const MAX_METRICS_BYTES: u32 = 1 << 20;
 const MAX_PAYLOAD_BYTES: u32 = 512 << 20;
 
 /// The newest version of the protocol.
-pub(super) const VERSION: u32 = 2;
+pub(super) const VERSION: u32 = 3;
 
 /// The value of `done` in a request for an all-gather.
 const ALL_GATHER: u32 = u32::MAX;
 
 /// The value of `done` in a message with a part of the gradient.
 const GRADIENT_PART: u32 = u32::MAX - 1;
+
+/// The value of `done` in an announcement of writes to tables.
+const TABLE_ROWS: u32 = u32::MAX - 2;
 
 /// The limits on the metrics that one shard can report.
 const MAX_METRICS: usize = 1000;
@@ -80,7 +87,17 @@ pub(super) struct Request {
     /// The message for the other programs, if this is a request for an all-gather.
     pub(super) message: Option<Vec<u8>>,
     pub(super) gradient_part: Option<GradientPart>,
+    /// The rows that the program is about to write, if this is such an announcement.
+    pub(super) rows: Option<Vec<Rows>>,
     pub(super) status: Status,
+}
+
+/// Rows of one table.
+#[derive(Debug, PartialEq)]
+pub(super) struct Rows {
+    pub(super) table: usize,
+    pub(super) row_len: usize,
+    pub(super) numbers: Vec<u64>,
 }
 
 /// Consecutive values of the gradient that a program is computing.
@@ -122,6 +139,8 @@ pub(super) struct Status {
     pub(super) gradient_norm: Option<f64>,
     /// The digest of that gradient.
     pub(super) gradient_digest: String,
+    /// The norm, if it is finite, and the checksum of any gradients that were in the payloads.
+    pub(super) sparse_gradient: Option<(Option<f64>, u64)>,
     /// Set if the update has paused to gather parameters: the number of the pause, from 1.
     pub(super) pause: Option<u32>,
     /// The reason why an operation of the program's process group failed.
@@ -262,6 +281,7 @@ impl Request {
             payload: Vec::new(),
             message: None,
             gradient_part: None,
+            rows: None,
             status: Status::default(),
         };
         if version > 0 {
@@ -275,12 +295,33 @@ impl Request {
                         values: bytemuck::pod_collect_to_vec(&bytes),
                     });
                 }
+                bytes if request.computed_shard == Some(TABLE_ROWS - 1) => {
+                    request.rows = Some(parse_rows(&bytemuck::pod_collect_to_vec(&bytes))?);
+                }
                 payload if request.computed_shard.is_some() => request.payload = payload,
                 json => request.status = parse_json(&json)?,
             }
         }
         Ok(request)
     }
+}
+
+fn parse_rows(mut words: &[u64]) -> io::Result<Vec<Rows>> {
+    let truncated = || io::Error::new(io::ErrorKind::InvalidData, "truncated list of rows");
+    let mut tables = Vec::new();
+    while !words.is_empty() {
+        let (&[table, row_len, count], rest) = words.split_first_chunk().ok_or_else(truncated)?;
+        let (numbers, rest) = rest
+            .split_at_checked(count as usize)
+            .ok_or_else(truncated)?;
+        tables.push(Rows {
+            table: table as usize,
+            row_len: row_len as usize,
+            numbers: numbers.to_vec(),
+        });
+        words = rest;
+    }
+    Ok(tables)
 }
 
 /// Parses a complete JSON message. Truncated JSON is invalid data, not a closed connection.

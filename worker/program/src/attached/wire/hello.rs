@@ -1,6 +1,7 @@
 //! The first two messages: a program's hello, and its rank's welcome.
 
 use std::io::{self, Read, Write};
+use std::ops::Range;
 
 use muster_training::flat_params::{Group, Layout};
 use muster_training::spike::SkipPolicy;
@@ -29,6 +30,10 @@ pub(in crate::attached) struct Hello {
     /// The number of model tensors that have a gradient; these come first.
     #[serde(default)]
     pub(in crate::attached) num_with_gradient: usize,
+    /// The positions in `tensors` of the tables, in ascending order. The program announces its
+    /// writes to them, and their gradients or new values are in the shards' payloads.
+    #[serde(default)]
+    pub(in crate::attached) tables: Vec<usize>,
     /// The number of training samples.
     #[serde(default)]
     pub(in crate::attached) num_samples: u64,
@@ -139,12 +144,37 @@ impl Hello {
         self.num_values(self.num_with_gradient)
     }
 
-    /// Returns the number of values in the first `num_tensors` tensors.
+    /// Returns the number of values of the parameters and buffers, which begin the state.
+    pub(in crate::attached) fn num_model_values(&self) -> usize {
+        let ranges = self.ranges().take(self.num_of_model);
+        ranges.last().map_or(0, |range| range.end)
+    }
+
+    /// Returns the ranges of the state that the tables cover.
+    pub(in crate::attached) fn table_ranges(&self) -> impl Iterator<Item = Range<usize>> {
+        let ranges = self.ranges().enumerate();
+        ranges.filter_map(|(index, range)| self.is_table(index).then_some(range))
+    }
+
+    /// Returns the number of values in the first `num_tensors` tensors, without the tables.
     fn num_values(&self, num_tensors: usize) -> usize {
-        let tensors = self.tensors.iter().take(num_tensors);
-        tensors
-            .map(|(_, shape)| shape.iter().product::<usize>())
+        let ranges = self.ranges().enumerate().take(num_tensors);
+        ranges
+            .filter(|(index, _)| !self.is_table(*index))
+            .map(|(_, range)| range.len())
             .sum()
+    }
+
+    fn is_table(&self, index: usize) -> bool {
+        self.tables.binary_search(&index).is_ok()
+    }
+
+    fn ranges(&self) -> impl Iterator<Item = Range<usize>> {
+        self.tensors.iter().scan(0, |end, (_, shape)| {
+            let start = *end;
+            *end += shape.iter().product::<usize>();
+            Some(start..*end)
+        })
     }
 }
 

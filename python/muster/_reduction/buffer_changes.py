@@ -1,0 +1,154 @@
+"""Combines the changes that the shards of a step make to buffers, such as BatchNorm's running means.
+
+Every shard starts from the same values. Each element then takes the mean of the shards that changed it.
+
+A change to all elements of a small buffer is summed with the gradients, in an area. Any other change is sent as exact
+entries, which are values and their positions.
+"""
+
+from collections import Counter, defaultdict
+from collections.abc import Sequence
+from functools import partial
+
+import torch
+from torch import Tensor
+
+from muster._results import Entries, Results
+from muster._state.buffers import Buffers
+from muster._state.large_buffers import copy_buffer, is_large, restore_buffer
+from muster._tensors.host_reads import HostReads
+from muster._tensors.memory import is_on_device
+
+_INTEGERS_BY_SIZE = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
+
+
+@torch.no_grad()
+def take_changes(
+    buffers: Buffers, before: Sequence[Tensor], outputs: Sequence[Tensor], results: Results, reads: HostReads
+) -> None:
+    """Move a shard's changes to an area's ``outputs`` and to ``results``, and restore the values from ``before``."""
+    buffers.absorb_reassignments()
+    output_of = dict(zip(buffers.reduced, outputs, strict=True))
+    on_devices: dict[torch.device, list[tuple[int, Tensor, Tensor]]] = defaultdict(list)
+
+    def record(changes: Sequence[tuple[int, Tensor]], counts: Sequence[float]) -> None:
+        for (index, new), num_changed, num_summed in zip(changes, counts[::2], counts[1::2], strict=True):
+            if num_changed and num_summed == new.numel() and index in output_of:
+                results.changed_buffers.append(index)
+            elif num_changed and (entries := _entries(buffers.named[index][0], before[index], new)):
+                results.buffer_entries[index] = entries
+
+    for index, ((_, buffer), old) in enumerate(zip(buffers.named, before, strict=True)):
+        is_remote = is_on_device(buffer.device)
+        new = copy_buffer(buffer) if is_remote or is_large(buffer) else buffer
+        output = output_of.get(index)
+        if new is old or (not is_remote and torch.equal(new, old)):
+            if output is not None:
+                output.zero_()
+            if new is not buffer:
+                restore_buffer(buffer, old)
+            continue
+        counts = _write_change(old, new, output)
+        if is_remote:
+            on_devices[buffer.device].append((index, new, counts))
+        else:
+            record([(index, new)], counts.expand(2).tolist())
+        restore_buffer(buffer, old)
+    for changes in on_devices.values():
+        all_counts = torch.stack([counts.expand(2) for _, _, counts in changes])
+        reads.add(all_counts, partial(record, [(index, new) for index, new, _ in changes]))
+
+
+@torch.no_grad()
+def apply_changes(buffers: Buffers, shards: Sequence[Results], means: Sequence[Tensor]) -> list[int]:
+    """Apply the changes in each shard's last results. Returns the buffers in which several shards were mixed."""
+    num_summed = Counter(index for results in shards for index in results.changed_buffers)
+    entries: dict[int, list[Entries]] = defaultdict(list)
+    for results in shards:
+        for index, part in results.buffer_entries.items():
+            entries[index].append(part)
+    mean_of = dict(zip(buffers.reduced, means, strict=True))
+    mixed = []
+    for index in sorted({*num_summed, *entries}):
+        _, buffer = buffers.named[index]
+        if index in num_summed:
+            _apply_mean(buffer, mean_of[index], num_summed[index], entries[index], len(shards))
+            is_mixed = num_summed[index] + len(entries[index]) > 1
+        else:
+            is_mixed = _apply_entries(buffer, entries[index])
+        if is_mixed:
+            mixed.append(index)
+    return mixed
+
+
+def _write_change(old: Tensor, new: Tensor, output: Tensor | None) -> Tensor:
+    """Write a change to an area. Returns the number of changed elements, and the number that the area holds exactly."""
+    if output is None:
+        return (new != old).count_nonzero()
+    if new.is_floating_point():
+        is_changed = new != old
+        output.copy_(new.masked_fill(~is_changed, 0))
+        return is_changed.count_nonzero()
+    # Of all integers, only those that count forward passes are worth summing in float32.
+    output.copy_(new - old)
+    return torch.stack([output.count_nonzero(), (output == 1).count_nonzero()])
+
+
+def _entries(name: str, old: Tensor, new: Tensor) -> Entries:
+    """Return the elements whose bits differ."""
+    if new.is_complex():
+        raise RuntimeError(f"the complex buffer {name} changed; store it as a real tensor, with torch.view_as_real")
+    integers = _INTEGERS_BY_SIZE[new.element_size()]
+    values = new.reshape(-1)
+    is_changed = values.view(integers) != old.reshape(-1).view(integers)
+    if is_changed.all():
+        return [values.to("cpu", copy=True)]
+    positions = is_changed.nonzero().view(-1)
+    return [values[positions].cpu(), positions.cpu()] if len(positions) else []
+
+
+def _apply_mean(buffer: Tensor, mean: Tensor, num_summed: int, entries: Sequence[Entries], num_shards: int) -> None:
+    """Apply an area's mean over all shards, in which a shard has zeros for the elements that it has not changed."""
+    if entries:
+        counts = torch.full([mean.numel()], num_summed, device="cpu")
+        for part in entries:
+            counts[_positions(part)] += 1
+        mean = mean / (counts.view(mean.shape) / num_shards).to(mean)
+    elif num_summed < num_shards:
+        mean = mean / (num_summed / num_shards)
+    if buffer.is_floating_point():
+        buffer.copy_(mean)
+    else:
+        buffer.add_(mean.round().to(buffer))
+
+
+def _apply_entries(buffer: Tensor, entries: Sequence[Entries]) -> bool:
+    """Set elements to the mean of their entries, which is exact if those are equal. Returns whether any has several."""
+    if all(len(part) > 1 for part in entries):
+        positions, inverse = torch.cat([part[1] for part in entries]).unique(return_inverse=True)
+        places: Sequence[Tensor | slice] = inverse.split([len(part[1]) for part in entries])
+    else:
+        positions = torch.arange(buffer.numel(), device="cpu")
+        places = [_positions(part) for part in entries]
+    result = entries[0][0].new_empty(len(positions))
+    for place, (values, *_) in zip(places, entries, strict=True):
+        result[place] = values
+    is_mixed = sum(len(values) for values, *_ in entries) > len(positions)
+    if is_mixed:
+        wide = result.double() if result.is_floating_point() else result.long()
+        offsets = torch.zeros_like(wide, dtype=torch.float64)
+        counts = torch.zeros_like(wide, dtype=torch.int32)
+        for place, (values, *_) in zip(places, entries, strict=True):
+            offsets[place] += (values.to(wide) - wide[place]).masked_fill_(values == result[place], 0)
+            counts[place] += 1
+        offsets /= counts
+        result = (wide + (offsets if wide.is_floating_point() else offsets.round_().long())).to(result)
+    flat = buffer.contiguous().view(-1)
+    flat[positions.to(buffer.device)] = result.to(buffer.device)
+    if not buffer.is_contiguous():
+        buffer.copy_(flat.view(buffer.shape))
+    return is_mixed
+
+
+def _positions(entries: Entries) -> Tensor | slice:
+    return entries[1] if len(entries) > 1 else slice(None)

@@ -1,0 +1,111 @@
+"""Copies of buffers, which cost nothing while a large buffer stays constant."""
+
+import weakref
+
+import torch
+from torch import Tensor
+
+from muster._internals import pytorch
+from muster._tensors.memory import as_integers
+
+# A smaller buffer is copied and compared in less time than it takes to watch it.
+MIN_LARGE_SIZE = 1 << 14
+
+# The number of steps in which a process measures whether a buffer changes without a sign.
+_NUM_MEASURED_STEPS = 4
+# Compiled code and extensions take write access to a tensor even if they only read it.
+_MAX_FALSE_ALARMS = 16
+
+
+class LargeBuffer:
+    """A buffer and a copy of it, which is replaced only after a change.
+
+    There are two signs of a change. The version counter misses writes through ``.data`` and those of batch
+    normalization. PyTorch's copy-on-write mark shows those too, but is not available for all memory. A buffer that has
+    changed without either sign is always compared.
+    """
+
+    def __init__(self, name: str, buffer: Tensor) -> None:
+        self._name = name
+        self._buffer = buffer
+        self._copy = buffer.detach().clone()
+        self._num_steps = 0
+        self._num_false_alarms = 0
+        self._uses_mark = True
+        self._bypasses_version = False
+        self._watch()
+        _WATCHED[id(buffer)] = self
+
+    def copy(self) -> Tensor:
+        """Return the current values. The result is never modified, and is the same object until they change."""
+        if self._signature() != self._expected:
+            self._copy = self._buffer.detach().clone()
+        elif self._uses_mark and not pytorch.is_unwritten(self._buffer):
+            if not self._take_change():
+                self._num_false_alarms += 1
+                self._uses_mark = self._num_false_alarms < _MAX_FALSE_ALARMS
+        elif self._num_steps < _NUM_MEASURED_STEPS or (self._bypasses_version and not self._uses_mark):
+            self._uses_mark &= not self._take_change()
+        else:
+            return self._copy
+        self._watch()
+        return self._copy
+
+    def restore(self, copy: Tensor) -> None:
+        """Return to a result of :meth:`copy`."""
+        if self.copy() is not copy:
+            self._buffer.detach().copy_(copy)
+            self._copy = copy
+            self._watch()
+
+    def end_step(self, is_full: bool) -> None:
+        """With ``is_full``, raise an error if an earlier change has been missed."""
+        copy = self.copy()
+        if is_full and self._num_steps >= _NUM_MEASURED_STEPS and not self._equals(copy):
+            raise RuntimeError(
+                f"the buffer {self._name} was constant, but has changed through .data, NumPy or native code, so Muster"
+                " has missed the change in an earlier step; change it in place under torch.no_grad() instead"
+            )
+        self._num_steps += 1
+
+    def _take_change(self) -> bool:
+        """Compare a buffer whose version is the same. Returns whether it has changed."""
+        if self._equals(self._copy):
+            return False
+        self._copy = self._buffer.detach().clone()
+        self._bypasses_version = True
+        return True
+
+    def _equals(self, copy: Tensor) -> bool:
+        return torch.equal(as_integers(self._buffer), as_integers(copy.to(self._buffer.device)))
+
+    def _watch(self) -> None:
+        self._uses_mark = self._uses_mark and pytorch.mark_unwritten(self._buffer)
+        self._expected = self._signature()
+
+    def _signature(self) -> tuple[int, int]:
+        # Reading the address counts as a write access.
+        return pytorch.tensor_version(self._buffer), 0 if self._uses_mark else self._buffer.data_ptr()
+
+
+_WATCHED: "weakref.WeakValueDictionary[int, LargeBuffer]" = weakref.WeakValueDictionary()
+
+
+def is_large(buffer: Tensor) -> bool:
+    """Return whether a dense buffer can and should be a :class:`LargeBuffer`."""
+    is_plain = type(buffer) is Tensor and not (buffer.is_inference() or buffer.is_meta or buffer.is_quantized)
+    return is_plain and buffer.numel() >= MIN_LARGE_SIZE
+
+
+def copy_buffer(buffer: Tensor) -> Tensor:
+    """Return the current values of any dense buffer. They must not be modified."""
+    large = _WATCHED.get(id(buffer))
+    return large.copy() if large else buffer.detach().clone()
+
+
+def restore_buffer(buffer: Tensor, copy: Tensor) -> None:
+    """Return to a result of :func:`copy_buffer`."""
+    if large := _WATCHED.get(id(buffer)):
+        large.restore(copy)
+    else:
+        buffer.detach().copy_(copy)
