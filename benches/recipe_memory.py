@@ -22,6 +22,7 @@ from typing import Any, NamedTuple
 
 import gpu_standin
 from report.tables import format_header, format_row
+from turns import descendants, host_bytes
 
 PROGRAM = Path(__file__).with_name("peers") / "llama_trainer.py"
 # Muster makes extra checks in the first four steps.
@@ -54,24 +55,6 @@ class Result(NamedTuple):
     cpu_s: float
 
 
-def process_tree(root: int) -> list[int]:
-    pids = [root]
-    for pid in pids:
-        for children in Path(f"/proc/{pid}/task").glob("*/children"):
-            with suppress(OSError):
-                pids += map(int, children.read_text().split())
-    return pids
-
-
-def host_bytes(root: int) -> int:
-    total = 0
-    for pid in process_tree(root):
-        with suppress(OSError):
-            sizes = re.findall(r"^Pss: +(\d+) kB", Path(f"/proc/{pid}/smaps_rollup").read_text(), re.MULTILINE)
-            total += 1024 * sum(map(int, sizes))
-    return total
-
-
 def read_steps(log: Path, step: int) -> dict[int, dict[str, Any]]:
     """Return the measurements of a step, by process."""
     records = map(json.loads, re.findall(r"measured (\{.*\})\n", log.read_text(errors="replace")))
@@ -94,7 +77,7 @@ def measure(command: list[str], num_gpus: int) -> Result:
                 peak_host_bytes = max(peak_host_bytes, host_bytes(launcher.pid))
                 time.sleep(POLL_INTERVAL_S)
         finally:
-            for pid in process_tree(launcher.pid):
+            for pid in descendants(launcher.pid):
                 with suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)
             launcher.wait()

@@ -6,6 +6,7 @@ allocator settings, and its script calls `step_reports.report_steps`.
 """
 
 import os
+import re
 import select
 import signal
 import statistics
@@ -134,6 +135,16 @@ def cpu_seconds(pid: int) -> float:
     with suppress(OSError):
         return time.clock_gettime(cpu_clock(pid))
     return 0.0
+
+
+def host_bytes(root: int) -> int:
+    """Return the proportional set size of a process and its descendants."""
+    total = 0
+    for pid in descendants(root):
+        with suppress(OSError):
+            sizes = re.findall(r"^Pss: +(\d+) kB", Path(f"/proc/{pid}/smaps_rollup").read_text(), re.MULTILINE)
+            total += 1024 * sum(map(int, sizes))
+    return total
 
 
 def descendants(root: int) -> list[int]:

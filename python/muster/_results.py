@@ -16,7 +16,7 @@ from torch import Tensor
 
 from muster._serialize import dumps, load, loads
 from muster._tensors.dtensor import whole
-from muster._tensors.memory import as_bytes
+from muster._tensors.memory import as_bytes, num_bytes
 
 # The limit on the entries of all shards of a step.
 MAX_ENTRIES_BYTES = 448 << 20
@@ -111,7 +111,7 @@ def require_exchangeable(results: Results, parameters: Named, buffers: Named, nu
     gradient_advice = "use a smaller batch, or create its layer with sparse=False"
     buffer_advice = "change fewer of its elements in the inner loop, or use fewer shards"
     sizes = [
-        (sum(tensor.nbytes for tensor in entries), f"{subject} {named[index][0]}", advice)
+        (sum(map(num_bytes, entries)), f"{subject} {named[index][0]}", advice)
         for by_index, named, subject, advice in (
             (results.sparse_gradients, parameters, "the gradient of", gradient_advice),
             (results.buffer_entries, buffers, "the change to the buffer", buffer_advice),

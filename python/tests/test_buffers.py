@@ -96,6 +96,22 @@ class ChangedBufferTest(unittest.TestCase):
         with self.assertRaisesRegex(RuntimeError, "the buffer memory was constant, but has changed through .data"):
             final_value(first_step=6)
 
+    def test_memory_of_numpy_that_has_changed_once_is_always_compared(self):
+        def inner(model, _, step):
+            model.memory.data[0] += step in (6, 11)
+
+        def program():
+            buffer = torch.from_numpy(numpy.zeros(SIZES[1], "float32"))
+            return train(buffer, inner, lambda model, step: step or model.memory[9:].add_(1), num_steps=12)[0][0]
+
+        self.assertEqual([run_program(program, crashes)[0] for crashes in ([], [2])], [2, 2])
+
+    def test_placeholder_of_nan_does_not_count_as_a_change(self):
+        def inner(model, rows, _):
+            model.memory[rows] = 3
+
+        self.assertEqual(train(torch.full([6], torch.nan), inner)[0].tolist(), [3] * 6)
+
     def test_change_in_the_update_is_saved_and_one_in_an_evaluation_is_discarded(self):
         def program():
             def after(model, step):
@@ -120,6 +136,12 @@ class ConstantBufferTest(unittest.TestCase):
 
                 train(buffer, lambda model, rows, _: model.memory[rows], after, 15, lambda model: None)
             self.assertEqual(len(set(reads[8:])), 1)
+
+    def test_unusual_buffers_survive_a_restart(self):
+        expanded = torch.arange(4.0).expand(SIZES[1], 4)
+        for buffer in (expanded, torch.ones(SIZES[1], dtype=torch.complex64).conj(), torch.ones(0, dtype=torch.bool)):
+            found, _ = run_program(lambda buffer=buffer: train(buffer, num_steps=2), crashes=[1])[0]
+            self.assertIs(found, buffer)
 
     def test_sparse_buffer_is_constant_or_refused(self):
         changes = {

@@ -92,3 +92,14 @@ class TableTest(unittest.TestCase):
         self.assertEqual(record.problems(), ["target missed", "the hash differs after a kill"])
         record = replace(self.PASSED, two_ranks_hash=None, error="the kill was too late")
         self.assertEqual(record.problems(), ["the run with a kill failed"])
+
+
+class GuideTest(LauncherTest):
+    def test_recommender_learns_its_ratings(self):
+        page = Path(__file__).resolve().parents[2] / "docs/guides/model-types.md"
+        script = page.read_text().split("```python\n")[1].split("```")[0]
+        folder = self.folder(main=script + "assert run.means['loss'] < 0.2 * ratings.var(), run.means\n")
+        launcher = self.launch(folder, "--nproc=2", command=[warm_python(), "main.py"])
+        self.assertEqual(launcher.wait(), 0, launcher.read())
+        self.assertNotIn("warning", launcher.read())
+        self.assertTrue((folder / "recommender.safetensors").exists())

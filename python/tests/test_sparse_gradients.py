@@ -7,6 +7,7 @@ from unittest import mock
 import muster
 import torch
 from loops import captured_warnings
+from muster._tensors import memory
 from muster._tensors.sparse import coalesce
 from restart_simulation import flat_weights, run_program
 from torch import nn, optim
@@ -76,6 +77,19 @@ class SparseGradientTest(unittest.TestCase):
     def test_table_takes_no_space_for_a_gradient(self):
         model = nn.Sequential(table(), nn.Linear(4, 2))
         self.assertEqual(train(model, optim.SGD(model.parameters(), 0.1))._state.num_elements, 10)
+
+    def test_memory_of_a_large_tensor_is_freed_while_it_moves_unless_the_program_refers_to_it(self):
+        for keeps_references in (False, True):
+            model = nn.Embedding(1 << 20, 5, sparse=True)
+            optimizer = optim.Adagrad(model.parameters(), initial_accumulator_value=1)
+            expected = [model.weight.detach().clone(), torch.ones_like(model.weight)]
+            kept = [model.weight.data, optimizer.state[model.weight]["sum"]] if keeps_references else expected
+            with mock.patch.object(memory, "_advise_pages", wraps=memory._advise_pages) as free:
+                train(model, optimizer)
+            self.assertEqual(free.call_count, 0 if keeps_references else 4)
+            torch.testing.assert_close(kept, expected, rtol=0, atol=0)
+            moved = [model.weight[12:], optimizer.state[model.weight]["sum"][12:]]
+            torch.testing.assert_close(moved, [tensor[12:] for tensor in expected], rtol=0, atol=0)
 
     def test_gradient_that_is_dense_in_only_some_shards_gives_a_dense_mean(self):
         def loss(model, items):

@@ -106,10 +106,12 @@ def is_unwritten(tensor: Tensor) -> bool:
 
 def is_only_owner(tensor: Tensor) -> bool:
     """Return whether no other tensor or array can refer to a tensor's memory."""
+    # PyTorch 2.1 has added this name.
+    if not hasattr(torch._C, "_storage_Use_Count"):
+        return False
     storage = tensor.untyped_storage()
-    count_uses = getattr(torch._C, "_storage_Use_Count", None)
     # The other use is `storage`.
-    return count_uses is not None and storage.resizable() and count_uses(storage._cdata) == 2
+    return storage.resizable() and torch._C._storage_Use_Count(storage._cdata) == 2
 
 
 def will_execute(node: object) -> bool:

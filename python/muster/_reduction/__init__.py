@@ -1,6 +1,7 @@
 """The path from the gradient of each shard to the mean that the optimizers see.
 
 - ``gradients``: moves each ``.grad`` into a ``gradient_area``, and sets it from the mean afterwards.
+- ``sparse``: the gradients that travel as rows instead. ``buffer_changes`` combines the shards' changes to buffers.
 - ``exchange``: turns the areas of all shards into their mean, either through the host or among the programs.
 - ``lazy_area``: the area of a job without master weights.
 - ``tied_weights``: saves memory in the backward pass.

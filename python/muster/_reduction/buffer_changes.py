@@ -12,9 +12,10 @@ from functools import partial
 
 import torch
 from torch import Tensor
+from torch.nn import functional
 
 from muster._results import Entries, Results
-from muster._state.buffers import Buffers
+from muster._state.buffers import NARROW_FLOATS, Buffers
 from muster._state.large_buffers import copy_buffer, is_large, restore_buffer
 from muster._tensors.host_reads import HostReads
 from muster._tensors.memory import is_on_device
@@ -33,10 +34,10 @@ def take_changes(
 
     def record(changes: Sequence[tuple[int, Tensor]], counts: Sequence[float]) -> None:
         for (index, new), num_changed, num_summed in zip(changes, counts[::2], counts[1::2], strict=True):
-            if num_changed and num_summed == new.numel() and index in output_of:
+            if num_changed and num_summed == new.numel():
                 results.changed_buffers.append(index)
-            elif num_changed and (entries := _entries(buffers.named[index][0], before[index], new)):
-                results.buffer_entries[index] = entries
+            elif num_changed:
+                results.buffer_entries[index] = _entries(buffers.named[index][0], before[index], new)
 
     for index, ((_, buffer), old) in enumerate(zip(buffers.named, before, strict=True)):
         is_remote = is_on_device(buffer.device)
@@ -52,10 +53,10 @@ def take_changes(
         if is_remote:
             on_devices[buffer.device].append((index, new, counts))
         else:
-            record([(index, new)], counts.expand(2).tolist())
+            record([(index, new)], counts.tolist())
         restore_buffer(buffer, old)
     for changes in on_devices.values():
-        all_counts = torch.stack([counts.expand(2) for _, _, counts in changes])
+        all_counts = torch.stack([counts for _, _, counts in changes])
         reads.add(all_counts, partial(record, [(index, new) for index, new, _ in changes]))
 
 
@@ -83,28 +84,38 @@ def apply_changes(buffers: Buffers, shards: Sequence[Results], means: Sequence[T
 
 def _write_change(old: Tensor, new: Tensor, output: Tensor | None) -> Tensor:
     """Write a change to an area. Returns the number of changed elements, and the number that the area holds exactly."""
-    if output is None:
-        return (new != old).count_nonzero()
-    if new.is_floating_point():
-        is_changed = new != old
+    is_changed = _differing(old, new)
+    if output is not None and new.dtype in NARROW_FLOATS:
         output.copy_(new.masked_fill(~is_changed, 0))
-        return is_changed.count_nonzero()
-    # Of all integers, only those that count forward passes are worth summing in float32.
-    output.copy_(new - old)
-    return torch.stack([output.count_nonzero(), (output == 1).count_nonzero()])
+        return is_changed.count_nonzero().expand(2)
+    if output is not None and new.dtype in (torch.int32, torch.int64):
+        # Of all integers, only those that count forward passes are worth summing in float32.
+        change = new - old
+        output.copy_(change)
+        return torch.stack([is_changed.count_nonzero(), (change == 1).count_nonzero()])
+    if output is not None:
+        output.zero_()
+    return functional.pad(is_changed.count_nonzero()[None], (0, 1))
+
+
+def _differing(old: Tensor, new: Tensor) -> Tensor:
+    """Compare the bits of each element, so that a NaN equals itself."""
+    if new.is_complex():
+        return new != old
+    integers = _INTEGERS_BY_SIZE[new.element_size()]
+    return new.view(integers) != old.view(integers)
 
 
 def _entries(name: str, old: Tensor, new: Tensor) -> Entries:
     """Return the elements whose bits differ."""
     if new.is_complex():
         raise RuntimeError(f"the complex buffer {name} changed; store it as a real tensor, with torch.view_as_real")
-    integers = _INTEGERS_BY_SIZE[new.element_size()]
     values = new.reshape(-1)
-    is_changed = values.view(integers) != old.reshape(-1).view(integers)
+    is_changed = _differing(old, new).reshape(-1)
     if is_changed.all():
         return [values.to("cpu", copy=True)]
     positions = is_changed.nonzero().view(-1)
-    return [values[positions].cpu(), positions.cpu()] if len(positions) else []
+    return [values[positions].cpu(), positions.cpu()]
 
 
 def _apply_mean(buffer: Tensor, mean: Tensor, num_summed: int, entries: Sequence[Entries], num_shards: int) -> None:

@@ -3,6 +3,7 @@
 - ``state``: the whole state. Start here.
 - ``weights``, ``buffers`` and ``optimizers``: its tensors. ``optimizer_slots`` finds those of an optimizer, by
   stepping an ``optimizer_copy``, and ``sharding`` divides them among ranks.
+- ``tables``: the tensors of which a step writes only some rows. ``large_buffers`` notices changes to buffers.
 - ``bitsandbytes``: adjustments for that library's layers and paged optimizers.
 - ``object_area`` and ``journal``: its Python objects.
 - ``appendix``: the values that may differ between ranks, such as the loop's ``variables`` and ``extra_states``.

@@ -10,15 +10,16 @@ import torch
 from torch import Tensor, nn
 
 from muster._internals import pytorch
-from muster._state.large_buffers import LargeBuffer, copy_buffer, is_large, restore_buffer
+from muster._state.large_buffers import copy_buffer, is_large, restore_buffer, watch_large
+from muster._tensors.memory import num_bytes
 
 # The dtypes that float32 cannot hold exactly.
 _WIDE_DTYPES = (torch.int32, torch.int64, torch.float64)
+NARROW_FLOATS = (torch.float32, torch.bfloat16, torch.float16)
 
-# Buffers are summed with the gradients, even if they turn out to be constant, up to this number of elements in total.
-# A model with many gradients may add this fraction of them instead.
+# Large buffers are summed with the gradients, even if they turn out to be constant, up to this number of elements in
+# total. A model with more gradients than that may have as many.
 _MIN_REDUCED_SIZE = 1 << 18
-_REDUCED_FRACTION = 1 / 4
 
 
 class Buffers:
@@ -35,15 +36,15 @@ class Buffers:
             for key, buffer in pytorch.own_buffers(module).items()
             if id(buffer) in indices
         ]
-        self._large = {index: LargeBuffer(*pair) for index, pair in enumerate(named) if is_large(pair[1])}
-        self.reduced = _choose_reduced(self._tensors, max(_MIN_REDUCED_SIZE, num_gradients * _REDUCED_FRACTION))
+        self._large = watch_large(named)
+        self.reduced = _choose_reduced(self._tensors, max(_MIN_REDUCED_SIZE, num_gradients))
         """The indices of the buffers that have a place in a gradient area."""
         self.reduced_shapes = [self._shapes[index] for index in self.reduced]
         # Constants that float32 would round. Every process has them, so they need not be stored.
         self._constants = {
             index: copy_buffer(tensor) for index, tensor in enumerate(self._tensors) if not fits_float32(tensor)
         }
-        self.reserve_bytes = sum(tensor.nbytes for tensor in self._tensors if _may_outgrow_float32(tensor))
+        self.reserve_bytes = sum(num_bytes(tensor) for tensor in self._tensors if _may_outgrow_float32(tensor))
         """The space to reserve for the result of :meth:`save`."""
         # The copy of each large buffer that its view has, and whether the view is enough to restore it.
         self._written: dict[int, tuple[Tensor, bool]] = {}
@@ -120,7 +121,10 @@ class Buffers:
         for index, (buffer, view) in enumerate(zip(self._tensors, views, strict=True)):
             constant = self._constants.get(index)
             is_constant = constant is not None and torch.equal(view, constant.real.float().cpu())
-            buffer.copy_(exact.get(index, self._constants[index] if is_constant else view))
+            values = exact.get(index, self._constants[index] if is_constant else view)
+            # An expanded tensor cannot be written, so it is constant.
+            if 0 not in buffer.stride() or buffer.is_contiguous():
+                buffer.copy_(values)
 
 
 def fits_float32(tensor: Tensor) -> bool:
@@ -135,13 +139,11 @@ def _may_outgrow_float32(buffer: Tensor) -> bool:
     return buffer.dtype in _WIDE_DTYPES and is_large(buffer) and bool(buffer.min() == buffer.max())
 
 
-def _choose_reduced(buffers: Sequence[Tensor], limit: float) -> list[int]:
-    """Return the smallest buffers whose changes float32 can hold, up to ``limit`` elements in total."""
-
-    def is_summable(buffer: Tensor) -> bool:
-        is_counter = buffer.dtype in (torch.int32, torch.int64) and not is_large(buffer)
-        return is_counter or buffer.dtype in (torch.float32, torch.bfloat16, torch.float16)
-
-    by_size = sorted((buffer.numel(), index) for index, buffer in enumerate(buffers) if is_summable(buffer))
-    totals = accumulate(size for size, _ in by_size)
-    return sorted(index for (_, index), total in zip(by_size, totals, strict=True) if total <= limit)
+def _choose_reduced(buffers: Sequence[Tensor], limit: int) -> list[int]:
+    """Return the small buffers, and the smallest of the large ones that float32 can hold, up to ``limit`` elements."""
+    small = [index for index, buffer in enumerate(buffers) if not is_large(buffer)]
+    large = sorted(
+        (each.numel(), i) for i, each in enumerate(buffers) if is_large(each) and each.dtype in NARROW_FLOATS
+    )
+    totals = accumulate(size for size, _ in large)
+    return sorted(small + [index for (_, index), total in zip(large, totals, strict=True) if total <= limit])

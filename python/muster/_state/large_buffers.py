@@ -1,6 +1,8 @@
 """Copies of buffers, which cost nothing while a large buffer stays constant."""
 
 import weakref
+from collections import Counter
+from collections.abc import Sequence
 
 import torch
 from torch import Tensor
@@ -13,38 +15,44 @@ MIN_LARGE_SIZE = 1 << 14
 
 # The number of steps in which a process measures whether a buffer changes without a sign.
 _NUM_MEASURED_STEPS = 4
-# Compiled code and extensions take write access to a tensor even if they only read it.
-_MAX_FALSE_ALARMS = 16
+# Compiled code and extensions take write access to a tensor even if they only read it. The mark is given up after this
+# many consecutive steps in which it was lost without a change.
+_MAX_FALSE_ALARMS = 4
 
 
 class LargeBuffer:
     """A buffer and a copy of it, which is replaced only after a change.
 
     There are two signs of a change. The version counter misses writes through ``.data`` and those of batch
-    normalization. PyTorch's copy-on-write mark shows those too, but is not available for all memory. A buffer that has
-    changed without either sign is always compared.
+    normalization. PyTorch's copy-on-write mark shows those too, but is not available for all memory. Without it, a
+    buffer that has ever changed is always compared.
     """
 
-    def __init__(self, name: str, buffer: Tensor) -> None:
+    def __init__(self, name: str, buffer: Tensor, has_own_storage: bool) -> None:
         self._name = name
         self._buffer = buffer
         self._copy = buffer.detach().clone()
-        self._num_steps = 0
-        self._num_false_alarms = 0
-        self._uses_mark = True
-        self._bypasses_version = False
+        # The initial save ends step 0.
+        self._step = 0
+        self._has_changed = False
+        # The mark belongs to the storage, so setting it for one buffer would hide a write to another.
+        self._uses_mark = has_own_storage
+        self._false_alarms: set[int] = set()
         self._watch()
         _WATCHED[id(buffer)] = self
 
     def copy(self) -> Tensor:
         """Return the current values. The result is never modified, and is the same object until they change."""
-        if self._signature() != self._expected:
+        has_new_version = self._signature() != self._expected
+        if has_new_version and self._has_changed:
+            # On a device, a comparison would wait.
             self._copy = self._buffer.detach().clone()
+        elif has_new_version:
+            self._take_change()
         elif self._uses_mark and not pytorch.is_unwritten(self._buffer):
             if not self._take_change():
-                self._num_false_alarms += 1
-                self._uses_mark = self._num_false_alarms < _MAX_FALSE_ALARMS
-        elif self._num_steps < _NUM_MEASURED_STEPS or (self._bypasses_version and not self._uses_mark):
+                self._count_false_alarm()
+        elif self._step <= _NUM_MEASURED_STEPS or (self._has_changed and not self._uses_mark):
             self._uses_mark &= not self._take_change()
         else:
             return self._copy
@@ -61,20 +69,25 @@ class LargeBuffer:
     def end_step(self, is_full: bool) -> None:
         """With ``is_full``, raise an error if an earlier change has been missed."""
         copy = self.copy()
-        if is_full and self._num_steps >= _NUM_MEASURED_STEPS and not self._equals(copy):
+        if is_full and self._step > _NUM_MEASURED_STEPS and not self._equals(copy):
             raise RuntimeError(
                 f"the buffer {self._name} was constant, but has changed through .data, NumPy or native code, so Muster"
                 " has missed the change in an earlier step; change it in place under torch.no_grad() instead"
             )
-        self._num_steps += 1
+        self._step += 1
 
     def _take_change(self) -> bool:
-        """Compare a buffer whose version is the same. Returns whether it has changed."""
+        """Compare the buffer with its copy. Returns whether it has changed."""
         if self._equals(self._copy):
             return False
         self._copy = self._buffer.detach().clone()
-        self._bypasses_version = True
+        self._has_changed = True
         return True
+
+    def _count_false_alarm(self) -> None:
+        recent = {step for step in self._false_alarms if step > self._step - _MAX_FALSE_ALARMS}
+        self._false_alarms = recent | {self._step}
+        self._uses_mark = len(self._false_alarms) < _MAX_FALSE_ALARMS
 
     def _equals(self, copy: Tensor) -> bool:
         return torch.equal(as_integers(self._buffer), as_integers(copy.to(self._buffer.device)))
@@ -95,6 +108,17 @@ def is_large(buffer: Tensor) -> bool:
     """Return whether a dense buffer can and should be a :class:`LargeBuffer`."""
     is_plain = type(buffer) is Tensor and not (buffer.is_inference() or buffer.is_meta or buffer.is_quantized)
     return is_plain and buffer.numel() >= MIN_LARGE_SIZE
+
+
+def watch_large(named: Sequence[tuple[str, Tensor]]) -> dict[int, LargeBuffer]:
+    """Return the large ones of some buffers, by their index."""
+    storages = {
+        index: buffer.data_ptr() - buffer.storage_offset() * buffer.element_size()
+        for index, (_, buffer) in enumerate(named)
+        if is_large(buffer)
+    }
+    num_users = Counter(storages.values())
+    return {index: LargeBuffer(*named[index], num_users[storage] == 1) for index, storage in storages.items()}
 
 
 def copy_buffer(buffer: Tensor) -> Tensor:

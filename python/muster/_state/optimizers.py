@@ -21,7 +21,7 @@ from muster._state.optimizer_slots import StateLayout, find_layout, global_state
 from muster._state.sharding import SHARDED, OptimizerShards
 from muster._state.upload import Read, Target, read_in_place
 from muster._state.weights import HalfWeight, Weight, set_gradient
-from muster._tensors.memory import is_on_device, release_pages
+from muster._tensors.memory import is_on_device, move_values, release_pages
 from muster._tensors.placement import map_tensors
 from muster._tensors.subclasses import flatten, is_wrapper, wrapper_of
 
@@ -175,9 +175,9 @@ class OptimizerState:
                 f" {UNFREEZE_ADVICE}"
             )
 
-    def attach(self, views: Sequence[Tensor], write: Callable[[Tensor, Tensor], None]) -> None:
-        """Store the slots in ``views``, which are in the shared memory. ``write`` overwrites one of them."""
-        self._write = write
+    def attach(self, views: Sequence[Tensor], before_write: Callable[[Tensor], None]) -> None:
+        """Store the slots in ``views``, which are in the shared memory. ``before_write`` announces a copy to one."""
+        self._before_write = before_write
         self._slots_by_parameter = {}
         self._is_attached = True
         for position, (slot, view) in enumerate(zip(self.slots, views, strict=True)):
@@ -210,6 +210,7 @@ class OptimizerState:
             if key in state and wrapper_of(state[key]) != wrapper:
                 raise self._changed_form_error(index, key)
         moved = {}
+        copies = []
         others = {}
         for key, value in self._flat_state(parameter).items():
             position, view = slots.get(key, (-1, None))
@@ -229,11 +230,16 @@ class OptimizerState:
             else:
                 is_present[position] = True
                 if not is_on_device(value.device):
-                    self._write(view, value)
+                    self._before_write(view)
+                    copies.append((view, value.detach()))
                     if not self.slots[position].shared:
                         moved[key] = view
         if moved:
             self._set_slots(parameter, moved)
+        # A tensor's memory can be freed only if the program has no reference to it, and neither has this function.
+        value = None
+        for view, values in copies:
+            move_values(view, values)
         return dict(sorted(others.items())) if others else others
 
     def extras(self) -> dict[str, Any]:

@@ -290,7 +290,7 @@ class State:
         self._buffer_views = list(islice(views, len(self.buffers.named)))
         self.buffers.forget_views()
         for state in self.optimizer_states:
-            state.attach(list(islice(views, len(state.slots))), self.tables.write)
+            state.attach(list(islice(views, len(state.slots))), self.tables.before_write)
         self._frozen_values = FrozenParameters(self._constant)
         if has_state:
             self.load()

@@ -59,11 +59,15 @@ class Tables:
         if messages:
             self._announce(b"".join(messages))
 
-    def write(self, view: Tensor, values: Tensor) -> None:
-        """Overwrite any view of the state."""
+    def before_write(self, view: Tensor) -> None:
+        """Announce that all of a view will be written, if it is a table."""
         if table := self._tables.get(id(view)):
             self._announce(b"".join(_describe(table, rows=None)))
             table.row_checksums = None
+
+    def write(self, view: Tensor, values: Tensor) -> None:
+        """Overwrite any view of the state."""
+        self.before_write(view)
         view.copy_(values)
 
     def download(self, view: Tensor, values: Tensor) -> None:

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from muster._plan import launch_plan
-from muster._tensors.memory import as_integers, is_on_device, release_pages
+from muster._tensors.memory import as_integers, is_on_device, move_values, release_pages
 
 HALF_DTYPES = (torch.bfloat16, torch.float16)
 _DEVICE_TYPES = ["cpu", "cuda"]
@@ -47,7 +47,9 @@ class Weight:
         self._check_shape()
         self._saved = None
         if not self._is_on_device and self.parameter.data_ptr() != self._address:
-            self.parameter.data = self.view.copy_(self.parameter.data)
+            values = self.parameter.data
+            self.parameter.data = self.view
+            move_values(self.view, values)
 
     def copy_to_host(self) -> None:
         """Copy the values to the shared memory if they are on a device. Call :meth:`save` first."""

@@ -12,6 +12,7 @@ from contextlib import suppress
 import torch
 from torch import Tensor
 
+from muster._internals import pytorch
 from muster._plan import launch_plan
 
 _HOST_DEVICE_TYPE = "cpu"
@@ -26,6 +27,8 @@ _MADV_HUGEPAGE = 14
 # With the rank's default settings, malloc does not grow the heap for blocks of this size or more.
 _MMAP_THRESHOLD_BYTES = 32 << 20
 _MAX_RESERVED_BLOCK_BYTES = 256 << 20
+
+_MOVED_BLOCK_SIZE = 1 << 22
 
 
 def is_on_device(device: torch.device) -> bool:
@@ -68,10 +71,14 @@ def untouched_zeros(shape: Sequence[int], dtype: torch.dtype) -> Tensor:
     return torch.frombuffer(memory, dtype=dtype).view(*shape)
 
 
+def num_bytes(tensor: Tensor) -> int:
+    """Return the size of a dense tensor's elements."""
+    return tensor.numel() * tensor.element_size()
+
+
 def num_values(shape: Sequence[int], dtype: torch.dtype) -> int:
     """Return the number of float32 values needed to store a tensor."""
-    num_bytes = math.prod(shape) * torch.empty(0, dtype=dtype).element_size()
-    return math.ceil(num_bytes / 4)
+    return math.ceil(math.prod(shape) * torch.empty(0, dtype=dtype).element_size() / 4)
 
 
 def split(memory: Tensor, layout: Sequence[tuple[Sequence[int], torch.dtype]]) -> list[Tensor]:
@@ -101,7 +108,7 @@ def as_bytes(tensor: Tensor) -> Tensor:
 
 def as_integers(tensor: Tensor) -> Tensor:
     """Return the bytes of a dense tensor as the widest integers that fit, which are the fastest to compare and add."""
-    data = tensor.detach().contiguous().view(-1).view(torch.uint8)
+    data = tensor.detach().resolve_conj().resolve_neg().contiguous().view(-1).view(torch.uint8)
     for dtype, size in ((torch.int64, 8), (torch.int32, 4), (torch.int16, 2)):
         if len(data) and len(data) % size == 0 and data.storage_offset() % size == 0:
             return data.view(dtype)
@@ -134,15 +141,35 @@ def pin(memory: Tensor, device: torch.device, owner: object) -> None:
         torch.ones(1, device=device)
 
 
+def move_values(target: Tensor, source: Tensor) -> None:
+    """Copy a tensor that the caller has just detached, and is about to drop.
+
+    If nothing else refers to its memory, a large one is freed on the way, so that it never exists twice.
+    """
+    is_plain = (source.dtype, source.shape, source.device) == (target.dtype, target.shape, target.device)
+    is_large = source.numel() > _MOVED_BLOCK_SIZE and source.is_contiguous()
+    if not (is_plain and is_large and pytorch.is_only_owner(source)) or source.is_pinned():
+        target.copy_(source)
+        return
+    blocks = (tensor.view(-1).split(_MOVED_BLOCK_SIZE) for tensor in (target, source))
+    for target_block, source_block in zip(*blocks, strict=True):
+        target_block.copy_(source_block)
+        _advise_pages(source_block, mmap.MADV_DONTNEED)
+
+
 def release_pages(view: Tensor) -> None:
     """Free the pages that lie entirely within a contiguous view of the shared memory. They then read as zeros."""
+    _advise_pages(view, _MADV_REMOVE)
+
+
+def _advise_pages(view: Tensor, advice: int) -> None:
     start = view.data_ptr()
     end = start + view.numel() * view.element_size()
     # Round both ends inwards, to page boundaries.
     start += -start % mmap.PAGESIZE
     end -= end % mmap.PAGESIZE
     if start < end:
-        _LIBC.madvise(ctypes.c_void_p(start), ctypes.c_size_t(end - start), _MADV_REMOVE)
+        _LIBC.madvise(ctypes.c_void_p(start), ctypes.c_size_t(end - start), advice)
 
 
 def release_freed_memory() -> None:

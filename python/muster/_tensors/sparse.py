@@ -11,7 +11,9 @@ from muster._internals import pytorch
 
 def create_sparse(indices: Tensor, values: Tensor, shape: Sequence[int], is_coalesced: bool = False) -> Tensor:
     """Return a sparse tensor without copying or checking its entries."""
-    return torch.sparse_coo_tensor(indices, values, shape, check_invariants=False, is_coalesced=is_coalesced)
+    return torch.sparse_coo_tensor(
+        indices, values, shape, device=values.device, check_invariants=False, is_coalesced=is_coalesced
+    )
 
 
 def stored_values(tensor: Tensor) -> Tensor:

@@ -90,8 +90,23 @@ impl ProgramTrainer {
         Ok(attached)
     }
 
+    /// Allocates the shared memory. A program frees its own memory for a table on the host while it
+    /// moves the table there, so that one is left out.
     pub(super) fn allocate_memory(&self) -> Result<(), Error> {
-        self.memory.allocate().map_err(|error| {
+        let skipped = self
+            .hello
+            .table_ranges()
+            .filter(|_| !self.hello.is_on_device);
+        let mut start = 0;
+        let mut ranges = Vec::new();
+        for table in skipped.map(|table| self.state_range(table)) {
+            ranges.push(start..table.start);
+            start = table.end;
+        }
+        ranges.push(start..self.memory.len());
+        let mut ranges = ranges.into_iter();
+        let allocated = ranges.try_for_each(|range| self.memory.allocate(range));
+        allocated.map_err(|error| {
             let mebibytes = ((self.state_start() + self.layout.len()) * size_of::<f32>()) >> 20;
             unavailable(format!(
                 "cannot allocate {mebibytes} MiB on this machine for the program's state: {error}"

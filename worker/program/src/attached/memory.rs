@@ -54,15 +54,27 @@ impl Memory {
         Ok(Self { file, mapping })
     }
 
-    /// Allocates all pages, because running out of memory on a later write would kill the program.
+    /// Allocates the pages of a range, because running out of memory on a later write would kill the program.
     ///
     /// # Errors
     /// Returns an error if the machine does not have enough memory.
-    pub(super) fn allocate(&self) -> io::Result<()> {
-        let map = &self.mapping.map;
-        fallocate(&self.file, FallocateFlags::empty(), 0, map.len() as u64)?;
+    pub(super) fn allocate(&self, range: Range<usize>) -> io::Result<()> {
+        if range.is_empty() {
+            return Ok(());
+        }
+        let start = range.start * size_of::<f32>();
+        let len = range.len() * size_of::<f32>();
+        fallocate(
+            &self.file,
+            FallocateFlags::empty(),
+            start as u64,
+            len as u64,
+        )?;
         // This only saves page faults, and needs Linux 5.14.
-        let _ = map.advise(Advice::PopulateRead);
+        let _ = self
+            .mapping
+            .map
+            .advise_range(Advice::PopulateRead, start, len);
         Ok(())
     }
 
