@@ -4,6 +4,7 @@
 
 mod best;
 mod parser_default;
+mod rare_classes;
 mod reports;
 mod saved;
 mod sweeps;

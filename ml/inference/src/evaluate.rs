@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::chunks::{self, Chunk};
 use crate::predictions::Prediction;
+use crate::ranking::Ranking;
 pub use crate::source::Samples;
 use crate::source::{Source, sample_names};
 pub use crate::totals::TargetMetrics;
@@ -61,6 +62,10 @@ pub struct Evaluation {
     chunks: Vec<Totals>,
     /// The sum of the chunks that have been added.
     totals: Totals,
+    /// The scores of a classifier, until [`Self::merge`] has ranked them.
+    ranking: Ranking,
+    /// The AUC of each class.
+    aucs: Vec<Option<f64>>,
     /// The number of rows or tokens evaluated.
     pub num_samples: u64,
     /// The number of rows dropped because their label or another value is missing.
@@ -89,6 +94,8 @@ pub struct ClassMetrics {
     pub recall: Option<f64>,
     /// The harmonic mean of precision and recall.
     pub f1: Option<f64>,
+    /// The area under the ROC curve of this class against the others. See [`Evaluation::auc`].
+    pub auc: Option<f64>,
 }
 
 /// Evaluates one rank's share of the samples, and keeps the `num_worst` rows with the highest loss.
@@ -169,6 +176,7 @@ impl Evaluation {
             .into_iter()
             .for_each(|share| sum.add(share, num_worst));
         sum.truncate_worst(num_worst);
+        sum.aucs = std::mem::take(&mut sum.ranking).into_aucs();
         sum
     }
 
@@ -188,6 +196,23 @@ impl Evaluation {
     #[must_use]
     pub fn accuracy(&self) -> f64 {
         self.metrics().remove("accuracy").unwrap_or(f64::NAN)
+    }
+
+    /// Returns the mean AUC of the classes that have one. Only the result of [`Self::merge`] has
+    /// AUCs, and only if the model has few classes and the rows have at least two of them.
+    #[must_use]
+    pub fn auc(&self) -> Option<f64> {
+        let aucs = self.aucs.iter().flatten();
+        let count = aucs.clone().count();
+        (count > 0).then(|| aucs.sum::<f64>() / count as f64)
+    }
+
+    /// Returns the lowest loss of a classifier that ignores its inputs: the entropy of the classes.
+    #[must_use]
+    pub fn class_entropy(&self) -> f64 {
+        let counts = self.confusion.values().map(|row| row.values().sum::<u64>());
+        let shares = counts.map(|count| count as f64 / self.num_samples as f64);
+        shares.map(|share| share * share.recip().ln()).sum()
     }
 
     /// Returns the metrics of each regression target.
@@ -240,13 +265,15 @@ impl Evaluation {
             counts[class][2] += if class == predicted { count } else { 0 };
         }
         let ratio = |part: u64, total: u64| (total > 0).then(|| part as f64 / total as f64);
-        let class_metrics = |[num_rows, num_predicted, num_correct]: [u64; 3]| ClassMetrics {
-            num_rows,
-            precision: ratio(num_correct, num_predicted),
-            recall: ratio(num_correct, num_rows),
-            f1: ratio(2 * num_correct, num_predicted + num_rows),
-        };
-        counts.into_iter().map(class_metrics).collect()
+        let class_metrics =
+            |(class, [num_rows, num_predicted, num_correct]): (usize, [u64; 3])| ClassMetrics {
+                num_rows,
+                precision: ratio(num_correct, num_predicted),
+                recall: ratio(num_correct, num_rows),
+                f1: ratio(2 * num_correct, num_predicted + num_rows),
+                auc: self.aucs.get(class).copied().flatten(),
+            };
+        counts.into_iter().enumerate().map(class_metrics).collect()
     }
 
     fn sum(&self) -> Totals {
@@ -261,6 +288,7 @@ impl Evaluation {
                 let class = label[0] as usize;
                 let predicted = prediction.class();
                 self.count(class, predicted, 1);
+                self.ranking.add_row(prediction.log_probabilities, class);
                 if predicted != class {
                     self.worst.push(Misclassification {
                         row,
@@ -319,6 +347,7 @@ impl Evaluation {
         self.warnings.extend(other.warnings);
         self.chunks.extend(other.chunks);
         self.totals.add(&other.totals);
+        self.ranking.add(other.ranking);
         self.outliers.extend(other.outliers);
         self.worst.extend(other.worst);
         if (self.worst.len() + self.outliers.len()) / 2 > num_worst {

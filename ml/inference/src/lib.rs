@@ -4,7 +4,8 @@
 //! 1. [`Model`]: loads a model from its files, and exports it as a single file.
 //! 2. `source`: opens the samples to evaluate. `chunks`: splits samples into the same fixed-size
 //!    chunks that validation uses during training, and processes them in parallel. `predictions`
-//!    interprets the model's outputs, and `totals` sums them into metrics.
+//!    interprets the model's outputs, and `totals` sums them into metrics. `ranking` computes
+//!    the AUC.
 //! 3. [`predict`], [`evaluate`], [`sample`]: prediction, evaluation and text generation.
 //! 4. [`groups`]: metrics per group of rows. [`subset`]: permutation importance and robustness to
 //!    noise. [`Map`]: the grid of a self-organizing map.
@@ -25,6 +26,7 @@ mod map;
 mod model;
 pub mod predict;
 mod predictions;
+mod ranking;
 pub mod sample;
 mod source;
 pub mod subset;

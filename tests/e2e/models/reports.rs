@@ -71,7 +71,7 @@ fn classifier_report_keeps_markup_as_text_and_never_overwrites_data() {
         "<b>x</b>,z,kind\n1,1,plain\n99,1,<script>\n",
     );
     let [_, warnings] = run(&sandbox, "evaluate rows swapped.csv", 0);
-    assert!(warnings.contains("the majority class"), "{warnings}");
+    assert!(warnings.contains("the class frequencies"), "{warnings}");
 }
 
 #[test]

@@ -29,7 +29,7 @@ pub(super) fn render(report: &Report<'_>) -> Value {
     json["objective"] = report.model.objective().name().into();
     json["baseline"] = match report.baseline() {
         Some(Baseline::MajorityClass { class, accuracy }) => {
-            json!({ "class": class, "accuracy": accuracy })
+            json!({ "class": class, "accuracy": accuracy, "loss": evaluation.class_entropy() })
         }
         Some(Baseline::Mean { rmse }) => json!({ "rmse": rmse }),
         None => Value::Null,
@@ -60,6 +60,7 @@ fn add_classes(report: &Report<'_>, json: &mut Value) {
         json!({
             "class": name, "rows": metrics.num_rows,
             "precision": metrics.precision, "recall": metrics.recall, "f1": metrics.f1,
+            "auc": metrics.auc,
         })
     };
     let mistake_json = |mistake: &Misclassification| {
@@ -70,6 +71,7 @@ fn add_classes(report: &Report<'_>, json: &mut Value) {
         with_file(report, mistake.row, object)
     };
     let classes = names.iter().zip(evaluation.classes(names.len()));
+    json["auc"] = json!(evaluation.auc());
     json["classes"] = classes.map(class).collect();
     json["worst"] = evaluation.worst.iter().map(mistake_json).collect();
     for (class, predicted, count) in evaluation.cells() {

@@ -10,6 +10,11 @@ use muster_inference::{Error, Model, Objective, OutputKind};
 
 use crate::render::report::forecast_problem;
 
+const ADVICE: &str = "train longer, or check that the inputs determine the";
+
+/// A classifier with at least this AUC tells the classes apart, whatever its loss.
+const MIN_USEFUL_AUC: f64 = 0.7;
+
 /// The results of `muster evaluate`.
 pub(super) struct Report<'a> {
     pub(super) model: &'a Model,
@@ -124,6 +129,8 @@ impl<'a> Report<'a> {
         names.extend((self.model.objective() == Objective::Regression).then_some("loss"));
         let metric = |name| (label(name), format_metric(name, self.metrics.get(name)));
         let mut summary: Vec<_> = names.into_iter().map(metric).collect();
+        let auc = self.evaluation.auc();
+        summary.extend(auc.map(|auc| ("AUC", format_metric("auc", Some(&auc)))));
         if self.is_language_model() {
             let perplexity = self.evaluation.loss().exp();
             summary.push(("perplexity", format!("{perplexity:.2}")));
@@ -145,16 +152,8 @@ impl<'a> Report<'a> {
     /// Returns a warning for each prediction that is no better than a constant. Rows with a single
     /// class or value give no warning, because no model could beat that constant.
     pub(super) fn warnings(&self) -> Vec<String> {
-        const ADVICE: &str = "train longer, or check that the inputs determine the";
-        if let Some(Baseline::MajorityClass { class, accuracy }) = self.baseline() {
-            let warning = format!(
-                "the model does no better than always predicting the majority class {class:?} \
-                 (accuracy {} against {}); {ADVICE} class",
-                percent(self.evaluation.accuracy()),
-                percent(accuracy)
-            );
-            let is_useless = accuracy < 1.0 && self.evaluation.accuracy() <= accuracy;
-            return Vec::from_iter(is_useless.then_some(warning));
+        if let Some((_, accuracy)) = self.evaluation.majority_class() {
+            return Vec::from_iter(self.classifier_warning(accuracy));
         }
         let names = self.model.card().targets.iter();
         let targets = names.zip(self.evaluation.targets());
@@ -168,6 +167,34 @@ impl<'a> Report<'a> {
             )
         });
         warnings.chain(self.forecast_warnings()).collect()
+    }
+
+    /// Compares a classifier's loss with that of the class frequencies. Accuracy would not do: if a
+    /// class is rare, even a good model may never find it more likely than not.
+    fn classifier_warning(&self, majority_accuracy: f64) -> Option<String> {
+        let evaluation = &self.evaluation;
+        let loss = evaluation.loss();
+        let baseline = evaluation.class_entropy();
+        if majority_accuracy == 1.0 || loss < baseline {
+            return None;
+        }
+        let losses = format!("loss {loss:.4} against {baseline:.4}");
+        let separates_classes = match evaluation.auc() {
+            Some(auc) => auc >= MIN_USEFUL_AUC,
+            None => evaluation.accuracy() > majority_accuracy,
+        };
+        Some(if separates_classes {
+            format!(
+                "the model tells the classes apart, but its probabilities are worse than the class \
+                 frequencies ({losses}); check for overfitting, or whether the classes had other \
+                 frequencies in training"
+            )
+        } else {
+            format!(
+                "the model does no better than always predicting the class frequencies ({losses}); \
+                 {ADVICE} class"
+            )
+        })
     }
 
     /// Returns a warning for each target that a naive forecast predicts at least as well.
@@ -199,7 +226,7 @@ pub(super) fn format_metric(metric: &str, value: Option<&f64>) -> String {
     match (metric, value) {
         (_, None) => "-".to_owned(),
         ("accuracy", Some(value)) => percent(*value),
-        ("loss" | "r2", Some(value)) => format!("{value:.4}"),
+        ("loss" | "r2" | "auc", Some(value)) => format!("{value:.4}"),
         (_, Some(value)) => number(*value),
     }
 }

@@ -35,14 +35,18 @@ impl Table {
 
 pub(super) fn classes(report: &Report<'_>) -> Table {
     let names = &report.model.card().classes;
+    // With two classes, both have the AUC in the summary.
+    let has_aucs = names.len() > 2 && report.evaluation.auc().is_some();
     let row = |(name, metrics): (&String, ClassMetrics)| {
         let percentages = [metrics.precision, metrics.recall, metrics.f1]
             .map(|fraction| fraction.map_or("-".to_owned(), percent));
         let cells = [name.clone(), metrics.num_rows.to_string()];
-        cells.into_iter().chain(percentages).collect()
+        let auc = has_aucs.then(|| format_metric("auc", metrics.auc.as_ref()));
+        cells.into_iter().chain(percentages).chain(auc).collect()
     };
     let rows = names.iter().zip(report.evaluation.classes(names.len()));
-    let header = ["CLASS", "ROWS", "PRECISION", "RECALL", "F1"];
+    let mut header = vec!["CLASS", "ROWS", "PRECISION", "RECALL", "F1"];
+    header.extend(has_aucs.then_some("AUC"));
     Table::new("", &header, rows.map(row))
 }
 
