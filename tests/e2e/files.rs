@@ -173,7 +173,7 @@ fn detected_data_format_is_printed_before_training() {
     assert!(
         output_text.contains("elm    10")
             && output_text
-                .ends_with("[data]\nsource = \"rows.csv\"\nparser_version = 5\nlabel = 3\n"),
+                .ends_with("[data]\nsource = \"rows.csv\"\nparser_version = 6\nlabel = 3\n"),
         "{output_text}"
     );
 }

@@ -59,6 +59,8 @@ pub struct Inspection {
     /// copies of the label.
     #[serde(rename = "unfit")]
     pub unsuitable_columns: Vec<usize>,
+    /// Those of the unsuitable columns that become features if the job declares them as categories.
+    pub possible_categories: Vec<usize>,
     /// The maximum feature value, if all features look like pixels.
     #[serde(rename = "brightest")]
     pub max_pixel_value: Option<u8>,
@@ -88,7 +90,7 @@ pub struct Column {
 pub enum Role {
     /// A numeric feature.
     Number,
-    /// A categorical feature, one-hot encoded.
+    /// A categorical feature, one-hot encoded or embedded.
     Text,
     /// The class of each row, or a regression target.
     Label,

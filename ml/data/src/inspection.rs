@@ -25,7 +25,7 @@ pub type Found = Inspection;
 
 /// A version string that is hashed into cache entry names. Change it whenever the inspection
 /// results change, so that results from an older build are not reused.
-const CACHE_VERSION: &str = "muster 14: data file inspection";
+const CACHE_VERSION: &str = "muster 15: data file inspection";
 
 /// Detects the format of a file for which the user specified none.
 ///

@@ -26,7 +26,8 @@
 //! - Only `inspection` uses heuristics.
 //! - An error identifies the file's type or the offending line.
 //! - A file produces the same samples on every machine, and memory use does not grow with its size,
-//!   apart from the index of a table with several series, and a sheet while it is converted.
+//!   apart from the index of a table with several series, the distinct values of embedded columns,
+//!   and a sheet while it is converted.
 
 mod binary_table;
 pub mod cache;

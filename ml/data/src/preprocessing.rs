@@ -71,7 +71,8 @@ pub struct Field {
     /// The 0-based column index.
     #[serde(rename = "place")]
     pub index: usize,
-    /// The categories, each of which is a one-hot feature. Empty for a numeric column.
+    /// The categories, each of which is a one-hot feature unless the column is embedded. Empty for
+    /// a numeric column.
     #[serde(rename = "texts")]
     pub categories: Vec<String>,
     /// A number that is subtracted from both the values and their mean before they are rounded to
@@ -87,6 +88,9 @@ pub struct Field {
     /// Whether the categories or classes are codes, so that `1.10` is not `1.1`, nor `007` `7`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_codes: bool,
+    /// Whether the column is one feature: the 1-based index of its category, or 0 if it has none.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_embedded: bool,
 }
 
 /// The handling of missing values.
@@ -102,6 +106,15 @@ pub enum MissingValues {
 }
 
 impl Field {
+    /// Returns the number of features that the column becomes.
+    pub(crate) fn num_features(&self) -> usize {
+        if self.is_embedded {
+            1
+        } else {
+            self.categories.len().max(1)
+        }
+    }
+
     /// Returns the feature for a number, before standardization.
     pub(crate) fn feature(&self, value: f64, scale: f64) -> f32 {
         ((value - self.offset.unwrap_or(0.0)) / scale) as f32
@@ -119,10 +132,18 @@ impl Preprocessing {
     /// Returns the number of features per row.
     #[must_use]
     pub fn num_features(&self) -> usize {
-        self.columns
-            .iter()
-            .map(|column| column.categories.len().max(1))
-            .sum()
+        self.columns.iter().map(Field::num_features).sum()
+    }
+
+    /// Returns the columns that the model embeds, in feature order.
+    pub fn embedded_columns(&self) -> impl Iterator<Item = &Field> {
+        self.columns.iter().filter(|column| column.is_embedded)
+    }
+
+    /// Whether the model embeds any column.
+    #[must_use]
+    pub fn has_embeddings(&self) -> bool {
+        self.embedded_columns().next().is_some()
     }
 
     /// Returns the label column or the target columns.
@@ -140,7 +161,7 @@ impl Preprocessing {
     /// Returns the column of each feature.
     pub(crate) fn feature_columns(&self) -> impl Iterator<Item = &Field> {
         let columns = self.columns.iter();
-        columns.flat_map(|column| std::iter::repeat_n(column, column.categories.len().max(1)))
+        columns.flat_map(|column| std::iter::repeat_n(column, column.num_features()))
     }
 
     /// Whether the model's outputs are changes or offsets, or its numbers have thousands separators.

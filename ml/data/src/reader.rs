@@ -90,6 +90,6 @@ pub struct Input {
     pub name: String,
     /// The indices of the features that the input determines.
     pub features: Vec<usize>,
-    /// Whether the features are the one-hot encoding of a category.
+    /// Whether the features encode a category, as one-hot values or as an index.
     pub is_categorical: bool,
 }

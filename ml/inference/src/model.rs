@@ -9,14 +9,15 @@ use muster_data::{Objective, Reference, SampleReader};
 use muster_models::families::{Decoder, family_of};
 use muster_models::saved::{MatchedTensors, for_pytorch};
 use muster_models::{
-    ComputeOptions, Family, Output, SampleShape, TARGET_DEVIATION, build_model, options,
+    ComputeOptions, Family, Output, SampleShape, TARGET_DEVIATION, build_model, is_indexed_by_ids,
+    options,
 };
 use muster_tensor::Device;
 use muster_trainer::checkpoint::{self, ModelCard, NamedTensor, SavedModel};
 use muster_trainer::job::{Affects, Table};
 use muster_trainer::recipe::Precision;
 use muster_trainer::sequential::{Parameters, SequentialModel};
-use muster_trainer::{Batch, Learner, LearnerError, Metrics, shard_pass};
+use muster_trainer::{Batch, Entry, Learner, LearnerError, Metrics, shard_pass};
 
 use crate::predictions::Predictions;
 use crate::{Error, ProgramWeights};
@@ -81,6 +82,9 @@ impl Model {
             options(family.name(), &assignments).map_err(|error| saved.error(error))?;
         let objective = Objective::from_table(&table).map_err(|error| saved.error(error))?;
         options.set("data.objective", objective, Affects::Nothing);
+        if let Some(parse_settings) = table.get("data.reading") {
+            options.set("data.reading", parse_settings, Affects::Nothing);
+        }
         let samples = SampleShape {
             shape: card.shape.clone(),
             num_classes: card
@@ -285,7 +289,11 @@ impl Model {
         let sections = 0..model.sections().len();
         let activations = sections.map(|section| model.activations(section, 1).evaluating);
         let num_activations = activations.sum::<usize>() + self.samples.num_features();
-        model.layout().len() + COST_PER_ACTIVATION * num_activations
+        // A sample reads only one row of an embedding.
+        let entries = model.layout().entries().iter();
+        let tables = entries.filter(|entry| is_indexed_by_ids(&entry.name));
+        let num_unread: usize = tables.map(Entry::len).sum();
+        model.layout().len() - num_unread + COST_PER_ACTIVATION * num_activations
     }
 
     /// Returns the number of words in one sample's label.

@@ -43,7 +43,7 @@ fn quantity_selects_regression_unless_the_job_pins_its_classes() {
         &[
             ("data.objective", Some("regression")),
             ("data.standardize", Some("true")),
-            ("data.parser_version", Some("5")),
+            ("data.parser_version", Some("6")),
         ],
     );
     let notices = job.notices.join("\n");

@@ -9,7 +9,7 @@ use muster_trainer::{Device, Learner, Objective};
 use crate::families::{family_of, section};
 use crate::family::{ComputeOptions, SampleShape};
 use crate::jobs::{check_keys_are_known, cpu_only, unsupported_objective};
-use crate::limits;
+use crate::{embedding, limits};
 
 /// Builds the learner for `recipe`, the job's parsed training settings.
 ///
@@ -49,6 +49,7 @@ pub fn build_model(
         return Err(LearnerError(cpu_only(family)));
     }
     limits::check_samples(samples)?;
+    embedding::check(family, &options, samples)?;
     limits::check(family.size(&options, samples)?, 1)?;
     family.build(&options, samples, compute)
 }

@@ -47,6 +47,11 @@ pub trait Family: fmt::Debug + Sync {
         &[]
     }
 
+    /// Whether this family embeds the categories that have too many values for one-hot encoding.
+    fn has_embeddings(&self) -> bool {
+        false
+    }
+
     /// Whether this family can train on a GPU.
     fn runs_on_gpus(&self) -> bool {
         true

@@ -1,8 +1,9 @@
 //! Fine-tuning: validates the `model.from` and `model.rename` keys, and selects the parameters to
 //! load from the saved model. The `frozen` module wraps a [`Learner`] (the trainer's interface to a
-//! model) to load those parameters and to freeze layers.
+//! model) to load those parameters and to freeze layers. `ids` matches the rows of embeddings.
 
 mod frozen;
+mod ids;
 
 use std::collections::BTreeMap;
 
@@ -17,7 +18,7 @@ use self::frozen::FineTuningLearner;
 use crate::families::family_of;
 use crate::family::{DataInitializer, InputKind};
 use crate::saved::{MatchedTensors, strip_layer_prefix};
-use crate::statistics;
+use crate::{embedding, statistics};
 
 /// Rejects invalid combinations of the fine-tuning keys.
 pub(crate) fn validate(resolved: &mut Resolved<'_>, data_digest: &str) {
@@ -74,7 +75,9 @@ pub(crate) fn with_fine_tuning(
 fn data_initializers(recipe: &Recipe) -> Result<Vec<DataInitializer>, TableError> {
     let is_regression = recipe.data.objective == Objective::Regression;
     let targets = is_regression.then_some(statistics::target_scale as DataInitializer);
-    let initializers = [targets, family_of(&recipe.table)?.data_initializer()];
+    let has_ids = !embedding::features(&recipe.table).is_empty();
+    let ids = has_ids.then_some(embedding::count_ids as DataInitializer);
+    let initializers = [targets, ids, family_of(&recipe.table)?.data_initializer()];
     Ok(initializers.into_iter().flatten().collect())
 }
 
@@ -107,6 +110,7 @@ fn output_layer(model: &dyn SequentialModel) -> Vec<String> {
         .into_iter()
         .flat_map(|last| &last.entries);
     let names = indices.map(|index| model.layout().entries()[*index].name.clone());
+    let names = names.filter(|name| !name.starts_with(statistics::ID_COUNTS));
     let (statistics, mut names): (Vec<_>, Vec<_>) =
         names.partition(|name| statistics::is_statistic(name));
     let layer = |name: &String| name.split('.').next().map(str::to_owned);
@@ -139,27 +143,33 @@ fn load_pretrained(
     } else {
         Vec::new()
     };
+    let saved_ids = saved
+        .card
+        .as_ref()
+        .map(|card| embedding::features(&card.table()));
+    let saved_layout = ids::saved_layout(layout, &saved_ids.unwrap_or_default());
     let mut matched = MatchedTensors::new(
         &saved,
         family,
-        layout,
+        &saved_layout,
         &parse_renames(table).unwrap_or_default(),
         &output_layer,
     )
     .map_err(pretrained_error)?;
     if let Some(card) = &saved.card {
         let dataset = Dataset::load(&recipe.data).map_err(pretrained_error)?;
+        let inputs = [card.inputs.as_ref(), dataset.samples().preprocessing()];
+        ids::select_rows(&mut matched, [&saved_layout, layout], inputs);
         // The outputs of a regression are levels, changes, or differences from an offset or from a
         // linear path.
-        let [saved_origins, origins] = [card.inputs.as_ref(), dataset.samples().preprocessing()]
-            .map(|inputs| {
-                let targets = inputs.into_iter().flat_map(|inputs| &inputs.targets);
-                let offsets = Vec::from_iter(targets.filter_map(|target| target.offset));
-                (
-                    inputs.and_then(|inputs| Some(&inputs.forecast.as_ref()?.linear_paths)),
-                    offsets,
-                )
-            });
+        let [saved_origins, origins] = inputs.map(|inputs| {
+            let targets = inputs.into_iter().flat_map(|inputs| &inputs.targets);
+            let offsets = Vec::from_iter(targets.filter_map(|target| target.offset));
+            (
+                inputs.and_then(|inputs| Some(&inputs.forecast.as_ref()?.linear_paths)),
+                offsets,
+            )
+        });
         if saved_origins != origins
             || card.classes != dataset.classes(&recipe.data)
             || card.targets != dataset.table_stats().targets

@@ -11,7 +11,7 @@ use muster_trainer::{Objective, Submission, schedule};
 
 use crate::families::{self, family_of};
 use crate::family::{ConfigError, Family, InputKind, ModelSize, SampleShape};
-use crate::limits;
+use crate::{embedding, limits};
 
 /// Returns the schema of a job file.
 #[must_use]
@@ -296,7 +296,9 @@ fn check_compute_settings(family: &dyn Family, recipe: &Recipe, resolved: &mut R
 fn model_size(recipe: &Recipe) -> Result<ModelSize, ConfigError> {
     let samples = SampleShape::from_recipe(recipe);
     limits::check_samples(&samples)?;
-    family_of(&recipe.table)?.size(&recipe.table, &samples)
+    let family = family_of(&recipe.table)?;
+    embedding::check(family, &recipe.table, &samples)?;
+    family.size(&recipe.table, &samples)
 }
 
 impl SampleShape {

@@ -9,6 +9,7 @@
 use std::ops::Range;
 
 use muster_tensor::{Device, Tensor, Var};
+use muster_trainer::data::IdFeature;
 use muster_trainer::job::Table;
 use muster_trainer::learner::LearnerError;
 use muster_trainer::sequential::{
@@ -21,7 +22,7 @@ use crate::dropout::Dropout;
 use crate::family::{ComputeOptions, SampleShape};
 use crate::loss::Loss;
 use crate::network::{ForwardPass, Network};
-use crate::ops;
+use crate::{embedding, ops};
 
 /// A network together with its loss function.
 #[derive(Debug)]
@@ -30,6 +31,7 @@ pub(crate) struct NetworkLearner {
     loss: Loss,
     device: Device,
     sample_shape: Vec<usize>,
+    id_features: Vec<IdFeature>,
     dropout: f64,
 }
 
@@ -59,6 +61,7 @@ impl NetworkLearner {
             network,
             device: compute.device.clone(),
             sample_shape: samples.shape.clone(),
+            id_features: embedding::features(options),
             dropout: options.optional("model.dropout")?.unwrap_or_default(),
         }))
     }
@@ -88,6 +91,7 @@ impl NetworkLearner {
                 self.num_features()
             )));
         }
+        embedding::validate_batch(&self.id_features, batch)?;
         self.loss.validate_labels(&batch.labels)
     }
 

@@ -11,6 +11,8 @@
 //!    passes. `loss`: the loss function and metrics of each objective.
 //! 5. `network`: layers, their parameters, and sections (groups of layers that are never split
 //!    across ranks). `ops` and `recurrent`: computations that several families share.
+//!    `embedding`: the first layer of a network whose samples hold ids. `token_sums`: the
+//!    gradient of an embedding table.
 //! 6. `init`: parameter initialization. `statistics`: values computed from the training set.
 //!    `dropout`: dropout masks.
 //! 7. [`canary()`]: a hash that fingerprints this machine's floating-point behaviour. [`smoke()`]:
@@ -27,6 +29,7 @@
 mod build;
 mod canary;
 mod dropout;
+mod embedding;
 pub mod families;
 mod family;
 pub mod fine_tuning;
@@ -43,9 +46,11 @@ pub mod saved;
 mod smoke;
 mod statistics;
 mod test_case;
+mod token_sums;
 
 pub use build::{build, build_model, tensors};
 pub use canary::{canary, canary_hex};
+pub use embedding::is_indexed_by_ids;
 #[expect(deprecated, reason = "keeps the former names available")]
 pub use families::{Computing, Takes};
 pub use families::{FAMILIES, options};

@@ -26,6 +26,8 @@ struct Source {
     tensor: StoredTensor,
     added_tensor: Option<StoredTensor>,
     is_transposed: bool,
+    /// The row of the tensor for each row of the entry, if they differ. `None` is a row of zeros.
+    rows: Option<Vec<Option<usize>>>,
 }
 
 impl MatchedTensors {
@@ -92,6 +94,7 @@ impl MatchedTensors {
                             tensor,
                             added_tensor,
                             is_transposed,
+                            rows: None,
                         },
                     );
                 }
@@ -138,6 +141,13 @@ impl MatchedTensors {
         self.sources.retain(|name, _| !entries.contains(name));
     }
 
+    /// Takes each row of an entry from the given row of its tensor, which must exist, or from zeros.
+    pub(crate) fn select_rows(&mut self, entry: &str, rows: Vec<Option<usize>>) {
+        if let Some(source) = self.sources.get_mut(entry) {
+            source.rows = Some(rows);
+        }
+    }
+
     /// Returns the values for `entry`, or `None` if it was skipped.
     #[must_use]
     pub fn values(&self, entry: &Entry) -> Option<Vec<f32>> {
@@ -145,6 +155,7 @@ impl MatchedTensors {
             tensor,
             added_tensor,
             is_transposed,
+            rows,
         } = self.sources.get(&entry.name)?;
         let mut values = tensor.values();
         for (value, other) in values
@@ -152,6 +163,13 @@ impl MatchedTensors {
             .zip(added_tensor.iter().flat_map(StoredTensor::values))
         {
             *value += other;
+        }
+        if let Some(rows) = rows {
+            let width: usize = tensor.shape[1..].iter().product();
+            let zeros = vec![0.0; width];
+            let row =
+                |row: &Option<usize>| row.map_or(&zeros[..], |row| &values[row * width..][..width]);
+            return Some(rows.iter().flat_map(row).copied().collect());
         }
         Some(if *is_transposed {
             transpose(values, &tensor.shape)

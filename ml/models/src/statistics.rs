@@ -22,9 +22,11 @@ pub(crate) const GAMMA: &str = "statistics.gamma";
 pub(crate) const SAMPLE_WEIGHT: &str = "statistics.sample_weight";
 /// The running mean of the squared error. Unlike the other statistics, it changes in every step.
 pub(crate) const NOISE_VARIANCE: &str = "statistics.noise_variance";
+/// The prefix of the statistics with the number of training samples of each id.
+pub(crate) const ID_COUNTS: &str = "statistics.id_counts";
 
 /// The number of samples that are in memory at once.
-const SAMPLES_PER_CHUNK: u64 = 64;
+pub(crate) const SAMPLES_PER_CHUNK: u64 = 64;
 
 /// Returns the neutral value that a statistic has until it is computed, or `None` if `name` is not
 /// a statistic.
@@ -32,7 +34,7 @@ pub(crate) fn neutral_value(name: &str) -> Option<f32> {
     match name {
         TARGET_MEAN | MINIMUM => Some(0.0),
         TARGET_DEVIATION | RANGE | GAMMA | SAMPLE_WEIGHT | NOISE_VARIANCE => Some(1.0),
-        _ => None,
+        _ => name.starts_with(ID_COUNTS).then_some(1.0),
     }
 }
 

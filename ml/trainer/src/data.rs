@@ -10,6 +10,9 @@ use muster_data::{Objective, Samples};
 
 use crate::learner::{Batch, Inputs};
 
+pub use muster_data::formats::csv::{
+    IdFeature, MAX_ONE_HOT_CATEGORIES, Preprocessing, id_features,
+};
 pub use muster_data::spec::{hint_values, is_tokens, section, validate_hints};
 pub use muster_data::{DataError, DataSpec, quoted_list};
 

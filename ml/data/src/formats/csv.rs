@@ -6,6 +6,7 @@
 //! [`Preprocessing`], which `inference_rows` applies to new tables at inference time, and
 //! `fine_tuning` to a job that starts from the model. `time` checks the order of a time series.
 //! `survey` finds the totals, notes and errors that a reader's `cleanup` removes.
+//! `ids` numbers the values of the categories that a model embeds.
 //! `repeated_names` tells apart columns of the same name, and `units` recognizes `12 kg`.
 //!
 //! A *hint* is an optional job key that guides the inspection, such as `data.label`.
@@ -15,6 +16,7 @@ mod cleanup;
 mod decimals;
 mod fine_tuning;
 mod gaps;
+mod ids;
 mod inference_rows;
 mod inspect;
 mod names;
@@ -44,6 +46,7 @@ use crate::series::MAX_WINDOW;
 use crate::source::Layout;
 
 pub use self::cell::{is_missing, parse_unambiguous_number};
+pub use self::ids::{IdFeature, MAX_ONE_HOT_CATEGORIES, id_features};
 pub use self::inference_rows::InferenceRows;
 pub use self::inference_rows::windows::open_samples;
 pub use self::inspect::{is_grouped_table, is_single_column};
@@ -132,7 +135,7 @@ const KEYS: [Key; 20] = [
     ),
     hint(Key::of("types", Kind::TextList, "[\"postcode=category\"]")).about(
         "Columns to read as a \"category\" or a \"number\"; default: as the file declares, or \
-         else as the values suggest.",
+         else as the values suggest. A category with over 1,000 values gets an embedding.",
     ),
     hint(Key::of("sheet", Kind::Text, "\"Sales\""))
         .about("The sheet of a workbook; default: the first one with the label."),
@@ -150,10 +153,10 @@ const KEYS: [Key; 20] = [
         "parser_version",
         1,
         ParserVersion::LATEST as u64,
-        "5",
+        "6",
     ))
     .about(
-        "The version of the rules for reading the table; default: 5, or the version that a resumed \
+        "The version of the rules for reading the table; default: 6, or the version that a resumed \
          job started with.",
     ),
     Key::positive("scale", "1.0")
@@ -237,6 +240,7 @@ fn parse_hints(draft: &JobDraft, hints: &mut DataHints) -> Vec<KeyError> {
         Some(Value::Integer(3)) => Some(ParserVersion::V3),
         Some(Value::Integer(4)) => Some(ParserVersion::V4),
         Some(Value::Integer(5)) => Some(ParserVersion::V5),
+        Some(Value::Integer(6)) => Some(ParserVersion::V6),
         _ => None,
     };
     match TableHints::parse(draft) {

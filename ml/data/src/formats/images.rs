@@ -82,10 +82,10 @@ const KEYS: [Key; 5] = [
         "parser_version",
         1,
         ParserVersion::LATEST as u64,
-        "5",
+        "6",
     ))
     .about(
-        "The version of the rules for reading the images; default: 5, or the version that a \
+        "The version of the rules for reading the images; default: 6, or the version that a \
          resumed job started with.",
     ),
 ];

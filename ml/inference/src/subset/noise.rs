@@ -1,5 +1,6 @@
 //! Measures a model's robustness to Gaussian noise in its inputs.
 
+use muster_data::formats::csv::{IdFeature, id_features};
 use muster_models::OutputKind;
 use muster_trainer::Batch;
 use muster_trainer::rng::ShardRng;
@@ -63,15 +64,16 @@ impl Subset<'_> {
             mean_and_deviation(values.map(|value| f64::from(*value))).1
         };
         let deviations: Vec<f64> = (0..width).map(deviation).collect();
+        let ids = id_features(self.model.option("data.reading").unwrap_or_default());
         let finish = |start: usize, batch: &Batch, predictions: &Predictions<'_>| {
             let mut totals = chunk_totals(batch, predictions);
             let noisy = batch.inputs.features().chunks_exact(width);
             for (index, (noisy, prediction)) in (start..).zip(noisy.zip(predictions.iter())) {
                 let clean = self.sample(index);
-                totals.add_sum(INPUT_ERROR, mean_squared_error(noisy, clean));
+                totals.add_sum(INPUT_ERROR, mean_squared_error(noisy, clean, &ids));
                 let mut outputs = prediction.outputs();
                 if let Some((_, values)) = outputs.find(|(o, _)| o.kind == OutputKind::Inputs) {
-                    totals.add_sum(OUTPUT_ERROR, mean_squared_error(values, clean));
+                    totals.add_sum(OUTPUT_ERROR, mean_squared_error(values, clean, &ids));
                 }
             }
             totals
@@ -133,8 +135,15 @@ impl Subset<'_> {
     }
 }
 
-fn mean_squared_error(values: &[f32], expected: &[f32]) -> f64 {
-    let pairs = values.iter().zip(expected);
-    let squares = pairs.map(|(a, b)| (f64::from(*a) - f64::from(*b)).powi(2));
+/// Returns the mean squared difference of two samples. Two different ids have a distance of 1.
+fn mean_squared_error(values: &[f32], expected: &[f32], ids: &[IdFeature]) -> f64 {
+    let pairs = values.iter().zip(expected).enumerate();
+    let squares = pairs.map(|(position, (a, b))| {
+        if ids.iter().any(|id| id.position == position) {
+            f64::from(a != b)
+        } else {
+            (f64::from(*a) - f64::from(*b)).powi(2)
+        }
+    });
     squares.sum::<f64>() / expected.len() as f64
 }

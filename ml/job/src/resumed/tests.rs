@@ -69,7 +69,7 @@ fn default_is_in_the_submission_and_not_in_the_schema() {
     let project = Project::new(&with_years());
     let submitted = |job: PreparedJob| job.submission(String::new(), true).draft;
     let current = submitted(project.check(&[]).prepare().unwrap());
-    assert!(current.contains("parser_version = 5"), "{current}");
+    assert!(current.contains("parser_version = 6"), "{current}");
     assert_eq!(project.stored(&[]).get("data.parser_version"), None);
 }
 

@@ -1,13 +1,18 @@
-//! The `mlp` family: a multilayer perceptron with ReLU and dropout after each hidden layer.
+//! The `mlp` family: a multilayer perceptron with ReLU and dropout after each hidden layer. It
+//! embeds the features that hold ids.
 
+use muster_trainer::data::IdFeature;
 use muster_trainer::job::{Key, Table};
 use muster_trainer::learner::LearnerError;
-use muster_trainer::{Learner, Objective};
+use muster_trainer::{Entry, Layout, Learner, Objective};
 
 use crate::dropout::DROPOUT;
+use crate::embedding::{self, Embeddings};
 use crate::family::{
-    self, ComputeOptions, ConfigError, InputKind, ModelSize, SUPERVISED, SampleShape, widths,
+    self, ComputeOptions, ConfigError, InputKind, ModelSize, PytorchMapping, SUPERVISED,
+    SampleShape, widths,
 };
+use crate::init;
 use crate::learner::NetworkLearner;
 use crate::limits::{MAX_LAYERS, MAX_WIDTH};
 use crate::network::{Linear, Network, flatten, unflatten};
@@ -41,6 +46,10 @@ impl family::Family for Family {
         SUPERVISED
     }
 
+    fn has_embeddings(&self) -> bool {
+        true
+    }
+
     fn test_cases(&self) -> &'static [TestCase] {
         const {
             &[TestCase::new(
@@ -54,7 +63,15 @@ impl family::Family for Family {
 
     fn size(&self, options: &Table, samples: &SampleShape) -> Result<ModelSize, ConfigError> {
         let widths = [widths(options)?, vec![samples.num_classes]].concat();
-        Ok(ModelSize::new(samples).with_linears(samples.num_features(), &widths))
+        let ids = embedding::features(options);
+        let inputs = embedding::num_outputs(&ids, samples);
+        Ok(embedding::size(&ids, samples).with_linears(inputs, &widths))
+    }
+
+    fn in_pytorch(&self, entry: &Entry) -> PytorchMapping {
+        let mut mapping = PytorchMapping::named(entry.name.clone(), entry);
+        mapping.is_transposed &= !embedding::is_table(&entry.name);
+        mapping
     }
 
     fn build(
@@ -63,7 +80,11 @@ impl family::Family for Family {
         samples: &SampleShape,
         compute: &ComputeOptions,
     ) -> Result<Box<dyn Learner>, LearnerError> {
-        let network = build_network(samples, &widths(options)?);
+        let hidden = widths(options)?;
+        let network = match &embedding::features(options)[..] {
+            [] => build_network(samples, &hidden),
+            ids => build_with_embeddings(samples, &hidden, ids, Objective::from_table(options)?),
+        };
         NetworkLearner::boxed(network, options, samples, compute)
     }
 }
@@ -88,4 +109,47 @@ fn build_network(samples: &SampleShape, hidden: &[usize]) -> Network {
     let name = format!("fc{}", hidden.len() + 1);
     network.output(&name, inputs, samples.num_classes);
     network
+}
+
+/// Builds the same layers after embeddings. They form one section, because the training of the
+/// embeddings depends on the errors of the outputs.
+fn build_with_embeddings(
+    samples: &SampleShape,
+    hidden: &[usize],
+    ids: &[IdFeature],
+    objective: Objective,
+) -> Network {
+    let num_inputs = embedding::num_outputs(ids, samples);
+    let widths = [&[num_inputs], hidden, &[samples.num_classes]].concat();
+    let num_targets = (objective == Objective::Regression).then_some(samples.num_classes);
+    let mut network = Network::with_initializer(initialize);
+    network.section("mlp", [samples.num_features(), 1, 1], |layout| {
+        let embeddings = Embeddings::new(layout, ids, num_targets);
+        let layers: Vec<Linear> = (1..)
+            .zip(widths.windows(2))
+            .map(|(number, pair)| Linear::new(layout, &format!("fc{number}"), pair[0], pair[1]))
+            .collect();
+        move |samples, pass| {
+            let mut activations = embeddings.forward(&flatten(samples).value(), pass);
+            for (number, layer) in (1..).zip(&layers) {
+                activations = layer.forward(activations, pass);
+                if number < layers.len() {
+                    let site = format!("dropout{number}");
+                    activations = pass.dropout.apply(&site, activations.relu());
+                }
+            }
+            embeddings.observe(activations.value(), pass);
+            unflatten(activations)
+        }
+    });
+    network.declare_activations(2 * widths.iter().sum::<usize>());
+    network
+}
+
+fn initialize(layout: &Layout, entry: &Entry, seed: u64, values: &mut [f32]) {
+    if embedding::is_table(&entry.name) {
+        values.fill(0.0);
+    } else {
+        init::kaiming_uniform(layout, entry, seed, values);
+    }
 }

@@ -141,6 +141,11 @@ impl SequentialModel for FineTuningLearner {
             if let Some(values) = pretrained.as_ref().or(from_data.get(&entry.name)) {
                 out.copy_from_slice(values);
             }
+            // An id keeps the evidence of its earlier samples, which the new data may repeat.
+            if entry.name.starts_with(statistics::ID_COUNTS) {
+                let counts = from_data.get(&entry.name).into_iter().flatten();
+                (out.iter_mut().zip(counts)).for_each(|(saved, count)| *saved = saved.max(*count));
+            }
         })))
     }
 

@@ -53,6 +53,11 @@ impl<const D: usize> Parameter<D> {
         }
     }
 
+    /// Returns the index of the layout entry.
+    pub(crate) fn index(self) -> usize {
+        self.index
+    }
+
     /// Returns the values. In a training pass, the parameter receives a gradient.
     pub(crate) fn get(self, pass: &ForwardPass<'_>) -> Var<D> {
         pass.values(self.index).reshape(self.shape)
@@ -76,12 +81,17 @@ impl Parameter<1> {
     }
 }
 
+/// A backward pass that maps the gradient of some activations to contributions, by layout index.
+type ManualBackward = Box<dyn FnOnce(&Tensor<2>) -> Vec<(usize, Contribution)>>;
+
 /// The state of one forward pass through a range of sections.
 pub(crate) struct ForwardPass<'a> {
     parameters: &'a Parameters,
     /// The parameters that need gradients, keyed by layout index. Each is added to the tape on
     /// first use.
     tracked: Vec<(usize, OnceCell<Var<1>>)>,
+    /// See [`Self::with_manual_backward`].
+    manual: Vec<(Var<2>, ManualBackward)>,
     pub(crate) tape: Tape,
     pub(crate) dropout: Dropout<'a>,
     /// Updated buffer values, keyed by layout index.
@@ -105,6 +115,7 @@ impl<'a> ForwardPass<'a> {
         Self {
             parameters,
             tracked: Vec::new(),
+            manual: Vec::new(),
             tape: Tape::default(),
             dropout,
             buffers: Vec::new(),
@@ -125,9 +136,23 @@ impl<'a> ForwardPass<'a> {
 
     /// Whether any parameter that needs a gradient has been used.
     pub(crate) fn has_recorded(&self) -> bool {
-        self.tracked
-            .iter()
-            .any(|(_, values)| values.get().is_some())
+        let mut tracked = self.tracked.iter();
+        !self.manual.is_empty() || tracked.any(|(_, values)| values.get().is_some())
+    }
+
+    /// Records activations that were computed from parameters outside the tape. If the pass records
+    /// gradients, `backward` receives theirs.
+    pub(crate) fn with_manual_backward(
+        &mut self,
+        activations: Tensor<2>,
+        backward: impl FnOnce(&Tensor<2>) -> Vec<(usize, Contribution)> + 'static,
+    ) -> Var<2> {
+        if self.tracked.is_empty() {
+            return activations.into();
+        }
+        let activations = self.tape.parameter(activations);
+        self.manual.push((activations.clone(), Box::new(backward)));
+        activations
     }
 
     /// Enables gradient recording for the parameters of `sections`.
@@ -161,12 +186,20 @@ impl<'a> ForwardPass<'a> {
         self,
         mut gradients: Option<Gradients>,
     ) -> Vec<(usize, Contribution)> {
+        let manual = self
+            .manual
+            .into_iter()
+            .filter_map(|(activations, backward)| {
+                Some(backward(&gradients.as_mut()?.take(&activations)?))
+            });
+        let manual: Vec<_> = manual.flatten().collect();
         let parameter_gradients = self.tracked.into_iter();
         let parameter_gradients = parameter_gradients
             .filter_map(|(index, values)| Some((index, gradients.as_mut()?.take(values.get()?)?)));
         parameter_gradients
             .chain(self.buffers)
             .map(|(index, values)| (index, Contribution::Values(values)))
+            .chain(manual)
             .collect()
     }
 }

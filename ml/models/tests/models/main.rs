@@ -5,6 +5,7 @@ mod common;
 mod cut;
 mod determinism;
 mod digits;
+mod embeddings;
 mod genesis;
 mod gpt;
 mod gradients;

@@ -53,10 +53,10 @@ pub struct ModelCard {
 impl ModelCard {
     /// The card's key in the safetensors metadata.
     pub(super) const KEY: &str = muster_training::checkpoint::raw::CARD_KEY;
-    /// Version 2 adds regression, unsupervised models, time series and images. Versions 3 to 5 add
+    /// Version 2 adds regression, unsupervised models, time series and images. Versions 3 to 6 add
     /// the preprocessing of those parser versions. A model is written with the lowest version that
     /// describes it, so that earlier builds can read it.
-    const VERSION: u32 = 5;
+    const VERSION: u32 = 6;
 
     /// Creates the card of a job before its first step. Returns `None` if the job has no
     /// `model.family`.
@@ -80,6 +80,7 @@ impl ModelCard {
             || images.is_some_and(|images| images.range.is_some());
         Some(Self {
             version: match inputs.as_ref().and_then(|inputs| inputs.layout.as_ref()) {
+                _ if inputs.iter().any(Preprocessing::has_embeddings) => 6,
                 Some(layout) if layout.distinguishes_repeated_names => 5,
                 Some(_) => 4,
                 None if is_version_3 => 3,

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use muster_data::formats::csv::{Label, ParserVersion};
+use muster_data::formats::csv::{Label, ParserVersion, id_features};
 use muster_data::inspection::{self, Column, Inspection, Role};
 use muster_data::{DataHints, Format, Objective, quoted_list};
 use muster_job::pixel_layout;
@@ -149,9 +149,18 @@ impl DraftOptions<'_> {
                         .join(", ")
                 ),
             );
+            let advice = report.possible_categories.first().map(|index| {
+                let name = &report.columns[*index].name;
+                format!(
+                    "; to use {} as a category, remove the job file and add --type {}",
+                    quoted(name),
+                    quoted(&format!("{name}=category"))
+                )
+            });
             warnings.push(format!(
-                "excluded {} from data.columns as free text, identifiers or copies of the label",
-                quoted_list(&excluded)
+                "excluded {} from data.columns as free text, identifiers or copies of the label{}",
+                quoted_list(&excluded),
+                advice.unwrap_or_default()
             ));
             hints.columns = used;
             report = inspect(&hints)?;
@@ -186,7 +195,10 @@ impl DraftOptions<'_> {
             let setting = format!("family = {:?}", family.name());
             model.lines().any(|line| line == setting)
         });
-        let training = Training::new(family.map_or(&[], |family| family.job_defaults()));
+        let mut training = Training::new(family.map_or(&[], |family| family.job_defaults()));
+        if !id_features(&report.parse_settings).is_empty() {
+            training.adapt_to_embeddings(report.count);
+        }
         format!(
             "{header}\n[model]\n{model}{}\n[data]\n{source}{data}{}{}",
             training.lines("model"),

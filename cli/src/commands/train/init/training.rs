@@ -29,7 +29,7 @@ const GENERAL: [(&str, &str, &str); 8] = [
     ("optimizer.learning_rate", "0.001", ""),
 ];
 
-/// The settings that do not depend on the data, as `(key, value, comment)`.
+/// The settings, as `(key, value, comment)`.
 pub(super) struct Training(Vec<(&'static str, &'static str, &'static str)>);
 
 impl Training {
@@ -52,6 +52,23 @@ impl Training {
             }
         }
         Self(settings)
+    }
+
+    /// Adapts the settings to a table of `num_rows` rows with embedded columns. Every step updates
+    /// the whole of each embedding, so an epoch should have few steps.
+    pub(super) fn adapt_to_embeddings(&mut self, num_rows: u64) {
+        let batch_size = match num_rows {
+            ..10_000 => "128",
+            10_000..100_000 => "512",
+            100_000.. => "2048",
+        };
+        for (key, value, _) in &mut self.0 {
+            match *key {
+                "train.global_batch_size" => *value = batch_size,
+                "optimizer.learning_rate" => *value = "0.003",
+                _ => {}
+            }
+        }
     }
 
     /// Returns the lines for one section, without its header.

@@ -63,6 +63,25 @@ impl Preprocessing {
                 ));
                 return Ok(());
             }
+            if saved.is_embedded && column.role == Role::Text {
+                // The model matches the ids by name, so the table may have any of them.
+                if let Some(categories) = settings.categories.remove(&position) {
+                    settings.num_ids.insert(position, categories.len() as u32);
+                }
+                continue;
+            }
+            if saved.is_embedded {
+                return Err(to_error(format!(
+                    "{quoted_name} is read as numbers, but is a category of the model in \
+                     model.from; declare it in data.types"
+                )));
+            }
+            if settings.num_ids.contains_key(&position) {
+                return Err(to_error(format!(
+                    "{quoted_name} has enough values to need an embedding, but the model in \
+                     model.from has none for it; remove model.from, or the rows with new values"
+                )));
+            }
             if column.role == Role::Number
                 && !saved.categories.is_empty()
                 && !saved

@@ -313,7 +313,7 @@ impl<'a> InferenceRows<'a> {
             let text = &*self
                 .notation
                 .ungroup(record.field(self.positions.columns[index]), column);
-            let is_number = column.categories.is_empty();
+            let is_number = column.categories.is_empty() && !column.is_embedded;
             let not_a_number = || {
                 format!(
                     "{} is {}, expected a finite number; fix the value",
@@ -338,11 +338,12 @@ impl<'a> InferenceRows<'a> {
                     continue;
                 }
             } else if let Some(category) = categories.find(text) {
-                features.extend(
-                    (0..)
-                        .take(column.categories.len())
-                        .map(|index: u32| f32::from(index == category)),
-                );
+                if column.is_embedded {
+                    features.push((category + 1) as f32);
+                } else {
+                    let indices = (0..).take(column.categories.len());
+                    features.extend(indices.map(|index: u32| f32::from(index == category)));
+                }
                 continue;
             } else if parse_cell(text, false) != Cell::Missing {
                 let first = || (0, format!("{} on line {}", quoted(text), record.line));
@@ -353,7 +354,7 @@ impl<'a> InferenceRows<'a> {
                 } else {
                     f32::NAN
                 };
-                features.extend(std::iter::repeat_n(unknown, column.categories.len()));
+                features.extend(std::iter::repeat_n(unknown, column.num_features()));
                 continue;
             }
             let fill_value = match preprocessing.missing {
@@ -362,6 +363,7 @@ impl<'a> InferenceRows<'a> {
                     column.feature(value, preprocessing.scale)
                 }
                 Some(MissingValues::Value(_)) => 0.0,
+                Some(MissingValues::Mean) if column.is_embedded => 0.0,
                 Some(MissingValues::Mean) if !preprocessing.means.is_empty() => f32::NAN,
                 _ => {
                     return Err(format!(
@@ -372,10 +374,7 @@ impl<'a> InferenceRows<'a> {
                 }
             };
             self.num_imputed += 1;
-            features.extend(std::iter::repeat_n(
-                fill_value,
-                column.categories.len().max(1),
-            ));
+            features.extend(std::iter::repeat_n(fill_value, column.num_features()));
         }
         Ok(Row::Read)
     }

@@ -166,7 +166,7 @@ pub(super) fn inspect(head: &FileHead<'_>, options: &Options<'_>) -> Result<Insp
     let type_warnings = match options.version {
         ParserVersion::V1 | ParserVersion::V2 | ParserVersion::V3 => Vec::new(),
         ParserVersion::V4 => types.add_declared(declared, dialect, &table, candidates, options),
-        ParserVersion::V5 => {
+        ParserVersion::V5 | ParserVersion::V6 => {
             let thousands = &settings.thousands;
             let text = TextColumns::new(declared, dialect, &table, thousands, candidates, options);
             types.add_declared_text(&text, dialect, candidates, profile)?
@@ -283,7 +283,7 @@ fn detect_dialect(
     match options.version {
         ParserVersion::V1 => {}
         ParserVersion::V2 => dialect.accept_likely_header(),
-        ParserVersion::V3 | ParserVersion::V4 | ParserVersion::V5 => dialect.accept_any_header(),
+        _ => dialect.accept_any_header(),
     }
     if options.version >= ParserVersion::V5
         && let Some(names) = &mut dialect.names

@@ -22,6 +22,15 @@ pub(super) fn name_key(text: &str) -> Cow<'_, str> {
     }
 }
 
+/// Returns the key of a category. In a column of codes, each spelling of a number is its own value.
+pub(super) fn category_key(text: &str, has_codes: bool) -> Cow<'_, str> {
+    if has_codes && parse_any_number(text).is_some() {
+        Cow::Borrowed(text)
+    } else {
+        name_key(text)
+    }
+}
+
 /// An index of the classes or categories defined by a job or a model.
 pub(super) struct NameIndex<'a> {
     pub(super) names: &'a [String],

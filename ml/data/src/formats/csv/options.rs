@@ -99,11 +99,13 @@ pub enum ParserVersion {
     /// Reads a label that the file declares as text as classes, keeps the spelling of codes, and
     /// tells apart columns of the same name.
     V5 = 5,
+    /// Embeds a category in `data.types` that has too many values for one-hot encoding.
+    V6 = 6,
 }
 
 impl ParserVersion {
     /// The version for new jobs.
-    pub const LATEST: Self = Self::V5;
+    pub const LATEST: Self = Self::V6;
 
     /// The version of stored jobs that need more than version 1 but do not set one. It never
     /// changes, so that those jobs keep their results.

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use super::cell::{Cell, parse_cell};
 use super::gaps::GapFiller;
+use super::ids::IdCollector;
 use super::names::NameIndex;
 use super::records::{Record, Records};
 use super::series_ids::SeriesIds;
@@ -44,6 +45,8 @@ pub(super) struct RowReader<'a> {
     columns: Vec<Field>,
     /// The categories of the categorical columns, by column index.
     categories: BTreeMap<usize, NameIndex<'a>>,
+    /// The ids of the embedded columns, by column index.
+    ids: BTreeMap<usize, IdCollector>,
     /// The class names. Empty if the classes are unnamed.
     classes: NameIndex<'a>,
     series_ids: SeriesIds,
@@ -83,6 +86,7 @@ impl<'a> RowReader<'a> {
             categories: categories
                 .map(|(index, names)| (*index, NameIndex::new(names)))
                 .collect(),
+            ids: BTreeMap::new(),
             classes: NameIndex::new(&settings.classes),
             series_ids: SeriesIds::new(series_columns.map(|column| column.index).collect()),
             row: Vec::new(),
@@ -158,13 +162,13 @@ impl<'a> RowReader<'a> {
             thousands: self.settings.thousands.get(&index).copied(),
             is_duration: false,
             has_codes: self.settings.codes.contains(&index),
+            is_embedded: self.settings.num_ids.contains_key(&index),
         };
         let columns: Vec<Field> = fields
             .filter(|field| self.settings.series.is_some() || !self.labels.contains(field))
             .map(column)
             .collect();
-        let num_features = columns.iter().map(|column| column.categories.len().max(1));
-        let num_features = num_features.sum::<usize>();
+        let num_features = columns.iter().map(Field::num_features).sum::<usize>();
         if num_features != self.num_features {
             return Err(format!(
                 "the table has {num_features} features, but data.shape specifies {}; fix \
@@ -176,7 +180,12 @@ impl<'a> RowReader<'a> {
     }
 
     /// Returns the preprocessing, without names and statistics. Call this after reading all rows.
-    pub(super) fn into_preprocessing(self) -> Preprocessing {
+    pub(super) fn into_preprocessing(mut self) -> Preprocessing {
+        for column in &mut self.columns {
+            if let Some(ids) = self.ids.remove(&column.index) {
+                column.categories = ids.into_names();
+            }
+        }
         let field = |index: &usize| Field {
             index: *index,
             offset: self.settings.target_offsets.get(index).copied(),
@@ -222,6 +231,23 @@ impl<'a> RowReader<'a> {
         for column in &self.columns {
             let field = column.index;
             let text = &*ungroup(record.field(field), column.thousands);
+            if let Some(num_ids) = self.settings.num_ids.get(&field) {
+                let index = match (parse_cell(text, false), missing) {
+                    (Cell::Missing, Some(MissingValues::Drop)) => return Ok(false),
+                    (Cell::Missing, Some(_)) => 0,
+                    (Cell::Missing, None) => return Err(missing_value_problem(field, text)),
+                    _ => (self.ids.entry(field).or_default()).index(text, column.has_codes),
+                };
+                if index > *num_ids {
+                    return Err(format!(
+                        "field {} has more than the {num_ids} values in data.reading; remove it to \
+                         detect the settings again",
+                        field + 1
+                    ));
+                }
+                self.row.push(index as f32);
+                continue;
+            }
             let categories = (!column.categories.is_empty()).then(|| &self.categories[&field]);
             match categories {
                 None => {

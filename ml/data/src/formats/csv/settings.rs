@@ -99,6 +99,9 @@ pub(super) struct ParseSettings {
     /// The 0-based indices of the fields whose numbers are codes, which keep their spelling.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) codes: Vec<usize>,
+    /// The number of distinct values of each field that holds [`ids`](super::ids).
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) num_ids: BTreeMap<usize, u32>,
 }
 
 impl ParseSettings {

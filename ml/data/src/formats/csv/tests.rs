@@ -7,6 +7,7 @@
 mod dialects;
 mod forecasts;
 mod headers;
+mod ids;
 mod labels;
 mod objectives;
 mod preprocessing;
@@ -318,7 +319,8 @@ fn column_with_few_distinct_strings_is_categorical() {
     assert_eq!(
         error_text(&format!("name,age,class\n{rows_with_names}"), &hints()),
         "rows.csv: \"name\" is free text or an identifier (30 distinct values), which cannot be a \
-         feature; list the columns to use, e.g. data.columns = [\"age\"]"
+         feature; list the columns to use, e.g. data.columns = [\"age\"]; or, to use \"name\" as \
+         a category, add \"name=category\" to data.types, and set data.parser_version = 6"
     );
     let selected_columns = DataHints {
         columns: vec!["age".to_owned()],

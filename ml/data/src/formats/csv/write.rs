@@ -160,7 +160,8 @@ fn fill_and_scale(
             }
             let statistics = means.iter_mut().zip(&mut deviations);
             for ((mean, deviation), column) in statistics.zip(preprocessing.feature_columns()) {
-                if settings.unscaled_categories && !column.categories.is_empty() {
+                let is_one_hot = !column.categories.is_empty();
+                if column.is_embedded || settings.unscaled_categories && is_one_hot {
                     *mean = 0.0;
                     *deviation = 1.0;
                 }

@@ -59,7 +59,7 @@ impl SampleReader for InferenceRows<'_> {
                 "" => (column.index + 1).to_string(),
                 name => name.to_owned(),
             },
-            features: (features.by_ref().take(column.categories.len().max(1))).collect(),
+            features: (features.by_ref().take(column.num_features())).collect(),
             is_categorical: !column.categories.is_empty(),
         });
         inputs.collect()
@@ -68,9 +68,12 @@ impl SampleReader for InferenceRows<'_> {
     fn feature_names(&self) -> Vec<String> {
         let mut names = Vec::new();
         for (input, column) in self.inputs().into_iter().zip(&self.preprocessing.columns) {
-            let categories = column.categories.iter();
-            names.extend(categories.map(|category| format!("{}={category}", input.name)));
-            names.extend((!input.is_categorical).then_some(input.name));
+            if input.is_categorical && !column.is_embedded {
+                let categories = column.categories.iter();
+                names.extend(categories.map(|category| format!("{}={category}", input.name)));
+            } else {
+                names.push(input.name);
+            }
         }
         names
     }
@@ -82,7 +85,7 @@ impl SampleReader for InferenceRows<'_> {
                 0 => preprocessing.scale,
                 _ => 1.0,
             };
-            std::iter::repeat_n(scale, column.categories.len().max(1))
+            std::iter::repeat_n(scale, column.num_features())
         });
         let features = scales.zip(preprocessing.offsets()).enumerate();
         let units =

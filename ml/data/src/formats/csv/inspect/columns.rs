@@ -11,7 +11,8 @@ use crate::formats::csv::cell::{
     Cell, class_name, may_be_text, normalize_nfc, parse_any_number, parse_cell, parse_number,
 };
 use crate::formats::csv::decimals::{DecimalSeparators, Occurrence};
-use crate::formats::csv::names::name_key;
+use crate::formats::csv::ids::{MAX_IDS, MAX_ONE_HOT_CATEGORIES};
+use crate::formats::csv::names::{category_key, name_key};
 use crate::formats::csv::options::ParserVersion;
 use crate::formats::csv::records::Record;
 use crate::formats::csv::rows::open_records;
@@ -19,10 +20,11 @@ use crate::formats::csv::settings::{ParseSettings, Separator};
 use crate::formats::csv::thousands::{find_separator, ungroup};
 use crate::formats::csv::time::calendar::is_calendar_date;
 use crate::formats::csv::units::find_unit;
+use crate::humanize::format_integer;
 
 /// The maximum number of distinct strings in a feature. A column with more is assumed to hold
-/// identifiers, such as names, ticket numbers or addresses.
-pub(super) const MAX_DISTINCT_STRINGS: usize = 1000;
+/// identifiers, such as names, ticket numbers or addresses, unless the job declares a category.
+pub(super) const MAX_DISTINCT_STRINGS: usize = MAX_ONE_HOT_CATEGORIES;
 /// A column that mixes strings and numbers is categorical if it has at most this many distinct
 /// values.
 const MAX_MIXED_CATEGORIES: usize = 20;
@@ -47,6 +49,8 @@ pub(super) struct ColumnProfile {
     pub(super) values: HashMap<String, ValueStats>,
     /// The name of each distinct value, in order of first appearance.
     value_names: Vec<String>,
+    /// The number of distinct values that may be missing values, until all rows have been read.
+    num_placeholders: usize,
     /// The first value that parser version 1 rewrites, such as `01`, which it stores as `1`.
     pub(super) first_normalized: Occurrence,
     decimals: DecimalSeparators,
@@ -66,6 +70,9 @@ pub(super) struct ColumnProfile {
     /// Whether the column has numbers that are codes, which differ if their spellings do. Parser
     /// versions before 5 read `2` and `2.0` as one category.
     pub(super) has_codes: bool,
+    /// Whether the job declares a category, which may then have up to [`MAX_IDS`] values. Parser
+    /// versions before 6 limit it like any other column.
+    pub(super) may_hold_ids: bool,
 }
 
 /// The type of a column, as far as it is known before its values are read.
@@ -130,6 +137,7 @@ pub(super) fn profile(
     let mut columns = vec![empty_profile; dialect.width];
     for (index, column) in columns.iter_mut().enumerate() {
         column.typing = typing(index);
+        column.may_hold_ids = version >= ParserVersion::V6 && column.typing == Typing::Category;
     }
     let mut num_rows = 0;
     let mut num_empty_rows = 0;
@@ -168,6 +176,15 @@ pub(super) fn profile(
                 column.decimals.record(record.line, text);
             }
             column.add(num_rows, (record.line, text), parsed, *is_tracked, version);
+            if column.has_too_many_ids() {
+                let problem = format!(
+                    "{} exceeds the limit of {} values in a category; replace its rare values with \
+                     a common one, or remove it from data.types",
+                    dialect.column_name(index),
+                    format_integer(MAX_IDS as u64)
+                );
+                return Err(DataError::row(path, record.line, problem));
+            }
         }
         num_rows += 1;
     }
@@ -327,7 +344,9 @@ impl ColumnProfile {
         {
             self.first_normalized = Some((line, raw_text.to_owned()));
         }
-        let max_values = if tracks_numbers {
+        let max_values = if self.may_hold_ids {
+            usize::MAX
+        } else if tracks_numbers {
             MAX_CLASSES
         } else {
             MAX_DISTINCT_STRINGS
@@ -347,30 +366,28 @@ impl ColumnProfile {
                 _ => normalize_nfc(raw_text).into_owned(),
             });
             self.values.insert(name.into_owned(), value);
+            self.num_placeholders += usize::from(is_ambiguous);
         }
         self.partition_hash = fold_hash(self.partition_hash, order as u64);
     }
 
     /// Returns the key of a field in `values`.
     pub(super) fn key<'a>(&self, text: &'a str) -> Cow<'a, str> {
-        if self.has_codes && parse_any_number(text).is_some() {
-            Cow::Borrowed(text)
-        } else {
-            name_key(text)
-        }
+        category_key(text, self.has_codes)
     }
 
     /// Classifies ambiguous placeholders as strings or missing values. `None` is a string if the
     /// column has other strings and no numbers, `-` is a string if the column has `+`, and `NA` is
-    /// a string among other two-letter codes.
+    /// a string among other two-letter codes. Among ids, all of them are missing values.
     fn resolve_ambiguous(&mut self) {
         let has_plus = self.values.contains_key("+");
         let has_strings = self.num_strings > 0 && self.num_numbers == 0;
         let is_code =
             |word: &String| word.len() == 2 && word.bytes().all(|byte| byte.is_ascii_uppercase());
         let has_codes = has_strings && self.values.keys().all(is_code);
-        let is_ambiguous = |word: &str| may_be_text(word) || word == "NA";
+        let holds_ids = self.holds_ids();
         let is_text = |word: &str| match word {
+            _ if holds_ids => false,
             "-" => has_plus,
             "NA" => has_codes,
             _ => has_strings,
@@ -378,10 +395,10 @@ impl ColumnProfile {
         let mut num_placeholder_strings = 0;
         let mut missing = Vec::new();
         self.values.retain(|word, value| {
-            let is_retained = !is_ambiguous(word) || is_text(word);
+            let is_retained = !is_placeholder(word) || is_text(word);
             if !is_retained {
                 missing.push((value.line, word.clone(), value.num_rows));
-            } else if is_ambiguous(word) {
+            } else if is_placeholder(word) {
                 num_placeholder_strings += value.num_rows;
             }
             is_retained
@@ -440,6 +457,26 @@ impl ColumnProfile {
     pub(super) fn is_far_from_zero(&self) -> bool {
         let range = self.max - self.min;
         self.num_strings == 0 && range > 0.0 && 16.0 * range < self.min.abs()
+    }
+
+    /// Whether the column is a declared category with too many values for one-hot encoding.
+    pub(super) fn holds_ids(&self) -> bool {
+        self.may_hold_ids && self.values.len() > MAX_ONE_HOT_CATEGORIES
+    }
+
+    fn has_too_many_ids(&self) -> bool {
+        self.values.len() - self.num_placeholders > MAX_IDS
+    }
+
+    /// Whether the column has too many distinct strings to be a feature.
+    pub(super) fn has_too_many_strings(&self) -> bool {
+        self.num_strings > 0 && self.values.len() > MAX_DISTINCT_STRINGS && !self.may_hold_ids
+    }
+
+    /// Whether the column's strings keep it from being a feature, unless it is declared a category.
+    pub(super) fn needs_declaration(&self) -> bool {
+        let is_mixed = self.num_strings > 0 && self.num_numbers > 0 && !self.is_category();
+        !self.holds_dates && (self.has_too_many_strings() || self.is_free_text() || is_mixed)
     }
 
     /// Whether no row has a value.
@@ -510,6 +547,11 @@ impl ColumnProfile {
         values.sort_unstable_by_key(|(_, value)| value.order);
         values
     }
+}
+
+/// Whether a word is a missing value in some columns, and a category in others.
+fn is_placeholder(word: &str) -> bool {
+    may_be_text(word) || word == "NA"
 }
 
 /// Mixes a word into a hash, using Firefox's hash function (`FxHash`).

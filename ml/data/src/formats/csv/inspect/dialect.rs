@@ -98,11 +98,16 @@ impl Dialect {
 
     /// Returns the setting that gives a column a type, for use in messages.
     pub(super) fn type_setting(&self, index: usize, kind: &str) -> String {
+        format!("data.types = [{}]", self.type_entry(index, kind))
+    }
+
+    /// Returns the quoted element of `data.types` that gives a column this type.
+    pub(super) fn type_entry(&self, index: usize, kind: &str) -> String {
         let name = self.names.as_ref().map(|names| names[index].clone());
         let name = name
             .filter(|name| !name.is_empty())
             .unwrap_or_else(|| (index + 1).to_string());
-        format!("data.types = [{:?}]", format!("{name}={kind}"))
+        format!("{:?}", format!("{name}={kind}"))
     }
 
     /// Returns a column's name for use in messages.

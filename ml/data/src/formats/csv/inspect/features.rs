@@ -7,7 +7,7 @@ use super::columns::{ColumnProfile, Table, Typing};
 use super::dialect::Dialect;
 use super::evidence::Evidence;
 use super::label::find_column;
-use super::problems::{feature_problem, is_index};
+use super::problems::{category_advice, feature_problem, is_index};
 use super::series::{Timeline, find_time_column};
 use super::task::Task;
 use crate::error::DataError;
@@ -115,7 +115,7 @@ pub(super) fn select(
             && options.num_features != Some(columns.len())
         {
             let labels = if is_series { &[] } else { task.predicted() };
-            warnings.extend(remove_unusable(dialect, table, labels, &mut columns));
+            warnings.extend(remove_unusable(evidence, labels, &mut columns));
         }
     }
     if is_series {
@@ -186,21 +186,36 @@ fn remove_identifiers(evidence: &Evidence<'_>, fields: &mut Vec<usize>) -> Optio
 
 /// Removes free text, identifiers and copies of the labels, and returns a warning that names them.
 fn remove_unusable(
-    dialect: &Dialect,
-    table: &Table,
+    evidence: &Evidence<'_>,
     labels: &[usize],
     fields: &mut Vec<usize>,
 ) -> Option<String> {
+    let &Evidence {
+        dialect,
+        table,
+        options,
+        ..
+    } = evidence;
     let unsuitable = unsuitable(dialect, table, fields, labels);
     let is_unusable = |index: &mut usize| {
         unsuitable.binary_search(index).is_ok() || is_identifier(dialect, table, *index)
     };
     let removed: Vec<usize> = fields.extract_if(.., is_unusable).collect();
+    let advice = removed.iter().find_map(|&index| {
+        let column = &table.columns[index];
+        if column.needs_declaration() {
+            Some(category_advice(dialect, column, index, options.version))
+        } else {
+            let name = dialect.column_name(index);
+            let is_usable = unsuitable.binary_search(&index).is_err();
+            is_usable.then(|| format!("to use {name}, list all features in data.columns"))
+        }
+    });
     let names = dialect.column_names(removed.into_iter());
     (!names.is_empty()).then(|| {
         format!(
-            "left out {names} as free text, identifiers or copies of the label; set data.columns to \
-             choose the features"
+            "left out {names} as free text, identifiers or copies of the label{}",
+            advice.map_or_else(String::new, |advice| format!("; {advice}"))
         )
     })
 }
@@ -313,14 +328,15 @@ fn remove_uninformative(
     }
 }
 
-/// Returns the distinct strings of each categorical feature, keyed by column index.
+/// Returns the distinct strings of each one-hot feature, keyed by column index.
 pub(super) fn categories_by_column(
     table: &Table,
     features: &[usize],
 ) -> BTreeMap<usize, Vec<String>> {
-    let categorical = features
-        .iter()
-        .filter(|index| table.columns[**index].num_strings > 0);
+    let categorical = features.iter().filter(|index| {
+        let column = &table.columns[**index];
+        column.num_strings > 0 && !column.holds_ids()
+    });
     let sorted_categories = |column: &ColumnProfile| {
         column
             .values_in_order()

@@ -1,10 +1,10 @@
 //! Decides how a profiled table is read for training, and reports the result with its problems and
 //! warnings.
 
-use super::columns::{ColumnProfile, Table};
+use super::columns::{ColumnProfile, Table, Typing};
 use super::evidence::Evidence;
 use super::features::{self, Selection};
-use super::problems::{feature_count_problem, feature_problem, label_problem};
+use super::problems::{feature_count_problem, feature_problem, is_index, label_problem};
 use super::series::Timeline;
 use super::task::Task;
 use super::{duplicates, summary, targets, warnings};
@@ -13,10 +13,11 @@ use crate::error::DataError;
 use crate::findings::Inspection;
 use crate::formats::csv::cell::parse_any_number;
 use crate::formats::csv::decimals::DecimalSeparators;
+use crate::formats::csv::ids::{MAX_ID_BYTES, MAX_ONE_HOT_CATEGORIES, stored_bytes};
 use crate::formats::csv::options::{Options, ParserVersion};
 use crate::formats::csv::settings::{MAX_SETTINGS_BYTES, ParseSettings};
 use crate::formats::csv::write::count_rows;
-use crate::humanize::format_count;
+use crate::humanize::{format_count, format_integer};
 use crate::objective::Objective;
 use crate::preprocessing::MissingValues;
 
@@ -108,7 +109,7 @@ impl<'a> Interpretation<'a> {
         })
     }
 
-    /// Returns the number of features in a row. A text column has one for each category.
+    /// Returns the number of features in a row. A one-hot column has one for each category.
     fn row_features(&self) -> usize {
         let categories = &self.settings.categories;
         let num_one_hot: usize = categories.values().map(Vec::len).sum();
@@ -124,6 +125,7 @@ impl<'a> Interpretation<'a> {
     /// Returns the first reason why the table is unusable for training.
     pub(super) fn problem(&self) -> Option<Problem> {
         self.column_problem()
+            .or_else(|| self.ids_problem())
             .or_else(|| self.shape_problem())
             .or_else(|| self.settings_size_problem())
     }
@@ -156,6 +158,32 @@ impl<'a> Interpretation<'a> {
         (self.task.predicted().iter().find_map(in_predicted))
             .or_else(in_time)
             .or_else(|| features.iter().find_map(in_feature))
+    }
+
+    /// Checks that the columns of ids can be embedded, and that their values fit in a model file.
+    fn ids_problem(&self) -> Option<Problem> {
+        let &Evidence { dialect, table, .. } = self.evidence;
+        let first = *self.settings.num_ids.keys().next()?;
+        if self.settings.series.is_some() {
+            let message = format!(
+                "{} exceeds the limit of {} values in a category of a time series; leave it out \
+                 with data.columns, or set data.window = 0 if the rows are independent",
+                dialect.column_name(first),
+                format_integer(MAX_ONE_HOT_CATEGORIES as u64)
+            );
+            return Some((0, message));
+        }
+        let columns = self.settings.num_ids.keys().copied();
+        let ids = (columns.clone()).flat_map(|index| table.columns[index].values.keys());
+        (ids.map(|id| stored_bytes(id)).sum::<usize>() > MAX_ID_BYTES).then(|| {
+            let message = format!(
+                "the values of {} exceed the limit of {} MiB in a model file; shorten them, or \
+                 leave a column out with data.columns",
+                dialect.column_names(columns),
+                MAX_ID_BYTES >> 20
+            );
+            (0, message)
+        })
     }
 
     /// Compares the number of features with `data.shape`.
@@ -211,7 +239,8 @@ impl<'a> Interpretation<'a> {
         Ok(counts.iter().sum())
     }
 
-    /// Warns about duplicates among independent rows, from parser version 3 on.
+    /// Warns about duplicates among independent rows, from parser version 3 on. Rows that differ in a
+    /// column of names or ids are separate observations, even if that column is not a feature.
     pub(super) fn duplicates_warning(&self) -> Result<Option<String>, DataError> {
         let &Evidence {
             dialect,
@@ -228,6 +257,11 @@ impl<'a> Interpretation<'a> {
         }
         let mut columns = self.used_columns.clone();
         columns.retain(|index| unsuitable.binary_search(index).is_err());
+        columns.extend((0..dialect.width).filter(|index| {
+            let column = &table.columns[*index];
+            let has_names = column.typing == Typing::Category || column.needs_declaration();
+            has_names && !is_index(dialect, table, *index)
+        }));
         duplicates::warning(self.evidence, &self.settings, &columns)
     }
 
@@ -307,11 +341,18 @@ impl<'a> Interpretation<'a> {
         let timeline = self.timeline.as_ref().filter(|_| settings.series.is_some());
         notes.extend(timeline.and_then(|timeline| timeline.note(dialect)));
         notes.extend_from_slice(&self.features.notes);
+        notes.extend(settings.num_ids.iter().map(|(index, count)| {
+            let ids = format_count((*count).into(), "value");
+            format!("embedding the {ids} of {}", dialect.column_name(*index))
+        }));
         if table.num_empty_rows > 0 {
             let rows = format_count(table.num_empty_rows, "empty row");
             notes.push(format!("ignoring {rows}"));
         }
         let size = (num_rows, self.row_features());
+        let unsuitable_columns = features::unsuitable(dialect, table, features, &self.labels);
+        let mut possible_categories = unsuitable_columns.clone();
+        possible_categories.retain(|index| table.columns[*index].needs_declaration());
         Inspection {
             parse_settings: crate::settings::serialize(settings),
             num_features: self.num_features(),
@@ -337,7 +378,8 @@ impl<'a> Interpretation<'a> {
                 })
                 .collect(),
             repeated_columns: dialect.repeated.concat(),
-            unsuitable_columns: features::unsuitable(dialect, table, features, &self.labels),
+            unsuitable_columns,
+            possible_categories,
             max_pixel_value: features::max_pixel_value(table, features),
             classes: self.task.classes.counts,
             labels: self.task.labels,
@@ -355,6 +397,12 @@ fn record_columns(
     options: &Options<'_>,
 ) {
     settings.categories = features::categories_by_column(table, features);
+    settings.num_ids = (features
+        .iter()
+        .map(|index| (*index, &table.columns[*index])))
+    .filter(|(_, column)| column.holds_ids())
+    .map(|(index, column)| (index, column.values.len() as u32))
+    .collect();
     let is_v3 = options.version >= ParserVersion::V3;
     let offsets = |indices: &[usize]| {
         let needs_offset =
@@ -375,7 +423,8 @@ fn record_columns(
     let width = table.columns.len();
     let label = task.labels.first().copied();
     let has_classes = task.objective == Objective::Classification;
-    if !has_classes || features.len() + 1 < width || !settings.categories.is_empty() {
+    let has_categories = !settings.categories.is_empty() || !settings.num_ids.is_empty();
+    if !has_classes || features.len() + 1 < width || has_categories {
         settings.width = Some(width);
         settings.features = features::to_ranges(features);
     }

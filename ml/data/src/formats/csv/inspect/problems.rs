@@ -4,7 +4,7 @@ use super::columns::{ColumnProfile, MAX_CLASSES, MAX_DISTINCT_STRINGS, Table, Ty
 use super::dialect::Dialect;
 use crate::error::quoted;
 use crate::formats::csv::cell::parse_number;
-use crate::formats::csv::options::Options;
+use crate::formats::csv::options::{Options, ParserVersion};
 use crate::formats::csv::rows::{missing_label_problem, missing_value_problem};
 use crate::humanize::{format_count, format_integer};
 
@@ -94,20 +94,10 @@ pub(super) fn feature_problem(
         );
         return Some((*line, problem));
     }
-    let num_distinct = column.values.len();
-    if column.num_strings > 0 && num_distinct > MAX_DISTINCT_STRINGS {
-        return Some((
-            0,
-            too_many_values_problem(dialect, table, index, labels, "more than 1,000"),
-        ));
-    }
     // A column of mostly unique strings holds identifiers.
-    if column.is_free_text() {
-        let count = format_integer(num_distinct as u64);
-        return Some((
-            0,
-            too_many_values_problem(dialect, table, index, labels, &count),
-        ));
+    if column.has_too_many_strings() || column.is_free_text() {
+        let problem = too_many_values_problem(dialect, table, index, labels, options.version);
+        return Some((0, problem));
     }
     if options.missing.is_none()
         && let Some((line, text)) = &column.first_missing
@@ -125,10 +115,13 @@ fn copy_problem(
     table: &Table,
 ) -> Option<(u64, String)> {
     let is_duplicate = column.hash == label_column.hash && table.num_rows > 2;
+    // A column with a value for each row matches every label that never repeats.
+    let names_rows = column.may_hold_ids && column.has_mostly_unique_values();
     // With few rows, a one-to-one match with the label can be a coincidence. If both columns are
     // numeric, the feature may be a real measurement.
     let is_one_to_one = column.partition_hash == label_column.partition_hash
         && !column.values.is_empty()
+        && !names_rows
         && !label_column.values.is_empty()
         && column.num_strings + label_column.num_strings > 0
         && table.num_rows > 20;
@@ -177,8 +170,19 @@ fn too_many_values_problem(
     table: &Table,
     index: usize,
     labels: &[usize],
-    count: &str,
+    version: ParserVersion,
 ) -> String {
+    let column = &table.columns[index];
+    let name = dialect.column_name(index);
+    let declaration = category_advice(dialect, column, index, version);
+    if column.typing == Typing::Category {
+        return format!("{name} has too many values; {declaration}");
+    }
+    let count = if column.has_too_many_strings() {
+        format!("more than {}", format_integer(MAX_DISTINCT_STRINGS as u64))
+    } else {
+        format_integer(column.values.len() as u64)
+    };
     let is_usable = |other: &usize| {
         let column = &table.columns[*other];
         let is_feature =
@@ -203,10 +207,33 @@ fn too_many_values_problem(
         ),
     };
     format!(
-        "{} is free text or an identifier ({count} distinct values), which cannot be a feature; \
-         {advice}",
-        dialect.column_name(index)
+        "{name} is free text or an identifier ({count} distinct values), which cannot be a \
+         feature; {advice}; or, {declaration}"
     )
+}
+
+/// Returns the settings that turn a column into a categorical feature.
+pub(super) fn category_advice(
+    dialect: &Dialect,
+    column: &ColumnProfile,
+    index: usize,
+    version: ParserVersion,
+) -> String {
+    let name = dialect.column_name(index);
+    let entry = dialect.type_entry(index, "category");
+    let declare = format!("to use {name} as a category, add {entry} to data.types");
+    if version >= ParserVersion::V6 {
+        format!("{declare} (--type)")
+    } else if column.typing == Typing::Category {
+        format!(
+            "parser version {} has a limit of {} values in a category: to use {name}, set \
+             data.parser_version = 6",
+            version as u8,
+            format_integer(MAX_DISTINCT_STRINGS as u64)
+        )
+    } else {
+        format!("{declare}, and set data.parser_version = 6")
+    }
 }
 
 pub(super) fn feature_count_problem(
@@ -247,6 +274,7 @@ pub(super) fn is_index(dialect: &Dialect, table: &Table, index: usize) -> bool {
         .is_some_and(|name| name.eq_ignore_ascii_case("id"));
     index == 0
         && column.typing != Typing::Number
+        && !column.may_hold_ids
         && (table.num_rows > 2 && column.is_row_counter
             || is_unnamed
                 && (column.num_strings == table.num_rows && are_distinct

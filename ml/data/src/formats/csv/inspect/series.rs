@@ -56,7 +56,8 @@ pub(super) fn find_time_column(
     // Categories such as the age group `10-19` also look like dates, but they repeat.
     let min_distinct = table.num_rows.min(MAX_DISTINCT_STRINGS as u64) / 2;
     let dated = (0..dialect.width).filter(|index| {
-        holds_dates(*index) && table.columns[*index].values.len() as u64 > min_distinct
+        let column = &table.columns[*index];
+        holds_dates(*index) && !column.may_hold_ids && column.values.len() as u64 > min_distinct
     });
     let find_named = |name: &&str| {
         let index = dialect.find_name(name)?;

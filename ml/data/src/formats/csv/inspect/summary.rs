@@ -149,7 +149,7 @@ pub(super) fn describe_column(
         Role::Label
     } else if features.binary_search(&index).is_err() {
         Role::Unused
-    } else if settings.categories.contains_key(&index) {
+    } else if settings.categories.contains_key(&index) || column.holds_ids() {
         Role::Text
     } else {
         Role::Number

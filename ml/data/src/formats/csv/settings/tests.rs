@@ -36,6 +36,7 @@ fn default_is_empty_and_other_settings_round_trip() {
         drops_unlabelled: true,
         fits_linear_paths: true,
         codes: vec![5],
+        num_ids: BTreeMap::from([(3, 1200)]),
     };
     assert_eq!(deserialize(&serialize(&settings)), Ok(settings));
 }
