@@ -20,6 +20,11 @@ _MAX_TESTED_ITEMS = 16
 _CHANGED = "changed, but {is} not saved or shared between ranks"
 _REMEDY = "use a persistent buffer or run.state, or set {them} from run.step in every step"
 _DIFFERS = Problem("{has} another value on the first rank", "change {them} in the same way on every rank")
+_OF_DATA = Problem(
+    _CHANGED,
+    "compute {them} in a method set_epoch(epoch) of the dataset, which Muster calls on every rank and after a restart,"
+    " or set {them} from step.epoch in every step",
+)
 _OF_OPTIMIZER = Problem(_CHANGED, "keep {them} in the optimizer's state or param_groups")
 
 
@@ -83,6 +88,8 @@ class UnsavedState:
         root = self._scanner.root_of(attribute)
         if any(root is optimizer for optimizer in self._state.optimizers):
             return _OF_OPTIMIZER
+        if self._scanner.owners[attribute[0]].is_data and "unsaved" not in self._warnings.advice:
+            return _OF_DATA
         return Problem(_CHANGED, self._warnings.advice.get("unsaved", _REMEDY))
 
     def _is_in_state_dict(self, attribute: Attribute) -> bool:

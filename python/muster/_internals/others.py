@@ -47,6 +47,7 @@ LIBRARY_CACHES = {
     "torch.SequentialSampler": ("data_source",),
     # The run sets these for every epoch.
     "torch.Sampler": ("epoch", "generator"),
+    "torch_geometric.GlobalStorage": ("_cached_attr",),
     "transformers.DataCollatorForLanguageModeling": ("_generator_pid",),
     "transformers.PreTrainedConfig": (*_SET_BY_SAVING, *_SET_BY_FIRST_BATCH),
     "transformers.PretrainedConfig": (*_SET_BY_SAVING, *_SET_BY_FIRST_BATCH),

@@ -57,7 +57,8 @@ def root_owner(value: object, scope: Scope) -> Owner:
 def data_owners(data: Iterable[object], scope: Scope, model_name: str | None) -> list[Owner]:
     """Return the owners for datasets, collators and samplers."""
     owners = []
-    for value in data:
+    for part in data:
+        value = part.__self__ if type(part) is MethodType else part
         if kind_of(value) in (Kind.CONTAINER, Kind.ARRAY):
             # A list or a tensor has no class in which to declare it local, so the model can do that.
             parent = (model_name, "dataset") if model_name else None
