@@ -4,6 +4,7 @@ import hashlib
 import random
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from typing import Any
 
 import numpy
 import torch
@@ -31,6 +32,33 @@ def seed_for(*keys: int) -> None:
 def hash_keys(keys: tuple[int, ...]) -> int:
     """Return the seed that :func:`seed_for` sets."""
     return int.from_bytes(hashlib.sha256(repr(keys).encode()).digest()[:8], "little") >> 2
+
+
+def global_states() -> list[Any]:
+    """Return the states of the global generators, including that of the current GPU."""
+    states = [random.getstate(), numpy.random.get_state(), torch.get_rng_state()]
+    return [*states, torch.cuda.get_rng_state()] if torch.cuda.is_initialized() else states
+
+
+@contextmanager
+def using_states(states: list[Any]) -> Iterator[None]:
+    """Draw from ``states``, a result of :func:`global_states`, which is updated. Other code does not notice this."""
+    outer = global_states()
+    _set_global_states(states)
+    try:
+        yield
+    finally:
+        states[:] = global_states()
+        _set_global_states(outer)
+
+
+def _set_global_states(states: list[Any]) -> None:
+    python_state, numpy_state, cpu_state, *gpu_states = states
+    random.setstate(python_state)
+    numpy.random.set_state(numpy_state)
+    torch.set_rng_state(cpu_state)
+    for state in gpu_states:
+        torch.cuda.set_rng_state(state)
 
 
 @contextmanager

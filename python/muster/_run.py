@@ -210,7 +210,7 @@ class Run:
         Each batch is evaluated by one of the ranks. :attr:`evaluation` has the metrics of the whole dataset.
 
         Args:
-            dataset: The validation set, or a ``DataLoader`` with its own batch size.
+            dataset: The validation set, or a loader with its own batch size.
             measure: A function that takes a batch and returns means over its samples, such as ``{"accuracy": 0.9}``.
                 It runs with the models in ``eval()`` mode and gradients disabled.
             every: The number of steps between evaluations, or ``"epoch"``. The last step is evaluated too.
@@ -274,8 +274,8 @@ class Run:
         iterate over the results in order.
 
         Args:
-            dataset: A map-style dataset, a ``DataLoader``, or a :class:`Stream`. Without one, the inner loop yields
-                shard numbers.
+            dataset: A map-style dataset, a ``DataLoader`` or a wrapper around one, or a :class:`Stream`. Without one,
+                the inner loop yields shard numbers.
             batch_size: The global batch size: the number of samples per step across all ranks. A loader has its own.
             epochs: The total number of epochs, which may be fractional unless the data is streamed.
             num_workers: The number of loader processes, which prefetch samples, by default the loader's own. Does not

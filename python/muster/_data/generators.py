@@ -9,6 +9,7 @@ import os
 import pickle
 import random
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from hashlib import sha256
 from typing import Any, TypeVar
 
@@ -116,6 +117,17 @@ class OwnedGenerators:
         """Restore the result of :meth:`states`."""
         for path, state in states.items():
             _set_state(self._generators[path], state)
+
+    @contextmanager
+    def using(self, states: dict[str, bytes]) -> Iterator[None]:
+        """Draw from ``states``, a result of :meth:`states`, which is updated. Other code does not notice this."""
+        outer = self.states()
+        self.restore(states)
+        try:
+            yield
+        finally:
+            states.update(self.states())
+            self.restore(outer)
 
     def _search(self) -> None:
         search = GeneratorSearch(self._owners)

@@ -12,6 +12,7 @@ import torch
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 
 from muster._data.generators import OwnedGenerators
+from muster._data.loader_parts import bases_of, index_sampler, length_of
 from muster._data.sampler_replay import SamplerReplay, name_of
 from muster._data.samples import (
     BatchPosition,
@@ -67,17 +68,12 @@ class Batches:
         # Returns a function that undoes later reads. Only a dataset with a cursor needs that.
         self.save_dataset: Callable[[], Callable[[], None]] = lambda: lambda: None
         self._is_batched = loader.batch_sampler is not None
-        self._sampler: Any = loader.batch_sampler if self._is_batched else loader.sampler
+        self._sampler: Any = index_sampler(loader)
         self._samplers = unwrap_all(self._sampler)
-        if distributed := next((each for each in self._samplers if isinstance(each, DistributedSampler)), None):
-            raise TypeError(
-                f"{type(distributed).__name__} gives each rank its own samples, but Muster divides every batch among"
-                " the ranks itself; remove it, and pass shuffle=True and the global batch size to the DataLoader"
-            )
-        generators = (getattr(sampler, "generator", None) for sampler in self._samplers)
-        self._generators = [(each, each.initial_seed()) for each in generators if isinstance(each, torch.Generator)]
-        self._sampler_length = _length(self._sampler)
-        self._dataset_length = _length(loader.dataset)
+        reject_distributed_sampler(loader)
+        self._generators = sampler_generators(self._samplers)
+        self._sampler_length = length_of(self._sampler)
+        self._dataset_length = length_of(loader.dataset)
         limits = [number for number in (self._sampler_length, limit) if number is not None]
         if not limits:
             raise TypeError(
@@ -139,7 +135,7 @@ class Batches:
 
     def check_length(self) -> None:
         """Raise an error if the dataset has grown or shrunk."""
-        if (length := _length(self.loader.dataset)) != self._dataset_length:
+        if (length := length_of(self.loader.dataset)) != self._dataset_length:
             raise RuntimeError(
                 f"the DataLoader's length changed from {self._dataset_length} samples to {length}, so steps no longer"
                 " identify their samples; keep it constant, or use one phase (run.steps call) for each length"
@@ -164,10 +160,7 @@ class Batches:
 
     def _iterate(self, number: int) -> Epoch:
         with torch.random.fork_rng([]):
-            seed_for(self.seed, number)
-            for generator, initial_seed in self._generators:
-                generator.manual_seed(initial_seed ^ torch.initial_seed())
-            set_epoch(self._sampler, number)
+            seed_sampler(self._sampler, self._generators, self.seed, number)
             batches: Iterator[Any] = iter(self._sampler)
             if not self._is_batched:
                 batches = ([index] for index in batches)
@@ -239,7 +232,7 @@ class LoaderPlan:
     def lengths_with_other_batches(self) -> list[tuple[int, int]]:
         """Return the numbers of samples and steps that ``drop_last`` leaves if a step has batches of another size."""
         batcher = self.batches.loader.batch_sampler
-        if not (type(batcher) is BatchSampler and batcher.drop_last and (length := _length(batcher.sampler))):
+        if not (type(batcher) is BatchSampler and batcher.drop_last and (length := length_of(batcher.sampler))):
             return []
         step_size = self._accumulate * batcher.batch_size
         counts = (length - length % size for size in _divisors(step_size))
@@ -275,6 +268,30 @@ class LoaderPlan:
         return self.batches.epoch(step // self.steps_per_epoch)
 
 
+def reject_distributed_sampler(loader: object) -> None:
+    """Raise an error if a loader, or one that it wraps, leaves samples to other processes."""
+    for sampler in (part for base in bases_of(loader) for part in unwrap_all(index_sampler(base))):
+        if isinstance(sampler, DistributedSampler):
+            raise TypeError(
+                f"{type(sampler).__name__} gives each rank its own samples, but Muster divides every batch among"
+                " the ranks itself; remove it, and pass shuffle=True and the global batch size to the DataLoader"
+            )
+
+
+def sampler_generators(samplers: Sequence[object]) -> list[tuple[torch.Generator, int]]:
+    """Return the ``generator`` attributes of samplers, each with its seed."""
+    generators = (getattr(sampler, "generator", None) for sampler in samplers)
+    return [(each, each.initial_seed()) for each in generators if isinstance(each, torch.Generator)]
+
+
+def seed_sampler(sampler: object, generators: Sequence[tuple[torch.Generator, int]], seed: int, epoch: int) -> None:
+    """Prepare a sampler and the global generators for an epoch, given the result of :func:`sampler_generators`."""
+    seed_for(seed, epoch)
+    for generator, initial_seed in generators:
+        generator.manual_seed(initial_seed ^ torch.initial_seed())
+    set_epoch(sampler, epoch)
+
+
 def initialize_worker(loader: DataLoader[Any], number: int, num_workers: int) -> None:
     """Call the loader's ``worker_init_fn`` in a prefetch process, with ``get_worker_info()`` set as it expects."""
     if loader.worker_init_fn is not None:
@@ -308,13 +325,6 @@ def _read_batch(dataset: Any, indices: list[Any]) -> Any:
 
 def _divisors(number: int) -> list[int]:
     return [divisor for divisor in range(1, number + 1) if number % divisor == 0]
-
-
-def _length(value: Any) -> int | None:
-    try:
-        return len(value)
-    except TypeError:
-        return None
 
 
 def _to_builtin(index: object) -> Any:

@@ -5,9 +5,12 @@ from collections.abc import Callable, Generator, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import IterableDataset
 
-from muster._data.loader import Batches, LoaderPlan
+from muster._data.bypass import Bypass
+from muster._data.iterated import IteratedSource
+from muster._data.loader import Batches, LoaderPlan, reject_distributed_sampler
+from muster._data.loader_parts import is_loader
 from muster._data.samples import BatchPosition
 from muster._data.sources import DatasetSource, IterableSource, LoaderSource, Source, StreamSource
 from muster._data.stream import Stream
@@ -44,13 +47,21 @@ def create_source(
 
     if isinstance(data, Source):
         return data
-    if isinstance(data, DataLoader):
+    if is_loader(data):
         reject("a DataLoader, whose own batch size is the global one", batch_size=batch_size)
-        if isinstance(data.dataset, IterableDataset):
+        if (bypass := Bypass.of(data)) is None:
+            reject_distributed_sampler(data)
+            return IteratedSource(data, accumulate or 1, seed, batches_per_epoch)
+        base = bypass.base
+        source: Source
+        if isinstance(base.dataset, IterableDataset):
             reject("an IterableDataset, which is read in the training process", num_workers=num_workers)
-            return IterableSource(data, accumulate or 1, seed, micro_batch_size, batches_per_epoch, keep_whole)
-        plan = LoaderPlan(Batches(data, seed, batches_per_epoch), accumulate or 1, keep_whole)
-        return LoaderSource(plan, micro_batch_size, data.num_workers if num_workers is None else num_workers)
+            source = IterableSource(base, accumulate or 1, seed, micro_batch_size, batches_per_epoch, keep_whole)
+        else:
+            plan = LoaderPlan(Batches(base, seed, batches_per_epoch), accumulate or 1, keep_whole)
+            source = LoaderSource(plan, micro_batch_size, base.num_workers if num_workers is None else num_workers)
+        source.bypass = bypass
+        return source
     if isinstance(data, Stream):
         reject("a muster.Stream", batch_size=batch_size, num_workers=num_workers, micro_batch_size=micro_batch_size)
         return StreamSource(data, accumulate or 1, seed, batches_per_epoch)
@@ -85,7 +96,16 @@ class Phase:
 
     @property
     def description(self) -> str:
-        return self.source.description + (f", {len(self.rounds)} rounds" if len(self.rounds) > 1 else "")
+        return self.source.description + self._suffix
+
+    def can_continue(self, description: str, cursor: SourceCursor) -> bool:
+        """Return whether this phase can continue from the cursor of a phase with this description."""
+        has_rounds = description.endswith(self._suffix)
+        return has_rounds and self.source.can_continue(description.removesuffix(self._suffix), cursor)
+
+    @property
+    def _suffix(self) -> str:
+        return f", {len(self.rounds)} rounds" if len(self.rounds) > 1 else ""
 
 
 class PhaseSchedule:
@@ -145,9 +165,7 @@ class PhaseSchedule:
         phase = self.phases[self.number]
         saved = self._position.get("source")
         is_plain = isinstance(phase.source, DatasetSource) and len(phase.rounds) == 1
-        is_same = saved == phase.description or (
-            len(phase.rounds) == 1 and phase.source.can_continue(saved, self._cursor)
-        )
+        is_same = saved == phase.description or (saved is not None and phase.can_continue(saved, self._cursor))
         if step > self._start and not is_same and not (saved is None and is_plain):
             if isinstance(phase.source, LoaderSource):
                 # The description is stored in checkpoints, and does not name the batch size.
@@ -162,7 +180,8 @@ class PhaseSchedule:
     def is_phase_complete(self, step: int) -> bool:
         """Return whether the current phase has no steps left after ``step`` completed steps."""
         phase = self.phases[self.number]
-        has_all_epochs = phase.epochs is not None and phase.source.has_read(phase.epochs, self._cursor)
+        batch = (step - self._start) // len(phase.rounds)
+        has_all_epochs = phase.epochs is not None and phase.source.has_read(phase.epochs, batch, self._cursor)
         return step - self._start >= phase.num_steps or has_all_epochs
 
     def is_complete(self, step: int) -> bool:

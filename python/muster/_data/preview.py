@@ -3,9 +3,10 @@
 import zlib
 from collections import UserDict
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from itertools import chain
+from socket import socket
 from typing import Any
 
 import numpy
@@ -13,6 +14,7 @@ import torch
 from torch.utils.data import Subset
 
 from muster._data.generators import OwnedGenerators
+from muster._data.prefetch import Prefetcher
 from muster._data.samples import read_sample, single_threaded
 from muster._data.stream import copy_of
 from muster._types import Batch, Sample
@@ -68,6 +70,14 @@ class SingleCall:
 
     def indices(self, step: int, shard: int, num_shards: int) -> list[Any]:
         return []
+
+
+def call_in_process(
+    function: Callable[[], Any], sockets: Sequence[socket] = (), initialize: Callable[[int, int], None] | None = None
+) -> Any:
+    """Call a function in a forked process, which closes ``sockets``. Its exceptions become a ``RuntimeError``."""
+    with closing(Prefetcher(SingleCall(function), 1, 1, 1, sockets, initialize)) as worker:
+        return worker.read(step=0, shard=0)
 
 
 def spread(items: Sequence[Any], count: int) -> list[Any]:

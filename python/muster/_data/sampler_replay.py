@@ -37,7 +37,10 @@ class SamplerReplay:
         datasets = set(map(id, unwrap_all(dataset)))
         self._samplers = _own_samplers(samplers, dataset)
         self._initial = [
-            {key: value if id(value) in datasets else _copy(value) for key, value in instance_dict(sampler).items()}
+            {
+                key: value if id(value) in datasets else copy_attribute(value)
+                for key, value in instance_dict(sampler).items()
+            }
             for sampler in self._samplers
         ]
         # A copy cannot tell this, because NumPy 1 gives it a new seed sequence.
@@ -97,14 +100,14 @@ def _unseeded_generators(sampler: object) -> set[str]:
 def _changed_attributes(sampler: object, saved: dict[str, Any]) -> dict[str, Any]:
     """Return the saved values of the attributes that have changed or were added."""
     current = instance_dict(sampler)
-    return {key: saved.get(key, MISSING) for key in current if not _is_equal(saved.get(key, MISSING), current[key])}
+    return {key: saved.get(key, MISSING) for key in current if not is_unchanged(saved.get(key, MISSING), current[key])}
 
 
 def _copy_state(state: _State) -> _State:
-    return [{key: _copy(value) for key, value in values.items()} for values in state]
+    return [{key: copy_attribute(value) for key, value in values.items()} for values in state]
 
 
-def _copy(value: Any, depth: int = _MAX_DEPTH) -> Any:
+def copy_attribute(value: Any, depth: int = _MAX_DEPTH) -> Any:
     """Copy generators and nested containers of indices. Other objects are shared."""
     if isinstance(value, torch.Generator):
         return value if value in GLOBAL_GENERATORS else torch.Generator(value.device).set_state(value.get_state())
@@ -116,9 +119,9 @@ def _copy(value: Any, depth: int = _MAX_DEPTH) -> Any:
         return value
     copied = copy.copy(value)
     if isinstance(copied, list) and copied and not isinstance(copied[0], int):
-        copied[:] = [_copy(item, depth - 1) for item in copied]
+        copied[:] = [copy_attribute(item, depth - 1) for item in copied]
     elif isinstance(copied, dict):
-        copied.update({key: _copy(item, depth - 1) for key, item in copied.items()})
+        copied.update({key: copy_attribute(item, depth - 1) for key, item in copied.items()})
     return copied
 
 
@@ -136,18 +139,18 @@ def _is_index_array(value: object) -> bool:
     return type(value) is numpy.ndarray and value.dtype.kind in "biu"
 
 
-def _is_equal(saved: Any, current: Any) -> bool:
-    """Return whether a value still equals the result of :func:`_copy`."""
+def is_unchanged(saved: Any, current: Any) -> bool:
+    """Return whether a value still equals the result of :func:`copy_attribute`."""
     if saved is current:
         return True
     if type(saved) is not type(current):
         return False
     if isinstance(saved, GENERATORS):
-        return _is_equal(generator_state(saved), generator_state(current))
+        return is_unchanged(generator_state(saved), generator_state(current))
     if isinstance(saved, torch.Tensor | numpy.ndarray):
         return saved.shape == current.shape and bool((saved == current).all())
     if isinstance(saved, dict):
-        return list(saved) == list(current) and all(map(_is_equal, saved.values(), current.values()))
+        return list(saved) == list(current) and all(map(is_unchanged, saved.values(), current.values()))
     if isinstance(saved, list | tuple | deque):
-        return len(saved) == len(current) and all(map(_is_equal, saved, current))
+        return len(saved) == len(current) and all(map(is_unchanged, saved, current))
     return isinstance(saved, int | float | str | set) and saved == current

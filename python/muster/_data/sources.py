@@ -2,7 +2,6 @@
 
 import math
 from collections.abc import Callable, Sequence
-from contextlib import closing
 from dataclasses import dataclass, replace
 from functools import partial
 from socket import socket
@@ -10,10 +9,11 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
+from muster._data.bypass import Bypass
 from muster._data.generators import OwnedGenerators
 from muster._data.loader import LoaderPlan, initialize_worker, single_worker_info
 from muster._data.prefetch import Prefetcher
-from muster._data.preview import Preview, SampleReader, SingleCall, spread
+from muster._data.preview import Preview, SampleReader, call_in_process, spread
 from muster._data.samples import BatchPosition, Samples, count_samples, digest, even_slice, shard_slice, single_threaded
 from muster._data.stream import START, Cursor, Reader, Stream, copy_of, digest_of
 from muster._types import Batch, Sample, SourceCursor
@@ -52,6 +52,8 @@ class Source:
         self.num_shards = 1
         # Whether each shard adds batches of its own, so that the number of shards determines a step's samples.
         self.is_per_shard = False
+        # The loader that this source reads without its own iteration, if there is one.
+        self.bypass: Bypass | None = None
         self._number = 0
 
     def num_batches(self, epochs: float) -> int | None:
@@ -93,8 +95,8 @@ class Source:
         """Return the cursor before a batch, without reading the earlier ones."""
         raise TypeError("only a DataLoader can skip to a batch")
 
-    def has_read(self, epochs: float, cursor: SourceCursor) -> bool:
-        """Return whether ``epochs`` epochs are complete, for a source that can end before :meth:`num_batches`."""
+    def has_read(self, epochs: float, number: int, cursor: SourceCursor) -> bool:
+        """Return whether ``epochs`` epochs are complete before a batch, if that can precede :meth:`num_batches`."""
         return False
 
     def can_continue(self, description: str | None, cursor: SourceCursor) -> bool:
@@ -187,8 +189,7 @@ class IndexedSource(Source):
         if not self._workers:
             return function()
         # A dataset may open a file on first use. If it did so here, all workers would share that file's position.
-        with closing(Prefetcher(SingleCall(function), 1, 1, 1, self._sockets, self._initialize_worker)) as worker:
-            return worker.read(step=0, shard=0)
+        return call_in_process(function, self._sockets, self._initialize_worker)
 
     def _start_workers(self) -> Prefetcher:
         """Return the prefetcher for the selected batch. Starts new worker processes if that batch needs them."""
@@ -279,6 +280,8 @@ class LoaderSource(IndexedSource):
         return position if self._is_batched else replace(position, batch_size=None)
 
     def advance(self, reports: Sequence[Any], position: BatchPosition) -> tuple[SourceCursor, bool]:
+        if self.bypass:
+            self.bypass.check_settings()
         if any(report != self._report() for report in reports):
             raise RuntimeError(
                 f"the ranks disagree on the DataLoader's order in epoch {position.epoch + 1}; its sampler must not"
@@ -294,7 +297,7 @@ class LoaderSource(IndexedSource):
             return b"", epoch + 1, 0
         return plan.order_digest(step), epoch, index
 
-    def has_read(self, epochs: float, cursor: SourceCursor) -> bool:
+    def has_read(self, epochs: float, number: int, cursor: SourceCursor) -> bool:
         return isinstance(cursor, tuple) and self._step_at(cursor) >= self.num_batches(epochs)
 
     def can_continue(self, description: str | None, cursor: SourceCursor) -> bool:
@@ -363,7 +366,7 @@ class _SequentialSource(Source):
         if epochs != int(epochs):
             raise ValueError(f"epochs={epochs} must be a whole number, because a stream's length is unknown")
 
-    def has_read(self, epochs: float, cursor: SourceCursor) -> bool:
+    def has_read(self, epochs: float, number: int, cursor: SourceCursor) -> bool:
         return (cursor[0] if cursor else 0) >= epochs
 
     def seek(self, number: int, cursor: SourceCursor) -> BatchPosition:
@@ -468,6 +471,8 @@ class IterableSource(_SequentialSource):
         return self._reader.digest(self._index), None if shard else self._next
 
     def advance(self, reports: Sequence[Any], position: BatchPosition) -> tuple[SourceCursor, bool]:
+        if self.bypass:
+            self.bypass.check_settings()
         if len({batch_digest for batch_digest, _ in reports}) > 1:
             raise RuntimeError(
                 f"the ranks read different samples from {type(self._loader.dataset).__name__} in batch"

@@ -52,11 +52,13 @@ class Reader:
         multiple: int = 1,
         context: Callable[[], AbstractContextManager[None]] = nullcontext,
         owner: object = None,
+        loader_name: str | None = None,
     ) -> None:
         """An epoch has at most ``limit`` elements, rounded down to ``multiple``.
 
         ``keys`` seed the stream; only the first key seeds ``open_stream``. All reads happen inside ``context``.
         ``owner`` is a stream that all epochs share. Its own generators are seeded for each epoch after the first.
+        With ``loader_name``, ``open_stream`` returns the batches of that loader, and itself makes them repeatable.
         """
         self._multiple = multiple
         self._context = context
@@ -66,7 +68,8 @@ class Reader:
         self._drawn: dict[str, bytes] | None = None
         # The epoch and digest of the first group that this process read from the start of an epoch.
         self._first_group: tuple[int, bytes | None] | None = None
-        self._is_repeatable = False
+        self._loader_name = loader_name
+        self._is_repeatable = loader_name is not None
         self._open_stream = open_stream
         self._group_size = group_size
         self._limit = limit
@@ -91,10 +94,11 @@ class Reader:
                 self._replay(epoch, count)
         (_, found, _), group = self._groups[count]
         if digest is not None and found != digest:
+            alternative = "" if self._loader_name else ", or give it state_dict and load_state_dict methods"
             raise RuntimeError(
-                f"{type(self._stream).__name__} cannot be resumed: after {count} batches of epoch {epoch + 1}, it does"
-                " not yield the same data as before; make it reproducible with a fixed file order and seed, or give it"
-                " state_dict and load_state_dict methods. If the data has changed, start over with --fresh"
+                f"{self._loader_name or type(self._stream).__name__} cannot be resumed: after {count} batches of epoch"
+                f" {epoch + 1}, it does not yield the same data as before; make it reproducible with a fixed file order"
+                f" and seed{alternative}. If the data has changed, start over with --fresh"
             )
         if count + 1 not in self._groups:
             self._read_group()

@@ -9,6 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
+from torch.utils.data import DataLoader
 
 from muster._internals.library import Field, Library, Patch
 
@@ -54,6 +55,12 @@ inner_schedulers: Field[list[object]] = TORCH.field("_schedulers")
 
 BACKWARD = TORCH.patch("backward", of=torch.autograd)
 MULTINOMIAL = TORCH.patch("multinomial", of=torch)
+
+# The functions that create a loader's iterator, and the object with which that reads a batch.
+LOADER_ITERATOR = TORCH.patch("_get_iterator", of=DataLoader)
+LOADER_FETCHER = TORCH.patch("create_fetcher", of=TORCH.find("torch.utils.data.dataloader", "_DatasetKind"))
+# The attributes that iterating over a plain loader assigns.
+LOADER_CACHES = ("_iterator", "_IterableDataset_len_called")
 
 # `muster check` turns off these sources of differences between shards.
 DROPOUTS = [
@@ -149,6 +156,21 @@ def set_worker_info(info: object) -> None:
     if info is not torch.utils.data.get_worker_info():
         worker = TORCH.find("torch.utils.data._utils", "worker")
         TORCH.patch("_worker_info", of=worker).install(info)
+
+
+def replaces_iterator(loader: Any) -> bool:
+    """Return whether a ``DataLoader`` creates its iterators with another method than PyTorch's."""
+    return getattr(loader._get_iterator, "__func__", None) is not LOADER_ITERATOR.current()
+
+
+def is_loader_iterator(value: object) -> bool:
+    """Return whether a value is one of PyTorch's iterators over a ``DataLoader``."""
+    return issubclass(type(value), TORCH.find("torch.utils.data.dataloader", "_BaseDataLoaderIter"))
+
+
+def forget_workers(loader: Any) -> None:
+    """Make a loader start new workers for its next iteration, even if they are persistent."""
+    loader._iterator = None
 
 
 def replaced_fetcher(loader: Any) -> Callable[[list[Any]], Any] | None:

@@ -5,14 +5,16 @@ then combines the results of all chunks.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from typing import Any, Protocol
 
 import torch
 from torch import nn
-from torch.utils.data import DataLoader
 
-from muster._data.loader import Batches
+from muster._data.bypass import Bypass
+from muster._data.loader import Batches, reject_distributed_sampler
+from muster._data.loader_parts import first_base, is_loader, length_of
+from muster._data.own_iteration import OwnIteration
 from muster._data.samples import IndexedDataset, count_samples
 from muster._host.rank import ShardResult
 from muster._internals import pytorch
@@ -55,19 +57,38 @@ class DatasetEvaluator:
     def __init__(self, data: Any, measure: Measure, batch_size: int, compute_metrics: ComputeMetrics | None) -> None:
         self._measure = measure
         self.compute_metrics = compute_metrics
-        self._samples = Batches(data, 0, reads_all=True) if isinstance(data, DataLoader) else IndexedDataset(data, 0)
-        if isinstance(self._samples, Batches):
+        self._samples: IndexedDataset | Batches | OwnIteration
+        if not is_loader(data):
+            self._samples = IndexedDataset(data, 0)
+            self._starts = [*range(0, self._samples.length, batch_size), self._samples.length]
+        elif bypass := Bypass.of(data):
+            self._samples = Batches(bypass.base, 0, reads_all=True)
             self._starts = list(self._samples.epoch(0).starts)
         else:
-            self._starts = [*range(0, self._samples.length, batch_size), self._samples.length]
+            reject_distributed_sampler(data)
+            # Its batches can be read only in sequence, so they are a single chunk.
+            self._samples = OwnIteration(data, 0)
+            self._starts = [0, length_of(first_base(data).dataset) or 1]
         self.num_chunks = len(self._starts) - 1
         self.num_samples = self._starts[-1]
 
     def compute(self, chunk: int) -> tuple[int, dict[str, Any]]:
+        if isinstance(self._samples, OwnIteration):
+            return self._compute_in_sequence(self._samples)
         positions = [(0, sample) for sample in range(self._starts[chunk], self._starts[chunk + 1])]
         batch = self._samples.read_at(positions)
         is_batched = not isinstance(self._samples, Batches) or self._samples.loader.batch_sampler is not None
-        weight = len(positions) if is_batched else (count_samples(batch) or 1)
+        return self._compute_batch(batch, len(positions) if is_batched else (count_samples(batch) or 1))
+
+    def _compute_in_sequence(self, iteration: OwnIteration) -> tuple[int, dict[str, Any]]:
+        with closing(iteration):
+            values = [self._compute_batch(batch, count_samples(batch) or 1) for batch in iteration.read()]
+        if not values:
+            raise RuntimeError(f"{iteration.name} yields no batch; it must start over each time that it is iterated")
+        outputs = self.combine(values) if self.compute_metrics is None else concatenate(each for _, each in values)
+        return sum(weight for weight, _ in values), outputs
+
+    def _compute_batch(self, batch: Any, weight: int) -> tuple[int, dict[str, Any]]:
         outputs = self._measure(batch)
         if self.compute_metrics is not None:
             return weight, {name: to_transferable(name, value, allow_list=True) for name, value in outputs.items()}

@@ -3,7 +3,6 @@
 import math
 from collections.abc import Callable, Generator, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from dataclasses import replace
 from functools import partial
 from itertools import chain
 from typing import Any
@@ -385,7 +384,7 @@ class Step:
         if self._action.precedes_checkpoint:
             state.scans.require_full()
         self._receive_gradients(shards, results)
-        self._batch_position = replace(self._batch_position, ends_epoch=ends_epoch, batch_size=num_samples)
+        self._batch_position = BatchPosition(self.epoch, self.index, ends_epoch, batch_size=num_samples)
         state.means = means(results)
         self._sums = sums(results)
         self._gathered = concatenate(result.gathered for result in results)

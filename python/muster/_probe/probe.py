@@ -40,6 +40,9 @@ class Probe(Recorder):
             if self._split and isinstance(source, IndexedSource):
                 # The use of random numbers can be observed only in this process.
                 source._workers = 0
+            if source.bypass:
+                # Training compares only a loader's first batches with those that it reads by index.
+                source.bypass.check_batches(self._plan["last_step"])
         self._records.write(
             "program",
             num_shards=num_shards,

@@ -225,7 +225,7 @@ def _is_state_dict(value: dict[Any, Any]) -> bool:
 
 
 def _attributes(name: str, owner: object, role: Role, parent: Variable | None) -> Iterator[Namespace]:
-    ignored = local_keys(owner)
+    ignored = {LOCAL_DECLARATION, *local_keys(owner)}
     if isinstance(owner, nn.Module):
         ignored |= MODULE_INTERNALS
         # Most attributes are the sizes of layers. A real number among them is a rate, which a schedule may change.

@@ -9,6 +9,7 @@ from accelerate.data_loader import BatchSamplerShard, SeedableRandomSampler
 from accelerate.utils import DataLoaderConfiguration
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
+from muster._adapter.groups import with_sampling
 from muster._data.phases import create_source
 from muster._data.samples import set_epoch, unwrap_all
 from muster._data.sources import Source
@@ -104,18 +105,18 @@ class TrainingData:
 
     def create_source(self, accumulate: int) -> Source:
         """Return the source whose steps have ``accumulate`` batches in each shard."""
-        loader = self.loader
         self._reseed()
-        if not self._is_iterable:
-            names = ("collate_fn", "num_workers", "pin_memory", "worker_init_fn")
-            options = {name: getattr(loader, name) for name in names}
-            loader = DataLoader(loader.dataset, batch_sampler=_StepSampler(self, accumulate), **options)
+        # Like Accelerate's `prepare`, this builds a plain loader, whatever class the script has used.
+        if self._is_iterable:
+            loader = with_sampling(self.loader, batch_size=self.loader.batch_size, drop_last=self.loader.drop_last)
+        else:
+            loader = with_sampling(self.loader, batch_sampler=_StepSampler(self, accumulate))
         source: Any = create_source(loader, self.seed, accumulate=self.num_shards * accumulate, keep_whole=True)
         source.is_per_shard = True
         self._source: Any = source
         if self._shuffle_seed is not None:
             # The samples that pad an epoch depend on the seed, so they must not identify the experiment.
-            indices = getattr(self.loader.batch_sampler.sampler, "indices", range(len(loader.dataset)))
+            indices = getattr(self.loader.batch_sampler.sampler, "indices", range(len(self.loader.dataset)))
             self._source.indexed_data = lambda: (loader.dataset, indices)
         return source
 

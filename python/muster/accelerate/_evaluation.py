@@ -7,6 +7,7 @@ import hashlib
 import os
 import traceback
 from collections.abc import Callable, Sequence
+from contextlib import closing
 from functools import partial
 from typing import Any
 
@@ -15,7 +16,10 @@ from accelerate.utils import send_to_device
 from torch import nn
 from torch.utils.data import DataLoader, Dataset
 
+from muster._data.bypass import Bypass
 from muster._data.loader import Batches, initialize_worker
+from muster._data.loader_parts import index_sampler, is_loader
+from muster._data.own_iteration import OwnIteration
 from muster._data.samples import unwrap_all
 from muster._internals import pytorch
 from muster._loop.evaluation import MAX_GATHERED_BYTES, evaluation_mode
@@ -34,10 +38,8 @@ _TOKEN_BYTES = 16
 class BatchMap:
     """One call of ``map_batches``. ``models`` are the modules whose state must stay the same on all ranks."""
 
-    def __init__(
-        self, function: Callable[[Batch], Any], loader: DataLoader[Any], models: Sequence[nn.Module], seed: int
-    ) -> None:
-        if not (callable(function) and isinstance(loader, DataLoader)):
+    def __init__(self, function: Callable[[Batch], Any], loader: Any, models: Sequence[nn.Module], seed: int) -> None:
+        if not (callable(function) and is_loader(loader)):
             raise TypeError(
                 f"accelerator.map_batches takes a function and a DataLoader, got {type(function).__name__} and"
                 f" {type(loader).__name__}"
@@ -49,20 +51,27 @@ class BatchMap:
         if isinstance(loader, PreparedLoader):
             self._device = loader.whole.device
             loader = loader.whole.base_dataloader
-        with restoring_generators(self._parameters):
-            self._batches = _list_batches(loader, seed)
+        self._loader = loader
+        self._seed = seed
         # The serialized outputs by the numbers of their batches, and their total size.
         self._outputs: dict[int, bytes] = {}
         self._num_bytes = 0
 
     def run(self, all_gather: AllGather) -> list[Any]:
         """Return the outputs of all batches, in order."""
-        numbers = range(len(self._batches))
         with restoring_generators(self._parameters):
-            self._compute([0])
-            self._divide(numbers[1:], all_gather)
-            self._compute([number for number in numbers if number not in self._outputs])
-        return [loads(self._outputs[number]) for number in numbers]
+            if bypass := Bypass.of(self._loader):
+                self._batches = _list_batches(bypass.base, self._seed)
+                numbers = range(len(self._batches))
+                self._compute([0])
+                self._divide(numbers[1:], all_gather)
+                self._compute([number for number in numbers if number not in self._outputs])
+            else:
+                # These batches can be read only in sequence, so every rank computes them all.
+                with closing(OwnIteration(self._loader, self._seed)) as iteration:
+                    for number, batch in enumerate(iteration.read()):
+                        self._evaluate(number, batch)
+        return [loads(self._outputs[number]) for number in sorted(self._outputs)]
 
     def _divide(self, numbers: range, all_gather: AllGather) -> None:
         """Compute this rank's part of the batches, and exchange outputs with the ranks that make the same call."""
@@ -108,7 +117,7 @@ class BatchMap:
 
     def _evaluate(self, number: int, batch: Batch) -> None:
         versions = self._versions()
-        seed_for(self._batches.seed, number)
+        seed_for(self._seed, number)
         with evaluation_mode(self._models):
             output = self._function(send_to_device(batch, self._device) if self._device else batch)
             require_serializable("the output for accelerator.map_batches", output)
@@ -145,7 +154,7 @@ class _WholeBatches(Dataset[Batch]):
 
 def _list_batches(loader: DataLoader[Any], seed: int) -> Batches:
     """Return a loader's batches, and restore its samplers' generators, so that every call gets the same ones."""
-    samplers = unwrap_all(loader.sampler if loader.batch_sampler is None else loader.batch_sampler)
+    samplers = unwrap_all(index_sampler(loader))
     generators = (getattr(sampler, "generator", None) for sampler in samplers)
     states = [(each, each.get_state()) for each in generators if isinstance(each, torch.Generator)]
     batches = Batches(loader, seed, reads_all=True)

@@ -12,10 +12,11 @@ from typing import Any
 from torch import nn
 from torch.utils.data import DataLoader
 
+from muster._data.iterated import IteratedSource
 from muster._data.loader import Batches, LoaderPlan
 from muster._data.samples import count_samples, even_slice, shard_slice
 from muster._data.sources import IterableSource, LoaderSource, MicroBatch, ShardData
-from muster._data.stream import digest_of
+from muster._data.stream import copy_of, digest_of
 from muster._types import Batch
 
 
@@ -121,6 +122,43 @@ class IterableData(IterableSource):
 
     def _collate(self, rows: range) -> Batch:
         return self._collate_all([self._samples[rows.start : rows.stop]], rows.start)[0]
+
+
+class IteratedData(IteratedSource):
+    """A loader with its own iteration. Each of its batches stays whole, and counts as one row of the layout."""
+
+    def __init__(self, loader: Any, layout: Layout, seed: int, limit: int | None) -> None:
+        super().__init__(loader, layout.batches_per_step, seed, limit)
+        self.layout = layout
+
+    def sizes(self) -> list[int]:
+        """Return the number of rows in each batch of the selected step."""
+        return [len(self._rows(element)) for element in self.batches()]
+
+    def read(self, shard: int) -> ShardData:
+        elements = self.batches()
+        micro_batches = []
+        for number, rows in self.layout.parts(list(map(range, self.sizes())), shard, self.num_shards):
+            batch, size = self._micro_batch(self._rows(elements[number])[rows.start])
+            micro_batches.append(((number, batch), size))
+        return self._shard_data(shard, micro_batches)
+
+    def example(self, shard: int) -> MicroBatch:
+        batch, size = self._micro_batch(self.read_batch(0))
+        return (0, batch), size
+
+    def read_batch(self, number: int) -> Batch:
+        """Return the first row of a batch of the selected step."""
+        return copy_of(self._rows(self.batches()[number])[0])
+
+    def num_samples_in(self, batch: Batch) -> int:
+        return sum(count_samples(row) or 1 for row in self._rows(batch))
+
+    def _rows(self, element: Any) -> Sequence[Batch]:
+        return [element]
+
+
+TrainingData = IndexedData | IterableData | IteratedData
 
 
 def _micro_batch(loader: DataLoader[Any], number: int, batch: Batch, rows: range) -> MicroBatch:

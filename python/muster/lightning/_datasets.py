@@ -5,6 +5,7 @@ from typing import Any
 from lightning.pytorch import Trainer
 from torch.utils.data import DataLoader
 
+from muster._data.loader_parts import first_base, is_loader
 from muster._data.samples import unwrap_all
 from muster.lightning import _internals as internals
 
@@ -27,4 +28,4 @@ def collators_of(trainer: Trainer) -> list[Any]:
 def _loaders(trainer: Trainer) -> list[DataLoader[Any]]:
     validation = internals.combined_loader(trainer.fit_loop.epoch_loop.val_loop)
     loaders = [trainer.train_dataloader, *(validation.flattened if validation is not None else ())]
-    return [loader for loader in loaders if isinstance(loader, DataLoader)]
+    return [first_base(loader) for loader in loaders if is_loader(loader)]

@@ -2,16 +2,14 @@
 
 from typing import Any
 
-from torch.utils.data import DataLoader
-
 from muster._adapter.batch_line import describe_shards
 from muster._host.console import print_line
 from muster._loop.step import Step
 from muster._types import Batch
-from muster.lightning._data import IndexedData
+from muster.lightning._data import IndexedData, IteratedData, TrainingData
 from muster.lightning._effects import Record
 from muster.lightning._fit import Fit
-from muster.lightning._group_data import GroupLayout, RoundValidation, group_loader, round_width
+from muster.lightning._group_data import RoundValidation, create_round_data
 from muster.lightning._merge import Merger
 from muster.lightning._training import TrainingStep
 
@@ -34,6 +32,8 @@ class AdaptedFit(Fit):
     def _print_batch_size(self, step: Step) -> None:
         per_step = self._trainer.accumulate_grad_batches
         size = self._data.layout.batch_size or self._data.sizes()[0]
+        if isinstance(self._data, IteratedData):
+            size = self._data.num_samples_in(self._data.batches()[0])
         shards = describe_shards(self._trainer._num_shards, size * per_step)
         if self._run.is_first:
             print_line(
@@ -48,8 +48,5 @@ class DdpFit(AdaptedFit):
     _training_type = _DdpStep
     _validation_type = RoundValidation
 
-    def _create_data(self, loader: DataLoader[Any], limit: int | None) -> IndexedData:
-        width = round_width(self._trainer)
-        loader = group_loader(self._trainer, loader)
-        layout = GroupLayout(self._trainer.accumulate_grad_batches, loader.batch_size, min_size=1, width=width)
-        return _DdpData(loader, layout, self._seed, limit)
+    def _create_data(self, loader: Any, limit: int | None) -> TrainingData:
+        return create_round_data(self._trainer, loader, self._seed, limit, indexed_type=_DdpData)

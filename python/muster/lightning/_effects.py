@@ -15,6 +15,7 @@ from torchmetrics import Metric, MetricCollection
 
 from muster._adapter.attributes import AttributeTracker
 from muster._adapter.owners import Roots
+from muster._data.loader_parts import first_base
 from muster.lightning import _internals as internals
 from muster.lightning._attributes import MANAGED, Attributes
 from muster.lightning._datasets import collators_of, datasets_of
@@ -44,15 +45,16 @@ class StepEffects:
             reserve_bytes = _RESERVE_BYTES if self.attributes.can_grow() or self.metrics.can_grow() else 0
         others = {name: part for name, part in self.attributes.owners.items() if part is not module}
         schedulers = [type(config.scheduler) for config in trainer.lr_scheduler_configs]
+        loader = first_base(trainer.train_dataloader)
         roots = Roots(
             module,
             others,
             data=[*datasets_of(trainer), *collators_of(trainer)],
-            samplers=[trainer.train_dataloader.sampler, trainer.train_dataloader.batch_sampler],
+            samplers=[loader.sampler, loader.batch_sampler],
             parts=trainer.optimizers,
             ignored_types=(Trainer, Callback, Logger, Metric, MetricCollection, *schedulers),
             ignored_keys=MANAGED,
-            has_workers=trainer.train_dataloader.num_workers > 0,
+            has_workers=loader.num_workers > 0,
         )
         self.tracker = AttributeTracker(
             roots, report, reserve_bytes, exported=lambda: [part.state_dict() for part in others.values()]

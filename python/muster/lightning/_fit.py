@@ -12,13 +12,16 @@ from typing import TYPE_CHECKING, Any
 import torch
 from lightning.pytorch.utilities.exceptions import SIGTERMException
 from lightning.pytorch.utilities.seed import isolate_rng
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import IterableDataset
 
 from muster._adapter import shard_rank
 from muster._adapter.batch_line import describe_shards
 from muster._adapter.dataset_cursor import DatasetCursor
 from muster._adapter.divided_data import check_adapted_data
 from muster._adapter.run import AdapterRun
+from muster._data.bypass import Bypass
+from muster._data.loader import reject_distributed_sampler
+from muster._data.loader_parts import first_base, is_loader
 from muster._data.phases import UNKNOWN_STEPS, Steps
 from muster._host.console import claim_progress_display, print_line
 from muster._loop.step import Step
@@ -30,7 +33,7 @@ from muster._tensors.memory import is_on_device
 from muster.lightning import _internals as internals
 from muster.lightning._checkpoints import Checkpoints
 from muster.lightning._code import may_unfreeze, may_update_moving_average, references_name
-from muster.lightning._data import IndexedData, IterableData, Layout
+from muster.lightning._data import IndexedData, IterableData, IteratedData, Layout, TrainingData
 from muster.lightning._datasets import validation_sets_of
 from muster.lightning._effects import StepEffects
 from muster.lightning._outputs import Outputs
@@ -66,12 +69,11 @@ class Fit:
         self._epoch_loop = trainer.fit_loop.epoch_loop
         self._seed = int(os.environ.get("PL_GLOBAL_SEED", torch.initial_seed() % (1 << 32)))
         loader = trainer.train_dataloader
-        if not isinstance(loader, DataLoader):
+        if not is_loader(loader):
             refuse(f"a {type(loader).__name__} as the training data", "pass one torch.utils.data.DataLoader")
         if len(trainer.optimizers) != 1:
             refuse("training without an optimizer", "return one from configure_optimizers")
         limit = None if trainer.num_training_batches == math.inf else trainer.num_training_batches
-        self._is_stream = isinstance(loader.dataset, IterableDataset)
         self._has_printed_batch_size = False
         self._data = self._create_data(loader, limit)
 
@@ -88,11 +90,16 @@ class Fit:
         finally:
             self._checkpoints.release_callbacks()
 
-    def _create_data(self, loader: DataLoader[Any], limit: int | None) -> IndexedData | IterableData:
-        layout = Layout.of(loader, self._trainer.accumulate_grad_batches, self._trainer.lightning_module)
-        if self._is_stream:
-            return IterableData(loader, layout, self._seed, limit)
-        return IndexedData(loader, layout, self._seed, limit)
+    def _create_data(self, loader: Any, limit: int | None) -> TrainingData:
+        per_step = self._trainer.accumulate_grad_batches
+        if (bypass := Bypass.of(loader)) is None:
+            reject_distributed_sampler(loader)
+            return IteratedData(loader, Layout(per_step, batch_size=1, min_size=1), self._seed, limit)
+        layout = Layout.of(bypass.base, per_step, self._trainer.lightning_module)
+        kind = IterableData if isinstance(bypass.base.dataset, IterableDataset) else IndexedData
+        data = kind(bypass.base, layout, self._seed, limit)
+        data.bypass = bypass
+        return data
 
     def _create_run(self, *parts: Any, **options: Any) -> AdapterRun:
         return AdapterRun(*parts, **options)
@@ -110,7 +117,7 @@ class Fit:
             else:
                 index = batches.current.processed // trainer.accumulate_grad_batches
         self._set_epoch(epoch)
-        first = trainer.global_step if self._is_stream else (self._data.num_batches(epoch) or 0) + index
+        first = self._data.num_batches(epoch) + index if isinstance(self._data, IndexedData) else trainer.global_step
         count = UNKNOWN_STEPS
         if trainer.max_steps >= 0:
             count = first + max(0, trainer.max_steps - trainer.global_step)
@@ -330,15 +337,15 @@ class Fit:
 
     def _print_batch_size(self, step: Step) -> None:
         """Print the global batch size, once the number of shards is known."""
-        trainer = self._trainer
+        loader = first_base(self._trainer.train_dataloader)
         per_step = self._trainer.accumulate_grad_batches
         num_parts = self._data.layout.num_parts(self._data.num_shards)
-        size = trainer.train_dataloader.batch_size or self._data.sizes()[0]
+        size = loader.batch_size or self._data.sizes()[0]
         split_note = f"each batch is split into {num_parts} micro-batches" if num_parts > 1 else "batches stay whole"
         if per_step * num_parts < step.num_shards:
             split_note += f", so at most {per_step * num_parts} of the ranks can have work"
         shards = describe_shards(step.num_shards, size * per_step, unit=math.ceil(size / num_parts))
-        unit = "" if trainer.train_dataloader.batch_sampler is not None else " of the dataset's own batches"
+        unit = "" if loader.batch_sampler is not None else " of the dataset's own batches"
         if self._run.is_first:
             print_line(
                 f"global batch size: {size * per_step}{unit} (batch_size={None if unit else size} x"

@@ -4,8 +4,9 @@ With ``--adapt``, the members of all shards divide each round. Without replica g
 """
 
 import copy
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import cache
 from typing import Any, cast
 
 from lightning.fabric.utilities.distributed import DistributedSamplerWrapper
@@ -13,10 +14,12 @@ from lightning.pytorch import Trainer
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 
 from muster._adapter.groups import rounds_of, with_sampling
+from muster._data.bypass import Bypass
+from muster._data.own_iteration import OwnIteration
 from muster._data.samples import unwrap_all
 from muster._types import Batch
 from muster.lightning import _internals as internals
-from muster.lightning._data import Layout
+from muster.lightning._data import IndexedData, IteratedData, Layout, TrainingData
 from muster.lightning._support import refuse
 from muster.lightning._validation import Validation
 
@@ -36,7 +39,21 @@ def undivided_loader(loader: Any) -> Any:
     return loader
 
 
-def group_loader(trainer: Trainer, loader: Any) -> DataLoader[Any]:
+def create_round_data(
+    trainer: Trainer, loader: Any, seed: int, limit: int | None, indexed_type: type[IndexedData]
+) -> TrainingData:
+    """Return the training data of all members, given a member's loader."""
+    width = round_width(trainer)
+    per_step = trainer.accumulate_grad_batches
+    rounds, bypass = _read_in_rounds(trainer, loader)
+    if isinstance(rounds, _MemberLoaders):
+        return _IteratedRounds(rounds, GroupLayout(per_step, width, min_size=1, width=width), seed, limit)
+    data = indexed_type(rounds, GroupLayout(per_step, rounds.batch_size, min_size=1, width=width), seed, limit)
+    data.bypass = bypass
+    return data
+
+
+def _read_in_rounds(trainer: Trainer, loader: Any) -> tuple["DataLoader[Any] | _MemberLoaders", Bypass | None]:
     """Return a loader of whole rounds, given a member's loader. Member ``i`` takes the rows ``i::width`` of each."""
     width = round_width(trainer)
     where = trainer._launch_mode.rounds_clause
@@ -54,8 +71,10 @@ def group_loader(trainer: Trainer, loader: Any) -> DataLoader[Any]:
             f"this {type(sampler).__name__} {where}",
             f"it needs use_distributed_sampler=True, or a plain DistributedSampler with num_replicas={width}",
         )
+    if (bypass := Bypass.of(loader)) is None:
+        return _MemberLoaders(loader, _AllReplicas(sampler), width), None
     size = batcher.batch_size * width
-    return with_sampling(loader, sampler=_AllReplicas(sampler), batch_size=size, drop_last=batcher.drop_last)
+    return with_sampling(loader, sampler=_AllReplicas(sampler), batch_size=size, drop_last=batcher.drop_last), bypass
 
 
 @dataclass(frozen=True)
@@ -72,8 +91,16 @@ class GroupLayout(Layout):
         return [(number, batches[number][shard % self.width :: self.width]) for number in rounds]
 
 
+class _IteratedRounds(IteratedData):
+    def _rows(self, element: Any) -> Sequence[Batch]:
+        return element
+
+
 class RoundValidation(Validation):
-    """Each round is one chunk per member, all with the same ``batch_idx``."""
+    """Each round is one chunk per member, all with the same ``batch_idx``.
+
+    For a loader with its own iteration, all batches of a member are one chunk.
+    """
 
     def __init__(self, trainer: Trainer, *arguments: Any) -> None:
         self._width = round_width(trainer)
@@ -82,16 +109,56 @@ class RoundValidation(Validation):
         self.num_chunks = len(self._chunks)
 
     def _find_loaders(self) -> list[Any]:
-        return [group_loader(self._trainer, loader) for loader in super()._find_loaders()]
+        return [_read_in_rounds(self._trainer, loader)[0] for loader in super()._find_loaders()]
 
     def _replica_of(self, chunk: int) -> int:
         return self._trainer._launch_mode.replica_of(chunk % self._width, self._width)
 
     def _read(self, chunk: int) -> Iterator[Batch]:
         number, batch = self._chunks[chunk]
+        if isinstance(self._loaders[number], OwnIteration):
+            yield from (batches[chunk % self._width] for batches in super()._read(chunk))
+            return
         starts = self._loaders[number].epoch(0).starts
         offsets = range(starts[batch] + chunk % self._width, starts[batch + 1], self._width)
         yield self._loaders[number].read_at([(0, offset) for offset in offsets])
+
+
+class _MemberLoaders:
+    """A copy of a loader for each member, as Lightning creates it there. Yields the batches of each round."""
+
+    def __init__(self, loader: DataLoader[Any], whole: "_AllReplicas", width: int) -> None:
+        # The sampler may shuffle each time that it is iterated.
+        indices = cache(lambda: list(whole))
+        self._forget_order = indices.cache_clear
+        samplers = [_MemberSampler(whole, indices, number, width) for number in range(width)]
+        self.loaders = [internals.with_sampler(loader, sampler) for sampler in samplers]
+
+    def __len__(self) -> int:
+        return len(self.loaders[0])
+
+    def __iter__(self) -> Iterator[tuple[Batch, ...]]:
+        self._forget_order()
+        return zip(*self.loaders, strict=True)
+
+
+class _MemberSampler:
+    """One member's part of the ``indices`` of all members."""
+
+    def __init__(self, whole: "_AllReplicas", indices: Callable[[], list[Any]], number: int, width: int) -> None:
+        self.sampler = whole
+        self._indices = indices
+        self._number = number
+        self._width = width
+
+    def set_epoch(self, epoch: int) -> None:
+        self.sampler.set_epoch(epoch)
+
+    def __len__(self) -> int:
+        return len(self.sampler) // self._width
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self._indices()[self._number :: self._width])
 
 
 class _AllReplicas:

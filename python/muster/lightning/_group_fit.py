@@ -6,7 +6,6 @@ from typing import Any
 
 from lightning.pytorch import Trainer
 from torch import Tensor
-from torch.utils.data import DataLoader
 
 from muster._adapter.groups import GroupAdapterRun
 from muster._groups.fsdp import FsdpModules
@@ -14,12 +13,12 @@ from muster._host.console import print_line
 from muster._loop.step import Step
 from muster._types import Batch
 from muster._warnings import refusal_error
-from muster.lightning._data import IndexedData
+from muster.lightning._data import IndexedData, TrainingData
 from muster.lightning._ddp_fit import AdaptedFit
 from muster.lightning._fit import Fit
 from muster.lightning._group_checkpoints import GroupCheckpoints
 from muster.lightning._group_collectives import refuse_collectives_in_hooks
-from muster.lightning._group_data import GroupLayout, RoundValidation, group_loader, round_width
+from muster.lightning._group_data import RoundValidation, create_round_data, round_width
 from muster.lightning._support import refuse
 from muster.lightning._training import TrainingStep
 
@@ -65,11 +64,8 @@ class GroupFit(Fit):
         self._overrides.callback(setattr, owner, name, getattr(owner, name))
         setattr(owner, name, value)
 
-    def _create_data(self, loader: DataLoader[Any], limit: int | None) -> IndexedData:
-        width = round_width(self._trainer)
-        loader = group_loader(self._trainer, loader)
-        layout = GroupLayout(self._trainer.accumulate_grad_batches, loader.batch_size, min_size=1, width=width)
-        return IndexedData(loader, layout, self._seed, limit)
+    def _create_data(self, loader: Any, limit: int | None) -> TrainingData:
+        return create_round_data(self._trainer, loader, self._seed, limit, indexed_type=IndexedData)
 
     def _create_run(self, *parts: Any, **options: Any) -> GroupAdapterRun:
         mesh = _data_mesh(self._trainer)

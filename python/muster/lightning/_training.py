@@ -17,6 +17,7 @@ from muster._adapter import shard_rank
 from muster._adapter.dataset_cursor import DatasetCursor
 from muster._adapter.run import AdapterRun
 from muster._adapter.splitting import SplitMode, Splitting
+from muster._data.loader_parts import first_base
 from muster._loop.step import Step
 from muster._serialize import dumps, loads
 from muster._tensors.dtensor import whole
@@ -24,7 +25,7 @@ from muster._types import Batch
 from muster._warnings import refusal_error
 from muster.lightning import _internals as internals
 from muster.lightning._attributes import Snapshot
-from muster.lightning._data import IndexedData, IterableData
+from muster.lightning._data import TrainingData
 from muster.lightning._effects import Record, StepEffects
 from muster.lightning._hooks import call_hooks, needs_outputs_and_batches, to_device
 from muster.lightning._logs import LogEntry
@@ -47,7 +48,7 @@ class TrainingStep:
         self,
         trainer: Trainer,
         run: AdapterRun,
-        data: IndexedData | IterableData,
+        data: TrainingData,
         effects: StepEffects,
         cursor: DatasetCursor | None,
     ) -> None:
@@ -87,7 +88,7 @@ class TrainingStep:
             num_parts=layout.num_parts(step.num_shards),
             shards=trainer._shards,
             backward=self._trial_backward,
-            owners=[*self._effects.attributes.owners.values(), trainer.train_dataloader.collate_fn],
+            owners=[*self._effects.attributes.owners.values(), first_base(trainer.train_dataloader).collate_fn],
             reading=self._effects.tracker.reading,
             scaling_advice="To match DDP on N devices, set accumulate_grad_batches=N",
             loss_advice=f' For a mean over n tokens, return {{"loss": loss, "{DENOMINATOR}": n}} from training_step.',

@@ -3,16 +3,20 @@
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from itertools import islice, repeat
 from typing import Any
 
 import torch
 from lightning.pytorch import Trainer
 from torch import Tensor
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import IterableDataset
 
 from muster._adapter import shard_rank
+from muster._data.bypass import Bypass
 from muster._data.loader import Batches
+from muster._data.loader_parts import is_loader
+from muster._data.own_iteration import OwnIteration
 from muster._types import Batch
 from muster.lightning import _internals as internals
 from muster.lightning._effects import Record, StepEffects
@@ -47,8 +51,7 @@ class Validation:
         # The loader index and first batch index of each chunk.
         self._chunks: list[tuple[int, int]] = []
         for number, (loader, limit) in enumerate(zip(self._find_loaders(), loop.max_batches, strict=True)):
-            is_indexed = limit and isinstance(loader, DataLoader) and not isinstance(loader.dataset, IterableDataset)
-            self._loaders.append(Batches(loader, seed, limit) if is_indexed and limit != math.inf else loader)
+            self._loaders.append(_reader_of(loader, seed, limit))
             count = len(self._loaders[-1]) if isinstance(self._loaders[-1], Batches) else min(limit, 1)
             self._chunks += [(number, batch) for batch in range(count)]
         self.num_chunks = len(self._chunks)
@@ -218,5 +221,18 @@ class Validation:
         limit = self._loop.max_batches[number]
         if isinstance(loader, Batches):
             yield loader.read(batch)
+        elif isinstance(loader, OwnIteration):
+            with closing(loader):
+                yield from loader.read()
         else:
             yield from islice(loader, None if limit == math.inf else limit)
+
+
+def _reader_of(loader: Any, seed: int, limit: float) -> Any:
+    """Return the object through which a validation loader is read, which is the loader itself for a stream."""
+    if not limit or not is_loader(loader):
+        return loader
+    if (bypass := Bypass.of(loader)) is None:
+        return OwnIteration(loader, seed, None if limit == math.inf else int(limit))
+    is_stream = limit == math.inf or isinstance(bypass.base.dataset, IterableDataset)
+    return loader if is_stream else Batches(bypass.base, seed, int(limit))

@@ -6,12 +6,13 @@ from dataclasses import dataclass
 from typing import Any
 
 import torch
+from accelerate.data_loader import DataLoaderAdapter
 from accelerate.utils import send_to_device
-from torch.utils.data import DataLoader
 from transformers import Trainer, TrainingArguments
 
 from muster._adapter.batch_line import describe_shards
 from muster._adapter.splitting import SplitMode
+from muster._data.loader_parts import is_loader
 from muster._types import Batch
 from muster._warnings import refusal_error
 
@@ -112,10 +113,10 @@ def _requested_size(global_batch_size: int | None, default: int) -> tuple[str, s
     return "global_batch_size", str(global_batch_size)
 
 
-def plain_loader(loader: Any) -> DataLoader[Any]:
-    """Return the ``DataLoader`` inside Accelerate's wrapper. It keeps Accelerate's sampler and sample order."""
-    plain = getattr(loader, "base_dataloader", loader)
-    if not isinstance(plain, DataLoader):
+def plain_loader(loader: Any) -> Any:
+    """Return a trainer's loader without Accelerate's wrapper. It keeps Accelerate's sampler and sample order."""
+    plain = loader.base_dataloader if issubclass(type(loader), DataLoaderAdapter) else loader
+    if not is_loader(plain):
         raise refusal_error(
             f"muster.transformers needs a DataLoader, but the trainer returned {type(plain).__name__}", TypeError
         )

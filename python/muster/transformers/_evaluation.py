@@ -15,6 +15,7 @@ from transformers.trainer_pt_utils import EvalLoopContainer
 from transformers.trainer_utils import denumpify_detensorize
 
 from muster._adapter import shard_rank
+from muster._data.bypass import Bypass
 from muster._data.loader import Batches
 from muster._serialize import dumps
 from muster.transformers import _internals as internals
@@ -108,9 +109,11 @@ class TrainerEvaluator:
         keys = list(trainer.eval_dataset) if isinstance(trainer.eval_dataset, dict) else [None]
         for key in keys:
             loader = trainer.callback_handler.eval_dataloader = trainer.get_eval_dataloader(key)
-            if isinstance(loader.dataset, IterableDataset):
+            if (bypass := Bypass.of(plain_loader(loader))) is None:
+                return f"{type(loader).__name__} has its own iteration"
+            if isinstance(bypass.base.dataset, IterableDataset):
                 return "the validation set is an IterableDataset"
-            batches = Batches(plain_loader(loader), trainer.args.seed, reads_all=True)
+            batches = Batches(bypass.base, trainer.args.seed, reads_all=True)
             self._sets.append(_ValidationSet("" if key is None else f"{key}_", batches))
             self._chunks += [(batches, index) for index in range(len(batches))]
         if trainer.compute_metrics is None or getattr(trainer.args, "predict_with_generate", False):

@@ -17,6 +17,8 @@ from muster._adapter.dataset_cursor import DatasetCursor
 from muster._adapter.divided_data import check_adapted_data
 from muster._adapter.run import AdapterRun
 from muster._adapter.splitting import Splitting
+from muster._data.iterated import IteratedSource
+from muster._data.loader_parts import first_base, has_own_iteration, length_of
 from muster._data.phases import create_source
 from muster._data.sources import Source
 from muster._host.console import claim_progress_display, print_line
@@ -61,6 +63,8 @@ class Loop:
         self._ignore_keys = ignore_keys
         self._has_own_clipping = has_own_clipping(trainer)
         self._labels = LabelCounter(trainer)
+        # Whether the batches come from the loader's own iteration, and so cannot be split.
+        self._has_whole_batches = False
         # The steps and samples since this process started.
         self._num_steps = self._num_samples = 0
         self._progress = self._progress_type(trainer)
@@ -73,7 +77,7 @@ class Loop:
             claim_output_dir(self._args)
         trainer.control = trainer.callback_handler.begin(self._args, trainer.state, trainer.control)
         self._progress.track_attributes(
-            setup.loader, lambda topic, text: self._run.warnings.warn(topic, text, kind="unknowable")
+            first_base(setup.loader), lambda topic, text: self._run.warnings.warn(topic, text, kind="unknowable")
         )
         self._run: AdapterRun = self._create_run(
             *self._parts(),
@@ -100,6 +104,7 @@ class Loop:
         """Run the remaining steps."""
         trainer = self._trainer
         source = self._create_source()
+        self._has_whole_batches = isinstance(source, IteratedSource)
         cursor = DatasetCursor.of(source)
         check_adapted_data(source, self._args.seed, self._validation_sets())
         if self._setup.batching.num_processes > 1 and not self._args.average_tokens_across_devices:
@@ -148,7 +153,12 @@ class Loop:
         setup = self._setup
         if setup.batching.num_processes > 1:
             return self._rounds_source()
-        return create_source(setup.loader, self._args.seed, accumulate=setup.batching.num_batches, keep_whole=True)
+        # The stock trainer ends an epoch at the loader's length, whatever the loader's own iteration would yield.
+        limit = length_of(setup.loader) if has_own_iteration(setup.loader) else None
+        accumulate = setup.batching.num_batches
+        return create_source(
+            setup.loader, self._args.seed, accumulate=accumulate, batches_per_epoch=limit, keep_whole=True
+        )
 
     def _rounds_source(self) -> Source:
         batching = self._setup.batching
@@ -207,13 +217,13 @@ class Loop:
     def _splitting(self, step: Step) -> Splitting:
         trainer = self._trainer
         batching = self._setup.batching
-        loader = self._setup.loader
+        loader = first_base(self._setup.loader)
         num_parts = min(batching.per_device, math.ceil(step.num_shards / batching.num_batches))
         return Splitting(
             batches_per_step=batching.num_batches,
             num_parts=1 if loader.batch_sampler is None else num_parts,
             shards=trainer._shards,
-            keeps_whole=batching.keeps_whole,
+            keeps_whole=batching.keeps_whole or self._has_whole_batches,
             backward=partial(_update.trial_backward, trainer, self._setup.model),
             owners=[trainer.model, trainer, trainer.state, trainer.control, trainer.data_collator, loader.collate_fn],
             reading=self._progress.attributes.reading,

@@ -12,16 +12,18 @@ from accelerate.data_loader import BatchSamplerShard, DataLoaderDispatcher
 from torch.utils.data import DataLoader, IterableDataset
 
 from muster._adapter.groups import rounds_of, with_sampling
+from muster._data.bypass import Bypass
 from muster._data.loader import Batches, LoaderPlan
 from muster._data.sources import IterableSource, LoaderSource, ShardData, Source
 from muster._data.stream import digest_of
+from muster._warnings import refusal_error
 from muster.transformers._batches import plain_loader
 from muster.transformers._options import reject_in_group
 
 
 def group_loader(prepared: Any, group_size: int) -> DataLoader[Any]:
     """Return a loader with the batches of all members of a replica group, given this member's loader."""
-    loader = plain_loader(prepared)
+    loader = _divisible_loader(plain_loader(prepared))
     if isinstance(loader.dataset, IterableDataset):
         if not isinstance(prepared, DataLoaderDispatcher) or not loader.batch_size:
             reject_in_group("an IterableDataset without dispatch_batches (in accelerator_config) and a batch size")
@@ -36,9 +38,22 @@ def group_loader(prepared: Any, group_size: int) -> DataLoader[Any]:
     return with_sampling(loader, batch_sampler=shard.batch_sampler)
 
 
-def in_rounds(loader: DataLoader[Any], width: int, even_batches: bool) -> DataLoader[Any]:
+def _divisible_loader(loader: Any) -> DataLoader[Any]:
+    """Return the ``DataLoader`` whose batches are dealt to several processes, and refuse a loader that has none."""
+    if (bypass := Bypass.of(loader)) is None:
+        raise refusal_error(
+            f"get_train_dataloader returned a {type(loader).__name__}, whose own iteration Accelerate does not divide"
+            " among processes; change its batches in the collator instead, and return accelerator.prepare(loader)"
+        )
+    return bypass.base
+
+
+def in_rounds(loader: Any, width: int, even_batches: bool) -> Any:
     """Return a loader whose last round is dropped, or filled with the epoch's first samples, as in Accelerate."""
-    if width == 1 or isinstance(loader.dataset, IterableDataset) or loader.batch_sampler is None:
+    if width == 1:
+        return loader
+    loader = _divisible_loader(loader)
+    if isinstance(loader.dataset, IterableDataset) or loader.batch_sampler is None:
         return loader
     return with_sampling(loader, batch_sampler=_Rounds(loader.batch_sampler, width, even_batches))
 

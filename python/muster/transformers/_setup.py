@@ -5,10 +5,11 @@ from dataclasses import dataclass
 from typing import Any
 
 from torch import nn
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import IterableDataset
 from transformers import Trainer, TrainerControl, TrainerState
 from transformers.trainer_utils import has_length
 
+from muster._data.loader_parts import first_base
 from muster.transformers import _internals as internals
 from muster.transformers._batches import Batching, plain_loader
 from muster.transformers._methods import replaced
@@ -24,7 +25,8 @@ class Setup:
     not_finite: str
     # The modules and parameters that callbacks may freeze and unfreeze.
     unfreeze: list[Any]
-    loader: DataLoader[Any]
+    # A `DataLoader`, or a wrapper around one.
+    loader: Any
     # None if the dataset has no length.
     steps_per_epoch: int | None
     # The model with mixed precision and compilation applied.
@@ -32,7 +34,7 @@ class Setup:
 
     def max_epochs(self, max_steps: int) -> int | None:
         """Return the number of epochs after which training ends, even if a sampler has overestimated its length."""
-        if self.steps_per_epoch is None or isinstance(self.loader.dataset, IterableDataset):
+        if self.steps_per_epoch is None or isinstance(first_base(self.loader).dataset, IterableDataset):
             return None
         return math.ceil(max_steps / self.steps_per_epoch)
 
@@ -49,7 +51,7 @@ class Preparation:
     def __init__(self, trainer: Trainer) -> None:
         self._trainer = trainer
 
-    def loader(self, prepared: Any) -> DataLoader[Any]:
+    def loader(self, prepared: Any) -> Any:
         """Return the loader with the batches of all ranks, given Accelerate's."""
         return plain_loader(prepared)
 
@@ -81,7 +83,8 @@ def prepare(
     trainer.accelerator.free_memory()
     prepared = trainer.get_train_dataloader()
     loader = in_rounds(preparation.loader(prepared), batching.num_processes, trainer.accelerator.even_batches)
-    size = loader.batch_size or getattr(loader.batch_sampler, "batch_size", None) or batching.per_device
+    base = first_base(loader)
+    size = base.batch_size or getattr(base.batch_sampler, "batch_size", None) or batching.per_device
     trainer._launch_mode.check_loader(size, batching)
     steps_per_epoch = math.ceil(len(loader) / batching.num_batches) if has_length(loader) else None
     if steps_per_epoch == 0:

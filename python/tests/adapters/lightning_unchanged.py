@@ -15,11 +15,17 @@ PACKAGE = os.environ.get("PACKAGE", "lightning.pytorch")
 L = import_module(PACKAGE)
 
 
+class CenteringLoader(DataLoader):
+    def __iter__(self):
+        return (batch - batch.mean() for batch in super().__iter__())
+
+
 class Model(L.LightningModule):
-    def __init__(self, dropout: float = 0.0, sampler: str = "default"):
+    def __init__(self, dropout: float = 0.0, sampler: str = "default", centers: bool = False):
         super().__init__()
         self.layers = nn.Sequential(nn.Linear(4, 8), nn.Dropout(dropout), nn.Linear(8, 1))
         self.sampler = sampler
+        self.loader_type = CenteringLoader if centers else DataLoader
         self.total = SumMetric()
         self.sums = []
         self.history = []
@@ -33,7 +39,7 @@ class Model(L.LightningModule):
         rows = torch.randn(count, 4, generator=torch.Generator().manual_seed(count))
         distributed = DistributedSampler(rows, self.trainer.world_size, self.global_rank, shuffle, seed=5)
         sampler = {"default": None, "distributed": distributed, "reversed": range(count)[::-1]}[self.sampler]
-        return DataLoader(rows, 6 // self.trainer.world_size, sampler=sampler)
+        return self.loader_type(rows, 6 // self.trainer.world_size, sampler=sampler)
 
     def train_dataloader(self):
         # The sampler pads this, and the last step of an epoch has a single short batch.
@@ -77,7 +83,7 @@ class Subclass(L.Trainer):
         L.Trainer.__init__(self, **options)
 
 
-def main(entry="subclass", dropout=0.0, sampler="default", **changes):
+def main(entry="subclass", dropout=0.0, sampler="default", centers=False, **changes):
     L.utilities.rank_zero_only(print)("before the trainer", flush=True)
     options = {"accelerator": "cpu", "strategy": "ddp", "devices": 2, "max_epochs": 2, "accumulate_grad_batches": 2}
     options |= {"val_check_interval": 2, "enable_progress_bar": False, **changes}
@@ -90,7 +96,7 @@ def main(entry="subclass", dropout=0.0, sampler="default", **changes):
     else:
         trainer = Subclass(options)
     L.seed_everything(3)
-    model = Model(dropout, sampler)
+    model = Model(dropout, sampler, centers)
     trainer.fit(model)
     tested = trainer.test(model, verbose=False)
     if trainer.is_global_zero:

@@ -46,6 +46,14 @@ class ScriptTest(LightningTest):
         self.assert_matches_stock(ranks=2, entry="hydra", package="pytorch_lightning", **options)
 
     @pytest.mark.full
+    def test_loader_with_its_own_iteration_matches_ddp_through_a_kill(self):
+        kills = [{"point": "forward", "step": 4, "only_first": True, "whole_rank": False}]
+        expected = self.train("--torchrun", "--max-restarts=0", ranks=2, centers=True)
+        actual = self.train("--adapt", ranks=2, kills=kills, centers=True)
+        # The float32 gradients and logged values are added in another order.
+        torch.testing.assert_close(actual, expected, atol=2e-6, rtol=2e-6)
+
+    @pytest.mark.full
     def test_one_shard_matches_one_ddp_process(self):
         self.assert_matches_stock(["--shards=1"], processes=1, devices=1)
 
