@@ -67,6 +67,11 @@ def is_installed(module: str) -> bool:
     return of_module(module) != USER
 
 
+def is_model_module(module: str) -> bool:
+    """Returns whether a module has Transformers' models or their losses, as opposed to its trainer."""
+    return module.startswith(("transformers.loss.", "transformers.models."))
+
+
 @lru_cache(maxsize=4096)
 def _of_package(package: str, file: str) -> str:
     if package in FRAMEWORKS and file.endswith("/__init__.py"):

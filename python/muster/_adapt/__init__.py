@@ -2,7 +2,8 @@
 
 - ``transformers`` and ``lightning`` patch the frameworks' constructors. ``trainers`` builds the classes of the former.
 - ``axolotl`` and ``llamafactory`` are the profiles of those tools. ``legacy_dpo`` serves the latter.
-- ``ranks`` and ``gathers`` show the program one process for each shard, in the frameworks' terms. See ADR 75.
+- ``ranks`` and ``gathers`` show the program and its model one process for each shard, in the frameworks' terms. See
+  ADR 75.
 """
 
 from functools import cache

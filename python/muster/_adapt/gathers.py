@@ -1,11 +1,12 @@
-"""Accelerate's collectives in the program's own training code, where they return the values of only one shard.
+"""Accelerate's collectives in a batch.
 
-Most such calls serve a log, and get a warning. The program is refused if the result enters its loss.
+In the program's own code, they return the values of only one shard. Most such calls serve a log, and get a warning. The
+program is refused if the result enters its loss. The calls of Transformers' models go to ``model_sums``.
 """
 
 import sys
 from collections.abc import Callable, Sequence
-from functools import partial, wraps
+from functools import cache, partial, wraps
 from typing import Any, NoReturn
 
 import accelerate
@@ -13,8 +14,10 @@ import torch
 from accelerate.utils import operations
 
 from muster._adapt._internals import ACCELERATE
+from muster._adapter.model_sums import MODEL_SUMS, Collective
 from muster._host.startup import ProcessView
 from muster._internals import frames
+from muster._origin import is_model_module
 from muster._scan.exclusions import instance_dict
 from muster._warnings import warn
 
@@ -39,29 +42,32 @@ class _Gathered(torch.Tensor):
         return result
 
 
+@cache
 def install(view: ProcessView) -> None:
-    """Patch the collectives, also in the program's modules that have imported them."""
+    """Patch the collectives, also in the program's and the models' modules that have imported them."""
     for name in _METHODS:
         ACCELERATE.patch(name, of=accelerate.Accelerator).wrap(_watching, view=view, name=f"accelerator.{name}")
     for name in _FUNCTIONS:
         function = getattr(operations, name)
         wrapper = _watching(function, view, f"accelerate.utils.{name}")
         ACCELERATE.patch(name, of=accelerate.utils).install(wrapper)
-        for names in _program_namespaces(view):
+        for names in _watched_namespaces(view):
             if names.get(name) is function:
                 names[name] = wrapper
 
 
-def _program_namespaces(view: ProcessView) -> list[dict[str, Any]]:
-    modules = [module for name, module in list(sys.modules.items()) if view.is_program_module(name)]
-    return [instance_dict(module) for module in modules]
+def _watched_namespaces(view: ProcessView) -> list[dict[str, Any]]:
+    modules = list(sys.modules.items())
+    return [instance_dict(module) for name, module in modules if view.is_program_module(name) or is_model_module(name)]
 
 
 def _watching(original: Callable[..., Any], view: ProcessView, name: str) -> Callable[..., Any]:
     @wraps(original)
     def collective(*args: Any, **kwargs: Any) -> Any:
         result = original(*args, **kwargs)
-        frame = frames.calling_frame()
+        frame = frames.frame_outside_module()
+        if MODEL_SUMS.includes(frame):
+            return _over_shards(view, Collective(name, view.line_of(frame)), result, *args[1:], **kwargs)
         if view.shard is None or not view.is_program(frame):
             return result
         line = view.line_of(frame)
@@ -72,3 +78,17 @@ def _watching(original: Callable[..., Any], view: ProcessView, name: str) -> Cal
         return operations.recursively_apply(lambda tensor: tensor.detach().as_subclass(_Gathered), result)
 
     return collective
+
+
+def _over_shards(
+    view: ProcessView, collective: Collective, own: Any, reduction: str = "mean", *_: Any, **__: Any
+) -> Any:
+    """Return the result of a model's call on all shards, given its result on this one."""
+    if collective.name != "accelerate.utils.reduce" or reduction not in ("mean", "sum"):
+        collective.refuse("the shards can only sum a value")
+
+    def reduce(term: torch.Tensor) -> torch.Tensor:
+        total = MODEL_SUMS.sum(term, *collective)
+        return total / view.num_replicas if reduction == "mean" else total
+
+    return operations.recursively_apply(reduce, own)

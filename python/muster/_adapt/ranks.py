@@ -6,6 +6,7 @@ from types import FrameType, ModuleType
 from typing import Any
 
 from muster._adapt._internals import class_attribute, wrap_on_import
+from muster._adapter.model_sums import MODEL_SUMS
 from muster._host.startup import ProcessView, when_imported
 from muster._internals import frames
 
@@ -16,6 +17,10 @@ Answer = Callable[[FrameType], int | None]
 def install_for_transformers(view: ProcessView) -> None:
     """Patch Transformers and Accelerate as they are imported."""
     wrap_on_import("transformers.training_args", "TrainingArguments.__post_init__", partial(_initializing, view=view))
+    if view.num_replicas > 1:
+        view.model_sums = MODEL_SUMS
+        # Accelerate's collectives need this state, whichever trainer the program uses.
+        wrap_on_import("accelerate.state", "PartialState.__init__", partial(_watching_collectives, view=view))
     when_imported("accelerate.state", partial(_show_in_states, view))
     when_imported("accelerate.accelerator", lambda module: _show(view, module.Accelerator, _accelerate_answers(view)))
 
@@ -42,11 +47,20 @@ def _initializing(original: Callable[[Any], None], view: ProcessView) -> Callabl
     return post_init
 
 
+def _watching_collectives(original: Callable[..., None], view: ProcessView) -> Callable[..., None]:
+    @wraps(original)
+    def init(*args: Any, **kwargs: Any) -> None:
+        from muster._adapt import gathers
+
+        original(*args, **kwargs)
+        gathers.install(view)
+
+    return init
+
+
 @cache
 def _show_in_arguments(view: ProcessView) -> None:
     from transformers import TrainingArguments
-
-    from muster._adapt import gathers
 
     answers = {
         "process_index": view.rank,
@@ -54,8 +68,6 @@ def _show_in_arguments(view: ProcessView) -> None:
         "world_size": view.world_size,
     }
     _show(view, TrainingArguments, answers)
-    if view.num_replicas > 1:
-        gathers.install(view)
 
 
 @cache
@@ -103,13 +115,15 @@ def _in_trial_only(view: ProcessView) -> Answer:
 
 def _show(view: ProcessView, owner: type, answers: dict[str, Answer]) -> None:
     for name, answer in answers.items():
-        class_attribute(owner, name).wrap(_answering, view=view, answer=answer)
+        class_attribute(owner, name).wrap(_answering, view=view, name=name, answer=answer)
 
 
-def _answering(original: property, view: ProcessView, answer: Answer) -> property:
+def _answering(original: property, view: ProcessView, name: str, answer: Answer) -> property:
     def get(owner: object) -> Any:
         real = original.__get__(owner)
-        frame = frames.calling_frame()
+        frame = frames.frame_outside_module()
+        if name == "num_processes" and MODEL_SUMS.includes(frame):
+            return real * view.num_replicas
         shown = answer(frame) if view.is_program(frame) else None
         return real if shown is None else shown
 

@@ -2,8 +2,6 @@
 
 import inspect
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
 from functools import cache
 from importlib import import_module
 from typing import Any
@@ -13,7 +11,6 @@ from transformers.trainer_utils import TrainOutput
 from muster._adapt.axolotl import AxolotlProfile
 from muster._adapt.deepspeed.trainer import DeepSpeedMixin
 from muster._adapt.llamafactory import LlamaFactoryProfile
-from muster._adapt.transformers import IS_IN_BATCH
 from muster._adapter.profile import Profile
 from muster._adapter.refusals import reject
 from muster._host.relaunch import expect_run
@@ -26,14 +23,6 @@ _TRL_TRAINERS = ("DPOTrainer", "GRPOTrainer", "KTOTrainer", "RewardTrainer", "SF
 
 class _AdaptedTrainer(DeepSpeedMixin):
     """The first base of each adapted class."""
-
-    def training_step(self, *args: Any, **kwargs: Any) -> Any:
-        with _in_batch():
-            return super().training_step(*args, **kwargs)
-
-    def prediction_step(self, *args: Any, **kwargs: Any) -> Any:
-        with _in_batch():
-            return super().prediction_step(*args, **kwargs)
 
     def _inner_training_loop(self, *args: Any, **kwargs: Any) -> TrainOutput:
         output = super()._inner_training_loop(*args, **kwargs)
@@ -55,15 +44,6 @@ def adapted_class(cls: type) -> type:
     profile_type = next((_PROFILES[package] for package in packages if package in _PROFILES), Profile)
     namespace = {"__module__": __name__, "__doc__": cls.__doc__, "_profile": profile_type()}
     return type(cls.__name__, (_AdaptedTrainer, _adapter_for(cls), cls), namespace)
-
-
-@contextmanager
-def _in_batch() -> Iterator[None]:
-    token = IS_IN_BATCH.set(True)
-    try:
-        yield
-    finally:
-        IS_IN_BATCH.reset(token)
 
 
 def _adapter_for(cls: type) -> type:

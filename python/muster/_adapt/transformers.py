@@ -6,7 +6,6 @@ imported on first use, since it imports the modules that this one patches.
 
 import sys
 from collections.abc import Callable
-from contextvars import ContextVar
 from functools import partial, wraps
 from typing import Any
 
@@ -14,10 +13,6 @@ from muster._adapt import ranks
 from muster._adapt._internals import wrap_on_import
 from muster._adapt.deepspeed import arguments, variables
 from muster._host.startup import process_view
-
-# Set during a training or prediction step. A loss may be multiplied by `world_size` to undo DDP's averaging, so there
-# `world_size` must be the real number of processes.
-IS_IN_BATCH = ContextVar("is_in_batch", default=False)
 
 
 def install(num_replicas: int) -> None:
@@ -61,7 +56,7 @@ def _hiding_deepspeed(original: Callable[..., None]) -> Callable[..., None]:
 
 def _counting_all_replicas(original: property, num_replicas: int) -> property:
     """Report the processes whose global batch the job has, from which scripts and model cards derive its size."""
-    return property(lambda args: original.__get__(args) * (1 if IS_IN_BATCH.get() else num_replicas))
+    return property(lambda args: original.__get__(args) * num_replicas)
 
 
 def _constructing_adapted_class(original: Callable[[type], object]) -> object:

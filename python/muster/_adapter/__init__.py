@@ -12,6 +12,7 @@ An adapter is a subpackage such as ``muster.lightning``. It does the following.
    split, with ``split_effect``, ``constant_noise`` and ``rollback``.
 
 ``process_count``, ``divided_data`` and ``divided_work`` refuse a program that needs other processes than its job has.
+``model_sums`` answers the sums over processes in a framework's own losses.
 
 An adapter's run changes the loop through ``muster._loop.hooks``, and overrides none of its methods.
 

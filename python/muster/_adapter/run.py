@@ -105,6 +105,10 @@ class AdapterRun(Run):
         if "loss" in self.means:
             self.means["loss"] *= factor
 
+    def seed_micro_batch(self, shard: int, number: int) -> None:
+        """Seed the global generators as the inner loop does for a micro-batch of the current step."""
+        self._context.seed(shard, number)
+
     def protecting_parameters(self) -> AbstractContextManager[None]:
         """Return a context that undoes changes to the parameters, for hooks that run on only one rank."""
         return self._loop.backend.protecting_parameters(Baseline())

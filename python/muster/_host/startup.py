@@ -73,6 +73,8 @@ class ProcessView(Protocol):
     has_read_world_size: bool
     has_denied_first: bool
     second_rank: SecondRank
+    # The adapters' `ModelSums`, which the view asks about the collectives of a framework's models.
+    model_sums: object
 
     def __hash__(self) -> int: ...
 

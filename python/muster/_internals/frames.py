@@ -34,6 +34,15 @@ def calling_frame() -> FrameType:
     return sys._getframe(2)
 
 
+def frame_outside_module() -> FrameType:
+    """Return the first caller outside the current function's module. ``torch.compile`` may give it several frames."""
+    frame = sys._getframe(1)
+    names = frame.f_globals
+    while frame.f_globals is names and frame.f_back is not None:
+        frame = frame.f_back
+    return frame
+
+
 def calling_user_frame() -> FrameType | None:
     """Return the innermost frame of the user's own code."""
     stack = traceback.walk_stack(sys._getframe())

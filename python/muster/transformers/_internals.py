@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from typing import Any
 
+from accelerate import Accelerator
 from transformers import Trainer, TrainingArguments
 from transformers.trainer_utils import TrainerMemoryTracker
 
@@ -62,6 +63,8 @@ load_callback_state: Callable[[Trainer], None] = TRANSFORMERS.method("_load_call
 update_best_metric: Callable[..., bool] = TRANSFORMERS.method("_determine_best_metric")
 load_best_model: Callable[[Trainer], None] = TRANSFORMERS.method("_load_best_model")
 generation_options: Field[dict[str, object]] = TRANSFORMERS.field("_gen_kwargs")
+# The versions without this method count no labels in an evaluation.
+count_items: Field[Callable[..., object] | None] = TRANSFORMERS.field("_get_num_items_in_batch")
 push_checkpoint: Callable[[Trainer, str], None] = TRANSFORMERS.method("_push_from_checkpoint")
 
 # `TrainerMixin` supports TRL's `SFTTrainer` without `muster.trl`.
@@ -75,4 +78,4 @@ OUTPUT_CONDITIONS = [TRANSFORMERS.patch(name, of=TrainingArguments) for name in 
 PROCESS_INDICES = [TRANSFORMERS.patch(name, of=TrainingArguments) for name in ("process_index", "local_process_index")]
 MAIN_PROCESS_FIRST = TRANSFORMERS.patch("main_process_first", of=TrainingArguments)
 POST_INIT = TRANSFORMERS.patch("__post_init__", of=TrainingArguments)
-COMPUTE_LOSS = TRANSFORMERS.patch("compute_loss", of=Trainer)
+NUM_PROCESSES = Library("accelerate").patch("num_processes", of=Accelerator)

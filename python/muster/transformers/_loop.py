@@ -38,6 +38,7 @@ from muster.transformers._progress import Progress
 from muster.transformers._rounds import rounds_source
 from muster.transformers._settings import settings_of
 from muster.transformers._setup import Preparation, Setup
+from muster.transformers._shard_sums import ShardSums
 
 if TYPE_CHECKING:
     from muster.transformers._trainer import TrainerMixin
@@ -107,6 +108,7 @@ class Loop:
         self._has_whole_batches = isinstance(source, IteratedSource)
         cursor = DatasetCursor.of(source)
         check_adapted_data(source, self._args.seed, self._validation_sets())
+        self._shard_sums = ShardSums(trainer, self._setup.model, self._run, source)
         if self._setup.batching.num_processes > 1 and not self._args.average_tokens_across_devices:
             self._labels = PerProcessLabelCounter(trainer, source)
         start = time.time()
@@ -198,7 +200,8 @@ class Loop:
 
     def _compute_gradient(self, step: Step, batch: Batch) -> dict[str, float]:
         counted = self._labels.count(step, batch)
-        return _update.backward(self._trainer, self._setup.model, self._run, step, counted, self._setup.batching)
+        with self._shard_sums.in_micro_batch(step):
+            return _update.backward(self._trainer, self._setup.model, self._run, step, counted, self._setup.batching)
 
     def _count_metrics(self, step: Step) -> None:
         self._progress.counters.add(self._run.means)

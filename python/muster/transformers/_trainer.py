@@ -10,6 +10,7 @@ import torch
 import transformers
 from transformers.trainer_utils import TrainOutput
 
+from muster._adapter.model_sums import MODEL_SUMS, sum_of_equal_terms
 from muster._adapter.overrides import overriding
 from muster._adapter.profile import Profile
 from muster._host import hang_limit
@@ -20,13 +21,13 @@ from muster._replay.session import REPLAY
 from muster._run import require_at_least
 from muster._state.state import Unfreezable
 from muster.transformers import _internals as internals
+from muster.transformers import _process_factor
 from muster.transformers._batches import Batching
 from muster.transformers._callbacks import Callbacks
 from muster.transformers._loop import Loop
 from muster.transformers._methods import check_loop_methods, check_unused_methods
 from muster.transformers._mode import choose_launch_mode
 from muster.transformers._options import check_class
-from muster.transformers._own_loss import divide_own_loss
 from muster.transformers._process import leave_torchrun_mode
 from muster.transformers._setup import prepare
 
@@ -90,7 +91,6 @@ class TrainerMixin(transformers.Trainer):
                 leave_torchrun_mode(shards or batching.default_shards, is_default=shards is None)
         super().__init__(*args, **kwargs)
         self.callback_handler: Callbacks = Callbacks(self.callback_handler, self._profile)
-        divide_own_loss(self)
 
     def train(self, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> TrainOutput:
         """Train like the original trainer. ``resume_from_checkpoint`` applies only if the job has no state yet."""
@@ -107,6 +107,11 @@ class TrainerMixin(transformers.Trainer):
             # A subclass's method may not have that parameter.
             return super().train(**kwargs)
         return super().train(None, *args, **kwargs)
+
+    def prediction_step(self, *args: Any, **kwargs: Any) -> Any:
+        """Predict like the original trainer. With ``--adapt``, the loss is that of N processes with this batch."""
+        with _process_factor.in_prediction(self), MODEL_SUMS.answering(sum_of_equal_terms):
+            return super().prediction_step(*args, **kwargs)
 
     def is_world_process_zero(self) -> bool:
         """Return whether this process is the one that prints and writes files."""

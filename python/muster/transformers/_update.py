@@ -15,7 +15,7 @@ from muster._loop.step import Step
 from muster._tensors.dtensor import whole
 from muster._types import Batch
 from muster.transformers import _internals as internals
-from muster.transformers import _trl
+from muster.transformers import _process_factor, _trl
 from muster.transformers._batches import Batching, count_labels, to_device
 from muster.transformers._label_counts import CountedBatch
 
@@ -101,11 +101,12 @@ def trial_backward(trainer: Trainer, model: nn.Module, batch: Batch, num_samples
 
 def training_step(trainer: Trainer, model: nn.Module, batch: Batch, count: Any) -> tuple[torch.Tensor, bool, bool]:
     """Return the loss, whether it ignored ``count``, and whether it was divided by the number of batches."""
-    num_items = None if count is None else torch.as_tensor(count, device=trainer.args.device).as_subclass(Divisor)
-    num_batches = torch.ones((), dtype=torch.long, device=trainer.args.device).as_subclass(Divisor)
+    device = trainer.args.device
+    num_batches = torch.ones((), dtype=torch.long, device=device).as_subclass(Divisor)
     trainer.current_gradient_accumulation_steps = num_batches
     try:
-        with _trl.hiding_router_divisor(trainer):
+        with _trl.hiding_router_divisor(trainer), _process_factor.in_training(trainer, count) as total:
+            num_items = None if total is None else torch.as_tensor(total, device=device).as_subclass(Divisor)
             loss = trainer.training_step(model, to_device(trainer, batch), num_items)
     finally:
         trainer.current_gradient_accumulation_steps = 1

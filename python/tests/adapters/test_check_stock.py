@@ -127,6 +127,11 @@ class OrdinaryTest(StockCheckTest):
         self.assert_passes(self.ordinary("transformers", average_tokens_across_devices=False), options=["--shards=4"])
 
     @pytest.mark.full
+    def test_passes_that_count_boxes_are_not_taken_for_batches(self):
+        settings = json.dumps({"task": "detection"})
+        self.assert_passes([warm_python(PRELOADS["transformers"]), HERE / "losses_unchanged.py", settings])
+
+    @pytest.mark.full
     def test_one_shard_passes(self):
         self.assert_passes(self.ordinary("transformers"), options=["--shards=1"])
 

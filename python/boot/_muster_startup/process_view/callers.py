@@ -12,7 +12,13 @@ if TYPE_CHECKING:
     from types import FrameType
 
 # These modules ask for whoever has called them.
-_FORWARDING_MODULES = ("_muster_startup.", "collections.abc.", "os.", "torch.utils.data.distributed.")
+_FORWARDING_MODULES = (
+    "_muster_startup.",
+    "collections.abc.",
+    "os.",
+    "torch.utils.data.distributed.",
+    "transformers.distributed.utils.",
+)
 
 # PyTorch runs these for the program: its compiled code, its collectives with gradients, and its `SyncBatchNorm`.
 _AGENTS = (
@@ -42,11 +48,12 @@ def is_program_module(module: str) -> bool:
 
 
 def describe(frame: "FrameType") -> str:
-    """Returns the program's line that has led to a frame, such as ``train.py:12``."""
+    """Returns the program's or the model's line that has led to a frame, such as ``train.py:12``."""
     current: FrameType | None = frame
     while current is not None:
         module = module_of(current)
-        if is_program_module(module) and module not in _AGENTS and not _is_forwarding(module):
+        is_own = is_program_module(module) and module not in _AGENTS and not _is_forwarding(module)
+        if is_own or origin.is_model_module(module):
             return f"{_short_path(current)}:{current.f_lineno}"
         current = current.f_back
     return f"{_short_path(frame)}:{frame.f_lineno}"

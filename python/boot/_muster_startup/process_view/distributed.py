@@ -1,4 +1,7 @@
-"""Answers the program's calls of ``torch.distributed``, or refuses them. The frameworks get the original functions."""
+"""Answers the calls of ``torch.distributed`` in the program and its model, or refuses them.
+
+The rest of the frameworks gets the original functions.
+"""
 
 from __future__ import annotations
 
@@ -98,7 +101,7 @@ def install(view: View) -> None:
 def _for_program(view: View, name: str, handler: Callable[[Any, _Call], Any]) -> Substitute:
     def substitute(original: Any, /, *args: Any, **kwargs: Any) -> Any:
         frame = callers.find_caller()
-        if not callers.is_program(frame):
+        if not (callers.is_program(frame) or view.is_model(frame)):
             return original(*args, **kwargs)
         return handler(view, _Call(name, original, args, kwargs, frame))
 
@@ -143,7 +146,17 @@ def _exchange(view: ReplicaView, call: _Call) -> _CompletedWork | None:
     name = call.name.rpartition(".")[2]
     if view.num_replicas == 1 and one_process.run(name, list(call.arguments().values())):
         return call.completed()
+    if name == "all_reduce" and view.is_model(call.frame) and _is_sum(call):
+        tensor = call.arguments()["tensor"]
+        tensor.copy_(view.model_sums.sum(tensor, call.name, callers.describe(call.frame)))
+        return call.completed()
     _refuse_exchange(view, call)
+
+
+def _is_sum(call: _Call) -> bool:
+    import torch
+
+    return bool(call.arguments()["op"] == torch.distributed.ReduceOp.SUM)
 
 
 def _refuse_exchange(view: ReplicaView, call: _Call) -> NoReturn:

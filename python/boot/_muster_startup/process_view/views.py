@@ -14,7 +14,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
     from types import FrameType
-    from typing import NoReturn, TypeVar
+    from typing import Any, NoReturn, TypeVar
 
     from ..warnings import Kind
 
@@ -39,6 +39,8 @@ class View:
         # The shard that this process is computing, if any.
         self.shard: int | None = None
         self.second_rank = second_rank.install(plan)
+        # The `ModelSums` of the `muster` package, once the program has imported Transformers.
+        self.model_sums: Any = None
         self.has_read_world_size = False
         # Whether the program may remember that it is not rank 0. Its rank then restarts it before it becomes that.
         self.has_denied_first = False
@@ -54,6 +56,10 @@ class View:
     def is_program_module(self, module: str) -> bool:
         """Returns whether a module's code gets this view."""
         return callers.is_program_module(module)
+
+    def is_model(self, frame: "FrameType") -> bool:
+        """Returns whether a frame gets this view as part of a framework's model that is computing a batch."""
+        return self.model_sums is not None and bool(self.model_sums.includes(frame))
 
     def enter(self, phase: str) -> None:
         """Records that training begins or ends."""
@@ -75,8 +81,9 @@ class View:
 
     def world_size(self, frame: "FrameType") -> "int | None":
         """Returns the number of processes."""
-        self.has_read_world_size = True
-        self._record("world_size", frame)
+        if not self.is_model(frame):
+            self.has_read_world_size = True
+            self._record("world_size", frame)
         return None
 
     def variable(self, name: str, frame: "FrameType") -> "int | None":
