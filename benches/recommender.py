@@ -59,7 +59,7 @@ class Recommender(nn.Module):
             nn.EmbeddingBag(num_rows, WIDTH, mode="sum", sparse=True) for _ in range(NUM_TABLES)
         )
         self.register_buffer("features", torch.randn(num_feature_rows, WIDTH))
-        hidden = [nn.Linear((NUM_TABLES + 1) * WIDTH, 1024), nn.ReLU(), nn.Linear(1024, 512), nn.ReLU()]
+        hidden = [nn.Linear((NUM_TABLES + 1) * WIDTH, 512), nn.ReLU(), nn.Linear(512, 512), nn.ReLU()]
         self.head = nn.Sequential(*hidden, nn.Linear(512, 1))
 
     def forward(self, ids: Tensor) -> Tensor:

@@ -121,8 +121,8 @@ class Host(Endpoint, Protocol):
     def send_gradient(self, start: int, values: Tensor) -> None:
         """Send a part of the gradient that is being computed, if the host has asked for that. Any thread may do so."""
 
-    def announce_rows(self, payload: bytes) -> None:
-        """Let the host copy rows of tables, which the program is about to write."""
+    def announce_rows(self, payload: bytes, waits: bool) -> None:
+        """Let the host copy rows of tables. Without ``waits``, they may be written only after the next request."""
 
     def report_loop_exit(self, step: int, status: Status) -> None: ...
 
@@ -160,6 +160,9 @@ class Rank:
         self.resident: JsonObject | None = welcome.get("resident")
         self._can_gather: bool = welcome.get("can_gather", False)
         self._pid = os.getpid()
+        # The payload of each shard that this program has computed. The rank need not send it back.
+        self._own_payloads: dict[int, bytes] = {}
+        self._computed_shard: int | None = None
         self.num_shards: int = welcome["num_shards"]
         self.step: int | None = welcome["step"]
         with accessible_path(welcome["memory"]) as path:
@@ -168,9 +171,13 @@ class Rank:
 
     def request(self, step: int, result: ShardResult | Status) -> Reply:
         self._send(step, result)
+        if isinstance(result, ShardResult) and result.shard == self._computed_shard and result.payload:
+            self._own_payloads[result.shard] = result.payload
         header = _receive_exactly(self._connection, _REPLY_HEADER.size)
         action, shard, step, is_first, length = _REPLY_HEADER.unpack(header)
         body = _receive_exactly(self._connection, length)
+        if action != CONTINUE:
+            self._computed_shard = shard if action == COMPUTE else None
         if action == _REFUSE:
             raise refusal(None)
         if action == EVALUATED:
@@ -184,6 +191,9 @@ class Rank:
             start = end + _LENGTH.size
             end = start + _LENGTH.unpack_from(body, end)[0]
             payloads.append(body[start:end])
+        if action == UPDATE:
+            payloads = [payload or self._own_payloads[number] for number, payload in enumerate(payloads)]
+            self._own_payloads = {}
         return Reply(action, shard, step, bool(is_first), payloads)
 
     def all_gather(self, message: bytes) -> list[bytes]:
@@ -198,9 +208,10 @@ class Rank:
             self._connection.sendall(head + _LENGTH.pack(len(data)))
             self._connection.sendall(data)
 
-    def announce_rows(self, payload: bytes) -> None:
+    def announce_rows(self, payload: bytes, waits: bool) -> None:
         if os.getpid() == self._pid:
-            self.request(step=0, result=ShardResult(_TABLE_ROWS, payload=payload))
+            send = self.request if waits else self._send
+            send(int(waits), ShardResult(_TABLE_ROWS, payload=payload))
 
     def check_step(self, query: JsonObject) -> list[Any]:
         """Return the spike detector's next history, and its verdict."""
@@ -280,7 +291,7 @@ class InProcessHost:
     def send_gradient(self, start: int, values: Tensor) -> None:
         raise AssertionError("only a rank asks for parts of the gradient")
 
-    def announce_rows(self, payload: bytes) -> None:
+    def announce_rows(self, payload: bytes, waits: bool) -> None:
         """Do nothing: no update is undone."""
 
     def check_step(self, query: JsonObject) -> list[Any]:

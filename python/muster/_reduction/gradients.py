@@ -83,7 +83,7 @@ class Gradients:
         # The position in an area of each parameter that has one.
         dense_indices = (index for index in range(len(self._parameters)) if index not in state.table_indices)
         self._area_positions = {index: position for position, index in enumerate(dense_indices)}
-        self._sparse = SparseGradients(state.parameters, num_shards)
+        self._sparse = SparseGradients(state, num_shards)
         self._optimizer_states = state.optimizer_states
         self._policy = "scaler" if state.grad_scaler else not_finite
         self._scaler = state.grad_scaler
@@ -244,7 +244,6 @@ class Gradients:
                 # As in a plain loop, the sum is dense if any micro-batch's gradient is.
                 sparse = self._sparse.means.get(index)
                 set_gradient(parameter, gradient if sparse is None else gradient.add_(sparse.to(gradient.dtype)))
-        self._state.tables.begin_update(self._sparse.means)
 
     def skips_update(self) -> bool:
         """Return whether this step's gradient is withheld from the optimizers."""

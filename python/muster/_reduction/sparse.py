@@ -8,8 +8,8 @@ import torch
 from torch import Tensor
 
 from muster._internals import pytorch
-from muster._reduction.gradient_area import NamedParameters
 from muster._results import Entries, Results
+from muster._state.state import State
 from muster._tensors.memory import as_integers, is_on_device
 from muster._tensors.sparse import coalesce, create_sparse, stored_values
 
@@ -17,10 +17,13 @@ from muster._tensors.sparse import coalesce, create_sparse, stored_values
 class SparseGradients:
     """The gradients that are not in an area: the sparse ones, and those of tables even if they are dense."""
 
-    def __init__(self, named: NamedParameters, num_shards: int) -> None:
-        self._named = named
+    def __init__(self, state: State, num_shards: int) -> None:
+        self._state = state
+        self._named = state.parameters
         self._num_shards = num_shards
         self._parts: dict[int, list[Tensor]] = defaultdict(list)
+        # Whether the rows of the next update have been announced.
+        self._has_announced = False
         self.means: dict[int, Tensor] = {}
         """The float32 mean of each parameter that has such a gradient, until the end of the step."""
         self.summary: tuple[float | None, int] | None = None
@@ -29,6 +32,7 @@ class SparseGradients:
     def begin_shard(self) -> None:
         """Discard the gradients of a shard that was not completed."""
         self._parts.clear()
+        self._has_announced = False
 
     def add(self, index: int, gradient: Tensor, factor: float) -> None:
         """Add a micro-batch's gradient to the shard's."""
@@ -37,8 +41,12 @@ class SparseGradients:
 
     def end_shard(self, results: Results) -> None:
         """Move the shard's gradients to its last results."""
-        for index, parts in sorted(self._parts.items()):
-            total = _join(parts)
+        totals = {index: _join(parts) for index, parts in sorted(self._parts.items())}
+        if self._num_shards == 1:
+            # The host can copy the rows in the meantime.
+            self._state.tables.begin_update(totals, waits=False)
+            self._has_announced = True
+        for index, total in totals.items():
             coalesced = coalesce(total)
             results.sparse_gradients[index] = _to_entries(total if self._keeps_entries(index) else coalesced)
             norm = _norm(coalesced)
@@ -55,14 +63,17 @@ class SparseGradients:
                 parts[index].append(_from_entries(entries, self._named[index][1].shape))
         self.means = {}
         self.summary = None
-        if not parts:
-            return ""
         factor = scale / len(shards)
         for index in sorted(parts):
             total = _join(parts[index]).to(self._named[index][1].device)
             self.means[index] = total if self._keeps_entries(index) else coalesce(total)
             if factor != 1:
                 stored_values(self.means[index]).mul_(factor)
+        if not self._has_announced:
+            self._state.tables.begin_update(self.means, waits=True)
+        self._has_announced = False
+        if not parts:
+            return ""
         norm = shards[0].sparse_norm * factor if len(shards) == 1 else math.hypot(*map(_norm, self.means.values()))
         self.summary = norm if math.isfinite(norm) else None, checksum(map(stored_values, self.means.values()))
         if math.isfinite(norm):

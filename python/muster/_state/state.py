@@ -274,7 +274,7 @@ class State:
                         ranges.append((start, start + num_values(view.shape, view.dtype)))
         return ranges
 
-    def attach(self, memory: Tensor, has_state: bool, announce: Announce = lambda rows: None) -> None:
+    def attach(self, memory: Tensor, has_state: bool, announce: Announce = lambda rows, waits: None) -> None:
         """Move the state into ``memory``, or load it from there if ``has_state`` is true."""
         self._offset = memory.storage_offset()
         self._memory = memory

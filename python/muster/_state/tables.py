@@ -17,8 +17,8 @@ from muster._tensors.memory import num_values
 # Announcing rows of a smaller table would save less time than it takes.
 _MIN_DIVIDED_SIZE = 1 << 18
 
-# Takes the payload of an announcement, and returns once the rows may be written.
-Announce = Callable[[bytes], None]
+# The type of `Host.announce_rows`.
+Announce = Callable[[bytes, bool], None]
 
 
 @dataclass
@@ -42,7 +42,7 @@ class Tables:
         self._tables = {id(table.view): table for table in tables}
         self._announce = announce
 
-    def begin_update(self, gradients: Mapping[int, Tensor]) -> None:
+    def begin_update(self, gradients: Mapping[int, Tensor], waits: bool) -> None:
         """Announce the rows that have a gradient. ``gradients`` has that of each parameter, by its index."""
         rows = {index: pytorch.sparse_indices(each)[0].cpu() for index, each in gradients.items() if each.is_sparse}
         messages = []
@@ -57,12 +57,12 @@ class Tables:
                 table.rows = torch.empty(0, dtype=torch.int64, device="cpu")
             messages += _describe(table, table.rows)
         if messages:
-            self._announce(b"".join(messages))
+            self._announce(b"".join(messages), waits)
 
     def before_write(self, view: Tensor) -> None:
         """Announce that all of a view will be written, if it is a table."""
         if table := self._tables.get(id(view)):
-            self._announce(b"".join(_describe(table, rows=None)))
+            self._announce(b"".join(_describe(table, rows=None)), True)
             table.row_checksums = None
 
     def write(self, view: Tensor, values: Tensor) -> None:

@@ -64,7 +64,7 @@ use resident::{Resident, lost_state};
 pub use restarts::{LastRestart, last_restart};
 pub use start::{StartOptions, StartedProgram};
 use undo::UndoCopy;
-use wire::{Hello, LoopExit, Reply, Request};
+use wire::{Hello, LoopExit, OwnPayloads, Reply, Request};
 
 /// A rank's program, together with the job's state.
 #[derive(Debug)]
@@ -87,6 +87,7 @@ pub struct ProgramTrainer {
     next_shard: ShardPlan,
     /// Whether the last shard's gradient differs from the parts of it that were sent early.
     has_changed_early_parts: bool,
+    own_payloads: OwnPayloads,
     /// The state before an update.
     undo: UndoCopy,
     is_undo_current: bool,
@@ -342,8 +343,10 @@ impl ProgramTrainer {
                 }
             } else if let Some(rows) = request.rows.take() {
                 self.save_rows(rows)?;
-                let stream = self.process.stream();
-                Reply::Continue.write(version, self.is_rank_zero, Vec::new(), stream)?;
+                if request.step == 1 {
+                    let stream = self.process.stream();
+                    Reply::Continue.write(version, self.is_rank_zero, Vec::new(), stream)?;
+                }
             } else if let Some(query) = &request.status.query {
                 let answer = serde_json::to_vec(&self.skip_policy.answer(query))?;
                 Reply::Continue.write(version, self.is_rank_zero, answer, stream)?;

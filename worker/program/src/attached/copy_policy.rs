@@ -14,6 +14,9 @@ const MAX_UNSLICED_BYTES: usize = 32 << 20;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CopyPolicy {
     All,
+    /// The same undo copy, but only slices for periodic checkpoints. That copy leaves out the
+    /// tables, so a whole one for the last checkpoint would double the memory.
+    Undo,
     /// Slices for periodic checkpoints, and an undo copy only in a single-rank job, where no other
     /// rank could supply the state.
     SingleRankUndo,
@@ -21,13 +24,15 @@ pub(super) enum CopyPolicy {
 }
 
 impl CopyPolicy {
-    /// Interprets the value of `program.copy_state` for a state of `num_bytes`.
-    pub(super) fn new(setting: Option<&str>, num_bytes: usize) -> Self {
+    /// Interprets the value of `program.copy_state` for a state of `num_bytes`, of which
+    /// `table_bytes` are in tables.
+    pub(super) fn new(setting: Option<&str>, num_bytes: usize, table_bytes: usize) -> Self {
         match setting {
             Some("always") => Self::All,
             Some("never") => Self::None,
-            _ if num_bytes <= MAX_AUTO_BYTES => Self::All,
-            _ => Self::SingleRankUndo,
+            _ if num_bytes > MAX_AUTO_BYTES => Self::SingleRankUndo,
+            _ if table_bytes > MAX_UNSLICED_BYTES => Self::Undo,
+            _ => Self::All,
         }
     }
 
@@ -39,7 +44,7 @@ impl CopyPolicy {
     /// Whether a process keeps an undo copy. `world_size` is 0 for a standby process.
     pub(super) fn keeps_undo(self, world_size: u32, is_rank_zero: bool) -> bool {
         match self {
-            Self::All => world_size <= 1 || is_rank_zero,
+            Self::All | Self::Undo => world_size <= 1 || is_rank_zero,
             Self::SingleRankUndo => world_size == 1,
             Self::None => false,
         }
@@ -54,7 +59,7 @@ mod tests {
     fn large_state_is_copied_by_default_only_in_a_single_rank_job() {
         // The cases are a single rank, rank 0 of two, and rank 1 of two.
         let keeps = |setting, num_bytes| {
-            let copy_policy = CopyPolicy::new(setting, num_bytes);
+            let copy_policy = CopyPolicy::new(setting, num_bytes, num_bytes / 2);
             [(1, true), (2, true), (2, false)]
                 .map(|(size, is_first)| copy_policy.keeps_undo(size, is_first))
         };

@@ -16,7 +16,7 @@ use super::memory::Memory;
 use super::resident::{Resident, lost_state};
 use super::restarts::RestartGuard;
 use super::undo::UndoCopy;
-use super::wire::{self, Welcome};
+use super::wire::{self, OwnPayloads, Welcome};
 use super::{Position, ProgramTrainer, StartedProgram, extra, invalid_message, unavailable};
 
 impl ProgramTrainer {
@@ -43,11 +43,14 @@ impl ProgramTrainer {
         let layout = hello.layout();
         let memory = Memory::new(hello.num_elements() + layout.len()).map_err(unavailable)?;
         let setting = spec.work.table.get("program.copy_state");
+        let tables = hello.table_ranges();
+        let table_bytes = tables.map(|table| table.len() * size_of::<f32>()).sum();
         let mut attached = Self {
-            copy_policy: CopyPolicy::new(setting, layout.len() * size_of::<f32>()),
+            copy_policy: CopyPolicy::new(setting, layout.len() * size_of::<f32>(), table_bytes),
             audit: Audit::new(spec),
             next_shard: ShardPlan::default(),
             has_changed_early_parts: false,
+            own_payloads: OwnPayloads::default(),
             process,
             memory,
             resident: Resident::new(spec, &hello, host)?,
@@ -177,6 +180,7 @@ impl ProgramTrainer {
     /// Replies to the program's first message. Then waits until the program has written its initial
     /// state to shared memory or, if `step` is given, loaded the state from there.
     fn send_welcome(&mut self, step: Option<Step>) -> Result<(), Error> {
+        self.own_payloads.clear();
         let welcome = Welcome {
             version: wire::VERSION,
             can_gather: true,

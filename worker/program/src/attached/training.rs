@@ -28,6 +28,9 @@ use super::{CallError, Position, ProgramTrainer, extra};
 use crate::failure::{FailedBatch, log_loop_end};
 use crate::order::{SampleOrder, TRAILER_BYTES};
 
+/// Sending a smaller payload back to its program takes less time than keeping a copy.
+const MIN_KEPT_PAYLOAD_BYTES: usize = 16 << 10;
+
 impl ProgramTrainer {
     /// Has the program compute a shard. Returns `None` if it has left its loop or is interrupted.
     fn compute_shard(
@@ -336,6 +339,13 @@ impl Program for ProgramTrainer {
             let gradient = self.memory.borrow_range(0..num_gradients);
             self.has_changed_early_parts = parts.differ_from(&gradient);
             self.next_shard.were_parts_changed = self.has_changed_early_parts && request.is_some();
+        }
+        self.own_payloads.remove(&shard);
+        if let Some(request) = &request
+            && self.hello.version >= 3
+            && request.payload.len() >= MIN_KEPT_PAYLOAD_BYTES
+        {
+            self.own_payloads.insert(shard, request.payload.clone());
         }
         let empty = || ShardMetadata::from_metrics(shard, Metrics::default());
         let metadata = request.map_or_else(empty, |request| request.into_metadata(shard));

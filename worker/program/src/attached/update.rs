@@ -27,8 +27,11 @@ impl ProgramTrainer {
             // Write the mean again on each attempt, because the program may have clipped it in
             // place.
             let summary = self.write_mean(&sums);
+            // A program that is killed in the update needs all payloads.
+            let own_payloads = std::mem::take(&mut self.own_payloads);
             let reply = Reply::Update {
                 metadata,
+                own_payloads: &own_payloads,
                 precedes_checkpoint,
                 gradient_norm: summary.0,
             };

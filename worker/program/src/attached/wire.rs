@@ -30,9 +30,12 @@
 //! While it computes a shard, a program may be asked for messages whose `done` is [`GRADIENT_PART`].
 //! Their payload has f32 values, and their step the index of the first. They get no reply.
 //!
-//! Before it writes to a table, a program sends a message whose `done` is [`TABLE_ROWS`], and waits
-//! for a continue. For each table, the payload has these u64 values: its number among the tables,
-//! the length of a row, the number of rows, and the rows.
+//! Before it writes to a table, a program sends a message whose `done` is [`TABLE_ROWS`]. For each
+//! table, the payload has these u64 values: its number among the tables, the length of a row, the
+//! number of rows, and the rows. If the message's step is 1, the reply is a continue. Otherwise
+//! there is none, and the program may write the rows after the reply to its next request.
+//!
+//! In an update, an empty payload stands for the one that this program has last sent for the shard.
 //!
 //! The Python package of release 2 uses version 0, in which a request ends after the metrics. It
 //! reports metric sums for each shard, and receives their means as the body of an update. Version 1
@@ -196,6 +199,9 @@ impl From<Skipped> for NonFiniteCause {
     }
 }
 
+/// Large payloads that the running program has sent in this step, and need not get back.
+pub(super) type OwnPayloads = BTreeMap<ShardId, Vec<u8>>;
+
 /// The program's next instruction.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Reply<'a> {
@@ -203,6 +209,7 @@ pub(super) enum Reply<'a> {
     /// Update the parameters. Holds the metadata of all shards.
     Update {
         metadata: &'a [ShardMetadata],
+        own_payloads: &'a OwnPayloads,
         precedes_checkpoint: bool,
         gradient_norm: f64,
     },
@@ -403,7 +410,17 @@ impl Reply<'_> {
             Reply::Update { metadata, .. } if version == 0 => {
                 body = format_means(&ShardMetadata::means(metadata))?;
             }
-            Reply::Update { metadata, .. } | Reply::Combine(metadata) => {
+            Reply::Update {
+                metadata,
+                own_payloads,
+                ..
+            } => {
+                for entry in metadata {
+                    let is_own = own_payloads.get(&entry.shard) == Some(&entry.payload);
+                    append_sized(if is_own { &[] } else { &entry.payload }, &mut body)?;
+                }
+            }
+            Reply::Combine(metadata) => {
                 for entry in metadata {
                     append_sized(&entry.payload, &mut body)?;
                 }

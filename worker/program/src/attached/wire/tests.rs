@@ -49,6 +49,7 @@ fn update_carries_payloads_or_the_means_that_version_0_expects() {
         let mut bytes = Vec::new();
         let reply = Reply::Update {
             metadata: &metadata,
+            own_payloads: &OwnPayloads::default(),
             precedes_checkpoint: true,
             gradient_norm: 1.5,
         };
@@ -72,4 +73,30 @@ fn oversized_or_malformed_metrics_are_rejected() {
         let error = parse_request(metrics).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::InvalidData, "{error}");
     }
+}
+
+#[test]
+fn update_leaves_out_only_the_payloads_that_the_program_has_sent_itself() {
+    let metadata = [0, 1].map(|shard| ShardMetadata {
+        payload: vec![7],
+        ..parse_request("").unwrap().into_metadata(ShardId(shard))
+    });
+    // Another rank has computed shard 1 again.
+    let own_payloads = [(ShardId(0), vec![7]), (ShardId(1), vec![8])].into();
+    let reply = Reply::Update {
+        metadata: &metadata,
+        own_payloads: &own_payloads,
+        precedes_checkpoint: false,
+        gradient_norm: 0.0,
+    };
+    let mut bytes = Vec::new();
+    reply.write(VERSION, true, Vec::new(), &mut bytes).unwrap();
+    assert_eq!(bytes[24..], [0, 0, 0, 0, 1, 0, 0, 0, 7]);
+}
+
+#[test]
+fn truncated_list_of_rows_is_refused() {
+    assert_eq!(parse_rows(&[0, 4, 2, 8, 9]).unwrap()[0].numbers, [8, 9]);
+    assert!(parse_rows(&[0, 4, 3, 8, 9]).is_err());
+    assert!(parse_rows(&[0, 4]).is_err());
 }
