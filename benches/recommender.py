@@ -134,7 +134,7 @@ def main() -> None:
     print(format_header("ranks", "model", *columns))
     for num_ranks in (1, 2):
         models = [(table_mb, 0) for table_mb in TABLE_MB] + [(TABLE_MB[0], BUFFER_MB)]
-        rows = []
+        rows: list[list[str]] = []
         commands = [command(system, num_ranks, *model) for model in models for system in (binary, None)]
         with turns.run_in_turns(commands, num_turns, num_ranks) as jobs:
             for muster, stock in zip(jobs[::2], jobs[1::2], strict=True):

@@ -1,5 +1,6 @@
 """Tests of the buffers that a step changes, leaves constant, or must not change."""
 
+import tempfile
 import unittest
 from unittest import mock
 
@@ -9,6 +10,7 @@ import torch
 from loops import captured_warnings
 from muster._state import large_buffers
 from restart_simulation import run_program
+from safetensors.torch import load_file
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
@@ -85,16 +87,23 @@ class ChangedBufferTest(unittest.TestCase):
             found, _ = run_program(lambda: train(torch.zeros(SIZES[2]), inner, num_steps=13), crashes)[0]
             self.assertEqual(found[:7].tolist(), [21] * 6 + [0])
 
-    def test_memory_of_numpy_is_compared_if_it_changes_from_the_start_and_refused_if_a_change_was_missed(self):
-        def final_value(first_step):
+    def test_writes_to_memory_of_numpy_are_found_whenever_they_begin(self):
+        def program(first_step):
             def inner(model, rows, step):
-                model.memory.data[rows] += step >= first_step
+                if step >= first_step and step % 3 == 0:
+                    model.memory.data[rows] += 1
 
-            return train(torch.from_numpy(numpy.zeros(SIZES[1], "float32")), inner, num_steps=12)[0][0]
+            array = numpy.zeros(SIZES[1], "float32")
+            train(torch.from_numpy(array), inner, num_steps=12)
+            return array[0]
 
-        self.assertEqual(final_value(first_step=0), 12)
-        with self.assertRaisesRegex(RuntimeError, "the buffer memory was constant, but has changed through .data"):
-            final_value(first_step=6)
+        self.assertEqual(program(first_step=0), 4)
+        self.assertEqual([run_program(lambda: program(first_step=6), crashes)[0] for crashes in ([], [7])], [2, 2])
+
+    def test_late_write_through_numpy_is_refused(self):
+        array = numpy.zeros(SIZES[1], "float32")
+        with self.assertRaisesRegex(RuntimeError, "the buffer memory was constant, but has changed .* --fresh"):
+            train(torch.from_numpy(array), after=lambda _, step: array.fill(step >= 6), num_steps=12)
 
     def test_memory_of_numpy_that_has_changed_once_is_always_compared(self):
         def inner(model, _, step):
@@ -156,3 +165,11 @@ class ConstantBufferTest(unittest.TestCase):
             for message, change in changes.items():
                 with self.assertRaisesRegex(RuntimeError, message):
                     train(convert(torch.eye(3)), after=change)
+
+    def test_export_leaves_out_a_sparse_buffer(self):
+        model = nn.Linear(1, 1)
+        model.register_buffer("adjacency", torch.eye(2).to_sparse())
+        with tempfile.TemporaryDirectory() as folder, captured_warnings() as warnings:
+            muster.Run(model, torch.optim.SGD(model.parameters())).export(f"{folder}/model.safetensors")
+            self.assertEqual(load_file(f"{folder}/model.safetensors").keys(), {"weight", "bias"})
+        self.assertIn("cannot hold the sparse buffer adjacency", str(warnings))

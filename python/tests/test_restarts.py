@@ -44,7 +44,7 @@ class StateTest(unittest.TestCase):
 
         distance, warnings = compare(standard_loop(classify), lambda: Centered(update))
         self.assertLess(distance, 1e-4)
-        self.assertRegex(warnings[0], "buffer center, which is averaged over micro-batches.* step.add")
+        self.assertRegex(warnings[0], "buffer center, and an element that several shards .* mean.* step.add")
 
     def test_changes_that_a_crash_would_lose_are_refused_by_name(self):
         cases = [

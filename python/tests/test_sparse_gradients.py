@@ -52,6 +52,25 @@ def adagrad(parameters):
     return optim.Adagrad(parameters, 0.1)
 
 
+class FlaggedAdagrad(optim.Optimizer):
+    """Remembers in an attribute that it has created its state, whose form depends on the gradient."""
+
+    def __init__(self, parameters):
+        super().__init__(parameters, {})
+        self.is_initialized = False
+
+    @torch.no_grad()
+    def step(self):
+        (weight,) = self.param_groups[0]["params"]
+        gradient = weight.grad.to_dense()
+        squares = gradient.square().mean(1, keepdim=True) if weight.grad.is_sparse else gradient.square()
+        key = "by_row" if weight.grad.is_sparse else "sum"
+        if not self.is_initialized:
+            self.state[weight][key] = torch.full_like(squares, 1e-4)
+        self.is_initialized = True
+        weight -= 0.1 * gradient / self.state[weight][key].add_(squares).sqrt()
+
+
 class SparseGradientTest(unittest.TestCase):
     def test_coalescing_equals_that_of_pytorch(self):
         for shape, sparse_dim in [((5, 3, 2), 1), ((5,), 1), ((5, 5), 2)]:
@@ -103,6 +122,24 @@ class SparseGradientTest(unittest.TestCase):
             expected = plain_weights(model, adagrad, loss)
             train(model, adagrad(model.parameters()), loss)
             torch.testing.assert_close(model.weight, expected)
+
+    def test_flag_that_the_first_step_sets_survives_a_restart(self):
+        def program():
+            model = table()
+            train(model, FlaggedAdagrad(model.parameters()), shards=1)
+            return model.weight
+
+        self.assertTrue(torch.equal(run_program(program, crashes=[2])[0], plain_weights(table(), FlaggedAdagrad)))
+
+    def test_state_for_an_undeclared_sparse_gradient_names_the_declaration(self):
+        def loss(model, items):
+            return nn.functional.embedding(items, model.weight, sparse=True).square().mean()
+
+        model = nn.Linear(4, 12, bias=False)
+        with self.assertRaisesRegex(RuntimeError, "sparse gradient of weight .* set `self.sparse = True`"):
+            train(model, FlaggedAdagrad(model.parameters()), loss)
+        model.sparse = True
+        self.assertEqual(train(model, FlaggedAdagrad(model.parameters()), loss).step, 4)
 
     def test_half_precision_table_is_trained_and_restored(self):
         def program():

@@ -113,12 +113,21 @@ def is_unwritten(tensor: Tensor) -> bool:
 
 def is_only_owner(tensor: Tensor) -> bool:
     """Return whether no other tensor or array can refer to a tensor's memory."""
+    return _is_only_view(tensor) and tensor.untyped_storage().resizable()
+
+
+def has_foreign_memory(tensor: Tensor) -> bool:
+    """Return whether a tensor is the only one in memory that PyTorch shares with NumPy, a file or another process."""
+    return _is_only_view(tensor) and not tensor.untyped_storage().resizable()
+
+
+def _is_only_view(tensor: Tensor) -> bool:
     # PyTorch 2.1 has added this name.
     if not hasattr(torch._C, "_storage_Use_Count"):
         return False
     storage = tensor.untyped_storage()
     # The other use is `storage`.
-    return storage.resizable() and torch._C._storage_Use_Count(storage._cdata) == 2
+    return torch._C._storage_Use_Count(storage._cdata) == 2
 
 
 def will_execute(node: object) -> bool:

@@ -6,6 +6,8 @@ If rank 0 fails, another process takes over its role and repeats the side effect
 import os
 from collections.abc import Callable
 
+from torch import strided
+
 from muster._checks.warnings import Warnings
 from muster._host import startup
 from muster._host.rank import FINISH, LOAD_STATE, UPDATE
@@ -68,7 +70,12 @@ class FirstRank:
         self._has_run_callbacks = is_active
 
     def _write(self, path: str | os.PathLike[str]) -> None:
-        write(path, self._state.weights())
+        weights = self._state.weights()
+        # A sparse buffer is constant, so the program creates it again.
+        if sparse := [name for name, value in weights.items() if getattr(value, "layout", strided) != strided]:
+            message = f"{path} cannot hold the sparse buffer {', '.join(sparse)}; load it with strict=False"
+            self._warnings.warn("sparse export", message, kind="unknowable")
+        write(path, {name: value for name, value in weights.items() if name not in sparse})
 
     def _repeat_exports(self) -> None:
         """Write the files that the previous rank 0 may have lost, unless the weights have changed since."""

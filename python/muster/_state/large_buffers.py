@@ -24,8 +24,9 @@ class LargeBuffer:
     """A buffer and a copy of it, which is replaced only after a change.
 
     There are two signs of a change. The version counter misses writes through ``.data`` and those of batch
-    normalization. PyTorch's copy-on-write mark shows those too, but is not available for all memory. Without it, a
-    buffer that has ever changed is always compared.
+    normalization. PyTorch's copy-on-write mark shows those too. Memory from NumPy or a file cannot have the mark, so
+    such a buffer uses a clone from the end of the measured steps until it changes. Without the mark, a buffer that has
+    ever changed is always compared.
     """
 
     def __init__(self, name: str, buffer: Tensor, has_own_storage: bool) -> None:
@@ -38,11 +39,14 @@ class LargeBuffer:
         # The mark belongs to the storage, so setting it for one buffer would hide a write to another.
         self._uses_mark = has_own_storage
         self._false_alarms: set[int] = set()
+        # The buffer's own memory, while it uses a clone.
+        self._original: Tensor | None = None
         self._watch()
         _WATCHED[id(buffer)] = self
 
     def copy(self) -> Tensor:
         """Return the current values. The result is never modified, and is the same object until they change."""
+        previous = self._copy
         has_new_version = self._signature() != self._expected
         if has_new_version and self._has_changed:
             # On a device, a comparison would wait.
@@ -56,6 +60,11 @@ class LargeBuffer:
             self._uses_mark &= not self._take_change()
         else:
             return self._copy
+        if self._has_changed and self._original is not None:
+            self._require_unchanged(self._original, previous)
+            self._buffer.data = self._original.copy_(self._copy)
+            self._original = None
+            self._uses_mark = False
         self._watch()
         return self._copy
 
@@ -69,16 +78,28 @@ class LargeBuffer:
     def end_step(self, is_full: bool) -> None:
         """With ``is_full``, raise an error if an earlier change has been missed."""
         copy = self.copy()
-        if is_full and self._step > _NUM_MEASURED_STEPS and not self._equals(copy):
+        if is_full and self._step > _NUM_MEASURED_STEPS:
+            self._require_unchanged(self._buffer, copy)
+            if self._original is not None:
+                self._require_unchanged(self._original, copy)
+        if self._step == _NUM_MEASURED_STEPS and not self._has_changed and pytorch.has_foreign_memory(self._buffer):
+            self._original = self._buffer.data
+            self._buffer.data = self._original.clone()
+            self._uses_mark = True
+            self._watch()
+        self._step += 1
+
+    def _require_unchanged(self, values: Tensor, copy: Tensor) -> None:
+        if not _are_equal(values, copy):
             raise RuntimeError(
                 f"the buffer {self._name} was constant, but has changed through .data, NumPy or native code, so Muster"
-                " has missed the change in an earlier step; change it in place under torch.no_grad() instead"
+                " has missed the change in an earlier step; change the tensor itself under torch.no_grad() instead, and"
+                " start over with --fresh"
             )
-        self._step += 1
 
     def _take_change(self) -> bool:
         """Compare the buffer with its copy. Returns whether it has changed."""
-        if self._equals(self._copy):
+        if _are_equal(self._buffer, self._copy):
             return False
         self._copy = self._buffer.detach().clone()
         self._has_changed = True
@@ -88,9 +109,6 @@ class LargeBuffer:
         recent = {step for step in self._false_alarms if step > self._step - _MAX_FALSE_ALARMS}
         self._false_alarms = recent | {self._step}
         self._uses_mark = len(self._false_alarms) < _MAX_FALSE_ALARMS
-
-    def _equals(self, copy: Tensor) -> bool:
-        return torch.equal(as_integers(self._buffer), as_integers(copy.to(self._buffer.device)))
 
     def _watch(self) -> None:
         self._uses_mark = self._uses_mark and pytorch.mark_unwritten(self._buffer)
@@ -102,6 +120,10 @@ class LargeBuffer:
 
 
 _WATCHED: "weakref.WeakValueDictionary[int, LargeBuffer]" = weakref.WeakValueDictionary()
+
+
+def _are_equal(values: Tensor, copy: Tensor) -> bool:
+    return torch.equal(as_integers(values), as_integers(copy.to(values.device)))
 
 
 def is_large(buffer: Tensor) -> bool:

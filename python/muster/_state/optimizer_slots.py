@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, nn, optim
 
 from muster._plan import launch_plan
+from muster._scan.graph import SCALARS
 from muster._serialize import dumps, require_serializable
 from muster._state.optimizer_copy import copy_optimizer
 from muster._state.optimizer_modes import find_modes
@@ -57,6 +58,8 @@ class StateLayout(NamedTuple):
     wrappers: dict[int, dict[str, Wrapper]]
     # The serialized size of all other values, such as numbers and lists of tensors.
     other_bytes: int
+    # The attributes that only the first step sets, such as ``is_initialized``. They are saved with the state.
+    flags: Sequence[str] = ()
 
 
 def find_layout(
@@ -83,6 +86,7 @@ def find_layout(
                 proxies[id(parameter)] = stack.enter_context(_using_values(parameter, proxies[id(parameter)]))
         stand_ins = dict(proxies)
         trial = copy_optimizer(optimizer, proxies, attributes)
+        copied = vars(trial).keys() - set(attributes)
         try:
             if added:
                 trial.add_param_group({"params": [proxies[id(parameter)] for parameter in added]})
@@ -103,9 +107,22 @@ def find_layout(
         if any(id(key) not in known for key in list(trial.state)[num_states:]):
             raise TypeError(f"{name}.state has keys that a restart could not restore; use parameters or strings")
         layout = _read_layout(trial, parameters, proxies, is_tiny)
-        if attributes and not is_tiny and (changing := changing_attributes(trial, attributes)):
-            require_restartable(optimizer, stand_ins, changing)
-    return layout
+        if is_tiny:
+            return layout
+        used = {name: value for name, value in vars(trial).items() if name not in copied}
+        initial = vars(optimizer)
+        scalars = {name: value for name, value in used.items() if type(value) in SCALARS}
+        changed = [name for name, value in scalars.items() if name not in initial or repr(initial[name]) != repr(value)]
+        # A number that is never read, such as a duration, may differ between ranks.
+        flags = [name for name in changed if name in attributes or type(scalars[name]) is bool]
+        unsaved = changing_attributes(trial, attributes) if attributes else []
+        # A flag may stand for a cache in another attribute, which a restart has to fill again.
+        if len(scalars) < len(used):
+            unsaved += [name for name in flags if name in initial and name not in unsaved]
+            flags = []
+        if unsaved:
+            require_restartable(optimizer, stand_ins, unsaved)
+    return layout._replace(flags=[name for name in flags if name not in unsaved])
 
 
 def global_state(optimizer: optim.Optimizer) -> dict[Any, Any]:

@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 from torch.optim import SGD, Adam, AdamW, Optimizer, SparseAdam
 
+from muster._scan.exclusions import LOCAL_DECLARATION, declare_local
 from muster._serialize import dumps
 from muster._state.bitsandbytes import disable_paging
 from muster._state.optimizer_modes import NUM_SWITCHES, find_modes, switching
@@ -65,6 +66,9 @@ class OptimizerState:
         """The ``id`` of each parameter for which the layout expects sparse gradients."""
         self.dense_only: dict[int, str] = {}
         """The reason why the optimizer cannot take a sparse gradient, by the ``id`` of its parameter."""
+        self._flags: Sequence[str] = ()
+        # The parameters whose gradient was sparse, although the layout expects a dense one.
+        self._unexpectedly_sparse: set[int] = set()
         self._prepare_storage(declared)
 
     def _prepare_storage(self, declared: Sequence[Tensor]) -> None:
@@ -89,7 +93,9 @@ class OptimizerState:
             with suppress(TypeError):
                 layout = find_layout(optimizer, self._indices, declared, self.sparse)
                 self._addable = {id(parameter) for parameter in declared}
-        self.slots, self._wrappers, self.other_bytes = layout
+        self.slots, self._wrappers, self.other_bytes, self._flags = layout
+        if self._flags:
+            declare_local(optimizer, *self._flags, LOCAL_DECLARATION)
         # The index and the shared-memory view of each slot, by the `id` of its parameter and by its key.
         self._slots_by_parameter: dict[int, dict[str, tuple[int, Tensor]]] = {}
         self._is_attached = False
@@ -139,6 +145,8 @@ class OptimizerState:
                         f"{parameters[id(parameter)]} has a sparse gradient, which {name} cannot apply ({problem});"
                         " create its layer with sparse=False, or give it to SparseAdam, Adagrad or SGD"
                     )
+                elif id(parameter) not in self.sparse:
+                    self._unexpectedly_sparse.add(id(parameter))
 
     def enter_training_mode(self) -> None:
         """Call the optimizer's ``train()``, if it has modes. A rank may have missed the program's own call."""
@@ -219,6 +227,12 @@ class OptimizerState:
             elif not torch.is_tensor(value):
                 # Loaded tensors are contiguous, and the strides can affect the rounding.
                 others[key] = state[key] = map_tensors(value, Tensor.contiguous)
+            elif id(parameter) in self._unexpectedly_sparse and (view is None or not _fits(value, view)):
+                raise RuntimeError(
+                    f"{type(self.optimizer).__name__} keeps other state for the sparse gradient of"
+                    f" {self._weights[index].name} than for a dense one, so Muster must know of it in advance; set"
+                    " `self.sparse = True` in the module that has this parameter, as nn.Embedding does"
+                )
             elif view is None:
                 raise RuntimeError(
                     f"{type(self.optimizer).__name__} added {key!r} to its state after its first step, so a crash"
@@ -249,10 +263,18 @@ class OptimizerState:
         in_place = sorted(
             (number, key) for (number, key), value in settings.items() if groups[number].get(key) is value
         )
-        return {"state": self._global_state, "in_place": in_place} if self._global_state or in_place else {}
+        extras = {"state": self._global_state, "in_place": in_place} if self._global_state or in_place else {}
+        if self._flags:
+            attributes = vars(self.optimizer)
+            return {**extras, "flags": {name: attributes[name] for name in self._flags if name in attributes}}
+        return extras
 
     def load_extras(self, extras: dict[str, Any]) -> None:
         """Restore the state that belongs to no parameter, and the identity of settings. Call :meth:`load` first."""
+        if "flags" in extras:
+            for name in self._flags:
+                vars(self.optimizer).pop(name, None)
+            vars(self.optimizer).update(extras["flags"])
         if state := extras.get("state"):
             self.optimizer.state.update(_to_device_of(parameters_of(self.optimizer)[0], state))
         for number, key in self._tensor_settings.keys() & extras.get("in_place", ()):

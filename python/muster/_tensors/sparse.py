@@ -12,7 +12,7 @@ from muster._internals import pytorch
 def create_sparse(indices: Tensor, values: Tensor, shape: Sequence[int], is_coalesced: bool = False) -> Tensor:
     """Return a sparse tensor without copying or checking its entries."""
     return torch.sparse_coo_tensor(
-        indices, values, shape, device=values.device, check_invariants=False, is_coalesced=is_coalesced
+        indices, values, tuple(shape), device=values.device, check_invariants=False, is_coalesced=is_coalesced
     )
 
 

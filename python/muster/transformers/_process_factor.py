@@ -15,7 +15,6 @@ from transformers import Trainer
 
 from muster._adapter.overrides import overriding
 from muster._internals import frames
-from muster._plan import launch_plan
 from muster.transformers import _internals as internals
 
 
@@ -46,9 +45,10 @@ def in_prediction(trainer: Trainer) -> Iterator[None]:
             yield
 
 
-def _factor(trainer: Trainer) -> int:
+def _factor(trainer: Any) -> int:
     """Return the number of shards whose labels the stock trainer would count together."""
-    return (launch_plan().adapted_replicas or 1) if trainer.args.average_tokens_across_devices else 1
+    num_processes: int = trainer._launch_mode.num_stock_processes(None) or 1
+    return num_processes if trainer.args.average_tokens_across_devices else 1
 
 
 def _multiplied(factor: int) -> property:
