@@ -1,7 +1,7 @@
 """Trains small recommenders and graph models, each with its own optimizer, and saves how their tensors have changed.
 
-Usage: sparse_models.py muster|plain|ddp. One process is killed once in the inner loop of step KILL_AT, or between two
-optimizers of step KILL_UPDATE_AT. DEVICE is that of the models.
+Usage: sparse_models.py muster|plain|ddp. One process is killed once in the inner loop of step KILL_AT, or in the
+update of step KILL_UPDATE_AT. Step STRAY_WRITE_AT changes a row without a gradient. DEVICE is that of the models.
 """
 
 import os
@@ -131,6 +131,8 @@ def train_with_muster(models, optimizers, loader):
                 kill_once()
             for model in models.values():
                 backward(model, *batch)
+        if str(run.step) == os.environ.get("STRAY_WRITE_AT"):
+            models["SGD"].weight.data[-2] += 1
         update(models, optimizers, is_killed=str(run.step) == os.environ.get("KILL_UPDATE_AT"))
     return run.is_first
 

@@ -34,7 +34,8 @@ class ComparisonCase(LauncherTest):
         launcher = self.launch(folder, f"--nproc={num_ranks}", *options, command=command, **variables)
         self.assertEqual(launcher.wait(), 0, launcher.read())
         self.assertEqual((folder / "killed").exists(), any(name.startswith("KILL") for name in variables))
-        self.assertNotIn("falling back", launcher.read())
+        if "STRAY_WRITE_AT" not in variables:
+            self.assertNotIn("falling back", launcher.read())
         return torch.load(folder / "changes.pt")
 
     def assert_close(self, found, expected):
@@ -82,3 +83,7 @@ class SparseModelsTest(ComparisonCase):
         self.assert_identical(self.train_with_muster(2, KILL_UPDATE_AT="5"), undisturbed)
         self.assert_identical(self.train_with_muster(1, "--shards=2", KILL_AT="5"), undisturbed)
         self.assert_identical(self.train_with_muster(2, "--state-location=device", KILL_AT="5"), undisturbed)
+
+    def test_update_that_cannot_be_undone_is_repeated_from_a_checkpoint(self):
+        undisturbed = self.train_with_muster(1, STRAY_WRITE_AT="5")
+        self.assert_identical(self.train_with_muster(1, STRAY_WRITE_AT="5", KILL_UPDATE_AT="5"), undisturbed)

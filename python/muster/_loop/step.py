@@ -490,20 +490,20 @@ class Step:
         has_stepped = current[0] != versions[0]
         pairs = zip(context.state.parameters, versions[1:], current[1:], strict=False)
         changed = next((named for named, old, new in pairs if old != new), None)
-        subject = "a parameter, a scheduler or run.state"
+        problem = "the inner loop changed a parameter, a scheduler or run.state"
         advice = (
             "only compute gradients there, and call optimizer.step() and scheduler.step() after it, in the outer loop"
         )
         advice = context.warnings.advice.get("inner change", advice)
         if changed and not has_stepped:
             name, parameter = changed
-            subject = f"the parameter {name}"
+            problem = f"the inner loop changed the parameter {name}"
             layers = (layer for _, layer in context.state.submodules if getattr(layer, "max_norm", None) is not None)
             if any(each is parameter for layer in layers for each in layer.parameters(recurse=False)):
                 advice = (
                     "remove max_norm from its layer, and call weight.data.renorm_(2, 0, max_norm) after each update"
                 )
-        raise RuntimeError(f"the inner loop changed {subject}, which would make the ranks diverge; {advice}")
+        raise RuntimeError(f"{problem}, which would make the ranks diverge; {advice}")
 
     def _current_results(self, method: str) -> Results:
         if self._results is None:
