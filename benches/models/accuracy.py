@@ -11,14 +11,15 @@ training rows.
 import gzip
 import io
 import os
-import subprocess
 import sys
 import tempfile
+from functools import partial
 from pathlib import Path
 
 import numpy as np
 import pandas as pd
 import tomllib
+from commands import run_in
 from sklearn import datasets
 from sklearn.ensemble import HistGradientBoostingClassifier
 from sklearn.impute import SimpleImputer
@@ -46,13 +47,7 @@ def split(data: str, seed: int) -> list[pd.DataFrame]:
 
 def accuracies(program: str, train: pd.DataFrame, test: pd.DataFrame, seed: int) -> list[float]:
     with tempfile.TemporaryDirectory() as folder:
-
-        def muster(*arguments: str) -> bytes:
-            environment = {**os.environ, "MUSTER_STATE": folder, "MUSTER_CACHE": f"{folder}/cache"}
-            return subprocess.run(
-                [program, *arguments], cwd=folder, env=environment, capture_output=True, check=True
-            ).stdout
-
+        muster = partial(run_in, folder, program)
         train.to_csv(f"{folder}/data.csv", index=False)
         muster("init", "data.csv")
         muster("train", "data.toml")

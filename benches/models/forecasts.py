@@ -12,14 +12,15 @@ import importlib.metadata
 import io
 import json
 import os
-import subprocess
 import sys
 import tempfile
+from functools import partial
 from pathlib import Path
 
 import numpy as np
 import pandas as pd
 import tomllib
+from commands import run_in
 from sklearn.linear_model import RidgeCV
 
 
@@ -58,13 +59,7 @@ def score(program: str, table: pd.DataFrame) -> tuple[float, float, float]:
     # The position is negative before the test set.
     position = values.cumcount() - values.transform("size") * 4 // 5
     with tempfile.TemporaryDirectory() as folder:
-
-        def muster(*arguments: str) -> bytes:
-            environment = {**os.environ, "MUSTER_STATE": folder, "MUSTER_CACHE": f"{folder}/cache"}
-            return subprocess.run(
-                [program, *arguments], cwd=folder, env=environment, capture_output=True, check=True
-            ).stdout
-
+        muster = partial(run_in, folder, program)
         table[position < 0].to_csv(f"{folder}/data.csv", index=False)
         muster("init", "data.csv")
         muster("train", "data.toml", "--workers", "1")

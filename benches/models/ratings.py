@@ -11,14 +11,15 @@ user and item. It is reported with scikit-learn's default penalty, and with the 
 import io
 import json
 import os
-import subprocess
 import sys
 import tempfile
 import time
+from functools import partial
 from pathlib import Path
 
 import numpy as np
 import pandas as pd
+from commands import run_in
 from sklearn.linear_model import Ridge
 from sklearn.metrics import r2_score
 from sklearn.preprocessing import OneHotEncoder
@@ -46,13 +47,7 @@ def generate(num_rows: int) -> pd.DataFrame:
 def run_muster(program: str, train: pd.DataFrame, test: pd.DataFrame) -> tuple[float, float, list[int]]:
     """Returns the R² on the test rows, the seconds of training, and the positions of the validation rows."""
     with tempfile.TemporaryDirectory() as folder:
-
-        def muster(*arguments: str) -> bytes:
-            environment = {**os.environ, "MUSTER_STATE": folder, "MUSTER_CACHE": f"{folder}/cache"}
-            return subprocess.run(
-                [program, *arguments], cwd=folder, env=environment, capture_output=True, check=True
-            ).stdout
-
+        muster = partial(run_in, folder, program)
         train.to_csv(Path(folder, "ratings.csv"), index=False)
         test[IDS].to_csv(Path(folder, "new.csv"), index=False)
         muster("init", "ratings.csv", "--label", "rating", "--type", "user=category", "--type", "item=category")
