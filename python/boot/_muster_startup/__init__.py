@@ -12,7 +12,7 @@
 - ``main_module`` runs a script or a module as ``python`` does.
 - ``exits`` records how the training process ends.
 - ``relaunch`` asks for a new start if the program needs torchrun's variables.
-- ``warnings`` prints warnings.
+- ``warnings`` prints warnings. ``polling`` spaces the polls of a wait.
 - ``output`` keeps ``print`` from failing on a full disk.
 - ``prompts`` makes ``input()`` and ``breakpoint()`` work in a local run.
 - ``gpus`` keeps a program that sets ``CUDA_VISIBLE_DEVICES`` on its assigned GPUs.

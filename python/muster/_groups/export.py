@@ -14,6 +14,7 @@ from torch import Tensor
 from muster._groups.file_format import as_bytes
 from muster._groups.layout import OWNER, Layout, Part
 from muster._internals import distributed
+from muster._polling import backing_off
 from muster._state.export import encode_header, write_pieces
 from muster._warnings import warn
 
@@ -63,6 +64,7 @@ def _wait_for_members() -> None:
     key = f"muster/export/{call}"
     size = dist.get_world_size()
     deadline = time.monotonic() + _ARRIVAL_TIMEOUT_S
+    pauses = backing_off(_POLL_INTERVAL_S)
     store.add(key, 1)
     while (num_arrived := store.add(key, 0)) < size:
         if time.monotonic() > deadline:
@@ -71,7 +73,7 @@ def _wait_for_members() -> None:
                 f" {_ARRIVAL_TIMEOUT_S:g} s; call it on every member, not under `if run.is_first`. If some members"
                 " are busy for longer, call torch.distributed.barrier() first"
             )
-        time.sleep(_POLL_INTERVAL_S)
+        time.sleep(next(pauses))
 
 
 def _gather(layout: Layout, name: str, weights: Mapping[str, Tensor]) -> Iterator[Tensor]:

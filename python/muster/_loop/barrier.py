@@ -18,6 +18,7 @@ from muster._host import startup
 from muster._host.rank import COMBINE, COMPUTE, EVALUATE, EVALUATED, FINISH, LOAD_STATE, UPDATE
 from muster._host.state_folder import state_folder
 from muster._plan import launch_plan
+from muster._polling import backing_off
 from muster._warnings import warn
 
 # The host's actions, in the order in which they occur between two updates.
@@ -31,6 +32,8 @@ _PATIENCE_S = 10
 _LONG_PATIENCE_S = 60
 _POLL_INTERVAL_S = 0.005
 _EXIT_POLL_INTERVAL_S = 0.1
+# Asking whether the job has trained opens a file of every machine.
+_TRAINING_POLL_INTERVAL_S = 5
 _RETENTION_S = 30 * 24 * 3600
 _MAX_BROADCAST_BYTES = 1 << 20
 
@@ -81,9 +84,8 @@ class Barrier:
         with suppress(OSError):
             folder.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             folder.mkdir(exist_ok=True)
-            for path in folder.iterdir():
-                if is_first and path.stat().st_mtime < time.time() - _RETENTION_S:
-                    path.unlink()
+            if is_first:
+                _delete_old_files(folder)
         self._publish()
         return True
 
@@ -170,21 +172,23 @@ class Barrier:
     def _sees_first_rank(self) -> bool:
         """Whether rank 0 shares this state directory. It may be on another machine, or a little behind."""
         deadline = time.monotonic() + _PATIENCE_S
+        pauses = backing_off(_POLL_INTERVAL_S)
         while self._read()[0] is None:
             if time.monotonic() > deadline:
                 return False
-            time.sleep(_POLL_INTERVAL_S)
+            time.sleep(next(pauses))
         return True
 
     def wait_for_exit(self) -> None:
         """After the loop, return once rank 0 has exited. A later command of a shell script may need its files."""
         deadline = time.monotonic() + _LONG_PATIENCE_S
+        pauses = backing_off(_EXIT_POLL_INTERVAL_S)
         while self._path:
             first, is_alive = self._read()
             # Until it has left its loop, rank 0 may be waiting for this rank.
             if not (first and is_alive) or (_STAGES[first.stage] != FINISH and time.monotonic() > deadline):
                 return
-            time.sleep(_EXIT_POLL_INTERVAL_S)
+            time.sleep(next(pauses))
 
     def _wait_for_first_rank(self) -> bool:
         """Return False if the wait times out. A timeout is not repeated, or reported again, until rank 0 moves on."""
@@ -193,16 +197,22 @@ class Barrier:
         is_before = own.step == _BEFORE_LOOP
         is_after = _STAGES[own.stage] == FINISH
         joined_gather = 0
+        pauses = backing_off(_POLL_INTERVAL_S)
+        next_training_poll = last_active
         while True:
             first, is_alive = self._read()
             if first and first.has_passed(own):
                 return True
-            # This rank cannot see rank 0, which must have passed the barrier before the job could train.
-            if first is None and is_before and startup.has_job_trained():
-                return True
+            if first is None and is_before and time.monotonic() >= next_training_poll:
+                # This rank cannot see rank 0, which must have passed the barrier before the job could train.
+                if startup.has_job_trained():
+                    return True
+                next_training_poll = time.monotonic() + _TRAINING_POLL_INTERVAL_S
             if first and is_alive and first.gather > joined_gather and first[:2] == own[:2]:
                 joined_gather = first.gather
                 self.join_gather()
+                # Rank 0 waits for this rank in each all-gather, and another may follow at once.
+                pauses = backing_off(_POLL_INTERVAL_S)
             if first and is_alive and not first.is_idle and (is_before or first.step != _BEFORE_LOOP):
                 last_active = time.monotonic()
             elif first in self._abandoned and not is_after:
@@ -211,7 +221,7 @@ class Barrier:
             if time.monotonic() - last_active > patience_s:
                 self._abandoned.add(first)
                 return False
-            time.sleep(_POLL_INTERVAL_S)
+            time.sleep(next(pauses))
 
     def _read(self) -> tuple[_Position | None, bool]:
         """Return the position of rank 0, if it has recorded one, and whether it is alive."""
@@ -245,6 +255,12 @@ class Barrier:
         if self._locked_file is not None:
             os.close(self._locked_file)
             self._locked_file = None
+
+
+def _delete_old_files(folder: Path) -> None:
+    for path in folder.iterdir():
+        if path.stat().st_mtime < time.time() - _RETENTION_S:
+            path.unlink()
 
 
 def _write_value(path: Path, value: object) -> None:

@@ -12,6 +12,7 @@ from functools import cache
 import torch
 import torch.distributed as dist
 
+from muster._polling import backing_off
 from muster._reduction import nccl
 from muster._reduction.group import Group, GroupError, gather_hosts, open_store
 
@@ -112,7 +113,8 @@ class LinkSearch:
 
     def _count(self, store: "dist.Store", key: str, votes: list[int], minimum: int) -> int:
         """Add ``votes`` to a shared counter as they arrive, and return its value once it has reached ``minimum``."""
-        while not self._has_ended.wait(_POLL_INTERVAL_S):
+        pauses = backing_off(_POLL_INTERVAL_S)
+        while not self._has_ended.wait(next(pauses)):
             if (total := store.add(key, votes.pop() if votes else 0)) >= minimum:
                 return total
         raise GroupError("it was aborted")

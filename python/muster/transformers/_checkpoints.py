@@ -18,6 +18,7 @@ from transformers.trainer_utils import get_last_checkpoint
 
 from muster._adapter.staging import remove_abandoned, staging_folder
 from muster._plan import launch_plan
+from muster._polling import backing_off
 from muster._probe.profiler import CHECKPOINTS, PROFILER
 from muster._serialize import dumps, loads
 from muster.transformers import _internals as internals
@@ -185,8 +186,9 @@ class Checkpoints:
         if best != self._path(self._trainer.state.global_step) or self._progress.counters.saved_step is None:
             return os.path.isdir(best)
         deadline = time.monotonic() + _WAIT_S
+        pauses = backing_off(_POLL_INTERVAL_S)
         while not self._is_written() and not is_first() and time.monotonic() < deadline:
-            time.sleep(_POLL_INTERVAL_S)
+            time.sleep(next(pauses))
         return self._is_written()
 
     def _existing(self) -> list[Path]:

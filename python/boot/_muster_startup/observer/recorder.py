@@ -15,6 +15,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
+from ..polling import backing_off
 from . import generators, loaders
 from .plan import ObserverPlan
 from .samples import describe_batch
@@ -95,8 +96,9 @@ class Recorder:
         folder = Path(self._plan.records_folder)
         (folder / f"finished-{os.getpid()}").touch()
         deadline = time.monotonic() + _EXIT_TIMEOUT_S
+        pauses = backing_off(_POLL_INTERVAL_S)
         while len(list(folder.glob("finished-*"))) < self._plan.num_processes and time.monotonic() < deadline:
-            time.sleep(_POLL_INTERVAL_S)
+            time.sleep(next(pauses))
         # Neither the script nor a shell around it may go on to save or publish a model.
         os._exit(1)
 
