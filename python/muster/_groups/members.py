@@ -1,6 +1,8 @@
 """This process's place in its replica group, and small messages among the group's members."""
 
+import io
 import itertools
+import math
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -10,7 +12,7 @@ import torch
 
 from muster._internals import distributed
 from muster._reduction.group import Group, GroupError
-from muster._serialize import dumps, loads
+from muster._serialize import dumps, load
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
@@ -18,6 +20,8 @@ if TYPE_CHECKING:
 # A message of up to this size, with its length, takes a single exchange.
 _HEAD_BYTES = 512
 _LENGTH_BYTES = 8
+# Up to this number of members, all pairs are connected, and a gather has one stage.
+_MAX_ALL_PAIRS = 32
 
 _connection_numbers = itertools.count()
 
@@ -31,16 +35,8 @@ class Members:
         # The positions among which a shard's samples are split, including this one.
         self.data_positions = [self.position] if data_mesh is None else positions_in(data_mesh)
         self.data_size = len(self.data_positions)
-        self._group = Group(torch.device("cpu"), generation=0, rank=self.position, size=self.size)
         self.require_process_group("muster.Run")
-        if self.size > 1:
-            # Another member may still be loading data for longer than connecting may take. The store has the timeout
-            # that the program has chosen.
-            _wait_for_all(self.position, self.size, f"muster/arrived/{next(_connection_numbers)}")
-            self._group.timeout = distributed.default_store().timeout  # type: ignore[attr-defined]
-        store = f"{os.environ['MASTER_ADDR']}:{os.environ['MASTER_PORT']}"
-        with _reporting_lost_members():
-            self._group.connect(store, host, prefix=f"muster/members/{next(_connection_numbers)}")
+        self._stages = [_connect(self.position, positions, host) for positions in plan_stages(self.position, self.size)]
 
     @property
     def coordinate(self) -> int:
@@ -57,12 +53,11 @@ class Members:
 
     def gather(self, purpose: str, value: object = None) -> list[Any]:
         """Return the values of all members, by position. All must call this with the same ``purpose``."""
-        body = dumps((purpose, value))
-        data = (_LENGTH_BYTES + len(body)).to_bytes(_LENGTH_BYTES, "little") + body
-        heads = self._exchange(data[:_HEAD_BYTES].ljust(_HEAD_BYTES, b"\0"), [_HEAD_BYTES] * self.size)
-        lengths = [max(0, int.from_bytes(head[:_LENGTH_BYTES], "little") - _HEAD_BYTES) for head in heads]
-        tails = self._exchange(data[_HEAD_BYTES:], lengths)
-        messages = [loads(head[_LENGTH_BYTES:] + tail) for head, tail in zip(heads, tails, strict=True)]
+        data = dumps((purpose, value))
+        for group in self._stages:
+            data = _concatenate(group, data)
+        stream = io.BytesIO(data)
+        messages = [load(stream) for _ in range(self.size)]
         for position, (other, _) in enumerate(messages):
             if other != messages[0][0]:
                 raise RuntimeError(
@@ -71,13 +66,17 @@ class Members:
                 )
         return [value for _, value in messages]
 
-    def _exchange(self, data: bytes, lengths: list[int]) -> list[bytes]:
-        outputs = [torch.empty(length, dtype=torch.uint8, device="cpu") for length in lengths]
-        if data:
-            outputs[self.position] = torch.frombuffer(bytearray(data), dtype=torch.uint8)
-        with _reporting_lost_members():
-            self._group.exchange(outputs, [outputs[self.position]] * self.size)
-        return [output.numpy().tobytes() for output in outputs]
+
+def plan_stages(position: int, size: int) -> list[range]:
+    """Return the positions with which a member exchanges messages in each stage of a gather, including its own.
+
+    The members of a large group form a grid that is as square as possible. They gather each row, and then each column.
+    """
+    if size <= _MAX_ALL_PAIRS:
+        return [range(size)]
+    width = size // max(divisor for divisor in range(1, math.isqrt(size) + 1) if size % divisor == 0)
+    column = position % width
+    return [range(position - column, position - column + width), range(column, size, width)]
 
 
 def positions_in(mesh: "DeviceMesh") -> list[int]:
@@ -94,7 +93,42 @@ def _reporting_lost_members() -> Iterator[None]:
         raise torch.distributed.DistNetworkError(f"cannot reach a member of the replica group: {error}") from None
 
 
-def _wait_for_all(position: int, size: int, prefix: str) -> None:
+def _connect(position: int, positions: range, host: str) -> Group:
+    group = Group(torch.device("cpu"), generation=0, rank=positions.index(position), size=len(positions))
+    if group.size > 1:
+        # Another member may still be loading data for longer than connecting may take. The store has the timeout that
+        # the program has chosen.
+        _wait_for_all(position, positions, f"muster/arrived/{next(_connection_numbers)}")
+        group.timeout = distributed.default_store().timeout  # type: ignore[attr-defined]
+    store = f"{os.environ['MASTER_ADDR']}:{os.environ['MASTER_PORT']}"
+    # The groups of one stage differ in their first position. A lone one keeps the prefix of earlier versions, so that
+    # a member with such a version is found and named.
+    suffix = f"-{positions.start}" if positions.start else ""
+    with _reporting_lost_members():
+        group.connect(store, host, prefix=f"muster/members/{next(_connection_numbers)}{suffix}")
+    return group
+
+
+def _wait_for_all(position: int, positions: range, prefix: str) -> None:
     store = distributed.default_store()
     store.set(f"{prefix}/{position}", "1")
-    store.wait([f"{prefix}/{other}" for other in range(size)])
+    store.wait([f"{prefix}/{other}" for other in positions])
+
+
+def _concatenate(group: Group, body: bytes) -> bytes:
+    """Return the bodies of all ranks of a group, in order."""
+    data = (_LENGTH_BYTES + len(body)).to_bytes(_LENGTH_BYTES, "little") + body
+    heads = _exchange(group, data[:_HEAD_BYTES].ljust(_HEAD_BYTES, b"\0"), [_HEAD_BYTES] * group.size)
+    lengths = [int.from_bytes(head[:_LENGTH_BYTES], "little") for head in heads]
+    tails = _exchange(group, data[_HEAD_BYTES:], [max(0, length - _HEAD_BYTES) for length in lengths])
+    parts = zip(heads, lengths, tails, strict=True)
+    return b"".join(head[_LENGTH_BYTES:length] + tail for head, length, tail in parts)
+
+
+def _exchange(group: Group, data: bytes, lengths: list[int]) -> list[bytes]:
+    outputs = [torch.empty(length, dtype=torch.uint8, device="cpu") for length in lengths]
+    if data:
+        outputs[group.rank] = torch.frombuffer(bytearray(data), dtype=torch.uint8)
+    with _reporting_lost_members():
+        group.exchange(outputs, [outputs[group.rank]] * group.size)
+    return [output.numpy().tobytes() for output in outputs]
