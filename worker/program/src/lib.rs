@@ -22,7 +22,8 @@
 //! 17. [`launch`]: the job that a command line asks for, and the plan with which its program starts.
 //! 18. [`container`]: moves a keeper into the container of its job's image.
 //! 19. [`input_record`]: the folder in which a program records what it reads.
-//! 20. `shared_files`: passes a rank's anonymous files to a program in a container.
+//! 20. [`polling`]: spaces the polls of a wait.
+//! 21. `shared_files`: passes a rank's anonymous files to a program in a container.
 //!
 //! This crate does not manage worlds or talk to coordinators.
 //!
@@ -48,6 +49,7 @@ pub mod log_files;
 pub mod node;
 pub mod order;
 pub mod pmi;
+pub mod polling;
 pub mod port;
 pub mod requirements;
 mod shared_files;

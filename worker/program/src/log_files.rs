@@ -9,11 +9,13 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::thread::{self, JoinHandle};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
-/// The interval for copying teed files.
+use crate::polling::next_pause;
+
+/// The interval for copying teed files while they grow.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The maximum number of bytes that are copied at once, or read to describe a failure.
@@ -127,11 +129,15 @@ impl LogFiles {
             .name("tee".to_owned())
             .spawn(move || {
                 let mut is_last = teed.is_empty();
+                let mut last_output = Instant::now();
                 while !is_last {
-                    is_last = stopped.recv_timeout(POLL_INTERVAL) != Err(RecvTimeoutError::Timeout);
+                    let pause = next_pause(POLL_INTERVAL, last_output.elapsed());
+                    is_last = stopped.recv_timeout(pause) != Err(RecvTimeoutError::Timeout);
                     for (file, pending) in &mut teed {
                         // Ignore errors: the output is still in the log file.
-                        let _ = copy_lines(file, pending, is_last);
+                        if copy_lines(file, pending, is_last).unwrap_or_default() {
+                            last_output = Instant::now();
+                        }
                     }
                 }
             })?;
@@ -145,9 +151,11 @@ impl LogFiles {
 }
 
 /// Copies new output to standard error. An incomplete line stays in `pending`, so that the lines of
-/// two files are not mixed.
-fn copy_lines(file: &File, pending: &mut Vec<u8>, is_last: bool) -> io::Result<()> {
+/// two files are not mixed. Returns whether the file has grown.
+fn copy_lines(file: &File, pending: &mut Vec<u8>, is_last: bool) -> io::Result<bool> {
+    let mut has_grown = false;
     while file.take(MAX_READ_BYTES).read_to_end(pending)? > 0 {
+        has_grown = true;
         let end = pending.iter().rposition(|byte| b"\n\r".contains(byte));
         let is_too_long = pending.len() as u64 >= MAX_READ_BYTES;
         let end = end.map_or(if is_too_long { pending.len() } else { 0 }, |end| end + 1);
@@ -157,7 +165,7 @@ fn copy_lines(file: &File, pending: &mut Vec<u8>, is_last: bool) -> io::Result<(
         pending.push(b'\n');
         io::stderr().write_all(pending)?;
     }
-    Ok(())
+    Ok(has_grown)
 }
 
 impl RankLogs {

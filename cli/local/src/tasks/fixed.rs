@@ -6,11 +6,12 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::time::Duration;
 
+use muster_program::polling::next_pause;
 use muster_runs::failure::Failure;
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::connection::{FirstTask, RETRY_DELAY, RunState};
 use super::dial::{Attempt, dial, resolve};
@@ -137,6 +138,7 @@ pub(super) async fn connect(
         0 => machine_name(),
         index => format!("{}-{index}", machine_name()),
     };
+    let start = Instant::now();
     let search = async {
         loop {
             let mut refusal = None;
@@ -174,7 +176,7 @@ pub(super) async fn connect(
                 )));
             }
             // There is no notification when the first task starts listening, so poll.
-            sleep(RETRY_DELAY).await;
+            sleep(next_pause(RETRY_DELAY, start.elapsed())).await;
         }
     };
     timeout(RENDEZVOUS_TIMEOUT, search).await.map_err(|_| {

@@ -10,6 +10,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::process::ExitCode;
 use std::time::Duration;
 
+use muster_program::polling::next_pause;
 use muster_runs::failure::{Failure, INTERRUPTED, Outcome};
 use muster_runs::notice;
 use tokio::net::TcpListener;
@@ -251,7 +252,7 @@ async fn find_role(options: &NodeOptions, trust: &Trust, hello: &Hello) -> Resul
             notice = Some(problem);
         }
         // There is no notification when the first node starts listening, so poll.
-        sleep(RETRY_DELAY * if notice.is_some() { 10 } else { 1 }).await;
+        sleep(next_pause(RETRY_DELAY, start.elapsed())).await;
     }
 }
 

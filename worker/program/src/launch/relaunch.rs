@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// The interval for checking whether the program has written a report. The file may be written on
-/// another machine, so it has to be polled.
+/// The shortest interval for checking whether the program has written a report. The file may be
+/// written on another machine, so it has to be polled.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The kind that a program has turned out to be.

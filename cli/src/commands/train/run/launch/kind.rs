@@ -4,6 +4,7 @@
 //! kind, its job is discarded, and it starts again with a notice. See ADR 73.
 
 use std::path::{Path, PathBuf};
+use std::time::Instant;
 
 use muster_cluster::job::variables;
 use muster_local::gpu_pool::GpuPool;
@@ -14,6 +15,7 @@ use muster_program::launch::hint::Prediction;
 use muster_program::launch::relaunch::{KindReport, POLL_INTERVAL, RunReport};
 use muster_program::launch::request::RequestedKind;
 use muster_program::node::LOCAL_RANK_MACRO;
+use muster_program::polling::next_pause;
 use muster_runs::last_command;
 use muster_runs::lock::{is_in_use, lock};
 use muster_runs::notice::warning;
@@ -243,8 +245,10 @@ impl Launch<'_> {
 /// Runs a job until it ends or a rank reports in `file`. Dropping the job kills its processes.
 async fn attempt(job: LocalJob<'_>, file: &Path) -> Attempt {
     let mut job = Box::pin(local_run::run(job));
+    let start = Instant::now();
     loop {
-        if let Ok(outcome) = tokio::time::timeout(POLL_INTERVAL, &mut job).await {
+        let pause = next_pause(POLL_INTERVAL, start.elapsed());
+        if let Ok(outcome) = tokio::time::timeout(pause, &mut job).await {
             return Attempt::Ended(outcome);
         }
         if let Some(report) = KindReport::take(file) {
