@@ -31,6 +31,8 @@
 //!
 //! Clients before PyTorch 2.2 send no validation, and number their requests differently.
 
+mod waiters;
+
 use std::collections::{HashMap, VecDeque};
 use std::io::{self, BufReader, Read, Write as _};
 use std::net::{IpAddr, SocketAddr, TcpStream};
@@ -40,6 +42,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use muster_training::log_warning;
 
 use crate::port::Port;
+use waiters::{Client, Waiters};
 
 /// The magic number in a client's first request.
 const MAGIC_NUMBER: u32 = 0x3C85_F7CE;
@@ -50,26 +53,12 @@ const MAX_LIST_LEN: u64 = 128 << 10;
 
 type ByteString = Vec<u8>;
 
-/// The condition that a client is waiting for.
-enum WaitCondition {
-    Keys(Vec<ByteString>),
-    Barrier(ByteString),
-}
-
-/// A client whose request is not answered yet.
-struct Waiter {
-    client: u64,
-    awaited: WaitCondition,
-    stream: Arc<Mutex<TcpStream>>,
-}
-
 #[derive(Default)]
 struct State {
     values: HashMap<ByteString, ByteString>,
     /// The queues that are not empty.
     queues: HashMap<ByteString, VecDeque<ByteString>>,
-    /// The waiting clients, oldest first.
-    waiters: Vec<Waiter>,
+    waiters: Waiters,
 }
 
 #[derive(Default)]
@@ -100,7 +89,7 @@ impl Store {
         let server = Arc::clone(&shared);
         let port = Port::open(host, move |client, stream| {
             let result = server.serve(client, stream);
-            server.lock().remove_waiters(client);
+            server.lock().waiters.remove(client);
             result
         })?;
         Ok(Self { shared, port })
@@ -124,10 +113,11 @@ impl Shared {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn serve(&self, client: u64, stream: TcpStream) -> io::Result<()> {
+    fn serve(&self, number: u64, stream: TcpStream) -> io::Result<()> {
         stream.set_nodelay(true)?;
-        let writer = Arc::new(Mutex::new(stream.try_clone()?));
-        let mut requests = BufReader::new(stream);
+        let stream = Arc::new(stream);
+        let client = Client { number, stream };
+        let mut requests = BufReader::new(&*client.stream);
         let mut response = Vec::new();
         let mut is_legacy = None;
         loop {
@@ -139,12 +129,12 @@ impl Shared {
             } else {
                 opcode
             };
-            self.handle_request(opcode, client, &mut requests, &writer, &mut response)?;
+            self.handle_request(opcode, &client, &mut requests, &mut response)?;
             if opcode != 0 {
                 self.was_used.store(true, Ordering::SeqCst);
             }
             if !response.is_empty() {
-                write(&writer, &response)?;
+                (&*client.stream).write_all(&response)?;
                 response.clear();
             }
         }
@@ -153,16 +143,10 @@ impl Shared {
     fn handle_request(
         &self,
         opcode: u8,
-        client: u64,
+        client: &Client,
         requests: &mut impl Read,
-        writer: &Arc<Mutex<TcpStream>>,
         response: &mut Vec<u8>,
     ) -> io::Result<()> {
-        let waiter = |awaited| Waiter {
-            client,
-            awaited,
-            stream: Arc::clone(writer),
-        };
         match opcode {
             0 if u32::from_le_bytes(read_array(requests)?) != MAGIC_NUMBER => {
                 return Err(io::Error::other("the client uses a different protocol"));
@@ -191,15 +175,14 @@ impl Shared {
             }
             5 => {
                 let keys = read_strings(requests)?;
-                response.push(u8::from(!self.lock().contains_all(&keys)));
+                response.push(u8::from(self.lock().find_missing(&keys).is_some()));
             }
             6 => {
                 let keys = read_strings(requests)?;
                 let mut state = self.lock();
-                if state.contains_all(&keys) {
-                    response.push(0);
-                } else {
-                    state.waiters.push(waiter(WaitCondition::Keys(keys)));
+                match state.find_missing(&keys) {
+                    Some(missing) => state.waiters.await_keys(client.clone(), keys, missing),
+                    None => response.push(0),
                 }
             }
             7 => response.extend((self.lock().values.len() as u64).to_le_bytes()),
@@ -211,10 +194,7 @@ impl Shared {
             9 => {
                 let key = read_string(requests)?;
                 let suffix = read_string(requests)?;
-                let mut state = self.lock();
-                let mut value = state.get(&key).to_vec();
-                value.extend(suffix);
-                state.set(&key, value);
+                self.lock().append(&key, &suffix);
             }
             10 => {
                 let keys = read_strings(requests)?;
@@ -230,7 +210,7 @@ impl Shared {
                 }
             }
             12 => {
-                self.lock().remove_waiters(client);
+                self.lock().waiters.remove(client.number);
                 response.push(1);
             }
             13 => response.extend(read_array::<4>(requests)?),
@@ -238,11 +218,9 @@ impl Shared {
                 let key = read_string(requests)?;
                 let num_clients = i64::from_le_bytes(read_array(requests)?);
                 let mut state = self.lock();
-                state
-                    .waiters
-                    .push(waiter(WaitCondition::Barrier(key.clone())));
+                state.waiters.await_barrier(client.clone(), key.clone());
                 if state.add(&key, 1) >= num_clients {
-                    state.release_barrier(&key);
+                    state.waiters.release_barrier(&key);
                 }
             }
             other => self.handle_collection_request(other, requests, response)?,
@@ -306,21 +284,15 @@ fn from_legacy_opcode(opcode: u8) -> u8 {
     }
 }
 
-impl Waiter {
-    fn wake(self) {
-        // The client may have disconnected.
-        let _ = write(&self.stream, &[0]);
-    }
-}
-
 impl State {
     fn get(&self, key: &[u8]) -> &[u8] {
         self.values.get(key).map_or(&[], Vec::as_slice)
     }
 
-    fn contains_all(&self, keys: &[ByteString]) -> bool {
+    /// Returns the index of the first key that does not exist.
+    fn find_missing(&self, keys: &[ByteString]) -> Option<usize> {
         keys.iter()
-            .all(|key| self.values.contains_key(key) || self.queues.contains_key(key))
+            .position(|key| !self.values.contains_key(key) && !self.queues.contains_key(key))
     }
 
     fn set(&mut self, key: &[u8], value: ByteString) {
@@ -353,20 +325,14 @@ impl State {
 
     /// Wakes at most `limit` of the clients for which `key` was the last missing key.
     fn wake_for_key(&mut self, key: &[u8], limit: usize) {
-        let mut waiters = std::mem::take(&mut self.waiters);
-        let ready = waiters.extract_if(.., |waiter| {
-            matches!(&waiter.awaited, WaitCondition::Keys(keys)
-                if keys.iter().any(|awaited| awaited == key) && self.contains_all(keys))
-        });
-        ready.take(limit).for_each(Waiter::wake);
-        self.waiters = waiters;
+        let exists = |key: &[u8]| self.values.contains_key(key) || self.queues.contains_key(key);
+        self.waiters.on_key(key, limit, exists);
     }
 
-    fn release_barrier(&mut self, key: &[u8]) {
-        let is_at_barrier = |waiter: &mut Waiter| matches!(&waiter.awaited, WaitCondition::Barrier(awaited) if awaited == key);
-        self.waiters
-            .extract_if(.., is_at_barrier)
-            .for_each(Waiter::wake);
+    fn append(&mut self, key: &[u8], suffix: &[u8]) {
+        let mut value = self.values.remove(key).unwrap_or_default();
+        value.extend(suffix);
+        self.set(key, value);
     }
 
     /// Sets a key if its value equals `expected`, or if it is absent and `expected` is empty.
@@ -394,15 +360,6 @@ impl State {
         self.set(key, sum.to_string().into_bytes());
         sum
     }
-
-    fn remove_waiters(&mut self, client: u64) {
-        self.waiters.retain(|waiter| waiter.client != client);
-    }
-}
-
-fn write(stream: &Mutex<TcpStream>, bytes: &[u8]) -> io::Result<()> {
-    let mut stream = stream.lock().unwrap_or_else(PoisonError::into_inner);
-    stream.write_all(bytes)
 }
 
 fn read_array<const N: usize>(reader: &mut impl Read) -> io::Result<[u8; N]> {

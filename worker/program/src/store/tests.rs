@@ -93,6 +93,26 @@ fn wait_returns_once_all_keys_exist() {
 }
 
 #[test]
+fn wait_continues_after_a_key_is_deleted_and_ends_when_it_is_canceled() {
+    let store = store();
+    let [mut waiter, mut other] = [(); 2].map(|()| Client::new(&store));
+    waiter.send(1, &["a", "1"]);
+    waiter.send_list(6, &["a", "b"]);
+    waiter.assert_no_response();
+    other.send(8, &["a"]);
+    assert_eq!(other.receive_number(), 1);
+    other.add("b", 1);
+    waiter.assert_no_response();
+    other.add("a", 1);
+    assert_eq!(waiter.receive_byte(), 0);
+    waiter.send_list(6, &["c"]);
+    waiter.send(12, &[]);
+    assert_eq!(waiter.receive_byte(), 1);
+    other.add("c", 1);
+    waiter.assert_no_response();
+}
+
+#[test]
 fn compare_and_set_replaces_only_the_expected_value() {
     let store = store();
     let mut client = Client::new(&store);
