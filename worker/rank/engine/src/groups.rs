@@ -3,8 +3,9 @@
 //! A world runs in *rounds*. In each, the ranks all-gather their `status`, summarize it as a
 //! `survey`, `decide` on the same `action`, and `execute` it. Recovery takes the same path as
 //! training, because a decision depends only on the statuses. `member` tracks the rank's program,
-//! `copies` holds states and gradients in the rank's memory, and `shadows` places them. `order`
-//! handles groups whose collectives sum in another order.
+//! `copies` holds states and gradients in the rank's memory, `shadows` places them, and `transfers`
+//! moves them along the links of the `grid`. `order` handles groups whose collectives sum in another
+//! order.
 //!
 //! Guarantees:
 //!
@@ -16,6 +17,7 @@ mod action;
 mod copies;
 mod decide;
 mod execute;
+mod grid;
 mod member;
 mod order;
 mod pacing;
@@ -26,6 +28,7 @@ mod rounds;
 mod shadows;
 mod status;
 mod survey;
+mod transfers;
 
 use muster_cluster::job::JobSpec;
 use muster_proto::v1;

@@ -9,6 +9,7 @@ use super::order::{Orders, Response};
 use super::shadows;
 use super::status::{CopySet, Notice, ProgramState, Summary};
 use super::survey::{Group, Phase, Survey, launches, programs, results};
+use super::transfers::{self, Need};
 
 /// The inputs of a decision.
 struct Round<'a> {
@@ -152,17 +153,21 @@ impl Round<'_> {
     }
 
     fn load(&self, groups: &[&Group<'_>], source: Source) -> Action {
-        let mut transfers = Vec::new();
+        let mut sets = vec![source.state];
+        sets.extend(source.has_mean.then(|| source.state.mean()));
+        let mut needs = Vec::new();
         for group in groups {
             for (rank, own) in group.ranks.clone().zip(0..) {
                 for position in source.positions(own, group.size()) {
-                    transfers.extend(self.survey.transfer(rank, source.state, position));
-                    if source.has_mean {
-                        transfers.extend(self.survey.transfer(rank, source.state.mean(), position));
-                    }
+                    needs.extend(sets.iter().map(|&set| Need {
+                        rank,
+                        set,
+                        position,
+                    }));
                 }
             }
         }
+        let transfers = transfers::plan(self.survey, &needs);
         non_empty(transfers).map_or_else(|| Action::Load(launches(groups), source), Action::Copy)
     }
 

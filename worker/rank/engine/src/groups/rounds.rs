@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use muster_collective::DirectPeers;
 use muster_proto::{convert, v1};
 use muster_trainer::group::ExitKind;
 use muster_trainer::log_warning;
@@ -14,6 +13,7 @@ use v1::step_record::Record;
 use super::action::Action;
 use super::decide::decide;
 use super::execute::ROUND_TIMEOUT;
+use super::grid::Grid;
 use super::order::Orders;
 use super::rank::{GroupRank, World};
 use super::records;
@@ -88,12 +88,14 @@ impl<P: Process> GroupRank<P> {
         let addresses = convert::addresses(&peers).map_err(|error| fatal(&error))?;
         self.process.reach(LifecyclePoint::Rendezvous).await;
         let has_state = self.round > 0 || assignment.recovery.is_none();
+        let rank = assignment.rank as usize;
+        let direct_peers = Grid::new(self.spec, assignment.num_ranks() as usize).peers(rank);
         Ok(World {
             links: connector
-                .connect(addresses, DirectPeers::All, has_state)
+                .connect(addresses, direct_peers, has_state)
                 .await?,
             generation,
-            rank: assignment.rank as usize,
+            rank,
             collective_timeout: Duration::from_millis(assignment.collective_timeout_ms),
             is_group_whole: false,
             last_whole: self.process.now(),
@@ -118,7 +120,7 @@ impl<P: Process> GroupRank<P> {
             self.check_program(world)?;
             let status = self.status(world);
             let statuses: Vec<Status> = self.all_gather(world, &status).await?;
-            let survey = Survey::new(&statuses, self.spec.size_in(statuses.len() as u32));
+            let survey = Survey::new(&statuses, self.spec);
             self.observe(world, &survey);
             self.check_abort(world, &survey)?;
             let action = decide(&survey, self.spec, self.num_shards);
@@ -193,7 +195,7 @@ impl<P: Process> GroupRank<P> {
         self.poll_program(Duration::ZERO).await?;
         let status = self.status(world);
         let statuses: Vec<Status> = self.all_gather(world, &status).await?;
-        let survey = Survey::new(&statuses, self.spec.size_in(size));
+        let survey = Survey::new(&statuses, self.spec);
         let is_affected = |group: &Group<'_>| {
             let mut ranks = cause.isolated.iter();
             ranks.any(|rank| group.ranks.contains(&(*rank as usize)))

@@ -8,6 +8,7 @@ use muster_cluster::job::GroupSpec;
 use super::action::{Failure, Transfer};
 use super::status::{CopyKind, CopySet, Status};
 use super::survey::{Group, Phase, Survey};
+use super::transfers::{self, Need};
 
 /// Returns the position that keeps the second copy of each position. It is on another machine if
 /// possible, or else under another worker.
@@ -15,13 +16,16 @@ fn neighbors(members: &[Status]) -> Vec<usize> {
     let mut loads = vec![0; members.len()];
     let choose = |(position, member): (usize, &Status)| {
         let others = (1..members.len()).map(|offset| (position + offset) % members.len());
-        let best = others.min_by_key(|other| {
+        let cost = |other: &usize| {
             let contact = &members[*other].contact;
             let shares_kernel = contact.boot_id == member.contact.boot_id;
             let shares_host = contact.host == member.contact.host;
             let shares_worker = shares_host && contact.worker == member.contact.worker;
             (shares_kernel, shares_host, shares_worker, loads[*other])
-        });
+        };
+        // Every rank does this in each round, so a large group must not compare all pairs.
+        let ideal = (others.clone()).find(|other| cost(other) == (false, false, false, 0));
+        let best = ideal.or_else(|| others.min_by_key(cost));
         let best = best.unwrap_or(position);
         loads[best] += 1;
         best
@@ -32,10 +36,12 @@ fn neighbors(members: &[Status]) -> Vec<usize> {
 /// Returns the transfers that complete the second copy of `set`.
 pub(super) fn missing(survey: &Survey<'_>, group: &Group<'_>, set: CopySet) -> Vec<Transfer> {
     let neighbors = neighbors(group.members).into_iter().zip(0..);
-    let transfer = |(neighbor, position): (usize, u32)| {
-        survey.transfer(group.ranks.start + neighbor, set, position)
+    let need = |(neighbor, position): (usize, u32)| Need {
+        rank: group.ranks.start + neighbor,
+        set,
+        position,
     };
-    neighbors.filter_map(transfer).collect()
+    transfers::plan(survey, &neighbors.map(need).collect::<Vec<_>>())
 }
 
 /// Whether the state may be copied while the next step is computed. Until that is complete, the

@@ -3,9 +3,11 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use muster_cluster::job::GroupSpec;
 use muster_trainer::group::{ExitKind, ProgramStatus};
 
-use super::action::{Failure, Source, Transfer};
+use super::action::{Failure, Source};
+use super::grid::Grid;
 use super::status::{
     CopyInfo, CopyKind, CopySet, LaunchId, Membership, ProgramState, Status, Summary,
 };
@@ -17,6 +19,7 @@ const ABORTED: u8 = 134;
 pub(super) struct Survey<'a> {
     pub(super) statuses: &'a [Status],
     pub(super) groups: Vec<Group<'a>>,
+    pub(super) grid: Grid,
     /// The number of committed steps.
     pub(super) step: u64,
     /// The ranks that have each position of each set.
@@ -50,7 +53,8 @@ pub(super) enum Phase {
 }
 
 impl<'a> Survey<'a> {
-    pub(super) fn new(statuses: &'a [Status], group_size: u32) -> Self {
+    pub(super) fn new(statuses: &'a [Status], spec: GroupSpec) -> Self {
+        let group_size = spec.size_in(statuses.len() as u32);
         let groups = statuses.chunks_exact(group_size as usize).enumerate();
         let mut copies: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for (rank, status) in statuses.iter().enumerate() {
@@ -65,6 +69,7 @@ impl<'a> Survey<'a> {
             groups: groups
                 .map(|(index, members)| Group::new(index, members))
                 .collect(),
+            grid: Grid::new(spec, statuses.len()),
             step: steps.max().unwrap_or_default(),
             copies,
         }
@@ -118,19 +123,6 @@ impl<'a> Survey<'a> {
     pub(super) fn has_begun_saving(&self, group: &Group<'_>, set: CopySet) -> bool {
         group.ranks.clone().zip(0..).all(|(rank, position)| {
             self.has_copy(rank, set, position) || self.statuses[rank].saving == Some(set)
-        })
-    }
-
-    /// Returns the transfer that gives a copy to rank `to`, if it lacks it.
-    pub(super) fn transfer(&self, to: usize, set: CopySet, position: u32) -> Option<Transfer> {
-        let &(from, copy) = self.holders(set, position).first()?;
-        let copy = copy.clone();
-        let is_local = self.statuses[from].is_local_to(&self.statuses[to]);
-        (!self.has_copy(to, set, position)).then_some(Transfer {
-            from,
-            to,
-            copy,
-            is_local,
         })
     }
 
