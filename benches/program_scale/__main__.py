@@ -12,7 +12,7 @@ from benches.report.tables import format_header
 
 from . import jobs
 
-DEFAULT_SIZES = {"jobs": [4, 8], "store": [128, 256, 1024], "members": [8, 32, 64, 128], "one-program": [8, 1024]}
+DEFAULT_SIZES = {"jobs": [4, 8], "store": [128, 256, 1024], "members": [8, 32, 64], "one-program": [8, 1024]}
 COLUMNS = {
     "store": ["clients", "packets per client", "bytes per client", "descriptors", "CPU time of the store, s"],
     "members": ["members", "connections", "packets to the store", "bytes with the store", "packets per gather"],
