@@ -2,14 +2,15 @@
 //! the container runtime, not here.
 
 mod authentication;
+mod rate_limit;
 mod reference;
 #[cfg(test)]
 mod tests;
 
 use std::io::{self, ErrorKind};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
-use reqwest::header::{ACCEPT, WWW_AUTHENTICATE};
+use reqwest::header::{ACCEPT, RETRY_AFTER, WWW_AUTHENTICATE};
 use reqwest::{Client, RequestBuilder, Response, StatusCode};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -18,6 +19,7 @@ use sha2::{Digest as _, Sha256};
 use crate::bucket::block_on;
 use crate::variables::Variables;
 use authentication::{Credentials, PASSWORD_ENV_VAR, TokenReply, USERNAME_ENV_VAR, token_url};
+pub use rate_limit::RateLimit;
 pub use reference::ImageReference;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -63,7 +65,7 @@ struct Platform {
 ///
 /// # Errors
 /// Returns an error of kind `NotFound` or `PermissionDenied` if the registry refuses the request.
-/// Any other kind may be temporary.
+/// Any other kind may be temporary, including an error with a [`RateLimit`].
 pub fn inspect(image: &ImageReference) -> io::Result<ImageInfo> {
     inspect_with(image, &Variables::of_process())
 }
@@ -146,7 +148,7 @@ impl<'a> Session<'a> {
 
     async fn read(&self, mut response: Response) -> io::Result<Vec<u8>> {
         if !response.status().is_success() {
-            return Err(self.refusal(response.status()));
+            return Err(self.refusal(&response));
         }
         let mut bytes = Vec::new();
         while let Some(chunk) = response.chunk().await.map_err(|it| self.unreachable(&it))? {
@@ -168,8 +170,9 @@ impl<'a> Session<'a> {
         io::Error::new(ErrorKind::InvalidData, message)
     }
 
-    fn refusal(&self, status: StatusCode) -> io::Error {
+    fn refusal(&self, response: &Response) -> io::Error {
         let registry = self.image.registry();
+        let status = response.status();
         match status {
             StatusCode::NOT_FOUND => io::Error::new(
                 ErrorKind::NotFound,
@@ -186,6 +189,13 @@ impl<'a> Session<'a> {
                      {PASSWORD_ENV_VAR}, and on a cluster pass both with --secret"
                 );
                 io::Error::new(ErrorKind::PermissionDenied, message)
+            }
+            StatusCode::TOO_MANY_REQUESTS => {
+                let header = response.headers().get(RETRY_AFTER);
+                let retry_after = header
+                    .and_then(|value| value.to_str().ok())
+                    .and_then(|value| rate_limit::parse_retry_after(value, SystemTime::now()));
+                io::Error::other(RateLimit::new(self.image, retry_after))
             }
             _ => io::Error::other(format!("{registry} replied with {status}; try again later")),
         }
