@@ -164,6 +164,10 @@ impl Follower {
 
     /// Handles one input.
     pub fn handle(&mut self, input: Input, outputs: &mut Vec<Output>) {
+        let is_first_contact = matches!(
+            input,
+            Input::Reached(process) | Input::Lost { process, .. } if !self.is_resolved(process)
+        );
         match input {
             Input::Peers { ranks, others } => self.set_peers(ranks, others, outputs),
             Input::Reached(process) if self.is_known(process) => {
@@ -209,7 +213,16 @@ impl Follower {
             Input::Reached(_) | Input::Lost { .. } => {}
         }
         self.request_missing(outputs);
-        self.report(outputs);
+        // A report lists all peers, so one for each new connection would take quadratic bytes.
+        let mut peers = self.ranks.iter().chain(&self.others);
+        if !is_first_contact || peers.all(|peer| self.is_resolved(*peer)) {
+            self.report(outputs);
+        }
+    }
+
+    /// Whether an attempt to connect to a process has ended.
+    fn is_resolved(&self, process: ProcessId) -> bool {
+        self.reached.contains(&process) || self.unreachable_peers.contains_key(&process)
     }
 
     fn is_known(&self, process: ProcessId) -> bool {
@@ -379,9 +392,7 @@ impl Follower {
                 None => self.phase = Phase::Waiting,
             }
         }
-        let is_resolved = |peer: &ProcessId| {
-            self.reached.contains(peer) || self.unreachable_peers.contains_key(peer)
-        };
+        let is_resolved = |peer: &ProcessId| self.is_resolved(*peer);
         if matches!(self.phase, Phase::Waiting) && self.ranks.iter().all(is_resolved) {
             self.request_state(outputs);
         }

@@ -241,3 +241,25 @@ fn other_standbys_are_connected_but_not_fetched_from() {
     // When a standby becomes a rank, the existing connection is reused.
     assert_eq!(fixture.set_peers(&[1, 5], &[]), []);
 }
+
+#[test]
+fn connections_to_a_thousand_ranks_are_reported_together() {
+    let ranks = Vec::from_iter(10..1034);
+    let mut fixture = Fixture::new(&ranks);
+    fixture.disconnect(10);
+    for rank in 11..1033 {
+        fixture.connect(rank);
+    }
+    assert_eq!(fixture.report, v1::Following::default());
+    fixture.connect(1033);
+    assert_eq!(fixture.report.reached, ranks[1..]);
+    assert_eq!(fixture.report.unreachable_peers.len(), 1);
+}
+
+#[test]
+fn lost_connection_is_reported_while_another_is_being_opened() {
+    let mut fixture = Fixture::new(&[1, 2]);
+    fixture.connect(1);
+    fixture.disconnect(1);
+    assert_eq!(fixture.report.unreachable_peers.len(), 1);
+}
