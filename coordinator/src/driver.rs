@@ -224,6 +224,8 @@ impl Driver {
                     }
                 }
                 _ = ticks.tick() => {
+                    // If a decision takes longer than a tick, the branch below is never reached.
+                    self.handle_waiting_calls();
                     self.inputs.extend((0..num_ticks).map(|_| Input::Tick));
                     self.step()?;
                     num_ticks = self.components.coordinator.ticks_until_due();
@@ -245,6 +247,15 @@ impl Driver {
         }
         self.components.store.shutdown();
         Ok(())
+    }
+
+    fn handle_waiting_calls(&mut self) {
+        for _ in 0..MAX_BATCH_SIZE {
+            let Ok(call) = self.calls.try_recv() else {
+                return;
+            };
+            self.handle_call(call);
+        }
     }
 
     /// Whether a leader must keep running to serve workers that are also shutting down. `elapsed`

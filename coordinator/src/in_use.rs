@@ -11,13 +11,19 @@ use tokio::time::{Instant, sleep};
 const TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
+/// The number of connections that may wait to be accepted, if the system allows as many. All workers
+/// dial a new leader at once. With the default of 128, the others would retry after seconds.
+const BACKLOG: i32 = 4096;
+
 /// Binds a listener, and waits up to three seconds if the address is in use.
 ///
 /// # Errors
 /// Returns an error if the address stays in use or cannot be bound.
 pub async fn bind_when_free(address: SocketAddr) -> io::Result<TcpListener> {
     let is_in_use = |error: &io::Error| error.kind() == io::ErrorKind::AddrInUse;
-    retry(|| TcpListener::bind(address), is_in_use).await
+    let listener = retry(|| TcpListener::bind(address), is_in_use).await?;
+    rustix::net::listen(&listener, BACKLOG)?;
+    Ok(listener)
 }
 
 /// Repeats `acquire` while its error satisfies `is_in_use`, for at most [`TIMEOUT`].
@@ -48,6 +54,17 @@ mod tests {
         let address = holder.local_addr().unwrap();
         let (listener, ()) = tokio::join!(biased; bind_when_free(address), async { drop(holder) });
         assert_eq!(listener.unwrap().local_addr().unwrap(), address);
+    }
+
+    #[tokio::test]
+    async fn hundreds_of_connections_wait_to_be_accepted() {
+        let listener = bind_when_free(([127, 0, 0, 1], 0).into()).await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let limit = std::fs::read_to_string("/proc/sys/net/core/somaxconn").unwrap_or_default();
+        // A closed connection keeps its place in the queue.
+        for _ in 0..limit.trim().parse().unwrap_or(0).min(512) {
+            std::net::TcpStream::connect_timeout(&address, Duration::from_secs(10)).unwrap();
+        }
     }
 
     #[tokio::test]
