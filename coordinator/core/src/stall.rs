@@ -1,6 +1,7 @@
 //! Explains why a job with running ranks is not completing steps. Each rank of the job's world
 //! reports when it spends a long time on one activity.
 
+use std::borrow::Borrow;
 use std::collections::BTreeMap;
 
 use muster_cluster::ids::ProcessId;
@@ -15,6 +16,9 @@ const REPORT_TTL_MS: u64 = 25_000;
 
 /// The time after which the report of a script's hang expires.
 const HANG_TTL_MS: u64 = 5000;
+
+/// The number of ranks that an explanation names.
+const MAX_NAMED_RANKS: usize = 8;
 
 /// The latest report of each process, and its arrival time on the leader's monotonic clock in
 /// milliseconds.
@@ -93,12 +97,22 @@ pub(crate) fn explain(
         )),
         ([], silent) => Some(format!(
             "step {next} is stalled: {} has not finished its work{others}",
-            silent.join(", ")
+            name_some(silent)
         )),
         (blockers, _) => Some(format!(
             "step {next} is stalled: {}{others}",
-            blockers.join(", ")
+            name_some(blockers)
         )),
+    }
+}
+
+/// Lists the first of these phrases about ranks, and counts the others.
+fn name_some(ranks: &[impl Borrow<str>]) -> String {
+    let (named, others) = ranks.split_at(ranks.len().min(MAX_NAMED_RANKS));
+    let named = named.join(", ");
+    match others.len() {
+        0 => named,
+        num_others => format!("{named} (and {num_others} more)"),
     }
 }
 
@@ -145,6 +159,14 @@ mod tests {
                 (ProcessId(*process), (busy, 1000))
             });
         busy.collect()
+    }
+
+    #[test]
+    fn reason_names_only_a_few_of_a_thousand_ranks() {
+        let waiting = reports(&[(0, "has been connecting", true, 7)]);
+        let reason = explain(&world(1024), &waiting, (7, 1000, 5000)).expect("the job is stalled");
+        let end = "rank 8 on w8 (and 1015 more) has not finished its work; 1 other rank is waiting";
+        assert!(reason.ends_with(end), "{reason}");
     }
 
     #[test]
