@@ -172,6 +172,7 @@ pub fn connect(
     let connector = mesh::Connector {
         listener,
         poll_interval: host.scale_interval(mesh::POLL_INTERVAL),
+        hello_timeout: host.scale_interval(mesh::HELLO_TIMEOUT),
         num_local_peers: linked_addresses.filter(is_local).count(),
         linked_ranks: topology.peers(),
         membership,

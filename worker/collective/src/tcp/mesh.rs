@@ -43,6 +43,9 @@ pub(super) struct Connector<'a> {
     pub(super) listener: &'a Listener,
     /// [`POLL_INTERVAL`], or longer if many ranks share each CPU.
     pub(super) poll_interval: Duration,
+    /// [`HELLO_TIMEOUT`], or longer if many ranks share each CPU. A dialer that waits for its turn
+    /// would otherwise be dropped and dial again, which lengthens the wait of all others.
+    pub(super) hello_timeout: Duration,
     /// The number of peers on this host.
     pub(super) num_local_peers: usize,
     /// The ranks to connect to.
@@ -208,7 +211,7 @@ impl Connector<'_> {
             }
             incoming.push_back(Incoming {
                 exchange,
-                deadline: Instant::now() + HELLO_TIMEOUT,
+                deadline: Instant::now() + self.hello_timeout,
                 is_expected: from.is_none_or(is_rank),
             });
         }
