@@ -206,6 +206,7 @@ impl CoordinatorGroup {
             name,
             arguments,
             variables: Vec::new(),
+            niceness: 0,
         }
     }
 }
@@ -270,5 +271,6 @@ pub fn worker_spec(
         log: folder.join(format!("{name}.log")),
         name: name.to_owned(),
         variables: Vec::new(),
+        niceness: 0,
     })
 }

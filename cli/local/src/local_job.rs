@@ -3,6 +3,7 @@
 //! between.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use muster_cluster::Timeouts;
 use muster_program::input::SharedInput;
@@ -50,11 +51,16 @@ impl RunOptions {
     /// Returns the heartbeat timeout for a run with `num_ranks` ranks on this machine. With a fixed
     /// default, the heartbeats of hundreds of ranks would leave a few CPUs no time for training.
     fn detect_ms(&self, num_ranks: u32) -> u64 {
-        let num_cpus = std::thread::available_parallelism().map_or(1, usize::from);
-        let factor = u64::from(num_ranks).div_ceil(16 * num_cpus as u64).max(1);
+        let factor = u64::from(timeout_factor(num_ranks));
         let default = MAX_DETECT_MS.min(factor * Timeouts::default().detect_ms);
         self.detect_ms.unwrap_or(default)
     }
+}
+
+/// Returns the factor by which timeouts grow if there are more than 16 ranks per CPU.
+fn timeout_factor(num_ranks: u32) -> u32 {
+    let num_cpus = std::thread::available_parallelism().map_or(1, usize::from);
+    num_ranks.div_ceil(16 * num_cpus as u32).max(1)
 }
 
 /// A job and its local resource allocation.
@@ -64,7 +70,8 @@ pub struct LocalJob<'a> {
     pub options: RunOptions,
     /// The option that renames the job, for use in messages.
     pub name_option: &'static str,
-    /// The number of local processes, including spares. Each has its own worker.
+    /// The number of local processes, including spares. Each has its own worker, except in a run of
+    /// hundreds.
     pub workers: u32,
     /// The GPU of each worker, or empty if the ranks run on the CPU.
     pub gpus: Vec<u32>,
@@ -131,11 +138,7 @@ impl LocalJob<'_> {
             reporter
                 .message("starting over; the previous run is kept until this one completes or has a periodic checkpoint");
         }
-        let mut supervisor = Supervisor::new(if request.job.is_program() {
-            OUTPUT_TIMEOUT
-        } else {
-            SHUTDOWN_TIMEOUT
-        })?;
+        let mut supervisor = Supervisor::new(self.shutdown_timeout())?;
         let state = state_folder(self.options.state.as_deref())?;
         let sources = has_managed_state.then(|| request.read_sources(Some(&state)));
         let sources = sources.flatten();
@@ -176,6 +179,15 @@ impl LocalJob<'_> {
             outcome = Box::pin(finished) => outcome,
             // The children cannot shut down without their files, and are killed instead.
             failure = wait_for_removal(&folder, &lock) => Err(failure),
+        }
+    }
+
+    fn shutdown_timeout(&self) -> Duration {
+        let timeout = SHUTDOWN_TIMEOUT * timeout_factor(self.workers);
+        if self.request.job.is_program() {
+            timeout.max(OUTPUT_TIMEOUT)
+        } else {
+            timeout
         }
     }
 

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use muster_runs::failure::Failure;
 use muster_runs::process::CURRENT_EXE;
 use muster_worker::WriteProgress;
-use rustix::process::{Pid, kill_process};
+use rustix::process::{Pid, getpriority_process, kill_process, setpriority_pgrp};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::{Child, Command};
 use tokio::sync::mpsc;
@@ -44,6 +44,8 @@ pub struct ChildSpec {
     pub variables: Vec<(String, String)>,
     /// The file that the child's standard error is appended to.
     pub log: PathBuf,
+    /// The amount by which the nice value of the child and its descendants exceeds this process's.
+    pub niceness: i32,
 }
 
 struct RunningChild {
@@ -75,11 +77,23 @@ fn spawn(spec: &ChildSpec, lifeline: &PipeReader) -> Result<RunningChild, Failur
         .kill_on_drop(true)
         .spawn()
         .map_err(|error| Failure::failed(format!("cannot start {}: {error}", spec.name)))?;
+    if spec.niceness > 0 {
+        lower_priority(&child, spec.niceness);
+    }
     Ok(RunningChild {
         child,
         started_at: Instant::now(),
         log_start,
     })
+}
+
+/// Lowers the priority of a child's process group, which includes any threads that it has started.
+fn lower_priority(child: &Child, niceness: i32) {
+    let group = child.id().and_then(|pid| Pid::from_raw(pid.cast_signed()));
+    if let (Some(group), Ok(own)) = (group, getpriority_process(None)) {
+        // The child may have exited already.
+        let _ = setpriority_pgrp(Some(group), own + niceness);
+    }
 }
 
 /// Describes a child's exit, including its last log line.
@@ -327,4 +341,21 @@ async fn terminate(name: &str, child: &mut Child, timeout: Duration) {
         timeout.as_secs()
     );
     let _ = child.kill().await;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn priority_is_lowered_for_the_child_only() {
+        let own = getpriority_process(None).unwrap();
+        let mut command = Command::new("cat");
+        command.stdin(Stdio::piped()).process_group(0);
+        let child = command.kill_on_drop(true).spawn().unwrap();
+        lower_priority(&child, 3);
+        let pid = Pid::from_raw(child.id().unwrap().cast_signed());
+        assert_eq!(getpriority_process(pid), Ok((own + 3).min(19)));
+        assert_eq!(getpriority_process(None), Ok(own));
+    }
 }

@@ -4,6 +4,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use muster_client::{Client, Options};
+use muster_cluster::job::Resources;
 use muster_program::input::SharedInput;
 use muster_program::node::Node;
 use muster_runs::failure::Failure;
@@ -30,6 +31,29 @@ const MAX_FALLBACK_TIME: Duration = Duration::from_hours(24);
 
 /// The time that a launcher takes to notice an outage, and to rejoin after it.
 const REJOIN_MARGIN: Duration = Duration::from_mins(1);
+
+/// The number of ranks up to which each has its own worker, and the ranks per worker beyond it. A
+/// thousand workers that connect on a few CPUs leave the coordinator no time to accept them.
+const MAX_SINGLE_RANK_WORKERS: u32 = 256;
+const RANKS_PER_SHARED_WORKER: u32 = 8;
+
+/// The niceness of the workers and ranks of a run beyond that number. At equal priority, the
+/// coordinator would get a thousandth of the CPUs while the ranks connect, and miss the timeouts
+/// of its clients.
+const LARGE_RUN_NICENESS: i32 = 19;
+
+/// Returns the number of ranks of each worker on this machine.
+fn worker_sizes(num_ranks: u32, may_share: bool) -> Vec<u32> {
+    let size = if may_share && num_ranks > MAX_SINGLE_RANK_WORKERS {
+        RANKS_PER_SHARED_WORKER
+    } else {
+        1
+    };
+    let first_ranks = (0..num_ranks).step_by(size as usize);
+    first_ranks
+        .map(|first| size.min(num_ranks - first))
+        .collect()
+}
 
 impl Run<'_> {
     /// Starts the coordinators. Returns their addresses, a client, and the workers to start.
@@ -82,10 +106,15 @@ impl Run<'_> {
             .and_then(|rendezvous| rendezvous.worker_prefix.as_deref())
             .unwrap_or_default();
         let threads = self.threads.to_string();
-        for index in 0..self.workers {
-            let gpu = self.gpus.get(index as usize).map(u32::to_string);
+        // The ranks of one worker would have to fit their requests into the machine together.
+        let may_share =
+            self.gpus.is_empty() && *self.request.job.spec.resources() == Resources::default();
+        for (index, size) in worker_sizes(self.workers, may_share).iter().enumerate() {
+            let devices = size.to_string();
+            let gpu = self.gpus.get(index).map(u32::to_string);
             let gpus = gpu.as_deref().unwrap_or("none");
-            let mut extra_arguments = vec!["--threads", &threads, "--gpus", gpus];
+            let mut extra_arguments =
+                vec!["--threads", &threads, "--devices", &devices, "--gpus", gpus];
             if self.shares_gpus {
                 extra_arguments.push("--share-gpus");
             }
@@ -108,6 +137,9 @@ impl Run<'_> {
             if self.rendezvous.is_none() {
                 let name = muster_worker::ONE_MACHINE_ENV_VAR.to_owned();
                 spec.variables.push((name, "1".to_owned()));
+            }
+            if self.workers > MAX_SINGLE_RANK_WORKERS {
+                spec.niceness = LARGE_RUN_NICENESS;
             }
             specs.push(spec);
         }
@@ -169,5 +201,18 @@ impl Run<'_> {
             is_secure: self.rendezvous.is_some(),
             arguments: arguments.map(str::to_owned).to_vec(),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ranks_share_workers_only_in_a_large_run() {
+        assert_eq!(worker_sizes(256, true), [1; 256]);
+        assert_eq!(worker_sizes(1024, true), [8; 128]);
+        assert_eq!(worker_sizes(259, true), [&[8; 32][..], &[3]].concat());
+        assert_eq!(worker_sizes(1024, false), [1; 1024]);
     }
 }
