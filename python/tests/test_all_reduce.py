@@ -15,7 +15,7 @@ from unittest import mock
 import torch
 from muster._host.tree import children
 from muster._reduction import all_reduce
-from muster._reduction.all_reduce import AllReduce, Term, create_checksum
+from muster._reduction.all_reduce import AllReduce, Term, create_summary
 from muster._reduction.compact_area import CompactArea
 from muster._reduction.gradient_area import GradientArea
 from muster._reduction.group import Group
@@ -35,27 +35,25 @@ CPU = torch.device("cpu")
 
 
 class QueueGroup(Group):
-    """As in NCCL, the calls of all ranks must match, even if they transfer nothing."""
+    """As in NCCL, the transfers between two ranks must match in their order, size and dtype."""
 
     def __init__(self, rank, machines, queues):
         super().__init__(CPU, generation=0, rank=rank, size=len(machines))
         self.machines = machines
         self.bytes_sent = 0
+        self.peers = set()
         self._queues = queues
 
     def exchange(self, outputs, inputs):
-        peers = set(range(self.size)) - {self.rank}
-        assert all(tensor is None or tensor.is_contiguous() for tensor in [*outputs, *inputs])
-        sent = [inputs[peer] for peer in peers if inputs and inputs[peer] is not None]
-        self.bytes_sent += sum(tensor.numel() * tensor.element_size() for tensor in sent)
-        for peer in peers:
-            self._queues[self.rank][peer].put(inputs[peer].clone() if inputs and inputs[peer] is not None else None)
-        for peer in peers:
+        for peer, values in self._by_peer(inputs).items():
+            assert values.is_contiguous()
+            self.bytes_sent += values.numel() * values.element_size()
+            self.peers.add(peer)
+            self._queues[self.rank][peer].put(values.clone())
+        for peer, output in self._by_peer(outputs).items():
             values = self._queues[peer][self.rank].get(timeout=60)
-            assert getattr(values, "shape", None) == getattr(outputs[peer], "shape", None)
-            assert getattr(values, "dtype", None) == getattr(outputs[peer], "dtype", None)
-            if values is not None:
-                outputs[peer].copy_(values)
+            assert output.is_contiguous() and (values.shape, values.dtype) == (output.shape, output.dtype)
+            output.copy_(values)
 
 
 def area(values):
@@ -92,7 +90,7 @@ def random_term(rng, shards, node):
         left, node = children(node)
         addends.insert(0, area(tree_sum(shards[slice(*left)])))
     term = Term(area(tree_sum(shards[slice(*node)])), rng.choice([1, 0.5]), addends)
-    term.area.gradients.div_(term.factor)
+    term.vector.gradients.div_(term.factor)
     return term
 
 
@@ -120,20 +118,20 @@ class AllReduceTest(unittest.TestCase):
                 shards[:, 0] = -0.0
                 terms = [[random_term(rng, shards, node) for node in nodes] for nodes in holdings]
                 attempts = [
-                    AllReduce(group, worker, holdings, own, result, is_fast=False)
+                    AllReduce(group, worker, holdings, own, result, create_summary(NUM_GRADIENTS, CPU))
                     for group, worker, own, result in zip(groups, workers, terms, results, strict=False)
                 ]
                 with self.subTest(seed=seed, machines=machines, holdings=holdings):
                     self.assert_mean(attempts, terms, tree_sum(shards) / torch.tensor(float(num_shards)))
 
     def assert_mean(self, attempts, terms, mean):
-        inputs = [held.flat for own in terms for term in own for held in [term.area, *term.addends]]
+        inputs = [held.flat for own in terms for term in own for held in [term.vector, *term.addends]]
         before = torch.cat(inputs)
         with ThreadPoolExecutor(len(attempts)) as pool:
-            norms = list(pool.map(AllReduce.join, attempts))
-        for attempt, norm in zip(attempts, norms, strict=True):
+            list(pool.map(AllReduce.join, attempts))
+        for attempt in attempts:
             self.assertEqual(attempt.result.flat.view(torch.int32).tolist(), mean.view(torch.int32).tolist())
-            self.assertEqual(norm[2], torch.linalg.vector_norm(mean[:BUCKET_SIZE]))
+            self.assertEqual(attempt._summary.norms[2], torch.linalg.vector_norm(mean[:BUCKET_SIZE]))
         self.assertTrue(torch.equal(torch.cat(inputs), before), "another group could not repeat the all-reduce")
 
     def test_failed_task_is_freed_without_the_garbage_collector(self):
@@ -172,9 +170,32 @@ class AllReduceTest(unittest.TestCase):
             nodes = [node for (node,) in stage.sources.values()]
             self.assertEqual(len(plan_additions(nodes, stage.results)), num_levels)
 
+    def test_short_vectors_are_gathered_over_the_links_of_the_schedule(self):
+        for machines in ("a", "abc", "aaabbbccc", "abbcbcb"):
+            queues = [[SimpleQueue() for _ in machines] for _ in machines]
+            groups = [QueueGroup(rank, machines, queues) for rank in range(len(machines))]
+            with ThreadPoolExecutor(len(groups)) as pool:
+                gathered = list(pool.map(lambda group: group.all_gather(torch.tensor([group.rank, -1])), groups))
+            for rows in gathered:
+                self.assertEqual(rows.tolist(), [[rank, -1] for rank in range(len(machines))])
+            if machines == "aaabbbccc":
+                self.assertEqual(groups[4].peers, {3, 5, 1, 7})
+
+    def test_buckets_grow_with_the_model_and_keep_its_dtypes_apart(self):
+        def sizes_mib(*parameters):
+            named = [("", torch.empty(mib << 18, dtype=dtype, device="meta")) for mib, dtype in parameters]
+            buckets = all_reduce.split_into_buckets(LazyArea(named, [], CPU))
+            return [(end - start) >> 18 for start, end, has_gradients in buckets if has_gradients]
+
+        self.assertEqual(sizes_mib((40, torch.float32)), [8, 16, 16])
+        self.assertEqual(sizes_mib((2048, torch.float32)), [64] * 32)
+        self.assertEqual(sizes_mib((25_600, torch.bfloat16)), [256] * 100)
+        mixed = sizes_mib((1000, torch.bfloat16), (1, torch.float32), (1047, torch.bfloat16))
+        self.assertEqual(mixed, [16, *[64] * 16, 16, 32, *[64] * 15])
+
     def test_buckets_get_ready_in_order_once_their_expected_gradients_exist(self):
         # The buckets have the elements from 8, 4 and 0 on.
-        ready = ReadyBuckets(sizes=[3, 0, 3, 1, 3], expected={0, 1, 2, 4}, bucket_size=4)
+        ready = ReadyBuckets(sizes=[3, 0, 3, 1, 3], expected={0, 1, 2, 4}, bucket_starts=[8, 4, 0])
         self.assertEqual([list(ready.on_gradient(index)) for index in (2, 4, 1, 0)], [[], [0, 1], [], [2]])
 
 
@@ -216,17 +237,18 @@ class HalfPrecisionTest(unittest.TestCase):
             if has_master_weights:
                 result = GradientArea(named, buffers, torch.empty(length))
             group = QueueGroup(rank, machines, queues)
-            digest = create_checksum(sum(sizes), CPU, is_mean_rounded=not has_master_weights)
-            attempts.append(AllReduce(group, self.workers[rank], holdings, [term], result, False, digest))
+            summary = create_summary(sum(sizes), CPU)
+            attempts.append(AllReduce(group, self.workers[rank], holdings, [term], result, summary))
         with ThreadPoolExecutor(len(attempts)) as pool:
-            norms = [each.tolist() for each in pool.map(AllReduce.join, attempts)]
+            list(pool.map(AllReduce.join, attempts))
+        norms = [attempt._summary.norms.tolist() for attempt in attempts]
         mean = tree_sum(shards) / torch.tensor(float(len(machines)))
         expected_digest = VectorChecksum(sum(sizes), CPU)(mean[: sum(sizes)])
         for attempt in attempts:
             pieces = attempt.result.pieces(0, length)
             for piece, expected in zip(pieces, mean.split(list(map(len, pieces))), strict=True):
                 self.assertTrue(torch.equal(piece, expected.to(piece.dtype)))
-            self.assertEqual(attempt.checksum.tolist(), expected_digest.tolist())
+            self.assertEqual(attempt._summary.digest.tolist(), expected_digest.tolist())
         self.assertEqual(norms, norms[:1] * len(norms))
         return attempts[0].group.bytes_sent / sum(sizes), norms[0]
 
@@ -240,6 +262,21 @@ class HalfPrecisionTest(unittest.TestCase):
                 self.assertEqual(norms, norms[:1] * len(norms))
                 for machines in ("a", "ab", "aabb"):
                     self.reduce(dtypes, machines, has_master_weights)
+
+    @mock.patch.object(all_reduce, "_BUCKET_SIZE", 1024)
+    def test_size_of_the_buckets_changes_neither_the_norms_nor_the_traffic(self):
+        layouts = [[torch.bfloat16] * 3, [torch.bfloat16, torch.float32, torch.float16], [torch.float32] * 3]
+        for dtypes, has_master_weights, machines in product(layouts, [True, False], ["a", "ab", "aabbb"]):
+            outcomes = []
+            for num_buckets in (32, 4, 1):
+                with mock.patch.object(all_reduce, "_PREFERRED_NUM_BUCKETS", num_buckets):
+                    outcomes.append(self.reduce(dtypes, machines, has_master_weights))
+            (traffic, norms), *others = outcomes
+            for other_traffic, other_norms in others:
+                self.assertEqual(other_norms, norms)
+                if machines == "ab":
+                    # Slices are whole rows, so the smallest buckets are divided unevenly.
+                    self.assertAlmostEqual(other_traffic, traffic, delta=1.01)
 
     def test_values_travel_in_16_bits_if_they_have_no_more(self):
         # Each of two ranks sends half of its gradient, and half of the mean.

@@ -5,7 +5,7 @@ from unittest import mock
 
 import torch
 from audit_case import DEVICE, AuditCase
-from muster._tensors.checksum import MatrixChecksum, VectorChecksum, split_into_parts, to_integer
+from muster._tensors.checksum import MatrixChecksum, VectorChecksum, to_integer
 
 
 def checksum(vector, is_strict=False):
@@ -34,10 +34,12 @@ class ChecksumTest(unittest.TestCase):
                 in_parts = VectorChecksum(length, vector.device)
                 for start in reversed(range(0, length, 1000)):
                     arrived[start:] = vector[start:]
-                    in_parts.read(arrived, split_into_parts(arrived), start, start + 1000)
+                    in_parts.read_range(arrived, start, start + 1000)
                 self.assertEqual(to_integer(in_parts.finish().tolist()), expected)
+                self.assertEqual(checksum(vector), expected)
+                in_parts.clear()
                 for start in range(0, length, 3 * 1024):
-                    in_parts.read_part(vector[start : start + 3 * 1024].clone(), start)
+                    in_parts.read(vector[start : start + 3 * 1024].clone(), start)
                 self.assertEqual(to_integer(in_parts.finish().tolist()), expected)
 
     def test_terms_of_rows_add_up_and_every_bit_counts(self):

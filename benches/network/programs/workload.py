@@ -100,8 +100,7 @@ def shard(model: Model, num_replicas: int) -> DeviceMesh:
 
 
 def shrink_muster_buckets() -> None:
-    name = "muster._groups.buckets" if settings.group_size else "muster._reduction.all_reduce"
-    vars(importlib.import_module(name))["_BUCKET_SIZE"] //= settings.bucket_divisor
+    vars(importlib.import_module("muster._reduction.all_reduce"))["_BUCKET_SIZE"] //= settings.bucket_divisor
 
 
 def end_step() -> None:

@@ -8,7 +8,7 @@ the data mesh. Data sources, seeds and results treat a slice as they treat a sha
 - ``backend`` and ``connection``: the rank's commands. ``step`` and ``evaluation``: those that run the program's code.
 - ``slices``: the division of the data.
 - ``accumulator``, ``loss_scaling``, ``sums``, ``results`` and ``gradients``: computing the mean gradient.
-- ``column``: the all-reduce between groups, in ``buckets``. ``overlap`` starts it during the backward pass.
+- ``column``: runs the all-reduce of ``_reduction`` between groups. ``buckets`` and ``overlap`` give it the gradients.
 - ``state`` and ``saving``: what is saved. ``layout``, ``files``, ``file_format``, ``hashing`` and ``export``: how.
 - ``shadows`` and ``host_copy``: the copies to the rank's memory, which run beside training.
 - ``support``, ``agreement`` and ``identity``: the checks within a group, and against a saved state.

@@ -127,7 +127,7 @@ class GroupBackend(Backend):
             sharding.seed_dtensors(context.settings.seed, state.meshes[0])
 
         # Prepare the reductions with other groups, and contact the rank.
-        self._column = Column(settings, state, self._accumulator.sums, context.warnings)
+        self._column = Column(settings, state, members, self._accumulator.sums, context.warnings)
         self._accumulator.column = self._column
         # The program may have built the whole model before sharding it, and the rank checks the free memory next.
         release_freed_memory()

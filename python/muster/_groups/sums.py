@@ -5,8 +5,13 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
+from muster._groups.buckets import TensorList
 from muster._host.tree import Node, merge_path
 from muster._internals import operators
+from muster._reduction.vector import add_values
+from muster._tensors.memory import allocate_vector, pin
+
+_HOST = torch.device("cpu")
 
 
 class PartialSums:
@@ -24,6 +29,9 @@ class PartialSums:
         self.is_overwritten = False
         # As in `AllReduce`: CUDA would divide by a Python number through its reciprocal.
         self.divisor = torch.full((), num_shards, dtype=torch.float32, device=device)
+        # Page-locked memory for sums. It is kept as long as each step needs some.
+        self._host_memory: list[TensorList] = []
+        self._has_offloaded = False
 
     @property
     def shards(self) -> list[int]:
@@ -45,9 +53,18 @@ class PartialSums:
 
     def offload(self) -> None:
         """Move the sums to host memory. Each returns when a sum on the device is added to it."""
-        for tensors in filter(None, self.by_node.values()):
-            for index, tensor in enumerate(tensors):
-                tensors[index] = tensor.cpu()
+        self._has_offloaded = True
+        for node, tensors in self.by_node.items():
+            if tensors and tensors[0].device != _HOST:
+                copies = self._unused_host_memory()
+                for copy, tensor in zip(copies, tensors, strict=True):
+                    copy.copy_(tensor)
+                self.by_node[node] = copies
+
+    def vector(self, node: Node) -> TensorList:
+        """Return a sum for the all-reduce."""
+        tensors = self.by_node[node]
+        return TensorList(self.shapes, tensors, tensors[0].device if tensors else self.divisor.device)
 
     def zeros(self) -> list[Tensor]:
         """Allocate a gradient of zeros."""
@@ -57,13 +74,29 @@ class PartialSums:
         """Release all sums."""
         self.by_node.clear()
         self.is_overwritten = False
+        if not self._has_offloaded:
+            self._host_memory.clear()
+        self._has_offloaded = False
+
+    def _unused_host_memory(self) -> list[Tensor]:
+        in_use = {id(tensors[0]) for tensors in self.by_node.values() if tensors}
+        memory = next((each for each in self._host_memory if id(each.tensors[0]) not in in_use), None)
+        if memory is None:
+            sizes = [shape.numel() for shape in self.shapes]
+            # A mapping cannot be empty.
+            flat = allocate_vector(sum(sizes) + 1, _HOST)
+            parts = flat[:-1].split_with_sizes(sizes)
+            memory = TensorList(self.shapes, list(map(Tensor.view, parts, self.shapes)), _HOST)
+            pin(flat, self.divisor.device, owner=memory)
+            self._host_memory.append(memory)
+        return list(memory.tensors)
 
 
 def _add_in_place(first: list[Tensor] | None, second: list[Tensor] | None) -> list[Tensor] | None:
     if first and second and first[0].device != second[0].device:
         on_host, on_device = (first, second) if first[0].device.type == "cpu" else (second, first)
         for total, addend in zip(on_device, on_host, strict=True):
-            total.add_(addend.to(total.device))
+            add_values(total, addend)
         return on_device
     if first and second:
         operators.add_each(first, second)

@@ -1,9 +1,11 @@
 """The private names and patches of process groups. All are verified on use, because a build may lack a backend."""
 
+from collections.abc import Mapping
 from datetime import timedelta
 from typing import Any
 
 import torch.distributed as dist
+from torch import Tensor
 
 from muster._internals.library import Patch
 from muster._internals.pytorch import TORCH
@@ -41,6 +43,18 @@ def gloo_options(device: object, timeout: timedelta) -> object:
     options._devices = [device]
     set_timeout(options, timeout)
     return options
+
+
+def transfer_together(backend: Any, receives: Mapping[int, Tensor], sends: Mapping[int, Tensor]) -> "dist.Work":
+    """Start transfers with several peers as one NCCL group, as ``batch_isend_irecv`` does for a public group."""
+    TORCH.get(backend, "_start_coalescing")()
+    try:
+        for call, tensors in ((backend.recv, receives), (backend.send, sends)):
+            for peer, tensor in tensors.items():
+                call([tensor], peer, 0)
+    finally:
+        work: dist.Work = TORCH.get(backend, "_end_coalescing")()
+    return work
 
 
 def set_timeout(options: Any, timeout: timedelta) -> None:

@@ -55,7 +55,7 @@ class ResidentBackend(HostBackend):
         assert settings is not None
         state.is_resident = True
         state.moves_in_pieces = settings.get("moves_in_pieces", False)
-        exchange = GroupExchange(state, self.host.num_shards, settings["is_fast"], context.reads, context.warnings)
+        exchange = GroupExchange(state, self.host.num_shards, context.reads, context.warnings)
         self.resident = Resident(state, exchange, settings, self._use_host_copy, self._pause_update)
         if settings["segments"] is not None:
             state.shard_optimizers(self.resident)

@@ -1,30 +1,40 @@
 """The all-reduce of one step's gradients among the programs, bucket by bucket on a background thread.
 
 The ranks add the partial sums in the order of the fixed tree, and the backend only moves bytes. The result therefore
-depends neither on the number of ranks nor on their machines.
+depends neither on the number of ranks nor on their machines, nor on the size of the buckets.
 """
 
+import math
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
+from itertools import groupby
 from typing import NamedTuple
 
 import torch
-from torch import Tensor
 
-from muster._reduction.gradient_area import Area, GradientArea
-from muster._reduction.group import Group
+from muster._reduction.gradient_area import GradientArea
+from muster._reduction.group import Group, StuckError
 from muster._reduction.reducer import Reducer, Views
 from muster._reduction.schedule import Holdings
+from muster._reduction.summary import Summary
+from muster._reduction.vector import Vector, add_values
 from muster._reduction.wire_format import FLOAT32, DtypeLayout, WireFormat, agree_on_format
 from muster._reduction.worker import Worker
-from muster._tensors.checksum import ROW_LENGTH, VectorChecksum
+from muster._tensors.checksum import ROW_LENGTH
 
+# The elements of the smallest bucket. Larger ones consist of such parts. Each part has its own norm, so changing this
+# would change the last bits of the reported gradient norm.
 _BUCKET_SIZE = (16 << 20) // 4
+# Each bucket costs the host the same time. But the last one cannot overlap with the backward pass, and the buffers
+# take about two buckets of memory. So a bucket grows with the model, up to 256 MiB.
+_PREFERRED_NUM_BUCKETS = 32
+_MAX_PARTS_PER_BUCKET = 16
 
 
 class Bucket(NamedTuple):
-    """A range of a gradient area."""
+    """A range of a vector."""
 
     start: int
     end: int
@@ -32,50 +42,62 @@ class Bucket(NamedTuple):
     has_gradients: bool
 
 
-def split_into_buckets(area: Area) -> list[Bucket]:
-    """Return the buckets of an area, in the order in which a backward pass usually completes them."""
+def split_into_buckets(vector: Vector) -> list[Bucket]:
+    """Return the buckets of a vector, in the order in which a backward pass usually completes them.
+
+    They depend only on the parameters, so all ranks agree on them.
+    """
+    boundary = vector.num_gradients
+    starts = range(0, boundary, _BUCKET_SIZE)
+    size = _BUCKET_SIZE * min(_MAX_PARTS_PER_BUCKET, max(1, math.ceil(len(starts) / _PREFERRED_NUM_BUCKETS)))
 
     def split(start: int, end: int, has_gradients: bool) -> list[Bucket]:
-        return [Bucket(at, min(at + _BUCKET_SIZE, end), has_gradients) for at in range(start, end, _BUCKET_SIZE)]
+        return [Bucket(at, min(at + size, end), has_gradients) for at in range(start, end, size)]
 
-    boundary = area.num_gradients
-    gradients = split(0, boundary, has_gradients=True)
-    return gradients[::-1] + split(boundary, area.length, has_gradients=False)
+    def end_of(part: int) -> int:
+        return min(part + _BUCKET_SIZE, boundary)
+
+    # A part that must travel in float32 would make its whole bucket do so.
+    runs = [list(run) for _, run in groupby(starts, lambda part: vector.parameter_layout.dtype_of(part, end_of(part)))]
+    gradients = [bucket for run in runs for bucket in split(run[0], end_of(run[-1]), has_gradients=True)]
+    return gradients[::-1] + split(boundary, vector.length, has_gradients=False)
 
 
-def create_checksum(num_gradients: int, device: torch.device, is_mean_rounded: bool) -> VectorChecksum:
-    """Return the checksum for an ``AllReduce``. A mean that is rounded exists in float32 only one bucket at a time."""
-    if is_mean_rounded:
-        return VectorChecksum(num_gradients, device, part_length=_BUCKET_SIZE)
-    return VectorChecksum(num_gradients, device)
+def create_summary(num_gradients: int, device: torch.device) -> Summary:
+    """Return a summary that successive all-reduces can fill in."""
+    return Summary(num_gradients, _BUCKET_SIZE, device)
 
 
 @dataclass
 class Term:
-    """The partial sum of a tree node: ``area``, with its gradients times ``factor``, plus each of ``addends``."""
+    """The partial sum of a tree node: ``vector``, with its gradients times ``factor``, plus each of ``addends``."""
 
-    area: Area
+    vector: Vector
     factor: float = 1.0
     addends: list[GradientArea] = field(default_factory=list)
 
     def read(self, bucket: Bucket, reducer: Reducer, scratch: Views) -> Views:
         """Return the values of a bucket. If they must be computed, they are written to ``scratch``."""
-        if isinstance(self.area, GradientArea) and self.area.device == scratch.whole.device:
-            values = reducer.views(self.area, bucket.start, bucket.end)
+        device = scratch.whole.device
+        if isinstance(self.vector, GradientArea) and self.vector.device == device:
+            values = reducer.views(self.vector, bucket.start, bucket.end)
         else:
-            self.area.copy_to(scratch.whole, bucket.start)
+            self.vector.copy_to(scratch.whole, bucket.start)
             values = scratch
         if bucket.has_gradients and self.factor != 1:
             torch.mul(values.whole, self.factor, out=scratch.whole)
             values = scratch
         for addend in self.addends:
-            torch.add(values.whole, reducer.views(addend, bucket.start, bucket.end).whole, out=scratch.whole)
+            if addend.device == device:
+                torch.add(values.whole, reducer.views(addend, bucket.start, bucket.end).whole, out=scratch.whole)
+            else:
+                add_values(scratch.whole.copy_(values.whole), addend.flat[bucket.start : bucket.end])
             values = scratch
         return values
 
 
 class AllReduce:
-    """One attempt to write the mean over all shards to ``result``. The partial sums are left unchanged."""
+    """One attempt to write the mean over all shards to ``result``. No other vector is changed."""
 
     def __init__(
         self,
@@ -83,50 +105,44 @@ class AllReduce:
         worker: Worker,
         holdings: Holdings,
         terms: Sequence[Term],
-        result: Area,
-        is_fast: bool,
-        checksum: VectorChecksum | None = None,
+        result: Vector,
+        summary: Summary | None = None,
+        divisor: int | None = None,
     ) -> None:
-        """``holdings`` has the tree nodes of each rank, and ``terms`` has the sums of this rank's nodes."""
+        """``holdings`` has the tree nodes of each rank, and ``terms`` has the sums of this rank's nodes.
+
+        The vector of a term may be the result. ``divisor`` is the number of shards by default.
+        """
         self.group = group
         self.result = result
         self.buckets = split_into_buckets(result)
         self._worker = worker
         self._terms = terms
-        self._is_fast = is_fast
-        self._checksum = checksum
-        self._may_use_half_precision = result.has_half_precision and group.size > 1 and not is_fast
+        self._summary = summary
+        self._may_use_half_precision = result.parameter_layout.digest != 0 and group.size > 1 and not group.is_fast
         self._format = WireFormat()
         if worker.reducer is None or worker.reducer.group is not group or worker.reducer.holdings != holdings:
             # If the mean travels rounded, each rank computes the checksum of its own rows.
-            worker.reducer = Reducer(group, holdings, alignment=ROW_LENGTH if result.layout.digest else 1)
+            worker.reducer = Reducer(group, holdings, result.device, ROW_LENGTH if result.layout.digest else 1)
         self._reducer = worker.reducer
-        num_shards = max(end for nodes in holdings for _, end in nodes)
+        divisor = divisor or max(end for nodes in holdings for _, end in nodes)
         # CUDA divides by a Python number through its reciprocal, which rounds differently than the host copy does.
-        self._divisor = torch.full((), num_shards, dtype=torch.float32, device=result.device)
-        self._norms = torch.zeros(len(self.buckets), dtype=torch.float32, device=result.device)
-        self.checksum = torch.zeros(2, dtype=torch.int32, device=result.device)
-        """The two halves of the checksum of the mean, after :meth:`join`."""
+        self._divisor = torch.full((), divisor, dtype=torch.float32, device=result.device)
         self.num_started = 0
+        if summary:
+            worker.submit(summary.checksum.clear)
 
-    def start_next(self, substitute: tuple[Term, Area] | None = None) -> None:
-        """Queue the next bucket. Its inputs must not change until :meth:`join`.
-
-        With ``substitute``, that term's values are read from another area, which may be the result.
-        """
-        terms = list(self._terms)
-        if substitute:
-            original, area = substitute
-            terms = [replace(term, area=area) if term is original else term for term in terms]
+    def start_next(self) -> None:
+        """Queue the next bucket, with the terms as they are now. Its values must not change until :meth:`join`."""
+        terms = [replace(term) for term in self._terms]
         if self.num_started == 0 and self._may_use_half_precision:
             is_one_shard = len(terms) == 1 and not terms[0].addends
-            layout, factor = (terms[0].area.layout, terms[0].factor) if is_one_shard else (FLOAT32, 1.0)
+            layout, factor = (terms[0].vector.layout, terms[0].factor) if is_one_shard else (FLOAT32, 1.0)
             self._worker.submit(partial(self._agree_on_format, layout, factor))
-        if not isinstance(self.result, GradientArea):
-            # The mean is used on the caller's stream, so that is where its memory must be allocated.
-            start, end, _ = self.buckets[self.num_started]
-            self.result.pieces(start, end)
-        self._worker.submit(partial(self._reduce, self.num_started, terms))
+        bucket = self.buckets[self.num_started]
+        # The mean is used on the caller's stream, so that is where its memory must be allocated.
+        self.result.allocate(bucket.start, bucket.end)
+        self._worker.submit(partial(self._reduce, bucket, terms))
         self.num_started += 1
 
     def start_remaining(self) -> None:
@@ -134,13 +150,17 @@ class AllReduce:
         while self.num_started < len(self.buckets):
             self.start_next()
 
-    def join(self) -> Tensor:
-        """Reduce the remaining buckets. Returns the norm of the mean gradient in each bucket."""
+    def wait_for_calls(self) -> None:
+        """Wait until the backend has been called for all started buckets. Only :meth:`join` reports errors."""
+        with suppress(StuckError):
+            self._worker.wait(self.group)
+
+    def join(self) -> None:
+        """Reduce the remaining buckets. Later work on the current stream sees the result and its summary."""
         self.start_remaining()
-        if self._checksum:
-            self._worker.submit(partial(self._finish_checksum, self._checksum))
+        if self._summary:
+            self._worker.submit(partial(self._finish_digest, self._summary))
         self._worker.join(self.group)
-        return self._norms
 
     def gradient_bytes(self, first_bucket: int = 0) -> int:
         """Return the size of the gradients in the buckets from a number on, as they were sent."""
@@ -152,72 +172,56 @@ class AllReduce:
     def _agree_on_format(self, layout: DtypeLayout, factor: float) -> None:
         self._format = agree_on_format(self.group, layout, factor, self.result.layout, self.result.device)
 
-    def _reduce(self, number: int, terms: Sequence[Term]) -> None:
-        bucket = self.buckets[number]
+    def _reduce(self, bucket: Bucket, terms: Sequence[Term]) -> None:
+        start, end, has_gradients = bucket
+        summary = self._summary if has_gradients else None
         if isinstance(self.result, GradientArea):
-            mean = self._reducer.views(self.result, bucket.start, bucket.end)
+            mean = self._reducer.views(self.result, start, end)
         else:
-            mean = self._scratch(bucket, torch.float32)
+            mean = self._reducer.scratch(end - start, self._format.mean.dtype_of(start, end))
         if self.group.size == 1 and len(terms) == 1:
             torch.div(terms[0].read(bucket, self._reducer, scratch=mean).whole, self._divisor, out=mean.whole)
-        elif self._is_fast:
+        elif self.group.is_fast:
             self._reduce_in_any_order(bucket, terms, mean)
         else:
-            self._reduce_scatter(bucket, terms, mean)
-            if self._format.mean.dtype_of(bucket.start, bucket.end) == torch.float32:
-                self._reducer.all_gather(mean)
+            self._reduce_in_order(bucket, terms, mean)
+        if summary and isinstance(self.result, GradientArea):
+            summary.checksum.read_range(self.result.gradients, start, end)
+        elif summary and not self._format.mean.digest:
+            summary.checksum.read(mean.whole, start)
+        values = mean.whole
         if not isinstance(self.result, GradientArea):
-            self._round_into_result(number, mean)
-        elif bucket.has_gradients:
-            torch.linalg.vector_norm(mean.whole, out=self._norms[number])
-            if self._checksum:
-                self._checksum.read(self.result.gradients, self.result.checksum_parts, bucket.start, bucket.end)
+            if (dtype := self.result.layout.dtype_of(start, end)) != values.dtype:
+                values = self._reducer.scratch(end - start, dtype).whole.copy_(values)
+            self.result.copy_from(values, start)
+        if summary:
+            summary.add_norms(values, start, self.result.layout)
 
-    def _reduce_scatter(self, bucket: Bucket, terms: Sequence[Term], mean: Views) -> None:
+    def _reduce_in_order(self, bucket: Bucket, terms: Sequence[Term], mean: Views) -> None:
+        length = bucket.end - bucket.start
         dtype = self._format.sums.dtype_of(bucket.start, bucket.end)
         if dtype == torch.float32:
-            sums = (term.read(bucket, self._reducer, scratch=mean) for term in terms)
-            self._reducer.reduce_scatter(sums, self._divisor, mean)
-            return
-        (term,) = terms
-        assert self._format.factors is not None
-        gradient = self._scratch(bucket, dtype)
-        term.area.copy_to(gradient.whole, bucket.start)
-        self._reducer.reduce_scatter_unscaled(gradient, self._format.factors, self._divisor, mean)
-
-    def _round_into_result(self, number: int, mean: Views) -> None:
-        """Store a bucket. If the mean travels in 16 bits, ``mean`` has only this rank's slice."""
-        bucket = self.buckets[number]
-        dtype = self.result.layout.dtype_of(bucket.start, bucket.end)
-        rounded = self._scratch(bucket, dtype)
-        if self._format.mean.dtype_of(bucket.start, bucket.end) != torch.float32:
-            rounded.own[-1].copy_(mean.own[-1])
-            self._reducer.all_gather(rounded)
-        elif rounded is not mean:
-            rounded.whole.copy_(mean.whole)
-        self.result.copy_from(rounded.whole, bucket.start)
-        if not bucket.has_gradients:
-            return
-        torch.linalg.vector_norm(rounded.whole, dtype=torch.float32, out=self._norms[number])
-        if self._checksum:
-            if self._format.mean.digest:
-                self._reducer.zero_other_slices(mean.whole)
-            self._checksum.read_part(mean.whole, bucket.start)
-
-    def _finish_checksum(self, checksum: VectorChecksum) -> None:
-        halves = checksum.finish()
+            # Each sum is sent before the next is read, and all before the mean is written.
+            scratch = mean if mean.whole.dtype == dtype else self._reducer.scratch(length, dtype)
+            total = self._reducer.reduce_scatter((term.read(bucket, self._reducer, scratch) for term in terms), length)
+        else:
+            (term,) = terms
+            assert self._format.factors is not None
+            gradient = self._reducer.scratch(length, dtype)
+            term.vector.copy_to(gradient.whole, bucket.start)
+            total = self._reducer.reduce_scatter_unscaled(gradient, self._format.factors)
         if self._format.mean.digest:
-            # The terms of separate rows add up to the checksum of the whole.
-            terms = self.group.all_gather(halves).view(torch.int64)
-            halves = terms.sum(0).view(torch.int32)
-        self.checksum.copy_(halves)
-
-    def _scratch(self, bucket: Bucket, dtype: torch.dtype) -> Views:
-        return self._reducer.scratch(bucket.end - bucket.start, dtype, self.result.device)
+            # Only this rank has its slice of the mean in float32.
+            mean.own[-1].copy_(total.div_(self._divisor))
+            if self._summary and bucket.has_gradients:
+                self._summary.checksum.read(total, bucket.start + self._reducer.own_offset(length))
+        else:
+            torch.div(total, self._divisor, out=mean.own[-1])
+        self._reducer.all_gather(mean)
 
     def _reduce_in_any_order(self, bucket: Bucket, terms: Sequence[Term], mean: Views) -> None:
         # A term that is already in the result must be read before the result is written.
-        terms = sorted(terms, key=lambda term: term.area is not self.result)
+        terms = sorted(terms, key=lambda term: term.vector is not self.result)
         if terms:
             mean.whole.copy_(terms[0].read(bucket, self._reducer, scratch=mean).whole)
         else:
@@ -227,3 +231,11 @@ class AllReduce:
             mean.whole.add_(term.read(bucket, self._reducer, scratch).whole)
         self.group.all_reduce(mean.whole)
         mean.whole.div_(self._divisor)
+
+    def _finish_digest(self, summary: Summary) -> None:
+        halves = summary.checksum.finish()
+        if self._format.mean.digest:
+            # The terms of separate rows add up to the checksum of the whole.
+            terms = self.group.all_gather(halves).view(torch.int64)
+            halves = terms.sum(0).view(torch.int32)
+        summary.digest.copy_(halves)

@@ -8,7 +8,7 @@ from torch import Tensor
 from muster._reduction.compact_area import CompactArea
 from muster._reduction.gradient_area import Area, GradientArea, NamedParameters
 from muster._reduction.lazy_area import LazyArea
-from muster._tensors.memory import allocate_vector
+from muster._tensors.memory import allocate_vector, pin
 
 _HOST = torch.device("cpu")
 
@@ -89,14 +89,16 @@ class AreaPool:
         self.clear_host()
 
     def _exchange(self, area: Area, converted: GradientArea) -> GradientArea:
-        area.copy_to(converted.flat, start=0)
-        converted.multiply(area.pending_factor)
+        area.convert_into(converted)
         self.release(area)
         return converted
 
     def _allocate(self, device: torch.device) -> GradientArea:
         length = sum(parameter.numel() for _, parameter in self._named) + sum(shape.numel() for shape in self._buffers)
-        return GradientArea(self._named, self._buffers, allocate_vector(length + 1, device))
+        area = GradientArea(self._named, self._buffers, allocate_vector(length + 1, device))
+        if device != self._device:
+            pin(area.flat, self._device, owner=area)
+        return area
 
     def _compact_in(self, owner: GradientArea | None) -> CompactArea:
         if owner not in self._compact:

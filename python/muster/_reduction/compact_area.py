@@ -1,7 +1,6 @@
 """An area that keeps half-precision gradients in their own dtype, until they are scaled or added in float32."""
 
 import math
-from bisect import bisect_right
 from collections.abc import Sequence
 from itertools import accumulate, groupby
 
@@ -9,6 +8,7 @@ import torch
 from torch import Tensor
 
 from muster._reduction.gradient_area import Area, NamedParameters
+from muster._reduction.vector import cut
 from muster._tensors.memory import allocate_vector, num_values
 
 
@@ -40,10 +40,7 @@ class CompactArea(Area):
         super().store(gradients)
 
     def pieces(self, start: int, end: int) -> list[Tensor]:
-        runs = [*self._runs, self._tail]
-        starts = self._starts
-        numbers = range(bisect_right(starts, start) - 1, bisect_right(starts, end - 1))
-        return [runs[number][max(0, start - starts[number]) : end - starts[number]] for number in numbers]
+        return cut([*self._runs, self._tail], self._starts, start, end)
 
     def _defers_scaling(self) -> bool:
         return True

@@ -1,9 +1,6 @@
-"""Starts the programs' all-reduce during the backward pass of a rank's last micro-batch.
+"""Starts the programs' all-reduce during the backward pass of a rank's last micro-batch."""
 
-The last bucket carries the flag that tells all ranks whether to repeat the all-reduce.
-"""
-
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 
 import torch
 from torch import Tensor
@@ -12,24 +9,67 @@ from muster._probe.profiler import PROFILER
 from muster._reduction.all_reduce import AllReduce, Term
 from muster._reduction.gradient_area import Area
 from muster._reduction.overlap import CHANGED_BY_LOOP, ReadyBuckets, checksum
+from muster._reduction.vector import Vector
+
+
+class EarlyBuckets:
+    """Sends each bucket of ``term`` as soon as it has its gradients, and later compares them with the final ones."""
+
+    def __init__(self, all_reduce: AllReduce, term: Term, sizes: Sequence[int], expected: Collection[int]) -> None:
+        """``sizes`` has the length of each parameter, of which only the ``expected`` ones are waited for."""
+        self._all_reduce = all_reduce
+        self._term = term
+        starts = [bucket.start for bucket in all_reduce.buckets if bucket.has_gradients]
+        self._ready = ReadyBuckets(sizes, expected, starts)
+        self._checksums: list[Tensor] = []
+
+    def __len__(self) -> int:
+        return len(self._checksums)
+
+    def on_gradient(self, index: int) -> None:
+        """Send the buckets that a parameter's gradient completes."""
+        for number in self._ready.on_gradient(index):
+            if number == 0:
+                PROFILER.begin_overlap()
+            self._checksums.append(self._checksum(number))
+            self._all_reduce.start_next()
+
+    def finish(self, vector: Vector, factor: float) -> Tensor:
+        """Give the term its final values. Returns a flag that is set if they differ from what was sent."""
+        has_new_factor = factor != self._term.factor
+        self._term.vector = vector
+        self._term.factor = factor
+        flag = torch.zeros(1, dtype=torch.float32, device=vector.device)
+        if not self._checksums:
+            return flag
+        before = torch.cat(self._checksums)
+        after = torch.cat([self._checksum(number) for number in range(len(self._checksums))])
+        if has_new_factor or len(before) != len(after):
+            return flag.fill_(CHANGED_BY_LOOP)
+        # An `if` on this comparison would wait for the device.
+        return flag.copy_((before != after).any() * self._ready.flag)
+
+    def _checksum(self, number: int) -> Tensor:
+        start, end, _ = self._all_reduce.buckets[number]
+        return checksum(self._term.vector.pieces(start, end))
 
 
 class Overlap:
-    """Sends the gradients of a shard with one micro-batch from the area of ``term``, whose factor is not yet known."""
+    """Sends the gradients of a shard with one micro-batch from its area, whose factor is not yet known.
+
+    The last bucket carries the flag that tells all ranks whether to repeat the all-reduce.
+    """
 
     def __init__(
-        self, all_reduce: AllReduce, term: Term, current_factor: Callable[[], float], used: Collection[int]
+        self, all_reduce: AllReduce, term: Term, area: Area, current_factor: Callable[[], float], used: Collection[int]
     ) -> None:
         """``used`` has the parameters that have had a gradient before."""
-        self._all_reduce = all_reduce
         self._term = term
+        self._area = area
         self._current_factor = current_factor
-        parameters = [parameter for _, parameter in term.area.named]
+        parameters = [parameter for _, parameter in area.named]
         self._expected = {index for index in used if parameters[index].requires_grad}
-        # The buckets are in reverse order: the last one with gradients starts at element 0.
-        ends = [bucket.end for bucket in all_reduce.buckets if bucket.has_gradients]
-        self._ready = ReadyBuckets(list(map(Tensor.numel, parameters)), self._expected, min(ends, default=1))
-        self._checksums: list[Tensor] = []
+        self._early = EarlyBuckets(all_reduce, term, list(map(Tensor.numel, parameters)), self._expected)
         self.num_hidden = 0
         """The number of buckets that were sent before the last gradient."""
         for index in range(len(parameters)):
@@ -42,45 +82,20 @@ class Overlap:
         if factor == 0:
             # This micro-batch is left out, whatever its gradients are.
             return
-        self.num_hidden = len(self._checksums)
+        self.num_hidden = len(self._early)
         self._prepare(index, factor)
-        for number in self._ready.on_gradient(index):
-            if number == 0:
-                PROFILER.begin_overlap()
-            source = self._source()
-            self._checksums.append(self._checksum(source, number))
-            self._all_reduce.start_next(substitute=(self._term, source))
+        self._early.on_gradient(index)
 
-    def finish(self, factor: float) -> None:
-        """Set the flag if the final gradients or their ``factor`` differ from what was sent."""
-        area = self._term.area
-        if not self._checksums:
-            self._term.factor = factor
-        elif factor != self._term.factor:
-            area.flag.fill_(CHANGED_BY_LOOP)
-        else:
-            before = torch.cat(self._checksums)
-            after = torch.cat([self._checksum(area, number) for number in range(len(self._checksums))])
-            if len(before) == len(after):
-                # An `if` on this comparison would wait for the device.
-                area.flag.copy_((before != after).any() * self._ready.flag)
-            else:
-                area.flag.fill_(CHANGED_BY_LOOP)
-
-    def _source(self) -> Area:
-        """Return the area from which gradients are sent during the backward pass."""
-        return self._term.area
+    def finish(self) -> None:
+        """Set the area's flag if its gradients or their factor differ from what was sent."""
+        self._area.flag.copy_(self._early.finish(self._area, self._area.pending_factor))
 
     def _prepare(self, index: int, factor: float) -> None:
-        if not self._checksums:
+        if len(self._early) == 0:
             self._term.factor = factor
 
     def _prepare_without_gradient(self, index: int) -> None:
-        self._term.area.views[index].zero_()
-
-    def _checksum(self, area: Area, number: int) -> Tensor:
-        start, end, _ = self._all_reduce.buckets[number]
-        return checksum(area.pieces(start, end))
+        self._area.views[index].zero_()
 
 
 class AccumulatingOverlap(Overlap):
@@ -89,13 +104,17 @@ class AccumulatingOverlap(Overlap):
     Each gradient is added to a copy of that sum in the all-reduce's result, where the mean then replaces it.
     """
 
-    def _source(self) -> Area:
-        return self._all_reduce.result
+    def __init__(
+        self, all_reduce: AllReduce, term: Term, area: Area, current_factor: Callable[[], float], used: Collection[int]
+    ) -> None:
+        assert isinstance(all_reduce.result, Area)
+        term.vector = self._copy = all_reduce.result
+        super().__init__(all_reduce, term, area, current_factor, used)
 
     def _prepare(self, index: int, factor: float) -> None:
         if index in self._expected:
-            _, parameter = self._term.area.named[index]
-            self._term.area.preview_sum(index, parameter.grad, factor, out=self._source().views[index])
+            _, parameter = self._area.named[index]
+            self._area.preview_sum(index, parameter.grad, factor, out=self._copy.views[index])
 
     def _prepare_without_gradient(self, index: int) -> None:
-        self._term.area.preview_sum(index, gradient=None, factor=1, out=self._source().views[index])
+        self._area.preview_sum(index, gradient=None, factor=1, out=self._copy.views[index])

@@ -12,7 +12,7 @@ from torch import Tensor
 from muster._checks.warnings import Warnings
 from muster._host.tree import Node, merge_path
 from muster._probe.profiler import PROFILER
-from muster._reduction.all_reduce import AllReduce, Term, create_checksum
+from muster._reduction.all_reduce import AllReduce, Term, create_summary
 from muster._reduction.area_pool import AreaPool, LazyAreaPool
 from muster._reduction.device_overlap import AccumulatingOverlap, Overlap
 from muster._reduction.gradient_area import HAS_GRADIENT_HOOK, Area, GradientArea
@@ -155,8 +155,7 @@ class LazyHostExchange(HostExchange):
 
     def _move_to_host(self) -> None:
         if self._leaf is not None:
-            self._leaf.copy_to(self._shared, start=0)
-            self._area.multiply(self._leaf.pending_factor)
+            self._leaf.convert_into(self._area)
         self._leaf = None
 
 
@@ -166,9 +165,9 @@ class GroupExchange:
     The sums are kept until the step is committed, so that another group can repeat the all-reduce.
     """
 
-    def __init__(self, state: State, num_shards: int, is_fast: bool, reads: HostReads, warnings: Warnings) -> None:
+    def __init__(self, state: State, num_shards: int, reads: HostReads, warnings: Warnings) -> None:
         self._num_shards = num_shards
-        self._is_fast = is_fast
+        self._device = state.device
         self._reads = reads
         self._worker = Worker(state.device)
         self.timer = ShardTimer(state.device)
@@ -198,7 +197,7 @@ class GroupExchange:
         # The norm of the result, if that is valid.
         self._norm: float | None = None
         num_gradients = sum(parameter.numel() for _, parameter in state.dense_parameters)
-        self._checksum = create_checksum(num_gradients, state.device, is_mean_rounded=state.updates_in_half_precision)
+        self._summary = create_summary(num_gradients, state.device)
         self.digest = ""
 
     def begin_shard(self, shard: int, plan: Any, is_one_micro_batch: bool) -> Area:
@@ -222,22 +221,20 @@ class GroupExchange:
 
     def overlapping(self, is_first: bool, current_factor: Callable[[], float]) -> AbstractContextManager[None]:
         assert self._leaf is not None
-        shard, area = self._leaf
-        is_on_device = all(other.device == area.device for other in self._sums.values())
-        may_overlap = HAS_GRADIENT_HOOK and self._used and is_on_device and not self._backoff.is_active
+        _, area = self._leaf
+        may_overlap = HAS_GRADIENT_HOOK and self._used and not self._is_offloading() and not self._backoff.is_active
         if not self._planned_holdings or not may_overlap:
             return nullcontext()
         # Without an overlap, half-precision `.grad` and the mean take turns in the same memory.
-        self._lacks_memory = area.has_half_precision and not is_first and not self._has_room_for_overlap()
+        self._lacks_memory = area.parameter_layout.digest != 0 and not is_first and not self._has_room_for_overlap()
         if self._lacks_memory:
             return nullcontext()
         area.staging = None
         area.apply_pending_factor()
-        node, siblings = merge_path((shard, shard + 1), self._sums, self._num_shards)
-        term = Term(area, addends=[self._pool.to_float32(self._sums[sibling]) for sibling in siblings])
+        node, term = self._leaf_term()
         self._running = self._all_reduce(self._planned_holdings, {node: term})
         overlap_type = Overlap if is_first else AccumulatingOverlap
-        self._overlap = overlap_type(self._running, term, current_factor, self._used)
+        self._overlap = overlap_type(self._running, term, area, current_factor, self._used)
         area.on_gradient = self._overlap.on_gradient
         return nullcontext()
 
@@ -261,10 +258,11 @@ class GroupExchange:
         shard, area = self._leaf
         self._encoders[shard] = encode
         self._used.update(area.used)
-        if self._overlap is None:
+        if self._overlap is not None:
+            self._overlap.finish()
+        elif not self._is_offloading():
+            # A sum in host memory is added in the all-reduce instead, so that it need not travel back and forth.
             self._add_leaf()
-        else:
-            self._overlap.finish(area.pending_factor)
         self.timer.stop()
         if self._planned_holdings:
             # Another program may wait for its whole GPU, and so for the buckets that it has started, before it reports.
@@ -326,18 +324,32 @@ class GroupExchange:
         """Prepare an all-reduce of ``terms`` and of this rank's other sums."""
         assert self.group is not None
         nodes = [[(start, end) for start, end in pairs] for pairs in holdings]
+        if not terms and self._leaf is not None:
+            terms = dict([self._leaf_term()])
         terms = {node: Term(area, area.pending_factor) for node, area in self._sums.items()} | terms
         own = [terms[node] for node in nodes[self.group.rank]]
         self._release_result()
         self._result = self._pool.take_for_mean()
-        return AllReduce(self.group, self._worker, nodes, own, self._result, self._is_fast, self._checksum)
+        return AllReduce(self.group, self._worker, nodes, own, self._result, self._summary)
+
+    def _leaf_term(self) -> tuple[Node, Term]:
+        """Return the node that the newest shard completes, and its sum."""
+        assert self._leaf is not None
+        shard, area = self._leaf
+        node, siblings = merge_path((shard, shard + 1), self._sums, self._num_shards)
+        return node, Term(area, area.pending_factor, [self._pool.to_float32(self._sums[each]) for each in siblings])
+
+    def _is_offloading(self) -> bool:
+        return any(area.device != self._device for area in self._sums.values())
 
     def _finish(self, all_reduce: AllReduce) -> bool:
         """Wait for an all-reduce, and read everything that the step needs on the host. Returns whether it is valid."""
         self._running = all_reduce
+        all_reduce.join()
+        assert self._result is not None
         values: list[float] = []
-        self._reads.add(torch.cat([all_reduce.join(), all_reduce.result.flag]), values.extend)
-        self._reads.add(all_reduce.checksum, values.extend)
+        self._reads.add(torch.cat([self._summary.norms, self._result.flag]), values.extend)
+        self._reads.add(self._summary.digest, values.extend)
         self._reads.flush()
         all_reduce.group.check()
         if PROFILER.is_running:
@@ -345,7 +357,7 @@ class GroupExchange:
         self._running = self._overlap = None
         *norms, flag, low, high = values
         # A norm can overflow although all elements are finite.
-        is_finite = math.isfinite(sum(norms)) or all_reduce.result.is_finite()
+        is_finite = math.isfinite(sum(norms)) or self._result.is_finite()
         self.digest = f"{to_integer([low, high]):016x}" if is_finite else NOT_FINITE
         if flag * self._num_shards > CHANGED_BY_LOOP / 2:
             self._backoff.begin()

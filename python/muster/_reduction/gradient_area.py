@@ -5,17 +5,16 @@ It is in the memory that the program shares with its Muster rank, or on the mode
 
 import math
 import weakref
-from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from functools import cached_property, partial
+from functools import partial
 
 import torch
 from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
-from muster._reduction.wire_format import FLOAT32, HALF_DTYPES, DtypeLayout
-from muster._tensors.checksum import split_into_parts
+from muster._reduction.vector import MOVED_BLOCK_SIZE, Vector, add_values
+from muster._reduction.wire_format import DtypeLayout
 from muster._tensors.memory import is_on_device, like
 
 # This hook requires PyTorch 2.1 or later.
@@ -25,7 +24,7 @@ HAS_GRADIENT_HOOK = hasattr(Tensor, "register_post_accumulate_grad_hook")
 _BLOCK_SIZE = 1 << 17
 # The number of elements on a device that are converted to float32 at a time.
 _DEVICE_BLOCK_SIZE = 1 << 23
-# The same for an addition. It is one bucket of an all-reduce.
+# The same for an addition.
 _ADDED_BLOCK_SIZE = 1 << 22
 # An estimated norm reads the start of each stretch of elements, so it is at most four times too high.
 _SAMPLE_SIZE = 1 << 10
@@ -37,24 +36,20 @@ _MIN_MOVED_SIZE = 1 << 14
 NamedParameters = Sequence[tuple[str, nn.Parameter]]
 
 
-class Area(ABC):
+class Area(Vector):
     """Storage with one of ``views`` per parameter, then ``buffer_views``, and optionally a ``flag``."""
 
     def __init__(self, named: NamedParameters, buffers: Sequence[torch.Size], tail: Tensor) -> None:
         """``tail`` holds the buffers and the flag."""
+        num_gradients = sum(parameter.numel() for _, parameter in named)
+        super().__init__(tail.device, num_gradients, length=num_gradients + len(tail))
+        self.parameter_layout = DtypeLayout((parameter.numel(), parameter.dtype) for _, parameter in named)
         sizes = [shape.numel() for shape in buffers]
         *chunks, self.flag = tail.split_with_sizes([*sizes, len(tail) - sum(sizes)])
         self.named = named
         self.views: Sequence[Tensor] = []
         self.buffer_views = [chunk.view(shape) for chunk, shape in zip(chunks, buffers, strict=True)]
-        self.device = tail.device
         self.is_on_device = is_on_device(tail.device)
-        self.num_gradients = sum(parameter.numel() for _, parameter in named)
-        """The number of gradient elements. The buffers and the flag follow them."""
-        self.length = self.num_gradients + len(tail)
-        self.has_half_precision = any(parameter.dtype in HALF_DTYPES for _, parameter in named)
-        """Whether any parameter has 16 bits, even if this area keeps its gradient in float32."""
-        self.layout = FLOAT32
         # The parameters whose gradient the backward pass has produced, and those whose `.grad` is now a view.
         self._seen: set[int] = set()
         self._moved: set[int] = set()
@@ -74,29 +69,19 @@ class Area(ABC):
         self.used: set[int] = set()
         """The parameters that have had a gradient since the last call of :meth:`store`."""
 
-    @abstractmethod
-    def pieces(self, start: int, end: int) -> list[Tensor]:
-        """Return the vectors that together hold a range of the area."""
-
-    def copy_to(self, target: Tensor, start: int) -> None:
-        """Fill a vector with the values from position ``start`` on, without the pending factor."""
-        for piece, part in self._pair_with(target, start):
-            part.copy_(piece)
-
-    def copy_from(self, source: Tensor, start: int) -> None:
-        """Overwrite the values from position ``start`` on with a vector, which may be rounded."""
-        for piece, part in self._pair_with(source, start):
-            piece.copy_(part)
+    def convert_into(self, target: "GradientArea") -> None:
+        """Overwrite another area with these values times the pending factor."""
+        if self.device == target.device or self.pending_factor == 1:
+            self.copy_to(target.flat, start=0)
+            target.multiply(self.pending_factor)
+            return
+        for part, block in self._scaled_blocks(target):
+            part.copy_(block)
 
     def add_to(self, target: "GradientArea") -> None:
         """Add the values to another area, with the same result as if this one were float32 and scaled."""
-        scratch = target.flat.new_empty(min(self.length, _ADDED_BLOCK_SIZE))
-        for start in range(0, self.length, _ADDED_BLOCK_SIZE):
-            block = scratch[: self.length - start]
-            self.copy_to(block, start)
-            if self.pending_factor != 1:
-                block[: max(0, self.num_gradients - start)].mul_(self.pending_factor)
-            target.flat[start : start + len(block)].add_(block)
+        for part, block in self._scaled_blocks(target):
+            add_values(part, block)
 
     def reset(self) -> None:
         """Prepare the area for a new shard."""
@@ -268,11 +253,16 @@ class Area(ABC):
         self._blocks = runs if self.is_on_device else [block for run in runs for block in run.split(_BLOCK_SIZE)]
         self._addresses = range(memory.data_ptr(), memory.data_ptr() + memory.numel() * memory.element_size())
 
-    def _pair_with(self, vector: Tensor, start: int) -> Iterable[tuple[Tensor, Tensor]]:
-        """Return the pieces from position ``start`` on, each with the corresponding part of ``vector``."""
-        pieces = self.pieces(start, start + len(vector))
-        parts = [vector] if len(pieces) == 1 else vector.split_with_sizes(list(map(len, pieces)))
-        return zip(pieces, parts, strict=True)
+    def _scaled_blocks(self, target: "GradientArea") -> Iterator[tuple[Tensor, Tensor]]:
+        """Yield each part of ``target`` with this area's scaled values, which stay on this device."""
+        size = _ADDED_BLOCK_SIZE if self.device == target.device else MOVED_BLOCK_SIZE
+        scratch = torch.empty(min(target.length, size), dtype=torch.float32, device=self.device)
+        for start in range(0, target.length, size):
+            block = scratch[: target.length - start]
+            self.copy_to(block, start)
+            if self.pending_factor != 1:
+                block[: max(0, self.num_gradients - start)].mul_(self.pending_factor)
+            yield target.flat[start : start + len(block)], block
 
     def _float32_blocks(self, size: int) -> Iterator[Tensor]:
         length = self.num_gradients
@@ -342,17 +332,12 @@ class GradientArea(Area):
         self.gradients = flat[: sum(sizes)]
         self._place_gradients(flat, [self.gradients], [sizes])
 
-    @cached_property
-    def checksum_parts(self) -> Sequence[Tensor]:
-        """The views through which the checksum reads the gradients."""
-        return split_into_parts(self.gradients)
-
     def pieces(self, start: int, end: int) -> list[Tensor]:
         return [self.flat[start:end]]
 
     def add_to(self, target: "GradientArea") -> None:
-        if self.device == target.device and self.pending_factor == 1:
-            target.flat.add_(self.flat)
+        if self.pending_factor == 1:
+            add_values(target.flat, self.flat)
         else:
             super().add_to(target)
 

@@ -10,9 +10,10 @@ import os
 import re
 import struct
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from datetime import timedelta
+from functools import cached_property
 from typing import Any, Protocol
 
 import torch
@@ -23,6 +24,7 @@ from muster._host.files import accessible_path
 from muster._internals import distributed
 from muster._reduction import nccl
 from muster._reduction.gloo import Waiter
+from muster._reduction.schedule import Stage, plan_stages, slice_owners
 
 _NO_TIMEOUT = timedelta(days=365)
 # The store is listening before any program learns its address.
@@ -30,7 +32,7 @@ _STORE_TIMEOUT = timedelta(seconds=10)
 _CONNECT_TIMEOUT = nccl.CONNECT_TIMEOUT
 
 # Programs whose messages differ must not form a group. Versions up to 0.5.0 have no such key.
-_PROTOCOL_KEY = "protocol/2"
+_PROTOCOL_KEY = "protocol/3"
 # For shorter messages, waiting in turns would only add latency.
 _MIN_ELEMENTS_IN_TURNS = 1 << 13
 _DATA_TAG = 0
@@ -60,7 +62,22 @@ def backend_problem(device: torch.device) -> str | None:
 class Group:
     """A process group. Any thread may abort it, but only one at a time may run its operations."""
 
-    def __init__(self, device: torch.device, generation: int, rank: int, size: int) -> None:
+    def __init__(
+        self,
+        device: torch.device,
+        generation: int,
+        rank: int,
+        size: int,
+        is_fast: bool = False,
+        needs_all_peers: bool = False,
+    ) -> None:
+        """With ``is_fast``, gradients take the backend's own all-reduce instead of the ``schedule``.
+
+        Unless it ``needs_all_peers``, the group may exchange data only with the peers of that schedule. NCCL would
+        connect to any other within a later call, which nothing can interrupt if the peer has failed.
+        """
+        self.is_fast = is_fast
+        self._needs_all_peers = needs_all_peers
         # The time limit of `exchange` over gloo.
         self.timeout = _NO_TIMEOUT
         self.generation = generation
@@ -79,7 +96,7 @@ class Group:
         self._is_settled = threading.Event()
 
     def connect(self, store: str, host: str, prefix: str = "", num_values: int = 1) -> None:
-        """Form the group through the key-value store at ``store``, and exchange ``num_values`` with each peer.
+        """Form the group through the key-value store at ``store``, and exchange ``num_values`` with its peers.
 
         ``host`` is this machine's address. Groups that share a store need different values of ``prefix``.
         """
@@ -96,8 +113,7 @@ class Group:
     def exchange(self, outputs: Sequence[Tensor | None], inputs: Sequence[Tensor | None]) -> None:
         """Send ``inputs[r]`` to rank ``r``, and receive ``outputs[r]`` from it. This rank's own entries are ignored.
 
-        Every rank must make the same number of calls, even if it has nothing to transfer. With NCCL, a call only queues
-        the transfers on the current stream, and its tensors must have the same dtype.
+        Empty tensors are not transferred. With NCCL, a call only queues the transfers on the current stream.
         """
         if self.size == 1:
             return
@@ -106,19 +122,27 @@ class Group:
         with self._operation():
             if self._is_gloo:
                 self._exchange_over_gloo(receives, sends)
-            else:
-                # PyTorch 2.16 also compares the dtypes of empty tensors.
-                dtypes = (tensor.dtype for tensor in (*receives.values(), *sends.values()))
-                empty = torch.empty(0, dtype=next(dtypes, torch.float32), device=self._device)
-                received = [receives.get(peer, empty) for peer in range(self.size)]
-                sent = [sends.get(peer, empty) for peer in range(self.size)]
-                self._backend.run("alltoall", received, sent)
+            elif receives or sends:
+                self._backend.transfer(receives, sends)
 
     def all_gather(self, values: Tensor) -> Tensor:
         """Return a matrix with the short vector of each rank."""
         rows = values.repeat(self.size, 1)
-        self.exchange(rows.unbind(), [values] * self.size)
-        return rows
+        for stage in reversed(self._stages):
+            self._pass_on(rows, stage)
+        return rows[self._slice_of_each_rank]
+
+    def confirm(self) -> None:
+        """Wait for the operations on the current stream, and raise an error unless they were valid on all ranks.
+
+        An aborted peer can hand over invalid data, and this rank's own abort may come later. So a rank sends each of
+        these messages only once it has found its earlier operations intact. Their content is not used.
+        """
+        rows = torch.zeros(self.size, 1, device=self._device)
+        for stage in reversed(self._stages):
+            self.synchronize()
+            self._pass_on(rows, stage)
+        self.synchronize()
 
     def all_reduce(self, tensor: Tensor) -> None:
         """Sum a tensor over all ranks in place, in an order that the backend chooses."""
@@ -159,6 +183,20 @@ class Group:
                 self._abort_backend(self._backend)
         self._is_settled.set()
 
+    @cached_property
+    def _stages(self) -> list[Stage]:
+        return plan_stages([[(rank, rank + 1)] for rank in range(self.size)], self.machines, self.rank)
+
+    @cached_property
+    def _slice_of_each_rank(self) -> Tensor:
+        return torch.tensor(slice_owners(self.machines), device="cpu").argsort().to(self._device)
+
+    def _pass_on(self, rows: Tensor, stage: Stage) -> None:
+        """Exchange the rows of a matrix as a stage does the slices of a mean."""
+        outputs = {peer: rows[slices.start : slices.stop] for peer, slices in stage.targets.items()}
+        inputs = dict.fromkeys(stage.sources, rows[stage.own.start : stage.own.stop])
+        self.exchange(by_rank(outputs, self.size), by_rank(inputs, self.size))
+
     def _exchange_over_gloo(self, receives: dict[int, Tensor], sends: dict[int, Tensor]) -> None:
         """Exchange with one machine at a time. Simultaneous transfers would leave some links idle at the end."""
         works: list[dist.Work] = []
@@ -196,7 +234,7 @@ class Group:
         return {
             peer: tensor
             for peer, tensor in enumerate(tensors)
-            if peer != self.rank and tensor is not None and tensor.numel()
+            if tensor is not None and peer != self.rank and tensor.numel()
         }
 
     def _abort_backend(self, backend: Any) -> None:
@@ -235,11 +273,23 @@ class Group:
             # If this thread is abandoned, the default stream must not be left waiting for a peer.
             is_cuda = self._device.type == "cuda"
             with torch.cuda.stream(torch.cuda.Stream(self._device)) if is_cuda else nullcontext():
-                # NCCL connects to the peers in the first call.
-                outputs, inputs = (torch.zeros(self.size, num_values, device=self._device).unbind() for _ in range(2))
-                self.exchange(outputs, inputs)
-                self.synchronize()
+                self._reach_peers(num_values)
         self._is_settled.set()
+
+    def _reach_peers(self, num_values: int) -> None:
+        """Use each link once, which is when NCCL connects it."""
+        peers: Collection[int] = {peer for stage in self._stages for peer in (*stage.targets, *stage.sources)}
+        if self._needs_all_peers:
+            peers = range(self.size)
+        elif self.is_fast:
+            peers = ()
+        rows = torch.zeros(1 + len(peers), num_values, device=self._device)
+        sent, *received = rows.unbind()
+        outputs = dict(zip(peers, received, strict=True))
+        self.exchange(by_rank(outputs, self.size), by_rank(dict.fromkeys(peers, sent), self.size))
+        if self.is_fast:
+            self.all_reduce(sent)
+        self.synchronize()
 
     def _register(self, backend: Any) -> None:
         """Make :meth:`abort` reach ``backend``, even if it has already been called."""
@@ -257,7 +307,17 @@ class Group:
             device = gloo.create_device(interface=interface) if interface else gloo.create_device(host)
             options = distributed.gloo_options(device, _CONNECT_TIMEOUT)
             return gloo(store, self.rank, self.size, options)
-        return nccl.Communicator(self._device, store, self.rank, self.size, _NO_TIMEOUT, on_error=self.abort)
+        # NCCL's own all-reduce has few peers, and so can afford all channels.
+        max_channels = None if self.is_fast and not self._needs_all_peers else nccl.MAX_CHANNELS
+        return nccl.Communicator(self._device, store, self.rank, self.size, _NO_TIMEOUT, self.abort, max_channels)
+
+
+def by_rank(tensors: Mapping[int, Tensor], num_ranks: int) -> list[Tensor | None]:
+    """Return an argument for :meth:`Group.exchange`."""
+    result: list[Tensor | None] = [None] * num_ranks
+    for rank, tensor in tensors.items():
+        result[rank] = tensor
+    return result
 
 
 def open_store(address: str) -> "dist.Store":

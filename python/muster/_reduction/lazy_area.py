@@ -1,15 +1,14 @@
 """The area of a job without master weights, which takes the same memory as the gradients of a plain loop."""
 
 import math
-from bisect import bisect_right
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from itertools import accumulate
-from typing import Any
 
 import torch
 from torch import Tensor
 
 from muster._reduction.gradient_area import Area, NamedParameters
+from muster._reduction.vector import LazyTensors, cut
 from muster._reduction.wire_format import DtypeLayout
 from muster._tensors.memory import like
 
@@ -29,8 +28,8 @@ class LazyArea(Area):
         # These functions must not refer to the area, because a cycle would delay collecting it.
         addresses: set[int] = set()
         dtypes = [_stored_dtype(parameter) for parameter in parameters]
-        runs = _LazyTensors(len(dtypes), lambda index: _allocate(parameters[index], dtypes[index], device, addresses))
-        views = _LazyTensors(len(parameters), lambda index: like(parameters[index], runs[index]))
+        runs = LazyTensors(len(dtypes), lambda index: _allocate(parameters[index], dtypes[index], device, addresses))
+        views = LazyTensors(len(parameters), lambda index: like(parameters[index], runs[index]))
         self._tensors = runs, views
         self._run_addresses = addresses
         self._runs = self._blocks = runs
@@ -43,12 +42,9 @@ class LazyArea(Area):
             tensors.free()
 
     def pieces(self, start: int, end: int) -> list[Tensor]:
-        starts = self._starts
-        pieces = []
-        for number in range(bisect_right(starts, start) - 1, bisect_right(starts, end - 1)):
-            run = self._runs[number] if number < len(self._runs) else self._tail
-            pieces.append(run[max(0, start - starts[number]) : end - starts[number]])
-        return pieces
+        boundary = self.num_gradients
+        pieces = cut(self._runs, self._starts, start, min(end, boundary)) if start < boundary else []
+        return pieces if end <= boundary else [*pieces, self._tail[max(0, start - boundary) : end - boundary]]
 
     def gradient(self, index: int) -> Tensor:
         return super().gradient(index).to(_gradient_dtype(self.named[index][1]))
@@ -63,29 +59,6 @@ class LazyArea(Area):
 
     def _contains(self, tensor: Tensor) -> bool:
         return tensor.data_ptr() - tensor.storage_offset() * tensor.element_size() in self._run_addresses
-
-
-class _LazyTensors(Sequence[Tensor]):
-    """Tensors that are created when they are first read."""
-
-    def __init__(self, length: int, create: Callable[[int], Tensor]) -> None:
-        self._length = length
-        self._create = create
-        self._created: dict[int, Tensor] | None = {}
-
-    def free(self) -> None:
-        self._created = None
-
-    def __len__(self) -> int:
-        return self._length
-
-    def __getitem__(self, index: Any) -> Any:
-        if not 0 <= index < self._length:
-            raise IndexError(index)
-        assert self._created is not None, "the area was read after it was freed"
-        if index not in self._created:
-            self._created[index] = self._create(index)
-        return self._created[index]
 
 
 def _gradient_dtype(parameter: Tensor) -> torch.dtype:

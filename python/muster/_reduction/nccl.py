@@ -2,6 +2,8 @@
 
 - An abort is safe only if the communicator is non-blocking, and no other thread is in a call to it.
 - An abort ends the kernels at once, but may return only after the machine's other ranks have aborted or exited.
+- An aborted kernel stops copying, but still signals its peers. They then complete with invalid data.
+- NCCL allocates its buffers outside PyTorch's cache, when it first uses a peer.
 - A network error raises no exception. The operation never completes, and only the error state shows why.
 
 In PyTorch 2.16, ``ProcessGroupNCCL`` is an alias of another implementation, ``ProcessGroupNCCL2``.
@@ -13,12 +15,14 @@ import socket
 import threading
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
 import torch
 import torch.distributed as dist
+from torch import Tensor
 
 from muster._internals import distributed
 from muster._warnings import warn
@@ -34,6 +38,10 @@ _INTERRUPT_TIMEOUT_S = 2.0
 _FREE_TIMEOUT_S = 5.0
 # A call blocks while NCCL's work queue is full, and the queue does not drain after a peer has failed.
 _MAX_IN_FLIGHT = 8
+# Each channel occupies a multiprocessor while it waits, and takes 12 MiB for each peer on NVLink. NCCL would use 32.
+MAX_CHANNELS = 8
+# With less free memory than this, a failure to connect may well be for lack of it.
+_LOW_MEMORY_BYTES = 1 << 30
 
 # These keep NCCL's watchdog threads from ending the process, and its waits from blocking the host. After an error, the
 # watchdog would also hold a lock for a minute while it waits for a debug dump.
@@ -60,13 +68,17 @@ class Communicator:
         size: int,
         timeout: timedelta,
         on_error: Callable[[str], None],
+        max_channels: int | None = MAX_CHANNELS,
     ) -> None:
         """``on_error`` receives the description of an asynchronous error, and must call :meth:`abort`."""
         # Freeing a communicator synchronizes the device, and returns memory that this one may need.
         wait_for_aborts()
         if device.type == "cuda":
             torch.cuda.set_device(device)
-        self._backend = create_backend(device, store, rank, size, timeout)
+            # PyTorch's cache may fill the GPU. Emptying it waits for all kernels, which a pending abort may not end.
+            if not _aborting:
+                torch.cuda.empty_cache()
+        self._backend = create_backend(device, store, rank, size, timeout, max_channels)
         self._timeout = timeout
         self._device = device
         self._rank = rank
@@ -80,19 +92,12 @@ class Communicator:
         self._thread.start()
 
     def run(self, name: str, *arguments: Any) -> None:
-        """Queue the backend's collective ``name`` on the current stream. The first call connects to the peers."""
-        if len(self._in_flight) == _MAX_IN_FLIGHT:
-            self._in_flight.popleft().synchronize()
-        with self._call_lock:
-            if self._is_aborted.is_set():
-                raise RuntimeError("the communicator was aborted")
-            work = getattr(self._backend, name)(*arguments)
-            if not self._is_connected and _is_nccl2():
-                self._backend.set_timeout(self._timeout)
-            self._is_connected = True
-        work.wait()
-        if (event := _record_event(self._device)) is not None:
-            self._in_flight.append(event)
+        """Queue the backend's collective ``name`` on the current stream."""
+        self._call(partial(getattr(self._backend, name), *arguments))
+
+    def transfer(self, receives: Mapping[int, Tensor], sends: Mapping[int, Tensor]) -> None:
+        """Queue one operation that receives from some peers, and sends to some."""
+        self._call(partial(distributed.transfer_together, self._backend, receives, sends))
 
     def abort(self) -> None:
         """Refuse further calls, and end the queued operations in the background. Call this only once."""
@@ -105,7 +110,39 @@ class Communicator:
         is_overdue = time.monotonic() > self._aborted_at + _CALL_TIMEOUT_S + _INTERRUPT_TIMEOUT_S
         return is_overdue and self._call_lock.locked()
 
+    def _call(self, start: Callable[[], "dist.Work"]) -> None:
+        """Start an operation. The first one connects to the peers."""
+        if len(self._in_flight) == _MAX_IN_FLIGHT:
+            self._in_flight.popleft().synchronize()
+        with self._call_lock:
+            if self._is_aborted.is_set():
+                raise RuntimeError("the communicator was aborted")
+            work = start() if self._is_connected else self._connect(start)
+        work.wait()
+        if (event := _record_event(self._device)) is not None:
+            self._in_flight.append(event)
+
+    def _connect(self, start: Callable[[], "dist.Work"]) -> "dist.Work":
+        free_bytes = torch.cuda.mem_get_info(self._device)[0] if self._device.type == "cuda" else math.inf
+        try:
+            work = start()
+        except RuntimeError as error:
+            if free_bytes >= _LOW_MEMORY_BYTES:
+                raise
+            reason = (
+                f"NCCL could not connect, and the GPU of rank {self._rank} had only {free_bytes / 2**20:.0f} MiB free"
+            )
+            warn(f"{reason}; leave about 1 GiB for NCCL's buffers", kind="service")
+            raise RuntimeError(f"{reason}: {error}") from None
+        if _is_nccl2():
+            self._backend.set_timeout(self._timeout)
+        self._is_connected = True
+        return work
+
     def _watch(self, on_error: Callable[[str], None]) -> None:
+        # An abort selects the caller's device when it ends. A new thread has GPU 0, and would create a context there.
+        if self._device.type == "cuda":
+            torch.cuda.set_device(self._device)
         # Older versions of PyTorch do not expose the error state.
         get_error = getattr(self._backend, "get_error", None)
         while not self._is_aborted.wait(_POLL_INTERVAL_S):
@@ -123,7 +160,9 @@ class Communicator:
             _aborting.discard(self._thread)
 
 
-def create_backend(device: torch.device, store: "dist.Store", rank: int, size: int, timeout: timedelta) -> Any:
+def create_backend(
+    device: torch.device, store: "dist.Store", rank: int, size: int, timeout: timedelta, max_channels: int | None
+) -> Any:
     """Return a non-blocking backend whose first call connects within ``CONNECT_TIMEOUT``.
 
     NCCL2 has one time limit for connecting and for operations, so the caller must set ``timeout`` after that call.
@@ -131,6 +170,9 @@ def create_backend(device: torch.device, store: "dist.Store", rank: int, size: i
     backend_type: Any = dist.ProcessGroupNCCL
     options = backend_type.Options()
     options.config.blocking = 0
+    options.is_high_priority_stream = True
+    if max_channels is not None:
+        options.config.max_ctas = max_channels
     if not _is_nccl2():
         distributed.set_timeout(options, timeout)
         return backend_type(store, rank, size, options)

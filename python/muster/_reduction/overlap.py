@@ -5,6 +5,7 @@ afterwards, with a second backward pass or through ``.grad``, or may change thei
 detect that, and the ranks then repeat the all-reduce.
 """
 
+from bisect import bisect_right
 from collections.abc import Collection, Sequence
 from typing import Literal, NamedTuple
 
@@ -61,17 +62,19 @@ class Backoff:
 class ReadyBuckets:
     """Finds the buckets that have all of their gradients. They are numbered from the end, and get ready in order."""
 
-    def __init__(self, sizes: Sequence[int], expected: Collection[int], bucket_size: int) -> None:
+    def __init__(self, sizes: Sequence[int], expected: Collection[int], bucket_starts: Sequence[int]) -> None:
         """Only the ``expected`` parameters are waited for. Others, such as those of a teacher, get no gradient."""
-        num_buckets = -(-sum(sizes) // bucket_size)
+        num_buckets = len(bucket_starts)
+        ascending = bucket_starts[::-1]
         self._num_missing = [0] * num_buckets
         self._buckets_of: dict[int, range] = {}
         start = 0
         for index, size in enumerate(sizes):
             end = start + size
             if index in expected:
-                first = num_buckets - 1 - (end - 1) // bucket_size
-                self._buckets_of[index] = range(first, num_buckets - start // bucket_size) if size else range(0)
+                first = num_buckets - bisect_right(ascending, end - 1)
+                last = num_buckets - bisect_right(ascending, start)
+                self._buckets_of[index] = range(first, last + 1) if size else range(0)
                 for number in self._buckets_of[index]:
                     self._num_missing[number] += 1
             start = end
@@ -99,12 +102,12 @@ def checksum(vectors: Sequence[Tensor]) -> Tensor:
     parts = []
     for vector in vectors:
         data = vector.view(torch.uint8)
-        start = -int(data.storage_offset()) % 8
-        num_rows = max(0, len(data) - start) // (8 * _NUM_COLUMNS)
-        end = start + num_rows * 8 * _NUM_COLUMNS
-        parts += [data[:start], data[end:]]
+        num_rows, rest = divmod(data.numel(), 8 * _NUM_COLUMNS)
+        body, remainder = data.split_with_sizes([data.numel() - rest, rest])
+        parts.append(remainder)
         if num_rows:
-            matrix = data[start:end].view(torch.int64).view(num_rows, _NUM_COLUMNS)
+            aligned = body.clone() if body.storage_offset() % 8 else body
+            matrix = aligned.view(torch.int64).view(num_rows, _NUM_COLUMNS)
             # NumPy sums columns faster than PyTorch does on a CPU.
             sums = torch.from_numpy(matrix.numpy().sum(0)) if matrix.device.type == "cpu" else matrix.sum(0)
             parts.append(sums.view(torch.uint8))

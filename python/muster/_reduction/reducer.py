@@ -1,7 +1,7 @@
 """Carries out a ``schedule`` on buckets. Buffers and views are created once, and reused in later steps."""
 
-from collections.abc import Iterable, Sequence
-from functools import cached_property
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from itertools import pairwise
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from muster._reduction.gradient_area import GradientArea
-from muster._reduction.group import Group
+from muster._reduction.group import Group, by_rank
 from muster._reduction.schedule import Holdings, Stage, plan_additions, plan_stages
 
 # The tensor, if any, that is exchanged with each rank.
@@ -28,14 +28,17 @@ class Views(NamedTuple):
 class Reducer:
     """Computes means in the order of the fixed tree, for one group and one assignment of tree nodes."""
 
-    def __init__(self, group: Group, holdings: Holdings, alignment: int = 1) -> None:
+    def __init__(self, group: Group, holdings: Holdings, device: torch.device, alignment: int = 1) -> None:
         """Each rank's slice of a bucket starts at a multiple of ``alignment``."""
         self.group = group
-        self._alignment = alignment
         self.holdings = holdings
+        self._device = device
+        self._alignment = alignment
         self._stages = plan_stages(holdings, group.machines, group.rank)
-        # The buffer of each stage, by the length of the bucket.
-        self._buffers: dict[int, list[_StageBuffer]] = {}
+        # Buckets of all lengths share one tensor for each purpose and dtype.
+        self._memory: dict[tuple[str, torch.dtype], Tensor] = {}
+        # The views of that memory, by the length of the bucket and the dtype in which it is sent.
+        self._buffers: dict[tuple[int, torch.dtype], list[_StageBuffer]] = {}
         self._scratch: dict[tuple[int, torch.dtype], Views] = {}
         self._views: WeakKeyDictionary[GradientArea, dict[tuple[int, int], Views]] = WeakKeyDictionary()
 
@@ -43,97 +46,107 @@ class Reducer:
         """Return the views of a bucket."""
         known = self._views.setdefault(area, {})
         if (start, end) not in known:
-            known[start, end] = self.views_of(area.flat[start:end])
+            known[start, end] = self._views_of(area.flat[start:end])
         return known[start, end]
 
-    def scratch(self, length: int, dtype: torch.dtype, device: torch.device) -> Views:
-        """Return the views of a bucket that belongs to no area. Each length and dtype has its own."""
+    def scratch(self, length: int, dtype: torch.dtype) -> Views:
+        """Return the views of a bucket that belongs to no area. It overlaps with the others of its dtype."""
         if (length, dtype) not in self._scratch:
-            self._scratch[length, dtype] = self.views_of(torch.empty(length, dtype=dtype, device=device))
+            self._scratch[length, dtype] = self._views_of(self._take("scratch", length, dtype))
         return self._scratch[length, dtype]
 
-    def views_of(self, bucket: Tensor) -> Views:
-        """Return new views of a vector."""
-        slicing = self._slicing(bucket)
-        targets = [slicing.split(bucket, stage.targets) for stage in self._stages]
-        return Views(bucket, targets, [slicing.select(bucket, stage.own) for stage in self._stages])
+    def reduce_scatter(self, sums: Iterable[Views], length: int) -> Tensor:
+        """Return this rank's slice of the total of all ranks' ``sums``. Each is sent before the next is requested."""
+        buffers = self._buffers_for(length, torch.float32)
+        buffers[0].reduce_scatter(views.targets[0] for views in sums)
+        return _run_later_stages(buffers)
 
-    def reduce(self, sums: Iterable[Views], divisor: Tensor, mean: Views) -> None:
-        """Write the total of all ranks' ``sums``, divided by ``divisor``, to ``mean``.
-
-        Each sum is sent before the next is requested, and all before the mean is written, so they may be in ``mean``.
-        """
-        self.reduce_scatter(sums, divisor, mean)
-        self.all_gather(mean)
-
-    def reduce_scatter(self, sums: Iterable[Views], divisor: Tensor, mean: Views) -> None:
-        """Like :meth:`reduce`, but write only this rank's slice of the mean."""
-        first, *_ = self._buffers_for(mean.whole)
-        first.reduce_scatter(views.targets[0] for views in sums)
-        self._finish_reduce_scatter(divisor, mean)
-
-    def reduce_scatter_unscaled(self, gradient: Views, factors: Tensor, divisor: Tensor, mean: Views) -> None:
+    def reduce_scatter_unscaled(self, gradient: Views, factors: Tensor) -> Tensor:
         """The same if every rank holds one 16-bit ``gradient``, which has yet to be multiplied by the rank's factor."""
-        first, *_ = self._buffers_for(mean.whole)
-        first.reduce_scatter_unscaled(gradient.targets[0], factors)
-        self._finish_reduce_scatter(divisor, mean)
+        buffers = self._buffers_for(len(gradient.whole), gradient.whole.dtype)
+        buffers[0].reduce_scatter_unscaled(gradient.targets[0], factors)
+        return _run_later_stages(buffers)
+
+    def own_offset(self, length: int) -> int:
+        """Return the position of this rank's slice in a bucket."""
+        return self._slicing(length).start_of(self._stages[-1].own.start)
 
     def all_gather(self, mean: Views) -> None:
         """Exchange the slices of the mean, which travel back along the same links."""
         for stage, targets, own in zip(self._stages[::-1], mean.targets[::-1], mean.own[::-1], strict=True):
-            self.group.exchange(targets, _by_rank(dict.fromkeys(stage.sources, own), self.group.size))
+            self.group.exchange(targets, by_rank(dict.fromkeys(stage.sources, own), self.group.size))
 
-    def zero_other_slices(self, bucket: Tensor) -> None:
-        """Keep only the values that this rank has added."""
-        slicing = self._slicing(bucket)
-        own = self._stages[-1].own
-        bucket[: slicing.start_of(own.start)].zero_()
-        bucket[slicing.start_of(own.stop) :].zero_()
+    def _views_of(self, bucket: Tensor) -> Views:
+        slicing = self._slicing(len(bucket))
+        targets = [slicing.split(bucket, stage.targets) for stage in self._stages]
+        return Views(bucket, targets, [slicing.select(bucket, stage.own) for stage in self._stages])
 
-    def _finish_reduce_scatter(self, divisor: Tensor, mean: Views) -> None:
-        buffers = self._buffers_for(mean.whole)
-        for previous, buffer in pairwise(buffers):
-            buffer.reduce_scatter(previous.next_inputs)
-        torch.div(buffers[-1].results[0], divisor, out=mean.own[-1])
-
-    def _buffers_for(self, bucket: Tensor) -> list["_StageBuffer"]:
-        if len(bucket) not in self._buffers:
+    def _buffers_for(self, length: int, dtype: torch.dtype) -> list["_StageBuffer"]:
+        if (length, dtype) not in self._buffers:
+            buffers = []
             next_targets = [*(stage.targets for stage in self._stages[1:]), {}]
-            self._buffers[len(bucket)] = [
-                _StageBuffer(self.group, stage, targets, bucket, self._slicing(bucket))
-                for stage, targets in zip(self._stages, next_targets, strict=True)
-            ]
-        return self._buffers[len(bucket)]
+            for number, (stage, targets) in enumerate(zip(self._stages, next_targets, strict=True)):
+                take = partial(self._take, f"stage {number}")
+                arriving = dtype if number == 0 else torch.float32
+                buffers.append(_StageBuffer(self.group, stage, targets, self._slicing(length), arriving, take))
+            self._buffers[length, dtype] = buffers
+        return self._buffers[length, dtype]
 
-    def _slicing(self, bucket: Tensor) -> "_Slicing":
-        return _Slicing(len(bucket), self.group.size, self._alignment)
+    def _take(self, purpose: str, length: int, dtype: torch.dtype) -> Tensor:
+        key = purpose, dtype
+        if key in self._memory and len(self._memory[key]) < length:
+            # The views would keep the smaller memory alive.
+            self._buffers.clear()
+            self._scratch.clear()
+            del self._memory[key]
+        if key not in self._memory:
+            self._memory[key] = torch.empty(length, dtype=dtype, device=self._device)
+        return self._memory[key][:length]
+
+    def _slicing(self, length: int) -> "_Slicing":
+        return _Slicing(length, self.group.size, self._alignment)
+
+
+def _run_later_stages(buffers: Sequence["_StageBuffer"]) -> Tensor:
+    for previous, buffer in pairwise(buffers):
+        buffer.reduce_scatter(previous.next_inputs)
+    return buffers[-1].results[0]
 
 
 class _StageBuffer:
-    """A matrix with one row for each node that this rank receives in a stage."""
+    """A matrix with one row for each node that this rank receives in a stage. The rows arrive in ``dtype``."""
 
     def __init__(
-        self, group: Group, stage: Stage, next_targets: dict[int, range], bucket: Tensor, slicing: "_Slicing"
+        self,
+        group: Group,
+        stage: Stage,
+        next_targets: dict[int, range],
+        slicing: "_Slicing",
+        dtype: torch.dtype,
+        take_memory: Callable[[int, torch.dtype], Tensor],
     ) -> None:
         self._group = group
         nodes = sorted(node for held in stage.sources.values() for node in held)
-        matrix = bucket.new_empty((len(nodes), len(slicing.select(bucket, stage.own))))
+        width = slicing.start_of(stage.own.stop) - slicing.start_of(stage.own.start)
+        matrix = take_memory(len(nodes) * width, torch.float32).view(len(nodes), width)
         self._matrix = matrix
-        self._senders = [
-            peer for _, peer in sorted((node, peer) for peer, held in stage.sources.items() for node in held)
-        ]
-        # A 16-bit matrix that precedes this one, and its row for each rank.
-        self._unscaled: dict[torch.dtype, tuple[Tensor, _ByRank]] = {}
-        rows = {start: matrix[row] for row, (start, _) in enumerate(nodes)}
+        rows = dict(zip((start for start, _ in nodes), matrix.unbind(), strict=True))
+        arriving_rows = rows
+        if dtype != torch.float32:
+            self._unscaled = take_memory(matrix.numel(), dtype).view(matrix.shape)
+            arriving_rows = dict(zip(rows, self._unscaled.unbind(), strict=True))
+            senders = sorted((node, peer) for peer, held in stage.sources.items() for node in held)
+            self._senders = torch.tensor([[peer] for _, peer in senders], device=matrix.device)
         self._rounds: list[_ByRank] = [[None] * group.size for _ in range(stage.num_rounds)]
         for peer, held in stage.sources.items():
             for outputs, (start, _) in zip(self._rounds, held, strict=False):
-                outputs[peer] = rows[start]
+                outputs[peer] = arriving_rows[start]
         self._additions = [(matrix[left], matrix[right]) for left, right in plan_additions(nodes, stage.results)]
         self.results = [rows[start] for start, _ in stage.results]
         self._pair: list[Tensor] | None = None
         own_row = self._rounds[0][group.rank]
-        if len(nodes) == 2 and len(stage.results) == 1 and stage.num_rounds == 1 and own_row is not None:
+        is_pair = len(nodes) == 2 and len(stage.results) == 1 and stage.num_rounds == 1
+        if is_pair and own_row is not None and dtype == torch.float32:
             # This rank's operand is added straight to the other row, which saves copying up to half of the bucket.
             self._pair = list(rows.values())
             self.results = [row for row in self._pair if row is not own_row]
@@ -160,28 +173,15 @@ class _StageBuffer:
 
     def reduce_scatter_unscaled(self, inputs: _ByRank, factors: Tensor) -> None:
         """Send this rank's only gradient. Those that it receives are multiplied by their rank's factor, and added."""
-        rank = self._group.rank
-        own = inputs[rank]
-        assert own is not None
-        if own.dtype not in self._unscaled:
-            matrix = torch.empty_like(self._matrix, dtype=own.dtype)
-            rows = dict(zip(self._senders, matrix.unbind(), strict=True))
-            self._unscaled[own.dtype] = matrix, _by_rank(rows, self._group.size)
-        matrix, outputs = self._unscaled[own.dtype]
+        (outputs,) = self._rounds
         self._group.exchange(outputs, inputs)
-        own_row = outputs[rank]
-        assert own_row is not None
+        own_row = outputs[self._group.rank]
+        own = inputs[self._group.rank]
+        assert own_row is not None and own is not None
         own_row.copy_(own)
-        torch.mul(matrix, factors[self._sender_column], out=self._matrix)
-        if self._pair is not None:
-            torch.add(self._pair[0], self._pair[1], out=self.results[0])
-            return
+        torch.mul(self._unscaled, factors[self._senders], out=self._matrix)
         for left, right in self._additions:
             left.add_(right)
-
-    @cached_property
-    def _sender_column(self) -> Tensor:
-        return torch.tensor(self._senders, device=self._matrix.device).unsqueeze(1)
 
 
 class _Slicing(NamedTuple):
@@ -204,8 +204,4 @@ class _Slicing(NamedTuple):
 
     def split(self, values: Tensor, targets: dict[int, range], first: int = 0) -> _ByRank:
         """Return the range of each target."""
-        return _by_rank({peer: self.select(values, slices, first) for peer, slices in targets.items()}, self.num_ranks)
-
-
-def _by_rank(tensors: dict[int, Tensor], num_ranks: int) -> _ByRank:
-    return list(map(tensors.get, range(num_ranks)))
+        return by_rank({peer: self.select(values, slices, first) for peer, slices in targets.items()}, self.num_ranks)

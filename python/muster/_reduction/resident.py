@@ -41,6 +41,7 @@ class Resident:
         self._state = state
         self.exchange = exchange
         self._host = settings["host"]
+        self._is_fast = settings["is_fast"]
         self._use_host_copy = use_host_copy
         self._pause_update = pause_update
         self._listener = AbortListener(settings["abort_pipe"], settings["aborted"])
@@ -112,7 +113,14 @@ class Resident:
         self.exchange.free()
 
     def _connect(self, command: JsonObject) -> None:
-        group = Group(self._state.device, command["generation"], command["rank"], command["size"])
+        group = Group(
+            self._state.device,
+            command["generation"],
+            command["rank"],
+            command["size"],
+            is_fast=self._is_fast,
+            needs_all_peers=self._state.is_sharded,
+        )
         self._listener.watch(group)
         self.exchange.cancel()
         self.exchange.group = group
@@ -167,7 +175,7 @@ class Transfer(NamedTuple):
 def plan_gather(masks: Sequence[int | None]) -> list[list[Transfer]]:
     """Return the rounds of a gather. In each, a rank sends at most one segment to each other rank.
 
-    The plan depends only on the masks, so that all ranks make the same number of calls.
+    The plan depends only on the masks, so all ranks agree on it.
     """
     ranks = {rank: mask for rank, mask in enumerate(masks) if mask is not None}
     queues: dict[tuple[int, int], list[Transfer]] = {}

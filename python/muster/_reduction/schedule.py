@@ -2,6 +2,7 @@
 
 A bucket has one slice per rank. In the first stage, the ranks of a machine divide the slices among themselves, and
 add the subtrees that the machine holds completely. In the second, the owner of each slice adds the rest of the tree.
+A rank's peers depend only on the machines, and not on who holds which sums.
 """
 
 from collections.abc import Sequence
@@ -31,18 +32,12 @@ def plan_stages(holdings: Holdings, machines: Sequence[str], rank: int) -> list[
     size = len(machines)
     root = (0, max(end for nodes in holdings for _, end in nodes))
     num_rounds = max(map(len, holdings))
-    members: dict[str, list[int]] = {}
-    for peer, machine in enumerate(machines):
-        members.setdefault(machine, []).append(peer)
+    members = _members(machines)
     if len(members) in (1, size):
         slices = {peer: range(peer, peer + 1) for peer in range(size)}
         return [Stage(slices, slices[rank], dict(enumerate(holdings)), [root], num_rounds)]
 
-    parts = {
-        peer: range(size * index // len(peers), size * (index + 1) // len(peers))
-        for peers in members.values()
-        for index, peer in enumerate(peers)
-    }
+    parts = _parts(machines)
     subtrees: dict[str, list[Node]] = {machine: [] for machine in members}
     locations = {node: machine for machine, nodes in zip(machines, holdings, strict=True) for node in nodes}
     for node, machine in _complete_subtrees(root, locations):
@@ -55,8 +50,7 @@ def plan_stages(holdings: Holdings, machines: Sequence[str], rank: int) -> list[
         results=subtrees[machines[rank]],
         num_rounds=num_rounds,
     )
-    # On machines of equal size, this order puts each rank's slice inside its part.
-    owners = sorted(parts, key=lambda peer: parts[peer].start + parts[peer].stop)
+    owners = slice_owners(machines)
     own = owners.index(rank)
     between = Stage(
         targets={owners[index]: range(index, index + 1) for index in parts[rank]},
@@ -66,6 +60,13 @@ def plan_stages(holdings: Holdings, machines: Sequence[str], rank: int) -> list[
         num_rounds=max(map(len, subtrees.values())),
     )
     return [within, between]
+
+
+def slice_owners(machines: Sequence[str]) -> list[int]:
+    """Return the rank that completes each slice."""
+    parts = _parts(machines)
+    # On machines of equal size, this order puts each rank's slice inside its part.
+    return sorted(parts, key=lambda peer: parts[peer].start + parts[peer].stop)
 
 
 def plan_additions(nodes: Sequence[Node], results: Sequence[Node]) -> list[tuple[slice, slice]]:
@@ -93,6 +94,23 @@ def plan_additions(nodes: Sequence[Node], results: Sequence[Node]) -> list[tuple
         for (_, distance), lefts in sorted(levels.items())
         for run in _evenly_spaced(lefts)
     ]
+
+
+def _members(machines: Sequence[str]) -> dict[str, list[int]]:
+    members: dict[str, list[int]] = {}
+    for peer, machine in enumerate(machines):
+        members.setdefault(machine, []).append(peer)
+    return members
+
+
+def _parts(machines: Sequence[str]) -> dict[int, range]:
+    """Return the slices that each rank adds for its machine."""
+    size = len(machines)
+    return {
+        peer: range(size * index // len(peers), size * (index + 1) // len(peers))
+        for peers in _members(machines).values()
+        for index, peer in enumerate(peers)
+    }
 
 
 def _complete_subtrees(node: Node, locations: dict[Node, str]) -> list[tuple[Node, str]]:

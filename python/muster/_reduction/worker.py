@@ -3,7 +3,6 @@
 import queue
 import threading
 from collections.abc import Callable
-from contextlib import nullcontext
 
 import torch
 
@@ -18,7 +17,8 @@ class Worker:
 
     def __init__(self, device: torch.device) -> None:
         self._device = device
-        self._stream = torch.cuda.Stream(device) if device.type == "cuda" else None
+        # The peers wait for these kernels, so they must not queue behind those of the backward pass.
+        self._stream = torch.cuda.Stream(device, priority=-1) if device.type == "cuda" else None
         self._tasks: queue.Queue[tuple[Callable[[], None], torch.cuda.Event | None]] = queue.Queue()
         self._error: Exception | None = None
         # The reducer of the latest all-reduce. Its buffers belong to this worker's stream.
@@ -30,12 +30,17 @@ class Worker:
         event = None if self._stream is None else self._current_stream().record_event()
         self._tasks.put((task, event))
 
-    def join(self, group: Group | None = None) -> None:
-        """Order later work on the current stream after all tasks, which may use ``group``. Raises their error."""
+    def wait(self, group: Group | None = None) -> None:
+        """Wait until all tasks, which may use ``group``, have returned. Their kernels may not have run yet."""
         with self._tasks.all_tasks_done:
             while self._tasks.unfinished_tasks:
-                if not self._tasks.all_tasks_done.wait(_STUCK_POLL_INTERVAL_S) and group is not None:
+                if group is not None:
                     group.check_abort()
+                self._tasks.all_tasks_done.wait(_STUCK_POLL_INTERVAL_S)
+
+    def join(self, group: Group | None = None) -> None:
+        """Order later work on the current stream after all tasks, which may use ``group``. Raises their error."""
+        self.wait(group)
         if self._stream is not None:
             self._current_stream().wait_stream(self._stream)
         # In a local variable, the error would form a cycle with its traceback, which refers to the tasks' buffers.
@@ -49,10 +54,12 @@ class Worker:
         return torch.cuda.current_stream(self._device)
 
     def _run(self) -> None:
-        with nullcontext() if self._stream is None else torch.cuda.stream(self._stream):
-            while True:
-                self._run_task(*self._tasks.get())
-                self._tasks.task_done()
+        if self._stream is not None:
+            torch.cuda.set_device(self._device)
+            torch.cuda.set_stream(self._stream)
+        while True:
+            self._run_task(*self._tasks.get())
+            self._tasks.task_done()
 
     def _run_task(self, task: Callable[[], None], event: torch.cuda.Event | None) -> None:
         try:

@@ -4,7 +4,6 @@ The values are read as a matrix of 64-bit words. The sum of each row and of each
 key, and the products are added with wraparound. The terms of separate rows therefore add up to that of the whole.
 """
 
-import math
 from collections.abc import Sequence
 
 import torch
@@ -16,7 +15,7 @@ from muster._tensors.memory import is_on_device
 NOT_FINITE = "non-finite"
 
 ROW_LENGTH = 1024
-# A vector is read in parts of this many rows, which is also one bucket of an all-reduce.
+# A whole vector is read in parts of this many rows, because a strict checksum copies them.
 _PART_HEIGHT = 4096
 _CPU_BLOCK_WORDS = 1 << 16
 _FACTOR = 0x5851F42D4C957F2D
@@ -62,6 +61,18 @@ class MatrixChecksum:
             rows, columns = self._outputs[index]
             _sum_rows_and_columns(_as_words(values, len(rows), len(columns)), rows, columns)
 
+    def clear(self) -> None:
+        """Prepare for :meth:`add_rows`. Rows that are never added count as zeros."""
+        self._sums.zero_()
+
+    def add_rows(self, index: int, first_row: int, values: Tensor) -> None:
+        """Read some rows of one matrix, given with its number of columns."""
+        rows, columns = self._outputs[index]
+        height = len(values)
+        sums = torch.empty_like(columns)
+        _sum_rows_and_columns(_as_words(values, height, len(columns)), rows[first_row : first_row + height], sums)
+        columns.add_(sums)
+
     def finish(self) -> Tensor:
         """Return the two halves of the checksum, once all matrices are read. This does not wait for the device."""
         _fold_(self._row_sums)
@@ -71,51 +82,40 @@ class MatrixChecksum:
 class VectorChecksum:
     """The checksum of a vector. Unless it is strict, it equals that of the rank's Rust module ``digest``."""
 
-    def __init__(
-        self, length: int, device: torch.device, is_strict: bool = False, part_length: int | None = None
-    ) -> None:
-        """Only :meth:`read_part` supports a shorter ``part_length``, which must be a multiple of ``ROW_LENGTH``."""
-        height, rest = divmod(length, ROW_LENGTH)
-        part_height = part_length // ROW_LENGTH if part_length else _PART_HEIGHT
-        first_rows = range(0, height, part_height)
-        shapes = [(min(part_height, height - row), ROW_LENGTH) for row in first_rows]
-        origins = [(0, row) for row in first_rows]
-        self._checksum = MatrixChecksum([*shapes, (1, ROW_LENGTH)], [*origins, (0, height)], device, is_strict)
-        self._last_row = torch.zeros(ROW_LENGTH, dtype=torch.float32, device=device)
-        self._part_length = part_height * ROW_LENGTH
-        self._boundary = length - rest
-        self._rest = self._last_row[:rest]
+    def __init__(self, length: int, device: torch.device, is_strict: bool = False) -> None:
+        self._checksum = MatrixChecksum([(length // ROW_LENGTH + 1, ROW_LENGTH)], [(0, 0)], device, is_strict)
+        self._last_row = torch.zeros(1, ROW_LENGTH, dtype=torch.float32, device=device)
 
     def __call__(self, vector: Tensor) -> Tensor:
-        self.read(vector, split_into_parts(vector), 0, len(vector))
+        self.clear()
+        part_length = _PART_HEIGHT * ROW_LENGTH
+        for start in range(0, len(vector), part_length):
+            self.read(vector[start : start + part_length], start)
         return self.finish()
 
-    def read(self, vector: Tensor, parts: Sequence[Tensor], start: int, end: int) -> None:
-        """Read the parts that begin in a range of the vector. All values from ``start`` on must be final."""
-        length = self._part_length
-        for index in range(math.ceil(start / length), math.ceil(min(end, self._boundary) / length)):
-            self._checksum.read(index, parts[index])
-        if start <= self._boundary < end:
-            self._rest.copy_(vector[self._boundary :])
+    def clear(self) -> None:
+        """Prepare for reading a vector. Rows that are never read count as zeros."""
+        self._checksum.clear()
 
-    def read_part(self, values: Tensor, start: int) -> None:
-        """Read the ``values`` of the part at ``start``. Those of the last part include any incomplete row."""
-        (rows,) = split_into_parts(values)
-        assert start % self._part_length == 0
-        self._checksum.read(start // self._part_length, rows)
-        if start + len(values) > self._boundary:
-            self._rest.copy_(values[self._boundary - start :])
+    def read(self, values: Tensor, start: int) -> None:
+        """Read the rows from position ``start`` on. Only the vector's last row may be incomplete."""
+        first_row, offset = divmod(start, ROW_LENGTH)
+        assert offset == 0
+        height, rest = divmod(len(values), ROW_LENGTH)
+        if height:
+            self._checksum.add_rows(0, first_row, values[: height * ROW_LENGTH].view(height, ROW_LENGTH))
+        if rest:
+            self._last_row[0, :rest] = values[-rest:]
+            self._checksum.add_rows(0, first_row + height, self._last_row)
+
+    def read_range(self, vector: Tensor, start: int, end: int) -> None:
+        """Read the rows that begin in a range of the vector. All values from ``start`` on must be final."""
+        first = start + -start % ROW_LENGTH
+        self.read(vector[first : end + -end % ROW_LENGTH], first)
 
     def finish(self) -> Tensor:
-        """Return the two halves of the checksum, once all ranges are read."""
-        self._checksum.read(-1, self._last_row)
+        """Return the two halves of the checksum of what has been read."""
         return self._checksum.finish()
-
-
-def split_into_parts(vector: Tensor) -> Sequence[Tensor]:
-    """Return views of a vector's complete rows, for :meth:`VectorChecksum.read`. It must be aligned to a word."""
-    height = len(vector) // ROW_LENGTH
-    return vector[: height * ROW_LENGTH].view(torch.int64).view(height, ROW_LENGTH // 2).split(_PART_HEIGHT)
 
 
 def to_integer(halves: Sequence[float]) -> int:
@@ -125,8 +125,6 @@ def to_integer(halves: Sequence[float]) -> int:
 
 
 def _as_words(values: Tensor, height: int, width: int) -> Tensor:
-    if values.dtype == torch.int64 and values.shape == (height, width):
-        return values
     vector = values.view(-1).view(torch.int32)
     if len(vector) == height * width:
         return vector.view(height, width).long()

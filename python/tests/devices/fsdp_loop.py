@@ -17,7 +17,7 @@ import torch
 import torch.distributed as dist
 from muster._groups import buckets
 from muster._plan import launch_plan
-from muster._reduction import offloading
+from muster._reduction import all_reduce, offloading
 from simulated_runtime import counters, current_stream, stream
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
@@ -103,7 +103,7 @@ def interfere(step):
     if problem is None or not happens_once(f"problem {step}"):
         return
     if problem == "kill in reduction":
-        buckets.Vector.write = lambda vector, start, values: start or os.kill(os.getpid(), signal.SIGKILL)
+        buckets.TensorList.copy_from = lambda vector, values, start: start or os.kill(os.getpid(), signal.SIGKILL)
         return
     gate.wait_for_copy()
     if problem == "raise":
@@ -134,7 +134,7 @@ def train_in_group():
     run = muster.Run(model, optimizer, data_mesh=mesh["shard"])
     loader = DataLoader(samples.flatten(0, 1), batch_size=2 * NUM_MICRO_BATCHES)
     for step in run.steps(loader, epochs=1, micro_batch_size=1):
-        overlap = None
+        early_buckets = 0
         if SETTINGS.get("changes_moments_early"):
             for state in optimizer.state.values():
                 state["exp_avg"].data.mul_(0.5)
@@ -146,11 +146,12 @@ def train_in_group():
             gate.is_open.set()
             if run.step == SETTINGS.get("changes_gradient_in"):
                 model[-1].weight.grad.to_local().data.neg_()
-            overlap = run._loop.backend._column._overlap
+            running = run._loop.backend._column._running
+            early_buckets = running.num_started if running else 0
         gate.close()
         if SETTINGS.get("uses_last_batch"):
             assert len(batch) == 1
-        update(run.step, run.is_first, early_buckets=overlap._num_started if overlap else 0)
+        update(run.step, run.is_first, early_buckets)
 
 
 def train_without_muster():
@@ -161,7 +162,7 @@ def train_without_muster():
 
 
 # The buckets are as small, relative to the model, as they are for a large one. This size leaves a short last bucket.
-buckets._BUCKET_SIZE = 10_000
+all_reduce._BUCKET_SIZE = 10_000
 if SETTINGS.get("is_gpu_full"):
     offloading._memory_limit = lambda device: 0
 if DEVICE == "cuda":

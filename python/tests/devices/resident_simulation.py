@@ -45,7 +45,7 @@ class LocalExchange(GroupExchange):
 
     def __init__(self, backend):
         context = backend._context
-        super().__init__(context.state, backend.host.num_shards, False, context.reads, context.warnings)
+        super().__init__(context.state, backend.host.num_shards, context.reads, context.warnings)
         self.group = IdlePeer(context.state.device, self._num_shards)
         self._holdings = [[(0, self._num_shards)], IdleNodes()]
 

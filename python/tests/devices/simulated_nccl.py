@@ -35,7 +35,6 @@ class SimulatedNccl:
         self._gloo = dist.ProcessGroupGloo(store, rank, size, gloo)
         self._timeout = options._timeout
         self._peers = [peer for peer in range(size) if peer != rank]
-        self._size = size
         self._is_aborted = threading.Event()
         self._is_blocking = options.config.blocking
         self._is_in_call = False
@@ -55,19 +54,26 @@ class SimulatedNccl:
     def get_error(self):
         return self._error
 
-    def alltoall(self, outputs, inputs):
-        assert len(outputs) == len(inputs) == self._size
-        outputs = self._unwrap(outputs)
-        calls = (self._gloo.recv, outputs), (self._gloo.send, self._unwrap(inputs))
+    def _start_coalescing(self):
+        self._batch = []
+
+    def recv(self, tensors, peer, tag):
+        self._batch.append(("recv", *tensors, peer))
+
+    def send(self, tensors, peer, tag):
+        self._batch.append(("send", *tensors, peer))
+
+    def _end_coalescing(self):
+        names, tensors, peers = zip(*self._batch, strict=True)
+        tensors = self._unwrap(tensors)
+        self._forbid(not all(tensor.numel() for tensor in tensors), "an empty transfer")
 
         def transfer():
-            # NCCL also matches transfers of empty tensors, so all ranks must make the same number of calls.
-            pairs = [(call, tensors[peer], peer) for call, tensors in calls for peer in self._peers]
-            works = [call([tensor if tensor.numel() else torch.zeros(1)], peer, 0) for call, tensor, peer in pairs]
-            for work in works:
+            calls = zip(names, tensors, peers, strict=True)
+            for work in [getattr(self._gloo, name)([tensor], peer, 0) for name, tensor, peer in calls]:
                 work.wait(self._timeout)
 
-        return self._work(transfer, outputs)
+        return self._work(transfer, [tensor for name, tensor in zip(names, tensors, strict=True) if name == "recv"])
 
     def allreduce(self, tensors, options):
         tensors = self._unwrap(tensors)
@@ -142,11 +148,6 @@ class SimulatedNccl2(SimulatedNccl):
 
     def set_timeout(self, timeout: timedelta) -> None:
         self._timeout = timeout
-
-    def alltoall(self, outputs: list[torch.Tensor], inputs: list[torch.Tensor]) -> SimpleNamespace:
-        if len({tensor.dtype for tensor in outputs + inputs}) > 1:
-            raise TypeError("Tensors must have identical type")
-        return super().alltoall(outputs, inputs)
 
     def abort(self) -> None:
         self._error = ErrorType.COMM_ERROR

@@ -128,14 +128,14 @@ class AbortTest(unittest.TestCase):
     def test_operations_beyond_the_limit_wait_outside_nccl(self):
         group, backend = self.connect()
         self.patch(mock.patch.object(nccl, "_record_event", return_value=SimpleNamespace(synchronize=self.gate)))
-        backend.alltoall = mock.Mock()
+        backend._end_coalescing = mock.Mock()
         operations = self.pool.submit(lambda: [transfer(group) for _ in range(100)])
         self.patch(mock.patch.object(nccl, "_CALL_TIMEOUT_S", 2 * TIMEOUT_S))
         self.abort_at_gate(group)
         self.assertTrue(backend._is_aborted.wait(TIMEOUT_S))
         self.gate.opened.set()
         self.assertRaises(GroupError, operations.result, TIMEOUT_S)
-        self.assertEqual(backend.alltoall.call_count, nccl._MAX_IN_FLIGHT)
+        self.assertEqual(backend._end_coalescing.call_count, nccl._MAX_IN_FLIGHT)
 
     def test_slow_abort_blocks_neither_the_program_nor_the_next_group(self):
         self.patch(mock.patch.object(nccl, "_FREE_TIMEOUT_S", 0))

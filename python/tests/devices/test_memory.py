@@ -68,15 +68,14 @@ class MemoryTest(unittest.TestCase):
     def test_overlap_with_accumulation_takes_one_more_gradient_if_there_is_room(self):
         self.assertAlmostEqual(bytes_per_parameter(torch.bfloat16, 1, num_micro_batches=2, fused=True), 24, 1)
         with without_master_weights():
-            self.assertAlmostEqual(bytes_per_parameter(torch.bfloat16, 1, num_micro_batches=2, fused=True), 12.125, 1)
+            self.assertAlmostEqual(bytes_per_parameter(torch.bfloat16, 1, num_micro_batches=2, fused=True), 12, 1)
 
     @on_a_full_gpu
     def test_bytes_per_parameter_without_master_weights_are_those_of_ddp(self):
         for num_micro_batches in (1, 2):
             with without_master_weights():
                 found = bytes_per_parameter(torch.bfloat16, 1, num_micro_batches, fused=True)
-            # With these tiny buckets, the checksum takes an eighth of a byte per parameter.
-            self.assertAlmostEqual(found, 10.125, 1)
+            self.assertAlmostEqual(found, 10, 1)
 
     def test_gradients_without_master_weights_equal_those_of_the_host_copy(self):
         with without_master_weights(allowed=["micro-batch-clipping"]):

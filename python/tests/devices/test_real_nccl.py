@@ -19,7 +19,7 @@ from muster._reduction import nccl
 sys.path.append(sys.argv[1])
 from _muster_startup import watchdog
 
-real = nccl.create_backend(torch.device("cuda", 2), dist.HashStore(), rank=0, size=2, timeout=timedelta(days=1))
+real = nccl.create_backend(torch.device("cuda", 2), dist.HashStore(), 0, 2, timedelta(days=1), nccl.MAX_CHANNELS)
 report = {"device": str(real.bound_device_id), "timeouts": [real.options._timeout.total_seconds()]}
 real.set_timeout(timedelta(seconds=1000))
 report["timeouts"].append(real.options._timeout.total_seconds())
