@@ -1,91 +1,41 @@
-"""Count the tensor operations and network traffic of the all-reduce of a billion float32 gradients.
+"""Count one rank's work in the all-reduce of a Llama with 6.7 billion parameters, and calculate its step time.
 
-PYTHONPATH=python python3 benches/reduction.py
+    PYTHONPATH=python:python/tests/devices:tests/gpu/pytorch python benches/reduction.py
 
-The all-reduce runs on meta tensors, with a group that only counts. Operations include views, the scaling of the
-gradient, its digest and each exchange, but not the overlap's checksums. They are counted in the second step, because
-the first creates the buffers and views. Traffic is that of the second machine, in multiples of the gradient's size.
+The rank runs PyTorch's real CUDA and NCCL code on the stand-in, where kernels do nothing, and NCCL only counts. Host
+time is the process's CPU time, as the median of 15 steps. ``reduction_model.py`` has the calculation's assumptions.
 """
 
-from collections.abc import Callable, Sequence
-from typing import Any
+import statistics
 
-import torch
-from muster._reduction.all_reduce import AllReduce, Term
-from muster._reduction.gradient_area import GradientArea
-from muster._reduction.group import Group
-from muster._reduction.worker import Worker
-from muster._tensors.checksum import VectorChecksum
-from network.traffic import cover_all
-from torch import Tensor, nn
-from torch.utils._python_dispatch import TorchDispatchMode
+from counted_rank import count, llama_sizes
+from reduction_model import Workload, muster_step_s, stock_step_s
+from report.tables import format_header, format_row
 
-NUM_PARAMETERS = 10**9
-META = torch.device("meta")
+NUM_LAYERS = 32
+NUM_STEPS = 15
+TOKENS_PER_GPU = (8192, 2048)
 
 
-class OperationCounter(TorchDispatchMode):
-    count = 0
-
-    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        self.count += 1
-        kwargs = kwargs or {}
-        # Meta tensors have no values to write, and their kernels are slow.
-        return kwargs.get("out", args[0]) if func._schema.is_mutable else func(*args, **kwargs)
-
-
-class CountingGroup(Group):
-    num_exchanges = num_remote_elements = 0
-
-    def exchange(self, outputs: Sequence[Tensor | None], inputs: Sequence[Tensor | None]) -> None:
-        self.num_exchanges += 1
-        for machine, values in zip(self.machines, inputs, strict=False):
-            if values is not None and machine != self.machines[self.rank]:
-                self.num_remote_elements += values.numel()
-
-
-class InlineWorker(Worker):
-    """Runs tasks on the calling thread, where the counter sees them."""
-
-    def submit(self, task: Callable[[], None]) -> None:
-        task()
-
-
-def new_area() -> GradientArea:
-    flat = torch.empty(NUM_PARAMETERS, device=META)
-    return GradientArea([("weight", nn.Parameter(flat))], [], flat)
-
-
-def count(machines: list[str], shard_counts: list[int], rank: int) -> tuple[float, float]:
-    """Return a rank's operations per bucket, and the number of gradients that it sends to other machines."""
-    holdings = cover_all(shard_counts)
-    group = CountingGroup(META, generation=0, rank=rank, size=len(machines))
-    group.machines = machines
-    worker = InlineWorker(META)
-    result = new_area()
-    terms = [Term(new_area(), factor=0.5) for _ in holdings[rank]]
-    checksum = VectorChecksum(NUM_PARAMETERS, META)
-    for _ in range(2):
-        all_reduce = AllReduce(group, worker, holdings, terms, result, is_fast=False, checksum=checksum)
-        group.num_exchanges = group.num_remote_elements = 0
-        counter = OperationCounter()  # type: ignore[no-untyped-call]
-        with counter:
-            all_reduce.join()
-    return (counter.count + group.num_exchanges) / len(all_reduce.buckets), group.num_remote_elements / NUM_PARAMETERS
+def measure(num_gpus: int, in_groups: bool) -> str:
+    counts = count(num_gpus, in_groups, num_layers=NUM_LAYERS, num_steps=NUM_STEPS)
+    host_s = statistics.median(counts["host_s"])
+    ratios = []
+    for num_tokens in TOKENS_PER_GPU:
+        workload = Workload(llama_sizes(NUM_LAYERS), num_gpus, in_groups, num_tokens)
+        hidden_s, shared_s = (muster_step_s(workload, counts, host_s, shares_gpu) for shares_gpu in (False, True))
+        stock_s = stock_step_s(workload)
+        ratios.append(f"{hidden_s / stock_s:.2f} ({shared_s / stock_s:.2f})")
+    numbers = (counts[name] for name in ("num_calls", "num_transfers", "num_empty_transfers", "num_peers"))
+    name = f"{num_gpus:,}, in groups of 8" if in_groups else f"{num_gpus:,}"
+    return format_row(name, *(f"{number:,}" for number in numbers), f"{host_s:.2f}", *ratios)
 
 
 def main() -> None:
-    full = [str(rank // 8) for rank in range(256)]
-    print("| placement | operations per bucket | gradients that leave a machine |\n|---|---|---|")
-    for name, machines, shard_counts in [
-        ("8 ranks on 1 machine", full[:8], [1] * 8),
-        ("256 ranks on 32 machines", full, [1] * 256),
-        ("the same, after the last rank fails", full[:-1], [1] * 248 + [2] + [1] * 6),
-    ]:
-        measured = "1" if "1" in machines else "0"
-        ranks = [rank for rank, machine in enumerate(machines) if machine == measured]
-        operations, gradients = zip(*(count(machines, shard_counts, rank) for rank in ranks), strict=True)
-        print(f"| {name} | {max(operations):.0f} | {sum(gradients):.2f} |", flush=True)
+    steps = [f"step / stock, {num_tokens:,} tokens" for num_tokens in TOKENS_PER_GPU]
+    print(format_header("GPUs", "NCCL calls", "transfers", "empty", "peers", "host time, s", *steps))
+    for num_gpus, in_groups in [(8, False), (64, False), (1024, False), (64, True), (1024, True)]:
+        print(measure(num_gpus, in_groups), flush=True)
 
 
 if __name__ == "__main__":

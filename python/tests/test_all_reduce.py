@@ -18,7 +18,7 @@ from muster._reduction import all_reduce
 from muster._reduction.all_reduce import AllReduce, Term, create_summary
 from muster._reduction.compact_area import CompactArea
 from muster._reduction.gradient_area import GradientArea
-from muster._reduction.group import Group
+from muster._reduction.group import Group, GroupError
 from muster._reduction.lazy_area import LazyArea
 from muster._reduction.overlap import ReadyBuckets, checksum
 from muster._reduction.schedule import plan_additions, plan_stages
@@ -54,6 +54,22 @@ class QueueGroup(Group):
             values = self._queues[peer][self.rank].get(timeout=60)
             assert output.is_contiguous() and (values.shape, values.dtype) == (output.shape, output.dtype)
             output.copy_(values)
+
+
+class AbortedGroup(QueueGroup):
+    """As in NCCL, an operation that is aborted while it waits ends without an error, and later ones still send."""
+
+    def exchange(self, outputs, inputs):
+        for peer in self._by_peer(inputs):
+            self._queues[self.rank][peer].put("signal")
+        for peer in self._by_peer(outputs):
+            if self._queues[peer][self.rank].get(timeout=60) != "signal":
+                self.abort()
+
+    def release_peers(self):
+        """Abort those that wait for a message which this rank has not sent."""
+        for queue in self._queues[self.rank]:
+            queue.put("abort")
 
 
 def area(values):
@@ -159,6 +175,29 @@ class AllReduceTest(unittest.TestCase):
                 values.view(torch.uint8)[index] ^= 1
                 checksums.append(checksum([values]))
             self.assertEqual(len({bytes(each.numpy()) for each in checksums}), len(checksums))
+
+    def test_checksum_does_not_depend_on_the_address(self):
+        for dtype, length in product([torch.float32, torch.bfloat16], [0, 1, 3, 8 * 1021 + 1]):
+            values = torch.randn(length, dtype=dtype)
+            moved = [torch.cat([torch.zeros(offset, dtype=dtype), values])[offset:] for offset in range(4)]
+            self.assertEqual([checksum([each]).tolist() for each in moved], [checksum([values]).tolist()] * 4)
+
+    def test_no_rank_confirms_what_an_aborted_rank_has_sent(self):
+        machines = "aabb"
+        for aborted in range(len(machines)):
+            queues = [[SimpleQueue() for _ in machines] for _ in machines]
+            groups = [AbortedGroup(rank, machines, queues) for rank in range(len(machines))]
+            groups[aborted].abort()
+
+            def confirm(group):
+                try:
+                    group.confirm()
+                finally:
+                    group.release_peers()
+
+            with ThreadPoolExecutor(len(groups)) as pool:
+                errors = [outcome.exception() for outcome in [pool.submit(confirm, group) for group in groups]]
+            self.assertEqual([type(error) for error in errors], [GroupError] * len(groups))
 
     def test_full_machines_send_one_sum_and_add_each_level_at_once(self):
         holdings = [[(rank, rank + 1)] for rank in range(256)]

@@ -115,9 +115,10 @@ class Checks:
         results = []
         for name, output in outputs.items():
             measured = json.loads(_find_one(r'(\{.*"step_ms".*\})', output, "the step time"))
-            results.append(f"{name} {measured['step_ms']:.1f} ms and {measured['peak_memory_mib']} MiB")
+            memory = f"{measured['peak_memory_mib']} + {measured['other_memory_mib']} MiB"
+            results.append(f"{name} {measured['step_ms']:.1f} ms and {memory}")
         model = "GPT-2" if self._fits_gpt2 else "a tiny GPT, because the GPU is too small or slow for GPT-2"
-        return f"median step and peak memory per GPU for {model}: {'; '.join(results)}"
+        return f"median step, and memory per GPU (tensors + CUDA and NCCL), for {model}: {'; '.join(results)}"
 
     def _replica_groups(self, num_groups: int, size: int, kills: Sequence[str]) -> str:
         command = program("sharded_gpt", *self._size)

@@ -28,7 +28,7 @@ from muster._tensors.checksum import ROW_LENGTH
 # would change the last bits of the reported gradient norm.
 _BUCKET_SIZE = (16 << 20) // 4
 # Each bucket costs the host the same time. But the last one cannot overlap with the backward pass, and the buffers
-# take about two buckets of memory. So a bucket grows with the model, up to 256 MiB.
+# take two or three buckets of memory. So a bucket grows with the model, up to 256 MiB.
 _PREFERRED_NUM_BUCKETS = 32
 _MAX_PARTS_PER_BUCKET = 16
 

@@ -31,6 +31,8 @@ class LazyArea(Area):
         runs = LazyTensors(len(dtypes), lambda index: _allocate(parameters[index], dtypes[index], device, addresses))
         views = LazyTensors(len(parameters), lambda index: like(parameters[index], runs[index]))
         self._tensors = runs, views
+        # An overlap reads or writes each bucket up to five times.
+        self._pieces: dict[tuple[int, int], list[Tensor]] = {}
         self._run_addresses = addresses
         self._runs = self._blocks = runs
         self.views = views
@@ -40,11 +42,16 @@ class LazyArea(Area):
         """Free the memory now, even if the traceback of a failed all-reduce still refers to the area."""
         for tensors in self._tensors:
             tensors.free()
+        self._pieces.clear()
 
     def pieces(self, start: int, end: int) -> list[Tensor]:
-        boundary = self.num_gradients
-        pieces = cut(self._runs, self._starts, start, min(end, boundary)) if start < boundary else []
-        return pieces if end <= boundary else [*pieces, self._tail[max(0, start - boundary) : end - boundary]]
+        if (start, end) not in self._pieces:
+            boundary = self.num_gradients
+            pieces = cut(self._runs, self._starts, start, min(end, boundary)) if start < boundary else []
+            if end > boundary:
+                pieces.append(self._tail[max(0, start - boundary) : end - boundary])
+            self._pieces[start, end] = pieces
+        return self._pieces[start, end]
 
     def gradient(self, index: int) -> Tensor:
         return super().gradient(index).to(_gradient_dtype(self.named[index][1]))

@@ -205,4 +205,4 @@ def _record_event(device: torch.device) -> "torch.cuda.Event | None":
     if device.type != "cuda":
         return None
     # A thread sleeps while it waits for a blocking event, instead of spinning.
-    return torch.cuda.current_stream(device).record_event(torch.cuda.Event(blocking=True))
+    return torch.cuda.current_stream(device.index).record_event(torch.cuda.Event(blocking=True))

@@ -7,6 +7,7 @@ detect that, and the ranks then repeat the all-reduce.
 
 from bisect import bisect_right
 from collections.abc import Collection, Sequence
+from itertools import chain
 from typing import Literal, NamedTuple
 
 import torch
@@ -95,20 +96,26 @@ class ReadyBuckets:
 
 
 def checksum(vectors: Sequence[Tensor]) -> Tensor:
-    """Read each vector once, as a matrix of 64-bit integers. Returns the bytes of its column sums and of the remainder.
+    """Read each vector once, as a matrix of 64-bit integers. Returns its column sums and its incomplete row.
 
     A single sum would miss values that are reordered, and often changed signs.
     """
     parts = []
-    for vector in vectors:
-        data = vector.view(torch.uint8)
-        num_rows, rest = divmod(data.numel(), 8 * _NUM_COLUMNS)
-        body, remainder = data.split_with_sizes([data.numel() - rest, rest])
-        parts.append(remainder)
-        if num_rows:
-            aligned = body.clone() if body.storage_offset() % 8 else body
-            matrix = aligned.view(torch.int64).view(num_rows, _NUM_COLUMNS)
+    for words in chain.from_iterable(map(_as_words, vectors)):
+        rest = words.numel() % _NUM_COLUMNS
+        parts.append(words[words.numel() - rest :])
+        if words.numel() > rest:
+            matrix = words.unfold(0, _NUM_COLUMNS, _NUM_COLUMNS)
             # NumPy sums columns faster than PyTorch does on a CPU.
-            sums = torch.from_numpy(matrix.numpy().sum(0)) if matrix.device.type == "cpu" else matrix.sum(0)
-            parts.append(sums.view(torch.uint8))
+            parts.append(torch.from_numpy(matrix.numpy().sum(0)) if matrix.device.type == "cpu" else matrix.sum(0))
     return torch.cat(parts)
+
+
+def _as_words(vector: Tensor) -> list[Tensor]:
+    """Return the complete words, and then any incomplete one. They do not depend on where the vector is in memory."""
+    per_word = 8 // vector.element_size()
+    if vector.storage_offset() % per_word:
+        vector = vector.clone()
+    if (rest := vector.numel() % per_word) == 0:
+        return [vector.view(torch.int64)]
+    return [vector[:-rest].view(torch.int64), vector[-rest:].view(torch.int16).long()]

@@ -51,7 +51,7 @@ class Worker:
             self._error = None
 
     def _current_stream(self) -> torch.cuda.Stream:
-        return torch.cuda.current_stream(self._device)
+        return torch.cuda.current_stream(self._device.index)
 
     def _run(self) -> None:
         if self._stream is not None:

@@ -158,8 +158,15 @@ def update(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
     optimizer.zero_grad(set_to_none=True)
 
 
-def peak_memory_mib(device: torch.device) -> int | None:
-    return round(torch.cuda.max_memory_allocated(device) / 2**20) if device.type == "cuda" else None
+def measure_memory(device: torch.device) -> dict[str, int | None]:
+    """Return the peak of all tensors, and what is in use outside PyTorch's allocator, such as NCCL's buffers."""
+    if device.type != "cuda":
+        return {"peak_memory_mib": None, "other_memory_mib": None}
+    free, total = torch.cuda.mem_get_info(device)
+    return {
+        "peak_memory_mib": round(torch.cuda.max_memory_allocated(device) / 2**20),
+        "other_memory_mib": round((total - free - torch.cuda.memory_reserved(device)) / 2**20),
+    }
 
 
 def train_with_muster(options: Namespace, device: torch.device) -> None:
@@ -170,6 +177,7 @@ def train_with_muster(options: Namespace, device: torch.device) -> None:
     run = Run(model, optimizer)
     # Muster also works between the steps, so a step lasts from one start to the next.
     starts = []
+    memory = {}
     for step in run.steps(count=options.warmup + options.steps + 1):
         starts.append(time.perf_counter())
         for _ in step:
@@ -177,9 +185,12 @@ def train_with_muster(options: Namespace, device: torch.device) -> None:
         update(model, optimizer)
         if device.type == "cuda":
             torch.cuda.synchronize(device)
+        if run.step == options.warmup + options.steps:
+            # NCCL's buffers are freed when the loop ends.
+            memory = measure_memory(device)
     times = [(end - start) * 1e3 for start, end in pairwise(starts[options.warmup :])]
     if run.is_first and times:
-        line = {"step_ms": round(statistics.median(times), 3), "peak_memory_mib": peak_memory_mib(device)}
+        line = {"step_ms": round(statistics.median(times), 3), **memory}
         print(json.dumps(line), flush=True)
 
 
@@ -212,7 +223,7 @@ def measure(options: Namespace, device: torch.device, mode: str, precision: str)
         "step_ms": round(step_ms, 3),
         "fastest_ms": round(min(times[options.warmup :]), 3),
         unit: round(options.batch * per_sample * options.world / step_ms * 1e3, 1),
-        "peak_memory_mib": peak_memory_mib(device),
+        **measure_memory(device),
         "first_loss": round(losses[0].item(), 4),
         "last_loss": round(losses[-1].item(), 4),
         "device": torch.cuda.get_device_name(device) if is_cuda else "cpu",
