@@ -6,8 +6,10 @@ from functools import cache
 
 _ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 _COMPILER_OPTIONS = ("-shared", "-fPIC", "-pthread", "-O1", "-Wall", "-Wextra", "-Werror", "-Wno-unused-parameter")
+_CUDA_SOURCES = ("machine", "devices", "memory", "streams", "launches")
+_NCCL_SOURCES = ("communicator", "nccl", "reductions")
 _SOURCES = {
-    "libcuda.so.1": ("machine", "devices", "memory", "streams", "launches", "communicator", "nccl"),
+    "libcuda.so.1": (*_CUDA_SOURCES, *_NCCL_SOURCES),
     "libnvidia-ml.so.1": ("machine", "nvml"),
 }
 # The fields of `Counters` in standin.h.

@@ -14,6 +14,11 @@ enum {
     UNIQUE_ID_BYTES = 128,
 };
 
+// The values of `ncclDataType_t`.
+typedef enum { INT8, UINT8, INT32, UINT32, INT64, UINT64, FLOAT16, FLOAT32, FLOAT64, BFLOAT16 } DataType;
+
+static const size_t ELEMENT_BYTES[] = {1, 1, 4, 4, 8, 8, 2, 4, 8, 2, 1, 1};
+
 // One message to or from a peer.
 typedef struct {
     int peer;
@@ -55,6 +60,8 @@ typedef struct {
 // Starts a thread that connects to the peers, and then runs the queued operations in order.
 Communicator *create_communicator(const char *name, int rank, int size);
 void add_transfer(Operation *operation, Transfer transfer);
+// Returns an operation that sends `source + peer * stride` to each peer, and receives into `target + peer * size`.
+Operation *exchange(char *source, size_t stride, char *target, size_t size, const Communicator *communicator);
 // Takes over an operation that was allocated with `calloc`.
 void enqueue(Communicator *communicator, Operation *operation, void *stream);
 void pause_briefly(void);
