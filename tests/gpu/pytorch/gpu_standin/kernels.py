@@ -14,7 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from . import cuda_only, library
+from . import accesses, cuda_only, library
 
 _CPU = torch.device("cpu")
 _MAX_COMPUTED_BYTES = float(os.environ.get("STANDIN_MAX_COMPUTED_BYTES", math.inf))
@@ -106,6 +106,7 @@ class _Kernel:
         with torch._C.DisableTorchFunction(), torch.no_grad():
             if _num_pending_operations.value:
                 library.load().standin_wait_for_stream(torch.cuda.current_stream().cuda_stream)
+            accesses.set_label(self._name)
             if self._name == "copy_" and args[0].is_cuda != args[1].is_cuda:
                 # This calls cudaMemcpyAsync, and waits for the stream exactly when a real copy does.
                 return self._real.call_boxed(keys, *args, **kwargs)
@@ -114,11 +115,24 @@ class _Kernel:
             if error := library.load().cudaGetLastError():
                 # PyTorch checks this after each launch, and so reports an error that an earlier call has left.
                 raise RuntimeError(f"CUDA error: code {error}")
-            if self._waits:
-                torch.cuda.current_stream().synchronize()
             if self._is_checked:
                 self._real.call_boxed(keys, *args, **kwargs)
-            return self._run_on_cpu(args, kwargs)
+            result = self._run_on_cpu(args, kwargs)
+            self._record_accesses(args, kwargs, result)
+            if self._waits:
+                torch.cuda.current_stream().synchronize()
+            return result
+
+    @cached_property
+    def _is_written(self) -> dict[str, bool]:
+        """Whether the operator writes to each of its arguments, in their order."""
+        formals = self._operator._schema.arguments
+        return {formal.name: bool(formal.alias_info and formal.alias_info.is_write) for formal in formals}
+
+    def _record_accesses(self, args: Sequence[Any], kwargs: dict[str, Any], result: Any) -> None:
+        for name, value in [*zip(self._is_written, args, strict=False), *kwargs.items()]:
+            accesses.record(_tensors(value), is_write=self._is_written[name])
+        accesses.record(_tensors(result), is_write=True)
 
     def _is_too_large(self, arguments: list[Any]) -> bool:
         return self._name in _PRODUCTS or any(map(_has_no_values, _tensors(arguments)))

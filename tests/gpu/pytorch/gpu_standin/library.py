@@ -6,14 +6,24 @@ from functools import cache
 
 _ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 _COMPILER_OPTIONS = ("-shared", "-fPIC", "-pthread", "-O1", "-Wall", "-Wextra", "-Werror", "-Wno-unused-parameter")
-_CUDA_SOURCES = ("machine", "devices", "memory", "streams", "launches")
+_CUDA_SOURCES = ("machine", "logs", "devices", "memory", "streams", "races", "launches")
 _NCCL_SOURCES = ("communicator", "nccl", "reductions")
 _SOURCES = {
     "libcuda.so.1": (*_CUDA_SOURCES, *_NCCL_SOURCES),
     "libnvidia-ml.so.1": ("machine", "nvml"),
 }
 # The fields of `Counters` in standin.h.
-_COUNTERS = ("launches", "waits", "event_waits", "bytes_to_host", "bytes_to_device", "pinned_bytes", "nccl_bytes")
+_COUNTERS = (
+    "launches",
+    "waits",
+    "event_waits",
+    "bytes_to_host",
+    "bytes_to_device",
+    "pageable_bytes",
+    "pinned_bytes",
+    "contexts",
+    "nccl_bytes",
+)
 
 
 class _Counters(ctypes.Structure):
@@ -39,6 +49,7 @@ def variables(folder: str | os.PathLike[str]) -> dict[str, str]:
         subprocess.run(["cc", *_COMPILER_OPTIONS, linker_options, "-o", os.path.join(folder, name), *paths], check=True)
     return {
         "STANDIN_FOLDER": os.fspath(folder),
+        "STANDIN_LOGS": os.environ.get("STANDIN_LOGS", os.fspath(folder)),
         # Muster locks the GPUs that it assigns, by their UUIDs.
         "STANDIN_MACHINE": str(secrets.randbits(31)),
         "LD_LIBRARY_PATH": os.fspath(folder),

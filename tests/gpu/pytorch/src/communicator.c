@@ -20,11 +20,6 @@ static atomic_int num_communicators;
 
 void pause_briefly(void) { usleep(POLL_INTERVAL_US); }
 
-static void fail(const char *problem) {
-    fprintf(stderr, "NCCL violation: %s\n", problem);
-    abort();
-}
-
 static void format_path(char *path, const Communicator *communicator, int source, int target, long number) {
     snprintf(path, PATH_MAX, "%s/%s.%d.%d.%ld", getenv("STANDIN_FOLDER"), communicator->name, source, target, number);
 }

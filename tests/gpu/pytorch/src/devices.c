@@ -13,7 +13,7 @@
 static pid_t initializing_process;
 static int visible_gpus[MAX_GPUS];
 static int num_visible;
-static bool has_context[MAX_GPUS];
+static atomic_bool has_context[MAX_GPUS];
 static __thread int device;
 static __thread int last_error;
 
@@ -50,8 +50,11 @@ static int initialize(void) {
 }
 
 int use_context(void) {
-    has_context[device] = true;
-    return initialize();
+    int error = initialize();
+    if (!error && !atomic_exchange(&has_context[device], true) && ++standin_counters.contexts > 1) {
+        append_log("contexts", "process %d added cuda:%d after %s\n", getpid(), device, current_label());
+    }
+    return error;
 }
 
 int current_device(void) { return device; }

@@ -100,6 +100,7 @@ int cudaMallocManaged(void **start, size_t size) {
 SUCCEEDS(cudaMemPrefetchAsync)
 
 int cudaDeviceSynchronize(void);
+int cudaStreamSynchronize(void *stream);
 
 int cudaFree(void *start) {
     Range range = find_range(start, true);
@@ -148,16 +149,19 @@ int cudaHostRegister(void *start, size_t size) {
     return add_range(start, size, PINNED);
 }
 
-int cudaHostUnregister(void *start) {
+// Returns the size of the range. The real calls wait for the device, so the addresses can be reused without a race.
+static size_t unpin(void *start) {
     Range range = find_range(start, true);
     standin_counters.pinned_bytes -= range.size;
-    return range.size ? 0 : record_error(CUDA_NOT_REGISTERED);
+    Clock clock = device_clock();
+    order_process_after(&clock);
+    return range.size;
 }
 
+int cudaHostUnregister(void *start) { return unpin(start) ? 0 : record_error(CUDA_NOT_REGISTERED); }
+
 int cudaFreeHost(void *start) {
-    Range range = find_range(start, true);
-    standin_counters.pinned_bytes -= range.size;
-    munmap(start, range.size);
+    munmap(start, unpin(start));
     return 0;
 }
 
@@ -167,8 +171,19 @@ int cudaPointerGetAttributes(PointerAttributes *attributes, void *address) {
     return 0;
 }
 
+// Records one side of a copy. Pageable memory cannot race, because the call returns only when it is done with that.
+static void record_copy(void *stream, const void *start, size_t size, bool is_write) {
+    if (find_range(start, false).size) {
+        standin_access(stream, start, size, is_write);
+    } else {
+        standin_counters.pageable_bytes += size;
+    }
+}
+
 int cudaMemcpyAsync(void *target, const void *source, size_t size, int kind, void *stream) {
     standin_wait_for_stream(stream);
+    record_copy(stream, source, size, false);
+    record_copy(stream, target, size, true);
     if (kind == HOST_TO_DEVICE) {
         standin_counters.bytes_to_device += size;
     } else if (kind == DEVICE_TO_HOST) {
@@ -186,12 +201,13 @@ int cudaMemcpyAsync(void *target, const void *source, size_t size, int kind, voi
 }
 
 int cudaMemcpy(void *target, const void *source, size_t size, int kind) {
-    standin_counters.waits++;
-    return cudaMemcpyAsync(target, source, size, kind, NULL);
+    cudaMemcpyAsync(target, source, size, kind, NULL);
+    return cudaStreamSynchronize(NULL);
 }
 
 int cudaMemsetAsync(void *target, int value, size_t size, void *stream) {
     standin_wait_for_stream(stream);
+    standin_access(stream, target, size, true);
     if (has_values(size)) {
         memset(target, value, size);
     }

@@ -7,6 +7,7 @@
 #include <stdatomic.h>
 #include <stdbool.h>
 #include <stddef.h>
+#include <stdint.h>
 
 // Defines a function that does nothing, and reports success.
 #define SUCCEEDS(name) \
@@ -51,6 +52,13 @@ void format_uuid(int gpu, char *text);
 // Returns the GPU whose UUID starts with `length` characters of `text`, or -1.
 int find_gpu(const char *text, size_t length);
 
+// logs.c
+
+// Appends one line, which `format` ends, to the file `name`.
+__attribute__((format(printf, 2, 3))) void append_log(const char *name, const char *format, ...);
+// Ends the process, for a problem after which it cannot continue.
+_Noreturn void fail(const char *problem);
+
 // devices.c: the GPUs that this process sees.
 
 // The index of this thread's device among the visible ones, and among those of the machine.
@@ -70,11 +78,37 @@ typedef struct {
     long num_operations[MAX_COMMUNICATORS];
 } Position;
 
+// The handles up to `cudaStreamPerThread` name the default stream.
+static inline bool is_default_stream(const void *stream) { return (uintptr_t)stream <= 2; }
+
 // Queues an operation of a communicator on a stream. Returns the position that it must wait for.
 Position begin_operation(void *stream, int communicator);
 void end_operation(int communicator);
 bool is_reached(const Position *position);
 void standin_wait_for_stream(void *stream);
+
+// races.c: the order that a real GPU would guarantee.
+
+enum { MAX_STREAMS = 256, LABEL_BYTES = 160 };
+
+// For each stream, a number of its accesses.
+typedef struct {
+    unsigned times[MAX_STREAMS];
+} Clock;
+
+// These return the accesses that are complete when the work that has been queued so far is.
+Clock stream_clock(void *stream);
+Clock device_clock(void);
+// These put later work after the accesses of `clock`.
+void order_stream_after(void *stream, const Clock *clock);
+void order_thread_after(const Clock *clock);
+void order_process_after(const Clock *clock);
+void order_after_query(const Clock *clock);
+// Returns this thread's latest kernel, with its line of Python.
+const char *current_label(void);
+// Logs a race if the access conflicts with one of another stream. `standin_access` uses the current label.
+void record_access(void *stream, const char *start, size_t size, bool is_write, const char *label);
+void standin_access(void *stream, const char *start, size_t size, bool is_write);
 
 // The totals of this process, which `gpu_standin.counters` reads.
 typedef struct {
@@ -84,7 +118,10 @@ typedef struct {
     atomic_long event_waits;
     atomic_long bytes_to_host;
     atomic_long bytes_to_device;
+    // The part of those two that was copied from or to memory that is not pinned.
+    atomic_long pageable_bytes;
     atomic_long pinned_bytes;
+    atomic_long contexts;
     atomic_long nccl_bytes;
 } Counters;
 

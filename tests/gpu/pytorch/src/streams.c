@@ -3,17 +3,20 @@
 // NCCL's operations run on other threads, so a program that forgets to wait for one can read stale values.
 
 #include <pthread.h>
-#include <stdint.h>
 #include <stdlib.h>
 #include <time.h>
 
 #include "standin.h"
 
-// The handles up to `cudaStreamPerThread` name the default stream.
-enum { LAST_DEFAULT_HANDLE = 2 };
+// A stream's handle points to its position.
+typedef struct {
+    Position position;
+    int priority;
+} Stream;
 
 typedef struct {
     Position position;
+    Clock clock;
     double time_ms;
 } Event;
 
@@ -27,9 +30,7 @@ static Position default_stream;
 static Position queued;
 static Position completed;
 
-static Position *position_of(void *stream) {
-    return (uintptr_t)stream <= LAST_DEFAULT_HANDLE ? &default_stream : stream;
-}
+static Position *position_of(void *stream) { return is_default_stream(stream) ? &default_stream : stream; }
 
 static Position read_position(const Position *position) {
     pthread_mutex_lock(&lock);
@@ -83,28 +84,53 @@ void end_operation(int communicator) {
 
 void standin_wait_for_stream(void *stream) { wait_for(position_of(stream)); }
 
-int cudaStreamCreateWithFlags(Position **stream) {
-    *stream = calloc(1, sizeof(Position));
+int cudaStreamCreateWithPriority(Stream **stream, unsigned flags, int priority) {
+    *stream = calloc(1, sizeof(Stream));
+    (*stream)->priority = priority;
     return 0;
 }
 
-int cudaStreamCreateWithPriority(Position **stream) { return cudaStreamCreateWithFlags(stream); }
+int cudaStreamCreateWithFlags(Stream **stream, unsigned flags) {
+    return cudaStreamCreateWithPriority(stream, flags, 0);
+}
+
+int cudaStreamGetPriority(const Stream *stream, int *priority) {
+    *priority = is_default_stream(stream) ? 0 : stream->priority;
+    return 0;
+}
 
 int cudaStreamSynchronize(void *stream) {
     standin_counters.waits++;
+    Clock clock = stream_clock(stream);
     standin_wait_for_stream(stream);
+    // A thread that waits for a whole stream usually tells the others, in a way that is not seen here.
+    order_process_after(&clock);
     return 0;
 }
 
 int cudaDeviceSynchronize(void) {
     standin_counters.waits++;
+    Clock clock = device_clock();
     wait_for(&queued);
+    order_process_after(&clock);
     return 0;
 }
 
-int cudaStreamQuery(void *stream) { return is_reached(position_of(stream)) ? 0 : CUDA_NOT_READY; }
+static int query(const Position *position, const Clock *clock) {
+    if (!is_reached(position)) {
+        return CUDA_NOT_READY;
+    }
+    order_after_query(clock);
+    return 0;
+}
+
+int cudaStreamQuery(void *stream) {
+    Clock clock = stream_clock(stream);
+    return query(position_of(stream), &clock);
+}
 
 int cudaStreamWaitEvent(void *stream, const Event *event) {
+    order_stream_after(stream, &event->clock);
     pthread_mutex_lock(&lock);
     long *own = position_of(stream)->num_operations;
     for (int index = 0; index < MAX_COMMUNICATORS; index++) {
@@ -130,7 +156,6 @@ int cudaDeviceGetStreamPriorityRange(int *least, int *greatest) {
 
 SUCCEEDS(cudaStreamDestroy)
 SUCCEEDS(cudaThreadExchangeStreamCaptureMode)
-RETURNS_FOR_HANDLE(cudaStreamGetPriority, int, 0)
 RETURNS_FOR_HANDLE(cudaStreamIsCapturing, int, 0)
 RETURNS_FOR_HANDLE(cudaStreamGetCaptureInfo, int, 0)
 
@@ -150,17 +175,20 @@ int cudaEventRecord(Event *event, void *stream) {
     struct timespec now;
     clock_gettime(CLOCK_MONOTONIC, &now);
     event->time_ms = (double)now.tv_sec * 1e3 + (double)now.tv_nsec / 1e6;
+    event->clock = stream_clock(stream);
     event->position = read_position(position_of(stream));
     return 0;
 }
 
 int cudaEventRecordWithFlags(Event *event, void *stream) { return cudaEventRecord(event, stream); }
 
-int cudaEventQuery(const Event *event) { return is_reached(&event->position) ? 0 : CUDA_NOT_READY; }
+int cudaEventQuery(const Event *event) { return query(&event->position, &event->clock); }
 
 int cudaEventSynchronize(const Event *event) {
     standin_counters.event_waits++;
+    Clock clock = event->clock;
     wait_for(&event->position);
+    order_thread_after(&clock);
     return 0;
 }
 
