@@ -9,6 +9,8 @@ allocator, autocast, autograd's device threads and ``ProcessGroupNCCL``.
 =============================== ========================================================================================
 ``STANDIN_GPUS``                The number of GPUs (default: 8).
 ``STANDIN_GPU_MIB``             The memory of each GPU (default: that of an H100).
+``STANDIN_LOGS``                The folder for the logs of races, contexts and NCCL's launches, which ``rules`` reads
+                                (default: the machine's folder).
 ``STANDIN_MAX_COMPUTED_BYTES``  Larger tensors have no values, and take no host memory. Their operations run the host
                                 code of the real kernels, so the allocator counts the memory of a model of any size.
 =============================== ========================================================================================

@@ -7,7 +7,7 @@ from functools import cache
 _ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 _COMPILER_OPTIONS = ("-shared", "-fPIC", "-pthread", "-O1", "-Wall", "-Wextra", "-Werror", "-Wno-unused-parameter")
 _CUDA_SOURCES = ("machine", "logs", "devices", "memory", "streams", "races", "launches")
-_NCCL_SOURCES = ("communicator", "nccl", "reductions")
+_NCCL_SOURCES = ("communicator", "buffers", "nccl_records", "nccl", "nccl_calls", "reductions")
 _SOURCES = {
     "libcuda.so.1": (*_CUDA_SOURCES, *_NCCL_SOURCES),
     "libnvidia-ml.so.1": ("machine", "nvml"),
@@ -23,6 +23,11 @@ _COUNTERS = (
     "pinned_bytes",
     "contexts",
     "nccl_bytes",
+    "nccl_calls",
+    "nccl_transfers",
+    "nccl_empty_transfers",
+    "nccl_peers",
+    "nccl_buffer_bytes",
 )
 
 
@@ -70,7 +75,7 @@ def load() -> ctypes.CDLL:
 
 
 def counters() -> dict[str, int]:
-    """Return this process's totals. ``launches`` counts only operations without values."""
+    """Return this process's totals, which ``standin.h`` describes. ``launches`` omits operations with values."""
     values = _Counters.in_dll(load(), "standin_counters")
     return {name: getattr(values, name) for name in _COUNTERS}
 

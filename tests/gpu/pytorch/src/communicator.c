@@ -1,7 +1,8 @@
 // Runs the operations of an NCCL communicator on a thread. Each message is a file in STANDIN_FOLDER.
 //
 // As with NCCL over NVLink, a dead peer causes no error. The operation waits until it is aborted, and leaves its
-// output as it was.
+// output as it was. An aborted kernel still signals its peers (NCCL's device/prims_simple.h), so a peer on the same
+// machine can complete its own operation with stale data.
 
 #include "communicator.h"
 
@@ -82,34 +83,56 @@ static bool run_transfers(Communicator *communicator, const Operation *operation
     return true;
 }
 
+// Sends what the buffers hold, and receives nothing. Other machines get nothing, because NCCL's proxy has stopped.
+static void run_aborted(Communicator *communicator, const Operation *operation) {
+    // Instead of the partial sums that it has not received, a reduction passes on its stale buffer.
+    void *stale = operation->result ? calloc(1, operation->result_size) : NULL;
+    for (int index = 0; index < operation->num_transfers; index++) {
+        Transfer transfer = operation->transfers[index];
+        if (transfer.is_send && transfer.peer != communicator->rank && is_local(communicator, transfer.peer)) {
+            transfer.data = stale ? stale : transfer.data;
+            send_message(communicator, &transfer);
+        }
+    }
+    free(stale);
+}
+
 static void run(Communicator *communicator, const Operation *operation) {
-    while (!communicator->is_aborted && (communicator->status || !is_reached(&operation->start))) {
+    while (!is_reached(&operation->start)) {
         pause_briefly();
     }
     if (standin_faults.is_link_broken) {
         communicator->status = NCCL_REMOTE_ERROR;
+    }
+    if (communicator->status) {
         while (!communicator->is_aborted) {
             pause_briefly();
         }
-    }
-    if (!communicator->is_aborted && run_transfers(communicator, operation) && operation->finish) {
+    } else if (communicator->is_aborted) {
+        run_aborted(communicator, operation);
+    } else if (run_transfers(communicator, operation) && operation->finish) {
         operation->finish(operation->argument);
     }
 }
 
-// Exchanges the UUIDs of the GPUs, and refuses two ranks on one GPU, as NCCL does. Returns the status.
+bool is_same_gpu(const Identity *left, const Identity *right) {
+    return left->host == right->host && memcmp(left->uuid, right->uuid, UUID_BYTES) == 0;
+}
+
+bool is_local(const Communicator *communicator, int peer) {
+    return communicator->identities[peer].host == communicator->identities[communicator->rank].host;
+}
+
+// Exchanges the identities of the GPUs, and refuses two ranks on one GPU, as NCCL does. Returns the status.
 static int connect_peers(Communicator *communicator) {
-    unsigned char uuids[MAX_GPUS][UUID_BYTES];
-    Operation operation = {0};
-    for (int peer = 0; peer < communicator->size; peer++) {
-        add_transfer(&operation, (Transfer){peer, true, communicator->uuid, UUID_BYTES});
-        add_transfer(&operation, (Transfer){peer, false, uuids[peer], UUID_BYTES});
-    }
-    int status = run_transfers(communicator, &operation) ? 0 : NCCL_REMOTE_ERROR;
-    free(operation.transfers);
+    Identity *identities = communicator->identities;
+    Identity own = identities[communicator->rank];
+    Operation *operation = exchange((char *)&own, 0, (char *)identities, sizeof own, communicator);
+    int status = run_transfers(communicator, operation) ? 0 : NCCL_REMOTE_ERROR;
+    free_operation(operation);
     for (int peer = 0; peer < communicator->size && !status; peer++) {
         for (int other = 0; other < peer; other++) {
-            if (memcmp(uuids[peer], uuids[other], UUID_BYTES) == 0) {
+            if (is_same_gpu(&identities[peer], &identities[other])) {
                 status = NCCL_INVALID_USAGE;
             }
         }
@@ -137,12 +160,20 @@ static void *serve(void *argument) {
     for (;;) {
         Operation *operation = dequeue(communicator);
         run(communicator, operation);
-        free(operation->transfers);
-        free(operation->argument);
-        free(operation);
+        free_operation(operation);
         end_operation(communicator->number);
     }
     return NULL;
+}
+
+static Identity own_identity(void) {
+    Identity identity = {.host = (unsigned long)setting("STANDIN_MACHINE", 0)};
+    write_uuid(standin_current_gpu(), identity.uuid);
+    // NCCL takes processes with different values of this variable for different hosts, whose GPUs are never the same.
+    for (const char *name = getenv("NCCL_HOSTID"); name && *name; name++) {
+        identity.host = 257 * identity.host + (unsigned char)*name;
+    }
+    return identity;
 }
 
 Communicator *create_communicator(const char *name, int rank, int size) {
@@ -155,12 +186,7 @@ Communicator *create_communicator(const char *name, int rank, int size) {
     if (communicator->number >= MAX_COMMUNICATORS || size > MAX_GPUS) {
         fail("the stand-in has too few communicators or ranks");
     }
-    write_uuid(standin_current_gpu(), communicator->uuid);
-    // NCCL takes processes with different values of this variable for different hosts, whose GPUs are never the same.
-    const char *host = getenv("NCCL_HOSTID");
-    for (size_t index = 0; host && host[index]; index++) {
-        communicator->uuid[index % UUID_BYTES] ^= (unsigned char)host[index];
-    }
+    communicator->identities[rank] = own_identity();
     pthread_mutex_init(&communicator->lock, NULL);
     pthread_cond_init(&communicator->has_work, NULL);
     pthread_t thread;
@@ -174,11 +200,23 @@ void add_transfer(Operation *operation, Transfer transfer) {
     operation->transfers[operation->num_transfers++] = transfer;
 }
 
-void enqueue(Communicator *communicator, Operation *operation, void *stream) {
-    while (standin_faults.do_calls_block) {
-        pause_briefly();
+Operation *exchange(char *source, size_t stride, char *target, size_t size, const Communicator *communicator) {
+    Operation *operation = calloc(1, sizeof(Operation));
+    operation->is_collective = true;
+    for (int peer = 0; peer < communicator->size; peer++) {
+        add_transfer(operation, (Transfer){peer, true, source + peer * stride, size});
+        add_transfer(operation, (Transfer){peer, false, target + peer * size, size});
     }
-    pthread_mutex_lock(&communicator->lock);
+    return operation;
+}
+
+void free_operation(Operation *operation) {
+    free(operation->transfers);
+    free(operation->argument);
+    free(operation);
+}
+
+void enqueue(Communicator *communicator, Operation *operation, void *stream) {
     operation->start = begin_operation(stream, communicator->number);
     if (communicator->first) {
         communicator->last->next = operation;
@@ -187,5 +225,4 @@ void enqueue(Communicator *communicator, Operation *operation, void *stream) {
     }
     communicator->last = operation;
     pthread_cond_signal(&communicator->has_work);
-    pthread_mutex_unlock(&communicator->lock);
 }

@@ -7,7 +7,7 @@
 
 #include "standin.h"
 
-static long setting(const char *name, long fallback) {
+long setting(const char *name, long fallback) {
     const char *text = getenv(name);
     return text ? atol(text) : fallback;
 }

@@ -75,7 +75,7 @@ static Range find_range(const char *address, bool removes) {
     return found;
 }
 
-static bool reserve(size_t size) {
+bool reserve_device_memory(size_t size) {
     if (atomic_fetch_add(&used_bytes, size) + size <= gpu_capacity_bytes()) {
         return true;
     }
@@ -83,8 +83,10 @@ static bool reserve(size_t size) {
     return false;
 }
 
+void release_device_memory(size_t size) { used_bytes -= size; }
+
 int cudaMalloc(void **start, size_t size) {
-    if (!reserve(size)) {
+    if (!reserve_device_memory(size)) {
         return record_error(CUDA_OUT_OF_MEMORY);
     }
     *start = map(size);
@@ -129,7 +131,7 @@ int cuMemAddressReserve(void **start, size_t size) {
 
 int cuMemCreate(size_t *handle, size_t size) {
     *handle = size;
-    return reserve(size) ? 0 : CUDA_OUT_OF_MEMORY;
+    return reserve_device_memory(size) ? 0 : CUDA_OUT_OF_MEMORY;
 }
 
 int cuMemRelease(size_t handle) {
@@ -172,9 +174,9 @@ int cudaPointerGetAttributes(PointerAttributes *attributes, void *address) {
 }
 
 // Records one side of a copy. Pageable memory cannot race, because the call returns only when it is done with that.
-static void record_copy(void *stream, const void *start, size_t size, bool is_write) {
+static void record_side(void *stream, const void *start, size_t size, bool is_write) {
     if (find_range(start, false).size) {
-        standin_access(stream, start, size, is_write);
+        record_copy(stream, start, size, is_write);
     } else {
         standin_counters.pageable_bytes += size;
     }
@@ -182,8 +184,8 @@ static void record_copy(void *stream, const void *start, size_t size, bool is_wr
 
 int cudaMemcpyAsync(void *target, const void *source, size_t size, int kind, void *stream) {
     standin_wait_for_stream(stream);
-    record_copy(stream, source, size, false);
-    record_copy(stream, target, size, true);
+    record_side(stream, source, size, false);
+    record_side(stream, target, size, true);
     if (kind == HOST_TO_DEVICE) {
         standin_counters.bytes_to_device += size;
     } else if (kind == DEVICE_TO_HOST) {
@@ -207,7 +209,7 @@ int cudaMemcpy(void *target, const void *source, size_t size, int kind) {
 
 int cudaMemsetAsync(void *target, int value, size_t size, void *stream) {
     standin_wait_for_stream(stream);
-    standin_access(stream, target, size, true);
+    record_copy(stream, target, size, true);
     if (has_values(size)) {
         memset(target, value, size);
     }

@@ -1,4 +1,4 @@
-// NCCL's interface. A call only queues an operation on its stream.
+// NCCL's functions that create, split and end communicators.
 
 #include <stdio.h>
 #include <stdlib.h>
@@ -12,15 +12,22 @@ typedef struct {
     char name[UNIQUE_ID_BYTES];
 } UniqueId;
 
-// The start of `ncclConfig_t`.
+// The start of `ncclConfig_t`. Later versions only add fields.
 typedef struct {
     size_t size;
     unsigned magic;
     unsigned version;
     int blocking;
+    int cluster_size;
+    int min_ctas;
+    int max_ctas;
+    char unused[40];
+    int channels_per_net_peer;
+    char also_unused[12];
+    int max_p2p_peers;
 } Config;
 
-// Communicators
+int cudaSetDevice(int index);
 
 RETURNS(ncclGetVersion, int, 23203)
 SUCCEEDS(ncclCommRegister)
@@ -29,10 +36,10 @@ RETURNS_FOR_HANDLE(ncclCommCount, int, ((Communicator *)handle)->size)
 RETURNS_FOR_HANDLE(ncclCommUserRank, int, ((Communicator *)handle)->rank)
 RETURNS_FOR_HANDLE(ncclCommGetAsyncError, int, ((Communicator *)handle)->status)
 
-const char *ncclGetLastError(void) { return ""; }
-
 const char *ncclGetErrorString(int error) {
     switch (error) {
+    case NCCL_UNHANDLED_CUDA_ERROR:
+        return "unhandled cuda error (run with NCCL_DEBUG=INFO for details)";
     case NCCL_INVALID_USAGE:
         return "invalid usage (duplicate GPU detected)";
     case NCCL_REMOTE_ERROR:
@@ -52,10 +59,25 @@ int ncclGetUniqueId(UniqueId *id) {
     return 0;
 }
 
+// Environment variables override the configuration.
+static Limits read_limits(const Config *config) {
+    Config known = {.max_ctas = -1, .channels_per_net_peer = -1, .max_p2p_peers = -1};
+    if (config) {
+        memcpy(&known, config, config->size < sizeof known ? config->size : sizeof known);
+    }
+    return (Limits){
+        .max_ctas = (int)setting("NCCL_MAX_CTAS", known.max_ctas),
+        .channels_per_net_peer = (int)setting("NCCL_NCHANNELS_PER_NET_PEER", known.channels_per_net_peer),
+        .max_p2p_peers = (int)setting("NCCL_P2P_MAX_PEERS", known.max_p2p_peers),
+    };
+}
+
 int ncclCommInitRankConfig(Communicator **result, int size, UniqueId id, int rank, const Config *config) {
     use_context();
     *result = create_communicator(id.name, rank, size);
-    if (config && config->blocking == 0) {
+    (*result)->limits = read_limits(config);
+    (*result)->is_blocking = !config || config->blocking != 0;
+    if (!(*result)->is_blocking) {
         return NCCL_IN_PROGRESS;
     }
     while ((*result)->status == NCCL_IN_PROGRESS) {
@@ -68,21 +90,27 @@ int ncclCommInitRank(Communicator **result, int size, UniqueId id, int rank) {
     return ncclCommInitRankConfig(result, size, id, rank, NULL);
 }
 
-// Waits for the operations that have been queued so far.
-static void drain(Communicator *communicator) {
+// Runs an operation of the stand-in itself, after those that have been queued so far.
+static void run_and_wait(Communicator *communicator, Operation *operation) {
     Position stream = {0};
-    enqueue(communicator, calloc(1, sizeof(Operation)), &stream);
+    pthread_mutex_lock(&communicator->lock);
+    enqueue(communicator, operation, &stream);
+    pthread_mutex_unlock(&communicator->lock);
     standin_wait_for_stream(&stream);
 }
 
 int ncclCommFinalize(Communicator *communicator) {
-    drain(communicator);
+    run_and_wait(communicator, calloc(1, sizeof(Operation)));
     return 0;
 }
 
-int ncclCommDestroy(Communicator *communicator) { return ncclCommFinalize(communicator); }
+int ncclCommDestroy(Communicator *communicator) {
+    ncclCommFinalize(communicator);
+    free_buffers(communicator);
+    return 0;
+}
 
-int ncclCommAbort(Communicator *communicator) {
+int ncclCommRevoke(Communicator *communicator) {
     communicator->is_aborted = true;
     if (standin_faults.do_aborts_block) {
         for (;;) {
@@ -92,100 +120,21 @@ int ncclCommAbort(Communicator *communicator) {
     return 0;
 }
 
-int ncclCommRevoke(Communicator *communicator) { return ncclCommAbort(communicator); }
-
-// Point-to-point transfers. Those of a group, which has one communicator and one stream, form one operation.
-
-static __thread struct {
-    int depth;
-    Operation *operation;
-    Communicator *communicator;
-    void *stream;
-} group;
-
-int ncclGroupStart(void) {
-    group.depth++;
+int ncclCommAbort(Communicator *communicator) {
+    ncclCommRevoke(communicator);
+    free_buffers(communicator);
+    // NCCL restores the calling thread's device, which creates a context there (`ncclGroupEndInternal`).
+    cudaSetDevice(current_device());
     return 0;
-}
-
-int ncclGroupEnd(void) {
-    group.depth--;
-    if (group.depth == 0 && group.operation) {
-        enqueue(group.communicator, group.operation, group.stream);
-        group.operation = NULL;
-    }
-    return 0;
-}
-
-static int add_to_group(Communicator *communicator, Transfer transfer, void *stream) {
-    if (group.operation && (group.communicator != communicator || group.stream != stream)) {
-        return NCCL_INVALID_ARGUMENT;
-    }
-    ncclGroupStart();
-    if (!group.operation) {
-        group.operation = calloc(1, sizeof(Operation));
-    }
-    group.communicator = communicator;
-    group.stream = stream;
-    add_transfer(group.operation, transfer);
-    return ncclGroupEnd();
-}
-
-int ncclSend(void *source, size_t count, DataType type, int peer, Communicator *communicator, void *stream) {
-    return add_to_group(communicator, (Transfer){peer, true, source, count * ELEMENT_BYTES[type]}, stream);
-}
-
-int ncclRecv(void *target, size_t count, DataType type, int peer, Communicator *communicator, void *stream) {
-    return add_to_group(communicator, (Transfer){peer, false, target, count * ELEMENT_BYTES[type]}, stream);
-}
-
-// Collectives
-
-Operation *exchange(char *source, size_t stride, char *target, size_t size, const Communicator *communicator) {
-    Operation *operation = calloc(1, sizeof(Operation));
-    for (int peer = 0; peer < communicator->size; peer++) {
-        add_transfer(operation, (Transfer){peer, true, source + peer * stride, size});
-        add_transfer(operation, (Transfer){peer, false, target + peer * size, size});
-    }
-    return operation;
-}
-
-int ncclAllGather(void *source, void *target, size_t count, DataType type, Communicator *communicator, void *stream) {
-    enqueue(communicator, exchange(source, 0, target, count * ELEMENT_BYTES[type], communicator), stream);
-    return 0;
-}
-
-int ncclAlltoAll(void *source, void *target, size_t count, DataType type, Communicator *communicator, void *stream) {
-    size_t size = count * ELEMENT_BYTES[type];
-    enqueue(communicator, exchange(source, size, target, size, communicator), stream);
-    return 0;
-}
-
-int ncclBroadcast(void *source, void *target, size_t count, DataType type, int root, Communicator *communicator,
-                  void *stream) {
-    size_t size = count * ELEMENT_BYTES[type];
-    Operation *operation = calloc(1, sizeof(Operation));
-    for (int peer = 0; peer < communicator->size && communicator->rank == root; peer++) {
-        add_transfer(operation, (Transfer){peer, true, source, size});
-    }
-    add_transfer(operation, (Transfer){root, false, target, size});
-    enqueue(communicator, operation, stream);
-    return 0;
-}
-
-int ncclBcast(void *data, size_t count, DataType type, int root, Communicator *communicator, void *stream) {
-    return ncclBroadcast(data, data, count, type, root, communicator, stream);
 }
 
 // Unlike NCCL's, this call always blocks.
-int ncclCommSplit(Communicator *parent, int color, int key, Communicator **result) {
+int ncclCommSplit(Communicator *parent, int color, int key, Communicator **result, const Config *config) {
     struct {
         int color;
         int key;
     } own = {color, key}, all[MAX_GPUS];
-    Position stream = {0};
-    enqueue(parent, exchange((char *)&own, 0, (char *)all, sizeof own, parent), &stream);
-    standin_wait_for_stream(&stream);
+    run_and_wait(parent, exchange((char *)&own, 0, (char *)all, sizeof own, parent));
     int size = 0;
     int rank = 0;
     for (int peer = 0; peer < parent->size; peer++) {
@@ -196,6 +145,11 @@ int ncclCommSplit(Communicator *parent, int color, int key, Communicator **resul
     }
     UniqueId id;
     snprintf(id.name, sizeof id.name, "%.90s-%d-%d", parent->name, parent->num_splits++, color);
-    *result = NULL;
-    return color < 0 ? 0 : ncclCommInitRank(result, size, id, rank);
+    if (color < 0) {
+        *result = NULL;
+        return 0;
+    }
+    int status = ncclCommInitRank(result, size, id, rank);
+    (*result)->limits = config ? read_limits(config) : parent->limits;
+    return status;
 }

@@ -37,7 +37,7 @@ static int num_reports;
 static Clock known_to_process;
 static __thread Clock known_to_thread;
 static __thread bool has_launched;
-static __thread char own_label[LABEL_BYTES] = "the start of a thread";
+static __thread char own_label[LABEL_BYTES] = "no kernel";
 
 static void merge(Clock *target, const Clock *source) {
     for (int index = 0; index < num_streams; index++) {
@@ -107,8 +107,8 @@ void order_process_after(const Clock *clock) {
 }
 
 void order_after_query(const Clock *clock) {
-    // PyTorch's allocators poll events on the thread that allocates, and give the freed blocks to any thread. A watchdog
-    // launches nothing, and its polls would hide races.
+    // PyTorch's allocators poll events on the thread that allocates, and give the freed blocks to any thread.
+    // A watchdog launches nothing, and its polls would hide races.
     if (has_launched) {
         order_process_after(clock);
     } else {
@@ -161,4 +161,12 @@ void record_access(void *stream, const char *start, size_t size, bool is_write, 
 
 void standin_access(void *stream, const char *start, size_t size, bool is_write) {
     record_access(stream, start, size, is_write, own_label);
+}
+
+void record_copy(void *stream, const char *start, size_t size, bool is_write) {
+    // Some of PyTorch's own kernels copy too, such as that of `item`. They set no label.
+    bool is_labelled = strncmp(own_label, "copy_ ", strlen("copy_ ")) == 0;
+    char label[LABEL_BYTES];
+    snprintf(label, sizeof label, "%s%.140s", is_labelled ? "" : "a copy after ", own_label);
+    record_access(stream, start, size, is_write, label);
 }

@@ -107,8 +107,10 @@ static int reduce(void *source, size_t stride, Reduction settings, Communicator 
     Operation *operation = exchange(source, stride * ELEMENT_BYTES[type], reduction->terms, size, communicator);
     operation->finish = has_values(size) ? finish_reduction : NULL;
     operation->argument = reduction;
-    enqueue(communicator, operation, stream);
-    return 0;
+    operation->name = stride ? "ncclReduceScatter" : "ncclAllReduce";
+    operation->result = settings.target;
+    operation->result_size = size;
+    return launch(communicator, operation, stream);
 }
 
 int ncclAllReduce(void *source, void *target, size_t count, DataType type, ReduceOp op, Communicator *communicator,

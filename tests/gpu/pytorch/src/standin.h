@@ -43,6 +43,8 @@ enum {
 #define GPU_NAME "Stand-in H100"
 enum { MAX_GPUS = 64, UUID_BYTES = 16 };
 
+// Returns the number in an environment variable.
+long setting(const char *name, long fallback);
 int num_gpus(void);
 size_t gpu_capacity_bytes(void);
 // Whether a copy or a message of this size has values.
@@ -68,6 +70,12 @@ int standin_current_gpu(void);
 int use_context(void);
 // Makes `error` the result of the next `cudaGetLastError`, and returns it.
 int record_error(int error);
+
+// memory.c
+
+// Counts memory as used, without an address. Returns false if the GPU is full.
+bool reserve_device_memory(size_t size);
+void release_device_memory(size_t size);
 
 // streams.c: the order of asynchronous work. Only NCCL's operations are asynchronous.
 
@@ -106,9 +114,9 @@ void order_process_after(const Clock *clock);
 void order_after_query(const Clock *clock);
 // Returns this thread's latest kernel, with its line of Python.
 const char *current_label(void);
-// Logs a race if the access conflicts with one of another stream. `standin_access` uses the current label.
+// Logs a race if the access conflicts with one of another stream.
 void record_access(void *stream, const char *start, size_t size, bool is_write, const char *label);
-void standin_access(void *stream, const char *start, size_t size, bool is_write);
+void record_copy(void *stream, const char *start, size_t size, bool is_write);
 
 // The totals of this process, which `gpu_standin.counters` reads.
 typedef struct {
@@ -123,6 +131,14 @@ typedef struct {
     atomic_long pinned_bytes;
     atomic_long contexts;
     atomic_long nccl_bytes;
+    // A group counts as one call, whatever it contains.
+    atomic_long nccl_calls;
+    // The sends to other ranks and the receives from them, without those inside collectives, and their distinct GPUs.
+    atomic_long nccl_transfers;
+    atomic_long nccl_empty_transfers;
+    atomic_long nccl_peers;
+    // The device memory that the communicators have now.
+    atomic_long nccl_buffer_bytes;
 } Counters;
 
 extern Counters standin_counters;
