@@ -1,7 +1,9 @@
 """Hooks for the tests of the Python package."""
 
 import gc
+import os
 import sys
+from importlib import import_module
 
 import pytest
 from launcher import MUSTER
@@ -28,3 +30,20 @@ def default_seed():
     """Start each test with the seed of a new process, because a run's sample order follows the last one."""
     if torch := sys.modules.get("torch"):
         torch.default_generator.manual_seed(0)
+
+
+@pytest.fixture(scope="session")
+def standin_rules(tmp_path_factory):
+    """Return the rules of the GPU stand-in, if a test module uses it. Its logs then outlive each machine's folder."""
+    if "gpu_standin" not in sys.modules:
+        return None
+    os.environ["STANDIN_LOGS"] = str(tmp_path_factory.mktemp("standin-logs"))
+    return import_module("gpu_standin.rules")
+
+
+@pytest.fixture(autouse=True)
+def check_standin_rules(standin_rules):
+    """Fail a test that leaves a race, a cycle of NCCL launches or a second CUDA context, in any process."""
+    yield
+    if standin_rules and (violations := standin_rules.take_violations()):
+        pytest.fail("\n".join(["the test broke the rules of the GPU stand-in:", *violations]), pytrace=False)
