@@ -5,6 +5,9 @@
 The jobs run on the stand-in for PyTorch's CUDA libraries, whose large tensors have no values. PyTorch's own allocator
 counts the device memory. Host memory is the proportional set size of all processes. A run ends after its sixth step, so
 that it writes no checkpoint, and its waits for the device are those of that step.
+
+The ratios for 8 and 1,024 GPUs add calculated buffers to both peaks: NCCL's, and for replica groups those of the
+all-reduce between them. FSDP2 then has a group on each machine, and the stock job is HSDP.
 """
 
 import argparse
@@ -21,6 +24,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import gpu_standin
+from gpu_standin.nccl_memory import Communicator
+from muster._reduction.nccl import MAX_CHANNELS
 from report.tables import format_header, format_row
 from turns import descendants, host_bytes
 
@@ -29,6 +34,10 @@ PROGRAM = Path(__file__).with_name("peers") / "llama_trainer.py"
 LAST_STEP = 6
 POLL_INTERVAL_S = 0.5
 GIB = 1 << 30
+GPUS_PER_MACHINE = 8
+CLUSTER_SIZES = (8, 1024)
+# Two buckets of the largest size.
+GROUP_BUFFER_BYTES = 512 << 20
 
 
 class Job(NamedTuple):
@@ -91,6 +100,22 @@ def measure(command: list[str], num_gpus: int) -> Result:
     )
 
 
+def buffer_bytes(job: Job, num_gpus: int) -> tuple[int, int]:
+    """Return the buffers of the stock job and of Muster's that a run on few GPUs does not count."""
+    num_machines = num_gpus // GPUS_PER_MACHINE
+    spans_machines = num_machines > 1
+    if job.muster_options != IN_GROUP:
+        limited = Communicator(num_ranks=num_gpus, spans_machines=spans_machines, max_ctas=MAX_CHANNELS)
+        transfers = limited.transfer_bytes(num_local_peers=GPUS_PER_MACHINE - 1, num_remote_peers=num_machines - 1)
+        return Communicator(num_ranks=num_gpus, spans_machines=spans_machines).ring_bytes(), transfers
+    within = Communicator(num_ranks=GPUS_PER_MACHINE, spans_machines=False).ring_bytes()
+    if not spans_machines:
+        return within, within
+    column = Communicator(num_ranks=num_machines, spans_machines=True, max_ctas=MAX_CHANNELS)
+    between = GROUP_BUFFER_BYTES + column.transfer_bytes(num_local_peers=0, num_remote_peers=num_machines - 1)
+    return within + Communicator(num_ranks=num_machines, spans_machines=True).ring_bytes(), within + between
+
+
 def compare(muster: str, name: str, accumulate: int) -> str:
     job = JOBS[name]
     program = [str(PROGRAM.resolve()), *job.arguments, f"--accumulate={accumulate}"]
@@ -98,11 +123,13 @@ def compare(muster: str, name: str, accumulate: int) -> str:
     stock = measure([*torchrun, f"--nproc-per-node={job.num_gpus}", *program], job.num_gpus)
     launcher = [muster, "run", "--adapt", f"--nproc={job.num_gpus}", "--detect-ms=20000", *job.muster_options]
     adapted = measure([*launcher, "--", sys.executable, *program], job.num_gpus)
+    buffers = [buffer_bytes(job, num_gpus) for num_gpus in CLUSTER_SIZES]
     return format_row(
         name,
         accumulate,
         f"{stock.allocated_bytes / GIB:.1f} / {adapted.allocated_bytes / GIB:.1f}",
         f"{adapted.allocated_bytes / stock.allocated_bytes:.2f}",
+        *(f"{(adapted.allocated_bytes + own) / (stock.allocated_bytes + other):.2f}" for other, own in buffers),
         f"{stock.reserved_bytes / GIB:.1f} / {adapted.reserved_bytes / GIB:.1f}",
         f"{stock.host_bytes / GIB:.1f} / {adapted.host_bytes / GIB:.1f}",
         f"{stock.waits} / {adapted.waits}",
@@ -117,7 +144,8 @@ def main() -> None:
     parser.add_argument("--accumulate", type=int, nargs="+", default=[1, 2], help="the micro-batches per step")
     options = parser.parse_args()
     print("Each pair is stock / Muster.\n")
-    columns = ["allocated GiB", "ratio", "reserved GiB", "host GiB", "waits per step", "CPU seconds per step"]
+    columns = ["allocated GiB", "ratio", *(f"on {size:,} GPUs" for size in CLUSTER_SIZES)]
+    columns += ["reserved GiB", "host GiB", "waits per step", "CPU seconds per step"]
     print(format_header("job", "micro-batches", *columns))
     for name in options.jobs:
         for accumulate in options.accumulate:
