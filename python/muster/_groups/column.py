@@ -63,9 +63,8 @@ class Column:
         """Prepare for new shards or for none, and end an all-reduce that has started with the previous ones."""
         self._overlap = None
         if (running := self._running) is not None:
-            running.group.abort()
             with suppress(GroupError):
-                self._join(running)
+                self._end(running.cancel)
         self._flag.zero_()
         self._expected = reduction
 
@@ -113,6 +112,8 @@ class Column:
         if expected is None or _prefix(expected) != _prefix(command) or _holdings(expected) != holdings:
             self.expect(None)
         if len(holdings) == 1 or self._num_bytes == 0:
+            # The last group may need the memory of these buffers.
+            self._worker.reducer = None
             return self._own_sum(holdings[command["index"]])
         try:
             group = self._connect(command)
@@ -159,15 +160,18 @@ class Column:
         return self._all_reduce(holdings, mean, {})
 
     def _join(self, all_reduce: AllReduce) -> list[Tensor]:
-        self._running = None
-        try:
-            all_reduce.join()
-        except StuckError as error:
-            # The state and the sums are intact. If no other group can be used, the rank restarts this program.
-            self._worker = Worker(self._device)
-            raise GroupError(str(error)) from None
+        self._end(all_reduce.join)
         assert isinstance(all_reduce.result, TensorList)
         return list(all_reduce.result.tensors)
+
+    def _end(self, wait: Callable[[], None]) -> None:
+        self._running = None
+        try:
+            wait()
+        except StuckError as error:
+            # The state is intact. If no other group can be used, the rank restarts this program.
+            self._worker = Worker(self._device)
+            raise GroupError(str(error)) from None
 
     def _connect(self, command: Command) -> Group:
         prefix = _prefix(command)

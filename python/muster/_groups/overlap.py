@@ -17,6 +17,10 @@ from muster._reduction.device_overlap import EarlyBuckets
 from muster._reduction.gradient_area import NamedParameters
 from muster._tensors.dtensor import is_dtensor, local
 
+# The time for which the backward pass waits for other groups. It must stay well below FSDP's own time limit, or a dead
+# link between groups would also break each group.
+_CALL_TIMEOUT_S = 10.0
+
 
 class GroupOverlap:
     """Fills in the vector of ``term``, which is the last shard plus ``siblings``, and is also the result."""
@@ -37,6 +41,7 @@ class GroupOverlap:
         self._named = named
         self._expected = {index for index in used if named[index][1].requires_grad}
         self._seen: set[int] = set()
+        self._is_stalled = False
         self._stream: torch.cuda.Stream | None = None
         self.early = EarlyBuckets(all_reduce, term, self._copy.sizes, self._expected)
 
@@ -57,7 +62,7 @@ class GroupOverlap:
         self, index: int, total: Tensor | None, current_factor: Callable[[], float], parameter: Tensor
     ) -> None:
         gradient = parameter.grad
-        if index in self._seen or gradient is None or not _is_complete(gradient, parameter):
+        if self._is_stalled or index in self._seen or gradient is None or not _is_complete(gradient, parameter):
             return
         self._seen.add(index)
         if index in self._expected:
@@ -68,7 +73,7 @@ class GroupOverlap:
         self.early.on_gradient(index)
         if self._copy.device.type == "cuda":
             # NCCL needs one order for the calls to all communicators, and FSDP makes its own from this thread.
-            self._all_reduce.wait_for_calls()
+            self._is_stalled = not self._all_reduce.wait_for_calls(_CALL_TIMEOUT_S)
 
     def _prepare(self, index: int, total: Tensor | None, gradient: Tensor | None, factor: float) -> None:
         """Compute one tensor of the sum, with the operations that ``Accumulator`` and ``PartialSums`` will use."""

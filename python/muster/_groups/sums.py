@@ -9,7 +9,7 @@ from muster._groups.buckets import TensorList
 from muster._host.tree import Node, merge_path
 from muster._internals import operators
 from muster._reduction.vector import add_values
-from muster._tensors.memory import allocate_vector, pin
+from muster._tensors.memory import allocate_pinnable, pin
 
 _HOST = torch.device("cpu")
 
@@ -84,7 +84,7 @@ class PartialSums:
         if memory is None:
             sizes = [shape.numel() for shape in self.shapes]
             # A mapping cannot be empty.
-            flat = allocate_vector(sum(sizes) + 1, _HOST)
+            flat = allocate_pinnable(sum(sizes) + 1)
             parts = flat[:-1].split_with_sizes(sizes)
             memory = TensorList(self.shapes, list(map(Tensor.view, parts, self.shapes)), _HOST)
             pin(flat, self.divisor.device, owner=memory)

@@ -15,7 +15,7 @@ from typing import NamedTuple
 import torch
 
 from muster._reduction.gradient_area import GradientArea
-from muster._reduction.group import Group, StuckError
+from muster._reduction.group import Group, GroupError
 from muster._reduction.reducer import Reducer, Views
 from muster._reduction.schedule import Holdings
 from muster._reduction.summary import Summary
@@ -42,6 +42,12 @@ class Bucket(NamedTuple):
     has_gradients: bool
 
 
+def bucket_size(num_gradients: int) -> int:
+    """Return the number of elements in a full bucket."""
+    num_parts = math.ceil(num_gradients / (_PREFERRED_NUM_BUCKETS * _BUCKET_SIZE))
+    return _BUCKET_SIZE * min(_MAX_PARTS_PER_BUCKET, max(1, num_parts))
+
+
 def split_into_buckets(vector: Vector) -> list[Bucket]:
     """Return the buckets of a vector, in the order in which a backward pass usually completes them.
 
@@ -49,7 +55,7 @@ def split_into_buckets(vector: Vector) -> list[Bucket]:
     """
     boundary = vector.num_gradients
     starts = range(0, boundary, _BUCKET_SIZE)
-    size = _BUCKET_SIZE * min(_MAX_PARTS_PER_BUCKET, max(1, math.ceil(len(starts) / _PREFERRED_NUM_BUCKETS)))
+    size = bucket_size(boundary)
 
     def split(start: int, end: int, has_gradients: bool) -> list[Bucket]:
         return [Bucket(at, min(at + size, end), has_gradients) for at in range(start, end, size)]
@@ -119,11 +125,14 @@ class AllReduce:
         self._worker = worker
         self._terms = terms
         self._summary = summary
-        self._may_use_half_precision = result.parameter_layout.digest != 0 and group.size > 1 and not group.is_fast
+        self._may_use_half_precision = (
+            result.parameter_layout.has_half_precision and group.size > 1 and not group.is_fast
+        )
         self._format = WireFormat()
         if worker.reducer is None or worker.reducer.group is not group or worker.reducer.holdings != holdings:
             # If the mean travels rounded, each rank computes the checksum of its own rows.
-            worker.reducer = Reducer(group, holdings, result.device, ROW_LENGTH if result.layout.digest else 1)
+            alignment = ROW_LENGTH if result.layout.has_half_precision else 1
+            worker.reducer = Reducer(group, holdings, result.device, alignment)
         self._reducer = worker.reducer
         divisor = divisor or max(end for nodes in holdings for _, end in nodes)
         # CUDA divides by a Python number through its reciprocal, which rounds differently than the host copy does.
@@ -150,10 +159,15 @@ class AllReduce:
         while self.num_started < len(self.buckets):
             self.start_next()
 
-    def wait_for_calls(self) -> None:
-        """Wait until the backend has been called for all started buckets. Only :meth:`join` reports errors."""
-        with suppress(StuckError):
-            self._worker.wait(self.group)
+    def wait_for_calls(self, timeout_s: float) -> bool:
+        """Return whether the backend has been called for all started buckets within a time."""
+        return self._worker.wait(timeout_s)
+
+    def cancel(self) -> None:
+        """Abort the group, and wait until the started buckets have ended."""
+        self.group.abort()
+        with suppress(GroupError):
+            self._worker.join(self.group)
 
     def join(self) -> None:
         """Reduce the remaining buckets. Later work on the current stream sees the result and its summary."""
@@ -187,7 +201,7 @@ class AllReduce:
             self._reduce_in_order(bucket, terms, mean)
         if summary and isinstance(self.result, GradientArea):
             summary.checksum.read_range(self.result.gradients, start, end)
-        elif summary and not self._format.mean.digest:
+        elif summary and not self._format.mean.has_half_precision:
             summary.checksum.read(mean.whole, start)
         values = mean.whole
         if not isinstance(self.result, GradientArea):
@@ -210,7 +224,7 @@ class AllReduce:
             gradient = self._reducer.scratch(length, dtype)
             term.vector.copy_to(gradient.whole, bucket.start)
             total = self._reducer.reduce_scatter_unscaled(gradient, self._format.factors)
-        if self._format.mean.digest:
+        if self._format.mean.has_half_precision:
             # Only this rank has its slice of the mean in float32.
             mean.own[-1].copy_(total.div_(self._divisor))
             if self._summary and bucket.has_gradients:
@@ -234,7 +248,7 @@ class AllReduce:
 
     def _finish_digest(self, summary: Summary) -> None:
         halves = summary.checksum.finish()
-        if self._format.mean.digest:
+        if self._format.mean.has_half_precision:
             # The terms of separate rows add up to the checksum of the whole.
             terms = self.group.all_gather(halves).view(torch.int64)
             halves = terms.sum(0).view(torch.int32)

@@ -8,7 +8,7 @@ from torch import Tensor
 from muster._reduction.compact_area import CompactArea
 from muster._reduction.gradient_area import Area, GradientArea, NamedParameters
 from muster._reduction.lazy_area import LazyArea
-from muster._tensors.memory import allocate_vector, pin
+from muster._tensors.memory import allocate_pinnable, allocate_vector, pin
 
 _HOST = torch.device("cpu")
 
@@ -20,6 +20,7 @@ class AreaPool:
         self._named = named
         self._buffers = buffers
         self._device = device
+        self._length = sum(parameter.numel() for _, parameter in named) + sum(map(torch.Size.numel, buffers)) + 1
         self._has_half_precision = any(parameter.dtype != torch.float32 for _, parameter in named)
         self._free: list[GradientArea] = []
         self._free_on_host: list[GradientArea] = []
@@ -30,7 +31,7 @@ class AreaPool:
 
     def take(self) -> GradientArea:
         """Lend a float32 area."""
-        area = self._free.pop() if self._free else self._allocate(self._device)
+        area = self._free.pop() if self._free else self._allocate()
         area.reset()
         return area
 
@@ -62,7 +63,7 @@ class AreaPool:
         """Exchange a lent area for its scaled values in host memory, unless it is already there."""
         if isinstance(area, GradientArea) and area.device == _HOST:
             return area
-        return self._exchange(area, self._free_on_host.pop() if self._free_on_host else self._allocate(_HOST))
+        return self._exchange(area, self._free_on_host.pop() if self._free_on_host else self._allocate_on_host())
 
     def release(self, area: Area) -> None:
         """Take back a lent area."""
@@ -93,11 +94,12 @@ class AreaPool:
         self.release(area)
         return converted
 
-    def _allocate(self, device: torch.device) -> GradientArea:
-        length = sum(parameter.numel() for _, parameter in self._named) + sum(shape.numel() for shape in self._buffers)
-        area = GradientArea(self._named, self._buffers, allocate_vector(length + 1, device))
-        if device != self._device:
-            pin(area.flat, self._device, owner=area)
+    def _allocate(self) -> GradientArea:
+        return GradientArea(self._named, self._buffers, allocate_vector(self._length, self._device))
+
+    def _allocate_on_host(self) -> GradientArea:
+        area = GradientArea(self._named, self._buffers, allocate_pinnable(self._length))
+        pin(area.flat, self._device, owner=area)
         return area
 
     def _compact_in(self, owner: GradientArea | None) -> CompactArea:

@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any, Protocol
 
@@ -226,7 +226,7 @@ class GroupExchange:
         if not self._planned_holdings or not may_overlap:
             return nullcontext()
         # Without an overlap, half-precision `.grad` and the mean take turns in the same memory.
-        self._lacks_memory = area.parameter_layout.digest != 0 and not is_first and not self._has_room_for_overlap()
+        self._lacks_memory = area.parameter_layout.has_half_precision and not (is_first or self._has_room_for_overlap())
         if self._lacks_memory:
             return nullcontext()
         area.staging = None
@@ -305,10 +305,8 @@ class GroupExchange:
 
     def cancel(self) -> None:
         """Stop any all-reduce that is in progress, and keep the sums."""
-        if (running := self._running) is not None:
-            running.group.abort()
-            with suppress(GroupError):
-                self._worker.join(running.group)
+        if self._running is not None:
+            self._running.cancel()
         self._running = self._overlap = None
         self._add_leaf()
 

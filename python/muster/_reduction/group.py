@@ -68,15 +68,17 @@ class Group:
         generation: int,
         rank: int,
         size: int,
-        is_fast: bool = False,
         needs_all_peers: bool = False,
+        is_fast: bool = False,
+        bucket_size: int = 1,
     ) -> None:
-        """With ``is_fast``, gradients take the backend's own all-reduce instead of the ``schedule``.
+        """With ``is_fast``, buckets of ``bucket_size`` take the backend's own all-reduce instead of the ``schedule``.
 
         Unless it ``needs_all_peers``, the group may exchange data only with the peers of that schedule. NCCL would
         connect to any other within a later call, which nothing can interrupt if the peer has failed.
         """
         self.is_fast = is_fast
+        self._bucket_size = bucket_size
         self._needs_all_peers = needs_all_peers
         # The time limit of `exchange` over gloo.
         self.timeout = _NO_TIMEOUT
@@ -288,7 +290,9 @@ class Group:
         outputs = dict(zip(peers, received, strict=True))
         self.exchange(by_rank(outputs, self.size), by_rank(dict.fromkeys(peers, sent), self.size))
         if self.is_fast:
-            self.all_reduce(sent)
+            # NCCL chooses an algorithm by the size, and connects each separately.
+            for length in (1, self._bucket_size):
+                self.all_reduce(torch.zeros(length, dtype=torch.float32, device=self._device))
         self.synchronize()
 
     def _register(self, backend: Any) -> None:

@@ -21,6 +21,8 @@ _POLL_INTERVAL_S = 0.05
 _ABORT_TIMEOUT_S = 120.0
 # The size of a trial's messages. They span many packets, because a bad link may still deliver small ones.
 _NUM_VALUES = 1 << 14
+# A larger trial could not connect all pairs in time. The schedule's links still join all pairs of machines.
+_MAX_ALL_PAIRS = 128
 
 
 def find_bad_machine(machines: Sequence[str], works: Callable[[frozenset[str]], bool]) -> str | None:
@@ -102,8 +104,10 @@ class LinkSearch:
             except GroupError:
                 votes.append(size + 1)
 
-        group = Group(self._device, self.generation, members.index(rank), size) if rank in members else None
-        if group is not None:
+        group = None
+        has_all_pairs = size <= _MAX_ALL_PAIRS
+        if rank in members:
+            group = Group(self._device, self.generation, members.index(rank), size, needs_all_peers=has_all_pairs)
             threading.Thread(target=connect, args=(group,), name="muster-trial", daemon=True).start()
         try:
             return self._count(store, key, votes, size) == size

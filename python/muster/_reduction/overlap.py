@@ -114,8 +114,9 @@ def checksum(vectors: Sequence[Tensor]) -> Tensor:
 def _as_words(vector: Tensor) -> list[Tensor]:
     """Return the complete words, and then any incomplete one. They do not depend on where the vector is in memory."""
     per_word = 8 // vector.element_size()
-    if vector.storage_offset() % per_word:
-        vector = vector.clone()
+    # A single element counts as contiguous with any stride.
+    if vector.storage_offset() % per_word or vector.stride(0) != 1:
+        vector = vector.clone(memory_format=torch.contiguous_format)
     if (rest := vector.numel() % per_word) == 0:
         return [vector.view(torch.int64)]
     return [vector[:-rest].view(torch.int64), vector[-rest:].view(torch.int16).long()]

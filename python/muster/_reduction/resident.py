@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 
 from muster._host.rank import ShardResult, Status
+from muster._reduction.all_reduce import bucket_size
 from muster._reduction.exchange import GroupExchange
 from muster._reduction.group import AbortListener, Group, GroupError, StuckError, backend_problem
 from muster._reduction.link_search import LinkSearch
@@ -113,13 +114,15 @@ class Resident:
         self.exchange.free()
 
     def _connect(self, command: JsonObject) -> None:
+        num_elements = max(1, self._state.num_elements)
         group = Group(
             self._state.device,
             command["generation"],
             command["rank"],
             command["size"],
-            is_fast=self._is_fast,
             needs_all_peers=self._state.is_sharded,
+            is_fast=self._is_fast,
+            bucket_size=min(num_elements, bucket_size(num_elements)),
         )
         self._listener.watch(group)
         self.exchange.cancel()

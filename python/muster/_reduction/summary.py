@@ -23,7 +23,7 @@ class Summary:
 
     def add_norms(self, values: Tensor, start: int, layout: DtypeLayout) -> None:
         """Measure the parts in a bucket, each in the dtype that ``layout`` has for it."""
-        may_round = values.dtype == torch.float32 and layout.digest != 0
+        may_round = values.dtype == torch.float32 and layout.has_half_precision
         for number, part in enumerate(values.split(self._part_size), start // self._part_size):
             first = number * self._part_size
             stored = part.to(layout.dtype_of(first, first + len(part))) if may_round else part

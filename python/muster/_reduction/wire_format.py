@@ -29,9 +29,10 @@ class DtypeLayout:
             end += sum(length for length, _ in run)
             self._ends.append(end)
             self._dtypes.append(dtype if dtype in HALF_DTYPES else torch.float32)
+        self.has_half_precision = any(dtype in HALF_DTYPES for dtype in self._dtypes)
         self.digest = 0
         """A number that float32 holds exactly. It is 0 if no gradient has 16 bits."""
-        if any(dtype in HALF_DTYPES for dtype in self._dtypes):
+        if self.has_half_precision:
             self.digest = zlib.crc32(repr((self._ends, self._dtypes)).encode()) >> 8 | 1
 
     def dtype_of(self, start: int, end: int) -> torch.dtype:

@@ -30,17 +30,16 @@ class Worker:
         event = None if self._stream is None else self._current_stream().record_event()
         self._tasks.put((task, event))
 
-    def wait(self, group: Group | None = None) -> None:
-        """Wait until all tasks, which may use ``group``, have returned. Their kernels may not have run yet."""
+    def wait(self, timeout_s: float) -> bool:
+        """Return whether all tasks have returned within a time. Their kernels may not have run yet."""
         with self._tasks.all_tasks_done:
-            while self._tasks.unfinished_tasks:
-                if group is not None:
-                    group.check_abort()
-                self._tasks.all_tasks_done.wait(_STUCK_POLL_INTERVAL_S)
+            return self._tasks.all_tasks_done.wait_for(lambda: self._tasks.unfinished_tasks == 0, timeout_s)
 
     def join(self, group: Group | None = None) -> None:
         """Order later work on the current stream after all tasks, which may use ``group``. Raises their error."""
-        self.wait(group)
+        while not self.wait(_STUCK_POLL_INTERVAL_S):
+            if group is not None:
+                group.check_abort()
         if self._stream is not None:
             self._current_stream().wait_stream(self._stream)
         # In a local variable, the error would form a cycle with its traceback, which refers to the tasks' buffers.

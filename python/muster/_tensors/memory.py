@@ -65,6 +65,11 @@ def allocate_vector(length: int, device: torch.device) -> Tensor:
     return torch.frombuffer(memory, dtype=torch.float32)
 
 
+def allocate_pinnable(length: int) -> Tensor:
+    """Return float32 values on the host for :func:`pin`. A fork would copy private pages at once if they are pinned."""
+    return torch.frombuffer(mmap.mmap(-1, 4 * length, flags=mmap.MAP_SHARED), dtype=torch.float32)
+
+
 def untouched_zeros(shape: Sequence[int], dtype: torch.dtype) -> Tensor:
     """Return zeros on the host, which take memory only where they are written."""
     memory = mmap.mmap(-1, math.prod(shape) * dtype.itemsize, flags=mmap.MAP_PRIVATE)

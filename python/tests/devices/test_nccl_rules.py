@@ -118,6 +118,32 @@ UNEVEN_LOOP = """
         optimizer.step()
 """
 
+# In step 3, the second group starts its backward pass only once the first has finished its own.
+LATE_LOOP = """
+    import time
+    from muster._groups import overlap
+    from muster._reduction import all_reduce
+    from torch.distributed.fsdp import fully_shard
+    all_reduce._BUCKET_SIZE = 1024
+    overlap._CALL_TIMEOUT_S = 1
+    mesh = torch.distributed.init_device_mesh("cuda", (1,))
+    torch.manual_seed(0)
+    model = torch.nn.Sequential(*(torch.nn.Linear(48, 48) for _ in range(8))).cuda()
+    for module in [*model, model]:
+        fully_shard(module, mesh=mesh)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    run = muster.Run(model, optimizer, data_mesh=mesh)
+    for step in run.steps(torch.randn(64, 48), 8, count=4):
+        for rows in step:
+            while run.step == 2 and not run.in_first_group and not os.path.exists("done2"):
+                time.sleep(0.05)
+            model(rows.cuda()).square().mean().backward()
+            open(f"done{run.step}", "w").close()
+        optimizer.step()
+    if run.is_first:
+        report("result", hash=digest(model.parameters()))
+"""
+
 
 class MemoryTest(GpuCase):
     def test_returning_rank_connects_although_the_cache_fills_the_gpu(self):
@@ -159,3 +185,8 @@ class GroupTest(GpuCase):
         found = {(step["step"], step["is_early"]) for step in lines(outcome, "step")}
         self.assertEqual(found, {(1, False), (2, False), (3, True), (4, False), (5, True), (6, True)})
         self.assertNotIn("cannot overlap", outcome.output)
+
+    def test_backward_pass_does_not_wait_for_a_silent_group_forever(self):
+        one, two = (self.run_script(LATE_LOOP, ranks, "--group-size=1", "--shards=2") for ranks in (1, "2:2"))
+        self.assertEqual(lines(two, "result"), lines(one, "result"))
+        self.assertEqual(len(lines(one, "result")), 1)
