@@ -52,7 +52,7 @@ def replace_kernels(namespace: str, extra: Sequence[str] = ()) -> None:
             if not _KEPT.match(name) and not _returns_view(namespace, name):
                 # The public method takes ten times as long, which every process would spend.
                 registry: Any = _libraries[-1].m
-                registry.impl(name, key, _Kernel(namespace, name), True)
+                registry.impl(name, key, _Kernel(namespace, name, key), True)
 
 
 def on_host(tensor: Tensor) -> Tensor:
@@ -87,7 +87,7 @@ def _returns_view(namespace: str, full_name: str) -> bool:
 class _Kernel:
     """The CUDA kernel of one overload of an operator."""
 
-    def __init__(self, namespace: str, full_name: str) -> None:
+    def __init__(self, namespace: str, full_name: str, key: str) -> None:
         self._namespace = namespace
         self._name, _, self._overload = full_name.partition(".")
         self._is_checked = namespace == "aten" and bool(_CHECKED.search(self._name))
@@ -95,7 +95,7 @@ class _Kernel:
         self._substitute = cuda_only.KERNELS.get(full_name)
         self._real: Any = None
         if self._is_checked or self._name == "copy_" or math.inf > _MAX_COMPUTED_BYTES:
-            self._real = torch.library.get_kernel(f"{namespace}::{full_name}", "CUDA")
+            self._real = torch.library.get_kernel(f"{namespace}::{full_name}", key)
 
     @cached_property
     def _operator(self) -> Any:
