@@ -84,13 +84,14 @@ def test_event_does_not_order_later_work(side):
     assert take_violations() == [f"race: read by sum in {here(3)} | write by add_ in {here(1)}"]
 
 
-def test_poll_of_a_watchdog_orders_nothing(side):
+@pytest.mark.parametrize(("method", "num_races"), [("query", 0), ("synchronize", 1)])
+def test_only_a_poll_of_an_event_counts_for_other_threads(side, method, num_races):
     values = torch.ones(4, device=GPU)
-    with ThreadPoolExecutor(1) as watchdog:
-        assert watchdog.submit(torch.cuda.current_stream().record_event().query).result()
+    with ThreadPoolExecutor(1) as other:
+        other.submit(getattr(torch.cuda.current_stream().record_event(), method)).result()
     with torch.cuda.stream(side):
         values.add_(1)
-    assert len(take_violations()) == 1
+    assert len(take_violations()) == num_races
 
 
 def test_reads_and_separate_columns_do_not_race(side):

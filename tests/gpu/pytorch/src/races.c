@@ -36,7 +36,6 @@ static int num_reports;
 // The work that all threads, and that this thread, know to be complete.
 static Clock known_to_process;
 static __thread Clock known_to_thread;
-static __thread bool has_launched;
 static __thread char own_label[LABEL_BYTES] = "no kernel";
 
 static void merge(Clock *target, const Clock *source) {
@@ -106,16 +105,6 @@ void order_process_after(const Clock *clock) {
     pthread_mutex_unlock(&lock);
 }
 
-void order_after_query(const Clock *clock) {
-    // PyTorch's allocators poll events on the thread that allocates, and give the freed blocks to any thread.
-    // A watchdog launches nothing, and its polls would hide races.
-    if (has_launched) {
-        order_process_after(clock);
-    } else {
-        order_thread_after(clock);
-    }
-}
-
 void standin_set_label(const char *label) { snprintf(own_label, sizeof own_label, "%s", label); }
 
 const char *current_label(void) { return own_label; }
@@ -140,7 +129,6 @@ void record_access(void *stream, const char *start, size_t size, bool is_write, 
     if (size == 0) {
         return;
     }
-    has_launched = true;
     pthread_mutex_lock(&lock);
     History *own = use_stream(stream);
     Access access = {start, start + size, is_write, ++own->clock.times[own - histories], ""};

@@ -111,7 +111,6 @@ Clock device_clock(void);
 void order_stream_after(void *stream, const Clock *clock);
 void order_thread_after(const Clock *clock);
 void order_process_after(const Clock *clock);
-void order_after_query(const Clock *clock);
 // Returns this thread's latest kernel, with its line of Python.
 const char *current_label(void);
 // Logs a race if the access conflicts with one of another stream.

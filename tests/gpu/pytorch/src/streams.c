@@ -120,7 +120,9 @@ static int query(const Position *position, const Clock *clock) {
     if (!is_reached(position)) {
         return CUDA_NOT_READY;
     }
-    order_after_query(clock);
+    // PyTorch acts on one thread's poll in all threads. Its allocators reuse the block, and `Work.wait` skips the event
+    // of an operation that the watchdog has seen complete.
+    order_process_after(clock);
     return 0;
 }
 
