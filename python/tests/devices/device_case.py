@@ -8,6 +8,7 @@ from functools import cache
 from pathlib import Path
 
 import torch
+from gpu_standin.rules import take_violations
 from script_runner import ScriptRunner
 
 LOOP = Path(__file__).with_name("device_loop.py")
@@ -15,6 +16,8 @@ GPU = torch.device("cuda", 0)
 DEVICE = ["--state-location", "device"]
 SHARDED = ["--shard-optimizer"]
 RUNNER = ScriptRunner("torch", "torch.distributed")
+# A loop may change a gradient while the overlap reads it. Checksums detect that, and the all-reduce is repeated.
+LATE_WRITE = r"^race: (?=.*\bread by .* in _reduction/).*\bwrite by (add_ in PyTorch|\w+ in devices/device_loop\.py)"
 
 
 def launch(folder, ranks=0, options=(), kills=(), variables=None, **settings):
@@ -45,7 +48,18 @@ class DeviceCase(unittest.TestCase):
         self.addCleanup(folder.cleanup)
         return Path(folder.name)
 
+    def allow_violations(self, pattern):
+        """Let this test break the stand-in's rules in the ways that match ``pattern``, and in no others."""
+
+        def check():
+            others = [violation for violation in take_violations() if not re.search(pattern, violation)]
+            self.assertFalse(others, "\n".join(others))
+
+        self.addCleanup(check)
+
     def train(self, ranks, options, kills=(), folder=None, code=0, **settings):
+        if settings.get("late") in ("backward", "data", "negate", "cycle"):
+            self.allow_violations(LATE_WRITE)
         outcome = launch(folder or self.folder(), ranks, options, kills, **settings)
         self.assertEqual(outcome.code, code, outcome.output)
         return outcome
