@@ -131,8 +131,11 @@ class _Kernel:
 
     def _record_accesses(self, args: Sequence[Any], kwargs: dict[str, Any], result: Any) -> None:
         for name, value in [*zip(self._is_written, args, strict=False), *kwargs.items()]:
-            accesses.record(_tensors(value), is_write=self._is_written[name])
-        accesses.record(_tensors(result), is_write=True)
+            if isinstance(value, (Tensor, list, tuple)):
+                accesses.record(_tensors(value), is_write=self._is_written[name])
+        # An operator that works in place returns its first argument, which has just been recorded.
+        if not args or result is not args[0]:
+            accesses.record(_tensors(result), is_write=True)
 
     def _is_too_large(self, arguments: list[Any]) -> bool:
         return self._name in _PRODUCTS or any(map(_has_no_values, _tensors(arguments)))
