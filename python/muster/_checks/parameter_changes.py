@@ -48,7 +48,9 @@ class ParameterChanges:
             self._norms = norms
             self._checksum = hash(tuple(digests))
         # The members of a replica group hold different parts of the model, and a check may leave out the tables.
-        position = torch.distributed.get_rank() if launch_plan().is_in_group else 0
+        # A group of one needs no process group.
+        has_members = launch_plan().is_in_group and torch.distributed.is_initialized()
+        position = torch.distributed.get_rank() if has_members else 0
         return {f"{_TOPIC} {position} {len(self._parameters)}": str(self._checksum)}
 
 

@@ -64,7 +64,9 @@ class GuideTest(DeviceCase):
                 if "cpu" in arguments:
                     self.assertRegex(self.train_on_two_gpus(arguments, code=1)[1], "CUDA|GPU")
                 else:
-                    results.append(load_file(self.train_on_two_gpus(arguments)[0] / "model.safetensors"))
+                    # One of the commands has a single rank, which would get a single shard.
+                    folder, _ = self.train_on_two_gpus(["run", "--shards=2", *arguments[1:]])
+                    results.append(load_file(folder / "model.safetensors"))
         self.assertGreaterEqual(len(results), 6)
         for weights in results:
             torch.testing.assert_close(weights, results[0], atol=0, rtol=0)
