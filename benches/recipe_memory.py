@@ -105,8 +105,10 @@ def buffer_bytes(job: Job, num_gpus: int) -> tuple[int, int]:
     num_machines = num_gpus // GPUS_PER_MACHINE
     spans_machines = num_machines > 1
     if job.muster_options != IN_GROUP:
-        limited = Communicator(num_ranks=num_gpus, spans_machines=spans_machines, max_ctas=MAX_CHANNELS)
-        transfers = limited.transfer_bytes(num_local_peers=GPUS_PER_MACHINE - 1, num_remote_peers=num_machines - 1)
+        local = Communicator(num_ranks=GPUS_PER_MACHINE, spans_machines=False, max_ctas=MAX_CHANNELS)
+        remote = Communicator(num_ranks=num_gpus, spans_machines=True, max_ctas=MAX_CHANNELS)
+        transfers = local.transfer_bytes(num_local_peers=GPUS_PER_MACHINE - 1, num_remote_peers=0)
+        transfers += remote.transfer_bytes(num_local_peers=0, num_remote_peers=num_machines - 1)
         return Communicator(num_ranks=num_gpus, spans_machines=spans_machines).ring_bytes(), transfers
     within = Communicator(num_ranks=GPUS_PER_MACHINE, spans_machines=False).ring_bytes()
     if not spans_machines:

@@ -16,7 +16,8 @@ groups share those from ``group`` on.
 - ``resident``: executes the rank's commands.
 - ``area_pool``: the areas of the partial sums. A ``compact_area`` saves memory with half-precision parameters.
 - ``offloading``: decides when those move to host memory.
-- ``group``: the ``torch.distributed`` group. ``nccl`` makes its NCCL backend safe to abort.
+- ``group``: the ``torch.distributed`` group. ``nccl`` makes its NCCL backend safe to abort, and
+  ``nccl_machine`` adds one for each machine.
 - ``all_reduce``: the all-reduce in a fixed order. ``device_overlap`` starts it during the backward pass.
 - ``wire_format``: decides which of its buckets travel in 16 bits. ``summary``: the norm and the digest of its result.
 - ``schedule``: plans its transfers and additions, first within each machine. ``reducer`` carries them out.

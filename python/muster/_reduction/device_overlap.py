@@ -95,7 +95,7 @@ class Overlap:
             self._term.factor = factor
 
     def _prepare_without_gradient(self, index: int) -> None:
-        self._area.views[index].zero_()
+        self._area.clear(index)
 
 
 class AccumulatingOverlap(Overlap):

@@ -53,6 +53,8 @@ class Area(Vector):
         # The parameters whose gradient the backward pass has produced, and those whose `.grad` is now a view.
         self._seen: set[int] = set()
         self._moved: set[int] = set()
+        # The views that hold zeros for the next call of `store`.
+        self._cleared: set[int] = set()
         # For each view that was lent to autograd, a weak reference that lives as long as autograd's tensor.
         self._loans: dict[int, Callable[[], object]] = {}
         self.on_gradient: Callable[[int], None] | None = None
@@ -87,6 +89,7 @@ class Area(Vector):
         """Prepare the area for a new shard."""
         self.on_gradient = self.pending_check = self.staging = None
         self.pending_factor = 1.0
+        self._cleared.clear()
         self.flag.zero_()
 
     def settle(self) -> None:
@@ -137,6 +140,11 @@ class Area(Vector):
         self._loans[index] = weakref.ref(memory)
         return torch.frombuffer(memory, dtype=view.dtype).view(view.shape).data
 
+    def clear(self, index: int) -> None:
+        """Give a parameter zeros ahead of :meth:`store`, which then leaves them alone unless there is a gradient."""
+        self.views[index].zero_()
+        self._cleared.add(index)
+
     def store(self, gradients: Sequence[Tensor | None]) -> None:
         """Overwrite the area with ``gradients``, where None stands for zeros."""
         # The loop may have assigned one parameter's moved gradient to another.
@@ -144,13 +152,16 @@ class Area(Vector):
             gradient.clone() if gradient is not None and self._is_misplaced(gradient, view) else gradient
             for gradient, view in zip(gradients, self.views, strict=True)
         ]
-        for gradient, view in zip(sources, self.views, strict=True):
+        untouched = self._cleared.difference(self._seen, self._loans)
+        for index, (gradient, view) in enumerate(zip(sources, self.views, strict=True)):
             if gradient is None:
-                view.zero_()
+                if index not in untouched:
+                    view.zero_()
             elif not (self._moved and _is_alias(gradient, view)):
                 view.copy_(gradient)
         self.used = {index for index, gradient in enumerate(gradients) if gradient is not None}
         self._moved.clear()
+        self._cleared.clear()
 
     def add(self, gradients: Sequence[Tensor | None], factor: float) -> None:
         """Add ``gradients`` times ``factor`` to the area."""

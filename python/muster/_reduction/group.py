@@ -13,7 +13,7 @@ import threading
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from datetime import timedelta
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any, Protocol
 
 import torch
@@ -24,6 +24,7 @@ from muster._host.files import accessible_path
 from muster._internals import distributed
 from muster._reduction import nccl
 from muster._reduction.gloo import Waiter
+from muster._reduction.nccl_machine import MachineCommunicators
 from muster._reduction.schedule import Stage, plan_stages, slice_owners
 
 _NO_TIMEOUT = timedelta(days=365)
@@ -124,7 +125,7 @@ class Group:
         with self._operation():
             if self._is_gloo:
                 self._exchange_over_gloo(receives, sends)
-            elif receives or sends:
+            else:
                 self._backend.transfer(receives, sends)
 
     def all_gather(self, values: Tensor) -> Tensor:
@@ -311,9 +312,20 @@ class Group:
             device = gloo.create_device(interface=interface) if interface else gloo.create_device(host)
             options = distributed.gloo_options(device, _CONNECT_TIMEOUT)
             return gloo(store, self.rank, self.size, options)
-        # NCCL's own all-reduce has few peers, and so can afford all channels.
-        max_channels = None if self.is_fast and not self._needs_all_peers else nccl.MAX_CHANNELS
-        return nccl.Communicator(self._device, store, self.rank, self.size, _NO_TIMEOUT, self.abort, max_channels)
+        create = partial(nccl.Communicator, self._device, timeout=_NO_TIMEOUT, on_error=self.abort)
+        if self.is_fast and not self._needs_all_peers:
+            # NCCL's own all-reduce has few peers, and so can afford all channels.
+            return create(store, self.rank, self.size, max_channels=None)
+        communicator = create(store, self.rank, self.size)
+        neighbors = [peer for peer, machine in enumerate(self.machines) if machine == host]
+        if len(neighbors) in (1, self.size):
+            return communicator
+        try:
+            within = create(dist.PrefixStore(f"machine/{host}", store), neighbors.index(self.rank), len(neighbors))
+        except (RuntimeError, ValueError):
+            communicator.abort()
+            raise
+        return MachineCommunicators(within, communicator, neighbors)
 
 
 def by_rank(tensors: Mapping[int, Tensor], num_ranks: int) -> list[Tensor | None]:

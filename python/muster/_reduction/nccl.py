@@ -97,7 +97,8 @@ class Communicator:
 
     def transfer(self, receives: Mapping[int, Tensor], sends: Mapping[int, Tensor]) -> None:
         """Queue one operation that receives from some peers, and sends to some."""
-        self._call(partial(distributed.transfer_together, self._backend, receives, sends))
+        if receives or sends:
+            self._call(partial(distributed.transfer_together, self._backend, receives, sends))
 
     def abort(self) -> None:
         """Refuse further calls, and end the queued operations in the background. Call this only once."""

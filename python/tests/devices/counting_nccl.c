@@ -1,34 +1,40 @@
 // An NCCL for one rank of any number. It counts calls, and transfers nothing. Load it before the stand-in.
 
-#include <stddef.h>
+#include <stdlib.h>
 
 enum { MAX_RANKS = 1 << 16 };
 
 long num_calls, num_transfers, num_empty_transfers, num_peers;
-static int own_rank, num_ranks, depth;
-static char is_peer[MAX_RANKS];
+static int depth;
+
+typedef struct {
+    int rank;
+    int size;
+    char is_peer[MAX_RANKS];
+} Communicator;
 
 typedef struct {
     char name[128];
 } UniqueId;
 
-int ncclCommInitRankConfig(void **result, int size, UniqueId id, int rank) {
-    *result = is_peer;
-    num_ranks = size;
-    own_rank = rank;
+int ncclCommInitRankConfig(Communicator **result, int size, UniqueId id, int rank) {
+    *result = calloc(1, sizeof(Communicator));
+    (*result)->rank = rank;
+    (*result)->size = size;
     return 0;
 }
 
-static int count_transfer(size_t count, int peer) {
+int ncclSend(void *data, size_t count, int type, int peer, Communicator *communicator) {
     num_transfers++;
     num_empty_transfers += count == 0;
-    num_peers += !is_peer[peer];
-    is_peer[peer] = 1;
+    num_peers += !communicator->is_peer[peer];
+    communicator->is_peer[peer] = 1;
     return 0;
 }
 
-int ncclSend(void *data, size_t count, int type, int peer) { return count_transfer(count, peer); }
-int ncclRecv(void *data, size_t count, int type, int peer) { return count_transfer(count, peer); }
+int ncclRecv(void *data, size_t count, int type, int peer, Communicator *communicator) {
+    return ncclSend(data, count, type, peer, communicator);
+}
 
 int ncclAllReduce(void) {
     num_calls += depth == 0;
@@ -48,13 +54,13 @@ int ncclGroupEnd(void) {
 
 int ncclCommAbort(void) { return 0; }
 
-int ncclCommCount(void *handle, int *count) {
-    *count = num_ranks;
+int ncclCommCount(Communicator *communicator, int *count) {
+    *count = communicator->size;
     return 0;
 }
 
-int ncclCommUserRank(void *handle, int *rank) {
-    *rank = own_rank;
+int ncclCommUserRank(Communicator *communicator, int *rank) {
+    *rank = communicator->rank;
     return 0;
 }
 

@@ -18,6 +18,8 @@ SHARDED = ["--shard-optimizer"]
 RUNNER = ScriptRunner("torch", "torch.distributed")
 # A loop may change a gradient while the overlap reads it. Checksums detect that, and the all-reduce is repeated.
 LATE_WRITE = r"^race: (?=.*\bread by .* in _reduction/).*\bwrite by (add_ in PyTorch|\w+ in devices/device_loop\.py)"
+# So may the first gradient of a parameter that had none, which the overlap does not wait for.
+NEW_GRADIENT = r"^race: (?=.*\bread by .* in _reduction/).*\bwrite by copy_ in _reduction/gradient_area\.py"
 
 
 def launch(folder, ranks=0, options=(), kills=(), variables=None, **settings):
@@ -43,6 +45,8 @@ def expected(**settings):
 
 
 class DeviceCase(unittest.TestCase):
+    _allowed = ()
+
     def folder(self):
         folder = tempfile.TemporaryDirectory(ignore_cleanup_errors=True)
         self.addCleanup(folder.cleanup)
@@ -50,17 +54,20 @@ class DeviceCase(unittest.TestCase):
 
     def allow_violations(self, pattern):
         """Let this test break the stand-in's rules in the ways that match ``pattern``, and in no others."""
+        if not self._allowed:
+            self.addCleanup(self._check_violations)
+        self._allowed = (*self._allowed, pattern)
 
-        def check():
-            others = [violation for violation in take_violations() if not re.search(pattern, violation)]
-            self.assertFalse(others, "\n".join(others))
-
-        self.addCleanup(check)
+    def _check_violations(self):
+        others = [found for found in take_violations() if not any(re.search(each, found) for each in self._allowed)]
+        self.assertFalse(others, "\n".join(others))
 
     def train(self, ranks, options, kills=(), folder=None, code=0, **settings):
         if settings.get("late") in ("backward", "data", "negate", "cycle"):
             self.allow_violations(LATE_WRITE)
         outcome = launch(folder or self.folder(), ranks, options, kills, **settings)
+        if lines(outcome, "new gradient"):
+            self.allow_violations(NEW_GRADIENT)
         self.assertEqual(outcome.code, code, outcome.output)
         return outcome
 

@@ -68,6 +68,16 @@ if settings.ranks_per_machine:
     )
 
 
+def announce_new_gradient(ready, index, on_gradient=overlap.ReadyBuckets.on_gradient):
+    numbers = on_gradient(ready, index)
+    if ready.flag == overlap.NEW_GRADIENT:
+        report("new gradient")
+    return numbers
+
+
+overlap.ReadyBuckets.on_gradient = announce_new_gradient
+
+
 def report(kind, **fields):
     sys.stdout.write(f"{kind} {json.dumps(fields)}\n")
     sys.stdout.flush()
