@@ -28,8 +28,8 @@ from muster._reduction.nccl_machine import MachineCommunicators
 from muster._reduction.schedule import Stage, plan_stages, slice_owners
 
 _NO_TIMEOUT = timedelta(days=365)
-# The store is listening before any program learns its address.
-_STORE_TIMEOUT = timedelta(seconds=10)
+# The store is listening before any program learns its address, but a thousand programs may arrive at once.
+_STORE_TIMEOUT = timedelta(seconds=30)
 _CONNECT_TIMEOUT = nccl.CONNECT_TIMEOUT
 
 # Programs whose messages differ must not form a group. Versions up to 0.5.0 have no such key.

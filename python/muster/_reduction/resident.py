@@ -5,6 +5,7 @@ The commands are defined in the rank's Rust module ``attached::commands``.
 
 import struct
 from collections.abc import Callable, Sequence
+from functools import lru_cache
 from itertools import zip_longest
 from typing import NamedTuple
 
@@ -143,7 +144,7 @@ class Resident:
         for segment, values in self._updated:
             # Without master weights, the parameters can have several dtypes.
             slices.setdefault(segment, []).append(values.view(torch.uint8))
-        for transfers in plan_gather(masks):
+        for transfers in _own_rounds(tuple(masks), group.rank):
             own = [transfer for transfer in transfers if transfer.segment in slices]
             sent = {transfer.segment for transfer in own if transfer.source == group.rank}
             packed = {segment: torch.cat(slices[segment]) for segment in sent}
@@ -188,3 +189,9 @@ def plan_gather(masks: Sequence[int | None]) -> list[list[Transfer]]:
             source = holders[(target + segment) % len(holders)]
             queues.setdefault((source, target), []).append(Transfer(segment, source, target))
     return [[transfer for transfer in transfers if transfer] for transfers in zip_longest(*queues.values())]
+
+
+@lru_cache(maxsize=1)
+def _own_rounds(masks: tuple[int | None, ...], rank: int) -> list[list[Transfer]]:
+    """Return a rank's part of the plan. Making the plan takes long for many ranks, and the masks rarely change."""
+    return [[each for each in transfers if rank in (each.source, each.target)] for transfers in plan_gather(masks)]
