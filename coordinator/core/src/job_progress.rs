@@ -93,7 +93,8 @@ impl JobProgress {
 
     /// Whether a rank has been published in this history, but never with this process ID.
     pub(crate) fn has_other_process(&self, rank: u32, pid: u32) -> bool {
-        let mut published = self.ranks.range((rank, 0)..=(rank, u32::MAX));
+        // A worker that connects while it starts a rank reports the ID 0.
+        let mut published = self.ranks.range((rank, 1)..=(rank, u32::MAX));
         published.next().is_some() && !self.ranks.contains(&(rank, pid))
     }
 
@@ -274,5 +275,20 @@ impl JobProgress {
             first_event: progress.first_event,
             removal_round: progress.removal_round,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rank_that_was_published_before_it_had_a_process_id_has_not_started_twice() {
+        let mut progress = JobProgress::default();
+        progress.ranks.insert((44, 0));
+        assert!(!progress.has_other_process(44, 700));
+        progress.ranks.insert((44, 700));
+        assert!(!progress.has_other_process(44, 700));
+        assert!(progress.has_other_process(44, 701));
     }
 }
