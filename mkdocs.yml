@@ -159,6 +159,7 @@ nav:
           - DeepSpeed configurations: reference/deepspeed.md
           - GPUs and sharded models: reference/replica-groups.md
           - Traffic between machines: reference/traffic.md
+          - Large jobs: reference/scale.md
           - Checkpoints: reference/checkpoints.md
           - Inputs and repeated commands: reference/inputs.md
           - Failures: reference/failures.md

@@ -12,7 +12,7 @@
 //!   secure group compared with an open one.
 //! - `peers`: all-reduce compared with Open MPI, and step time compared with PyTorch. Its table
 //!   `encryption` shows the cost of `workers.encrypt`.
-//! - `scale`: start-up, step time, recovery and shutdown on up to 256 ranks.
+//! - `scale`: start-up, step time, recovery and shutdown on up to 1,024 ranks.
 //! - `scale-kills`: repeated failures in a large world.
 //! - `queue-replay`: a job trace under Muster's queue, FIFO, backfill and kill-based preemption.
 //! - `queue-pass`: the time of one planning pass over 10,000 waiting jobs and 10,000 devices.

@@ -1,4 +1,4 @@
-//! Benchmarks scaling to 256 ranks on one machine. The model is tiny and all traffic uses TCP, so
+//! Benchmarks scaling to 1,024 ranks on one machine. The model is tiny and all traffic uses TCP, so
 //! the times measure the overhead of Muster's protocols.
 
 use std::path::Path;
@@ -10,10 +10,10 @@ use serde_json::Value;
 use crate::faults::{kill, now_s};
 use crate::run::{Rng, Run, WaitOutcome, median, number};
 
-const WORLD_SIZES: [usize; 5] = [8, 16, 32, 64, 256];
+const WORLD_SIZES: [usize; 6] = [8, 16, 32, 64, 256, 1024];
 const NUM_TIMED_STEPS: usize = 60;
 /// The timeout for each event.
-const TIMEOUT: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_mins(10);
 
 /// Starts a 610-parameter MLP on exactly `num_ranks` ranks, with one sample per shard.
 fn start(
@@ -54,10 +54,11 @@ fn kill_and_recover(run: &mut Run, rng: &mut Rng) -> Result<f64, String> {
     if !kill(pid) {
         return Err(format!("cannot kill process {pid}"));
     }
-    let generation = next(run, "generation")?["generation"].clone();
+    let generation = next(run, "generation")?["generation"].as_u64();
     loop {
         let step = next(run, "step")?;
-        if step["generation"] == generation {
+        // On a busy machine, a missed heartbeat may end that world before its first step.
+        if step["generation"].as_u64() >= generation {
             return Ok(number(&step, "time")? - killed_at);
         }
     }
@@ -102,15 +103,19 @@ pub(crate) fn run(muster: &Path, num_rounds: usize) -> Result<String, String> {
 /// Kills ranks of a job. Fails unless every step is applied exactly once, and runs on 1, 3, 17
 /// and 64 ranks end in the same state.
 pub(crate) fn kills(muster: &Path, num_kills: usize, num_ranks: usize) -> Result<String, String> {
-    let num_steps = 20 * num_kills as u64 + 100;
+    // The job must outlast the kills. A small world takes many steps before its events are read.
+    let steps_per_kill = if num_ranks > 256 { 3 } else { 20 };
+    let num_steps = steps_per_kill * (num_kills as u64 + 5);
     let num_shards = num_ranks.max(64);
+    let started_at = now_s();
     let mut run = start(muster, num_ranks, num_shards, num_steps)?;
     let mut rng = Rng(1);
-    next(&mut run, "step")?;
+    let start_up = number(&next(&mut run, "step")?, "time")? - started_at;
     let pauses = (0..num_kills).map(|_| kill_and_recover(&mut run, &mut rng));
     let pauses = pauses.collect::<Result<Vec<_>, _>>()?;
     let events = run.finish()?;
     let steps = events.iter().filter(|event| event["event"] == "step");
+    let step_ms = median(steps.clone().filter_map(|event| event["wall_ms"].as_f64()));
     if !steps
         .map(|event| event["step"].as_u64())
         .eq((1..=num_steps).map(Some))
@@ -131,8 +136,8 @@ pub(crate) fn kills(muster: &Path, num_kills: usize, num_ranks: usize) -> Result
     }
     Ok(format!(
         "{num_kills} kills at {num_ranks} ranks: all {num_steps} steps applied once, with the \
-         same result as on 1, 3, 17 and 64 ranks. Kill to next step: median {:.2} s, \
-         worst {:.2} s.",
+         same result as on 1, 3, 17 and 64 ranks. First step after {start_up:.1} s; median step \
+         {step_ms:.0} ms. Kill to next step: median {:.2} s, worst {:.2} s.",
         median(pauses.iter().copied()),
         pauses.iter().copied().fold(0.0, f64::max),
     ))
