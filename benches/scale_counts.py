@@ -5,7 +5,7 @@ python benches/scale_counts.py MUSTER [RANKS...]
 A coordinator and workers of eight ranks each train a tiny MLP over TCP. The job starts, takes steps, writes a
 checkpoint, replaces a killed rank, and is then resumed from a checkpoint. A proxy counts the gRPC messages between the
 workers and the coordinator, and ``ss`` reads the kernel's counters for the links between ranks. ``strace`` logs the
-system calls of two workers and their ranks: the first, which has rank 0, and an ordinary one. RANKS must be at least 24.
+system calls of two workers and their ranks: the first, which has rank 0, and an ordinary one. RANKS is at least 24.
 """
 
 import json
