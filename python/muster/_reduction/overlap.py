@@ -52,7 +52,8 @@ class Backoff:
         self._warnings.warn(
             "overlap",
             "the inner loop changes gradients or their weight after a backward pass, so communication cannot overlap"
-            " with it; call step.weigh before backward(), and backward() once per micro-batch",
+            " with it; call step.weigh before backward(), and backward() once per micro-batch; checkpoint a module that"
+            " is used twice with use_reentrant=False",
             kind="speed",
         )
 
