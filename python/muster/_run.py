@@ -314,7 +314,7 @@ class Run:
             source.on_truncated = self._refuse_truncation
         limits = [count, None if epochs is None else source.num_batches(epochs)]
         num_batches = min((limit for limit in limits if limit is not None), default=None)
-        self._schedule.phases.append(Phase(source, epochs, num_batches, rounds, begin))
+        self._schedule.add(Phase(source, epochs, num_batches, rounds, begin))
         return Steps(self._loop.steps(number), self._loop.on_early_exit)
 
     @property

@@ -20,12 +20,13 @@ import numpy
 from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset
 
+from muster._data import libraries
+from muster._data.contents import copy_of, digest_of
 from muster._data.generators import OwnedGenerators
 from muster._data.loader import initialize_worker
 from muster._data.loader_parts import bases_of, has_own_iteration, layers_of, length_of
 from muster._data.loader_state import LoaderState
 from muster._data.preview import call_in_process
-from muster._data.stream import copy_of, digest_of
 from muster._internals import pytorch
 from muster._random import global_states, seed_for
 from muster._scan.exclusions import instance_dict
@@ -48,14 +49,15 @@ class Bypass:
     def __init__(self, loader: object, base: DataLoader[Any]) -> None:
         self.base = base
         self._loader = loader
-        self._layers = layers_of(loader) if has_own_iteration(loader) else []
+        is_measured = has_own_iteration(loader) and not libraries.only_counts(loader)
+        self._layers = layers_of(loader) if is_measured else []
         self._settings = self._current_settings()
 
     @staticmethod
     def of(loader: object) -> "Bypass | None":
         """Return the bypass of a loader, or None if its batches may differ from those of a plain ``DataLoader``."""
         bases = bases_of(loader)
-        if not has_own_iteration(loader):
+        if not has_own_iteration(loader) or libraries.only_counts(loader):
             return Bypass(loader, bases[0])
         if len(bases) == 1 and _passes_on(loader, bases[0], _NUM_READ):
             return Bypass(loader, bases[0])

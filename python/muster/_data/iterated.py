@@ -8,14 +8,18 @@ from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
 
+from muster._data.contents import copy_of, digest_of
 from muster._data.loader import Batches, LoaderPlan, initialize_worker
 from muster._data.loader_parts import bases_of, first_base, length_of
 from muster._data.loader_state import Origin
+from muster._data.opener import Opener
 from muster._data.own_iteration import OwnIteration
 from muster._data.preview import call_in_process
+from muster._data.reader import Portion, Reader
 from muster._data.samples import BatchPosition, count_samples, even_slice
-from muster._data.sources import IterableSource, LoaderSource, MicroBatch, ShardData, Source
-from muster._data.stream import START, Cursor, Reader, copy_of, digest_of
+from muster._data.sequential import IterableSource
+from muster._data.sources import LoaderSource, MicroBatch, ShardData, Source
+from muster._data.stream import START, Position
 from muster._random import global_states, using_states
 from muster._types import Batch, SourceCursor
 from muster._warnings import warn
@@ -24,8 +28,8 @@ from muster._warnings import warn
 class IteratedSource(Source):
     """A loader whose batches differ from those of a plain ``DataLoader``.
 
-    Its cursor is the epoch, the step's index in it, the reader's cursor and the loader's ``Origin``. It also continues
-    from the cursor of a source that has read the loader without its own iteration.
+    Its cursor is the epoch, the step's index in it, the reader's position and the loader's ``Origin``. It also
+    continues from the cursor of a source that has read the loader without its own iteration.
     """
 
     def __init__(self, loader: Any, accumulate: int, seed: int, limit: int | None) -> None:
@@ -45,10 +49,10 @@ class IteratedSource(Source):
         self._indices = self._list_indices()
         self.num_samples = len(self._indices)
         self._epoch = self._index = 0
-        self._cursor = START
+        self._position = START
         self._origin: Origin = (0, {})
-        # The batches of the selected step and the reader's cursor after them, once they have been read.
-        self._step: tuple[list[Batch], Cursor] | None = None
+        # The batches of the selected step, once they have been read.
+        self._step: Portion | None = None
         self._warned: set[str] = set()
 
     def num_batches(self, epochs: float) -> None:
@@ -71,21 +75,32 @@ class IteratedSource(Source):
             return bool(call_in_process(lambda: self._bypassing_source().can_continue(description, cursor)))
         return False
 
+    def has_stream_of(self, other: Source) -> bool:
+        is_stream = isinstance(self._base.dataset, IterableDataset) or length_of(self._loader) is None
+        return is_stream and isinstance(other, IteratedSource) and other._loader is self._loader
+
+    def follow(self, earlier: Source) -> None:
+        raise ValueError(
+            f"{self._name} has its own iteration, so this phase would read its stream from the beginning, and repeat"
+            " the data of an earlier phase; pass the same muster.Stream to both phases"
+        )
+
     def cursor_at(self, number: int, epoch: int, index: int) -> SourceCursor:
-        return epoch, index, (index, None, None), (epoch, {})
+        return epoch, index, tuple(Position(index)), (epoch, {})
 
     def seek(self, number: int, cursor: SourceCursor) -> BatchPosition:
-        self._epoch, self._index, self._cursor, self._origin = self._parse(number, cursor)
+        self._epoch, self._index, position, self._origin = self._parse(number, cursor)
+        self._position = Position(*position)
         self._step = None
         self._iteration.select(self._epoch)
         # The position comes from another source or from a trainer's checkpoint, whose epochs may have been longer.
-        if self._index and self._cursor[1] is None and not self._read_step()[0]:
+        if self._index and self._position.digest is None and not self._read_step().elements:
             return self.seek(number, self.cursor_at(number, self._epoch + 1, index=0))
         return _Position(self._epoch, self._index, self)
 
     def batches(self) -> list[Batch]:
         """Return the batches of the selected step."""
-        batches, _ = self._read_step()
+        batches = self._read_step().elements
         if not batches:
             raise RuntimeError(
                 f"{self._name} yields no batch in epoch {self._epoch + 1}; it must start over each time that it is"
@@ -95,8 +110,7 @@ class IteratedSource(Source):
 
     def ends_epoch(self) -> bool:
         """Return whether the selected step is the last one of its epoch."""
-        _, (_, next_digest, _) = self._read_step()
-        return not next_digest
+        return self._read_step().following.is_end
 
     def read(self, shard: int) -> ShardData:
         batches = self.batches()
@@ -146,14 +160,18 @@ class IteratedSource(Source):
         return copy_of(batch), count_samples(batch) or 1
 
     def _shard_data(self, shard: int, micro_batches: list[MicroBatch]) -> ShardData:
-        digest = self._reader.digest(self._index) or b""
+        digest = self._read_step().digest
+        if not shard:
+            self._reader.warn_of_cost(
+                self._steps_per_epoch, "pass a plain DataLoader, or a muster.Stream that can seek"
+            )
         # All ranks adopt the first shard's cursor.
         report = digest, None if shard else self._next_cursor()
         return ShardData(micro_batches, digest_of([digest, shard]), report)
 
     def _next_cursor(self) -> SourceCursor:
         if not self.ends_epoch():
-            return self._epoch, self._index + 1, self._read_step()[1], self._iteration.origin
+            return self._epoch, self._index + 1, tuple(self._read_step().following), self._iteration.origin
         assert self._iteration.following is not None
         epoch, origin = self._iteration.following
         if origin[0] < epoch:
@@ -161,27 +179,28 @@ class IteratedSource(Source):
                 f"{self._name} keeps an iterator or a large value from one epoch to the next, so a restarted process"
                 " has to read the earlier epochs again"
             )
-        return epoch, 0, START, origin
+        return epoch, 0, tuple(START), origin
 
-    def _read_step(self) -> tuple[list[Batch], Cursor]:
+    def _read_step(self) -> Portion:
         if self._step is None:
             # The program may ask for the position at any time, which must not change its random numbers.
             with using_states(global_states()):
-                self._step = self._reader.read(self._epoch, self._cursor)
+                self._step = self._reader.read(self._epoch, self._position, self._accumulate)
         return self._step
 
     def _create_reader(self) -> Reader:
-        return Reader(self._open, self._accumulate, limit=None, keys=(self._seed,), loader_name=self._name)
+        opener = Opener(self._open, (self._seed,), loader=self._loader)
+        return Reader(opener, self._accumulate, is_repeatable=True)
 
     def _open(self) -> Iterator[Batch]:
         return self._iteration.read(self._epoch, self._origin)
 
-    def _parse(self, number: int, cursor: SourceCursor) -> tuple[int, int, Cursor, Origin]:
+    def _parse(self, number: int, cursor: SourceCursor) -> tuple[int, int, tuple[Any, ...], Origin]:
         """Return the cursor in the form of this source."""
         if cursor is None or isinstance(cursor, bytes):
             # The earliest cursors of a `LoaderSource` have only a digest.
             epoch, index = divmod(number, self._steps_per_epoch or number + 1)
-        elif len(cursor) == 3:
+        elif not isinstance(cursor[-1], tuple):
             epoch, index = cursor[1:] if isinstance(cursor[0], bytes) else cursor[:2]
         else:
             return cursor

@@ -2,7 +2,7 @@
 
 import struct
 from collections.abc import Callable, Generator, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Generic, TypeVar
 
 from torch.utils.data import IterableDataset
@@ -12,7 +12,8 @@ from muster._data.iterated import IteratedSource
 from muster._data.loader import Batches, LoaderPlan, reject_distributed_sampler
 from muster._data.loader_parts import is_loader
 from muster._data.samples import BatchPosition
-from muster._data.sources import DatasetSource, IterableSource, LoaderSource, Source, StreamSource
+from muster._data.sequential import IterableSource, StreamSource
+from muster._data.sources import DatasetSource, LoaderSource, Source
 from muster._data.stream import Stream
 from muster._types import SourceCursor
 
@@ -89,6 +90,8 @@ class Phase:
     # The name of each round.
     rounds: Sequence[Any]
     begin: Callable[[], None] | None
+    # The number of the earlier phase whose stream this one continues.
+    follows: int | None = None
 
     @property
     def num_steps(self) -> int:
@@ -113,6 +116,7 @@ class PhaseSchedule:
 
     - ``phase``, ``start``: the current phase, and the step at which it began (negative if batches were skipped).
     - ``source``, ``cursor``: the description of its data, and the position in that data.
+    - ``left``: the last cursor of each ended phase whose stream a later one will continue, by its number.
     - ``samples``, ``epochs``: the totals over all phases.
     - ``stopped``: the total number of steps that was planned when the run was stopped. ``Run.stop`` sets it only at
       the end of a phase, because one rank alone may call it elsewhere.
@@ -121,6 +125,14 @@ class PhaseSchedule:
     def __init__(self, position: dict[str, Any]) -> None:
         self.phases: list[Phase] = []
         self._position = position
+
+    def add(self, phase: Phase) -> None:
+        """Append a phase. It continues the stream of the last one that has the same, unless that reads whole epochs."""
+        same = [number for number, earlier in enumerate(self.phases) if phase.source.has_stream_of(earlier.source)]
+        if same and self.phases[same[-1]].num_batches is not None:
+            phase.source.follow(self.phases[same[-1]].source)
+            phase = replace(phase, follows=same[-1])
+        self.phases.append(phase)
 
     @property
     def number(self) -> int:
@@ -199,7 +211,13 @@ class PhaseSchedule:
     def begin_next_phase(self, step: int) -> None:
         """Make the next phase the current one, after ``step`` completed steps."""
         self._position.setdefault("samples", step * (self.phases[0].source.batch_size or 0))
-        self._position.update(phase=self.number + 1, start=step, source=None, cursor=None)
+        left = {**self._position.pop("left", {}), self.number: self._cursor}
+        phase = self.phases[self.number + 1]
+        cursor = phase.source.continued(left[phase.follows]) if phase.follows in left else None
+        needed = {later.follows for later in self.phases[self.number + 2 :]}
+        if kept := {number: each for number, each in left.items() if number in needed}:
+            self._position["left"] = kept
+        self._position.update(phase=self.number + 1, start=step, source=None, cursor=cursor)
 
     def seek(self, step: int) -> tuple[Phase, BatchPosition, int]:
         """Select the batch after ``step`` completed steps. Returns its phase, position and round number."""

@@ -122,6 +122,13 @@ class _Reader:
         return self.process.exitcode
 
 
+def exit_with_parent(parent: int) -> bool:
+    """Have this process killed when its parent ends, even while it reads a sample. Returns False if that has ended."""
+    if sys.platform == "linux":
+        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+    return os.getppid() == parent
+
+
 def _serve(
     samples: Shards,
     num_shards: int,
@@ -131,10 +138,7 @@ def _serve(
     initialize: Callable[[], None] | None,
 ) -> None:
     """Serve batch requests until the parent process exits."""
-    if sys.platform == "linux":
-        # Exit with the parent, even if it is killed while this process is reading a sample.
-        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
-    if os.getppid() != parent:
+    if not exit_with_parent(parent):
         return
     # Leave the stop signals to the parent, and do not run the handlers inherited from it.
     for number in STOP_SIGNALS:

@@ -13,10 +13,10 @@ import numpy
 import torch
 from torch.utils.data import Subset
 
+from muster._data.contents import copy_of
 from muster._data.generators import OwnedGenerators
 from muster._data.prefetch import Prefetcher
 from muster._data.samples import read_sample, single_threaded
-from muster._data.stream import copy_of
 from muster._types import Batch, Sample
 
 # A larger dict holds rows, not columns.

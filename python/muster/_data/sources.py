@@ -1,4 +1,4 @@
-"""The sources of training data: a dataset, a loader, streams, or no data."""
+"""The sources of training data: the common interface, and those that are read by index."""
 
 import math
 from collections.abc import Callable, Sequence
@@ -7,15 +7,11 @@ from functools import partial
 from socket import socket
 from typing import Any
 
-from torch.utils.data import DataLoader
-
 from muster._data.bypass import Bypass
-from muster._data.generators import OwnedGenerators
-from muster._data.loader import LoaderPlan, initialize_worker, single_worker_info
+from muster._data.loader import LoaderPlan, initialize_worker
 from muster._data.prefetch import Prefetcher
 from muster._data.preview import Preview, SampleReader, call_in_process, spread
-from muster._data.samples import BatchPosition, Samples, count_samples, digest, even_slice, shard_slice, single_threaded
-from muster._data.stream import START, Cursor, Reader, Stream, copy_of, digest_of
+from muster._data.samples import BatchPosition, Samples, count_samples, digest, even_slice
 from muster._types import Batch, Sample, SourceCursor
 
 # A collated micro-batch, and its number of samples.
@@ -103,6 +99,18 @@ class Source:
         """Return whether this source can continue from the cursor of a source with this description."""
         return description == self.description
 
+    def has_stream_of(self, other: "Source") -> bool:
+        """Return whether the source of another phase reads the same stream."""
+        return False
+
+    def follow(self, earlier: "Source") -> None:
+        """Prepare to continue that stream where an earlier phase ends."""
+        raise NotImplementedError
+
+    def continued(self, cursor: SourceCursor) -> SourceCursor:
+        """Return the first cursor of this source, given the last one of the source that it follows."""
+        raise NotImplementedError
+
     @property
     def has_samples(self) -> bool:
         """Whether the shards get data, rather than their numbers."""
@@ -144,8 +152,10 @@ class _MicroBatches:
         self.indices = plan.indices
 
     def read(self, step: int, shard: int, num_shards: int) -> list[MicroBatch]:
-        parts = [part for group in self._plan.parts(step, shard, num_shards) for part in _split(group, self._max_size)]
-        return [_with_sample_count(self._plan.read_at(part), len(part) if self._is_batched else None) for part in parts]
+        parts = [
+            part for group in self._plan.parts(step, shard, num_shards) for part in split_evenly(group, self._max_size)
+        ]
+        return [with_sample_count(self._plan.read_at(part), len(part) if self._is_batched else None) for part in parts]
 
 
 class IndexedSource(Source):
@@ -356,181 +366,12 @@ class LoaderSource(IndexedSource):
         return self._loader_plan.batches.epoch(self._number // self._loader_plan.steps_per_epoch).digest
 
 
-class _SequentialSource(Source):
-    """A source that is read in sequence. Its cursor is the epoch, the batch's index in it, and a cursor per stream."""
-
-    _epoch: int
-    _cursors: list[Cursor] | None
-
-    def num_batches(self, epochs: float) -> None:
-        if epochs != int(epochs):
-            raise ValueError(f"epochs={epochs} must be a whole number, because a stream's length is unknown")
-
-    def has_read(self, epochs: float, number: int, cursor: SourceCursor) -> bool:
-        return (cursor[0] if cursor else 0) >= epochs
-
-    def seek(self, number: int, cursor: SourceCursor) -> BatchPosition:
-        self._epoch, index, self._cursors = cursor or (0, 0, None)
-        return BatchPosition(self._epoch, index, ends_epoch=None, batch_size=None)
-
-    def _advance(self, cursors: Sequence[Any], position: BatchPosition) -> tuple[SourceCursor, bool]:
-        if any(next_digest for _, next_digest, _ in cursors):
-            return (position.epoch, position.index + 1, list(cursors)), False
-        return (position.epoch + 1, 0, None), True
-
-    def _empty_error(self) -> RuntimeError:
-        return RuntimeError(f"the stream has no batch in epoch {self._epoch + 1}; check that it found its files")
-
-
-class IterableSource(_SequentialSource):
-    """A ``DataLoader`` over an ``IterableDataset``. Every rank reads all samples, and collates those of its shards."""
-
-    may_use_fewer_shards = True
-
-    def __init__(
-        self,
-        loader: DataLoader[Any],
-        accumulate: int,
-        seed: int,
-        micro_batch_size: int | None,
-        limit: int | None,
-        keep_whole: bool = False,
-    ):
-        size = loader.batch_size or 1
-        super().__init__(size * accumulate)
-        self._loader = loader
-        self._seed = seed
-        self._accumulate = accumulate
-        self._keep_whole = keep_whole
-        self._micro_batch_size = micro_batch_size if loader.batch_size else 1
-        self.description = f"an IterableDataset in batches of {self.batch_size}, seed={seed}"
-        self._generators = OwnedGenerators(loader.collate_fn)
-        # With drop_last, an epoch ends before the first incomplete batch of the loader.
-        multiple = size if loader.drop_last else 1
-        self._reader = Reader(
-            lambda: loader.dataset,
-            group_size=size * accumulate,
-            limit=None if limit is None else limit * size,
-            keys=(seed,),
-            multiple=multiple,
-            context=partial(single_worker_info, loader),
-            owner=loader.dataset,
-        )
-
-    def generator_owners(self) -> tuple[object, ...]:
-        return (self._loader,)
-
-    def seek(self, number: int, cursor: SourceCursor) -> BatchPosition:
-        index = super().seek(number, cursor).index
-        self._samples, self._next = self._reader.read(self._epoch, self._cursors[0] if self._cursors else START)
-        if not self._samples:
-            raise self._empty_error()
-        self._index = index
-        _, next_digest, _ = self._next
-        batch_size = len(self._samples) if self._loader.batch_size else None
-        return BatchPosition(self._epoch, index, ends_epoch=not next_digest, batch_size=batch_size)
-
-    def read(self, shard: int) -> ShardData:
-        size = self._loader.batch_size
-        if size and self._keep_whole and self.num_shards <= self._accumulate:
-            batches = [self._samples[start : start + size] for start in range(0, len(self._samples), size)]
-            in_turns = slice(shard, None, self.num_shards)
-            parts = batches[in_turns if self.is_per_shard else even_slice(len(batches), shard, self.num_shards)]
-            samples = [sample for part in parts for sample in part]
-        else:
-            full_length = self.batch_size if size else None
-            samples = self._samples[shard_slice(len(self._samples), shard, self.num_shards, full_length)]
-            parts = _split(samples, self._micro_batch_size)
-        pairs = zip(self._collate_all(parts, shard), parts, strict=True)
-        micro_batches = [_with_sample_count(batch, len(part) if size else None) for batch, part in pairs]
-        return ShardData(micro_batches, digest_of(samples), self._report(shard))
-
-    def first_samples(self) -> list[Sample]:
-        return self._reader.read(0, START)[0]
-
-    def preview(self, count: int) -> list[Preview]:
-        size = self._loader.batch_size
-        groups = self._reader.read_ahead(self._index, count) if size else []
-        return [Preview.of(group[:size], self._loader.collate_fn) for group in groups if group]
-
-    def _collate_all(self, parts: list[list[Sample]], key: int) -> list[Batch]:
-        """Collate groups of the selected batch's samples, with random numbers that depend on ``key``."""
-
-        def collate() -> list[Batch]:
-            self._generators.seed(self._seed, self._epoch, self._index, key)
-            # A shard may be computed again, after the program has changed its samples in place. Without a batch size,
-            # each element of the dataset is already a batch.
-            return [self._loader.collate_fn(part if self._loader.batch_size else part[0]) for part in copy_of(parts)]
-
-        with single_threaded():
-            return self._generators.read(self._epoch, collate)
-
-    def _report(self, shard: int) -> Any:
-        # The stream's `state_dict` may differ between ranks at the same position, so all ranks adopt the first shard's
-        # cursor.
-        return self._reader.digest(self._index), None if shard else self._next
-
-    def advance(self, reports: Sequence[Any], position: BatchPosition) -> tuple[SourceCursor, bool]:
-        if self.bypass:
-            self.bypass.check_settings()
-        if len({batch_digest for batch_digest, _ in reports}) > 1:
-            raise RuntimeError(
-                f"the ranks read different samples from {type(self._loader.dataset).__name__} in batch"
-                f" {position.index + 1} of epoch {position.epoch + 1}; it must yield the same samples in every process,"
-                " or use muster.Stream to give each shard its own"
-            )
-        return self._advance([reports[0][1]], position)
-
-    def cursor_at(self, number: int, epoch: int, index: int) -> SourceCursor:
-        return epoch, index, [(index, None, None)]
-
-
-class StreamSource(_SequentialSource):
-    """A :class:`Stream`. Its epoch ends when the streams of all shards have ended."""
-
-    def __init__(self, stream: Stream, accumulate: int, seed: int, limit: int | None) -> None:
-        super().__init__(None)
-        self._stream = stream
-        self._accumulate = accumulate
-        self._seed = seed
-        self._limit = limit
-        self._readers: dict[int, Reader] = {}
-        self.description = f"a muster.Stream, accumulate={accumulate}, seed={seed}"
-
-    def first_samples(self) -> list[Sample]:
-        return self._reader(0).read(0, START)[0]
-
-    def generator_owners(self) -> tuple[object, ...]:
-        return (self._stream.open,)
-
-    def _reader(self, shard: int) -> Reader:
-        if shard not in self._readers:
-            open_stream = partial(self._stream.open, shard, self.num_shards)
-            self._readers[shard] = Reader(open_stream, self._accumulate, self._limit, (self._seed, shard))
-        return self._readers[shard]
-
-    def read(self, shard: int) -> ShardData:
-        batches, cursor = self._reader(shard).read(self._epoch, self._cursors[shard] if self._cursors else START)
-        # A shard may be computed again, after the program has changed its batches in place.
-        micro_batches = [_with_sample_count(copy_of(batch), None) for batch in batches]
-        return ShardData(micro_batches, digest_of(batches), (bool(batches), cursor))
-
-    def example(self, shard: int) -> MicroBatch:
-        # Reaching the current position of another process's stream could take long.
-        batches, _ = self._reader(shard).read(self._epoch, START)
-        return _with_sample_count(copy_of(batches[0]), None)
-
-    def advance(self, reports: Sequence[Any], position: BatchPosition) -> tuple[SourceCursor, bool]:
-        if not any(has_batches for has_batches, _ in reports):
-            raise self._empty_error()
-        return self._advance([cursor for _, cursor in reports], position)
-
-
-def _with_sample_count(batch: Batch, num_samples: int | None) -> MicroBatch:
+def with_sample_count(batch: Batch, num_samples: int | None) -> MicroBatch:
+    """Return a micro-batch. Without ``num_samples``, the length of its first tensor counts."""
     return batch, num_samples or count_samples(batch) or 1
 
 
-def _split(items: list[Any], max_size: int | None) -> list[list[Any]]:
+def split_evenly(items: list[Any], max_size: int | None) -> list[list[Any]]:
     """Split a shard into the fewest micro-batches of nearly equal size."""
     if not items:
         return []

@@ -11,7 +11,8 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from muster._data.phases import PhaseSchedule
-from muster._data.sources import IndexedSource, IterableSource
+from muster._data.sequential import IterableSource
+from muster._data.sources import IndexedSource
 from muster._internals import pytorch
 from muster._plan import launch_plan
 from muster._probe.recorder import Recorder

@@ -15,7 +15,8 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from muster._data.generators import OwnedGenerators
-from muster._data.sources import IterableSource, LoaderSource, Source
+from muster._data.sequential import IterableSource
+from muster._data.sources import LoaderSource, Source
 from muster._internals import pytorch
 from muster._internals.library import Patch
 from muster._probe.values import leaves

@@ -12,11 +12,12 @@ from typing import Any
 from torch import nn
 from torch.utils.data import DataLoader
 
+from muster._data.contents import copy_of, digest_of
 from muster._data.iterated import IteratedSource
 from muster._data.loader import Batches, LoaderPlan
 from muster._data.samples import count_samples, even_slice, shard_slice
-from muster._data.sources import IterableSource, LoaderSource, MicroBatch, ShardData
-from muster._data.stream import copy_of, digest_of
+from muster._data.sequential import IterableSource
+from muster._data.sources import LoaderSource, MicroBatch, ShardData
 from muster._types import Batch
 
 

@@ -13,9 +13,10 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from muster._adapter.groups import rounds_of, with_sampling
 from muster._data.bypass import Bypass
+from muster._data.contents import digest_of
 from muster._data.loader import Batches, LoaderPlan
-from muster._data.sources import IterableSource, LoaderSource, ShardData, Source
-from muster._data.stream import digest_of
+from muster._data.sequential import IterableSource
+from muster._data.sources import LoaderSource, ShardData, Source
 from muster._warnings import refusal_error
 from muster.transformers._batches import plain_loader
 from muster.transformers._options import reject_in_group

@@ -18,9 +18,9 @@ from muster._adapter.model_sums import MODEL_SUMS, Collective, sum_of_equal_term
 from muster._adapter.overrides import overriding
 from muster._adapter.rollback import Rollback
 from muster._adapter.run import AdapterRun
+from muster._data.contents import copy_of
 from muster._data.samples import BatchPosition
 from muster._data.sources import ShardData, Source
-from muster._data.stream import copy_of
 from muster._internals import pytorch
 from muster._loop.step import Step
 from muster._random import restoring_generators

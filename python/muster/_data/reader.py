@@ -1,0 +1,270 @@
+"""Reads a stream at any position, whatever this process has read before."""
+
+import time
+from collections.abc import Iterator
+from http.client import HTTPException
+from itertools import chain, islice
+from typing import NamedTuple
+
+from muster._data import libraries
+from muster._data.contents import copy_of, digest_of
+from muster._data.opener import Opener
+from muster._data.samples import single_threaded
+from muster._data.skipping import SkipCost, showing_progress
+from muster._data.stream import START, Position
+from muster._random import seed_for
+from muster._types import Sample
+from muster._warnings import warn
+
+# The pause before each new attempt after an I/O error.
+RETRY_DELAYS_S: tuple[float, ...] = (1, 2, 4, 8, 16, 32, 64)
+# The length of an epoch for which the cost of skipping is stated, if the real one is unknown.
+_ASSUMED_STEPS = 10_000
+# Reading again does not help against these.
+_PERMANENT_ERRORS = (FileNotFoundError, PermissionError, IsADirectoryError, NotADirectoryError)
+
+
+class Portion(NamedTuple):
+    """Consecutive elements of a stream. There are none at its end."""
+
+    elements: list[Sample]
+    # The digests of the chunks that contain them.
+    digest: bytes
+    following: Position
+
+
+class _Chunk(NamedTuple):
+    position: Position
+    elements: list[Sample]
+
+
+class Reader:
+    """Reads a stream in chunks, each with its own seed. It reads one chunk ahead, to know where an epoch ends.
+
+    Args:
+        opener: Opens the stream.
+        chunk_size: The number of elements in a chunk.
+        limit: The maximum number of elements in an epoch.
+        multiple: An epoch's number of elements is rounded down to a multiple of this.
+        is_exact: Whether the stream must yield the same data when it is opened again.
+        is_repeatable: Whether it is known that iterating does not change the stream.
+    """
+
+    def __init__(
+        self,
+        opener: Opener,
+        chunk_size: int,
+        *,
+        limit: int | None = None,
+        multiple: int = 1,
+        is_exact: bool = True,
+        is_repeatable: bool = False,
+    ) -> None:
+        self.opener = opener
+        self.chunk_size = chunk_size
+        self.is_exact = is_exact
+        self._skip_cost = SkipCost()
+        self._limit = limit
+        self._multiple = multiple
+        self._is_repeatable = is_repeatable
+        self._has_failed_to_seek = self._has_warned_of_cost = False
+        self._elements: Iterator[Sample] = iter(())
+        self._has_workers = self._omits_buffer = False
+        # The epoch of `_elements`, or None if they cannot be used.
+        self._epoch: int | None = None
+        self._num_read = 0
+        # The chunks from the last position on, by number.
+        self._chunks: dict[int, _Chunk] = {}
+        # The epoch and digest of the first chunk that this process has read from the start of an epoch.
+        self._first_chunk: tuple[int, bytes | None] | None = None
+
+    @property
+    def seeks(self) -> bool:
+        """Whether the open stream can reach a position without reading the earlier data."""
+        return self.opener.can_seek and self._may_seek
+
+    def read(self, epoch: int, position: Position, count: int) -> Portion:
+        """Return the ``count`` elements at a position. The chunks before it are released."""
+        self._chunks = {number: chunk for number, chunk in self._chunks.items() if number >= position.chunk}
+        return self.peek(epoch, position, count)
+
+    def peek(self, epoch: int, position: Position, count: int) -> Portion:
+        """Return the ``count`` elements at a position. After an I/O error, the stream is opened again."""
+        if position.is_end:
+            return Portion([], b"", position)
+        self.is_exact &= position.is_exact
+        delays = iter(RETRY_DELAYS_S)
+        while True:
+            try:
+                self._go_to(epoch, position)
+                return self._collect(position, count)
+            except Exception as error:
+                self._epoch = None
+                if not _is_transient(error):
+                    raise
+                self._wait_to_retry(error, next(delays, None))
+
+    def read_chunk_anew(self, position: Position) -> list[Sample]:
+        """Open the first epoch at a position, and return the chunk that the stream yields there."""
+        self._open(0, position)
+        return self._next_elements(keep=True)
+
+    def insert(self, number: int, elements: list[Sample]) -> None:
+        """Add elements to the stream, before a chunk that has been read."""
+        later = [self._chunks.pop(each).elements for each in range(number, self._num_read)]
+        self._elements = chain(elements, *later, self._elements)
+        self._num_read = number
+
+    def stop_seeking(self) -> None:
+        """Reach positions by skipping from now on, because the stream's way to seek has yielded other data."""
+        self._has_failed_to_seek = True
+        way = "start argument" if self.opener.takes_start else "state_dict"
+        warn(
+            f"the {way} of {self.opener.name} does not restore its position exactly, so a failure makes Muster read"
+            " and skip all batches that were used",
+            kind="speed",
+        )
+
+    def warn_of_cost(self, num_steps: int | None, advice: str) -> None:
+        """Say once what a failure after that many steps will cost, if the stream can only be skipped."""
+        num_steps = num_steps or _ASSUMED_STEPS
+        if not (self._has_warned_of_cost or self.seeks) and (cost := self._skip_cost.of(num_steps)):
+            self._has_warned_of_cost = True
+            warn(
+                f"{self.opener.name} cannot seek, so after a failure the job waits while its used data is read again:"
+                f" up to {cost} after {num_steps:,} steps of an epoch; {advice}",
+                kind="speed",
+            )
+
+    @property
+    def _may_seek(self) -> bool:
+        # Checking one chunk may not show that a buffer is missing.
+        return not (self._has_failed_to_seek or (self._omits_buffer and self.is_exact and self.opener.has_state))
+
+    def _go_to(self, epoch: int, position: Position) -> None:
+        """Make the chunk at a position available."""
+        number = position.chunk
+        is_open = epoch == self._epoch
+        if not (is_open and number in self._chunks):
+            if not is_open or number < self._num_read or (number > self._num_read and self.seeks):
+                self._reopen(epoch, position)
+            self._skip_to(number)
+        if position.digest is None or self._chunk(number).position.digest == position.digest:
+            return
+        if self.is_exact or (not self._chunk(number).elements and self._first_chunk == (epoch, b"")):
+            raise RuntimeError(
+                f"{self.opener.name} cannot be resumed: after {number} batches of epoch {epoch + 1}, it does not yield"
+                " the same data as before; make it reproducible with a fixed file order and seed, or read it through"
+                " muster.Stream(..., exact=False). If the data has changed, start over with --fresh"
+            )
+
+    def _reopen(self, epoch: int, position: Position) -> None:
+        """Open the stream at a position if it can seek there, and otherwise at its start."""
+        if position.chunk and self._may_seek and (position.state is not None or self.seeks or not self._num_read):
+            self._open(epoch, position)
+            if not self._num_read:
+                return
+            is_expected = position.digest in (None, self._chunk(position.chunk).position.digest)
+            if self._may_seek and (is_expected or not self.is_exact):
+                return
+            if self._may_seek:
+                self.stop_seeking()
+        self._check_repeatable()
+        self._open(epoch, START)
+
+    def _skip_to(self, number: int) -> None:
+        for chunk in showing_progress(range(self._num_read, number), self.opener.name):
+            if not (self._next_elements(keep=False) if chunk else self._chunk(0).elements):
+                break
+        self._num_read = max(self._num_read, number)
+
+    def _collect(self, position: Position, count: int) -> Portion:
+        elements: list[Sample] = []
+        digest = b""
+        number = position.chunk
+        offset = position.offset
+        while len(elements) < count and (chunk := self._chunk(number)).elements:
+            taken = chunk.elements[offset : offset + count - len(elements)]
+            elements += taken
+            digest += chunk.position.digest or b""
+            offset += len(taken)
+            if offset >= len(chunk.elements):
+                number += 1
+                offset = 0
+        return Portion(elements, digest, self._chunk(number).position._replace(offset=offset, is_exact=self.is_exact))
+
+    def _check_repeatable(self) -> None:
+        """Raise an error if an iteration has changed the stream, so that a new process would read other data."""
+        if self._first_chunk is None or self._is_repeatable or not self.is_exact:
+            return
+        epoch, digest = self._first_chunk
+        self._open(epoch, START)
+        if self._chunk(0).position.digest != digest:
+            raise RuntimeError(
+                f"{self.opener.name} cannot be resumed: it starts differently each time that it is iterated;"
+                " it must start over, shuffle only copies of its own lists, and vary its order through"
+                " set_epoch(epoch) or the global generators"
+            )
+        self._is_repeatable = True
+
+    def _open(self, epoch: int, position: Position) -> None:
+        def read_first_chunk() -> None:
+            self._open(0, START)
+            self._next_elements(keep=False)
+
+        self.opener.reset_generators(epoch, read_first_chunk)
+        # The workers and the locks of the previous iterator are released first.
+        self._elements = iter(())
+        self._elements, reached = self.opener.open(epoch, position.chunk * self.chunk_size, position.state)
+        self._epoch = epoch
+        self._num_read = reached // self.chunk_size
+        self._chunks = {}
+        self._omits_buffer = libraries.omits_buffer(self.opener.stream)
+        self._has_workers = self.opener.has_workers
+
+    def _chunk(self, number: int) -> _Chunk:
+        """Return a chunk that is kept, or read the next one."""
+        if number not in self._chunks:
+            assert number == self._num_read and self._epoch is not None
+            has_state = number > 0 and self.opener.has_state and self._may_seek
+            state = self.opener.state(verify=number == 1) if has_state else None
+            began = time.monotonic()
+            elements = self._next_elements(keep=True)
+            self._skip_cost.record(began, is_read_ahead=self._has_workers)
+            digest = digest_of(elements)[:8] if elements else b""
+            self._chunks[number] = _Chunk(Position(number, digest, state), elements)
+            if not number and (self._first_chunk is None or not self.is_exact):
+                self._first_chunk = self._epoch, digest
+        return self._chunks[number]
+
+    def _next_elements(self, keep: bool) -> list[Sample]:
+        assert self._epoch is not None
+        size = self.chunk_size
+        if self._limit is not None:
+            size = max(0, min(size, self._limit - self._num_read * size))
+        seed_for(*self.opener.keys, self._epoch, self._num_read)
+        self._num_read += 1
+        with single_threaded(), self.opener.context():
+            # A stream may reuse an element's memory for the next one.
+            elements = [copy_of(element) if keep else None for element in islice(self._elements, size)]
+        return elements[: len(elements) - len(elements) % self._multiple]
+
+    def _wait_to_retry(self, error: Exception, delay_s: float | None) -> None:
+        cause = str(error).strip().rpartition("\n")[2]
+        problem = f"cannot read {self.opener.name}: {type(error).__name__}: {cause}"
+        if delay_s is None:
+            raise RuntimeError(
+                f"{problem}. It has failed {len(RETRY_DELAYS_S) + 1} times in a row; run the same command to resume"
+                " once the data can be read"
+            ) from error
+        warn(f"{problem}; opening it again in {delay_s:g} s", kind="speed")
+        time.sleep(delay_s)
+
+
+def _is_transient(error: BaseException | None) -> bool:
+    """Return whether an I/O error has caused an exception. Libraries often raise their own type in its place."""
+    while error is not None:
+        if isinstance(error, OSError | HTTPException):
+            return not isinstance(error, _PERMANENT_ERRORS)
+        error = error.__cause__ or error.__context__
+    return False
