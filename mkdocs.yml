@@ -100,6 +100,7 @@ nav:
       - Convert your code:
           - PyTorch loops: guides/pytorch.md
           - Data loading: guides/pytorch-data.md
+          - Pre-training: guides/pretraining.md
           - Recommenders, graphs, vision and speech: guides/model-types.md
           - Recipes and unchanged scripts: guides/adapt.md
           - Hugging Face trainers: guides/transformers.md

@@ -7,6 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 from unittest import mock
 
+import numpy
 from launcher import MUSTER, TIMEOUT_S, LauncherTest
 from warm_python import warm_python
 
@@ -33,6 +34,16 @@ class Run(muster.Run):
 muster.Run = Run
 del sys.argv[0]
 runpy.run_path(sys.argv[0], run_name="__main__")
+"""
+
+RECORD_AND_KILL = """
+        optimizer.step()
+        if run.is_first:
+            import os
+            np.save(f"{run.step}.npy", step.gathered["tokens"].numpy())
+            if os.path.exists(f"kill at {run.step}"):
+                os.remove(f"kill at {run.step}")
+                os.kill(os.getpid(), 9)
 """
 
 
@@ -103,3 +114,25 @@ class GuideTest(LauncherTest):
         self.assertEqual(launcher.wait(), 0, launcher.read())
         self.assertNotIn("warning", launcher.read())
         self.assertTrue((folder / "recommender.safetensors").exists())
+
+    def test_pretraining_reads_each_token_once_and_survives_a_kill(self):
+        page = Path(__file__).resolve().parents[2] / "docs/guides/pretraining.md"
+        script = page.read_text().split("```python\n")[1].split("```")[0]
+        script = script.replace("run.log(loss=loss)", "step.gather(tokens=tokens)")
+        script = script.replace("        optimizer.step()\n", RECORD_AND_KILL)
+        tokens = numpy.random.default_rng(0).integers(256, size=(600 * 4, 33), dtype="uint16")
+        weights = []
+        for kills in [], ["kill at 30"]:
+            folder = self.folder(main=script)
+            for name in kills:
+                (folder / name).touch()
+            tokens[:400].tofile(folder / "0.bin")
+            tokens[400:].tofile(folder / "1.bin")
+            launcher = self.launch(folder, "--nproc=2", command=[warm_python(), "main.py", "0.bin", "1.bin"])
+            self.assertEqual(launcher.wait(), 0, launcher.read())
+            self.assertTrue(kills or "warning" not in launcher.read(), launcher.read())
+            self.assertFalse((folder / "kill at 30").exists())
+            seen = numpy.concatenate([numpy.load(folder / f"{step}.npy") for step in range(60)])
+            self.assertEqual(sorted(seen.tolist()), sorted(tokens[: 20 * 7 * 16].tolist()))
+            weights.append((folder / "pretrained.safetensors").read_bytes())
+        self.assertEqual(*weights)

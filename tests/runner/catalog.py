@@ -2,9 +2,9 @@
 
 from . import commands, rust
 from .commands import CommandSuite
-from .environments import OLDEST_FRAMEWORKS, OLDEST_TORCH, OLDEST_TRANSFORMERS_5
+from .environments import OLDEST_FRAMEWORKS, OLDEST_TORCH, OLDEST_TRANSFORMERS_5, STREAMS
 from .gpu import CudaSuite, KernelSuite
-from .python import ALL_FILES, ImageSuite, PublishedSuite, PythonSuite, RecipeSuite
+from .python import ALL_FILES, ImageSuite, LibrarySuite, PythonSuite, RecipeSuite
 from .rust import RustSuite
 from .suite import Suite, Tier
 
@@ -87,11 +87,18 @@ OTHER_SUITES: list[Suite] = [
         "LLaMA-Factory and Axolotl with --adapt",
         folder="python/tests/recipes",
     ),
-    PublishedSuite(
+    LibrarySuite(
         "published",
         Tier.FULL,
         "published libraries with --adapt",
         folder="python/tests/published",
+    ),
+    LibrarySuite(
+        "streams",
+        Tier.FULL,
+        "WebDataset, litdata, MosaicML Streaming, torchdata and Hugging Face Datasets",
+        folder="python/tests/streams",
+        libraries=STREAMS,
     ),
     PythonSuite(
         "systemd",

@@ -112,6 +112,7 @@ AXOLOTL = Environment(
     ),
 )
 PUBLISHED = Environment("published", python_version="3.13")
+STREAMS = Environment("streams", python_version="3.13")
 LINTERS = Environment("linters", python_version="3.13")
 UNPINNED = UnpinnedEnvironment("unpinned", python_version="3.13")
 
@@ -123,5 +124,6 @@ PINNED = (
     LLAMAFACTORY,
     AXOLOTL,
     PUBLISHED,
+    STREAMS,
     LINTERS,
 )

@@ -156,11 +156,14 @@ class RecipeSuite(PythonSuite):
         return super().prepare() | {name: str(environment.python()) for name, environment in tools.items()}
 
 
-class PublishedSuite(PythonSuite):
+@dataclass(frozen=True)
+class LibrarySuite(PythonSuite):
     """Programs that use published libraries, which have an environment of their own."""
 
+    libraries: Environment = environments.PUBLISHED
+
     def prepare(self) -> dict[str, str]:
-        return super().prepare() | {"PUBLISHED_PYTHON": str(environments.PUBLISHED.python())}
+        return super().prepare() | {"LIBRARIES_PYTHON": str(self.libraries.python())}
 
 
 class ImageSuite(PythonSuite):

@@ -1,11 +1,14 @@
 """The training data. Any rank can read any shard of any step, and gets the same samples.
 
 - ``phases``: the calls of ``Run.steps``, and the run's position in them. Each phase has one source.
-- ``sources``: one class for each kind of data, with a common interface.
-- ``samples``, ``loader`` and ``stream``: the sample order of a dataset, of a ``DataLoader`` and of sequential data.
+- ``sources`` and ``sequential``: one class for each kind of data, with a common interface.
+- ``samples`` and ``loader``: the sample order of a dataset and of a ``DataLoader``.
+- ``stream``: a position in sequential data. A ``reader`` reaches it through an ``opener``, which seeks if it can, or by
+  ``skipping``. ``libraries`` has their own ways to seek, and ``rehearsal`` tries a takeover at the start.
 - ``bypass``: whether a loader's own iteration changes its batches. If so, ``iterated`` is its source, which runs that
   iteration through ``own_iteration``. ``loader_parts`` finds what it wraps, and ``loader_state`` what it remembers.
 - ``generators`` and ``generator_search``: the random generators that the data owns.
+- ``contents``: copies and digests of samples.
 - ``preview``: reads samples for the checks before training.
 - ``prefetch``: the processes that read ahead. ``transfer`` passes their batches to the training process.
 """

@@ -45,6 +45,11 @@ def omits_buffer(stream: object) -> bool:
     return any("BufferShuffled" in type(part).__name__ for part in unwrap_all(stream))
 
 
+def sets_own_epoch(stream: object) -> bool:
+    """Return whether a loader gives its dataset the epoch. Another number would end up in its next state."""
+    return _is_instance(stream, "litdata", "StreamingDataLoader")
+
+
 def set_epoch_counters(stream: Any, epoch: int) -> None:
     """Prepare the stages of a WebDataset that count its iterations, such as ``detshuffle``, for an epoch."""
     if _is_instance(stream, "webdataset", "DataPipeline"):

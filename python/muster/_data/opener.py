@@ -88,7 +88,8 @@ class Opener:
         self.stream = self._open_stream(start=start) if needs_start else self._open_stream()
         if self.stream is not previous:
             self._inspect()
-        set_epoch(self.stream, epoch)
+        if not libraries.sets_own_epoch(self.stream):
+            set_epoch(self.stream, epoch)
         if self._is_shared:
             libraries.set_epoch_counters(self.stream, epoch)
         reached = start if self.takes_start else 0

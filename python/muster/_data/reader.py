@@ -72,6 +72,7 @@ class Reader:
         self._has_workers = self._omits_buffer = False
         # The epoch of `_elements`, or None if they cannot be used.
         self._epoch: int | None = None
+        self._opened_at = START
         self._num_read = 0
         # The chunks from the last position on, by number.
         self._chunks: dict[int, _Chunk] = {}
@@ -218,6 +219,7 @@ class Reader:
         self._elements, reached = self.opener.open(epoch, position.chunk * self.chunk_size, position.state)
         self._epoch = epoch
         self._num_read = reached // self.chunk_size
+        self._opened_at = position if reached else START
         self._chunks = {}
         self._omits_buffer = libraries.omits_buffer(self.opener.stream)
         self._has_workers = self.opener.has_workers
@@ -226,8 +228,12 @@ class Reader:
         """Return a chunk that is kept, or read the next one."""
         if number not in self._chunks:
             assert number == self._num_read and self._epoch is not None
-            has_state = number > 0 and self.opener.has_state and self._may_seek
-            state = self.opener.state(verify=number == 1) if has_state else None
+            state = None
+            if number == self._opened_at.chunk:
+                # A stream may not apply a loaded state until its next element is read.
+                state = self._opened_at.state
+            elif self.opener.has_state and self._may_seek:
+                state = self.opener.state(verify=number == 1)
             began = time.monotonic()
             elements = self._next_elements(keep=True)
             self._skip_cost.record(began, is_read_ahead=self._has_workers)

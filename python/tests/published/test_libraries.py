@@ -31,7 +31,7 @@ def execute(folder, *command, code=0):
 @pytest.fixture(scope="module")
 def inputs(tmp_path_factory):
     folder = tmp_path_factory.mktemp("inputs")
-    execute(folder, os.environ["PUBLISHED_PYTHON"], PROGRAMS / "write_inputs.py")
+    execute(folder, os.environ["LIBRARIES_PYTHON"], PROGRAMS / "write_inputs.py")
     return folder
 
 
@@ -43,7 +43,7 @@ def train(inputs, tmp_path):
         if name == "killed":
             (folder / "crash").touch()
         library, *arguments = program.split()
-        command = [os.environ["PUBLISHED_PYTHON"], PROGRAMS / f"with_{library}.py", *arguments]
+        command = [os.environ["LIBRARIES_PYTHON"], PROGRAMS / f"with_{library}.py", *arguments]
         output = execute(folder, MUSTER, "run", "--name=job", "--detect-ms=20000", *options, "--", *command, code=code)
         assert not (folder / "crash").exists()
         return None if code else torch.load(folder / "weights.pt"), output
