@@ -64,6 +64,8 @@ pub struct WorldTracker {
     pub busy_reports: BusyReports,
     /// The time at which each process last reported that it is pulling the job's image.
     pub pulling_ms: BTreeMap<ProcessId, u64>,
+    /// The time at which the ranks were last told to keep waiting for one that skips used data.
+    pub keep_waiting_ms: Option<u64>,
     /// The duration of the stall in this world's latest `stalled` event; 0 if there is none.
     pub published_stall_ms: u64,
     /// The latest report of a script's hang, and its arrival time on the monotonic clock.

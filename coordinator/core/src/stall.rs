@@ -155,6 +155,7 @@ mod tests {
                     duration_ms: 20_000,
                     is_waiting: *is_waiting,
                     is_pulling: false,
+                    is_skipping: false,
                 };
                 (ProcessId(*process), (busy, 1000))
             });

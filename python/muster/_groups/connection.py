@@ -12,6 +12,7 @@ from contextlib import suppress
 from dataclasses import dataclass, fields
 from typing import Any
 
+from muster._host import progress
 from muster._host.rank import Rank
 from muster._host.relaunch import second_loop_error
 from muster._plan import launch_plan
@@ -73,6 +74,7 @@ class Connection:
         self._pid = os.getpid()
         self._send_lock = threading.Lock()
         self._error: Exception | None = None
+        progress.connect(self._send)
 
     def next_command(self, status: Mapping[str, Any]) -> Command:
         """Send a status, and wait for the next command."""

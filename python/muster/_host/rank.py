@@ -16,6 +16,7 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor
 
+from muster._host import progress
 from muster._host.files import accessible_path
 from muster._host.relaunch import require_ranks, second_loop_error
 from muster._host.startup import refusal
@@ -160,6 +161,7 @@ class Rank:
         self.resident: JsonObject | None = welcome.get("resident")
         self._can_gather: bool = welcome.get("can_gather", False)
         self._pid = os.getpid()
+        progress.connect(lambda report: self._send(0, Status(fields={"skipping": report})))
         # The payload of each shard that this program has computed. The rank need not send it back.
         self._own_payloads: dict[int, bytes] = {}
         self._computed_shard: int | None = None

@@ -169,7 +169,7 @@ impl Group {
     }
 
     /// Restarts the timeout of an all-reduce or all-gather if `was_paused` returns true for its
-    /// length, which means that a rank was stopped on purpose within that time.
+    /// length, which means that a rank had a good reason to be late within that time.
     pub fn extend_timeouts_if(&mut self, was_paused: fn(Duration) -> bool) {
         self.was_paused = was_paused;
     }

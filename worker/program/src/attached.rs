@@ -347,6 +347,8 @@ impl ProgramTrainer {
                     let stream = self.process.stream();
                     Reply::Continue.write(version, self.is_rank_zero, Vec::new(), stream)?;
                 }
+            } else if let Some(skipping) = request.status.skipping {
+                crate::skipping::record_own(skipping);
             } else if let Some(query) = &request.status.query {
                 let answer = serde_json::to_vec(&self.skip_policy.answer(query))?;
                 Reply::Continue.write(version, self.is_rank_zero, answer, stream)?;

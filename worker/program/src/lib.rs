@@ -54,5 +54,6 @@ pub mod port;
 pub mod requirements;
 mod shared_files;
 pub mod signals;
+pub mod skipping;
 pub mod snapshot;
 pub mod store;

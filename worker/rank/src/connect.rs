@@ -136,7 +136,7 @@ impl Connector for WorldConnector {
             self.timeout,
         )
         .map_err(|error| self.on_connect_error(&error, &addresses))?;
-        group.extend_timeouts_if(muster_program::input::was_at_prompt);
+        group.extend_timeouts_if(muster_program::skipping::is_wait_excused);
         failpoints::hit(&self.shared, "after rendezvous");
         if let Err(error) = environment::compare(&mut group, has_state, &self.shared, self.timeout)
         {

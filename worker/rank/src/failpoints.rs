@@ -85,7 +85,10 @@ pub(crate) fn after_directive(message: &Message) -> Option<&'static str> {
         Directive::Close(_) => Some("close requested"),
         Directive::Pause(_) => Some("pause requested"),
         Directive::Stop(_) => Some("stop requested"),
-        Directive::Committed(_) | Directive::Exit(_) | Directive::Follow(_) => None,
+        Directive::Committed(_)
+        | Directive::Exit(_)
+        | Directive::Follow(_)
+        | Directive::KeepWaiting(_) => None,
     }
 }
 

@@ -140,7 +140,7 @@ impl FastConnector {
         let problem = problems.map(|problems| problems.into_iter().flatten().next());
         if problem == Ok(None) {
             let mut group = connected?;
-            group.extend_timeouts_if(muster_program::input::was_at_prompt);
+            group.extend_timeouts_if(muster_program::skipping::is_wait_excused);
             return Ok(Some(FastLinks {
                 group,
                 network: Arc::clone(&self.network),

@@ -13,10 +13,13 @@ use std::time::Duration;
 use anyhow::Context as _;
 use muster_cluster::device::{GPU_FAULT_EXIT_CODE, GpuError};
 use muster_program::attached::last_restart;
+use muster_program::skipping;
 use muster_proto::{frame, v1};
 use muster_rank_engine::ProcessExit;
 use muster_trainer::log_warning;
+use v1::rank_directive::Directive;
 use v1::rank_report::Report;
+use v1::to_rank::Message;
 
 use crate::checkpoints::{self, Commits};
 use crate::class::class_for;
@@ -177,7 +180,11 @@ fn report_delays(shared: Arc<Shared>, detect_ms: u64) -> io::Result<()> {
         loop {
             thread::sleep(poll_interval);
             let now = shared.now();
+            let own_skipping = skipping::own_report(REPORT_INTERVAL);
             shared.update(|control| {
+                if let Some(own) = own_skipping {
+                    control.on_skipping(own.num_skipped, own.num_to_skip, now);
+                }
                 if let Some(closing) = control.closing(now) {
                     control.report_best_effort(Report::Closing(closing));
                 }
@@ -227,7 +234,14 @@ fn read_directives(control: &mut TcpStream, commits: &mut Commits) {
         match frame::read::<v1::ToRank>(control) {
             Ok(Some(v1::ToRank {
                 message: Some(message),
-            })) => commits.handle(message),
+            })) => {
+                if let Message::Directive(directive) = &message
+                    && matches!(directive.directive, Some(Directive::KeepWaiting(_)))
+                {
+                    skipping::record_in_job();
+                }
+                commits.handle(message);
+            }
             Ok(Some(_)) => {}
             Ok(None) => return,
             Err(error) => {

@@ -214,8 +214,8 @@ impl Process for RankProcess {
         Some(stream)
     }
 
-    fn was_at_prompt(&self, duration: Duration) -> bool {
-        muster_program::input::was_at_prompt(duration)
+    fn is_wait_excused(&self, duration: Duration) -> bool {
+        muster_program::skipping::is_wait_excused(duration)
     }
 
     fn uploads_checkpoints(&self) -> bool {

@@ -498,7 +498,7 @@ pub(super) fn rank_key(job: &JobName, world: &World, rank: u32, process: Process
     }
 }
 
-fn directive_message(key: &v1::RankKey, directive: Directive) -> Message {
+pub(super) fn directive_message(key: &v1::RankKey, directive: Directive) -> Message {
     Message::Directive(v1::RankDirective {
         key: Some(key.clone()),
         directive: Some(directive),

@@ -6,8 +6,10 @@
 use muster_cluster::ids::{JobName, ProcessId};
 use muster_proto::v1;
 use v1::observation::Kind as Observed;
+use v1::rank_directive::Directive;
 use v1::to_worker::Message as ToWorker;
 
+use super::reconciler::directive_message;
 use super::{Coordinator, Output, wall_seconds};
 use crate::links::Session;
 
@@ -19,6 +21,9 @@ const REPEAT_FACTOR: u64 = 3;
 /// The minimum duration before a stall reported by a waiting rank is published. The blocking rank's
 /// report names the cause, and normally arrives before this time.
 const MIN_WAITING_MS: u64 = 20_000;
+
+/// All ranks of a world may be skipping at once, but each needs only one notice per hang limit.
+const KEEP_WAITING_INTERVAL_MS: u64 = 5000;
 
 impl Coordinator {
     /// Handles the watchdog's diagnosis of a torchrun script. The ranks restart it themselves.
@@ -57,6 +62,10 @@ impl Coordinator {
             pulling_ms.insert(ProcessId(key.process), now_ms);
             return;
         }
+        let is_skipping = busy.is_skipping;
+        if is_skipping {
+            self.extend_timeouts(&key, name, outputs);
+        }
         let is_script = self.state.jobs[name].spec.is_script();
         let step = busy.step.saturating_add(1);
         let duration_ms = busy.duration_ms;
@@ -94,10 +103,35 @@ impl Coordinator {
                 duration_ms,
                 reason,
             }));
-        if !is_waiting {
+        if !is_waiting && !is_skipping {
             let job = name.to_string();
             let message = ToWorker::Stacks(v1::DumpStacks { job });
             outputs.push(Output::ToWorker { session, message });
+        }
+    }
+
+    /// Tells all ranks of a world that the one with `key` is making progress.
+    fn extend_timeouts(&mut self, key: &v1::RankKey, name: &JobName, outputs: &mut Vec<Output>) {
+        let now_ms = self.now.monotonic_ms;
+        let last_ms = &mut self.tracker_mut(name).keep_waiting_ms;
+        if last_ms.is_some_and(|last_ms| now_ms < last_ms + KEEP_WAITING_INTERVAL_MS) {
+            return;
+        }
+        *last_ms = Some(now_ms);
+        let world = self.state.jobs[name].world.iter();
+        for (rank, placement) in (0u32..).zip(world.flat_map(|world| &world.ranks)) {
+            let location = &placement.location;
+            let links = &mut self.leader.links;
+            let link = links.get_for_incarnation(&location.worker, location.incarnation);
+            if let Some((session, _)) = link {
+                let key = v1::RankKey {
+                    rank,
+                    process: placement.process.0,
+                    ..key.clone()
+                };
+                let message = directive_message(&key, Directive::KeepWaiting(v1::KeepWaiting {}));
+                outputs.push(Output::ToWorker { session, message });
+            }
         }
     }
 }

@@ -53,6 +53,7 @@ use serde::de::DeserializeOwned;
 
 use super::commands::Command;
 use crate::failure::FailedBatch;
+use crate::skipping::Skipping;
 pub(super) use hello::{Hello, Welcome};
 
 const MAX_METRICS_BYTES: u32 = 1 << 20;
@@ -138,6 +139,8 @@ pub(super) struct Status {
     pub(super) query: Option<Query>,
     /// That verdict, with the samples of any spike.
     pub(super) verdict: Verdict,
+    /// Set if the program only reports its progress in a stream, and waits for no reply.
+    pub(super) skipping: Option<Skipping>,
     /// The norm of a mean gradient that the programs reduced among themselves, if it is finite.
     pub(super) gradient_norm: Option<f64>,
     /// The digest of that gradient.

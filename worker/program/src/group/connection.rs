@@ -78,6 +78,10 @@ fn read_statuses(
             reader.get_mut().write_all(&answer)?;
             continue;
         }
+        if let Ok(skipping) = serde_json::from_slice(&line) {
+            crate::skipping::record_own(skipping);
+            continue;
+        }
         if let Ok(batch) = serde_json::from_slice(&line) {
             post(Message::Failed(peer.pid, batch));
             continue;

@@ -172,6 +172,15 @@ impl<L> Control<L> {
         self.activity.busy(now)
     }
 
+    /// Records that the program has skipped this many of the used steps of a stream.
+    pub fn on_skipping(&mut self, num_skipped: u64, num_to_skip: u64, now: Duration) {
+        self.activity.skipping = Some(activity::Skipping {
+            num_skipped,
+            num_to_skip,
+            time: now,
+        });
+    }
+
     /// Returns the rank's state machine.
     pub fn machine(&mut self) -> &mut RankMachine {
         &mut self.machine
@@ -277,6 +286,8 @@ impl<L> Control<L> {
                 self.machine.on_committed(committed.step);
             }
             Directive::Exit(_) => self.is_exit_ordered = true,
+            // It concerns timeouts, which the process enforces.
+            Directive::KeepWaiting(_) => {}
             Directive::Close(close) => {
                 let cause = Cause {
                     reason: close.reason,

@@ -120,9 +120,9 @@ pub trait Process: Clone {
     /// Whether checkpoint files are uploaded to a store for which training must not wait.
     fn uploads_checkpoints(&self) -> bool;
 
-    /// Whether a program has waited for the user's input within the last `duration`. A timeout of
-    /// that length then starts again.
-    fn was_at_prompt(&self, _duration: Duration) -> bool {
+    /// Whether a program has waited for the user's input, or has skipped used data, within the last
+    /// `duration`. A timeout of that length then starts again.
+    fn is_wait_excused(&self, _duration: Duration) -> bool {
         false
     }
 

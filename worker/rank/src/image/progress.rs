@@ -73,6 +73,7 @@ pub(super) fn while_pulling<T>(shared: Option<&Shared>, work: impl FnOnce() -> T
                 activity: "has been pulling its image".to_owned(),
                 duration_ms: u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX),
                 is_pulling: true,
+                is_skipping: false,
                 ..v1::Busy::default()
             };
             shared.update(|control| control.report_best_effort(Report::Busy(busy)));

@@ -9,6 +9,7 @@ fn busy(activity: &str, duration_ms: u64, is_waiting: bool) -> Report {
         duration_ms,
         is_waiting,
         is_pulling: false,
+        is_skipping: false,
     })
 }
 
@@ -58,6 +59,29 @@ fn script_hang_is_published_on_request_and_signals_no_process() {
         harness.report(a, &rank_a, Report::ScriptHang(hang));
         assert_eq!(num_stalls(&harness), 1);
     }
+    let is_stacks = |message: &ToWorker| matches!(message, ToWorker::Stacks(_));
+    assert!(!harness.take_sent(a).iter().any(is_stacks));
+}
+
+#[test]
+fn rank_that_skips_used_data_makes_the_others_keep_waiting() {
+    let (mut harness, [(a, rank_a), (b, _)]) = start_running_job();
+    harness.step(&rank_a, 1);
+    let skipping = v1::Busy {
+        step: 1,
+        duration_ms: 60_000,
+        is_skipping: true,
+        ..v1::Busy::default()
+    };
+    // The second report follows too soon to be passed on.
+    for _ in 0..2 {
+        harness.report(a, &rank_a, Report::Busy(skipping.clone()));
+    }
+    let keep_waiting = Some(v1::rank_directive::Directive::KeepWaiting(
+        v1::KeepWaiting {},
+    ));
+    let is_notice = |message: &&ToWorker| matches!(message, ToWorker::Directive(it) if it.directive == keep_waiting);
+    assert_eq!(harness.take_sent(b).iter().filter(is_notice).count(), 1);
     let is_stacks = |message: &ToWorker| matches!(message, ToWorker::Stacks(_));
     assert!(!harness.take_sent(a).iter().any(is_stacks));
 }

@@ -71,6 +71,23 @@ pub enum Rescue {
     Complete(u64),
 }
 
+/// A program's progress in reading a stream again, at the time of its last report.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Skipping {
+    pub(super) num_skipped: u64,
+    pub(super) num_to_skip: u64,
+    pub(super) time: Duration,
+}
+
+impl Skipping {
+    fn description(self) -> String {
+        format!(
+            "has been skipping the used data of a stream ({} of {} steps)",
+            self.num_skipped, self.num_to_skip
+        )
+    }
+}
+
 /// A rank's current activity, with its step and start time.
 #[derive(Debug, Default)]
 pub(super) struct Activity {
@@ -79,6 +96,7 @@ pub(super) struct Activity {
     pub(super) since: Duration,
     /// The step that the rank has begun but not applied, counting from 1.
     pub(super) unfinished_step: Option<u64>,
+    pub(super) skipping: Option<Skipping>,
 }
 
 impl Activity {
@@ -93,7 +111,13 @@ impl Activity {
             step,
             since: now,
             unfinished_step,
+            skipping: None,
         };
+    }
+
+    /// Returns the last time at which the activity was known to advance.
+    pub(super) fn last_progress(&self) -> Duration {
+        self.skipping.map_or(self.since, |skipping| skipping.time)
     }
 
     /// Returns a report if the activity has lasted at least [`REPORT_THRESHOLD`].
@@ -102,15 +126,19 @@ impl Activity {
             kind, step, since, ..
         } = *self;
         let elapsed = now.saturating_sub(since);
+        let is_recent = |skipping: &Skipping| now < skipping.time + REPORT_THRESHOLD;
+        let skipping = self.skipping.filter(is_recent);
         (kind != ActivityKind::Idle && elapsed >= REPORT_THRESHOLD).then(|| v1::Busy {
-            activity: kind.description(),
+            activity: skipping.map_or_else(|| kind.description(), Skipping::description),
             step,
             duration_ms: u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX),
-            is_waiting: matches!(
-                kind,
-                ActivityKind::Connecting | ActivityKind::Reducing | ActivityKind::Transferring
-            ),
+            is_waiting: skipping.is_none()
+                && matches!(
+                    kind,
+                    ActivityKind::Connecting | ActivityKind::Reducing | ActivityKind::Transferring
+                ),
             is_pulling: false,
+            is_skipping: skipping.is_some(),
         })
     }
 }

@@ -39,7 +39,7 @@ impl<L> Control<L> {
         let is_pausing = self.pause_reason.is_some() && self.machine.is_open();
         let owes_report =
             is_pausing || self.machine.has_deferred_close() || self.is_leaving_collective();
-        let is_hung = now.saturating_sub(self.activity.since) > self.hang_limit;
+        let is_hung = now.saturating_sub(self.activity.last_progress()) > self.hang_limit;
         (owes_report && !is_hung).then_some(v1::Closing {
             is_stuck: self.collective == Collective::Stuck,
         })
@@ -70,6 +70,21 @@ mod tests {
         };
         assert!(control.enter(plan, Revoker(Box::new(|| ()))));
         control
+    }
+
+    #[test]
+    fn rank_that_skips_used_data_is_not_hung() {
+        let mut control = in_world();
+        control.pause_reason = Some("a rank is joining".to_owned());
+        let hour = Duration::from_hours(1);
+        control.begin(ActivityKind::Computing(0), 7, Duration::ZERO);
+        assert_eq!(control.closing(hour), None);
+        control.on_skipping(3, 7, hour);
+        assert!(control.closing(hour).is_some());
+        let busy = control.busy(hour).unwrap();
+        assert!(busy.is_skipping && busy.activity.contains("3 of 7 steps"));
+        assert_eq!(control.closing(2 * hour), None);
+        assert!(!control.busy(2 * hour).unwrap().is_skipping);
     }
 
     #[test]

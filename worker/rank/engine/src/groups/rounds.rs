@@ -257,7 +257,7 @@ impl<P: Process> GroupRank<P> {
             .member
             .reduce_deadline
             .is_some_and(|deadline| deadline <= now)
-            && !self.process.was_at_prompt(world.collective_timeout)
+            && !self.process.is_wait_excused(world.collective_timeout)
             && !world.links.was_transferring(world.collective_timeout);
         let error = self
             .member

@@ -331,7 +331,7 @@ impl<P: Process> TrainingLoop<P> {
             if let Err(error) = links.watch() {
                 interruption = Some(self.close_on_error(&error));
             } else if self.process.now() >= deadline
-                && !self.process.was_at_prompt(timeout)
+                && !self.process.is_wait_excused(timeout)
                 && !links.was_transferring(timeout)
             {
                 let waiting_for = Vec::new();
