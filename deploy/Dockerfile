@@ -6,7 +6,7 @@
 # Any Debian or Ubuntu image with Python 3.10 or later and pip, such as one of PyTorch's.
 ARG BASE_IMAGE=python:3.12-slim-bookworm
 
-FROM rust:1.95-bookworm AS build
+FROM rust:1.100-bookworm AS build
 RUN apt-get update && apt-get install -y --no-install-recommends python3-venv
 WORKDIR /src
 COPY . .

@@ -32,8 +32,8 @@ jobs:
           tool: cargo-deny,cargo-nextest
       - name: Install Rust
         run: |
-          rustup toolchain install 1.95 --profile minimal --component clippy,rustfmt
-          rustup default 1.95
+          rustup toolchain install 1.100 --profile minimal --component clippy,rustfmt
+          rustup default 1.100
       - name: Let the tests create namespaces, and run the binary as other users
         run: |
           sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0

@@ -19,7 +19,7 @@ jobs:
     timeout-minutes: 360
     # The systemd suite needs Debian 12's packages, and other tests mount disks and create control groups.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --cgroupns=host --init --shm-size=4g
     env:
       CARGO_INCREMENTAL: "0"
@@ -27,7 +27,7 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-node@v5
         with:
-          node-version: "22"
+          node-version: "26"
       - uses: mamba-org/setup-micromamba@v2
       - uses: taiki-e/install-action@v2
         with:

@@ -18,8 +18,8 @@ jobs:
           python-version: "3.11"
       - name: Install Rust
         run: |
-          rustup toolchain install 1.95 --profile minimal
-          rustup default 1.95
+          rustup toolchain install 1.100 --profile minimal
+          rustup default 1.100
       - name: Check that the tag matches the version
         run: grep -Fx "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
       - run: scripts/build-wheel.sh
@@ -44,8 +44,8 @@ jobs:
           python-version: "3.11"
       - name: Install Rust
         run: |
-          rustup toolchain install 1.95 --profile minimal --target aarch64-unknown-linux-gnu
-          rustup default 1.95
+          rustup toolchain install 1.100 --profile minimal --target aarch64-unknown-linux-gnu
+          rustup default 1.100
       - run: scripts/build-wheel.sh --target aarch64-unknown-linux-gnu
       - uses: actions/upload-artifact@v4
         with:

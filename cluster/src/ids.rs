@@ -29,32 +29,39 @@ macro_rules! number {
 
 number!(
     /// An id that increases each time a job rolls back to a checkpoint or is submitted again.
-    History(u64), "h"
+    History(u64),
+    "h"
 );
 number!(
     /// The number of a world (a job's process group), used as a fencing token against older worlds.
-    Generation(u64), "g"
+    Generation(u64),
+    "g"
 );
 number!(
     /// The number of updates applied so far: step `s` turns state `s` into state `s + 1`.
-    Step(u64), ""
+    Step(u64),
+    ""
 );
 number!(
     /// A rank's index in its world, from 0.
-    RankId(u32), ""
+    RankId(u32),
+    ""
 );
 number!(
     /// A process of a job, numbered from 1 over the job's lifetime. One process can be a rank in
     /// many worlds.
-    ProcessId(u64), "p"
+    ProcessId(u64),
+    "p"
 );
 number!(
     /// The index of a logical shard (a fixed slice of a step's global batch), from 0.
-    ShardId(u32), ""
+    ShardId(u32),
+    ""
 );
 number!(
     /// Identifies one run of a worker daemon. The number increases each time the daemon restarts.
-    Incarnation(u64), "i"
+    Incarnation(u64),
+    "i"
 );
 
 /// Sixteen random bytes that a client chooses per request, so that a retry gets the original

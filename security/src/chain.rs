@@ -17,6 +17,10 @@ pub(crate) const MAX_CHAIN_LEN: usize = 8;
 /// The start of the URI that names a certificate's subject: `muster://ROLE/NAME`.
 pub(crate) const URI_PREFIX: &str = "muster://";
 
+#[expect(
+    deprecated,
+    reason = "ring lacks post-quantum key exchange, but builds quickly"
+)]
 pub(crate) static PROVIDER: LazyLock<Arc<CryptoProvider>> =
     LazyLock::new(|| Arc::new(ring::default_provider()));
 

@@ -103,6 +103,10 @@ struct Session<'a> {
 impl<'a> Session<'a> {
     fn new(image: &'a ImageReference, variables: &Variables) -> io::Result<Self> {
         // This fails only if a provider is already installed.
+        #[expect(
+            deprecated,
+            reason = "ring lacks post-quantum key exchange, but builds quickly"
+        )]
         let _ = rustls::crypto::ring::default_provider().install_default();
         let mut client = Client::builder().timeout(REQUEST_TIMEOUT);
         if image.is_on_loopback() {

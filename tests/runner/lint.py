@@ -10,7 +10,7 @@ from . import environments, sources
 from .system import ROOT, TARGET, Failure, run
 
 CONFIG = "python/pyproject.toml"
-OXLINT = "oxlint@1.100.0"
+OXLINT = "oxlint@1.101.0"
 TYPESCRIPT = "typescript@7.1.2"
 SHELL_SHEBANG = re.compile(rb"#!.*\b(ba|da)?sh\b")
 

@@ -76,7 +76,7 @@ impl Space {
             let total = incoming.checked_add(bytes);
             total.filter(|it| *it <= usable_bytes(root, margin))
         };
-        if (self.0.fetch_update(Ordering::SeqCst, Ordering::SeqCst, add)).is_err() {
+        if (self.0.try_update(Ordering::SeqCst, Ordering::SeqCst, add)).is_err() {
             let message = format!(
                 "the file has {bytes} bytes, but there is room for only {} in {}; free up space \
                  there, or use a bucket",

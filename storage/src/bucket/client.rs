@@ -53,6 +53,10 @@ impl Debug for Client {
 impl Client {
     pub(crate) fn new(url: &BucketUrl, variables: &Variables) -> io::Result<Self> {
         // This fails only if a provider is already installed.
+        #[expect(
+            deprecated,
+            reason = "ring lacks post-quantum key exchange, but builds quickly"
+        )]
         let _ = rustls::crypto::ring::default_provider().install_default();
         let seconds = variables.get(TIMEOUT_ENV_VAR).map(str::parse::<u32>);
         let seconds = seconds.unwrap_or(Ok(DEFAULT_TIMEOUT_SECONDS)).ok();

@@ -52,7 +52,7 @@ pub(crate) fn serve(program_socket: &str) -> io::Result<()> {
 
 fn answer(mut stream: UnixStream) -> io::Result<()> {
     // Any user on this machine can connect to an abstract socket.
-    let peer = getsockopt(stream.as_raw_fd(), PeerCredentials)?;
+    let peer = getsockopt(&stream, PeerCredentials)?;
     if peer.uid() != rustix::process::getuid().as_raw() {
         return Ok(());
     }

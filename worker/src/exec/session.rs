@@ -131,7 +131,7 @@ impl Streams {
         if let Some(num_outputs) = num_outputs {
             let Some(missed) = self.sent.as_ref().and_then(|sent| sent.after(num_outputs)) else {
                 let _ = outputs.send(failure(&ended())).await;
-                return pending().await;
+                pending().await
             };
             first_outputs.push(started.clone());
             first_outputs.extend(missed);

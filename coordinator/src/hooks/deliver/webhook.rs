@@ -27,6 +27,10 @@ pub(super) async fn post(url: &str, json: String) -> Result<StatusCode, String> 
 
 fn client(needs_certificates: bool) -> Result<Client, String> {
     // This fails only if a provider is already installed.
+    #[expect(
+        deprecated,
+        reason = "ring lacks post-quantum key exchange, but builds quickly"
+    )]
     let _ = rustls::crypto::ring::default_provider().install_default();
     let builder = || {
         Client::builder()

@@ -1,7 +1,6 @@
 //! Tests for reading samples, splitting them, and reporting invalid rows.
 
 use std::fs;
-use std::io::Write as _;
 use std::path::Path;
 
 use super::*;

@@ -9,7 +9,7 @@
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
 use std::net::SocketAddr;
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, OwnedFd};
 
 use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
 use rustix::net::{
@@ -35,8 +35,7 @@ pub(crate) fn dial(addr: SocketAddr) -> io::Result<Socket> {
     socket.set_nonblocking(true)?;
     socket.connect(&name(addr)?)?;
     // Any user can bind an abstract name, even that of a rank on another host, so check the owner.
-    if getsockopt(socket.as_raw_fd(), PeerCredentials)?.uid() != rustix::process::geteuid().as_raw()
-    {
+    if getsockopt(&socket, PeerCredentials)?.uid() != rustix::process::geteuid().as_raw() {
         return Err(io::ErrorKind::PermissionDenied.into());
     }
     Ok(socket)

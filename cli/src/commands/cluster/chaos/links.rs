@@ -110,7 +110,7 @@ impl Link {
                 )
             }
             Type::SEQPACKET => {
-                let peer = getsockopt(socket.as_raw_fd(), PeerCredentials).ok()?;
+                let peer = getsockopt(&socket, PeerCredentials).ok()?;
                 (
                     Endpoint::Process(pid),
                     Some(Endpoint::Process(peer.pid().cast_unsigned())),
