@@ -85,7 +85,7 @@ fn most_reachable(addresses: impl Iterator<Item = SocketAddr>) -> Option<SocketA
 }
 
 /// Runs an asynchronous command on a new runtime.
-pub(crate) fn block_on(command: impl Future<Output = Outcome>) -> Outcome {
+pub(crate) fn block_on<T>(command: impl Future<Output = Outcome<T>>) -> Outcome<T> {
     let runtime = tokio::runtime::Runtime::new()?;
     let outcome = runtime.block_on(command);
     // A thread blocked on standard input must not keep the process alive.

@@ -77,7 +77,7 @@ class Results:
     experiment: bytes = b""
 
     def encode(self, limit: int) -> bytes:
-        """Serialize the results. Without their entries, they may take at most ``limit`` bytes."""
+        """Serialize the results. The values of ``step.add`` and ``step.gather`` may take at most ``limit`` bytes."""
         fields = {name: value for name, value in vars(self).items() if value or name == "weight"}
         # The entries follow the pickle, which would copy them several times.
         tensors = []
@@ -85,9 +85,9 @@ class Results:
             tensors += [tensor for entries in fields[name].values() for tensor in entries]
             fields[name] = {index: list(map(_describe, entries)) for index, entries in fields[name].items()}
         data = dumps(fields)
-        if len(data) > limit and (self.sums or self.gathered):
+        if len(data) > limit and (size := len(dumps([self.sums, self.gathered]))) > limit:
             raise ValueError(
-                f"the values {[*self.sums, *self.gathered]} take {len(data)} bytes in one micro-batch, but at most"
+                f"the values {[*self.sums, *self.gathered]} take {size} bytes in one micro-batch, but at most"
                 f" {limit} can be exchanged; reduce them first, for example from logits to predicted classes"
             )
         return b"".join([data, *map(_bytes_of, tensors)])

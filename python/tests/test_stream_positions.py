@@ -14,6 +14,7 @@ import torch
 from muster._data import reader, sequential, skipping
 from muster._data.opener import Opener
 from muster._data.stream import START, Position
+from muster._results import Results
 from muster._serialize import dumps
 from restart_simulation import run_program
 from torch.utils.data import DataLoader, IterableDataset
@@ -310,6 +311,10 @@ def test_io_error_reopens_the_stream_at_its_position():
         for error in FileNotFoundError(), KeyError():
             with pytest.raises(type(error)):
                 train_on(failing(iter([error])), count=6)
+
+
+def test_state_does_not_count_as_added_values():
+    assert Results.decode(Results(1, sums={"tokens": 8}, report=bytes(1000)).encode(limit=100))[0].sums == {"tokens": 8}
 
 
 def test_large_state_is_refused_by_name():

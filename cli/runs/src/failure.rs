@@ -15,7 +15,7 @@ pub struct Failure {
 }
 
 /// The result of a command: an exit code or a failure.
-pub type Outcome = Result<ExitCode, Failure>;
+pub type Outcome<T = ExitCode> = Result<T, Failure>;
 
 /// The exit code of an interrupted run, following the shell convention for SIGINT.
 pub const INTERRUPTED: u8 = 130;

@@ -29,6 +29,7 @@
 use std::io::{self, Read, Write};
 
 use muster_cluster::ids::ProcessId;
+use muster_collective::reduction::MAX_METADATA_BYTES;
 use muster_collective::tcp::seal::{BODY_BYTES, Protocol};
 use muster_rank_engine::feed::{FeedRequest, MAX_PARTS, Ticket};
 use muster_rank_engine::wire::{PartHeader, StepHeader, read_array, read_u64};
@@ -36,8 +37,9 @@ use muster_rank_engine::wire::{PartHeader, StepHeader, read_array, read_u64};
 /// The maximum number of `f32` values in one piece frame.
 const PIECE_VALUES: usize = 1 << 20;
 
-/// The maximum payload size of a frame.
-const MAX_PAYLOAD_BYTES: usize = 64 << 20;
+/// The maximum payload size of a frame. A step's has the metadata of all shards, which may include
+/// sparse gradients and the states of streams.
+const MAX_PAYLOAD_BYTES: usize = MAX_METADATA_BYTES;
 
 pub(crate) const PROTOCOL: Protocol = Protocol {
     magic: *b"MSTRFEED",

@@ -4,7 +4,6 @@
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
 
 use clap::Args;
 use muster_cluster::ids::JobName;
@@ -156,12 +155,10 @@ fn load_history(arguments: &ModelArguments, model: &Model) -> Result<Option<Step
     let Some(job) = arguments.job_of_file()?.or(name) else {
         return Ok(None);
     };
-    let mut jobs = Vec::new();
-    crate::startup::block_on(async {
+    let jobs = crate::startup::block_on(async {
         // The report is useful without the curves.
         let steps = Steps::load_all(&arguments.lookup, &[job]).await;
-        jobs = steps.unwrap_or_default();
-        Ok(ExitCode::SUCCESS)
+        Ok(steps.unwrap_or_default())
     })?;
     // A directory may have the name of another job, so compare the validation results.
     let is_other_job = |steps: &Steps| {
