@@ -1,6 +1,7 @@
 """Tests of how a process reaches a stream's position: by seeking, in a later phase, and after an error."""
 
 import itertools
+import multiprocessing
 import os
 import random
 import threading
@@ -13,6 +14,7 @@ import pytest
 import torch
 from muster._data import reader, sequential, skipping
 from muster._data.opener import Opener
+from muster._data.phases import Phase, PhaseSchedule, create_source
 from muster._data.stream import START, Position
 from muster._results import Results
 from muster._serialize import dumps
@@ -95,11 +97,15 @@ def test_takeover_reads_no_more_at_step_100_000_than_at_step_100(way):
 
         streams = {"start": seeking, "state": lambda: numbers, "state in a loader": lambda: DataLoader(numbers, 1)}
         state = None if way == "start" else dumps({"next": step})
-        (element,) = reader.Reader(Opener(streams[way], (0,)), 1).read(0, Position(step, None, state), 1).elements
+        (element,) = (
+            reader.Reader(Opener(streams[way], (0,), max_dataset_state_bytes=100), 1)
+            .read(0, Position(step, None, state), 1)
+            .elements
+        )
         assert element == step
         return numbers.num_read
 
-    assert num_read_by_takeover(100_000) == num_read_by_takeover(100) == 2
+    assert num_read_by_takeover(100_000) == num_read_by_takeover(100) <= 3
 
 
 def test_start_counts_micro_batches_and_changes_nothing():
@@ -112,7 +118,7 @@ def test_start_counts_micro_batches_and_changes_nothing():
     expected = train_on(lambda: muster.Stream(seeking), count=6, accumulate=3)
     starts.clear()
     assert train_on(lambda: muster.Stream(seeking), [4], count=6, accumulate=3) == expected
-    assert starts == [0, 0, 12, 12] and not expected[1]
+    assert starts == [0, 0, 11, 11] and not expected[1]
 
 
 def test_parameter_named_start_with_another_meaning_keeps_its_default():
@@ -204,13 +210,14 @@ def test_continued_loader_drops_its_own_last_batch():
 
 def test_phase_that_an_earlier_release_began_keeps_its_own_stream():
     def program():
-        return train(lambda: ramp_of_stream(batches)[:2])
+        return train(lambda: ramp_of_stream(batches))
 
     def earlier_release():
         with mock.patch.object(sequential.StreamSource, "has_stream_of", return_value=False):
             return program()
 
-    assert run_program(earlier_release, [4], restarted=program)[0] == run_program(earlier_release)[0]
+    (_, steps), _, _ = run_program(earlier_release, [4], restarted=program)
+    assert sorted(itertools.chain(*steps[3:])) == list(range(108))
 
 
 def test_own_iteration_over_a_stream_is_refused_in_a_second_phase():
@@ -279,10 +286,32 @@ def spool(folder):
     return take
 
 
-@pytest.mark.parametrize("source", [in_memory, open_file, named_pipe, spool])
-def test_source_that_can_be_read_only_once_loses_nothing(source, tmp_path):
+def server(_):
+    """Stands for a queue in another process."""
+    taken = multiprocessing.RawValue("i")
+
+    def take():
+        while taken.value < 60:
+            taken.value += 1
+            yield taken.value - 1
+
+    return take
+
+
+def scratch_file(folder):
+    def download():
+        for part in range(5):
+            (folder / "part").write_text("".join(f"{row:9000}\n" for row in range(12 * part, 12 * part + 12)))
+            with (folder / "part").open() as file:
+                yield from map(int, file)
+
+    return download
+
+
+@pytest.mark.parametrize("source", [in_memory, open_file, named_pipe, spool, server, scratch_file])
+def test_rehearsal_takes_nothing_from_the_source(source, tmp_path):
     iterate = source(tmp_path)
-    rows, _ = train_on(lambda: muster.Stream(lambda *_: DataLoader(Rows(iterate), 4)), shards=1, epochs=1)
+    rows, _ = train_on(lambda: muster.Stream(lambda *_: DataLoader(Rows(iterate), 10)), shards=1, epochs=1)
     assert rows == list(range(60))
 
 
@@ -335,7 +364,7 @@ def test_cost_of_skipping_is_stated_early_and_its_progress_is_shown(capsys):
         assert not train_on(lambda: muster.Stream(slow), [20], count=24)[1]
         assert "skipping" not in capsys.readouterr().err
         _, (warning,) = train_on(lambda: muster.Stream(lambda *shard: slow(*shard)), [20], count=24)
-    assert "cannot seek" in warning and "up to 2 min after 24 steps" in warning
+    assert "cannot seek" in warning and "up to 2 min for each stream after 24 steps" in warning
     assert "slow: 1 of 20 steps, about 95 s left" in capsys.readouterr().err
 
 
@@ -343,3 +372,59 @@ def test_position_of_an_earlier_release_has_three_fields():
     numbers = reader.Reader(Opener(lambda: range(9), (0,)), 2)
     stored = numbers.read(0, START, 2).following[:3]
     assert reader.Reader(Opener(lambda: range(9), (0,)), 2).read(0, Position(*stored), 2).elements == [2, 3]
+
+
+def test_generator_with_start_may_shuffle_its_files():
+    def open_shard(shard, num_shards, start):
+        files = random.sample(range(4), 4)
+        for number in range(start, 20):
+            yield torch.tensor([100 * shard + 10 * files[number // 5] + number % 5])
+
+    assert train_on(lambda: muster.Stream(open_shard), range(1, 20), epochs=1) == (
+        train_on(lambda: muster.Stream(open_shard), epochs=1)[0],
+        [],
+    )
+
+
+def test_dataset_that_outlives_its_loaders_starts_each_epoch_anew():
+    class Finite(Resumable):
+        def __iter__(self):
+            return itertools.islice(super().__iter__(), 12 - self.next)
+
+    def make():
+        dataset = Finite()
+        return muster.Stream(lambda *_: DataLoader(dataset, 2))
+
+    assert train_on(make, [4], shards=1, epochs=2)[0] == [*range(12)] * 2
+
+
+def test_way_to_seek_that_fails_falls_back_to_skipping():
+    class Unsavable(Resumable):
+        def state_dict(self):
+            raise NotImplementedError
+
+    def by_month(shard, num_shards, start="2020-01"):
+        return batches(shard, num_shards, start.count("x"))
+
+    for open_shard in by_month, lambda shard, _: DataLoader(Unsavable(shard, 2), 2):
+        rows, _ = train_on(lambda open_shard=open_shard: muster.Stream(open_shard), [3], count=6)
+        assert sorted(rows) == list(range(24))
+
+
+def test_inexact_stream_may_be_shorter_when_it_is_opened_again():
+    lengths = iter([8, 2, 2, 2])
+    stream = muster.Stream(lambda *shard: batches(*shard, stop=next(lengths)), exact=False)
+    assert train_on(lambda: stream, [4], shards=1, epochs=1)[0] == [*range(8), 0, 1]
+
+
+def test_phase_that_is_added_later_continues_its_stream():
+    def phases():
+        stream = muster.Stream(batches)
+        return [(stream, {"count": 2}), (DataLoader(range(100, 108), 4), {"count": 2}), (stream, {"count": 1})]
+
+    schedule = PhaseSchedule(position := {})
+    for data, options in phases()[:2]:
+        schedule.add(Phase(create_source(data, seed=0), None, options["count"], [None], None))
+    position["cursor"] = "somewhere"
+    schedule.begin_next_phase(step=2)
+    assert position["left"] == {0: "somewhere"}

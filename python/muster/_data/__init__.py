@@ -4,7 +4,8 @@
 - ``sources`` and ``sequential``: one class for each kind of data, with a common interface.
 - ``samples`` and ``loader``: the sample order of a dataset and of a ``DataLoader``.
 - ``stream``: a position in sequential data. A ``reader`` reaches it through an ``opener``, which seeks if it can, or by
-  ``skipping``. ``libraries`` has their own ways to seek, and ``rehearsal`` tries a takeover at the start.
+  ``skipping``. ``libraries`` has their own ways to seek, and ``rehearsal`` tries a takeover at the start,
+  in ``isolation``.
 - ``bypass``: whether a loader's own iteration changes its batches. If so, ``iterated`` is its source, which runs that
   iteration through ``own_iteration``. ``loader_parts`` finds what it wraps, and ``loader_state`` what it remembers.
 - ``generators`` and ``generator_search``: the random generators that the data owns.

@@ -26,6 +26,8 @@ class Opener:
         context: Encloses all use of the stream's iterator.
         shared: The stream, if it is one object for all epochs. Its generators are seeded for each later epoch.
         loader: The object that yields the stream's elements, if ``open_stream`` returns only an iterator over them.
+        max_dataset_state_bytes: The limit on the state of the dataset in a plain ``DataLoader``. The program has not
+            asked for that to be saved, so it is simply not used if it is larger, or if it cannot be saved.
     """
 
     def __init__(
@@ -35,6 +37,7 @@ class Opener:
         context: Callable[[], AbstractContextManager[None]] = nullcontext,
         shared: object = None,
         loader: object = None,
+        max_dataset_state_bytes: int = 0,
     ) -> None:
         self.keys = keys
         self.context = context
@@ -43,6 +46,7 @@ class Opener:
         self._start_parameter = _start_parameter(open_stream)
         self._is_shared = shared is not None
         self._loader = loader
+        self._max_dataset_state_bytes = max_dataset_state_bytes
         self._generators = OwnedGenerators(shared)
         self._initial_generators = self._generators.states()
         # The initial states of the generators that the stream draws from, once those are known.
@@ -83,11 +87,14 @@ class Opener:
         """Return an iterator and its position. That is ``start``, where the stream had ``state``, or else 0."""
         seed_for(self.keys[0], epoch)
         previous = self.stream
+        previous_stateful = self._stateful
         parameter = self._start_parameter
         needs_start = parameter is not None and (start > 0 or parameter.default is parameter.empty)
         self.stream = self._open_stream(start=start) if needs_start else self._open_stream()
         if self.stream is not previous:
             self._inspect()
+        if self._stateful is not previous_stateful:
+            self._initial_state = self.state(verify=True) if self.has_state else None
         if not libraries.sets_own_epoch(self.stream):
             set_epoch(self.stream, epoch)
         if self._is_shared:
@@ -96,9 +103,8 @@ class Opener:
         if self.has_state and state is not None:
             self._stateful.load_state_dict(loads(state))
             reached = start
-        elif self.has_state and self.stream is previous:
+        elif self._stateful is previous_stateful and self._initial_state is not None:
             # An epoch must not depend on what this process happened to read before.
-            assert self._initial_state is not None
             self._stateful.load_state_dict(loads(self._initial_state))
         elif self._counted and not self.takes_start:
             dataset, batch_size = self._counted
@@ -108,15 +114,18 @@ class Opener:
         with self.context():
             return _advancing(iter(self.stream)), reached
 
-    def state(self, verify: bool) -> bytes:
-        """Return the stream's serialized state. With ``verify``, also check that it can be loaded."""
+    def state(self, verify: bool) -> bytes | None:
+        """Return the stream's serialized state, if it is usable. With ``verify``, also check that it can be loaded."""
+        is_optional = self._stateful is not self.stream
         try:
             state = dumps(self._stateful.state_dict())
             if verify:
                 loads(state)
         except Exception as error:
+            if is_optional:
+                return None
             raise TypeError(f"cannot save the state_dict of {type(self._stateful).__name__}: {error}") from error
-        return state
+        return None if is_optional and len(state) > self._max_dataset_state_bytes else state
 
     def reset_generators(self, epoch: int, read_first_chunk: Callable[[], None]) -> None:
         """Make the stream's own generators independent of what this process has read before."""
@@ -147,7 +156,6 @@ class Opener:
             is_counted = libraries.is_counted_in_workers if stream.num_workers else libraries.is_counted
             if is_counted(stream.dataset):
                 self._counted = stream.dataset, stream.batch_size or 1
-        self._initial_state = self.state(verify=True) if self.has_state else None
 
 
 def _advancing(iterator: Iterator[Sample]) -> Iterator[Sample]:

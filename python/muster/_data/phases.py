@@ -98,6 +98,11 @@ class Phase:
         return UNKNOWN_STEPS if self.num_batches is None else self.num_batches * len(self.rounds)
 
     @property
+    def can_be_followed(self) -> bool:
+        """Whether the phase has a stream, and may end in the middle of it."""
+        return self.num_batches is not None and self.source.has_stream_of(self.source)
+
+    @property
     def description(self) -> str:
         return self.source.description + self._suffix
 
@@ -116,7 +121,7 @@ class PhaseSchedule:
 
     - ``phase``, ``start``: the current phase, and the step at which it began (negative if batches were skipped).
     - ``source``, ``cursor``: the description of its data, and the position in that data.
-    - ``left``: the last cursor of each ended phase whose stream a later one will continue, by its number.
+    - ``left``: the last cursor of each ended phase whose stream a later one may continue, by its number.
     - ``samples``, ``epochs``: the totals over all phases.
     - ``stopped``: the total number of steps that was planned when the run was stopped. ``Run.stop`` sets it only at
       the end of a phase, because one rank alone may call it elsewhere.
@@ -129,7 +134,7 @@ class PhaseSchedule:
     def add(self, phase: Phase) -> None:
         """Append a phase. It continues the stream of the last one that has the same, unless that reads whole epochs."""
         same = [number for number, earlier in enumerate(self.phases) if phase.source.has_stream_of(earlier.source)]
-        if same and self.phases[same[-1]].num_batches is not None:
+        if same and self.phases[same[-1]].can_be_followed:
             phase.source.follow(self.phases[same[-1]].source)
             phase = replace(phase, follows=same[-1])
         self.phases.append(phase)
@@ -214,8 +219,9 @@ class PhaseSchedule:
         left = {**self._position.pop("left", {}), self.number: self._cursor}
         phase = self.phases[self.number + 1]
         cursor = phase.source.continued(left[phase.follows]) if phase.follows in left else None
-        needed = {later.follows for later in self.phases[self.number + 2 :]}
-        if kept := {number: each for number, each in left.items() if number in needed}:
+        left.pop(phase.follows, None)
+        # Another phase may be added when the job is resumed.
+        if kept := {number: each for number, each in left.items() if self.phases[number].can_be_followed}:
             self._position["left"] = kept
         self._position.update(phase=self.number + 1, start=step, source=None, cursor=cursor)
 

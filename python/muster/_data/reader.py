@@ -69,7 +69,7 @@ class Reader:
         self._is_repeatable = is_repeatable
         self._has_failed_to_seek = self._has_warned_of_cost = False
         self._elements: Iterator[Sample] = iter(())
-        self._has_workers = self._omits_buffer = False
+        self._has_workers = self._omits_buffer = self._lacks_state = False
         # The epoch of `_elements`, or None if they cannot be used.
         self._epoch: int | None = None
         self._opened_at = START
@@ -82,7 +82,7 @@ class Reader:
     @property
     def seeks(self) -> bool:
         """Whether the open stream can reach a position without reading the earlier data."""
-        return self.opener.can_seek and self._may_seek
+        return self.opener.can_seek and self._may_seek and not self._lacks_state
 
     def read(self, epoch: int, position: Position, count: int) -> Portion:
         """Return the ``count`` elements at a position. The chunks before it are released."""
@@ -94,6 +94,7 @@ class Reader:
         if position.is_end:
             return Portion([], b"", position)
         self.is_exact &= position.is_exact
+        self._has_failed_to_seek |= not position.may_seek
         delays = iter(RETRY_DELAYS_S)
         while True:
             try:
@@ -133,7 +134,7 @@ class Reader:
             self._has_warned_of_cost = True
             warn(
                 f"{self.opener.name} cannot seek, so after a failure the job waits while its used data is read again:"
-                f" up to {cost} after {num_steps:,} steps of an epoch; {advice}",
+                f" up to {cost} for each stream after {num_steps:,} steps of an epoch; {advice}",
                 kind="speed",
             )
 
@@ -152,26 +153,45 @@ class Reader:
             self._skip_to(number)
         if position.digest is None or self._chunk(number).position.digest == position.digest:
             return
-        if self.is_exact or (not self._chunk(number).elements and self._first_chunk == (epoch, b"")):
+        if not (self.is_exact or self._chunk(number).elements):
+            self._end_with_first_chunk(epoch, number)
+        if self.is_exact or not self._chunk(number).elements:
             raise RuntimeError(
                 f"{self.opener.name} cannot be resumed: after {number} batches of epoch {epoch + 1}, it does not yield"
                 " the same data as before; make it reproducible with a fixed file order and seed, or read it through"
                 " muster.Stream(..., exact=False). If the data has changed, start over with --fresh"
             )
 
+    def _end_with_first_chunk(self, epoch: int, number: int) -> None:
+        """Fill the step that is due, although a stream that is not exact has turned out shorter this time."""
+        self._open(epoch, START)
+        first = self._chunk(0)
+        self._chunks = {number: _Chunk(first.position._replace(chunk=number), first.elements)}
+        self._elements = iter(())
+        self._num_read = number + 1
+
     def _reopen(self, epoch: int, position: Position) -> None:
         """Open the stream at a position if it can seek there, and otherwise at its start."""
         if position.chunk and self._may_seek and (position.state is not None or self.seeks or not self._num_read):
-            self._open(epoch, position)
-            if not self._num_read:
-                return
-            is_expected = position.digest in (None, self._chunk(position.chunk).position.digest)
-            if self._may_seek and (is_expected or not self.is_exact):
+            if self._try_to_seek(epoch, position):
                 return
             if self._may_seek:
                 self.stop_seeking()
         self._check_repeatable()
         self._open(epoch, START)
+
+    def _try_to_seek(self, epoch: int, position: Position) -> bool:
+        """Open the stream. Returns whether it is at the position, or at its start because it has no way to seek."""
+        try:
+            self._open(epoch, position)
+            if not self._num_read:
+                return True
+            is_expected = position.digest in (None, self._chunk(position.chunk).position.digest)
+        except Exception as error:
+            if _is_transient(error) or not self.seeks:
+                raise
+            return False
+        return self._may_seek and (is_expected or not self.is_exact)
 
     def _skip_to(self, number: int) -> None:
         for chunk in showing_progress(range(self._num_read, number), self.opener.name):
@@ -192,7 +212,9 @@ class Reader:
             if offset >= len(chunk.elements):
                 number += 1
                 offset = 0
-        return Portion(elements, digest, self._chunk(number).position._replace(offset=offset, is_exact=self.is_exact))
+        following = self._chunk(number).position
+        following = following._replace(offset=offset, is_exact=self.is_exact, may_seek=not self._has_failed_to_seek)
+        return Portion(elements, digest, following)
 
     def _check_repeatable(self) -> None:
         """Raise an error if an iteration has changed the stream, so that a new process would read other data."""
@@ -216,7 +238,13 @@ class Reader:
         self.opener.reset_generators(epoch, read_first_chunk)
         # The workers and the locks of the previous iterator are released first.
         self._elements = iter(())
-        self._elements, reached = self.opener.open(epoch, position.chunk * self.chunk_size, position.state)
+        start = position.chunk * self.chunk_size
+        # A generator runs its first lines with its first element. They must draw the random numbers of the first chunk.
+        num_early = 1 if start and self.opener.takes_start and self.is_exact else 0
+        self._elements, reached = self.opener.open(epoch, start - num_early, position.state)
+        if num_early:
+            self._read_seeded(epoch, chunk=0, count=num_early, keep=False)
+            reached += num_early
         self._epoch = epoch
         self._num_read = reached // self.chunk_size
         self._opened_at = position if reached else START
@@ -234,12 +262,13 @@ class Reader:
                 state = self._opened_at.state
             elif self.opener.has_state and self._may_seek:
                 state = self.opener.state(verify=number == 1)
+                self._lacks_state = state is None
             began = time.monotonic()
             elements = self._next_elements(keep=True)
             self._skip_cost.record(began, is_read_ahead=self._has_workers)
             digest = digest_of(elements)[:8] if elements else b""
             self._chunks[number] = _Chunk(Position(number, digest, state), elements)
-            if not number and (self._first_chunk is None or not self.is_exact):
+            if not number and self._first_chunk is None:
                 self._first_chunk = self._epoch, digest
         return self._chunks[number]
 
@@ -248,12 +277,15 @@ class Reader:
         size = self.chunk_size
         if self._limit is not None:
             size = max(0, min(size, self._limit - self._num_read * size))
-        seed_for(*self.opener.keys, self._epoch, self._num_read)
         self._num_read += 1
+        elements = self._read_seeded(self._epoch, self._num_read - 1, size, keep)
+        return elements[: len(elements) - len(elements) % self._multiple]
+
+    def _read_seeded(self, epoch: int, chunk: int, count: int, keep: bool) -> list[Sample]:
+        seed_for(*self.opener.keys, epoch, chunk)
         with single_threaded(), self.opener.context():
             # A stream may reuse an element's memory for the next one.
-            elements = [copy_of(element) if keep else None for element in islice(self._elements, size)]
-        return elements[: len(elements) - len(elements) % self._multiple]
+            return [copy_of(element) if keep else None for element in islice(self._elements, count)]
 
     def _wait_to_retry(self, error: Exception, delay_s: float | None) -> None:
         cause = str(error).strip().rpartition("\n")[2]

@@ -1,15 +1,12 @@
 """Rehearses a takeover when a stream starts: another process opens it too, and must find the same data.
 
-That process is a fork from before the first read, so it uses up nothing in this one's memory. It has no access to the
-pipes, sockets and file positions of this one. If it still takes samples from a source outside, they are handed back.
+That process is a fork from before the first read, so it uses up nothing in this one's memory. It cannot change files,
+or use this one's pipes and sockets. If it still takes samples from a source outside, they are handed back.
 """
 
-import fcntl
 import os
 import pickle
 import signal
-import stat
-import sys
 import time
 import warnings
 from collections.abc import Iterator, Mapping
@@ -20,6 +17,7 @@ from typing import Any
 
 from muster._data import libraries
 from muster._data.contents import digest_of
+from muster._data.isolation import Isolation
 from muster._data.prefetch import exit_with_parent
 from muster._data.reader import Reader
 from muster._data.samples import count_samples, unwrap_all
@@ -50,30 +48,37 @@ def rehearse(reader: Reader, are_elements_batches: bool) -> bool:
             return False
         was_exact = reader.is_exact
         try:
-            _compare(reader, understudy, first.elements, first.following)
+            if _seeks_exactly(reader, understudy, first.following):
+                return False
+            _compare(reader, understudy, first.elements)
         except _UnreadableError as error:
             if was_exact:
                 warn(
-                    f"a second process cannot read {reader.opener.name} ({error}), so a failure may end this job; if"
-                    " the data can be read only once, use muster.Stream(..., exact=False)",
+                    f"cannot check in a second process whether {reader.opener.name} is reproducible ({error}); if it is"
+                    " not, a failure ends this job, unless you use muster.Stream(..., exact=False)",
                     kind="unknowable",
                 )
-    if not reader.is_exact and not reader.opener.has_state:
+    if not reader.is_exact:
         _hand_back(reader, understudy.chunks, are_elements_batches)
     return was_exact and not reader.is_exact
 
 
-def _compare(reader: Reader, understudy: "_Understudy", first: list[Sample], second: Position) -> None:
-    sought = None
-    if reader.seeks:
-        sought = digest_of(understudy.read(second))
-        if sought[:8] == second.digest:
-            return
+def _seeks_exactly(reader: Reader, understudy: "_Understudy", second: Position) -> bool:
+    if not reader.seeks:
+        return False
+    with suppress(_UnreadableError):
+        return digest_of(understudy.read(second))[:8] == second.digest
+    return False
+
+
+def _compare(reader: Reader, understudy: "_Understudy", first: list[Sample]) -> None:
+    """Find out why seeking has not led to the second chunk: the stream is not exact, or it cannot seek."""
+    starts_over = digest_of(first) in map(digest_of, understudy.chunks)
     if reader.is_exact:
         reader.is_exact = digest_of(understudy.read(START)) == digest_of(first)
-    if reader.is_exact and sought:
+    if reader.is_exact and reader.seeks:
         reader.stop_seeking()
-    elif sought == digest_of(first):
+    elif starts_over:
         way = "ignores its start argument" if reader.opener.takes_start else "is not moved by its load_state_dict"
         raise refusal_error(
             f"{reader.opener.name} {way}, so it would start over after a failure, and repeat its data; make it continue"
@@ -128,7 +133,7 @@ class _Understudy:
         context = get_context("fork")
         self._connection, child_end = context.Pipe()
         # It is no daemon, because those cannot start the workers of a loader.
-        self._process = context.Process(target=_serve, args=(reader, child_end, os.getpid(), _file_positions()))
+        self._process = context.Process(target=_serve, args=(reader, child_end, os.getpid(), Isolation()))
         with warnings.catch_warnings():
             warnings.filterwarnings("ignore", ".*is multi-threaded", DeprecationWarning)
             self._process.start()
@@ -139,10 +144,12 @@ class _Understudy:
         try:
             self._connection.send(position)
             if not self._connection.poll(self.timeout_s):
+                # A late reply must not answer another request.
+                self._process.kill()
                 raise _UnreadableError(f"it got no batch within {self.timeout_s:.0f} s")
             chunk = pickle.loads(self._connection.recv_bytes())
         except (EOFError, OSError):
-            raise _UnreadableError("it crashed") from None
+            raise _UnreadableError("it did not answer") from None
         if isinstance(chunk, str) or not (chunk or position.chunk):
             raise _UnreadableError(chunk or "it got no batch")
         self.chunks.append(chunk)
@@ -157,53 +164,16 @@ class _Understudy:
         self._connection.close()
 
 
-def _serve(reader: Reader, connection: Connection, parent: int, positions: dict[int, int]) -> None:
+def _serve(reader: Reader, connection: Connection, parent: int, isolation: Isolation) -> None:
     os.setpgid(0, 0)
     if not exit_with_parent(parent):
         return
-    _isolate_files(positions, keep=connection.fileno())
-    sys.addaudithook(_refuse_pipes)
+    isolation.enter(keep=connection.fileno())
     while True:
         position = connection.recv()
         try:
-            reply = pickle.dumps(reader.read_chunk_anew(position))
+            chunk = reader.read_chunk_anew(position)
+            reply = pickle.dumps(isolation.refused or chunk)
         except Exception as error:
-            reply = pickle.dumps(f"{type(error).__name__}: {error}".partition("\n")[0])
+            reply = pickle.dumps(isolation.refused or f"{type(error).__name__}: {error}".partition("\n")[0])
         connection.send_bytes(reply)
-
-
-def _open_descriptors() -> Iterator[tuple[int, int]]:
-    """Yield each open file descriptor with its mode."""
-    for descriptor in map(int, os.listdir("/proc/self/fd")):
-        with suppress(OSError):
-            yield descriptor, os.fstat(descriptor).st_mode
-
-
-def _file_positions() -> dict[int, int]:
-    """Return the position in each regular file that is open for reading."""
-    positions = {}
-    for descriptor, mode in _open_descriptors():
-        with suppress(OSError):
-            if stat.S_ISREG(mode) and fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_ACCMODE != os.O_WRONLY:
-                positions[descriptor] = os.lseek(descriptor, 0, os.SEEK_CUR)
-    return positions
-
-
-def _isolate_files(positions: dict[int, int], keep: int) -> None:
-    """Give this process its own position in the files that it may read, and disconnect it from all others."""
-    descriptors = list(_open_descriptors())
-    nothing = os.open(os.devnull, os.O_RDWR)
-    for descriptor, mode in descriptors:
-        if descriptor in positions and descriptor > 2:
-            own = os.open(f"/proc/self/fd/{descriptor}", os.O_RDONLY)
-            os.lseek(own, positions[descriptor], os.SEEK_SET)
-            os.dup2(own, descriptor)
-            os.close(own)
-        elif descriptor != keep and (descriptor <= 2 or not (stat.S_ISCHR(mode) or stat.S_ISDIR(mode))):
-            os.dup2(nothing, descriptor)
-
-
-def _refuse_pipes(event: str, arguments: tuple[Any, ...]) -> None:
-    path = arguments[0] if event == "open" else None
-    if isinstance(path, str | bytes | os.PathLike) and os.path.exists(path) and stat.S_ISFIFO(os.stat(path).st_mode):
-        raise RuntimeError(f"{os.fsdecode(path)} is a pipe")

@@ -22,6 +22,8 @@ from muster._warnings import Refusal, refusal_error, warn
 
 # The limit on the states of all streams of a run, which the ranks exchange in every step.
 MAX_STATES_BYTES = 256 << 20
+# States of this size fit in any run, without `reserve_bytes`.
+_UNRESERVED_BYTES = 128 << 10
 
 # A larger number of batches stands for an unknown one.
 _UNKNOWN_LENGTH = 1 << 60
@@ -37,8 +39,9 @@ class _Cursor(NamedTuple):
     batch: int = 0
     # The position of each stream, or None at the start of an epoch.
     positions: Sequence[tuple[Any, ...]] | None = None
-    # If the phase continues the stream of an earlier one, the stream's epoch in which it began.
-    first_epoch: int | None = None
+    # The number of earlier phases that have read the same pass over the stream, and its epoch when this one began.
+    num_earlier: int = 0
+    first_epoch: int = 0
 
 
 class SequentialSource(Source):
@@ -50,8 +53,8 @@ class SequentialSource(Source):
         self._seed = seed
         self._limit = limit
         self._readers: dict[int, Reader] = {}
-        # The source of the first phase that reads the same stream.
-        self._first_source = self
+        # The sources of the phases whose stream this one may continue, in their order.
+        self._earlier: list[SequentialSource] = []
         self._cursor = _Cursor()
         self._num_steps: int | None = None
 
@@ -72,13 +75,18 @@ class SequentialSource(Source):
         assert isinstance(earlier, SequentialSource)
         if earlier._limit != self._limit:
             raise ValueError(
-                "this phase continues the stream of an earlier one, so it needs the same batches_per_epoch"
+                "this phase continues the stream of an earlier one, so its batches_per_epoch must give an epoch the"
+                " same length"
             )
-        self._first_source = earlier._first_source
+        self._earlier = [*earlier._earlier, earlier]
 
     def continued(self, cursor: SourceCursor) -> SourceCursor:
         last = _Cursor(*cursor or ())
-        return tuple(_Cursor(positions=last.positions, first_epoch=(last.first_epoch or 0) + last.epoch))
+        return tuple(
+            _Cursor(
+                positions=last.positions, num_earlier=last.num_earlier + 1, first_epoch=last.first_epoch + last.epoch
+            )
+        )
 
     def seek(self, number: int, cursor: SourceCursor) -> BatchPosition:
         self._cursor = _Cursor(*cursor or ())
@@ -91,7 +99,7 @@ class SequentialSource(Source):
 
     @property
     def _stream_epoch(self) -> int:
-        return self._cursor.epoch + (self._cursor.first_epoch or 0)
+        return self._cursor.epoch + self._cursor.first_epoch
 
     def _create_reader(self, number: int, num_streams: int) -> Reader:
         raise NotImplementedError
@@ -101,7 +109,7 @@ class SequentialSource(Source):
         raise NotImplementedError
 
     def _reader(self, number: int) -> Reader:
-        owner = self if self._cursor.first_epoch is None else self._first_source
+        owner = self._earlier[-self._cursor.num_earlier] if self._cursor.num_earlier else self
         if number not in owner._readers:
             owner._readers[number] = owner._create_reader(number, self.num_shards)
         return owner._readers[number]
@@ -133,13 +141,13 @@ class SequentialSource(Source):
         cursor = self._cursor
         positions = [Position(*each) for each in reported]
         ends_epoch = all(position.is_end for position in positions)
-        # Only the first stream is measured.
-        is_exact = positions[0].is_exact
+        # Only the first stream is rehearsed, and its findings apply to all.
+        start = Position(is_exact=positions[0].is_exact, may_seek=positions[0].may_seek)
         if ends_epoch:
-            starts = None if is_exact else [tuple(Position(is_exact=False))] * len(positions)
+            starts = None if start == START else [tuple(start)] * len(positions)
             return tuple(cursor._replace(epoch=cursor.epoch + 1, batch=0, positions=starts)), True
-        if not is_exact:
-            reported = [tuple(position._replace(is_exact=False)) for position in positions]
+        if start != START:
+            reported = [tuple(each._replace(is_exact=start.is_exact, may_seek=start.may_seek)) for each in positions]
         return tuple(cursor._replace(batch=cursor.batch + 1, positions=list(reported))), False
 
     def _empty_error(self) -> RuntimeError:
@@ -182,7 +190,7 @@ class IterableSource(SequentialSource):
         self._samples, self._digest, self._next = self._read(0, self._num_per_step)
         if not self._samples:
             raise self._empty_error()
-        if self._cursor.first_epoch is not None:
+        if self._cursor.num_earlier:
             self._drop_incomplete_batch()
         batch_size = len(self._samples) if self._loader.batch_size else None
         return BatchPosition(position.epoch, position.index, ends_epoch=self._next.is_end, batch_size=batch_size)
@@ -308,7 +316,8 @@ class StreamSource(SequentialSource):
         return self._advance([following for _, following in reports])
 
     def _create_reader(self, number: int, num_streams: int) -> Reader:
-        opener = Opener(partial(self._stream.open, number, num_streams), (self._seed, number))
+        open_stream = partial(self._stream.open, number, num_streams)
+        opener = Opener(open_stream, (self._seed, number), max_dataset_state_bytes=_UNRESERVED_BYTES // num_streams)
         return Reader(opener, self._accumulate, limit=self._limit, is_exact=self._stream.exact)
 
     def _check_start(self, reader: Reader) -> None:

@@ -1,5 +1,6 @@
 """Reports on a stream that is read again to reach a position: what that will cost, and how far it has come."""
 
+import math
 import statistics
 import time
 from collections.abc import Iterator
@@ -41,20 +42,31 @@ class SkipCost:
         return _duration(seconds) if seconds >= _MIN_COST_S else None
 
 
+class _Timers:
+    """The times for the next messages. They span consecutive skips, because a rank may have many streams."""
+
+    report = 0.0
+    line = 0.0
+    last_chunk = -math.inf
+
+
 def showing_progress(chunks: range, name: str) -> Iterator[int]:
     """Yield the chunks to skip. Meanwhile, tell the user and the job that this process is not hanging."""
-    began = last_report = time.monotonic()
-    next_print = began + _QUIET_S
+    began = time.monotonic()
+    if chunks and abs(began - _Timers.last_chunk) > _QUIET_S:
+        _Timers.report = began + _REPORT_INTERVAL_S
+        _Timers.line = began + _QUIET_S
     for done, chunk in enumerate(chunks):
         now = time.monotonic()
-        if now >= last_report + _REPORT_INTERVAL_S:
-            last_report = now
+        if now >= _Timers.report:
+            _Timers.report = now + _REPORT_INTERVAL_S
             progress.report_skipping(done, len(chunks))
-        if now >= next_print:
-            next_print = now + _PRINT_INTERVAL_S
+        if done and now >= _Timers.line:
+            _Timers.line = now + _PRINT_INTERVAL_S
             left = _duration((now - began) / done * (len(chunks) - done))
             print_line(f"skipping the used data of {name}: {done:,} of {len(chunks):,} steps, about {left} left")
         yield chunk
+        _Timers.last_chunk = time.monotonic()
 
 
 def _duration(seconds: float) -> str:

@@ -39,6 +39,8 @@ class Position(NamedTuple):
     offset: int = 0
     # Whether the stream must yield the same chunk again.
     is_exact: bool = True
+    # Whether the stream's way to seek, if it has one, is not known to be wrong.
+    may_seek: bool = True
 
     @property
     def is_end(self) -> bool:

@@ -22,6 +22,9 @@ const REPEAT_FACTOR: u64 = 3;
 /// report names the cause, and normally arrives before this time.
 const MIN_WAITING_MS: u64 = 20_000;
 
+/// A shorter skip is not a stall. The rank reports it anyway, because many may follow each other.
+const MIN_SKIPPING_MS: u64 = 10_000;
+
 /// All ranks of a world may be skipping at once, but each needs only one notice per hang limit.
 const KEEP_WAITING_INTERVAL_MS: u64 = 5000;
 
@@ -65,6 +68,9 @@ impl Coordinator {
         let is_skipping = busy.is_skipping;
         if is_skipping {
             self.extend_timeouts(&key, name, outputs);
+            if busy.duration_ms < MIN_SKIPPING_MS {
+                return;
+            }
         }
         let is_script = self.state.jobs[name].spec.is_script();
         let step = busy.step.saturating_add(1);

@@ -155,7 +155,7 @@ fn load_history(arguments: &ModelArguments, model: &Model) -> Result<Option<Step
     let Some(job) = arguments.job_of_file()?.or(name) else {
         return Ok(None);
     };
-    let jobs = crate::startup::block_on(async {
+    let mut jobs = crate::startup::block_on(async {
         // The report is useful without the curves.
         let steps = Steps::load_all(&arguments.lookup, &[job]).await;
         Ok(steps.unwrap_or_default())

@@ -120,7 +120,7 @@ impl Activity {
         self.skipping.map_or(self.since, |skipping| skipping.time)
     }
 
-    /// Returns a report if the activity has lasted at least [`REPORT_THRESHOLD`].
+    /// Returns a report if the activity has lasted at least [`REPORT_THRESHOLD`], or skips.
     pub(super) fn busy(&self, now: Duration) -> Option<v1::Busy> {
         let Activity {
             kind, step, since, ..
@@ -128,7 +128,9 @@ impl Activity {
         let elapsed = now.saturating_sub(since);
         let is_recent = |skipping: &Skipping| now < skipping.time + REPORT_THRESHOLD;
         let skipping = self.skipping.filter(is_recent);
-        (kind != ActivityKind::Idle && elapsed >= REPORT_THRESHOLD).then(|| v1::Busy {
+        // A rank with many streams skips in many short activities.
+        let is_due = elapsed >= REPORT_THRESHOLD || skipping.is_some();
+        (kind != ActivityKind::Idle && is_due).then(|| v1::Busy {
             activity: skipping.map_or_else(|| kind.description(), Skipping::description),
             step,
             duration_ms: u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX),

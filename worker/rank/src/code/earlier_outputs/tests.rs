@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::io::Cursor;
-use std::os::unix::fs::MetadataExt as _;
 use std::process::Command;
 use std::time::{Duration, SystemTime};
 
