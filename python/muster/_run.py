@@ -12,6 +12,7 @@ from typing import Any, ClassVar
 import torch
 
 from muster._checks.devices import require_assigned_gpus
+from muster._checks.megatron import reject_megatron
 from muster._checks.sharded_models import check_sharding
 from muster._checks.versions import warn_if_torch_is_untested
 from muster._checks.warnings import Warnings
@@ -33,6 +34,7 @@ from muster._plan import launch_plan
 from muster._state.moving_average import protect_from_swaps
 from muster._state.optimizers import reject_wrappers
 from muster._state.state import State, Unfreezable
+from muster._tensors import traversal
 from muster._tensors.clipping import clip_gradients
 
 
@@ -88,6 +90,7 @@ class Run:
         SEED_WATCH.finish(own_seed, run_seed=seed)
         warn_if_torch_is_untested()
         check_sharding(parts, data_mesh)
+        reject_megatron(parts)
         reject_wrappers(parts)
 
         # The launcher decides whether this is a replica group. If not, the host later chooses one of its two backends.
@@ -108,7 +111,9 @@ class Run:
             create_backend = negotiate_backend
 
         protect_from_swaps(state._weights)
-        require_assigned_gpus(parameter.device for module in state.modules for parameter in module.parameters())
+        require_assigned_gpus(
+            parameter.device for module in state.modules for parameter in traversal.parameters(module)
+        )
         is_deterministic = choose_determinism(by_argument=deterministic, computes_on_device=state.computes_on_device)
 
         self._state = state

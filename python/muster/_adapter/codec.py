@@ -24,6 +24,7 @@ from muster._scan.generators import GENERATORS, generator_state, set_generator_s
 from muster._scan.graph import CONTAINERS, SCALARS, fields, set_field
 from muster._scan.owners import Owner, members
 from muster._serialize import Pickler, Unpickler
+from muster._tensors import traversal
 
 _PLAIN_TYPES = frozenset((*SCALARS, *CONTAINERS, OrderedDict, type))
 
@@ -39,7 +40,9 @@ class Codec:
         self._scope = Scope.of_parts([model])
         self._objects: dict[str, Any] = {name: owner.value for name, owner in owners.items()}
         self._classes: dict[str, Any] = {_class_name(value): type(value) for value in self._objects.values()}
-        self._objects.update([*model.named_parameters(prefix="model"), *model.named_buffers(prefix="model")])
+        self._objects.update(
+            [*traversal.named_parameters(model, prefix="model"), *traversal.named_buffers(model, prefix="model")]
+        )
         for owner in owners.values():
             for key, value in owner.attributes().items():
                 for name, part in members(f"{owner.name}.{key}", value):

@@ -23,6 +23,7 @@ from muster._scan.exclusions import MODULE_INTERNALS, Scope, local_keys
 from muster._scan.graph import CONTAINERS, SCALARS, Kind, kind_of
 from muster._scan.owners import Owner, data_owners, members
 from muster._scan.scanner import Scanner
+from muster._tensors import traversal
 
 _MAX_NESTED_OWNERS = 1024
 
@@ -139,7 +140,7 @@ def _primary_owners(roots: Roots) -> dict[str, Owner]:
             add(type(part).__name__, part, root=None, is_data=True)
     for name, part in [(model_name, roots.model), *roots.callbacks.items()]:
         add(name, part, root=None, is_data=False)
-    for name, part in roots.model.named_modules(prefix=model_name):
+    for name, part in traversal.named_modules(roots.model, prefix=model_name):
         if is_tracked(part):
             add(name, part, model_name, is_data=False)
     limit = len(owners) + _MAX_NESTED_OWNERS

@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from muster._data.generators import OwnedGenerators
 from muster._origin import is_installed
 from muster._scan.graph import CONTAINERS, MISSING, Named, children, fields, set_field, walk
+from muster._tensors import traversal
 
 # Longer containers usually hold data. The first limit applies to saving them, and the second to searching their items.
 _MAX_SAVED_ITEMS = 100_000
@@ -65,9 +66,9 @@ class Rollback:
                 self._save_tensor(value)
             return
         if isinstance(value, nn.Module):
-            for buffer in value.buffers(recurse=False):
+            for buffer in traversal.buffers(value, recurse=False):
                 self._save_tensor(buffer)
-            yield from value.named_children()
+            yield from traversal.named_children(value)
         if isinstance(value, CONTAINERS) and len(value) <= _MAX_SAVED_ITEMS:
             self._containers.append((value, _contents(value)))
             if len(value) <= _MAX_SEARCHED_ITEMS:

@@ -10,5 +10,6 @@ The checks only observe the loop, and never change its results.
 - ``duplicates``: notices if all shards get the same data.
 - ``hash_order``: names a set whose order differs between plain ``python`` and a rank.
 - ``devices``: warns about avoidable copies from a GPU, and about code that is recompiled for it.
+- ``megatron``: refuses the objects of Megatron-Core whose state would be lost.
 - ``versions``: warns about untested versions of PyTorch and of frameworks.
 """

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 from torch import nn
 
 from muster._plan import launch_plan
+from muster._tensors import traversal
 from muster._tensors.dtensor import mesh_of
 
 if TYPE_CHECKING:
@@ -17,8 +18,8 @@ _USE_FSDP2 = "shard the model with torch.distributed.fsdp.fully_shard (FSDP2), a
 def check_sharding(parts: Sequence[object], data_mesh: "DeviceMesh | None") -> None:
     """Reject FSDP1 and DeepSpeed, and DTensors outside a replica group."""
     models = [part for part in parts if isinstance(part, nn.Module)]
-    modules = [module for model in models for module in model.modules()]
-    parameters = [pair for model in models for pair in model.named_parameters()]
+    modules = [module for model in models for module in traversal.modules(model)]
+    parameters = [pair for model in models for pair in traversal.named_parameters(model)]
     classes = {base.__name__ for part in (*parts, *modules) for base in type(part).__mro__}
     if "FullyShardedDataParallel" in classes:
         raise TypeError(f"muster.Run does not support FullyShardedDataParallel (FSDP1); {_USE_FSDP2}")

@@ -8,6 +8,7 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import FSDPModule
 
 from muster._internals import sharding
+from muster._tensors import traversal
 
 
 class FsdpModules:
@@ -16,7 +17,7 @@ class FsdpModules:
     def __init__(self, parts: Sequence[object]) -> None:
         models = [part for part in parts if isinstance(part, nn.Module)]
         self.modules: list[FSDPModule] = [
-            each for model in models for each in model.modules() if isinstance(each, FSDPModule)
+            each for model in models for each in traversal.modules(model) if isinstance(each, FSDPModule)
         ]
 
     def reshard(self) -> None:

@@ -19,6 +19,7 @@ from muster._state.protection import Baseline, tensor_fingerprints
 from muster._state.state import State, Unfreezable
 from muster._state.structure import FrozenParameters
 from muster._state.upload import Read, read_in_place
+from muster._tensors import traversal
 from muster._tensors.dtensor import local, mesh_of
 from muster._tensors.memory import allocate_vector, as_integers, is_on_device
 from muster._types import StateDict
@@ -106,7 +107,9 @@ class GroupState(State):
     def open(self) -> None:
         """Agree on the layout with the other members, and save the initial state. This is a collective."""
         self.fsdp.reshard()
-        state_dict = dict(self._named([[*module.state_dict(keep_vars=True).items()] for module in self.modules]))
+        state_dict = dict(
+            self._named([[*traversal.state_dict(module, keep_vars=True).items()] for module in self.modules])
+        )
         self.layout = Layout(self.live_tensors, self.buffer_names, state_dict)
         self.has_stages = len(self.layout.tensors) > len(self.layout.parts)
         self._frozen_values = FrozenParameters(self._constant)

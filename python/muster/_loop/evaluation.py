@@ -21,6 +21,7 @@ from muster._internals import pytorch
 from muster._results import Results, concatenate, means, to_transferable
 from muster._serialize import dumps, loads
 from muster._state.large_buffers import copy_buffer, restore_buffer
+from muster._tensors import traversal
 from muster._tensors.dtensor import whole
 
 Measure = Callable[[Any], Mapping[str, Any]]
@@ -143,7 +144,7 @@ class Evaluation:
 @contextmanager
 def evaluation_mode(modules: Iterable[nn.Module]) -> Iterator[None]:
     """Run models without gradients and in ``eval`` mode, and then restore their modes and buffers."""
-    parts = [part for module in modules for part in module.modules()]
+    parts = [part for module in modules for part in traversal.modules(module)]
     were_training = [part.training for part in parts]
     buffers = [
         (part, key, buffer, copy_buffer(buffer))

@@ -27,6 +27,7 @@ from muster._reduction.tied_weights import find_tied_layers, summing_in_place
 from muster._replay.session import REPLAY
 from muster._results import Results, add, concatenate, means, require_exchangeable, sums, to_transferable
 from muster._scan.schedule import is_due
+from muster._tensors import traversal
 from muster._tensors.dtensor import whole
 from muster._tensors.memory import is_on_device
 from muster._types import Batch, JsonObject
@@ -499,7 +500,7 @@ class Step:
             name, parameter = changed
             problem = f"the inner loop changed the parameter {name}"
             layers = (layer for _, layer in context.state.submodules if getattr(layer, "max_norm", None) is not None)
-            if any(each is parameter for layer in layers for each in layer.parameters(recurse=False)):
+            if any(each is parameter for layer in layers for each in traversal.parameters(layer, recurse=False)):
                 advice = (
                     "remove max_norm from its layer, and call weight.data.renorm_(2, 0, max_norm) after each update"
                 )

@@ -13,6 +13,7 @@ from muster._scan.clocks import PROGRAM_START, clock_of
 from muster._scan.exclusions import MODULE_INTERNALS
 from muster._scan.graph import Kind, Named, children, fields, kind_of, walk
 from muster._scan.script import is_script, script_frames, variables_of
+from muster._tensors import traversal
 
 # These limits bound the cost for scripts that hold their whole dataset in variables.
 _MAX_VISITED = 5000
@@ -69,8 +70,10 @@ def _attributes(value: Any, is_trainer: bool) -> dict[str, object]:
         return dict(vars(value)) if is_script(module) else {}
     if issubclass(type(value), nn.Module):
         plain = {key: item for key, item in fields(value).items() if key not in MODULE_INTERNALS}
-        tensors = dict([*value.named_parameters(recurse=False), *value.named_buffers(recurse=False)])
-        return {"training": value.training, **plain, **tensors, **dict(value.named_children())}
+        tensors = dict(
+            [*traversal.named_parameters(value, recurse=False), *traversal.named_buffers(value, recurse=False)]
+        )
+        return {"training": value.training, **plain, **tensors, **dict(traversal.named_children(value))}
     if kind_of(value) is Kind.OBJECT or (is_trainer and not module.startswith("muster._")):
         return dict(fields(value))
     return {}

@@ -17,6 +17,7 @@ from torch import Tensor, nn
 
 from muster._internals import pytorch
 from muster._reduction.gradient_area import Area
+from muster._tensors import traversal
 
 if TYPE_CHECKING:
     from torch.autograd.graph import Node
@@ -31,8 +32,8 @@ def find_tied_layers(models: Sequence[nn.Module]) -> list[nn.Linear]:
     if not hasattr(getattr(torch, "compiler", None), "is_compiling"):
         # The hook requires PyTorch 2.3 or later.
         return []
-    modules = list({id(module): module for model in models for module in model.modules()}.values())
-    counts = Counter(id(parameter) for module in modules for parameter in module.parameters(recurse=False))
+    modules = list({id(module): module for model in models for module in traversal.modules(model)}.values())
+    counts = Counter(id(parameter) for module in modules for parameter in traversal.parameters(module, recurse=False))
     return [
         module
         for module in modules

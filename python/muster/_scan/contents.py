@@ -10,6 +10,7 @@ import numpy as np
 from torch import Tensor, nn
 
 from muster._scan.graph import Kind, Named, children, kind_of, walk
+from muster._tensors import traversal
 from muster._tensors.dtensor import local
 
 # The limits for a value that is saved. Every step copies it.
@@ -37,7 +38,7 @@ class Weights:
         self._addresses: set[int] | None = None
         # The result of `state_dict()` keeps the version counters of the weights even after these have moved.
         self._views: WeakValueDictionary[int, Tensor] = WeakValueDictionary()
-        trained = [[each for each in model.parameters() if each.requires_grad] for model in models]
+        trained = [[each for each in traversal.parameters(model) if each.requires_grad] for model in models]
         self._shapes = [Counter(tuple(each.shape) for each in parameters) for parameters in trained if parameters]
 
     def on_move(self) -> None:
@@ -47,7 +48,9 @@ class Weights:
     def includes(self, tensor: Tensor) -> bool:
         """Return whether a tensor is one of the models', or a view of one."""
         if self._addresses is None:
-            tensors = [each for model in self._models for each in (*model.parameters(), *model.buffers())]
+            tensors = [
+                each for model in self._models for each in (*traversal.parameters(model), *traversal.buffers(model))
+            ]
             self._addresses = set(map(_address, tensors)) - {0}
         if _address(tensor) in self._addresses:
             self._views[id(tensor)] = tensor
@@ -83,7 +86,7 @@ def _is_plain_tensor(tensor: Tensor) -> bool:
 
 def _expand(name: str, value: Any) -> Iterable[Named]:
     if issubclass(type(value), nn.Module):
-        return value.named_parameters()
+        return traversal.named_parameters(value)
     return islice(children(name, value), _MAX_VISITED) if kind_of(value) is Kind.CONTAINER else ()
 
 

@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from muster._scan.exclusions import MODULE_INTERNALS, Scope, local_keys
 from muster._scan.generators import generator_state
 from muster._scan.graph import Kind, fields, hidden_state, items, kind_of
+from muster._tensors import traversal
 from muster._tensors.checksum import VectorChecksum
 from muster._tensors.dtensor import local
 from muster._tensors.host_reads import HostReads
@@ -84,7 +85,11 @@ def tensor_digests(tensors: Iterable[Tensor]) -> list[int]:
 
 def unsaved_tensors(module: nn.Module, scope: Scope) -> list[Tensor]:
     """Return the parameters and buffers of a module, except those that the run saves."""
-    return [tensor for tensor in chain(module.parameters(), module.buffers()) if id(tensor) not in scope.objects]
+    return [
+        tensor
+        for tensor in chain(traversal.parameters(module), traversal.buffers(module))
+        if id(tensor) not in scope.objects
+    ]
 
 
 class _Checksum:
@@ -211,7 +216,7 @@ def _watched_fields(value: object) -> dict[str, object]:
         return {}
     ignored = local_keys(value)
     if isinstance(value, nn.Module):
-        attributes = {**attributes, **dict(value.named_children())}
+        attributes = {**attributes, **dict(traversal.named_children(value))}
         ignored |= MODULE_INTERNALS
     return {key: item for key, item in attributes.items() if key not in ignored}
 

@@ -13,6 +13,7 @@ from torch.optim import Optimizer
 
 from muster._internals import others, pytorch
 from muster._scan.generators import GLOBAL_GENERATORS
+from muster._tensors import traversal
 
 # The attribute in which a class lists the attributes that each process keeps for itself.
 LOCAL_DECLARATION = "muster_local"
@@ -59,7 +60,7 @@ class Scope:
         for part in parts:
             saved.append(part)
             if isinstance(part, nn.Module):
-                saved += [*part.modules(), *part.parameters(), *part.buffers()]
+                saved += [*traversal.modules(part), *traversal.parameters(part), *traversal.buffers(part)]
             elif isinstance(part, Optimizer):
                 saved += [part.state, part.param_groups, *part.param_groups]
                 saved += [value for group in part.param_groups for value in group.values() if isinstance(value, Tensor)]

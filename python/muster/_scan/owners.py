@@ -14,6 +14,7 @@ from torch.utils.data import Dataset
 from muster._internals import pytorch
 from muster._scan.exclusions import MODULE_INTERNALS, Scope, local_keys
 from muster._scan.graph import SCALARS, Kind, Named, fields, items, kind_of
+from muster._tensors import traversal
 
 # The objects in longer or deeper containers are usually samples, of which there are too many to be owners.
 _MAX_ITEMS = 64
@@ -129,7 +130,7 @@ def members(name: str, value: Any, max_depth: int = _MAX_DEPTH) -> Iterator[Name
 def _held_values(owner: Owner) -> list[Named]:
     values = owner.attributes()
     if isinstance(owner.value, nn.Module):
-        values.update(owner.value.named_children())
+        values.update(traversal.named_children(owner.value))
         # The keys of hooks count those of all modules in the process.
         values["forward_hooks"] = [
             *pytorch.forward_pre_hooks(owner.value).values(),

@@ -17,6 +17,7 @@ from muster._scan.contents import MAX_BYTES, MAX_ITEMS
 from muster._scan.generators import GENERATORS, state_bytes
 from muster._scan.graph import MISSING, SCALARS
 from muster._scan.variables import Accessor, Namespace, Variable
+from muster._tensors import traversal
 
 # The number of elements that are compared in an array which is too large to be saved.
 _NUM_PROBED_ELEMENTS = 128
@@ -107,7 +108,7 @@ class Watch:
             containers.append(dict.values(value) if issubclass(cls, dict) else value)
             array = next(iter(containers[0]), None)
         elif issubclass(cls, nn.Module):
-            array = next(value.parameters(), None)
+            array = next(traversal.parameters(value), None)
         has_version = type(array) in (Tensor, nn.Parameter) and not array.is_inference()
         is_numpy = type(array) is np.ndarray
         if not (containers or has_version or is_numpy) or self._is_saved(value):

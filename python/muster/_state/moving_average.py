@@ -13,6 +13,7 @@ from torch import nn
 
 from muster._internals import others
 from muster._state.weights import Weight
+from muster._tensors import traversal
 
 _weights: WeakSet[Weight] = WeakSet()
 
@@ -32,7 +33,7 @@ def space_for_averages(objects: Iterable[object]) -> int:
 
 def averaged_models(models: Iterable[nn.Module]) -> list[nn.Module]:
     """Return the frozen copies in the ``ema_pytorch`` modules among the models' submodules."""
-    modules = (module for model in models for module in model.modules())
+    modules = (module for model in models for module in traversal.modules(model))
     wrappers = [each for each in modules if any(_is_from_ema_pytorch(base) for base in type(each).__mro__)]
     copies = (getattr(each, "ema_model", None) for each in wrappers)
     return [each for each in copies if isinstance(each, nn.Module)]

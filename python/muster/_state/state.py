@@ -43,6 +43,7 @@ from muster._state.tables import Announce, Tables, expecting_sparse_gradients, h
 from muster._state.upload import Read, Target, Upload, read_in_place
 from muster._state.variables import SavedVariables
 from muster._state.weights import Weight, create_weight
+from muster._tensors import traversal
 from muster._tensors.memory import is_on_device, map_file, num_values, release_freed_memory, reserve_heap, split
 from muster._tensors.placement import device_bytes, place_like
 from muster._types import StateDict
@@ -83,7 +84,8 @@ class State:
         self._journal = next((journal for journal in journals if isinstance(journal, Journal)), None)
         of_adapter: Appendix | None = next((part.appendix for part in self.others if _is_adapter(part)), None)
         device = next(
-            (parameter.device for module in self.modules for parameter in module.parameters()), torch.device("cpu")
+            (parameter.device for module in self.modules for parameter in traversal.parameters(module)),
+            torch.device("cpu"),
         )
         scalers = [part for part in self.others if _is_enabled_grad_scaler(part)]
         self.grad_scaler = scalers[0] if scalers else None
@@ -129,7 +131,8 @@ class State:
         """Classify the tensors of the parts by how they are stored. ``declared`` are the parameters of ``unfreeze``."""
         # A tensor shared between models is stored once, under its first name.
         unique: dict[int, tuple[str, Any]] = {}
-        for name, tensor in self._named([[*part.named_parameters(), *part.named_buffers()] for part in self.modules]):
+        per_model = [[*traversal.named_parameters(part), *traversal.named_buffers(part)] for part in self.modules]
+        for name, tensor in self._named(per_model):
             unique.setdefault(id(tensor), (name, tensor))
         named = {key: pair for key, pair in unique.items() if isinstance(pair[1], nn.Parameter)}
         if declared.keys() - named.keys():
@@ -139,7 +142,7 @@ class State:
         self.parameters = [pair for key, pair in named.items() if key in stored]
         self.frozen = [pair for key, pair in named.items() if key not in stored]
         self._weights = [create_weight(name, parameter) for name, parameter in self.parameters]
-        self.submodules = self._named([[*module.named_modules()] for module in self.modules])
+        self.submodules = self._named([[*traversal.named_modules(module)] for module in self.modules])
         layers = [module for _, module in self.submodules]
         buffers = [pair for key, pair in unique.items() if key not in named]
         self._members = ModuleMembers(self.submodules)
@@ -164,7 +167,9 @@ class State:
     def watch_frozen(self, model: nn.Module, parameters: list[tuple[str, Any]]) -> None:
         """Add frozen parameters of a model that is not part of the state. Call this before :meth:`attach`."""
         # A quantized layer may change the dtype of its bias in a forward pass.
-        converted = {id(getattr(layer, "bias", None)) for layer in model.modules() if is_from_bitsandbytes(layer)}
+        converted = {
+            id(getattr(layer, "bias", None)) for layer in traversal.modules(model) if is_from_bitsandbytes(layer)
+        }
         self.frozen += parameters
         self._constant += [pair for pair in parameters if id(pair[1]) not in converted]
 
@@ -244,7 +249,7 @@ class State:
 
     def weights(self) -> dict[str, Any]:
         """Return the merged ``state_dict`` of all modules, with the same tensor names as in the state."""
-        return dict(self._named([[*module.state_dict().items()] for module in self.modules]))
+        return dict(self._named([[*traversal.state_dict(module).items()] for module in self.modules]))
 
     def shard_optimizers(self, gather: Gather) -> None:
         """Shard the optimizers' state across ranks. Call this before :meth:`attach`."""
@@ -586,7 +591,7 @@ def _parameters_in(unfreeze: Unfreezable | Iterable[Unfreezable]) -> dict[int, T
     for item in items:
         if not isinstance(item, Unfreezable):
             raise TypeError(f"unfreeze takes modules and parameters, got {type(item).__name__}")
-        parameters += item.parameters() if isinstance(item, nn.Module) else [item]
+        parameters += traversal.parameters(item) if isinstance(item, nn.Module) else [item]
     return {id(parameter): parameter for parameter in parameters}
 
 

@@ -26,6 +26,7 @@ from muster._loop.evaluation import MAX_GATHERED_BYTES, evaluation_mode
 from muster._random import restoring_generators, seed_for
 from muster._scan.digests import tensor_digests
 from muster._serialize import dumps, loads, require_serializable
+from muster._tensors import traversal
 from muster._types import Batch
 from muster.accelerate._data import PreparedLoader
 
@@ -46,7 +47,7 @@ class BatchMap:
             )
         self._function = function
         self._models = models
-        self._parameters = [parameter for model in models for parameter in model.parameters()]
+        self._parameters = [parameter for model in models for parameter in traversal.parameters(model)]
         self._device: torch.device | None = None
         if isinstance(loader, PreparedLoader):
             self._device = loader.whole.device

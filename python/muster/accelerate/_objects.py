@@ -12,6 +12,7 @@ from muster._scan.digests import tensor_digests
 from muster._scan.generators import GENERATORS, GLOBAL_GENERATORS, generator_state
 from muster._scan.graph import Kind, Named, children, kind_of, walk
 from muster._serialize import dumps
+from muster._tensors import traversal
 from muster.accelerate._variables import script_variables
 
 # A longer list of tensors is taken for a dataset.
@@ -30,7 +31,9 @@ class Objects:
         variables = script_variables(self.saved_ids)
         self._unsaved = {name: self._unsaved_part(each) for name, each in variables.items() if _is_stateful(each)}
         modules = [part for part in saved if isinstance(part, nn.Module)]
-        stored = {tensor.data_ptr() for part in modules for tensor in (*part.parameters(), *part.buffers())}
+        stored = {
+            tensor.data_ptr() for part in modules for tensor in (*traversal.parameters(part), *traversal.buffers(part))
+        }
         self._unsaved.update({name: [each] for name, each in variables.items() if _has_copies(each, stored)})
         self._generators = {
             name: each
@@ -74,7 +77,7 @@ class Objects:
 
     def _unsaved_part(self, value: object) -> Any:
         if isinstance(value, nn.Module):
-            return [parameter for parameter in value.parameters() if id(parameter) not in self.saved_ids]
+            return [parameter for parameter in traversal.parameters(value) if id(parameter) not in self.saved_ids]
         return value
 
 
@@ -104,7 +107,7 @@ def _with_members(objects: Sequence[object]) -> set[int]:
             continue
         found.add(id(value))
         if isinstance(value, nn.Module):
-            found.update(map(id, value.parameters()))
+            found.update(map(id, traversal.parameters(value)))
             continue
         for member in getattr(value, "__dict__", {}).values():
             items = member if type(member) in (list, tuple) else [member]
@@ -115,7 +118,7 @@ def _with_members(objects: Sequence[object]) -> set[int]:
 def _digest(objects: Mapping[str, Any]) -> Digests:
     digests: Digests = {}
     for name, value in objects.items():
-        state: Any = list(value.parameters()) if isinstance(value, nn.Module) else value
+        state: Any = list(traversal.parameters(value)) if isinstance(value, nn.Module) else value
         if type(state) is not list:
             state = state.state_dict()
         parts = list(walk([("", state)], _items))

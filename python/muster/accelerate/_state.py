@@ -10,6 +10,7 @@ from muster._serialize import dumps, loads
 from muster._state.appendix import RECORD_OVERHEAD_BYTES, Appendix
 from muster._state.state import State, Unfreezable
 from muster._state.variables import SavedVariables
+from muster._tensors import traversal
 from muster._types import StateDict
 
 # The list of tensors in the moving averages of diffusers and torch_ema.
@@ -77,7 +78,7 @@ class ScriptState(State):
     def __init__(
         self, parts: Sequence[object], reserve_bytes: int, unfreeze: Unfreezable | Iterable[Unfreezable]
     ) -> None:
-        parameters = (each for part in parts if isinstance(part, nn.Module) for each in part.parameters())
+        parameters = (each for part in parts if isinstance(part, nn.Module) for each in traversal.parameters(part))
         if (anchor := next((each for each in parameters if each.requires_grad), None)) is None:
             raise ValueError("no prepared model has a trainable parameter; pass the model to accelerator.prepare")
         parts = [_Average(part, anchor) if _is_average(part) else part for part in parts]

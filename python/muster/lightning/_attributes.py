@@ -24,6 +24,7 @@ from muster._scan.clocks import clock_of
 from muster._scan.exclusions import local_keys
 from muster._scan.graph import SCALARS
 from muster._scan.owners import Attribute
+from muster._tensors import traversal
 from muster._tensors.memory import is_on_device
 from muster._types import StateDict
 from muster._warnings import refusal_error
@@ -98,7 +99,7 @@ class Attributes:
         # Other attributes of submodules are usually caches.
         self._submodule_lists = {
             f"{type(module).__name__}.{name}": (part, keys)
-            for name, part in module.named_modules()
+            for name, part in traversal.named_modules(module)
             if name and not isinstance(part, Metric)
             if (keys := [key for key, value in vars(part).items() if type(value) is list and not value])
         }

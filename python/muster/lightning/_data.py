@@ -18,6 +18,7 @@ from muster._data.loader import Batches, LoaderPlan
 from muster._data.samples import count_samples, even_slice, shard_slice
 from muster._data.sequential import IterableSource
 from muster._data.sources import LoaderSource, MicroBatch, ShardData
+from muster._tensors import traversal
 from muster._types import Batch
 
 
@@ -35,7 +36,7 @@ class Layout:
     @staticmethod
     def of(loader: DataLoader[Any], batches_per_step: int, module: nn.Module) -> "Layout":
         """Return the layout for a loader. With ``BatchNorm1d``, a micro-batch needs at least two samples."""
-        needs_pairs = any(isinstance(part, nn.BatchNorm1d) for part in module.modules())
+        needs_pairs = any(isinstance(part, nn.BatchNorm1d) for part in traversal.modules(module))
         batch_size = 1 if loader.batch_sampler is None else loader.batch_size
         return Layout(batches_per_step, batch_size, min_size=2 if needs_pairs else 1)
 

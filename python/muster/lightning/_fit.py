@@ -29,6 +29,7 @@ from muster._plan import launch_plan
 from muster._scan.digests import tensor_digests
 from muster._state.experiment import numeric_settings
 from muster._state.optimizer_modes import NUM_SWITCHES
+from muster._tensors import traversal
 from muster._tensors.memory import is_on_device
 from muster.lightning import _internals as internals
 from muster.lightning._checkpoints import Checkpoints
@@ -208,7 +209,9 @@ class Fit:
         """Return the frozen parameters that may change. Returning all frozen ones would waste memory with LoRA."""
         trainer = self._trainer
         if may_update_moving_average(trainer.lightning_module):
-            return [parameter for parameter in trainer.lightning_module.parameters() if not parameter.requires_grad]
+            return [
+                parameter for parameter in traversal.parameters(trainer.lightning_module) if not parameter.requires_grad
+            ]
         if not any(map(may_unfreeze, [trainer.lightning_module, *trainer.callbacks])):
             return []
         groups = trainer.optimizers[0].param_groups
@@ -288,7 +291,7 @@ class Fit:
 
     def _digest_weights(self, step: Step) -> list[int]:
         """Return a checksum of each parameter in an epoch's first two steps, to detect changes via ``.data``."""
-        parameters = self._trainer.lightning_module.parameters() if step.index < 2 else ()
+        parameters = traversal.parameters(self._trainer.lightning_module) if step.index < 2 else ()
         return tensor_digests(parameter for parameter in parameters if parameter.requires_grad)
 
     def _begin_epoch(self, step: Step) -> None:

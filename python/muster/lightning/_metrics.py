@@ -14,6 +14,7 @@ from torchmetrics.utilities.data import dim_zero_cat, dim_zero_max, dim_zero_min
 
 from muster._adapter.lists import ListPacker, unpack_list
 from muster._serialize import loads
+from muster._tensors import traversal
 from muster._types import StateDict
 from muster._warnings import refusal_error
 from muster.lightning import _internals as internals
@@ -43,7 +44,7 @@ class Metrics:
         for prefix, root in roots:
             if not isinstance(root, nn.Module):
                 continue
-            for name, part in root.named_modules(prefix=prefix):
+            for name, part in traversal.named_modules(root, prefix=prefix):
                 if isinstance(part, MetricCollection):
                     _unshare_states(part)
                 elif isinstance(part, Metric) and id(part) not in self.names:
@@ -165,7 +166,9 @@ class Metrics:
 @contextmanager
 def temporarily_reset(roots: Iterable[Metric]) -> Iterator[None]:
     """Temporarily give the metrics an empty state."""
-    metrics = {id(part): part for root in roots for part in root.modules() if isinstance(part, Metric)}.values()
+    metrics = {
+        id(part): part for root in roots for part in traversal.modules(root) if isinstance(part, Metric)
+    }.values()
     saved = [dict(vars(metric)) for metric in metrics]
     for metric in metrics:
         _clear(metric)
@@ -208,7 +211,7 @@ def _is_additive(metric: Metric) -> bool:
             return reduction in (None, dim_zero_cat)
         return reduction in _REDUCTIONS and not (reduction is dim_zero_sum and default.any())
 
-    is_wrapper = any(isinstance(part, Metric) and part is not metric for part in metric.modules())
+    is_wrapper = any(isinstance(part, Metric) and part is not metric for part in traversal.modules(metric))
     states = (
         is_additive(default, internals.metric_reductions(metric)[key])
         for key, default in internals.metric_defaults(metric).items()
@@ -219,7 +222,7 @@ def _is_additive(metric: Metric) -> bool:
 def _unshare_states(collection: MetricCollection) -> None:
     """Disable a collection's compute groups. They depend on each process's first update, so they could differ."""
     internals.disable_compute_groups(collection)
-    for metric in collection.children():
+    for metric in traversal.children(collection):
         for key in internals.metric_defaults(metric):
             value = getattr(metric, key)
             setattr(metric, key, list(value) if isinstance(value, list) else value.clone())

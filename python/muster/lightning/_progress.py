@@ -14,6 +14,7 @@ from lightning.pytorch.callbacks import ModelCheckpoint, ProgressBar
 from lightning.pytorch.utilities import move_data_to_device
 
 from muster._serialize import loads
+from muster._tensors import traversal
 from muster._types import StateDict
 from muster.lightning import _internals as internals
 from muster.lightning._checkpoints import Checkpoints
@@ -80,7 +81,7 @@ class Progress:
             "has_stopped": self.has_stopped,
             "is_in_epoch": self.is_in_epoch,
             "is_first_batch": internals.is_first_batch(internals.logger_connector(trainer)),
-            "modes": [module.training for module in trainer.lightning_module.modules()],
+            "modes": [module.training for module in traversal.modules(trainer.lightning_module)],
             "validation": (
                 (self._validation.step, self._validation.modes) if self._validation else (-1, None),
                 internals.module_modes(loop.val_loop).mode if self.is_validating else {},
@@ -141,7 +142,7 @@ class Progress:
         self.is_in_epoch = state["is_in_epoch"]
         trainer.should_stop = state["should_stop"]
         self.has_stopped = state.get("has_stopped", False)
-        for part, is_training in zip(module.modules(), state["modes"], strict=False):
+        for part, is_training in zip(traversal.modules(module), state["modes"], strict=False):
             part.training = is_training
         validation_state, modes, has_validated, num_seen = state["validation"]
         internals.module_modes(loop.val_loop).mode = modes

@@ -17,6 +17,7 @@ from muster._data.bypass import Bypass
 from muster._data.loader import Batches
 from muster._data.loader_parts import is_loader
 from muster._data.own_iteration import OwnIteration
+from muster._tensors import traversal
 from muster._types import Batch
 from muster.lightning import _internals as internals
 from muster.lightning._effects import Record, StepEffects
@@ -78,7 +79,7 @@ class Validation:
         self.step = trainer.global_step
         self._records = []
         self._records_step = -1
-        self.modes = [module.training for module in trainer.lightning_module.modules()]
+        self.modes = [module.training for module in traversal.modules(trainer.lightning_module)]
 
     def compute(self, chunk: int) -> list[Record]:
         trainer = self._trainer
@@ -87,7 +88,7 @@ class Validation:
         if self._records_step == self.step:
             return self._records[chunk]
         # The hooks may have kept some layers in training mode.
-        for module, is_training in zip(trainer.lightning_module.modules(), self.modes or (), strict=False):
+        for module, is_training in zip(traversal.modules(trainer.lightning_module), self.modes or (), strict=False):
             module.training = is_training
         stage = trainer.state.stage
         trainer.validating = True

@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING, Any
 from torch import Tensor, nn
 
 from muster._state.experiment import numeric_settings
+from muster._tensors import traversal
 from muster._warnings import refusal_error
 
 if TYPE_CHECKING:
@@ -19,11 +20,16 @@ class Losses:
     def __init__(self, loss: nn.Module | dict[str, nn.Module], model: nn.Module) -> None:
         # A dataset's name may not be valid as a module's.
         self.module = nn.ModuleList(loss.values() if isinstance(loss, dict) else [loss])
-        self._of_model = {*model.modules(), *model.parameters(), *model.buffers()}
-        self._modules = {name: part for name, part in self.module.named_modules() if part not in self._of_model}
-        self.parameters = [parameter for parameter in self.module.parameters() if parameter not in self._of_model]
-        guides = nn.ModuleList(part.guide for part in self._modules.values() if type(part).__name__ in _GUIDED_LOSSES)
-        self._of_guides = {parameter for parameter in guides.parameters() if parameter.requires_grad} - self._of_model
+        self._of_model = {*traversal.modules(model), *traversal.parameters(model), *traversal.buffers(model)}
+        self._modules = {
+            name: part for name, part in traversal.named_modules(self.module) if part not in self._of_model
+        }
+        self.parameters = [
+            parameter for parameter in traversal.parameters(self.module) if parameter not in self._of_model
+        ]
+        guided: list[Any] = [part for part in self._modules.values() if type(part).__name__ in _GUIDED_LOSSES]
+        guides = nn.ModuleList(part.guide for part in guided)
+        self._of_guides = {each for each in traversal.parameters(guides) if each.requires_grad} - self._of_model
         # These are read now, because a callback may schedule them.
         self.settings: dict[str, Any] = {"loss": ", ".join(type(part).__name__ for part in self.module)}
         for name, part in self._modules.items():
@@ -48,7 +54,7 @@ class Losses:
 
     def tensors(self) -> dict[str, Tensor]:
         """Return the parameters and buffers, except for the model's and for the weights of guide models."""
-        named = [*self.module.named_parameters(), *self.module.named_buffers()]
+        named = [*traversal.named_parameters(self.module), *traversal.named_buffers(self.module)]
         return {name: each for name, each in named if each not in self._of_model and each not in self._of_guides}
 
 

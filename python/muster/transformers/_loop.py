@@ -24,6 +24,7 @@ from muster._data.sources import Source
 from muster._host.console import claim_progress_display, print_line
 from muster._loop.step import Step
 from muster._plan import launch_plan
+from muster._tensors import traversal
 from muster._types import Batch
 from muster._warnings import refusal_error
 from muster.transformers import _history, _trl, _update
@@ -354,7 +355,7 @@ class Loop:
 
     def _become_first(self) -> None:
         trainer = self._trainer
-        flags = [(parameter, parameter.requires_grad) for parameter in trainer.model.parameters()]
+        flags = [(parameter, parameter.requires_grad) for parameter in traversal.parameters(trainer.model)]
         with self._progress.discarding_changes():
             # `on_train_begin` may freeze or initialize layers, which must not happen again on one rank.
             with self._run.protecting_parameters():

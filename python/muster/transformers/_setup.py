@@ -10,6 +10,7 @@ from transformers import Trainer, TrainerControl, TrainerState
 from transformers.trainer_utils import has_length
 
 from muster._data.loader_parts import first_base
+from muster._tensors import traversal
 from muster.transformers import _internals as internals
 from muster.transformers._batches import Batching, plain_loader
 from muster.transformers._methods import replaced
@@ -111,5 +112,5 @@ def prepare(
     for name in ("model", "optimizer", "lr_scheduler"):
         setattr(trainer.callback_handler, name, getattr(trainer, name))
     trainer.callback_handler.train_dataloader = prepared
-    trainable = [parameter for parameter in trainer.model.parameters() if parameter.requires_grad]
+    trainable = [parameter for parameter in traversal.parameters(trainer.model) if parameter.requires_grad]
     return Setup(batching, num_shards, not_finite, unfreeze + trainable, loader, steps_per_epoch, model)

@@ -24,6 +24,7 @@ from muster._data.sources import ShardData, Source
 from muster._internals import pytorch
 from muster._loop.step import Step
 from muster._random import restoring_generators
+from muster._tensors import traversal
 from muster._types import Batch, SourceCursor
 from muster.transformers import _update
 
@@ -123,7 +124,7 @@ class ShardSums:
         # Copying the divisor would count as a use of it.
         with overriding(trainer, current_gradient_accumulation_steps=1):
             rollback = Rollback([trainer.model, trainer, trainer.state, trainer.control])
-            with restoring_generators(trainer.model.parameters()), trainer.callback_handler.muted():
+            with restoring_generators(traversal.parameters(trainer.model)), trainer.callback_handler.muted():
                 yield
                 # The run remembers its last seed.
                 self._run.seed_micro_batch(shard, number)

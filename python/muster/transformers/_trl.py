@@ -11,6 +11,7 @@ from transformers import Trainer
 from muster._adapter.overrides import overriding
 from muster._adapter.refusals import reject
 from muster._scan.exclusions import declare_local
+from muster._tensors import traversal
 from muster.transformers import _internals as internals
 
 # The name of the running total of training tokens.
@@ -49,8 +50,10 @@ def take_stored_metrics(trainer: Trainer, mode: str) -> dict[str, float]:
 
 def freeze_reference(trainer: Trainer) -> list[tuple[str, nn.Parameter]]:
     """Freeze and return the parameters that only the reference model has."""
-    shared = set(trainer.model.parameters())
-    own = [(name, each) for name, each in trainer.ref_model.named_parameters("ref_model") if each not in shared]
+    shared = set(traversal.parameters(trainer.model))
+    own = [
+        (name, each) for name, each in traversal.named_parameters(trainer.ref_model, "ref_model") if each not in shared
+    ]
     for _, parameter in own:
         parameter.requires_grad_(False)
     return own
@@ -59,7 +62,7 @@ def freeze_reference(trainer: Trainer) -> list[tuple[str, nn.Parameter]]:
 def declare_rebound_attributes_local(model: nn.Module) -> None:
     """Disregard what TRL rebinds when it turns off activation checkpointing and adapters for a reference pass."""
     declare_local(model, "forward", "prepare_inputs_for_generation")
-    for module in model.modules():
+    for module in traversal.modules(model):
         if "active_adapter" in vars(module):
             declare_local(module, "active_adapter")
         if internals.checkpointing_function.exists(module):

@@ -12,6 +12,7 @@ from muster._adapter.run import AdapterRun
 from muster._adapter.splitting import SplitMode
 from muster._internals import operators
 from muster._loop.step import Step
+from muster._tensors import traversal
 from muster._tensors.dtensor import whole
 from muster._types import Batch
 from muster.transformers import _internals as internals
@@ -170,11 +171,11 @@ def step_optimizer(trainer: Trainer) -> bool:
 def _unscaled_gradients(trainer: Trainer) -> list[torch.Tensor]:
     if trainer.accelerator.scaler is not None and _has_gradients(trainer):
         trainer.accelerator.scaler.unscale_(trainer.optimizer)
-    return [parameter.grad for parameter in trainer.model.parameters() if parameter.grad is not None]
+    return [parameter.grad for parameter in traversal.parameters(trainer.model) if parameter.grad is not None]
 
 
 def _has_gradients(trainer: Trainer) -> bool:
-    return any(parameter.grad is not None for parameter in trainer.model.parameters())
+    return any(parameter.grad is not None for parameter in traversal.parameters(trainer.model))
 
 
 def _count_input_tokens(trainer: Trainer, batch: Batch) -> int:

@@ -29,7 +29,7 @@ class Update:
         optimized = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
         self._parameters = {
             _plain_name(name): parameter
-            for name, parameter in model.named_parameters()
+            for name, parameter in nn.Module.named_parameters(model)
             if id(parameter) in optimized and parameter.requires_grad and parameter.numel()
         }
         self._before = {name: _elements(parameter) for name, parameter in self._parameters.items()}

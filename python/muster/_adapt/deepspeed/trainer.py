@@ -18,6 +18,7 @@ from muster._adapter.main_process import is_first, takes_part_in_saving, warn
 from muster._adapter.refusals import reject
 from muster._host.console import print_line
 from muster._scan.exclusions import instance_dict
+from muster._tensors import traversal
 from muster.transformers import TrainerMixin
 
 internals.TRANSFORMERS.require(Trainer, *internals.DEEPSPEED_METHODS)
@@ -150,7 +151,7 @@ class DeepSpeedMixin(TrainerMixin):
 def create_optimizer(adam: Adam, model: torch.nn.Module, is_fused: bool) -> Optimizer:
     """Return PyTorch's version of an ``optimizer`` section."""
     kind = torch.optim.AdamW if adam.is_decoupled else torch.optim.Adam
-    parameters = [parameter for parameter in model.parameters() if parameter.requires_grad]
+    parameters = [parameter for parameter in traversal.parameters(model) if parameter.requires_grad]
     return kind(
         parameters, lr=adam.lr, betas=adam.betas, eps=adam.eps, weight_decay=adam.weight_decay, fused=is_fused or None
     )
@@ -177,7 +178,7 @@ def _warn_if_unsharded(config: Config, model: torch.nn.Module) -> None:
         return
     num_bytes = sum(
         each.numel() * (_BYTES_PER_TRAINABLE_PARAMETER if each.requires_grad else each.element_size())
-        for each in model.parameters()
+        for each in traversal.parameters(model)
     )
     if num_bytes < _MIN_BYTES_WORTH_SHARDING:
         return
