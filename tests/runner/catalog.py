@@ -2,7 +2,7 @@
 
 from . import commands, rust
 from .commands import CommandSuite
-from .environments import OLDEST_FRAMEWORKS, OLDEST_TORCH, OLDEST_TRANSFORMERS_5, STREAMS
+from .environments import MEGATRON, OLDEST_FRAMEWORKS, OLDEST_TORCH, OLDEST_TRANSFORMERS_5, STREAMS
 from .gpu import CudaSuite, KernelSuite
 from .python import ALL_FILES, ImageSuite, LibrarySuite, PythonSuite, RecipeSuite
 from .rust import RustSuite
@@ -99,6 +99,13 @@ OTHER_SUITES: list[Suite] = [
         "WebDataset, litdata, MosaicML Streaming, torchdata and Hugging Face Datasets",
         folder="python/tests/streams",
         libraries=STREAMS,
+    ),
+    LibrarySuite(
+        "megatron",
+        Tier.FULL,
+        "the Megatron-Core example, on simulated GPUs",
+        folder="python/tests/megatron_core",
+        libraries=MEGATRON,
     ),
     PythonSuite(
         "systemd",

@@ -113,6 +113,8 @@ AXOLOTL = Environment(
 )
 PUBLISHED = Environment("published", python_version="3.13")
 STREAMS = Environment("streams", python_version="3.13")
+# Megatron imports Triton, although the tests run none of its kernels.
+MEGATRON = Environment("megatron", python_version="3.13", bare_packages=("triton==3.9.0",))
 LINTERS = Environment("linters", python_version="3.13")
 UNPINNED = UnpinnedEnvironment("unpinned", python_version="3.13")
 
@@ -125,5 +127,6 @@ PINNED = (
     AXOLOTL,
     PUBLISHED,
     STREAMS,
+    MEGATRON,
     LINTERS,
 )
