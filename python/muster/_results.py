@@ -62,10 +62,8 @@ class Results:
     unsaved: list[tuple[str, str, str, str]] = field(default_factory=list)
     # The variables that the first rank has changed. See `_loop.variables`.
     variables: dict[str, bytes] = field(default_factory=dict)
-    # In some steps, a checksum of the samples or of the gradient. See `_checks.duplicates`.
-    contents: int = 0
-    # In those steps, whether the samples are known to differ from each other.
-    has_varied_samples: bool = False
+    # In some steps, checksums of the samples or of the gradient. See `_checks.duplicates`.
+    marks: dict[str, Any] = field(default_factory=dict)
     stop: bool = False
     # A checksum of the Python objects in the state of the process that computed the shard.
     checksum: int = 0

@@ -6,10 +6,13 @@ graph. It cannot see compiled regions, custom functions, or tensors without grad
 
 import math
 import operator
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from itertools import accumulate, islice
 from typing import Any
+
+from torch import Tensor
 
 from muster._internals import pytorch
 from muster._tensors.dtensor import mesh_of
@@ -25,6 +28,9 @@ _NONLINEAR_REDUCTIONS = {"Norm", "LinalgVectorNorm", "Max", "Min", "Amax", "Amin
 # Operations in which a constant operand does not imply a dependence on samples, as in a weight penalty.
 _ELEMENTWISE = {"Add", "Sub", "Mul", "Div", "Where", "Pow", "MseLoss", "L1Loss", "SmoothL1Loss", "Maximum", "Minimum"}
 _LOOKUPS = {"Embedding", "EmbeddingBag", "Index", "IndexSelect", "CompiledFunction"}
+# The names under which the first layers and the losses save their data.
+_DATA = {"Addmm": "mat1", "Mm": "self", "Convolution": "input", "Embedding": "indices", "EmbeddingBag": "indices"}
+_DATA |= {"Gather": "index", "NllLoss": "target", "NllLoss2D": "target"}
 
 # The number of operations that tell one term of a loss from another.
 _NUM_IDENTIFYING_NODES = 8
@@ -166,6 +172,34 @@ def reads_samples(root: Node) -> bool:
         if kind in _LOOKUPS or (has_constant and kind not in _ELEMENTWISE):
             return True
     return False
+
+
+def data_in(root: Node) -> Iterator[Tensor]:
+    """Yield the inputs of the first layers, and the labels."""
+    for node in walk(root):
+        name = _DATA.get(_kind(node))
+        value = _saved(node, name) if name else None
+        if type(value) is Tensor and not value.requires_grad:
+            yield value
+
+
+@contextmanager
+def observing_losses(observe: Callable[[Tensor], None]) -> Iterator[None]:
+    """Call a function with each loss, before its backward pass."""
+    original = pytorch.BACKWARD.current()
+
+    def backward(tensors: Any, *args: Any, **kwargs: Any) -> None:
+        if isinstance(tensors, Tensor) and tensors.grad_fn is not None:
+            observe(tensors)
+        original(tensors, *args, **kwargs)
+
+    pytorch.BACKWARD.install(backward)
+    try:
+        yield
+    finally:
+        # A loop that is left early removes its own patch first, and this one with it.
+        if pytorch.BACKWARD.current() is backward:
+            pytorch.BACKWARD.install(original)
 
 
 def _reduces_reduced_values(node: Node) -> bool:

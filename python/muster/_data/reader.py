@@ -110,6 +110,17 @@ class Reader:
         self._open(0, position)
         return self._next_elements(keep=True)
 
+    def sample(self, keys: tuple[int, ...]) -> list[Sample]:
+        """Return the first chunk that the stream yields with other seeds. The next read opens it again."""
+        own_keys = self.opener.keys
+        self.opener.keys = keys
+        try:
+            return self.read_chunk_anew(START)
+        finally:
+            self.opener.keys = own_keys
+            self._elements = iter(())
+            self._epoch = None
+
     def insert(self, number: int, elements: list[Sample]) -> None:
         """Add elements to the stream, before a chunk that has been read."""
         later = [self._chunks.pop(each).elements for each in range(number, self._num_read)]

@@ -302,6 +302,14 @@ class StreamSource(SequentialSource):
         (batch,) = self._reader(shard).peek(self._stream_epoch, START, count=1).elements
         return with_sample_count(copy_of(batch), None)
 
+    def depends_on_shard(self) -> bool:
+        """Return whether the first two shards are known to get other data even with the same random numbers."""
+        if not (self._stream.exact and self._position(0).is_exact):
+            # Such a stream differs anyway, and reading it again may lose samples.
+            return False
+        first, second = (digest_of(self._reader(number).sample((self._seed, 0))) for number in range(2))
+        return first != second
+
     def advance(self, reports: Sequence[Any], position: BatchPosition) -> tuple[SourceCursor, bool]:
         if not any(has_batches for has_batches, _ in reports):
             raise self._empty_error()

@@ -62,6 +62,9 @@ LOADER_FETCHER = TORCH.patch("create_fetcher", of=TORCH.find("torch.utils.data.d
 # The attributes that iterating over a plain loader assigns.
 LOADER_CACHES = ("_iterator", "_IterableDataset_len_called")
 
+# The number of batches that a loader's iterator has yielded.
+num_yielded: Field[int] = TORCH.field("_num_yielded")
+
 # `muster check` turns off these sources of differences between shards.
 DROPOUTS = [
     TORCH.patch(name, of=nn.functional)

@@ -26,7 +26,6 @@ from muster._reduction.sparse import checksum as sparse_checksum
 from muster._reduction.tied_weights import find_tied_layers, summing_in_place
 from muster._replay.session import REPLAY
 from muster._results import Results, add, concatenate, means, require_exchangeable, sums, to_transferable
-from muster._scan.schedule import is_due
 from muster._tensors.dtensor import whole
 from muster._tensors.memory import is_on_device
 from muster._types import Batch, JsonObject
@@ -64,7 +63,7 @@ class Step:
         self._monitor = LoopMonitor(state, context.warnings, host.num_shards)
         data = [part for phase in context.schedule.phases for part in phase.source.watched_objects()]
         self._unsaved = UnsavedState(state, data, context.warnings)
-        self._duplicates = DuplicateCheck(state, context.reads, context.warnings)
+        self._duplicates = DuplicateCheck(state, context.reads, context.warnings, host.num_shards)
         # The numbers of the phase and the epoch that the data was last prepared for.
         self._prepared_epoch: tuple[int, int] | None = None
         self._batch_position = BatchPosition(epoch=0, index=0, ends_epoch=False, batch_size=None)
@@ -317,17 +316,18 @@ class Step:
         with area.moving_gradients(is_first=True), summing_in_place(self._tied_layers, area):
             yield
 
-    def _observing(self, batch: object, results: Results) -> AbstractContextManager[None]:
-        """Add the first rank's variables to the results, and return a context that checks for duplicates."""
-        if variables := self._context.variables:
+    @contextmanager
+    def _observing(self, batch: object, results: Results) -> Iterator[None]:
+        """Add the first rank's variables to the results, and check what a micro-batch reads."""
+        context = self._context
+        own_data = None
+        tracing: AbstractContextManager[None] = nullcontext()
+        if variables := context.variables:
             results.variables = variables.announcement()
-        if not self._checks_duplicates():
-            return nullcontext()
-        return self._duplicates.observing(batch, self._phase.source.has_samples, results)
-
-    def _checks_duplicates(self) -> bool:
-        # All ranks must choose the same steps.
-        return self.num_shards > 1 and is_due(self._context.step + 1)
+            own_data = variables.own_data
+            tracing = variables.tracing(context.step, self.num_shards)
+        with self._duplicates.observing(context.step, batch, self._phase.source, own_data, results), tracing:
+            yield
 
     def _log(self, values: dict[str, float | Tensor]) -> None:
         """Add to the metrics of the current micro-batch. Values on a device are read later, all at once."""
@@ -378,8 +378,8 @@ class Step:
             announcements = [result.variables for result in results if result.variables]
             self._unsaved.add_differing(context.variables.after_inner_loop(context.step, announcements))
         self._unsaved.findings.receive(finding for result in results for finding in result.unsaved)
-        if self._checks_duplicates():
-            self._duplicates.receive(shards, self._phase.source.has_samples)
+        own_data = context.variables.own_data if context.variables else None
+        self._duplicates.receive(context.step, shards, self._by_shard, self._phase.source, own_data, self.index)
         assert isinstance(self._action, Update)
         if self._action.precedes_checkpoint:
             state.scans.require_full()
