@@ -113,7 +113,8 @@ class DuplicateCheck:
             return
         used = [results for results in slices if results[0].num_samples]
         if own_data:
-            own_data.receive((results, _gradient_of(results)) for results in used)
+            width = len(slices) // len(join(slices))
+            own_data.receive((each, _gradient_of(each), number % width) for number, each in enumerate(slices))
         # A process that has joined observes one step on its own.
         if len(used) > 1 and all(results[0].marks for results in used if source.has_samples or not is_observed):
             shards = [results for results in join(slices) if results[0].num_samples]

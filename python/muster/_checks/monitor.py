@@ -12,9 +12,8 @@ from muster._checks.gradient_changes import GradientChanges, GradientRecord, fin
 from muster._checks.loss_graph import LossAnalysis, reads_samples
 from muster._checks.parameter_changes import ParameterChanges, have_different_parameters, is_description
 from muster._checks.schedulers import UnsavedSchedulers
-from muster._checks.warnings import Warnings
+from muster._checks.warnings import Warnings, with_restart
 from muster._internals import pytorch
-from muster._plan import launch_plan
 from muster._results import Results
 from muster._scan.schedule import is_due
 from muster._state.state import State
@@ -181,7 +180,7 @@ class LoopMonitor:
                 " failure or resume; add it: muster.Run(model, optimizer, scheduler)"
             )
             # The job's state has no place for another object.
-            self._warnings.refuse("unsaved-scheduler", _with_restart(self._warnings.with_advice("scheduler", message)))
+            self._warnings.refuse("unsaved-scheduler", with_restart(self._warnings.with_advice("scheduler", message)))
 
     def _compare(self, results: Sequence[Results]) -> None:
         """Compare the micro-batches of a step with each other."""
@@ -206,7 +205,7 @@ class LoopMonitor:
                 " which makes ranks diverge; change parameters after the inner loop"
             )
             # The rank shares the parameters' memory, so the job's state may already have the change.
-            self._warnings.refuse("micro-batch-update", _with_restart(self._warnings.with_advice("data", message)))
+            self._warnings.refuse("micro-batch-update", with_restart(self._warnings.with_advice("data", message)))
             self._warnings.topics.add("data")
         if other := next((result for result in weighted if not _has_proportional_terms(result, weighted[0])), None):
             counts = [[float(f"{count:g}") for count in result.denominators] for result in (weighted[0], other)]
@@ -349,11 +348,6 @@ class LoopMonitor:
         if self._computes_on_device and (warning := recompilation_warning()):
             findings["recompilation"] = warning
         return findings
-
-
-def _with_restart(message: str) -> str:
-    """Extend the advice for a mistake whose correction cannot continue from a job's state."""
-    return f"{message}, and start over with --fresh" if launch_plan().is_on_rank else message
 
 
 def _has_proportional_terms(results: Results, other: Results) -> bool:

@@ -116,12 +116,15 @@ class OwnDataCheck:
             names = {name for name, _ in self._initial.values()}
             self._check_restart(list(_readings(0, [each for each in sources if each.name in names], values)))
 
-    def receive(self, shards: Iterable[tuple[Sequence[Results], int]]) -> None:
-        """Compare the results of an observed step. Each shard comes with a checksum of its gradient, or 0."""
+    def receive(self, slices: Iterable[tuple[Sequence[Results], int, int]]) -> None:
+        """Compare the results of an observed step.
+
+        Each slice comes with a checksum of its gradient or 0, and with its coordinate within a replica group.
+        """
         readings: list[Reading] = []
-        for shard, gradient in shards:
+        for shard, gradient, coordinate in slices:
             for process, sources, values in (results.marks["own"] for results in shard if "own" in results.marks):
-                readings += _readings(process, map(_Source._make, sources), values, gradient)
+                readings += _readings(process, map(_Source._make, sources), values, gradient, coordinate)
         for topic, streak in self._repeats.add_step(readings).items():
             name, _, value_name, is_certain = topic
             if streak < (_MIN_STREAK_OF_BATCHES if value_name == _POSITION else MIN_STREAK):
@@ -177,12 +180,15 @@ class OwnDataCheck:
         return cursors
 
 
-def _readings(process: int, sources: Iterable[_Source], values: dict[str, int], gradient: int = 0) -> Iterator[Reading]:
+def _readings(
+    process: int, sources: Iterable[_Source], values: dict[str, int], gradient: int = 0, coordinate: int = 0
+) -> Iterator[Reading]:
     """Yield the evidence that each source needs. A topic ends with whether its repetition is certain to be wrong."""
     for name, part, position, kind in sources:
         if kind == "batches":
-            yield Reading((name, part, _POSITION, True), process, position, position)
-        elif kind == "iterator":
+            # The members of a group may have divided the batches among themselves.
+            yield Reading((name, (part, coordinate), _POSITION, True), process, position, position)
+        if kind in ("batches", "iterator"):
             # Any value will do, such as the labels of images that are augmented at random.
             yield from (Reading((name, part, key, True), process, position, value) for key, value in values.items())
         else:

@@ -3,6 +3,7 @@
 import re
 from collections.abc import Iterable
 
+from muster._plan import launch_plan
 from muster._warnings import Kind, require_allowed, warn
 
 # Names of metrics that are not means over samples.
@@ -47,3 +48,8 @@ class Warnings:
     def with_advice(self, topic: str, message: str) -> str:
         """Return the message, with the framework's advice for the topic as its last clause."""
         return f"{message.rpartition('; ')[0]}; {self.advice[topic]}" if topic in self.advice else message
+
+
+def with_restart(message: str) -> str:
+    """Extend the advice for a mistake whose correction cannot continue from a job's state."""
+    return f"{message}, and start over with --fresh" if launch_plan().is_on_rank else message

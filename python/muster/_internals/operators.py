@@ -1,7 +1,6 @@
 """PyTorch's dispatcher and foreach kernels, which only the adapters and replica groups need."""
 
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager
 from typing import Any, TypeVar
 
 import torch
@@ -25,8 +24,3 @@ norm_of_each: Callable[[Sequence[Tensor]], list[Tensor]] = TORCH.function("_fore
 def without_storage(subclass: type[_Subclass], like: Tensor) -> _Subclass:
     """Return an instance of a tensor subclass that has a shape, but no memory."""
     return TORCH.get(Tensor, "_make_wrapper_subclass")(subclass, like.shape, dtype=like.dtype, device=like.device)
-
-
-def ignoring_subclasses() -> AbstractContextManager[None]:
-    """Return a context in which operators do not call a subclass's ``__torch_function__``."""
-    return TORCH.get(torch._C, "DisableTorchFunctionSubclass")()

@@ -2,6 +2,7 @@
 
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from operator import attrgetter, methodcaller
 from types import CodeType
 from typing import Any
@@ -54,6 +55,7 @@ closed_form: Field[Callable[[], list[float]]] = TORCH.field("_get_closed_form_lr
 inner_schedulers: Field[list[object]] = TORCH.field("_schedulers")
 
 BACKWARD = TORCH.patch("backward", of=torch.autograd)
+FROM_NUMPY = [TORCH.patch(name, of=torch) for name in ("from_numpy", "tensor", "as_tensor")]
 MULTINOMIAL = TORCH.patch("multinomial", of=torch)
 
 # The functions that create a loader's iterator, and the object with which that reads a batch.
@@ -150,6 +152,20 @@ def recompilation_reasons() -> Mapping[CodeType, Sequence[object]]:
     """Return the failed guards of each function that ``torch.compile`` has compiled again."""
     # Importing the compiler takes seconds. Only a warning needs this name, so its absence is not an error.
     return getattr(sys.modules.get("torch._dynamo.utils"), "guard_failures", {})
+
+
+def has_compiled() -> bool:
+    """Return whether ``torch.compile`` has compiled any code in this process."""
+    counters = getattr(sys.modules.get("torch._dynamo.utils"), "counters", {})
+    return bool(counters.get("frames") or counters.get("stats"))
+
+
+# PyTorch 2.3 has added this name.
+is_compiling: Callable[[], bool] = getattr(getattr(torch, "compiler", None), "is_compiling", lambda: False)
+# A context in which operators do not call a subclass's `__torch_function__`. PyTorch 1 has only the second name.
+ignoring_subclasses: Callable[[], AbstractContextManager[None]] = getattr(
+    torch._C, "DisableTorchFunctionSubclass", None
+) or TORCH.get(torch._C, "DisableTorchFunction")
 
 
 def gpu_uuids_of_machine() -> list[str]:

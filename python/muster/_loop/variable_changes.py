@@ -7,13 +7,13 @@ from collections import deque
 from typing import Any
 
 import numpy as np
-from torch import Tensor
+from torch import Tensor, nn
 
 from muster._scan.clocks import clock_of
 from muster._scan.contents import MAX_BYTES, MAX_ITEMS, Weights, is_number
 from muster._scan.generators import GENERATORS, generator_state
 from muster._scan.graph import MISSING
-from muster._scan.variables import Role
+from muster._scan.variables import Role, Variable
 from muster._scan.watch import Change, Watch
 from muster._state.variables import (
     NUM_PARTS,
@@ -40,8 +40,14 @@ class VariableChanges:
         self.watch = watch
         self.phase = phase
         self.entries: dict[str, Entry] = {}
+        # The script's variables that the inner loop changes, other than those that it assigns first.
+        self.inner: dict[str, Variable] = {}
+        # With one shard, those have the same values in every process, so their tensors and arrays are saved too. The
+        # other ones that are saved are named here.
+        self.has_one_shard = False
+        self.saved_inner: set[str] = set()
         self._saved = saved
-        self._weights = weights
+        self.weights = weights
         self._temporaries = temporaries
         self._initial = {name: _encode_initial(variable.get()) for name, variable in watch.variables.items()}
         self._initial_items = {name: _array_items(variable.get()) for name, variable in watch.variables.items()}
@@ -95,6 +101,8 @@ class VariableChanges:
             self._temporaries.add(name)
         # A running total may be assigned for the first time before the inner loop, at the start of an epoch.
         is_of_batch = is_new and not (previous and is_number(value))
+        if is_inner and namespace.role is Role.SCRIPT and (previous or not is_new):
+            self.inner[name] = variable
         if is_inner and (is_of_batch or namespace.role is not Role.SCRIPT):
             return None
         # A loop may reuse the name of a file that it opens. No later process could use that object.
@@ -116,9 +124,11 @@ class VariableChanges:
             can_restore = previous is None or previous.is_in_place
             kind = "generator"
             data = encode_value(generator_state(value)) if can_restore else b""
-        elif is_per_rank and not is_number(value) and type(value) not in _SCALAR_KINDS:
+        elif is_per_rank and not self._saves_inner(name, value):
             kind = "object"
             data = b""
+        elif is_in_place and (previous is None or previous.is_in_place) and (data := self._encode_module(value)):
+            kind = "module"
         else:
             kind, data = self._encode(value, MAX_BYTES)
             if kind == "weights" and not variable.may_be_result:
@@ -140,6 +150,20 @@ class VariableChanges:
         return Entry(
             namespace.prefix, variable.key, kind, initial, data, now, history, streak, is_in_place, is_per_rank
         )
+
+    def _saves_inner(self, name: str, value: Any) -> bool:
+        if is_number(value) or type(value) in _SCALAR_KINDS:
+            return True
+        return self.has_one_shard and (type(value) in (Tensor, np.ndarray, tuple) or name in self.saved_inner)
+
+    def _encode_module(self, value: Any) -> bytes:
+        """Return the saved form of a small module's tensors, or nothing for any other value."""
+        if not issubclass(type(value), nn.Module):
+            return b""
+        tensors = self.weights.separate_tensors(value)
+        if sum(each.numel() * each.element_size() for each in tensors.values()) > MAX_BYTES:
+            return b""
+        return self._encode({key: tensor.detach() for key, tensor in tensors.items()}, MAX_BYTES)[1]
 
     def _has_initial_items(self, name: str, container: Any) -> bool:
         """Return whether a container still holds the tensors or arrays that it had before the loop."""
@@ -176,7 +200,7 @@ class VariableChanges:
                 return "object", False
             if is_flat(value):
                 return "object", True
-        contents = self._weights.describe(value)
+        contents = self.weights.describe(value)
         return "weights" if contents.is_copy else "object", contents.is_plain and contents.num_bytes <= max_bytes
 
 

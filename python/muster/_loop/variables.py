@@ -4,18 +4,21 @@ import os
 import signal
 from collections import deque
 from collections.abc import Iterable, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from functools import cache
 from typing import Any
 
 import numpy as np
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
+from muster._checks.own_data import OwnDataCheck
 from muster._checks.variables import ADVICE, describe_conflict, plan_recovery
 from muster._checks.warnings import Warnings
 from muster._data.generator_search import GeneratorSearch
 from muster._data.sources import Source
 from muster._loop.first_rank import FirstRank
+from muster._loop.forgotten import ForgottenState
 from muster._loop.handover import Handover
 from muster._loop.variable_changes import VariableChanges
 from muster._scan.contents import Weights
@@ -118,10 +121,18 @@ class LoopVariables:
         """
         changes = self._changes
         now = NUM_PARTS * step + BEFORE_INNER_LOOP
-        for name in changes.record(now, is_inner=False, is_full=self._state.scans.is_full):
+        names = changes.record(now, is_inner=False, is_full=self._state.scans.is_full)
+        if self._forgotten:
+            self._forgotten.before_inner_loop(names)
+        for name in names:
             entry = changes.entries[name]
             if entry.value and entry.kind != "temporary" and entry.prefix != _RUN_STATE:
                 self._has_early_changes = True
+
+    def tracing(self, step: int, num_shards: int) -> AbstractContextManager[None]:
+        """Return a context for a micro-batch, which finds the variables that influence its gradient."""
+        self._changes.has_one_shard = num_shards == 1 and self._forgotten is not None
+        return self._forgotten.tracing(step, num_shards) if self._forgotten else nullcontext()
 
     def announcement(self) -> dict[str, bytes]:
         """Return the entries that the first rank sends with its results, until it has received them back."""
@@ -139,7 +150,9 @@ class LoopVariables:
         """
         now = NUM_PARTS * step + INNER_LOOP
         self._has_early_changes = False
-        self._changes.record(now, is_inner=True, is_full=self._state.scans.is_full)
+        names = self._changes.record(now, is_inner=True, is_full=self._state.scans.is_full)
+        if self._forgotten:
+            self._forgotten.after_inner_loop(names)
         differing = []
         for announcement in announcements:
             self._saved.of_first.update(announcement)
@@ -155,6 +168,8 @@ class LoopVariables:
         """Record the changes of an update, for the next ``State.save``. ``step`` counts that update."""
         entries = self._changes.entries
         names = self._changes.record(end_of(step), is_inner=False, is_full=True)
+        if self._forgotten:
+            self._forgotten.end_step(step, names)
         self._saved.commit(step)
         self._may_take_over = not self._first_rank.in_first_group
         if self._handover and (announcement := self.announcement()):
@@ -195,6 +210,10 @@ class LoopVariables:
 
         watch = Watch(namespaces, is_saved)
         self._changes = VariableChanges(watch, phase, self._saved, self._weights, self._temporaries)
+        # The adapter of Accelerate has its own checks.
+        is_checked = bool(namespaces) and self._saved is self._state.variables
+        self.own_data = OwnDataCheck(namespaces, self._saved, phase, self._warnings) if is_checked else None
+        self._forgotten = ForgottenState(self._state, self._changes, self._warnings) if is_checked else None
 
     def _differing_attributes(self, announcement: Mapping[str, bytes]) -> list[Variable]:
         changes = self._changes
@@ -314,6 +333,11 @@ class LoopVariables:
                 set_generator_state(variable.get(), value)
             return
         target = variable.get()
+        if entry.kind == "module":
+            if isinstance(target, nn.Module):
+                for key, tensor in self._weights.separate_tensors(target).items():
+                    _copy_into(tensor.detach(), value.get(key))
+            return
         if entry.kind == "items" and type(target) is type(value) and len(target) == len(value):
             for key in value if isinstance(value, dict) else range(len(value)):
                 if (isinstance(target, list) or key in target) and _copy_into(target[key], value[key]):

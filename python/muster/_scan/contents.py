@@ -53,6 +53,11 @@ class Weights:
             self._views[id(tensor)] = tensor
         return id(tensor) in self._views
 
+    def separate_tensors(self, module: nn.Module) -> dict[str, Tensor]:
+        """Return the parameters and buffers of another module, except those that it shares with the models."""
+        named = (*module.named_parameters(), *module.named_buffers())
+        return {name: each for name, each in named if not (nn.parameter.is_lazy(each) or self.includes(each))}
+
     def describe(self, value: object) -> Contents:
         """Return a description of the tensors and arrays in nested containers and modules."""
         parts = [part for _, part in islice(walk([("", value)], _expand, _MAX_DEPTH), _MAX_VISITED)]

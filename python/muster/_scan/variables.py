@@ -233,6 +233,11 @@ def _attributes(name: str, owner: object, role: Role, parent: Variable | None) -
         if keys := sorted(pytorch.non_persistent_buffers(owner) - ignored):
             buffers = Accessor(keys, partial(pytorch.own_buffers, owner), partial(setattr, owner))
             yield Namespace(f"{name}._buffers.", buffers, Role.UNSAVED, parent=parent)
+        # The running statistics of a normalization layer change, but its output in training does not use them.
+        has_state = role is Role.SCRIPT and not isinstance(owner, pytorch.NormBase)
+        if has_state and (keys := sorted(pytorch.own_buffers(owner).keys() - {*keys, *ignored})):
+            buffers = Accessor(keys, partial(pytorch.own_buffers, owner), partial(setattr, owner))
+            yield Namespace(f"{name}.buffers.", buffers, role, parent=parent)
     values = fields(owner)
     if values is instance_dict(owner):
         yield Namespace(f"{name}.", values, role, owner, parent, ignored)

@@ -102,29 +102,31 @@ class Watch:
         if issubclass(cls, GENERATORS):
             return _Seen(value, None if self._is_saved(value) else _Probe([], [], [partial(state_bytes, value)]))
         containers = []
-        array = value
+        arrays = [value]
         if issubclass(cls, (list, dict, deque, set)):
             containers.append(dict.values(value) if issubclass(cls, dict) else value)
-            array = next(iter(containers[0]), None)
+            arrays = list(islice(containers[0], 1))
         elif issubclass(cls, nn.Module):
-            array = next(value.parameters(), None)
-        has_version = type(array) in (Tensor, nn.Parameter) and not array.is_inference()
-        is_numpy = type(array) is np.ndarray
-        if not (containers or has_version or is_numpy) or self._is_saved(value):
+            # The first layers may be frozen.
+            parameters = list(value.parameters())
+            arrays = parameters[:1] + parameters[1:][-1:]
+        tensors = [each for each in arrays if type(each) in (Tensor, nn.Parameter) and not each.is_inference()]
+        readers = [partial(_array_bytes, each) for each in arrays if type(each) is np.ndarray]
+        if not (containers or tensors or readers) or self._is_saved(value):
             return _Seen(value, None)
-        if has_version and not self._is_saved(array):
-            is_small = array.is_cpu and array.numel() <= MAX_BYTES
-            return _Seen(value, _Probe(containers, [array], [partial(_host_bytes, array)] if is_small else []))
-        return _Seen(value, _Probe(containers, [], [partial(_array_bytes, array)] if is_numpy else []))
+        tensors = [each for each in tensors if not self._is_saved(each)]
+        readers += [partial(_host_bytes, each) for each in tensors if each.is_cpu]
+        return _Seen(value, _Probe(containers, tensors, list(readers)))
 
 
 def _host_bytes(tensor: Tensor) -> bytes:
-    """Return the memory of a small tensor on the CPU. A change through ``.data`` leaves its version as it was."""
+    """Return the memory of a tensor on the CPU, or its start. A change through ``.data`` leaves the version as it is."""
     if tensor.is_cpu and tensor.layout is torch.strided and not tensor.is_nested and tensor.is_contiguous():
         size = tensor.nbytes
         # `numpy()` would prevent the tensor from being resized. FSDP frees the memory of its tensors.
-        if size <= min(MAX_BYTES, tensor.untyped_storage().nbytes()):
-            return ctypes.string_at(tensor.data_ptr(), size)
+        if size <= tensor.untyped_storage().nbytes() and tensor.data_ptr():
+            length = size if size <= MAX_BYTES else _NUM_PROBED_ELEMENTS * tensor.element_size()
+            return ctypes.string_at(tensor.data_ptr(), length)
     return b""
 
 

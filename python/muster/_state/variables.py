@@ -42,7 +42,8 @@ class Entry(NamedTuple):
     key: str | int
     # "integer", "real", "label" (a boolean or string), "temporary", "collection" (a container that changes in place),
     # "weights" (a copy that the program may need after the loop), "generator" (its value is a state),
-    # "items" (a container whose tensors or arrays change in place), or "object".
+    # "items" (a container whose tensors or arrays change in place), "module" (its value is a dict of its tensors), or
+    # "object".
     kind: str
     initial: bytes
     # Empty if the value cannot be saved.
@@ -70,7 +71,10 @@ class Entry(NamedTuple):
 
 
 class SavedVariables:
-    """The encoded entries of all phases. A key is the number of a phase, a space and the name of a variable."""
+    """The encoded entries of all phases. A key is the number of a phase, a space and the name of a variable.
+
+    ``_checks.own_data`` has a small record of its own among them, whose key does not begin with a number.
+    """
 
     def __init__(self) -> None:
         # The number of completed steps. It stays 0 in a state that has no variables.
