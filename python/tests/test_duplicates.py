@@ -12,12 +12,12 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 
-def train(read, *data, dropout=0.0, **options):
+def train(read, *data, dropout=0.0, count=4, **options):
     torch.manual_seed(0)
     model = nn.Sequential(nn.Dropout(dropout), nn.Linear(4, 1))
     optimizer = torch.optim.SGD(model.parameters(), 0.01)
     with captured_warnings() as warnings:
-        for step in muster.Run(model, optimizer, shards=4).steps(*data, count=4, **options):
+        for step in muster.Run(model, optimizer, shards=4).steps(*data, count=count, **options):
             for batch in step:
                 model(read(batch)).square().mean().backward()
             optimizer.step()
@@ -62,3 +62,76 @@ class DuplicatesTest(unittest.TestCase):
     def test_shards_may_be_equal_once(self):
         stream = muster.Stream(lambda shard, shards: [INPUTS[:1], *INPUTS[shard::shards].split(1)])
         self.assertEqual(train(torch.clone, stream), [])
+
+
+ROWS = torch.randn(512, 4, generator=torch.Generator().manual_seed(0))
+
+
+def train_on_stream(make_batch, read=lambda batch: batch[0], **options):
+    """Train for eight steps on ``make_batch(number, shard)``, and return the warnings."""
+    stream = muster.Stream(lambda shard, shards: (make_batch(number, shard) for number in range(16)), **options)
+    return train(read, stream, count=8)
+
+
+def noisy(rows):
+    return ROWS[rows] + torch.randn(len(rows), 4)
+
+
+def ids(number):
+    return torch.arange(4 * number, 4 * number + 4)
+
+
+class StreamTest(unittest.TestCase):
+    def test_augmentation_does_not_hide_a_stream_that_ignores_its_shard(self):
+        for label in (torch.clone, torch.Tensor.numpy, lambda rows: [f"{row}.jpg" for row in rows.tolist()]):
+            for exact in (True, False):
+
+                def make_batch(number, shard, label=label):
+                    return {"image": noisy(ids(number)), "meta": [label(ids(number))]}
+
+                with self.assertRaisesRegex(Refusal, r"same samples in batch\['meta'\]\[0\].*RANK.*equal-shards"):
+                    train_on_stream(make_batch, read=lambda batch: batch["image"], exact=exact)
+        with mock.patch.dict(os.environ, MUSTER_ALLOW="equal-shards"):
+            (warning,) = train_on_stream(lambda number, shard: (noisy(ids(number)), ids(number)))
+        self.assertIn("MUSTER_ALLOW=equal-shards", warning)
+
+    def test_fields_that_shards_share_for_other_reasons_are_not_reported(self):
+        fields = {
+            "mask": lambda number: torch.ones(4, 4).tril(),
+            "positions": lambda number: torch.arange(5 + number).expand(4, -1),
+            "length": lambda number: torch.arange(5 + number),
+            "schedule": lambda number: torch.full([4], 0.1 * number),
+            "binary labels": lambda number: torch.randint(2, [4]),
+            "rare labels": lambda number: torch.rand(4) < 0.05,
+        }
+        for name, field in fields.items():
+            with self.subTest(name):
+                warnings = train_on_stream(lambda number, shard, field=field: (torch.randn(4, 4), field(number)))
+                self.assertEqual(warnings, [])
+
+    def test_sorted_labels_and_views_of_each_shard_run_on_the_right_data(self):
+        sorted_by_class = lambda number, shard: (noisy(4 * ids(number) + shard), ids(number))  # noqa: E731
+        views = lambda number, shard: (noisy(ids(number)).roll(shard, 1), ids(number))  # noqa: E731
+        for make_batch in (sorted_by_class, views):
+            seen = []
+            warnings = train_on_stream(make_batch, read=lambda batch, seen=seen: seen.append(batch[1]) or batch[0])
+            self.assertEqual(warnings, [])
+            self.assertEqual(torch.cat(seen[::4] + seen[1::4]).tolist(), [*range(32)] * 2)
+
+    def test_some_equal_shards_are_refused_unless_they_have_their_own_noise(self):
+        def make_batch(number, shard):
+            return (ROWS[ids(number) + 100 * (shard % 3)],)
+
+        with self.assertRaisesRegex(Refusal, "some shards of a step get the same samples"):
+            train_on_stream(make_batch)
+        self.assertEqual(train_on_stream(make_batch, read=lambda batch: batch[0] + torch.randn(4, 4)), [])
+
+    def test_tiny_data_and_zero_gradients_are_not_refused(self):
+        train_on_stream(lambda number, shard: (ROWS[torch.randint(3, [1])],))
+        train_on_stream(lambda number, shard: (ROWS[(4 * number + shard) % 3][None],))
+        self.assertEqual(train(lambda shard: torch.zeros(0, 4), count=8), [])
+
+    def test_loader_may_repeat_samples_for_augmentation(self):
+        sampler = [row for start in range(0, 32, 4) for _ in range(4) for row in range(start, start + 4)]
+        loader = DataLoader(range(32), 16, sampler=sampler, collate_fn=lambda rows: (noisy(rows), torch.tensor(rows)))
+        self.assertEqual(train(lambda batch: batch[0], loader, count=8), [])

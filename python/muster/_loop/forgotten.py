@@ -20,8 +20,6 @@ from muster._state.state import State
 from muster._state.variables import NUM_PARTS, Entry
 from muster._tensors.memory import is_on_device
 
-_NAME = "unsaved-variable"
-
 # Besides the steps of full scans, a variable is traced until it has changed this often, for at most this many steps.
 _NUM_TRACED_CHANGES = 3
 _MAX_TRACED_STEPS = 256
@@ -67,7 +65,9 @@ class ForgottenState:
             yield
         if name := next((name for place, name in places.items() if place in trace.used), None):
             problem = f"{name} changes after the inner loop and influences the gradient, but is too large to be saved"
-            self._warnings.refuse(_NAME, with_restart(f"{problem}, so a restart would reset it; {_PASS_IT}"))
+            self._warnings.refuse(
+                "unsaved-variable", with_restart(f"{problem}, so a restart would reset it; {_PASS_IT}")
+            )
         for name in sorted(trace.carried - places.keys()):
             if num_shards > 1:
                 message = (
@@ -75,7 +75,7 @@ class ForgottenState:
                     " shards that each rank computes, and on failures; make it a buffer of a module that you pass to"
                     " muster.Run, or update it after the inner loop, from step.sums or step.gathered"
                 )
-                self._warnings.refuse(_NAME, with_restart(message))
+                self._warnings.refuse("unsaved-variable", with_restart(message))
             self._carried.add(name)
             self._changes.saved_inner.add(name)
 
@@ -101,7 +101,7 @@ class ForgottenState:
                     f"{name} trains parameters that were not passed to muster.Run, so they are neither saved nor"
                     " shared between ranks; pass their module and that optimizer"
                 )
-                self._warnings.refuse(_NAME, with_restart(message))
+                self._warnings.refuse("unsaved-variable", with_restart(message))
         for name in changed:
             if self._is_lost(name, entries[name]):
                 self._num_changes.update({name} & self._traced_since.keys())
@@ -110,16 +110,16 @@ class ForgottenState:
                 self._changed_once.add(name)
         for name in self._averages.end_step(self._possible_averages(step)):
             problem = f"{name} is a moving average of the weights, but is not saved, so a restart would reset it"
-            self._warnings.refuse(_NAME, with_restart(f"{problem}; {_PASS_IT}"))
+            self._warnings.refuse("unsaved-variable", with_restart(f"{problem}; {_PASS_IT}"))
         for name in self._carried - self._prepared:
             entry = entries.get(name)
             if entry and not entry.value:
                 problem = f"the inner loop changes {name}, which influences later gradients, but cannot be saved"
                 advice = "make it a buffer of a module that you pass to muster.Run"
-                self._warnings.refuse(_NAME, with_restart(f"{problem}; {advice}"))
+                self._warnings.refuse("unsaved-variable", with_restart(f"{problem}; {advice}"))
 
     def _is_due(self, name: str, step: int) -> bool:
-        if _NAME in self._warnings.topics or name in self._carried:
+        if "unsaved-variable" in self._warnings.topics or name in self._carried:
             return False
         is_recent = step < self._traced_since.setdefault(name, step) + _MAX_TRACED_STEPS
         return self._state.scans.is_full or (is_recent and self._num_changes[name] < _NUM_TRACED_CHANGES)

@@ -14,7 +14,17 @@ Call = Callable[[Callable[..., Any], str, Any, dict[str, Any]], Any]
 
 _LINK = "_muster_link"
 _ARITHMETIC = ("add", "sub", "mul", "truediv", "pow")
-_ARRAY_METHODS = ("__getitem__", "__setitem__", "__reduce_ex__", "__repr__", "astype", "copy", "fill", "mean", "reshape")
+_ARRAY_METHODS = (
+    "__getitem__",
+    "__setitem__",
+    "__reduce_ex__",
+    "__repr__",
+    "astype",
+    "copy",
+    "fill",
+    "mean",
+    "reshape",
+)
 
 
 class _Link(NamedTuple):

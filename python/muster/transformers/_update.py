@@ -10,7 +10,7 @@ from transformers import Trainer
 
 from muster._adapter.run import AdapterRun
 from muster._adapter.splitting import SplitMode
-from muster._internals import operators
+from muster._internals import operators, pytorch
 from muster._loop.step import Step
 from muster._tensors.dtensor import whole
 from muster._types import Batch
@@ -39,7 +39,7 @@ class Divisor(torch.Tensor):
             for value in (*args, *(kwargs or {}).values()):
                 if isinstance(value, cls):
                     value.is_used = True
-        with operators.ignoring_subclasses():
+        with pytorch.ignoring_subclasses():
             return func(*args, **(kwargs or {}))
 
 
