@@ -46,7 +46,7 @@ def train(create, own_shards, num_shards, dropout=0.0, data=(), count=8):
         optimizer.step()
 
 
-def train_on_ranks(create, layout, **options):
+def train_on_ranks(create, layout, train=train, **options):
     """Run one rank after another, each with the results of the earlier ones. Returns the warnings."""
     muster_local = ["earlier", "warnings", "steps"]  # noqa: F841
     earlier = []
@@ -121,7 +121,7 @@ def created_for_its_shard():
 
     def read(step, shard):
         if not iterators:
-            iterators["own"] = iter(DataLoader(TensorDataset(X[shard::8], Y[shard::8]), 4))
+            iterators["own"] = iter(DataLoader(TensorDataset(X[shard::8], Y[shard::8]), 2))
         return next(iterators["own"])
 
     return read
@@ -164,6 +164,22 @@ def test_ranks_that_read_the_same_data_are_refused(name, dropout):
             train_on_ranks(WRONG[name], layout, dropout=dropout)
 
 
+def test_position_in_a_plain_variable_is_refused():
+    def train_with_position(create, own_shards, num_shards):
+        model = create()
+        optimizer = torch.optim.SGD(model.parameters(), 0.0)
+        position = 0
+        for step in muster.Run(model, optimizer, shards=num_shards).steps(count=8):
+            for shard in step:
+                if shard in own_shards:
+                    model(X[position : position + 4]).square().mean().backward()
+                    position += 4
+            optimizer.step()
+
+    with pytest.raises(Refusal, match=r"advances \S*position"):
+        train_on_ranks(lambda: nn.Sequential(nn.Linear(4, 8), nn.Dropout()), LAYOUTS[0], train_with_position)
+
+
 def test_second_iterator_beside_a_dataset_is_refused_unless_it_is_allowed():
     with pytest.raises(Refusal, match="batches"):
         train_on_ranks(ITERATORS["generator"], LAYOUTS[0], data=(DATA, 8))
@@ -183,7 +199,7 @@ def test_prompt_that_all_shards_share_runs_beside_a_counter():
         train_on_ranks(lambda: lambda step, shard: rows(4 * step), layout, dropout=0.5)
 
 
-@pytest.mark.parametrize("name", ITERATORS)
+@pytest.mark.parametrize("name", [name for name in ITERATORS if name != "class"])
 def test_iterator_that_starts_over_is_refused_before_an_update(name):
     def program():
         train(ITERATORS[name], own_shards=None, num_shards=1, dropout=0.5, count=4)
@@ -191,6 +207,29 @@ def test_iterator_that_starts_over_is_refused_before_an_update(name):
     assert run_program(program)[2] == []
     with pytest.raises(Refusal, match=r"the iterator .*batches has started over.*duplicates"):
         run_program(program, crashes=[3])
+
+
+def test_iterator_of_the_outer_loop_that_starts_over_is_refused():
+    def program():
+        model = nn.Linear(4, 1)
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        batches = iter(X.split(8))
+        for step in muster.Run(model, optimizer, shards=2).steps(count=6):
+            batch = next(batches)
+            for shard in step:
+                model(batch[shard::2]).square().mean().backward()
+            optimizer.step()
+
+    assert run_program(program)[2] == []
+    with pytest.raises(Refusal, match="batches has started over"):
+        run_program(program, crashes=[3])
+
+
+def test_iterator_whose_position_is_saved_continues():
+    def program():
+        train(ITERATORS["class"], own_shards=None, num_shards=1)
+
+    assert run_program(program, crashes=[3])[2] == []
 
 
 def test_iterator_of_random_data_may_start_over():

@@ -1,4 +1,7 @@
-"""Notices if the shards of a step train on the same data, as with a loader that was written for torchrun. See ADR 89."""
+"""Notices if the shards of a step train on the same data, as with a loader that was written for torchrun.
+
+See ADR 89.
+"""
 
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence

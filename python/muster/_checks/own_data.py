@@ -22,7 +22,8 @@ from muster._scan.exclusions import Scope
 from muster._scan.generators import GENERATORS, GLOBAL_GENERATORS, state_bytes
 from muster._scan.graph import Kind, Named, children, kind_of, walk
 from muster._scan.iterators import Counter, counters_of, is_iterator
-from muster._scan.variables import Namespace, Role
+from muster._scan.script import LOOP_WRAPPERS, script_frames
+from muster._scan.variables import Namespace, Role, read_in_loop
 from muster._state.variables import SavedVariables
 
 # These limits bound the size of a micro-batch's results.
@@ -51,8 +52,8 @@ class _Source(NamedTuple):
     # The path of a counter within an iterator.
     part: str
     position: int
-    # "batches" (an iterator over stored batches), "iterator", "cursor" (a generator of random numbers, or an integer of
-    # an object), or "number" (any other integer).
+    # "batches" (an iterator over stored batches), "iterator", "cursor" (a generator of random numbers, or an integer that
+    # is in an object or is read), or "number" (an integer that may only count).
     kind: str
 
 
@@ -72,7 +73,10 @@ class OwnDataCheck:
         # An iterator that is older than the loop cannot know the shard. Its first name is kept, because the inner loop
         # may assign the iterator of a shard to a variable.
         self._initial = {id(iterator): (name, iterator) for name, iterator in _iterators(self._variables())}
-        # The readings of this process's first two micro-batches.
+        self._last_counters = {key: counters_of(iterator) for key, (_, iterator) in self._initial.items()}
+        # The names that the inner loop reads.
+        self._read_names: set[str] | None = None
+        # The readings of the first two micro-batches for which this process has advanced those iterators.
         self._first_readings: list[list[Reading]] = []
 
     @property
@@ -102,7 +106,9 @@ class OwnDataCheck:
         sources = [source for key, named in iterators.items() for source in self._advanced(*named, counters[key])]
         if cursors:
             sources += [now for name, now in self._cursors().items() if cursors.get(name, now) != now]
-        if not sources:
+        del sources[_MAX_SOURCES:]
+        moved = self._moved_initial(sources, has_samples) if len(self._first_readings) < 2 else []
+        if not (sources or moved):
             return
         assigned = [(name, value) for name, value in self._variables().items() if identities.get(name) != id(value)]
         arrays = dict(islice(_arrays(assigned), _MAX_VALUES))
@@ -110,11 +116,9 @@ class OwnDataCheck:
         # The graph of a compiled model does not show its inputs.
         values[_INPUTS] = _checksum(inputs or values)
         values.update({f"<input {number}>": value for number, value in enumerate(inputs)})
-        sources = sources[:_MAX_SOURCES]
         results.marks["own"] = self._process, list(map(tuple, sources)), values
-        if len(self._first_readings) < 2:
-            names = {name for name, _ in self._initial.values()}
-            self._check_restart(list(_readings(0, [each for each in sources if each.name in names], values)))
+        if moved:
+            self._check_restart(list(_readings(0, moved, values)))
 
     def receive(self, slices: Iterable[tuple[Sequence[Results], int, int]]) -> None:
         """Compare the results of an observed step.
@@ -125,18 +129,29 @@ class OwnDataCheck:
         for shard, gradient, coordinate in slices:
             for process, sources, values in (results.marks["own"] for results in shard if "own" in results.marks):
                 readings += _readings(process, map(_Source._make, sources), values, gradient, coordinate)
-        for topic, streak in self._repeats.add_step(readings).items():
-            name, _, value_name, is_certain = topic
-            if streak < (_MIN_STREAK_OF_BATCHES if value_name == _POSITION else MIN_STREAK):
-                continue
-            message = (
-                f"several ranks get the same data as the inner loop advances {name}, so it trains on duplicates; each"
-                f" process has its own copy of that variable; {_ADVICE}"
-            )
-            if is_certain:
-                self._warnings.refuse("equal-shards", message)
-            else:
-                self._warnings.warn("duplicates", message, kind="unknowable")
+        certainties: dict[str, bool] = {}
+        for (name, _, value_name, is_certain), streak in self._repeats.add_step(readings).items():
+            if streak >= (_MIN_STREAK_OF_BATCHES if value_name == _POSITION else MIN_STREAK):
+                certainties[name] = certainties.get(name, False) or is_certain
+        message = (
+            f"several ranks get the same data as the inner loop advances {', '.join(sorted(certainties))}, so it trains"
+            f" on duplicates; each process has its own copy of a variable; {_ADVICE}"
+        )
+        if any(certainties.values()):
+            self._warnings.refuse("equal-shards", message)
+        elif certainties:
+            self._warnings.warn("duplicates", message, kind="unknowable")
+
+    def _moved_initial(self, sources: list[_Source], has_samples: bool) -> list[_Source]:
+        """Return the sources that are older than the loop. Without samples, the outer loop may have advanced them."""
+        names = {name for name, _ in self._initial.values()}
+        moved = [source for source in sources if source.name in names]
+        if not (moved or has_samples):
+            for key, named in self._initial.items():
+                # The outer loop may also take a batch for another purpose, so its position proves nothing.
+                moved += [each._replace(kind="iterator") for each in self._advanced(*named, self._last_counters[key])]
+        self._last_counters = {key: counters_of(iterator) for key, (_, iterator) in self._initial.items()}
+        return moved[:_MAX_SOURCES]
 
     def _check_restart(self, readings: list[Reading]) -> None:
         """Compare this process's first micro-batch with that of the job, which its second one tells from constants."""
@@ -167,6 +182,8 @@ class OwnDataCheck:
                 yield _Source(name, part, counter.value, "batches" if is_known else "iterator")
 
     def _cursors(self) -> dict[str, _Source]:
+        if self._read_names is None:
+            self._read_names = read_in_loop(script_frames([*LOOP_WRAPPERS, "contextlib"])[0])
         cursors = {}
         for namespace in self._namespaces:
             is_in_object = namespace.parent is not None and not namespace.has_items
@@ -174,7 +191,8 @@ class OwnDataCheck:
                 name = variable.name
                 value = variable.get()
                 if type(value) is int:
-                    cursors[name] = _Source(name, "", value, "cursor" if is_in_object else "number")
+                    is_cursor = is_in_object or variable.key in self._read_names
+                    cursors[name] = _Source(name, "", value, "cursor" if is_cursor else "number")
                 elif issubclass(type(value), GENERATORS) and all(value is not each for each in GLOBAL_GENERATORS):
                     cursors[name] = _Source(name, "", zlib.crc32(state_bytes(value)), "cursor")
         return cursors

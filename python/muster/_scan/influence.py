@@ -257,6 +257,8 @@ def _replace(variable: Variable, function: Callable[[Any], Any]) -> None:
     elif type(value) is dict:
         if len(value) <= MAX_ITEMS:
             value.update({key: function(item) for key, item in value.items()})
-    elif not isinstance(value, list | tuple) or (type(value) is tuple and len(value) <= MAX_ITEMS):
-        if (replacement := _map(value, function)) is not value:
+    else:
+        is_short_tuple = type(value) is tuple and len(value) <= MAX_ITEMS
+        replacement = _map(value, function) if is_short_tuple else function(value)
+        if replacement is not value:
             variable.set(replacement)

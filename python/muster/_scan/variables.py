@@ -6,12 +6,13 @@ dicts, the variables of its closures, and the attributes of the run's modules an
 
 import dis
 import enum
-from collections import deque
+import re
+from collections import Counter, deque
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from itertools import islice
+from itertools import chain, islice
 from types import CellType, CodeType, FrameType, FunctionType, ModuleType
 from typing import Any
 
@@ -175,6 +176,23 @@ def _read_after_loop(frame: FrameType) -> set[str]:
             loads = [each for each in dis.get_instructions(constant) if each.opname in ("LOAD_GLOBAL", "LOAD_DEREF")]
             is_read.update({each.argval: True for each in loads})
     return {name for name, is_result in is_read.items() if is_result}
+
+
+def read_in_loop(frame: FrameType) -> set[str]:
+    """Return the names that a frame's current ``for`` loop or its functions read, other than to update them."""
+    instructions = list(dis.get_instructions(frame.f_code))
+    current = [each for each in instructions if each.offset <= frame.f_lasti][-1]
+    end = current.argval if current.opname == "FOR_ITER" else current.offset
+    blocks = [[each for each in instructions if current.offset < each.offset < end]]
+    blocks += [list(dis.get_instructions(each)) for each in frame.f_code.co_consts if isinstance(each, CodeType)]
+    # An update such as `count += 1` has one load for its store.
+    balance: Counter[str] = Counter()
+    for each in chain.from_iterable(blocks):
+        if any(kind in each.opname for kind in ("_NAME", "_FAST", "_DEREF", "_GLOBAL")):
+            names = each.argval if isinstance(each.argval, tuple) else (each.argval,)
+            for name, operation in zip(names, re.findall("LOAD|STORE", each.opname), strict=False):
+                balance[name] += 1 if operation == "LOAD" else -1
+    return set(+balance)
 
 
 def _globals(values: dict[str, Any], results: set[str] | None = None) -> Namespace:

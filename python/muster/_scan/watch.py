@@ -120,7 +120,7 @@ class Watch:
 
 
 def _host_bytes(tensor: Tensor) -> bytes:
-    """Return the memory of a tensor on the CPU, or its start. A change through ``.data`` leaves the version as it is."""
+    """Return a small tensor's memory, or the start of a large one's. ``.data`` changes it without the version."""
     if tensor.is_cpu and tensor.layout is torch.strided and not tensor.is_nested and tensor.is_contiguous():
         size = tensor.nbytes
         # `numpy()` would prevent the tensor from being resized. FSDP frees the memory of its tensors.
