@@ -282,8 +282,8 @@ class RestartTest(unittest.TestCase):
                     best_state = copy.deepcopy(loop.model.state_dict())
             return best_state
 
-        def in_place():
-            loop = Loop()
+        def in_place(width=20_000):
+            loop = Loop(width)
             best = math.inf
             best_state = copy.deepcopy(loop.model)
             for step in loop.steps():
@@ -307,6 +307,7 @@ class RestartTest(unittest.TestCase):
                 self.assertRegex(warning, r"best_state .* with \S+best\S*, .* restarts or joins will stop")
                 with self.assertRaisesRegex(Refusal, r"best_state .* run\.state.*lost-variable"):
                     run_program(program, crashes=[5])
+        self.assertEqual(self.assert_survives(lambda: in_place(width=2)[0].weight.tolist()), [])
 
     def test_copy_that_only_the_loop_uses_does_not_stop_a_restart(self):
         def program():

@@ -52,8 +52,8 @@ class _Source(NamedTuple):
     # The path of a counter within an iterator.
     part: str
     position: int
-    # "batches" (an iterator over stored batches), "iterator", "cursor" (a generator of random numbers, or an integer that
-    # is in an object or is read), or "number" (an integer that may only count).
+    # "batches" (an iterator over stored batches), "iterator", "cursor" (a random generator, or an integer that is in
+    # an object or is read), or "number" (an integer that may only count).
     kind: str
 
 

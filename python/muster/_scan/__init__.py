@@ -10,5 +10,6 @@ changes. ``_adapter.attributes`` saves them for a trainer. In a plain loop, ``_l
 - ``scanner``: compares the owners' attributes with those of the last scan. ``schedule`` says when it compares in full.
 - ``findings``: the warning. ``clocks`` recognizes clock readings, which it leaves out.
 - ``variables``: the variables around a plain loop. ``watch`` finds their changes, and ``contents`` describes them.
-- ``generators``: the states of random number generators.
+- ``influence``: whether their values reach a gradient. It replaces them with ``stand_ins``.
+- ``generators``: the states of random number generators. ``iterators``: the positions of iterators.
 """
