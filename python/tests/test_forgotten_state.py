@@ -15,6 +15,14 @@ from muster._warnings import Refusal
 from restart_simulation import run_program
 from torch import nn
 
+
+@pytest.fixture(autouse=True)
+def without_earlier_compilations():
+    """Arrays and numbers are not followed once any test of this process has compiled code."""
+    with mock.patch("muster._internals.pytorch.has_compiled", return_value=False):
+        yield
+
+
 DATA = torch.utils.data.TensorDataset(torch.randn(32, 4, generator=torch.Generator().manual_seed(0)), torch.arange(32))
 
 
@@ -77,6 +85,12 @@ class ThroughData(RunningMean):
     def inner(self, outputs, inputs, rows):
         self.state.data.mul_(0.8).add_(inputs.mean(0))
         return outputs - self.state
+
+
+class ThroughItem(RunningMean):
+    def inner(self, outputs, inputs, rows):
+        self.state += inputs.mean(0)
+        return outputs / (1 + self.state[0].item() ** 2)
 
 
 class Lazy(RunningMean):
@@ -160,7 +174,19 @@ class LossModule(Extra):
         return self.state(outputs)
 
 
-CARRIED = [RunningMean, Replaced, ThroughData, Lazy, Bank, Queue, Recurrent, Normalizer, Baseline, LossModule]
+CARRIED = [
+    RunningMean,
+    Replaced,
+    ThroughData,
+    ThroughItem,
+    Lazy,
+    Bank,
+    Queue,
+    Recurrent,
+    Normalizer,
+    Baseline,
+    LossModule,
+]
 
 
 @pytest.mark.parametrize("kind", CARRIED)
@@ -324,6 +350,9 @@ class AverageInDict(Extra):
 
 
 class TargetNetwork(Average):
+    def prepare(self, model):
+        self.state = copy.deepcopy(model)
+
     def inner(self, outputs, inputs, rows):
         with torch.no_grad():
             targets = self.state(inputs)

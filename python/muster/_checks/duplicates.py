@@ -9,7 +9,6 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, nullco
 from itertools import islice
 from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor
 
@@ -249,8 +248,8 @@ class DuplicateCheck:
 
 def _varied_fields(name: str, value: Any, num_samples: int, depth: int = 0) -> Iterator[tuple[str, object]]:
     """Yield the parts of a collated batch that have a row for each sample, unless all rows are equal."""
-    if isinstance(value, Tensor | np.ndarray):
-        is_dense = isinstance(value, np.ndarray) or (value.layout == torch.strided and not value.is_nested)
+    if kind_of(value) is Kind.ARRAY:
+        is_dense = not isinstance(value, Tensor) or (value.layout == torch.strided and not value.is_nested)
         if is_dense and value.shape[:1] == (num_samples,) and bool((value != value[:1]).any()):
             yield name, value
     elif type(value) is list and len(value) == num_samples and SCALARS.issuperset(map(type, value)):

@@ -7,5 +7,6 @@
 - ``context``: the data that the loops and the backend share. It includes an adapter's ``hooks``.
 - ``evaluation``: evaluation between steps, divided among the ranks.
 - ``identity``: refuses to continue the saved state of another experiment.
+- ``variables``: saves the script's variables. ``forgotten`` refuses those that training needs, but that are not saved.
 - ``first_rank``: the side effects that only rank 0 performs.
 """

@@ -335,8 +335,8 @@ class LoopVariables:
         target = variable.get()
         if entry.kind == "module":
             if isinstance(target, nn.Module):
-                for key, tensor in self._weights.separate_tensors(target).items():
-                    _copy_into(tensor.detach(), value.get(key))
+                for name, tensor in self._weights.separate_tensors(target).items():
+                    _copy_into(tensor.detach(), value.get(name))
             return
         if entry.kind == "items" and type(target) is type(value) and len(target) == len(value):
             for key in value if isinstance(value, dict) else range(len(value)):

@@ -27,6 +27,8 @@ from muster._scan.variables import Variable
 _UPDATES = {"add", "sub", "subtract", "mul", "multiply", "div", "divide", "truediv", "lerp", "addcmul", "addcdiv"}
 _UPDATES |= {"addmm", "index_add", "scatter_add", "pow", "clamp", "maximum", "minimum"}
 _OPERATORS_IN_PLACE = {"__iadd__", "__isub__", "__imul__", "__itruediv__", "__idiv__", "__ipow__"}
+# Python expects an exact `float` from the first, and the second may return millions.
+_CONVERSIONS = ("__float__", "tolist")
 
 # A larger tensor is compared by its sum.
 _MAX_COPIED_ELEMENTS = 1 << 20
@@ -127,7 +129,7 @@ class Trace:
         result = run()
         if is_stand_in(first) and _is_view(result, plain_args[0]):
             return first if result is plain_args[0] else self._wrap(result, stand_ins.memory_of(first))
-        if not any(map(_may_carry, _leaves(result))):
+        if name in _CONVERSIONS or not any(map(_may_carry, _leaves(result))):
             return result
         index = plain_args[1] if name == "__getitem__" else None
         reads = self._read(operands, indexed=first if name == "__getitem__" else None, index=index)
@@ -154,7 +156,8 @@ class Trace:
             if memory.source:
                 values = original_of(operand)
                 get = partial(operator.getitem, values, index) if operand is indexed else partial(original_of, values)
-                self._reads.append(_Read(*memory.source, get))
+                name, original = memory.source
+                self._reads.append(_Read(name, original, get))
                 reads.add(self._reads[-1])
         return reads
 
@@ -164,16 +167,16 @@ class Trace:
         return self._wrap(value, _Memory(reads))
 
     def _create_source(self, name: str, value: Any) -> Any:
-        # The compiler would not know what to do with the stand-in of an array or a number.
-        if not _may_carry(value) or (not isinstance(value, Tensor) and pytorch.has_compiled()):
+        # The program may differentiate with respect to this very object.
+        if type(value) is Tensor and value.is_leaf and value.requires_grad:
             return value
-        if isinstance(value, Tensor) and value.is_leaf and value.requires_grad:
-            return value
-        self._has_arrays |= type(value) is np.ndarray
-        return self._wrap(value, _Memory(source=(name, value)))
+        stand_in = self._wrap(value, _Memory(source=(name, value)))
+        self._has_arrays |= type(value) is np.ndarray and stand_in is not value
+        return stand_in
 
     def _wrap(self, value: Any, memory: _Memory | None) -> Any:
-        if not _may_carry(value):
+        # The compiler would not know what to do with the stand-in of an array or a number.
+        if not _may_carry(value) or (not isinstance(value, Tensor) and pytorch.has_compiled()):
             return value
         stand_in = create_stand_in(value, self.call, memory)
         if isinstance(value, Tensor):

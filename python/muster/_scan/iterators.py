@@ -13,7 +13,7 @@ from muster._scan.exclusions import is_skipped
 from muster._scan.graph import Kind, Named, children, fields, kind_of, walk
 
 _MAX_VISITED = 64
-_SEQUENCE_ITERATORS = (type(iter([])), type(iter(())))
+_SEQUENCE_ITERATORS: tuple[type, ...] = (type(iter([])), type(iter(())))
 _RANGE_ITERATOR = type(iter(range(0)))
 
 
@@ -27,7 +27,7 @@ class Counter(NamedTuple):
 
 def is_iterator(value: object) -> bool:
     """Return whether a value is an iterator that may yield data, unlike an open file or a progress bar."""
-    return hasattr(type(value), "__next__") and not is_skipped(type(value))  # type: ignore[arg-type]
+    return hasattr(type(value), "__next__") and not is_skipped(type(value))
 
 
 def counters_of(iterator: object) -> dict[str, Counter]:

@@ -110,7 +110,7 @@ class _Tensor(Tensor):
 
 
 class _Array(np.ndarray):
-    __array_ufunc__ = _array_ufunc
+    __array_ufunc__: Any = _array_ufunc
     __torch_function__ = staticmethod(_torch_function)
 
     def __array_function__(self, func: Callable[..., Any], types: Any, args: Any, kwargs: Any) -> Any:
