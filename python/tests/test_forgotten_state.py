@@ -232,11 +232,12 @@ class Metrics(Extra):
         self.history += [self.total / 2, self.running / 2, self.counts / self.counts.sum()]
         text = f"{self.total:.3f} {self.running:.3f} {self.counts} {self.counts.round(1)!r} {self.peak!r}"
         self.history += [text, json.dumps(self.running), pickle.loads(pickle.dumps((self.running, self.counts)))]
+        self.history += [{"loss": self.running / 2}, torch.Tensor(self.counts), torch.FloatTensor([self.running])]
         return outputs + torch.zeros_like(self.total).type_as(self.total)
 
     def result(self):
         values = [self.total, self.last, self.running, self.counts, self.peak, *self.history]
-        return repr(values), list(map(type, values))
+        return repr(values), [type(each["loss"] if type(each) is dict else each) for each in values]
 
 
 class Scratch(Extra):

@@ -7,10 +7,11 @@ is the usual one. That result is a stand-in again, until it needs a gradient: a 
 import operator
 import weakref
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import islice
 from typing import Any
 
 import numpy as np
@@ -19,7 +20,6 @@ from torch import Tensor
 
 from muster._internals import pytorch
 from muster._scan import stand_ins
-from muster._scan.contents import MAX_ITEMS
 from muster._scan.stand_ins import create_stand_in, is_stand_in, original_of
 from muster._scan.variables import Variable
 
@@ -29,6 +29,9 @@ _UPDATES |= {"addmm", "index_add", "scatter_add", "pow", "clamp", "maximum", "mi
 _OPERATORS_IN_PLACE = {"__iadd__", "__isub__", "__imul__", "__itruediv__", "__idiv__", "__ipow__"}
 # Python expects an exact `float` from the first, and the second may return millions.
 _CONVERSIONS = ("__float__", "tolist")
+
+# The numbers of items that are searched for stand-ins in a container, and in those inside it.
+_NUM_ITEMS = (64, 32, 4)
 
 # A larger tensor is compared by its sum.
 _MAX_COPIED_ELEMENTS = 1 << 20
@@ -77,7 +80,7 @@ class Trace:
         traced = {variable.name: variable for variable in variables}
         self._is_active = True
         for name, variable in traced.items():
-            _replace(variable, partial(self._create_source, name))
+            _replace(variable, partial(self._create_source, name), _NUM_ITEMS[:1])
         try:
             with ExitStack() as patches:
                 # These functions do not ask their argument.
@@ -87,7 +90,7 @@ class Trace:
         finally:
             self._is_active = False
             for variable in (*traced.values(), *others()):
-                _replace(variable, original_of)
+                _replace(variable, original_of, _NUM_ITEMS)
             for reference in self._tensors:
                 if (tensor := reference()) is not None:
                     stand_ins.retire(tensor)
@@ -251,17 +254,19 @@ def _map(value: Any, function: Callable[[Any], Any]) -> Any:
     return function(value)
 
 
-def _replace(variable: Variable, function: Callable[[Any], Any]) -> None:
-    """Apply a function to the value of a variable, or to the last items of its container."""
+def _replace(variable: Variable, function: Callable[[Any], Any], limits: Sequence[int]) -> None:
     value = variable.get()
-    if type(value) in (list, deque):
-        for index in range(max(0, len(value) - MAX_ITEMS), len(value)):
-            value[index] = function(value[index])
-    elif type(value) is dict:
-        if len(value) <= MAX_ITEMS:
-            value.update({key: function(item) for key, item in value.items()})
-    else:
-        is_short_tuple = type(value) is tuple and len(value) <= MAX_ITEMS
-        replacement = _map(value, function) if is_short_tuple else function(value)
-        if replacement is not value:
-            variable.set(replacement)
+    if (replacement := _replace_in(value, function, limits)) is not value:
+        variable.set(replacement)
+
+
+def _replace_in(value: Any, function: Callable[[Any], Any], limits: Sequence[int]) -> Any:
+    """Apply a function to a value, or to the last items of its containers. ``limits`` has their number by level."""
+    if not limits or type(value) not in (list, deque, dict, tuple):
+        return function(value)
+    keys = value if type(value) is dict else range(len(value))
+    items = list(value) if type(value) is tuple and len(value) <= limits[0] else value
+    for key in list(islice(reversed(keys), limits[0])) if type(items) is not tuple else ():
+        if (replacement := _replace_in(items[key], function, limits[1:])) is not items[key]:
+            items[key] = replacement
+    return value if items is value or all(map(operator.is_, items, value)) else tuple(items)

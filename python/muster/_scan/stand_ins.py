@@ -110,8 +110,8 @@ class _Tensor(Tensor):
 
 
 class _Array(np.ndarray):
+    # With `__torch_function__`, `torch.Tensor(array)` would fail.
     __array_ufunc__: Any = _array_ufunc
-    __torch_function__ = staticmethod(_torch_function)
 
     def __array_function__(self, func: Callable[..., Any], types: Any, args: Any, kwargs: Any) -> Any:
         return _call(self, func, func.__name__, args, kwargs)
