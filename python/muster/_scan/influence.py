@@ -30,8 +30,10 @@ _OPERATORS_IN_PLACE = {"__iadd__", "__isub__", "__imul__", "__itruediv__", "__id
 # Python expects an exact `float` from the first, and the second may return millions.
 _CONVERSIONS = ("__float__", "tolist")
 
-# The numbers of items that are searched for stand-ins in a container, and in those inside it.
-_NUM_ITEMS = (64, 32, 4)
+# The number of items that are traced in a container. A queue loses its first ones.
+_NUM_TRACED_ITEMS = 32
+# The numbers of items at each end that are searched for stand-ins, in a container and in those inside it.
+_NUM_SEARCHED_ITEMS = (128, 16, 2)
 
 # A larger tensor is compared by its sum.
 _MAX_COPIED_ELEMENTS = 1 << 20
@@ -80,7 +82,7 @@ class Trace:
         traced = {variable.name: variable for variable in variables}
         self._is_active = True
         for name, variable in traced.items():
-            _replace(variable, partial(self._create_source, name), _NUM_ITEMS[:1])
+            _replace(variable, partial(self._create_source, name), [_NUM_TRACED_ITEMS], both_ends=False)
         try:
             with ExitStack() as patches:
                 # These functions do not ask their argument.
@@ -90,7 +92,7 @@ class Trace:
         finally:
             self._is_active = False
             for variable in (*traced.values(), *others()):
-                _replace(variable, original_of, _NUM_ITEMS)
+                _replace(variable, original_of, _NUM_SEARCHED_ITEMS, both_ends=True)
             for reference in self._tensors:
                 if (tensor := reference()) is not None:
                     stand_ins.retire(tensor)
@@ -254,19 +256,22 @@ def _map(value: Any, function: Callable[[Any], Any]) -> Any:
     return function(value)
 
 
-def _replace(variable: Variable, function: Callable[[Any], Any], limits: Sequence[int]) -> None:
-    value = variable.get()
-    if (replacement := _replace_in(value, function, limits)) is not value:
+def _replace(variable: Variable, function: Callable[[Any], Any], limits: Sequence[int], both_ends: bool) -> None:
+    """Apply a function to a variable, or to the first items of its containers. ``limits`` has their number by level."""
+
+    def replace_in(value: Any, depth: int) -> Any:
+        if depth == len(limits) or type(value) not in (list, deque, dict, tuple):
+            return function(value)
+        limit = limits[depth]
+        if type(value) is tuple:
+            items = [replace_in(item, depth + 1) for item in value[:limit]]
+            return value if all(map(operator.is_, items, value)) else (*items, *value[limit:])
+        keys = value if type(value) is dict else range(len(value))
+        for key in {*islice(keys, limit), *islice(reversed(keys), limit if both_ends else 0)}:
+            if (item := replace_in(value[key], depth + 1)) is not value[key]:
+                value[key] = item
+        return value
+
+    current = variable.get()
+    if (replacement := replace_in(current, depth=0)) is not current:
         variable.set(replacement)
-
-
-def _replace_in(value: Any, function: Callable[[Any], Any], limits: Sequence[int]) -> Any:
-    """Apply a function to a value, or to the last items of its containers. ``limits`` has their number by level."""
-    if not limits or type(value) not in (list, deque, dict, tuple):
-        return function(value)
-    keys = value if type(value) is dict else range(len(value))
-    items = list(value) if type(value) is tuple and len(value) <= limits[0] else value
-    for key in list(islice(reversed(keys), limits[0])) if type(items) is not tuple else ():
-        if (replacement := _replace_in(items[key], function, limits[1:])) is not items[key]:
-            items[key] = replacement
-    return value if items is value or all(map(operator.is_, items, value)) else tuple(items)
