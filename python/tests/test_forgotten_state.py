@@ -404,3 +404,22 @@ def test_module_with_its_own_optimizer_is_refused():
 
     with pytest.raises(Refusal, match=r"extra\.optimizer trains parameters that were not passed to muster\.Run"):
         train(Critic, count=1)
+
+
+def test_other_name_for_a_part_of_a_saved_object_is_not_refused():
+    class Saved(Average):
+        def state_dict(self):
+            return self.state.state_dict()
+
+        def load_state_dict(self, state_dict):
+            self.state.load_state_dict(state_dict)
+
+    model = nn.Sequential(nn.Linear(4, 8192), nn.Linear(8192, 4))
+    optimizer = torch.optim.Adam(model.parameters(), 0.01)
+    average = Saved(model)
+    teacher = average.state
+    for step in muster.Run(model, optimizer, average, shards=2).steps(DATA, batch_size=8, count=4):
+        for inputs, _ in step:
+            (model(inputs) - 0.5 * teacher(inputs)).square().mean().backward()
+        optimizer.step()
+        average.after(model, step)

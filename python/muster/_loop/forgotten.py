@@ -4,6 +4,7 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
+from itertools import islice
 from typing import Any
 
 from torch import Tensor, nn
@@ -13,6 +14,7 @@ from muster._checks.averages import AverageCheck, tensors_in
 from muster._checks.warnings import Warnings, with_restart
 from muster._internals import pytorch
 from muster._loop.variable_changes import VariableChanges
+from muster._scan.graph import walk
 from muster._scan.influence import Trace
 from muster._scan.variables import Accessor, Namespace, Role, Variable
 from muster._state.optimizer_slots import parameters_of
@@ -23,6 +25,10 @@ from muster._tensors.memory import is_on_device
 # Besides the steps of full scans, a variable is traced until it has changed this often, for at most this many steps.
 _NUM_TRACED_CHANGES = 3
 _MAX_TRACED_STEPS = 256
+
+# The limits of the search in the run's parts.
+_MAX_DEPTH = 4
+_MAX_VISITED = 20_000
 
 _PASS_IT = "pass it to muster.Run, in a module if it is a tensor or an array"
 
@@ -44,11 +50,22 @@ class ForgottenState:
         # The variables that the code before the inner loop has changed.
         self._prepared: set[str] = set()
         self._carried: set[str] = set()
-        # The parameters of other optimizers that have a gradient after the inner loop, with their versions.
-        self._foreign: dict[str, list[tuple[Tensor, int]]] = {}
+        # By optimizer, the parameters that are not the run's, with the versions of their gradients before the inner
+        # loop. Those that get a gradient there then have their own versions recorded.
+        self._foreign: dict[str, list[tuple[Tensor, object]]] = {}
+        self._trained: dict[str, list[tuple[Tensor, int]]] = {}
+        # The variables that have turned out to refer to a part of the run.
+        self._aliases: set[str] = set()
 
     def before_inner_loop(self, changed: list[str]) -> None:
         self._prepared.update(changed)
+        if not self._state.scans.is_full:
+            return
+        saved = {id(parameter) for _, parameter in self._state.parameters}
+        for variable in self._variables():
+            if issubclass(type(optimizer := variable.get()), Optimizer):
+                parameters = [each for each in parameters_of(optimizer) if id(each) not in saved]
+                self._foreign[variable.name] = [(each, _gradient_version(each)) for each in parameters]
 
     @contextmanager
     def tracing(self, step: int, num_shards: int) -> Iterator[None]:
@@ -81,21 +98,18 @@ class ForgottenState:
 
     def after_inner_loop(self, changed: list[str]) -> None:
         self._num_changes.update(name for name in changed if name in self._traced_since)
-        if not self._state.scans.is_full:
-            return
-        saved = {id(parameter) for _, parameter in self._state.parameters}
-        for variable in self._variables():
-            if issubclass(type(optimizer := variable.get()), Optimizer):
-                trained = [each for each in parameters_of(optimizer) if id(each) not in saved and each.grad is not None]
-                self._foreign[variable.name] = [(each, pytorch.tensor_version(each)) for each in trained]
+        for name, parameters in self._foreign.items():
+            trained = [each for each, gradient in parameters if _gradient_version(each) != gradient]
+            self._trained[name] = [(each, pytorch.tensor_version(each)) for each in trained if each.grad is not None]
+        self._foreign = {}
 
     def end_step(self, step: int, changed: list[str]) -> None:
         """Check the update that completes ``step`` steps, given the variables that it has changed."""
         entries = self._changes.entries
         variables = self._changes.watch.variables
-        foreign = self._foreign
-        self._foreign = {}
-        for name, versions in foreign.items():
+        trained = self._trained
+        self._trained = {}
+        for name, versions in trained.items():
             if any(pytorch.tensor_version(parameter) != version for parameter, version in versions):
                 message = (
                     f"{name} trains parameters that were not passed to muster.Run, so they are neither saved nor"
@@ -105,10 +119,14 @@ class ForgottenState:
         for name in changed:
             if self._is_lost(name, entries[name]):
                 self._num_changes.update({name} & self._traced_since.keys())
-                if name in self._changed_once:
+                if name not in self._changed_once and self._is_in_part(variables[name].get()):
+                    self._aliases.add(name)
+                elif name in self._changed_once:
                     self._updated[name] = variables[name]
                 self._changed_once.add(name)
         for name in self._averages.end_step(self._possible_averages(step)):
+            if self._is_in_part(variables[name].get()):
+                continue
             problem = f"{name} is a moving average of the weights, but is not saved, so a restart would reset it"
             self._warnings.refuse("unsaved-variable", with_restart(f"{problem}; {_PASS_IT}"))
         for name in self._carried - self._prepared:
@@ -127,7 +145,15 @@ class ForgottenState:
     def _is_lost(self, name: str, entry: Entry) -> bool:
         variable = self._changes.watch.variables.get(name)
         is_own = variable is not None and variable.namespace.role is Role.SCRIPT
-        return is_own and not (entry.value or entry.is_per_rank)
+        return is_own and not (entry.value or entry.is_per_rank or name in self._aliases)
+
+    def _is_in_part(self, value: object) -> bool:
+        """Return whether a value belongs to an object that the run saves, as the module of an average does."""
+        state = self._state
+        wanted = {id(value), *map(id, tensors_in(value)[-1:])}
+        parts = [*state.others, state.values, *(optimizer.state for optimizer in state.optimizers)]
+        found = islice(walk([("", part) for part in parts], max_depth=_MAX_DEPTH), _MAX_VISITED)
+        return any(id(each) in wanted for _, each in found)
 
     def _possible_averages(self, step: int) -> Iterator[tuple[str, Any, bool]]:
         entries = self._changes.entries
@@ -139,16 +165,23 @@ class ForgottenState:
         if self._state.computes_on_device and self._state.scans.is_full:
             for variable in self._variables():
                 value = variable.get()
-                if variable.name in variables and variable.name not in entries and self._is_on_device(value):
+                if variable.name in variables and variable.name not in entries and self._is_unsaved_on_device(value):
                     yield variable.name, value, True
 
-    def _is_on_device(self, value: Any) -> bool:
+    def _is_unsaved_on_device(self, value: Any) -> bool:
         last = next(reversed(tensors_in(value)), None)
-        return isinstance(last, Tensor) and is_on_device(last.device) and not self._changes.weights.includes(last)
+        if not (isinstance(last, Tensor) and is_on_device(last.device)):
+            return False
+        return not self._changes.weights.includes(last)
 
     def _variables(self) -> list[Variable]:
         namespaces = [each for each in self._changes.watch.namespaces.values() if each.role is Role.SCRIPT]
         return [variable for namespace in namespaces for variable in namespace.variables()]
+
+
+def _gradient_version(parameter: Tensor) -> object:
+    gradient = parameter.grad
+    return None if gradient is None else (id(gradient), pytorch.tensor_version(gradient))
 
 
 def _place_in(variable: Variable) -> Variable | None:
