@@ -48,5 +48,6 @@ def require_allowed(name: str, message: str) -> str:
     plan = launch_plan()
     option = f"MUSTER_ALLOW={name}" if plan.job is None else f"--allow {name}"
     if name not in plan.allowed:
-        raise refusal_error(f"{message}. If this is intended, run with {option}", Refusal)
+        advice = f"If this is intended, run with {option} to turn this error into a warning"
+        raise refusal_error(f"{message}. {advice}", Refusal)
     return f"{message} ({option})"

@@ -247,7 +247,7 @@ def test_readers_of_few_samples_do_not_repeat_each_other_by_chance(num_readers, 
 
 
 _SCRIPT = """
-import itertools, muster, torch
+import itertools, os, muster, torch
 model = torch.nn.Sequential(torch.nn.Linear(1, 8), torch.nn.Dropout(0.5))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
 batches = (torch.arange(start, start + 4.0) for start in itertools.count(0, 4))
@@ -263,3 +263,11 @@ class JobTest(LauncherTest):
         launcher = self.launch(self.folder(main=_SCRIPT), "--nproc=2", command=[warm_python(), "main.py"])
         self.assertEqual(launcher.wait(), 1, launcher.read())
         self.assertRegex(launcher.read(), "advances batches, so it trains on duplicates.*--allow equal-shards")
+
+    @pytest.mark.full
+    def test_one_rank_is_refused_when_it_resumes(self):
+        folder = self.folder(main=_SCRIPT.replace("count=12", "count=int(os.environ['COUNT'])"))
+        for count, code in (("3", 0), ("6", 1)):
+            launcher = self.launch(folder, "--nproc=1", command=[warm_python(), "main.py"], COUNT=count)
+            self.assertEqual(launcher.wait(), code, launcher.read())
+        self.assertRegex(launcher.read(), "(?s)the iterator batches has started over.*failed at step 4")
