@@ -423,3 +423,14 @@ def test_other_name_for_a_part_of_a_saved_object_is_not_refused():
             (model(inputs) - 0.5 * teacher(inputs)).square().mean().backward()
         optimizer.step()
         average.after(model, step)
+
+
+def test_average_on_a_device_is_refused_although_no_change_is_noticed():
+    with (
+        mock.patch("muster._state.state.State.computes_on_device", True),
+        mock.patch("muster._loop.forgotten.is_on_device", return_value=True),
+        mock.patch("muster._scan.watch._host_bytes", return_value=b""),
+    ):
+        train(CopiesForLogging)
+        with pytest.raises(Refusal, match=r"extra\.state is a moving average"):
+            train(Average, count=2)

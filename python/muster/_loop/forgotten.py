@@ -61,9 +61,9 @@ class ForgottenState:
         self._prepared.update(changed)
         if not self._state.scans.is_full:
             return
-        saved = {id(parameter) for _, parameter in self._state.parameters}
+        saved = {*map(id, self._state.optimizers), *(id(parameter) for _, parameter in self._state.parameters)}
         for variable in self._variables():
-            if issubclass(type(optimizer := variable.get()), Optimizer):
+            if issubclass(type(optimizer := variable.get()), Optimizer) and id(optimizer) not in saved:
                 parameters = [each for each in parameters_of(optimizer) if id(each) not in saved]
                 self._foreign[variable.name] = [(each, _gradient_version(each)) for each in parameters]
 
@@ -165,14 +165,15 @@ class ForgottenState:
         if self._state.computes_on_device and self._state.scans.is_full:
             for variable in self._variables():
                 value = variable.get()
-                if variable.name in variables and variable.name not in entries and self._is_unsaved_on_device(value):
+                if variable.name in variables and variable.name not in entries and self._is_copy_on_device(value):
                     yield variable.name, value, True
 
-    def _is_unsaved_on_device(self, value: Any) -> bool:
+    def _is_copy_on_device(self, value: Any) -> bool:
         last = next(reversed(tensors_in(value)), None)
         if not (isinstance(last, Tensor) and is_on_device(last.device)):
             return False
-        return not self._changes.weights.includes(last)
+        # Each comparison waits for the device.
+        return self._changes.weights.describe(value).is_copy
 
     def _variables(self) -> list[Variable]:
         namespaces = [each for each in self._changes.watch.namespaces.values() if each.role is Role.SCRIPT]
