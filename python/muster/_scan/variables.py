@@ -6,12 +6,13 @@ dicts, the variables of its closures, and the attributes of the run's modules an
 
 import dis
 import enum
-from collections import deque
+import re
+from collections import Counter, deque
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from itertools import islice
+from itertools import chain, islice
 from types import CellType, CodeType, FrameType, FunctionType, ModuleType
 from typing import Any
 
@@ -177,6 +178,23 @@ def _read_after_loop(frame: FrameType) -> set[str]:
     return {name for name, is_result in is_read.items() if is_result}
 
 
+def read_in_loop(frame: FrameType) -> set[str]:
+    """Return the names that a frame's current ``for`` loop or its functions read, other than to update them."""
+    instructions = list(dis.get_instructions(frame.f_code))
+    current = [each for each in instructions if each.offset <= frame.f_lasti][-1]
+    end = current.argval if current.opname == "FOR_ITER" else current.offset
+    blocks = [[each for each in instructions if current.offset < each.offset < end]]
+    blocks += [list(dis.get_instructions(each)) for each in frame.f_code.co_consts if isinstance(each, CodeType)]
+    # An update such as `count += 1` has one load for its store.
+    balance: Counter[str] = Counter()
+    for each in chain.from_iterable(blocks):
+        if any(kind in each.opname for kind in ("_NAME", "_FAST", "_DEREF", "_GLOBAL")):
+            names = each.argval if isinstance(each.argval, tuple) else (each.argval,)
+            for name, operation in zip(names, re.findall("LOAD|STORE", each.opname), strict=False):
+                balance[name] += 1 if operation == "LOAD" else -1
+    return set(+balance)
+
+
 def _globals(values: dict[str, Any], results: set[str] | None = None) -> Namespace:
     module = values.get("__name__", "__main__")
     prefix = "" if module == "__main__" else f"{module}:"
@@ -233,6 +251,11 @@ def _attributes(name: str, owner: object, role: Role, parent: Variable | None) -
         if keys := sorted(pytorch.non_persistent_buffers(owner) - ignored):
             buffers = Accessor(keys, partial(pytorch.own_buffers, owner), partial(setattr, owner))
             yield Namespace(f"{name}._buffers.", buffers, Role.UNSAVED, parent=parent)
+        # The running statistics of a normalization layer change, but its output in training does not use them.
+        has_state = role is Role.SCRIPT and not isinstance(owner, pytorch.NormBase)
+        if has_state and (keys := sorted(pytorch.own_buffers(owner).keys() - {*keys, *ignored})):
+            buffers = Accessor(keys, partial(pytorch.own_buffers, owner), partial(setattr, owner))
+            yield Namespace(f"{name}.buffers.", buffers, role, parent=parent)
     values = fields(owner)
     if values is instance_dict(owner):
         yield Namespace(f"{name}.", values, role, owner, parent, ignored)
