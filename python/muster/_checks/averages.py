@@ -9,6 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from muster._scan.schedule import is_due
+from muster._tensors import traversal
 from muster._tensors.dtensor import local
 
 _NUM_ELEMENTS = 256
@@ -66,7 +67,7 @@ def tensors_in(value: Any) -> list[Any]:
     """Return the dense tensors and the arrays of real numbers in a module or a container, or the value itself."""
     items: Iterable[Any] = [value]
     if issubclass(type(value), nn.Module):
-        items = value.parameters()
+        items = traversal.parameters(value)
     elif issubclass(type(value), (dict, list, tuple)):
         items = dict.values(value) if isinstance(value, dict) else value
         # A long list of other values would be slow to search.

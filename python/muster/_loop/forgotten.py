@@ -20,6 +20,7 @@ from muster._scan.variables import Accessor, Namespace, Role, Variable
 from muster._state.optimizer_slots import parameters_of
 from muster._state.state import State
 from muster._state.variables import NUM_PARTS, Entry
+from muster._tensors import traversal
 from muster._tensors.memory import is_on_device
 
 # Besides the steps of full scans, a variable is traced until it has changed this often, for at most this many steps.
@@ -190,7 +191,7 @@ def _place_in(variable: Variable) -> Variable | None:
     value = variable.get()
     if not issubclass(type(value), nn.Module):
         return variable
-    for module in reversed(list(value.modules())):
+    for module in reversed(list(traversal.modules(value))):
         parameters = pytorch.own_parameters(module)
         if keys := [key for key, parameter in parameters.items() if parameter is not None]:
             accessor = Accessor(keys, partial(pytorch.own_parameters, module), parameters.__setitem__)

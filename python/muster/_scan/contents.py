@@ -58,7 +58,7 @@ class Weights:
 
     def separate_tensors(self, module: nn.Module) -> dict[str, Tensor]:
         """Return the parameters and buffers of another module, except those that it shares with the models."""
-        named = (*module.named_parameters(), *module.named_buffers())
+        named = (*traversal.named_parameters(module), *traversal.named_buffers(module))
         return {name: each for name, each in named if not (nn.parameter.is_lazy(each) or self.includes(each))}
 
     def describe(self, value: object) -> Contents:
