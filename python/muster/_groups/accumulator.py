@@ -36,7 +36,7 @@ class Accumulator:
         self._members = members
         self.num_slices = num_shards * members.data_size
         self.sums = PartialSums(num_shards, state.local_shapes, state.device)
-        self.scaler = LossScaler()
+        self.scaler = LossScaler(partial(members.gather_over_data, "backward()"))
         # Whether the members' weights can differ. If not, the gradients are scaled after the backward pass.
         self.scales_losses = members.data_size > 1
         # Whether the step is audited, and whether the current shards are computed only for their checksums.
@@ -67,23 +67,23 @@ class Accumulator:
         first = shard * members.data_size
         own = first + members.coordinate
         data = step.read(own)
-        sizes = self._gather_sizes([size for _, size in data.micro_batches])
-        longest = max(sizes, key=len)
+        counts = self._gather_counts(len(data.micro_batches))
+        longest = max(counts)
         if not longest:
             self._record_empty(step, own, data)
             self._add((shard, shard + 1), None)
             return
         totals: dict[int, Tensor] = {}
         all_results = []
-        for number, usual_size in enumerate(longest):
+        for number in range(longest):
             is_filler = number >= len(data.micro_batches)
-            batch = step.slices.example(first + sizes.index(longest)) if is_filler else data.micro_batches[number]
+            batch = step.slices.example(first + counts.index(longest)) if is_filler else data.micro_batches[number]
             overlapping: AbstractContextManager[None] = nullcontext()
-            if self.column and is_last and number + 1 == len(longest) and not self.is_audited:
-                current_factor = partial(self._current_factor, step, usual_size)
+            if self.column and is_last and number + 1 == longest and not self.is_audited:
+                current_factor = partial(self._current_factor, step)
                 overlapping = self.column.overlapping(shard, self._used, totals, current_factor)
             with overlapping:
-                results, weight = yield from self._run(step, (own, number), batch, is_filler, usual_size)
+                results, weight = yield from self._run(step, (own, number), batch, is_filler)
             self._take_gradients(totals, factor=weight / step._unit_weight())
             all_results.append(results)
         self._used.update(totals)
@@ -94,9 +94,9 @@ class Accumulator:
         step.record(own, data, all_results, tensors, unused)
         self._add((shard, shard + 1), tensors)
 
-    def _current_factor(self, step: "GroupStep", usual_size: int) -> float:
+    def _current_factor(self, step: "GroupStep") -> float:
         """Return the factor of the current micro-batch's gradient, if its weight does not change any more."""
-        return (usual_size if self.scales_losses else step.weight) / step._unit_weight()
+        return (self.scaler.remaining_weight() if self.scales_losses else step.weight) / step._unit_weight()
 
     def _record_empty(self, step: "GroupStep", number: int, data: ShardData) -> None:
         step.record(number, data, results=[], gradients=[], unused=list(range(len(self._state.parameters))))
@@ -113,25 +113,25 @@ class Accumulator:
     def _checksum(self) -> PartChecksum:
         return PartChecksum(self._state, is_audit=True)
 
-    def _gather_sizes(self, own: list[int]) -> list[list[int]]:
-        """Return the sizes of each coordinate's micro-batches."""
+    def _gather_counts(self, own: int) -> list[int]:
+        """Return the number of each coordinate's micro-batches."""
         if self._members.data_size == 1:
             return [own]
         by_position = self._members.gather("the inner loop", own)
         return [by_position[position] for position in self._members.data_positions]
 
     def _run(
-        self, step: "GroupStep", key: tuple[int, int], batch: MicroBatch, is_filler: bool, usual_size: int
+        self, step: "GroupStep", key: tuple[int, int], batch: MicroBatch, is_filler: bool
     ) -> Generator[Batch, None, tuple[Results, float]]:
         """Run a micro-batch. Returns its results, and the part of its weight that the gradients still lack."""
         if not self.scales_losses:
             assert not is_filler, "a micro-batch with weight 0 needs loss scaling"
             results = yield from step.micro_batch(*key, batch)
             return results, results.weight
-        self.scaler.begin(lambda: step.weight / usual_size)
+        self.scaler.begin(lambda: step.weight)
         results = yield from step.micro_batch(*key, batch, is_filler)
-        self.scaler.end(has_gradients=any(parameter.grad is not None for _, parameter in self._state.parameters))
-        return results, usual_size
+        has_gradients = any(parameter.grad is not None for _, parameter in self._state.parameters)
+        return results, self.scaler.end(has_gradients)
 
     def _take_gradients(self, totals: dict[int, Tensor], factor: float) -> None:
         """Move each ``.grad``, times ``factor``, to ``totals``."""

@@ -4,8 +4,9 @@ import io
 import itertools
 import math
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -32,11 +33,13 @@ class Members:
     def __init__(self, host: str, data_mesh: "DeviceMesh | None") -> None:
         self.position = int(os.environ["RANK"])
         self.size = int(os.environ["WORLD_SIZE"])
+        self.data_mesh = data_mesh
         # The positions among which a shard's samples are split, including this one.
         self.data_positions = [self.position] if data_mesh is None else positions_in(data_mesh)
         self.data_size = len(self.data_positions)
         self.require_process_group("muster.Run")
-        self._stages = [_connect(self.position, positions, host) for positions in plan_stages(self.position, self.size)]
+        self._host = host
+        self._stages = self._connect_stages(range(self.size))
 
     @property
     def coordinate(self) -> int:
@@ -53,18 +56,34 @@ class Members:
 
     def gather(self, purpose: str, value: object = None) -> list[Any]:
         """Return the values of all members, by position. All must call this with the same ``purpose``."""
-        data = dumps((purpose, value))
-        for group in self._stages:
-            data = _concatenate(group, data)
-        stream = io.BytesIO(data)
-        messages = [load(stream) for _ in range(self.size)]
-        for position, (other, _) in enumerate(messages):
-            if other != messages[0][0]:
-                raise RuntimeError(
-                    f"member 0 of the replica group has reached {messages[0][0]}, but member {position} has reached"
-                    f" {other}; all members must make the same calls, so test run.in_first_group, not run.is_first"
-                )
-        return [value for _, value in messages]
+        return _gather(self._stages, range(self.size), purpose, value)
+
+    def gather_over_data(self, purpose: str, value: object) -> list[Any]:
+        """Like :meth:`gather`, but only among the data mesh. The stages of a pipeline cannot wait for each other."""
+        return _gather(self._data_stages, sorted(self.data_positions), purpose, value)
+
+    @cached_property
+    def _data_stages(self) -> list[Group]:
+        return self._stages if self.data_size == self.size else self._connect_stages(sorted(self.data_positions))
+
+    def _connect_stages(self, positions: Sequence[int]) -> list[Group]:
+        stages = plan_stages(positions.index(self.position), len(positions))
+        return [_connect(self.position, [positions[index] for index in stage], self._host) for stage in stages]
+
+
+def _gather(stages: list[Group], positions: Sequence[int], purpose: str, value: object) -> list[Any]:
+    data = dumps((purpose, value))
+    for group in stages:
+        data = _concatenate(group, data)
+    stream = io.BytesIO(data)
+    messages = [load(stream) for _ in positions]
+    for position, (other, _) in zip(positions, messages, strict=True):
+        if other != messages[0][0]:
+            raise RuntimeError(
+                f"member {positions[0]} of the replica group has reached {messages[0][0]}, but member {position} has"
+                f" reached {other}; all members must make the same calls, so test run.in_first_group, not run.is_first"
+            )
+    return [value for _, value in messages]
 
 
 def plan_stages(position: int, size: int) -> list[range]:
@@ -93,7 +112,7 @@ def _reporting_lost_members() -> Iterator[None]:
         raise torch.distributed.DistNetworkError(f"cannot reach a member of the replica group: {error}") from None
 
 
-def _connect(position: int, positions: range, host: str) -> Group:
+def _connect(position: int, positions: Sequence[int], host: str) -> Group:
     group = Group(torch.device("cpu"), generation=0, rank=positions.index(position), size=len(positions))
     if group.size > 1:
         # Another member may still be loading data for longer than connecting may take. The store has the timeout that
@@ -103,13 +122,13 @@ def _connect(position: int, positions: range, host: str) -> Group:
     store = f"{os.environ['MASTER_ADDR']}:{os.environ['MASTER_PORT']}"
     # The groups of one stage differ in their first position. A lone one keeps the prefix of earlier versions, so that
     # a member with such a version is found and named.
-    suffix = f"-{positions.start}" if positions.start else ""
+    suffix = f"-{positions[0]}" if positions[0] else ""
     with _reporting_lost_members():
         group.connect(store, host, prefix=f"muster/members/{next(_connection_numbers)}{suffix}")
     return group
 
 
-def _wait_for_all(position: int, positions: range, prefix: str) -> None:
+def _wait_for_all(position: int, positions: Sequence[int], prefix: str) -> None:
     store = distributed.default_store()
     store.set(f"{prefix}/{position}", "1")
     store.wait([f"{prefix}/{other}" for other in positions])

@@ -270,11 +270,11 @@ class InProcessTest(unittest.TestCase):
         self.assertEqual([(last.without_gradient, last.frozen) for (last,) in slices], [([0], [0])] * 2)
 
     def test_weight_that_cannot_be_applied_is_an_error(self):
-        self.addCleanup((scaler := LossScaler()).close)
+        self.addCleanup((scaler := LossScaler(lambda weight: [weight, 1])).close)
         scaler.begin(mock.Mock(return_value=2))
         with self.assertRaisesRegex(RuntimeError, "not a pipeline schedule"):
             torch.ones(2, requires_grad=True).backward(torch.ones(2))
-        for factor, has_gradients, message in [(2, True, "not a pipeline schedule"), (0, False, "skipped backward")]:
-            scaler.begin(mock.Mock(return_value=factor))
+        for weight, has_gradients, message in [(2, True, "not a pipeline schedule"), (0, False, "skipped backward")]:
+            scaler.begin(mock.Mock(return_value=weight))
             with self.assertRaisesRegex(RuntimeError, message):
                 scaler.end(has_gradients)
