@@ -43,6 +43,10 @@ class Results:
     # The buffers whose change is in the area, and the changes of the others. See `_reduction.buffer_changes`.
     changed_buffers: list[int] = field(default_factory=list)
     buffer_entries: dict[int, Entries] = field(default_factory=dict)
+    # In a replica group, by a member's position: a bit for each buffer that it has changed, and the checksum of the
+    # state that is its own. See `_groups.buffers` and `_groups.own_state`.
+    buffer_masks: dict[int, int] = field(default_factory=dict)
+    own_checksums: dict[int, int] = field(default_factory=dict)
     # The gradients that are not in the area, by parameter, and their norm. See `_reduction.sparse`.
     sparse_gradients: dict[int, Entries] = field(default_factory=dict)
     sparse_norm: float = 0.0

@@ -55,7 +55,8 @@ class Run:
             ``train.deterministic``. They can be slower, especially for attention, and some operations have none.
             Without them, results vary from run to run.
         data_mesh: Under ``muster run --group-size``, the ``DeviceMesh`` over which each shard's samples are split,
-            which is the one passed to ``fully_shard``. Without it, all members of a replica group get the same samples.
+            which is the one passed to ``fully_shard``, or has the processes of ``DistributedDataParallel``. Without it,
+            all members of a replica group get the same samples.
     """
 
     # The class of the state outside a replica group. An adapter may replace it.

@@ -8,8 +8,10 @@ the data mesh. Data sources, seeds and results treat a slice as they treat a sha
 - ``backend`` and ``connection``: the rank's commands. ``step`` and ``evaluation``: those that run the program's code.
 - ``slices``: the division of the data.
 - ``accumulator``, ``loss_scaling``, ``sums``, ``results`` and ``gradients``: computing the mean gradient.
+- ``buffers``: the shards' changes to buffers. ``ddp`` and ``gathers``: a program's own data parallelism.
 - ``column``: runs the all-reduce of ``_reduction`` between groups. ``buckets`` and ``overlap`` give it the gradients.
-- ``state`` and ``saving``: what is saved. ``layout``, ``files``, ``file_format``, ``hashing`` and ``export``: how.
+- ``state``, ``own_state`` and ``saving``: what is saved.
+- ``layout``, ``files``, ``file_format``, ``hashing`` and ``export``: how it is saved.
 - ``shadows`` and ``host_copy``: the copies to the rank's memory, which run beside training.
 - ``support``, ``agreement`` and ``identity``: the checks within a group, and against a saved state.
 - ``ordered_sums``: keeps groups with different topologies identical. ``probe``: records for ``muster check``.

@@ -8,9 +8,12 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor
 
+from muster._checks.warnings import Warnings
 from muster._data.sources import MicroBatch, ShardData
+from muster._groups.buffers import BufferChanges
 from muster._groups.checksum import PartChecksum
 from muster._groups.column import Column
+from muster._groups.ddp import DdpWrappers
 from muster._groups.loss_scaling import LossScaler
 from muster._groups.members import Members
 from muster._groups.state import GroupState
@@ -31,11 +34,13 @@ class Accumulator:
     # Whether `GroupStep.record` gets this member's part of each gradient, and not just sums that reveal NaN.
     has_shard_gradients = True
 
-    def __init__(self, state: GroupState, members: Members, num_shards: int) -> None:
+    def __init__(self, state: GroupState, members: Members, num_shards: int, warnings: Warnings) -> None:
         self._state = state
         self._members = members
         self.num_slices = num_shards * members.data_size
         self.sums = PartialSums(num_shards, state.local_shapes, state.device)
+        self.buffers = BufferChanges(state, num_shards, warnings)
+        self.wrappers = DdpWrappers(state, warnings)
         self.scaler = LossScaler(partial(members.gather_over_data, "backward()"))
         # Whether the members' weights can differ. If not, the gradients are scaled after the backward pass.
         self.scales_losses = members.data_size > 1
@@ -51,16 +56,27 @@ class Accumulator:
 
     def compute(self, shards: Sequence[int], step: "GroupStep") -> Iterator[Batch]:
         """Yield this member's micro-batches of ``shards``."""
+        before = self._state.buffers.snapshot()
+        if not shards:
+            self._end_shards()
         for shard in shards:
             if self.needs_offloading(len(self.sums.shards), len(self.sums.by_node)):
                 self.sums.offload()
             yield from self._compute_shard(shard, step, is_last=shard == shards[-1])
-        if self.column and not self.is_audited:
-            self.column.end_shards()
+            if shard == shards[-1]:
+                # The comparison of the buffers waits for the GPU, so it must follow this.
+                self._end_shards()
+            changes = self.buffers.take(before)
+            if not self.is_recomputing:
+                self.buffers.by_shard[shard] = changes
 
     def updating(self) -> AbstractContextManager[None]:
         """Return a context for the code between the inner loop and the end of the step."""
         return nullcontext()
+
+    def _end_shards(self) -> None:
+        if self.column and not self.is_audited:
+            self.column.end_shards()
 
     def _compute_shard(self, shard: int, step: "GroupStep", is_last: bool) -> Iterator[Batch]:
         members = self._members
@@ -82,7 +98,7 @@ class Accumulator:
             if self.column and is_last and number + 1 == longest and not self.is_audited:
                 current_factor = partial(self._current_factor, step)
                 overlapping = self.column.overlapping(shard, self._used, totals, current_factor)
-            with overlapping:
+            with overlapping, self.wrappers.micro_batch():
                 results, weight = yield from self._run(step, (own, number), batch, is_filler)
             self._take_gradients(totals, factor=weight / step._unit_weight())
             all_results.append(results)

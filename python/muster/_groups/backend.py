@@ -12,7 +12,7 @@ from muster._data.phases import UNKNOWN_STEPS
 from muster._groups import files, saving
 from muster._groups.accumulator import Accumulator
 from muster._groups.agreement import Agreement
-from muster._groups.column import Column
+from muster._groups.column import Column, holdings_of
 from muster._groups.connection import Command, Connection, metric_strings, pack, unpack
 from muster._groups.elastic import ElasticAccumulator
 from muster._groups.evaluation import assign_chunks, merge_chunks
@@ -26,6 +26,7 @@ from muster._groups.slices import Slices
 from muster._groups.stage_seeds import StageSeeds
 from muster._groups.step import GroupStep
 from muster._groups.stock_clipping import refuse_clipping
+from muster._groups.support import require_data_mesh
 from muster._host.rank import (
     COMPUTE,
     EVALUATE,
@@ -92,6 +93,10 @@ class GroupBackend(Backend):
         # Agree on the layout, and divide the work among the members.
         state.open()
         self._accumulator = self._create_accumulator()
+        self._accumulator.wrappers.install(self._patches)
+        has_ddp = any(members.gather("run.steps", bool(self._accumulator.wrappers)))
+        if has_ddp or any(phase.source.has_samples for phase in self._schedule.phases):
+            require_data_mesh(state, members, context.warnings, has_ddp=has_ddp)
         num_slices = self._accumulator.num_slices
         self._slices = [
             Slices(phase.source, settings.num_shards, num_slices, is_trainer=context.hooks.has_equal_weights)
@@ -119,7 +124,7 @@ class GroupBackend(Backend):
             is_elastic=settings.is_elastic,
         )
         context.identity = self._identity
-        self._agreement = Agreement(state, members)
+        self._agreement = Agreement(state, members, may_differ=not settings.is_elastic)
         self._agreement.warn_about_parameters(context.warnings)
         self._agree()
         if state.meshes and state.meshes[0].device_type != "cpu":
@@ -127,7 +132,7 @@ class GroupBackend(Backend):
             sharding.seed_dtensors(context.settings.seed, state.meshes[0])
 
         # Prepare the reductions with other groups, and contact the rank.
-        self._column = Column(settings, state, members, self._accumulator.sums, context.warnings)
+        self._column = Column(settings, state, members, self._accumulator.sums, context.warnings, has_ddp=has_ddp)
         self._accumulator.column = self._column
         # The program may have built the whole model before sharding it, and the rank checks the free memory next.
         release_freed_memory()
@@ -221,12 +226,13 @@ class GroupBackend(Backend):
         loader = saving.Loader(self._state, has_mean=False)
         loader.read(f"/proc/self/fd/{self._backup}")
         os.close(self._backup)
-        self._state.load_objects(loader.objects())
+        loader.load_objects()
 
     def protecting_parameters(self, baseline: Baseline) -> AbstractContextManager[None]:
         return self._state.protecting_parameters()
 
     def gradient_norm(self, parameters: Sequence[Tensor]) -> float:
+        self._agreement.require_averaged_gradients(parameters)
         parts = self._state.layout.parts
         copies = {id(parameter) for name, parameter in self._state.parameters if not parts[name].is_owned}
         owned = [parameter for parameter in parameters if id(parameter) not in copies]
@@ -245,7 +251,10 @@ class GroupBackend(Backend):
 
     def _create_accumulator(self) -> Accumulator:
         kind = ElasticAccumulator if self._settings.is_elastic else Accumulator
-        accumulator = kind(self._state, self._members, self._settings.num_shards)
+        accumulator = kind(self._state, self._members, self._settings.num_shards, self._context.warnings)
+        if self._state.has_stages and sharding.stage_forward_patch():
+            # Each new process runs an additional forward pass, to infer the shapes.
+            accumulator.buffers.unsupported_by = "a pipeline"
         if self._context.hooks.has_equal_weights:
             accumulator.scales_losses = False
         if usual := self._settings.usual_num_shards:
@@ -276,7 +285,8 @@ class GroupBackend(Backend):
             case "accept_order":
                 self._identity.accepted_orders.add(command["order"])
             case "hash":
-                self._hashes = self._hashes or files.hash_terms(state.layout, state.saved_tensors, state.optimizers)
+                saved = state.saved_tensors, state.optimizers, state.own.tensors
+                self._hashes = self._hashes or files.hash_terms(state.layout, *saved)
             case "reduce":
                 return self._reduce(command)
             case "discard":
@@ -368,12 +378,11 @@ class GroupBackend(Backend):
         loader = self._loader
         if loader is None or not loader.read(command["state"], command["mean"], command["is_last"]):
             return
-        objects = loader.objects()
-        self._state.load_objects(objects)
+        origin = loader.load_objects()
         context.step = self._state.progress.step
         context.is_stopping = False
         self._schedule.check_position(context.step)
-        self._identity.check_origin(objects["origin"], context.step, command["is_checkpoint"])
+        self._identity.check_origin(origin, context.step, command["is_checkpoint"])
         if self._settings.has_old_rank:
             self._identity.require_accepted_order(command["is_checkpoint"])
         self._step.mean = loader.mean()
@@ -393,10 +402,12 @@ class GroupBackend(Backend):
         self._step.mean = None
         try:
             tensors = self._column.reduce(command)
+            slices, digest = merge_reports(unpack(command["results"]), self._accumulator.num_slices, self._state.stage)
+            gather = partial(self._column.gather, command)
+            buffers = self._accumulator.buffers.combine(slices, holdings_of(command), command["index"], gather)
         except GroupError as error:
             return {"error": str(error)}
-        slices, digest = merge_reports(unpack(command["results"]), self._accumulator.num_slices, self._state.stage)
-        self._step.mean = Mean(tensors, slices, digest)
+        self._step.mean = Mean(tensors, slices, digest, buffers)
         return {}
 
     def _evaluate(self, command: Command) -> None:
@@ -404,6 +415,7 @@ class GroupBackend(Backend):
         assert evaluation is not None
         self._evaluated_share = [command["index"], command["count"]]
         self._chunks = []
+        self._accumulator.wrappers.forget_last_pass()
         with self._state.protecting_parameters():
             for chunk, counts in assign_chunks(evaluation.evaluator.num_chunks, self._members, *self._evaluated_share):
                 self._context.seed_evaluation(num_shards=self._accumulator.num_slices, chunk=chunk)

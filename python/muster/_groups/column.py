@@ -31,12 +31,20 @@ class Column:
     """
 
     def __init__(
-        self, settings: Settings, state: GroupState, members: Members, sums: PartialSums, warnings: Warnings
+        self,
+        settings: Settings,
+        state: GroupState,
+        members: Members,
+        sums: PartialSums,
+        warnings: Warnings,
+        *,
+        has_ddp: bool,
     ) -> None:
         self._host = settings.host
         self._has_old_rank = settings.has_old_rank
-        # A pipeline runs several backward passes, and an elastic group does not use FSDP's gradients.
-        self._supports_overlap = not (state.has_stages or settings.is_elastic)
+        # A pipeline runs several backward passes, and an elastic group does not use FSDP's gradients. DDP writes its
+        # mean only at the end of the backward pass.
+        self._supports_overlap = not (state.has_stages or settings.is_elastic or has_ddp)
         self._state = state
         self._members = members
         self._sums = sums
@@ -107,9 +115,9 @@ class Column:
 
     def reduce(self, command: Command) -> list[Tensor]:
         """Return the mean over all shards, or raise ``GroupError``."""
-        holdings = _holdings(command)
+        holdings = holdings_of(command)
         expected = self._expected
-        if expected is None or _prefix(expected) != _prefix(command) or _holdings(expected) != holdings:
+        if expected is None or _prefix(expected) != _prefix(command) or holdings_of(expected) != holdings:
             self.expect(None)
         if len(holdings) == 1 or self._num_bytes == 0:
             # The last group may need the memory of these buffers.
@@ -128,6 +136,13 @@ class Column:
         finally:
             self.expect(None)
 
+    def gather(self, command: Command, values: Tensor) -> Tensor:
+        """Return a matrix with a vector of each group, or raise ``GroupError``. Call this after :meth:`reduce`."""
+        group = self._connect(command)
+        rows = group.all_gather(values)
+        group.confirm()
+        return rows
+
     def close(self) -> None:
         """Leave the column."""
         self._listener.release()
@@ -137,7 +152,7 @@ class Column:
         """Return the tree nodes of each group, if their all-reduce may start before the rank asks for it."""
         if not self._may_overlap or self._expected is None or _prefix(self._expected) != self._prefix:
             return None
-        holdings = _holdings(self._expected)
+        holdings = holdings_of(self._expected)
         # A group without shards joins the all-reduce only once all others have reported theirs.
         return holdings if all(holdings) else None
 
@@ -213,5 +228,5 @@ def _prefix(reduction: Command) -> str:
     return f"{reduction['column']}/{reduction['generation']}"
 
 
-def _holdings(reduction: Command) -> Holdings:
+def holdings_of(reduction: Command) -> Holdings:
     return [[(start, end) for start, end in nodes] for nodes in reduction["holdings"]]

@@ -14,6 +14,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from muster._checks.warnings import Warnings
 from muster._data.sources import MicroBatch
 from muster._groups.accumulator import Accumulator
 from muster._groups.elastic_support import (
@@ -39,8 +40,9 @@ class ElasticAccumulator(Accumulator):
 
     has_shard_gradients = False
 
-    def __init__(self, state: GroupState, members: Members, num_shards: int) -> None:
-        super().__init__(state, members, num_shards)
+    def __init__(self, state: GroupState, members: Members, num_shards: int, warnings: Warnings) -> None:
+        super().__init__(state, members, num_shards, warnings)
+        self.buffers.unsupported_by = "--elastic-group"
         self.num_slices = num_shards
         self._backward: _BackwardPass | None = None
         for module in state.fsdp.modules:
@@ -56,8 +58,10 @@ class ElasticAccumulator(Accumulator):
             parameter.requires_grad = requires_grad
 
     def compute(self, shards: Sequence[int], step: GroupStep) -> Iterator[Batch]:
+        before = self._state.buffers.snapshot()
         for start in range(0, len(shards), self._members.size):
             yield from self._compute_together(shards[start : start + self._members.size], step)
+        self.buffers.take(before)
 
     def updating(self) -> AbstractContextManager[Any]:
         return UpdateGuard()

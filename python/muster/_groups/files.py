@@ -27,15 +27,21 @@ _OTHER_MODEL = "restore the model and optimizer that saved it, or start over wit
 
 
 def encode_state(
-    layout: Layout, tensors: Mapping[str, Tensor], optimizers: Sequence[Optimizer], objects: bytes
+    layout: Layout,
+    tensors: Mapping[str, Tensor],
+    optimizers: Sequence[Optimizer],
+    objects: bytes,
+    own: Sequence[Tensor] = (),
 ) -> list[Tensor]:
-    """Return the tensors that form the file of this member's state."""
-    entries = _model_entries(layout, tensors) | _optimizer_entries(layout, tensors, optimizers)
+    """Return the tensors that form the file of this member's state. ``own`` has the tensors of its own objects."""
+    entries = (
+        _model_entries(layout, tensors) | _optimizer_entries(layout, tensors, optimizers) | _own_entries(layout, own)
+    )
     return file_format.encode(layout, entries, objects)
 
 
 def encode_gradients(layout: Layout, gradients: Mapping[str, Tensor], objects: bytes) -> list[Tensor]:
-    """Like :func:`encode_state`, for gradients by parameter name. Each has the shape of its parameter's local part."""
+    """Like :func:`encode_state`, for gradients and new values of buffers, by name. Each is a local part."""
     entries = {
         name: Entry(layout.values(name, gradient), layout.parts[name], {"kind": "gradient"})
         for name, gradient in gradients.items()
@@ -43,12 +49,15 @@ def encode_gradients(layout: Layout, gradients: Mapping[str, Tensor], objects: b
     return file_format.encode(layout, entries, objects)
 
 
-def hash_terms(layout: Layout, tensors: Mapping[str, Tensor], optimizers: Sequence[Optimizer]) -> list[int]:
-    """Return this member's terms in the hashes of the model and of the optimizer state."""
+def hash_terms(
+    layout: Layout, tensors: Mapping[str, Tensor], optimizers: Sequence[Optimizer], own: Sequence[Tensor] = ()
+) -> list[int]:
+    """Return this member's terms in the hashes of the model and of the optimizer state, which includes ``own``."""
+    of_optimizers = _optimizer_entries(layout, tensors, optimizers) | _own_entries(layout, own)
     return [
         sum(hash_term(name, e.values, e.part.shape, e.part.offsets) for name, e in entries.items() if e.part.is_owned)
         % MODULUS
-        for entries in (_model_entries(layout, tensors), _optimizer_entries(layout, tensors, optimizers))
+        for entries in (_model_entries(layout, tensors), of_optimizers)
     ]
 
 
@@ -76,6 +85,11 @@ class _Reader:
         file = file_format.read(path)
         is_same_layout = file.fingerprint == self._layout.fingerprint
         needed = {self._layout.position} if is_same_layout else set(range(file.group_size))
+        if not is_same_layout and any(entry.details["kind"] == "objects" for entry in file.entries.values()):
+            raise ValueError(
+                f"each of the {file.group_size} members saved state of its own, which cannot be resharded; resume with"
+                " the previous group size and layout"
+            )
         if file.position in needed - self.objects.keys():
             for name, entry in file.entries.items():
                 if name not in self._targets and (target := self._target(name, entry)):
@@ -130,10 +144,22 @@ class _Reader:
 
 
 class StateReader(_Reader):
-    """Restores ``tensors`` in place, and replaces the optimizers' state, from files of :func:`encode_state`."""
+    """Restores ``tensors`` in place, and replaces the optimizers' state, from files of :func:`encode_state`.
 
-    def __init__(self, layout: Layout, tensors: Mapping[str, Tensor], optimizers: Sequence[Optimizer]) -> None:
+    Attributes:
+        own: The tensors of the member's own objects. Those that were saved from a GPU are on ``device``.
+    """
+
+    def __init__(
+        self,
+        layout: Layout,
+        tensors: Mapping[str, Tensor],
+        optimizers: Sequence[Optimizer],
+        device: torch.device | str = "cpu",
+    ) -> None:
         super().__init__(layout)
+        self.own: list[Tensor] = []
+        self._device = device
         self._tensors = tensors
         self._optimizers = _optimizers_by_name(tensors, optimizers)
         for optimizer in optimizers:
@@ -141,6 +167,9 @@ class StateReader(_Reader):
 
     def _target(self, name: str, saved: Entry) -> Entry | None:
         details = saved.details
+        if details["kind"] == "objects":
+            values = torch.empty_like(saved.values, device="cpu" if details["on_host"] else self._device)
+            return Entry(values, saved.part, details)
         name = details.get("parameter", name)
         if not self._holds(name):
             return None
@@ -160,6 +189,10 @@ class StateReader(_Reader):
         if missing := self._tensors.keys() - self._targets.keys():
             raise ValueError(f"the model has the tensor {min(missing)}, but the saved state does not; {_OTHER_MODEL}")
         super()._finish()
+        own = {
+            details["index"]: values for values, _, details in self._targets.values() if details["kind"] == "objects"
+        }
+        self.own = [own[index] for index in range(len(own))]
         for values, _, details in self._targets.values():
             if details["kind"] == "optimizer":
                 parameter = self._tensors[details["parameter"]]
@@ -192,6 +225,14 @@ def _model_entries(layout: Layout, tensors: Mapping[str, Tensor]) -> dict[str, E
         values = layout.values(name, tensor)
         kind = "buffer" if name in layout.buffers else "parameter"
         entries[name] = Entry(values, layout.parts[name], {"kind": kind, "keys": layout.keys[name]})
+    return entries
+
+
+def _own_entries(layout: Layout, tensors: Sequence[Tensor]) -> dict[str, Entry]:
+    entries = {}
+    for index, values in enumerate(tensors):
+        details = {"kind": "objects", "index": index, "on_host": values.device.type == "cpu"}
+        entries[f"muster.objects.{layout.position}.{index}"] = Entry(values, Part.whole(values.shape, OWNER), details)
     return entries
 
 

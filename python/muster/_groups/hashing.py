@@ -11,6 +11,9 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
+from muster._state.protection import tensor_fingerprints
+from muster._tensors.dtensor import local
+
 MODULUS = 1 << 64
 # The constants of SplitMix64.
 _INCREMENT = 0x9E3779B97F4A7C15
@@ -30,6 +33,12 @@ def hash_term(name: str, values: Tensor, shape: Sequence[int], offsets: Sequence
     first = int.from_bytes(seed[:8], "little") + sum(at * stride for at, stride in zip(offsets, strides, strict=True))
     bits = torch.atleast_1d(values).resolve_conj().resolve_neg().view(_INTEGERS[values.element_size()])
     return _sum_of_mixes(bits, first, strides or [0]) % MODULUS
+
+
+def checksums(tensors: Sequence[Tensor]) -> list[int]:
+    """Return a checksum of this member's part of each tensor. It is faster than the hash, but depends on the parts."""
+    parts = [local(tensor) for tensor in tensors]
+    return [value for _, value in tensor_fingerprints([part if part.numel() else torch.zeros(1) for part in parts])]
 
 
 def _sum_of_mixes(bits: Tensor, first: int, strides: Sequence[int]) -> int:

@@ -48,12 +48,16 @@ class GroupIdentity(Identity):
         self._schedule = schedule
         frozen: dict[str, Tensor] = dict(state.frozen)
         device = torch.device(state.meshes[0].device_type) if state.meshes else state.device
+        meshes = state.meshes
+        if members.data_mesh is not None and not state.fsdp.modules:
+            # DDP or the program itself sums over this mesh.
+            meshes = [*meshes, members.data_mesh]
         own = (
             vars(replace(self._own, frozen={})),
             _hash(dict(state.parameters), state.layout),
             _hash(frozen, Layout(frozen)),
             numerics(device),
-            0 if is_elastic else _trial_reduction(state.meshes, device, members.position),
+            0 if is_elastic else _trial_reduction(meshes, device, members.position),
         )
         records, initial, frozen_terms, libraries, trials = zip(*members.gather("run.steps", own), strict=True)
         first, *others = (Experiment(**record) for record in records)

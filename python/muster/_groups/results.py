@@ -30,6 +30,8 @@ class Mean:
     slices: list[list[Results]]
     # The digest of the step's samples.
     digest: bytes
+    # The new values of the buffers that the shards have changed, by name.
+    buffers: dict[str, Tensor]
 
 
 def merge_reports(reports: list[Any], num_slices: int, stage: int) -> tuple[list[list[Results]], bytes]:
@@ -67,7 +69,16 @@ def _merge(target: Results, source: Results) -> None:
             f"members with the same samples have the weights {target.weight:g} and {source.weight:g}; call step.weigh"
             " with the same number on all of them, including every stage of a pipeline"
         )
-    for field in ("metrics", "sums", "gathered", "warnings", "norms", "gradient_factors"):
+    for field in (
+        "metrics",
+        "sums",
+        "gathered",
+        "warnings",
+        "norms",
+        "gradient_factors",
+        "buffer_masks",
+        "own_checksums",
+    ):
         for name, value in getattr(source, field).items():
             getattr(target, field).setdefault(name, value)
     for field in ("not_finite", "denominators", "stop", "experiment", "unsaved"):

@@ -15,14 +15,14 @@ from muster._tensors.dtensor import local
 def encode_state(state: GroupState, origin: dict[str, Any]) -> list[torch.Tensor]:
     """Return the contents of a file with the saved state and a description of this group."""
     objects = dumps({**state.saved_objects(), "origin": origin})
-    return files.encode_state(state.layout, state.saved_tensors, state.optimizers, objects)
+    return files.encode_state(state.layout, state.saved_tensors, state.optimizers, objects, state.own.tensors)
 
 
 def encode_mean(state: GroupState, mean: Mean) -> list[torch.Tensor]:
     """Return the contents of a file with the inputs of an update."""
     gradients = {name: tensor for (name, _), tensor in zip(state.parameters, mean.tensors, strict=True)}
     slices = [[vars(result) for result in results] for results in mean.slices]
-    return files.encode_gradients(state.layout, gradients, dumps((slices, mean.digest)))
+    return files.encode_gradients(state.layout, gradients | mean.buffers, dumps((slices, mean.digest)))
 
 
 def estimate_shadow_bytes(state: GroupState) -> int:
@@ -44,13 +44,16 @@ class Loader:
 
     def __init__(self, state: GroupState, has_mean: bool) -> None:
         self._state = state
-        self._reader = files.StateReader(state.layout, state.live_tensors, state.optimizers)
+        self._reader = files.StateReader(state.layout, state.live_tensors, state.optimizers, state.device)
         self._gradients = {
             name: torch.empty(shape, dtype=torch.float32, device=state.device)
             for (name, _), shape in zip(state.parameters, state.local_shapes, strict=True)
             if has_mean
         }
-        self._mean_reader = files.GradientReader(state.layout, self._gradients)
+        self._buffers = {
+            name: torch.empty_like(local(buffer), device="cpu") for name, buffer in state.buffers.named if has_mean
+        }
+        self._mean_reader = files.GradientReader(state.layout, self._gradients | self._buffers)
 
     def read(self, state: str, mean: str | None = None, is_last: bool = True) -> bool:
         """Read the files of one position, and return whether all tensors are complete."""
@@ -58,7 +61,13 @@ class Loader:
             self._mean_reader.read(mean, is_last)
         return self._reader.read(state, is_last)
 
-    def objects(self) -> dict[str, Any]:
+    def load_objects(self) -> dict[str, Any]:
+        """Restore the rest of the state, once all tensors are complete. Returns the description of its group."""
+        objects = self._objects()
+        self._state.load_objects(objects, self._reader.own)
+        return objects["origin"]
+
+    def _objects(self) -> dict[str, Any]:
         """Return the saved objects that apply to this member."""
         saved = [loads(data) for _, data in sorted(self._reader.objects.items())]
         if same := [objects for objects in saved if objects["stage"] == self._state.stage]:
@@ -76,4 +85,6 @@ class Loader:
         if not self._mean_reader.is_complete:
             return None
         slices, digest = loads(next(iter(self._mean_reader.objects.values())))
-        return Mean([*self._gradients.values()], [[Results(**fields) for fields in each] for each in slices], digest)
+        results = [[Results(**fields) for fields in each] for each in slices]
+        buffers = {name: values for name, values in self._buffers.items() if name in self._mean_reader.names}
+        return Mean([*self._gradients.values()], results, digest, buffers)

@@ -11,16 +11,18 @@ import torch
 from torch import Tensor
 
 from muster._groups.fsdp import FsdpModules
+from muster._groups.hashing import checksums
 from muster._groups.layout import Layout
+from muster._groups.own_state import OwnState
 from muster._internals import pytorch
 from muster._serialize import dumps, loads
 from muster._state.optimizers import OptimizerState, ScalarState
-from muster._state.protection import Baseline, tensor_fingerprints
+from muster._state.protection import Baseline
 from muster._state.state import State, Unfreezable
 from muster._state.structure import FrozenParameters
 from muster._state.upload import Read, read_in_place
 from muster._tensors.dtensor import local, mesh_of
-from muster._tensors.memory import allocate_vector, as_integers, is_on_device
+from muster._tensors.memory import allocate_vector, is_on_device
 from muster._types import StateDict
 
 # The space for an appendix, in addition to what it reserves.
@@ -65,6 +67,16 @@ class _OptimizerSettings(OptimizerState):
         self._load_groups(groups)
 
 
+class _Blank:
+    """Takes the place of a member's own object in the state that the members share."""
+
+    def state_dict(self) -> StateDict:
+        return {}
+
+    def load_state_dict(self, state_dict: StateDict) -> None:
+        pass
+
+
 class GroupState(State):
     """A member's state. Between two calls of :meth:`save`, it can be written as it was at the first one."""
 
@@ -76,6 +88,7 @@ class GroupState(State):
         self.fsdp = FsdpModules(parts)
         self.fsdp.reshard()
         super().__init__(parts, reserve_bytes, unfreeze)
+        self.own = OwnState(self.others, self.optimizers, in_models=self._names)
         self.progress = Progress()
         self.local_shapes = [local(parameter).shape for _, parameter in self.parameters]
         meshes = (mesh_of(parameter) for _, parameter in [*self.parameters, *self.frozen])
@@ -117,11 +130,15 @@ class GroupState(State):
     def save(self) -> None:
         self.fsdp.reshard()
         self._check()
-        self._fields = self._serialize()
+        self._save_objects()
         self._metrics = dumps((self.means, self.evaluation))
-        self.checksum = zlib.crc32(self._fields)
         self._appendix_bytes = self._appendix.encode(_APPENDIX_BYTES + self._appendix.reserve_bytes)
         self._buffer_snapshot = self.buffers.snapshot()
+
+    def make_own(self, indices: Iterable[int]) -> None:
+        """Save some of ``others`` as this member's own objects, from the last :meth:`save` on."""
+        self.own.indices.update(indices)
+        self._save_objects()
 
     def saved_objects(self) -> StateDict:
         """Return everything except the tensors, as of the last :meth:`save`."""
@@ -129,38 +146,29 @@ class GroupState(State):
             "stage": self.stage,
             "progress": dict(vars(self.progress)),
             "fields": self._fields,
+            "own": self.own.serialized,
             "metrics": self._metrics,
             "appendix": self._appendix_bytes,
             "journal": self._journal.contents() if self._journal else b"",
         }
 
-    def load_objects(self, objects: StateDict) -> None:
-        """Restore the result of :meth:`saved_objects`, once the tensors have been restored."""
+    def load_objects(self, objects: StateDict, own_tensors: Sequence[Tensor]) -> None:
+        """Restore the result of :meth:`saved_objects`, once the models' and optimizers' tensors have been restored."""
         self.progress = Progress(**objects["progress"])
         self.means, self.evaluation = loads(objects["metrics"])
         self._appendix.decode(memoryview(objects["appendix"]))
         if self._journal:
             self._journal.restore(objects["journal"])
-        self._load_fields(loads(objects["fields"]))
+        own = objects.get("own", b"")
+        self.own.expect(own)
+        with self._hiding_own_objects():
+            self._load_fields(loads(objects["fields"]))
+        self.own.load(own, own_tensors, self.device)
         self.save()
 
     def extend_trace(self, digest: bytes) -> None:
         """Add the digest of a step's samples to the trace."""
         self.progress.trace = hashlib.sha256(self.progress.trace + digest).digest()
-
-    def require_buffers(self, expected: Sequence[Tensor]) -> None:
-        """Raise an error if the inner loop has changed a buffer. Its value would depend on this group's shards."""
-        flags = {
-            name: (as_integers(local(new)) != as_integers(local(old))).any().to(self.device)
-            for name, new, old in zip(self.buffer_names, self.buffers.snapshot(), expected, strict=True)
-            if new is not old and local(new).numel()
-        }
-        if flags and torch.stack([*flags.values()]).any():
-            name = next(name for name, flag in flags.items() if flag)
-            raise RuntimeError(
-                f"the inner loop changed the buffer {name}, which a replica group does not support; collect the values"
-                " with step.add, and update the buffer from step.sums after the inner loop"
-            )
 
     @contextmanager
     def protecting_parameters(self, memory_file: int = -1, baseline: Baseline | None = None) -> Iterator[None]:
@@ -176,14 +184,23 @@ class GroupState(State):
                     " values before returning"
                 )
 
+    def _save_objects(self) -> None:
+        with self._hiding_own_objects():
+            self._fields = self._serialize()
+        self.checksum = zlib.crc32(self._fields)
+        self.own.save()
+
+    @contextmanager
+    def _hiding_own_objects(self) -> Iterator[None]:
+        others = self.others
+        self.others = [_Blank() if index in self.own.indices else part for index, part in enumerate(others)]
+        try:
+            yield
+        finally:
+            self.others = others
+
     def _plan_memory(self) -> None:
         """Do nothing: FSDP keeps its own views of the parameters, so they cannot move to shared memory."""
 
     def _named(self, per_module: list[list[tuple[str, Any]]]) -> list[tuple[str, Any]]:
         return [(name.replace(pytorch.CHECKPOINTED_PREFIX, ""), value) for name, value in super()._named(per_module)]
-
-
-def checksums(tensors: Sequence[Tensor]) -> list[int]:
-    """Return a fast checksum of this member's part of each tensor."""
-    parts = [local(tensor) for tensor in tensors]
-    return [value for _, value in tensor_fingerprints([part if part.numel() else torch.zeros(1) for part in parts])]

@@ -6,18 +6,20 @@ from contextlib import AbstractContextManager, ExitStack, nullcontext
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from muster._data.sources import MicroBatch, ShardData
 from muster._groups.accumulator import Accumulator
+from muster._groups.agreement import require_equal_own_states
 from muster._groups.checksum import PartChecksum
+from muster._groups.gathers import watching_gathers
 from muster._groups.gradients import GroupGradients
 from muster._groups.members import Members
 from muster._groups.results import Mean, SliceReport
 from muster._groups.slices import Slices
 from muster._groups.state import GroupState
 from muster._host.rank import Endpoint
-from muster._internals import operators
+from muster._internals import operators, pytorch
 from muster._loop.actions import Compute, Update
 from muster._loop.context import RunContext
 from muster._loop.step import MAX_EXCHANGED_BYTES, NextAction, Step
@@ -51,6 +53,8 @@ class GroupStep(Step):
         self._accumulator = accumulator
         self._slices_by_phase = slices_by_phase
         self._is_filler = False
+        # The first micro-batch shows whether the program gathers from other members. A trainer has its own checks.
+        self._watches_gathers = members.data_size > 1 and not context.hooks.has_equal_weights
         # The number of the slice's samples up to the end of the current micro-batch.
         self._num_computed_samples = 0
         self._unreported: list[tuple[int, bytes, list[Results]]] = []
@@ -101,7 +105,11 @@ class GroupStep(Step):
         self._monitor.begin_micro_batch(context.step, num_samples, batch_size)
         probe = None if is_filler else context.probe
         probing = probe.micro_batch(slice_number, number, batch, num_samples) if probe else nullcontext()
-        with probing, self._observing(batch, results):
+        watching = (
+            watching_gathers(self._members.data_size, self._on_gather) if self._watches_gathers else nullcontext()
+        )
+        self._watches_gathers = False
+        with probing, watching, self._observing(batch, results):
             if REPLAY and not is_filler:
                 peers = self._members.data_positions
                 REPLAY.begin_micro_batch(context.step, slice_number, self.num_shards, self.slices.rows, peers)
@@ -149,6 +157,7 @@ class GroupStep(Step):
         """Release the gradients and the results of the shards that this member has computed."""
         self._accumulator.sums.clear()
         self._accumulator.checksums.clear()
+        self._accumulator.buffers.by_shard.clear()
         self.reports = []
 
     def _inner_loop(self) -> Iterator[Batch]:
@@ -158,13 +167,12 @@ class GroupStep(Step):
                 " change them after optimizer.step()"
             )
         self._state.fsdp.refresh_dtypes()
-        buffers = self._state.buffers.snapshot()
         while isinstance(self._action, Compute):
             self.mean = None
             self._gradients.watch_stale_gradients()
             done = set() if self._accumulator.is_recomputing else set(self._accumulator.sums.shards)
             yield from self._accumulator.compute([shard for shard in self._action.shards if shard not in done], self)
-            self._state.require_buffers(buffers)
+            self._state.own.require_unchanged()
             self._report()
             self._action = self._request()
         assert isinstance(self._action, Update) and self.mean is not None, self._action
@@ -179,11 +187,32 @@ class GroupStep(Step):
 
     def _report(self) -> None:
         self._context.reads.flush()
+        position = self._members.position
         for number, digest, all_results in self._unreported:
+            if mask := self._accumulator.buffers.report(shard=number // self._width):
+                all_results[-1].buffer_masks[position] = mask
+            if checksum := self._state.own.checksum:
+                all_results[-1].own_checksums[position] = checksum
             limit = MAX_EXCHANGED_BYTES // self.num_shards // len(all_results)
             payload = b"".join(results.encode(limit) for results in all_results)
             self.reports.append(SliceReport(number, self._state.stage, digest, payload))
         self._unreported = []
+
+    def _on_gather(self) -> None:
+        """Replace the warnings that would take a micro-batch for all the samples that a loss sees."""
+        warnings = self._context.warnings
+        warnings.topics.add("mixing")
+        norms = (module for _, module in self._state.submodules if isinstance(module, pytorch.BatchNorm))
+        if all(isinstance(module, nn.SyncBatchNorm) for module in norms):
+            warnings.topics.add("batch norm")
+        if (num_shards := self.num_shards // self._width) > 1:
+            warnings.warn(
+                "gather",
+                f"the inner loop gathers from the members of one replica group, so negatives or statistics span one of"
+                f" the {num_shards} shards of a batch, as under gradient accumulation; to span the whole batch, put all"
+                " ranks in one group, and use --shards 1",
+                kind="unknowable",
+            )
 
     @property
     def _width(self) -> int:
@@ -197,6 +226,7 @@ class GroupStep(Step):
 
     def _receive_gradients(self, shards: list[list[Results]], results: list[Results]) -> None:
         assert self.mean is not None
+        require_equal_own_states(shards)
         step = self._context.step
         halves: list[float] = []
         self._context.reads.add(self._checksum(self.mean.tensors), halves.extend)
@@ -205,6 +235,8 @@ class GroupStep(Step):
         self.digests = {"gradient_checksum": checksum, "sample_digest": self.mean.digest[:8].hex()}
         # The members may have different parameters, but must reach the same verdict.
         self._check_spike(shards, frozen=[])
+        if not self._gradients.skips_update():
+            self._accumulator.buffers.apply(self.mean.buffers)
 
     def _locate(self, problem: str) -> NotFinite:
         """Find the shards with a non-finite gradient. FSDP has mixed those of a shard's slices."""

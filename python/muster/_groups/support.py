@@ -3,13 +3,12 @@
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
+from muster._checks.warnings import Warnings
 from muster._groups.elastic_support import elastic_problems
 from muster._groups.members import Members, positions_in
 from muster._groups.state import GroupState
-from muster._internals import pytorch
 from muster._plan import launch_plan
 from muster._reduction.resident import resident_problem
 from muster._state.bitsandbytes import is_from_bitsandbytes
@@ -32,6 +31,18 @@ def check_support(state: GroupState, members: Members, data_mesh: "DeviceMesh | 
             raise ValueError(problems[0])
     if len(sizes := sorted({size for _, size in gathered})) > 1:
         raise ValueError(f"data_mesh has the sizes {sizes} on different members; pass the same dimension on all")
+
+
+def require_data_mesh(state: GroupState, members: Members, warnings: Warnings, *, has_ddp: bool) -> None:
+    """Refuse a program with data parallelism of its own, if its members would get the same samples."""
+    is_whole = bool(state.parameters) and not (state.meshes or state.has_stages)
+    if members.size > 1 and members.data_mesh is None and (has_ddp or is_whole):
+        subject = "the model uses DistributedDataParallel" if has_ddp else "every member holds the whole model"
+        warnings.refuse(
+            "missing-data-mesh",
+            f"{subject}, but all members of the replica group would get the same samples; split them with"
+            " muster.Run(..., data_mesh=init_device_mesh(device_type, (world_size,)))",
+        )
 
 
 def _mesh_problems(state: GroupState, members: Members, data_mesh: "DeviceMesh | None") -> Iterator[str]:
@@ -62,17 +73,6 @@ def _part_problems(state: GroupState) -> Iterator[str]:
         yield f"a replica group cannot be used, because {problem}"
     if state.grad_scaler:
         yield "a replica group does not support GradScaler; compute in bfloat16, which needs no loss scaling"
-    for name, module in state.submodules:
-        if isinstance(module, DistributedDataParallel):
-            yield (
-                "a replica group does not support DistributedDataParallel; remove it, because Muster averages gradients"
-                " across groups"
-            )
-        if isinstance(module, pytorch.NormBase) and module.training and module.track_running_stats:
-            yield (
-                f"a replica group does not support running statistics ({name} is a {type(module).__name__}); use"
-                " GroupNorm or LayerNorm, set track_running_stats=False, or put the layer in eval() mode"
-            )
     for optimizer in state.optimizers:
         kind = type(optimizer).__name__
         if kind == "ZeroRedundancyOptimizer" or find_modes(optimizer) or _is_unsupported_low_bit(optimizer):

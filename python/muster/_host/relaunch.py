@@ -72,7 +72,10 @@ def require_ranks(num_shards: int | None, is_default: bool = False) -> None:
     else:
         advice = "start the program with `muster run` instead of torchrun, or unset WORLD_SIZE for a single process"
     if has_process_group():
-        advice += ", and remove init_process_group and DistributedDataParallel"
+        advice += (
+            ", and remove init_process_group and DistributedDataParallel. To keep collectives in the loop, use"
+            f" `muster run --group-size {world_size}`, and pass data_mesh to muster.Run"
+        )
     raise SystemExit(f"each of the {world_size} processes (WORLD_SIZE) would train its muster.Run alone; {advice}")
 
 

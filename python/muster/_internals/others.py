@@ -31,6 +31,11 @@ LIBRARY_CACHES = {
     "peft.BaseTuner": ("prepare_inputs_for_generation",),
     "sentence_transformers.BaseDataCollator": ("_warned_columns",),
     "sentence_transformers.BaseModel": ("_similarity", "_similarity_fn_name", "_similarity_pairwise"),
+    "torch.DistributedDataParallel": (
+        *("_comm_hooks", "_has_rebuilt_buckets", "_lazy_init_ran", "_static_graph_delay_allreduce_enqueued"),
+        *("logger", "modules_buffers", "named_module_buffers", "reducer"),
+        *("require_backward_grad_sync", "require_forward_param_sync"),
+    ),
     "sentence_transformers.Transformer": (
         "_chat_template_suffix_cache",
         "_method_signature_cache",

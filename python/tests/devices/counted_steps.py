@@ -111,7 +111,7 @@ class Member(Rank):
         state = SimpleNamespace(device=GPU, has_stages=False, parameters=self.named)
         members = SimpleNamespace(gather=lambda purpose, value: [value])
         self._sums = PartialSums(num_groups, [parameter.shape for _, parameter in self.named], GPU)
-        self._column = Column(settings, state, members, self._sums, warnings=None)
+        self._column = Column(settings, state, members, self._sums, warnings=None, has_ddp=False)
         self._command = {"column": 0, "generation": 1, "index": 0, "holdings": self.holdings, "store": ""}
         gather = groups.Group.all_gather
         # No kernel computes, so every member is said to have a valid mean, and room for an overlap.

@@ -30,13 +30,15 @@ model.register_buffer("count", torch.zeros(()))
 """
 
 REFUSED = """
+from muster._warnings import Refusal
+
 def refuses(message, *parts, data=data, batch_size=4, **options):
-    with unittest.TestCase().assertRaisesRegex((TypeError, ValueError, SystemExit), message):
+    with unittest.TestCase().assertRaisesRegex((TypeError, ValueError, Refusal, SystemExit), message):
         next(muster.Run(*parts, **options).steps(data, batch_size, epochs=1))
 
 refuses("mesh of size 1 leaves out member 1", model, data_mesh=init_device_mesh("cpu", (1,)))
-refuses("DistributedDataParallel", nn.parallel.DistributedDataParallel(nn.Linear(2, 2)))
-refuses("running statistics", nn.BatchNorm1d(2))
+refuses("uses DistributedDataParallel.*data_mesh", nn.parallel.DistributedDataParallel(nn.Linear(2, 2)))
+refuses("holds the whole model.*data_mesh", nn.Linear(2, 2))
 refuses("GradScaler", model, torch.amp.GradScaler("cpu"))
 container = torch.optim.Optimizer(model.parameters(), {})
 container.optimizers = [torch.optim.AdamW(model.parameters())]
