@@ -43,6 +43,69 @@ def _rms_norm_backward(
     return input_gradient, (gradient * normalized).sum_to_size(weight.shape).to(weight.dtype)
 
 
+def _per_channel(vector: Tensor, values: Tensor) -> Tensor:
+    return vector.view(-1, *[1] * (values.dim() - 2))
+
+
+def _rows_by_channel(values: Tensor) -> Tensor:
+    return values.float().transpose(0, 1).flatten(1)
+
+
+def _batch_norm_stats(values: Tensor, eps: float) -> tuple[Tensor, Tensor]:
+    variance, mean = torch.var_mean(_rows_by_channel(values), 1, correction=0)
+    return mean, (variance + eps).rsqrt()
+
+
+def _batch_norm_gather_stats(
+    _: Tensor,
+    means: Tensor,
+    scales: Tensor,
+    running_mean: Tensor | None,
+    running_variance: Tensor | None,
+    momentum: float,
+    eps: float,
+    counts: Tensor,
+) -> tuple[Tensor, Tensor]:
+    total = counts.sum()
+    mean = counts @ means / total
+    variance = counts @ (scales**-2 - eps + (means - mean).square()) / total
+    if running_mean is not None and running_variance is not None:
+        running_mean.lerp_(mean, momentum)
+        running_variance.lerp_(variance * total / (total - 1), momentum)
+    return mean, (variance + eps).rsqrt()
+
+
+def _batch_norm_forward(
+    values: Tensor, weight: Tensor | None, bias: Tensor | None, mean: Tensor, scale: Tensor, _: float
+) -> Tensor:
+    result = (values - _per_channel(mean, values)) * _per_channel(scale if weight is None else scale * weight, values)
+    return (result if bias is None else result + _per_channel(bias, values)).to(values.dtype)
+
+
+def _batch_norm_backward_sums(
+    gradient: Tensor, values: Tensor, mean: Tensor, scale: Tensor, *_: object
+) -> tuple[Tensor, Tensor, Tensor, Tensor]:
+    total = _rows_by_channel(gradient).sum(1)
+    centered = _rows_by_channel(gradient * (values - _per_channel(mean, values))).sum(1)
+    return total, centered, centered * scale, total.clone()
+
+
+def _batch_norm_backward(
+    gradient: Tensor,
+    values: Tensor,
+    mean: Tensor,
+    scale: Tensor,
+    weight: Tensor | None,
+    total: Tensor,
+    centered: Tensor,
+    counts: Tensor,
+) -> Tensor:
+    count = counts.sum()
+    projection = (values - _per_channel(mean, values)) * _per_channel(scale.square() * centered / count, values)
+    factor = _per_channel(scale if weight is None else scale * weight, values)
+    return ((gradient - _per_channel(total / count, values) - projection) * factor).to(values.dtype)
+
+
 # By the full name of the overload.
 KERNELS: dict[str, Callable[..., Any]] = {
     "_softmax": _softmax(_aten._softmax),
@@ -53,4 +116,9 @@ KERNELS: dict[str, Callable[..., Any]] = {
     "bmm.dtype": _product_in_dtype(torch.bmm),
     "addmm.dtype": _product_in_dtype(torch.addmm),
     "_fused_rms_norm_backward": _rms_norm_backward,
+    "batch_norm_stats": _batch_norm_stats,
+    "batch_norm_gather_stats_with_counts": _batch_norm_gather_stats,
+    "batch_norm_elemt": _batch_norm_forward,
+    "batch_norm_backward_reduce": _batch_norm_backward_sums,
+    "batch_norm_backward_elemt": _batch_norm_backward,
 }
