@@ -50,7 +50,7 @@ def freeze_buckets(wrapper: DistributedDataParallel, reduced: list[Tensor]) -> N
     communication_hooks.set(wrapper, [])
     for hook, state in hooks:
         wrapper.register_comm_hook(state, hook)  # type: ignore[arg-type]
-    for kind in dist.BuiltinCommHookType.__members__.values():  # type: ignore[attr-defined]
+    for kind in dist.BuiltinCommHookType.__members__.values():
         if str(kind) == hook_name:
             TORCH.get(wrapper, "_register_builtin_comm_hook")(kind)
 

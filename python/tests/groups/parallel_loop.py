@@ -125,6 +125,8 @@ def update():
     model.zero_grad()
 
 
+if DEVICE == "cuda":
+    torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
 mesh = init_device_mesh(DEVICE, (SIZE,))
 torch.manual_seed(0)
 loader = DataLoader(torch.randn(8 * BATCH_SIZE, 6), BATCH_SIZE)
