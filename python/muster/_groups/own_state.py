@@ -47,6 +47,11 @@ class OwnState:
         """A number that is equal at this position of all groups, or 0 without any own state."""
         return zlib.crc32(repr(self._checksums).encode(), zlib.crc32(self.serialized)) if self.serialized else 0
 
+    def possible_tensors(self) -> list[Tensor]:
+        """Return the current tensors of all objects that are or could become the member's own."""
+        _, tensors = _split([part.state_dict() for part in (*self._parts.values(), self._slices)])
+        return tensors
+
     def measure(self) -> dict[int, list[int]]:
         """Return the checksums of the tensors of each object that could become the member's own, by its index."""
         shared = self._parts.keys() - self.indices

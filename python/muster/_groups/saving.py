@@ -27,7 +27,7 @@ def encode_mean(state: GroupState, mean: Mean) -> list[torch.Tensor]:
 
 def estimate_shadow_bytes(state: GroupState) -> int:
     """Return the size of two states and one mean. Optimizers other than SGD are assumed to be as large as Adam."""
-    tensors = list(state.live_tensors.values())
+    tensors = [*state.live_tensors.values(), *state.own.possible_tensors()]
     trained = {id(parameter) for _, parameter in state.parameters}
     for optimizer in state.optimizers:
         for group in optimizer.param_groups:
