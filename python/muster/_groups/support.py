@@ -35,14 +35,16 @@ def check_support(state: GroupState, members: Members, data_mesh: "DeviceMesh | 
 
 def require_data_mesh(state: GroupState, members: Members, warnings: Warnings, *, has_ddp: bool) -> None:
     """Refuse a program with data parallelism of its own, if its members would get the same samples."""
-    is_whole = bool(state.parameters) and not (state.meshes or state.has_stages)
-    if members.size > 1 and members.data_mesh is None and (has_ddp or is_whole):
-        subject = "the model uses DistributedDataParallel" if has_ddp else "every member holds the whole model"
-        warnings.refuse(
-            "missing-data-mesh",
-            f"{subject}, but all members of the replica group would get the same samples; split them with"
-            " muster.Run(..., data_mesh=init_device_mesh(device_type, (world_size,)))",
-        )
+    if members.size == 1 or members.data_mesh is not None:
+        return
+    problem = (
+        "but all members of the replica group would get the same samples; split them with"
+        " muster.Run(..., data_mesh=init_device_mesh(device_type, (world_size,)))"
+    )
+    if has_ddp:
+        raise ValueError(f"the model uses DistributedDataParallel, {problem}")
+    if state.parameters and not (state.meshes or state.has_stages):
+        warnings.refuse("missing-data-mesh", f"every member holds the whole model, {problem}")
 
 
 def _mesh_problems(state: GroupState, members: Members, data_mesh: "DeviceMesh | None") -> Iterator[str]:
