@@ -4,9 +4,11 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
+from torch import Tensor
 from torch.distributed import ProcessGroup
 
-from muster._internals import distributed, frames
+from muster._checks.loss_graph import walk
+from muster._internals import distributed, frames, pytorch
 
 # These gather the parts of a sharded tensor, and not the samples of other members.
 _SHARDING_PACKAGES = ("torch.distributed.fsdp.", "torch.distributed.tensor.")
@@ -14,7 +16,7 @@ _SHARDING_PACKAGES = ("torch.distributed.fsdp.", "torch.distributed.tensor.")
 
 @contextmanager
 def watching_gathers(data_size: int, on_gather: Callable[[], None]) -> Iterator[None]:
-    """Return a context that calls ``on_gather`` before each of the program's gathers among ``data_size`` members."""
+    """Return a context that calls ``on_gather`` if the program gathers among ``data_size`` members."""
 
     def watched(original: Callable[..., object]) -> Callable[..., object]:
         def method(group: ProcessGroup, *args: Any, **kwargs: Any) -> object:
@@ -25,7 +27,17 @@ def watching_gathers(data_size: int, on_gather: Callable[[], None]) -> Iterator[
 
         return method
 
+    original_backward = pytorch.BACKWARD.current()
+
+    def backward(tensors: Any, *args: Any, **kwargs: Any) -> None:
+        # A functional collective calls no Python method of its group.
+        if isinstance(tensors, Tensor) and tensors.grad_fn is not None:
+            if any(distributed.FUNCTIONAL_GATHER in node.name() for node in walk(tensors.grad_fn)):
+                on_gather()
+        original_backward(tensors, *args, **kwargs)
+
     with ExitStack() as patches:
+        patches.enter_context(pytorch.BACKWARD.installed(backward))
         for name, patch in distributed.collective_patches().items():
             if name in distributed.GATHERS:
                 patches.enter_context(patch.installed(watched(patch.current())))

@@ -13,6 +13,8 @@ from muster._internals.pytorch import TORCH
 # The methods behind the functions of `torch.distributed`, which a script may have imported by name.
 REDUCTIONS = ("allreduce", "allreduce_coalesced", "reduce")
 GATHERS = ("allgather", "allgather_coalesced", "all_gather_single", "_allgather_base", "gather")
+# The part of an autograd node's name that marks a functional all-gather.
+FUNCTIONAL_GATHER = "c10d_functional_all_gather"
 
 
 def collective_patches() -> dict[str, Patch]:

@@ -1,12 +1,17 @@
-"""Tests of the replacement of DDP's reducer, on forked gloo processes."""
+"""Tests of the replacement of DDP's reducer, and of the watch for gathers, on forked gloo processes."""
 
 import unittest
+from unittest import mock
 
 import torch
 import torch.distributed as dist
+import torch.distributed.nn
+from muster._groups.gathers import watching_gathers
 from muster._internals import ddp
-from test_files import assert_equal, in_group
+from test_files import assert_equal, in_group, mesh_of
 from torch import nn
+from torch.distributed._functional_collectives import all_gather_tensor
+from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 
@@ -62,3 +67,17 @@ class BucketsTest(unittest.TestCase):
         wrapper._register_builtin_comm_hook(dist.BuiltinCommHookType.FP16_COMPRESS)
         result = gradients(frozen(wrapper))
         assert_equal(result, result.half().float())
+
+
+class GathersTest(unittest.TestCase):
+    @in_group(2)
+    def test_gathers_of_the_program_are_told_from_those_of_fsdp(self):
+        def is_noticed(gather):
+            model = fully_shard(nn.Linear(2, 2), mesh=mesh_of(2))
+            with watching_gathers(data_size=2, on_gather=(on_gather := mock.Mock())):
+                gather(model(torch.ones(1, 2))).square().sum().backward()
+            return on_gather.called
+
+        self.assertFalse(is_noticed(lambda keys: keys))
+        self.assertTrue(is_noticed(lambda keys: torch.cat(dist.nn.all_gather(keys))))
+        self.assertTrue(is_noticed(lambda keys: all_gather_tensor(keys, 0, mesh_of(2))))
