@@ -31,9 +31,9 @@ def watching_gathers(data_size: int, on_gather: Callable[[], None]) -> Iterator[
 
     def backward(tensors: Any, *args: Any, **kwargs: Any) -> None:
         # A functional collective calls no Python method of its group.
-        if isinstance(tensors, Tensor) and tensors.grad_fn is not None:
-            if any(distributed.FUNCTIONAL_GATHER in node.name() for node in walk(tensors.grad_fn)):
-                on_gather()
+        nodes = walk(tensors.grad_fn) if isinstance(tensors, Tensor) and tensors.grad_fn is not None else ()
+        if any(distributed.FUNCTIONAL_GATHER in node.name() for node in nodes):
+            on_gather()
         original_backward(tensors, *args, **kwargs)
 
     with ExitStack() as patches:
