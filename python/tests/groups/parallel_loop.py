@@ -30,12 +30,12 @@ def own_rows(tensor):
 
 def mean_of_own_rows(parameter):
     rows = torch.empty_like(own_rows(parameter))
-    dist.reduce_scatter(rows, list(parameter.grad.chunk(SIZE)))
+    dist.reduce_scatter_tensor(rows, parameter.grad)
     return rows / SIZE
 
 
 def gather_rows(parameter, rows):
-    dist.all_gather(list(parameter.data.chunk(SIZE)), rows.clone())
+    dist.all_gather_into_tensor(parameter.data, rows.clone())
 
 
 class ScatteringObject:
