@@ -142,7 +142,7 @@ else:
     optimizer = torch.optim.SGD(model.parameters(), 0.1, momentum=0.9)
     forward = DistributedDataParallel(
         model,
-        bucket_cap_mb=0.0005,
+        bucket_cap_mb=None if "compiled" in FEATURES else 0.0005,
         static_graph="static" in FEATURES,
         gradient_as_bucket_view="bucket_view" in FEATURES,
         find_unused_parameters="unused" in FEATURES,

@@ -36,14 +36,19 @@ forward.register_comm_hook(PowerSGDState(None), powerSGD_hook)
 """
 DDP = "forward = nn.parallel.DistributedDataParallel(model)"
 
-# The changes to `program`, by the error that they cause.
+# The arguments of `assert_fails`, by the error that they cause.
 MISTAKES = {
     "--allow stateful-hook": {"setup": POWER_SGD},
     "different copies of weight": {},
     "clip after averaging": {"after": "run.clip_grad_norm_(model.parameters(), 1.0)"},
     "state of Average changed before the end": {"setup": DDP, "inner": "average.values += batch[0]"},
-    "groups disagree on the state": {"setup": DDP, "after": "average.values += run.is_first"},
-    "disagree on run.state": {"setup": DDP, "after": "average.count = position"},
+    "ranks disagree on run.state": {"setup": DDP, "after": "average.values += run.is_first", "groups": 2},
+    "groups disagree on the state": {
+        "setup": DDP,
+        "after": "average.values += position + run.in_first_group",
+        "groups": 2,
+    },
+    "group disagree on run.state": {"setup": DDP, "after": "average.count = position"},
 }
 
 
@@ -94,9 +99,13 @@ class DataParallelTest(GroupTest):
 
     @pytest.mark.full
     def test_ddp_matches_torchrun_with_each_option(self):
-        for features in ("plain", "static,hook", "hidden,bucket_view,local_buffers,queue", "unused", "compiled"):
+        for features in ("plain", "static,hook", "hidden,bucket_view,local_buffers,queue", "unused"):
             with self.subTest(features):
                 self.check(features)
+
+    @pytest.mark.full
+    def test_compiled_ddp_matches_torchrun(self):
+        self.check("compiled")
 
     @pytest.mark.full
     def test_no_sync_changes_no_bit(self):
@@ -135,15 +144,17 @@ class DataParallelTest(GroupTest):
                 output = self.run_groups(folder, size=3, shards=1, script=[LOOP], FEATURES=features, code=1)
                 self.assertIn("resume with the previous group size and layout", output)
                 resumed, _ = self.train(features, folder=folder, size=2)
-                assert_close(resumed, self.train(features, size=2, groups=1)[0], rtol=0, atol=0)
+                assert_close(resumed, self.train(features, size=2)[0], rtol=0, atol=0)
 
     def test_own_state_keeps_its_bits_through_a_kill(self):
         killed, _ = self.train("object", size=2, kills=[("forward", 3)])
         assert_close(killed, self.train("object", size=2)[0], rtol=0, atol=0)
 
+    def assert_fails(self, message, groups=1, **changes):
+        self.assertIn(message, self.run_groups(self.folder(main=program(**changes)), groups=groups, code=1))
+
     @pytest.mark.full
     def test_mistakes_fail_the_job(self):
-        for message, changes in MISTAKES.items():
+        for message, arguments in MISTAKES.items():
             with self.subTest(message):
-                groups = 2 if "groups" in message else 1
-                self.assertIn(message, self.run_groups(self.folder(main=program(**changes)), groups=groups, code=1))
+                self.assert_fails(message, **arguments)
