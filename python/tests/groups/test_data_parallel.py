@@ -123,7 +123,7 @@ class DataParallelTest(GroupTest):
     @pytest.mark.full
     def test_queue_is_refused_with_several_shards(self):
         output = self.run_groups(self.folder(), script=[LOOP], FEATURES="queue", code=1)
-        self.assertRegex(output, "changed the buffer queue.*--shards 1.*--allow averaged-buffer")
+        self.assertRegex(output, "changed the buffer module.queue.*--shards 1.*--allow averaged-buffer")
 
     @pytest.mark.full
     def test_reduce_scatter_optimizers_match_torchrun(self):
