@@ -97,7 +97,6 @@ impl Masker {
 
 /// Copies standard input to standard output until the input ends, and masks the secrets that the
 /// worker has put in the environment.
-#[must_use]
 pub fn mask_output() -> ExitCode {
     // Service managers signal every process of a job, and this one must outlast the others.
     let _ = SigSet::all().thread_block();

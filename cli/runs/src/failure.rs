@@ -64,7 +64,6 @@ impl Failure {
         }
     }
 
-    #[must_use]
     pub fn exit_code(&self) -> ExitCode {
         ExitCode::from(self.code)
     }
@@ -125,7 +124,6 @@ impl From<Error> for Failure {
 }
 
 /// Returns the exit code for a job's final state.
-#[must_use]
 pub fn exit_code_for_state(state: &str) -> ExitCode {
     match JobState::parse(state) {
         Some(JobState::Completed) => ExitCode::SUCCESS,

@@ -143,11 +143,8 @@ fn read_proc_table(peer_address: SocketAddr, local_address: SocketAddr) -> Optio
 fn proc_format(address: SocketAddr) -> String {
     let octets = octets(address.ip());
     let num_words = if address.is_ipv4() { 1 } else { 4 };
-    let words = octets.chunks_exact(4).take(num_words);
-    let words = words.map(|word| {
-        let word = word.try_into().map(u32::from_ne_bytes);
-        format!("{:08X}", word.unwrap_or_default())
-    });
+    let words = octets.as_chunks().0.iter().take(num_words);
+    let words = words.map(|word| format!("{:08X}", u32::from_ne_bytes(*word)));
     let words: String = words.collect();
     format!("{words}:{:04X}", address.port())
 }

@@ -23,24 +23,18 @@ fn add_lanes(mut left: Lanes, right: Lanes) -> Lanes {
     left
 }
 
-#[inline(always)]
-fn lanes(values: &[f32]) -> Lanes {
-    let mut lanes = [0.0; LANES];
-    lanes.copy_from_slice(values);
-    lanes
-}
-
 /// Sums `values` in a fixed order: first in 8 × [`LANES`] accumulators, then in [`LANES`]
 /// accumulators, which are combined by repeated halving. The remaining values are added last.
 #[inline(always)]
 pub(crate) fn sum(values: &[f32]) -> f32 {
-    let mut blocks = values.chunks_exact(8 * LANES);
+    let (vectors, rest) = values.as_chunks::<LANES>();
+    let (blocks, vectors) = vectors.as_chunks::<8>();
     let mut sum = [0.0; LANES];
-    if blocks.len() > 0 {
+    if !blocks.is_empty() {
         let mut sums = [[0.0; LANES]; 8];
-        for block in &mut blocks {
-            for (sum, values) in sums.iter_mut().zip(block.chunks_exact(LANES)) {
-                *sum = add_lanes(*sum, lanes(values));
+        for block in blocks {
+            for (sum, values) in sums.iter_mut().zip(block) {
+                *sum = add_lanes(*sum, *values);
             }
         }
         let [a, b, c, d, e, f, g, h] = sums;
@@ -49,9 +43,8 @@ pub(crate) fn sum(values: &[f32]) -> f32 {
             add_lanes(add_lanes(e, f), add_lanes(g, h)),
         );
     }
-    let mut rest = blocks.remainder().chunks_exact(LANES);
-    for values in &mut rest {
-        sum = add_lanes(sum, lanes(values));
+    for values in vectors {
+        sum = add_lanes(sum, *values);
     }
     let mut half = LANES / 2;
     while half > 0 {
@@ -60,7 +53,7 @@ pub(crate) fn sum(values: &[f32]) -> f32 {
         }
         half /= 2;
     }
-    sum[0] + rest.remainder().iter().sum::<f32>()
+    sum[0] + rest.iter().sum::<f32>()
 }
 
 impl Array {

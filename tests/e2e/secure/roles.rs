@@ -81,7 +81,7 @@ async fn join(cluster: &Cluster, role: Role) -> Connector {
         .token(role.as_str(), &["--name", "ada"])
         .parse()
         .unwrap();
-    let machine = Some(Actor::new(role, "ada")).filter(|_| role.is_machine());
+    let machine = role.is_machine().then(|| Actor::new(role, "ada"));
     let addresses = [cluster.address.clone()];
     let login = muster_security::join(&addresses, &token, machine.as_ref(), TIMEOUT).await;
     Connector::with_login(login.unwrap())

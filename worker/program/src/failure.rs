@@ -49,8 +49,9 @@ pub fn describe(exit_reason: &ExitReason, log: &str) -> String {
         ),
         // Only a `muster.Run` program without groups lacks torchrun's variables.
         _ if description.contains("environment variable RANK expected") => format!(
-            "{description}; to shard a model across K processes, pass --group-size K, and \
-             otherwise remove init_process_group. A script without muster.Run needs --torchrun"
+            "{description}; to shard a model or use collectives across K processes, pass \
+             --group-size K, and data_mesh to muster.Run; otherwise remove init_process_group. A \
+             script without muster.Run needs --torchrun"
         ),
         _ => description,
     }

@@ -106,7 +106,6 @@ struct State {
 }
 
 /// Runs the keeper until its rank exits.
-#[must_use]
 pub fn keep() -> ExitCode {
     if let Err(error) = catch_stop_signals() {
         tracing::error!(%error, "cannot install signal handlers");

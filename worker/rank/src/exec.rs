@@ -22,7 +22,6 @@ const FAILURE_CODE: i32 = 9;
 
 /// Serves the request on standard input for the rank with the pid `rank`. The job's processes are
 /// `job_pids` and their descendants. Fails if the rank or the worker's connection ends first.
-#[must_use]
 pub fn enter(rank: i32, job_pids: &[i32], is_program: bool) -> ExitCode {
     crate::process::raise_oom_score();
     let Err(error) = serve(rank, job_pids, is_program) else {

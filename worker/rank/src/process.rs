@@ -38,7 +38,6 @@ use crate::slow_restart::correct_report;
 /// Runs a rank process started by a worker. `build` creates the job's model, `heap` reports free
 /// memory, and `canary` returns the digest of a fixed computation, which shows whether two machines
 /// give identical results.
-#[must_use]
 pub fn rank_main(build: Build, heap: Heap, canary: fn() -> String) -> ExitCode {
     match start(build, heap, canary) {
         Ok(ProcessExit::Completed) => ExitCode::SUCCESS,

@@ -128,8 +128,10 @@ fn normal_numbers_have_the_moments_of_their_distribution() {
     assert!((mean(&values, |x| x.powi(4)) - 3.0).abs() < 0.16);
     // Adjacent values come from the same pair of words, but must be independent.
     let products: Vec<f32> = values
-        .chunks_exact(2)
-        .map(|pair| pair[0] * pair[1])
+        .as_chunks()
+        .0
+        .iter()
+        .map(|[first, second]| first * second)
         .collect();
     assert!(mean(&products, |x| x).abs() < 5.0 / 50_000.0_f64.sqrt());
 }

@@ -192,7 +192,7 @@ impl Submission<'_> {
             let name = if self.array.is_some() {
                 array
             } else {
-                Some(name.as_str()).filter(|_| array.is_none())
+                array.is_none().then_some(name.as_str())
             };
             if let Some(key) = name.and_then(|name| Some((self.number_of(name)?, name))) {
                 by_number.entry(key).or_default().push(job);

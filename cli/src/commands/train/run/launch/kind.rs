@@ -176,7 +176,8 @@ impl Launch<'_> {
                 Err(Failure::bad_input(
                     "the program calls both init_process_group and muster.Run; Muster averages \
                      the gradients itself, so remove init_process_group and \
-                     DistributedDataParallel, or pass --group-size if the program shards its model",
+                     DistributedDataParallel, or pass --group-size, and data_mesh to muster.Run, \
+                     if the program shards its model or needs collectives in its step",
                 ))
             }
         }
