@@ -13,7 +13,7 @@ import pytest
 from launcher import MUSTER, TIMEOUT_S, LauncherTest
 from warm_python import warm_python
 
-NVML = Path(MUSTER).parent / "deps" / "libmuster_standin_nvml.so"
+NVML = max(Path(MUSTER).parent.glob("build/muster-standin-nvml/*/out/*.so"), key=os.path.getmtime, default=Path())
 ECC_ERROR = "CUDA error: uncorrectable ECC error encountered"
 
 # At step 5, the ranks on the GPUs in FAILING raise ERROR, or abort with it. At PAUSE, all wait for the file `go`.

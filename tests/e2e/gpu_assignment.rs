@@ -12,7 +12,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use muster_tests::{ReservedPort, Sandbox, eventually, with_default_detect};
+use muster_tests::{ReservedPort, Sandbox, eventually, standin_library, with_default_detect};
 
 const BINARY: &str = env!("CARGO_BIN_EXE_muster");
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -36,9 +36,7 @@ pub(crate) struct Machine<'a> {
 impl<'a> Machine<'a> {
     pub(crate) fn new(sandbox: &'a Sandbox, num_gpus: u32) -> Self {
         static NUM_MACHINES: AtomicU32 = AtomicU32::new(0);
-        let test = std::env::current_exe().unwrap();
-        let library = test.with_file_name("libmuster_standin_nvml.so");
-        assert!(library.exists(), "{library:?} is not built");
+        let library = standin_library("muster-standin-nvml");
         let link = sandbox.path().join("libnvidia-ml.so.1");
         if !link.exists() {
             std::os::unix::fs::symlink(library, link).unwrap();

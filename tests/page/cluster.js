@@ -1,6 +1,6 @@
 // A cluster of three coordinators and three workers, and a browser that shows its page.
 import { execFileSync, spawn } from "node:child_process";
-import { mkdtempSync, rmSync, symlinkSync } from "node:fs";
+import { globSync, mkdtempSync, rmSync, statSync, symlinkSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { createInterface } from "node:readline";
@@ -9,7 +9,9 @@ import { chromium } from "playwright-core";
 const MUSTER = process.env.MUSTER;
 const CHROMIUM = process.env.CHROMIUM ?? "/usr/bin/chromium";
 const ROOT = join(import.meta.dirname, "../..");
-export const NVML_STANDIN = join(MUSTER, "../deps/libmuster_standin_nvml.so");
+export const NVML_STANDIN = globSync(join(MUSTER, "../build/muster-standin-nvml/*/out/*.so"))
+  .toSorted((a, b) => statSync(a).mtimeMs - statSync(b).mtimeMs)
+  .at(-1);
 
 // A busy machine can stall a process for seconds, which is not a failure.
 const LONG_DETECT = "--detect-ms=10000";

@@ -106,7 +106,7 @@ def refresh_embedded_files() -> None:
 def binary() -> Path:
     """Return the binary that ``MUSTER`` names, or else build that of this checkout."""
     if "MUSTER" not in os.environ:
-        # Some tests load the stand-in for NVML from beside the binary.
+        # Some tests load the stand-in for NVML from the build folder beside the binary.
         run("cargo", "build", "--locked", "--package=muster", "--package=muster-standin-nvml")
         return TARGET / "debug/muster"
     path = Path(os.environ["MUSTER"]).absolute()

@@ -31,6 +31,7 @@ mod s3;
 mod sandbox;
 mod secure;
 mod seeds;
+mod standin;
 mod train;
 mod wait;
 
@@ -48,5 +49,6 @@ pub use rustix::process::Signal;
 pub use s3::{S3, S3Fault};
 pub use sandbox::{Sandbox, list_processes};
 pub use seeds::seed_range;
+pub use standin::standin_library;
 pub use train::{TrainCommand, TrainProcess};
 pub use wait::eventually;

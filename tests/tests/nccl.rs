@@ -28,9 +28,7 @@ struct Machine(TempDir);
 impl Machine {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let executable = std::env::current_exe().unwrap();
-        let library = executable.with_file_name("libmuster_standin_cuda.so");
-        assert!(library.exists(), "{} was not built", library.display());
+        let library = muster_tests::standin_library("muster-standin-cuda");
         // cudarc prefers `libcuda.so`, which must not resolve to a real driver.
         for name in ["libcuda.so", "libnccl.so.2"] {
             std::os::unix::fs::symlink(&library, dir.path().join(name)).unwrap();
