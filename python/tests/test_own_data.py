@@ -271,3 +271,34 @@ class JobTest(LauncherTest):
             launcher = self.launch(folder, "--nproc=1", command=[warm_python(), "main.py"], COUNT=count)
             self.assertEqual(launcher.wait(), code, launcher.read())
         self.assertRegex(launcher.read(), "(?s)the iterator batches has started over.*failed at step 4")
+
+
+IGNORED_SAMPLES = """
+import muster, torch
+
+class Batches:
+    def __init__(self):
+        self.tokens = torch.randint(16, (4096,))
+        self.position = 0
+
+    def next_batch(self):
+        self.position += 9
+        return self.tokens[self.position - 9 : self.position]
+
+torch.manual_seed(0)
+batches = Batches()
+model = torch.nn.Embedding(16, 16)
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+for step in muster.Run(model, optimizer).steps(range(99), batch_size=2, count=20):
+    for _ in step:
+        tokens = batches.next_batch()
+        torch.nn.functional.cross_entropy(model(tokens[:-1]), tokens[1:]).backward()
+    optimizer.step()
+"""
+
+
+class IgnoredSamplesTest(LauncherTest):
+    def test_cursor_beside_placeholder_data_is_refused(self):
+        launcher = self.launch(self.folder(main=IGNORED_SAMPLES), "--nproc=2", command=[warm_python(), "main.py"])
+        self.assertEqual(launcher.wait(), 1, launcher.read())
+        self.assertIn("same data as the inner loop advances batches.position", launcher.read())

@@ -53,7 +53,8 @@ class _Source(NamedTuple):
     part: str
     position: int
     # "batches" (an iterator over stored batches), "iterator", "cursor" (a random generator, or an integer that is in
-    # an object or is read), or "number" (an integer that may only count).
+    # an object or is read), "number" (an integer that may only count), or "beside samples" (a cursor or a number in a
+    # loop that also gets samples).
     kind: str
 
 
@@ -89,27 +90,27 @@ class OwnDataCheck:
 
     @contextmanager
     def observing(self, results: Results, has_samples: bool) -> Iterator[None]:
-        """Enclose a micro-batch, and record what it has advanced and read. With samples, only iterators count."""
+        """Enclose a micro-batch, and record what it has advanced and read."""
         variables = self._variables()
         iterators = {id(each): (name, each) for name, each in _iterators(variables)}
-        if has_samples and not iterators:
-            yield
-            return
         iterators.update({key: self._initial[key] for key in iterators.keys() & self._initial.keys()})
         counters = {key: counters_of(iterator) for key, (_, iterator) in iterators.items()}
-        cursors = {} if has_samples else self._cursors()
+        cursors = self._cursors()
         identities = {name: id(value) for name, value in variables.items()}
         del variables
-        inputs: list[int] = []
-        with observing_losses(lambda loss: inputs.extend(_digests(islice(data_in(loss.grad_fn), _MAX_VALUES)))):
+        data: list[Tensor] = []
+        with observing_losses(lambda loss: data.extend(islice(data_in(loss.grad_fn), _MAX_VALUES))):
             yield
         sources = [source for key, named in iterators.items() for source in self._advanced(*named, counters[key])]
         if cursors:
-            sources += [now for name, now in self._cursors().items() if cursors.get(name, now) != now]
+            advanced = [now for name, now in self._cursors().items() if cursors.get(name, now) != now]
+            # The loop may use its samples, so only equal gradients show that it ignores them.
+            sources += [each._replace(kind="beside samples") for each in advanced] if has_samples else advanced
         del sources[_MAX_SOURCES:]
         moved = self._moved_initial(sources, has_samples) if len(self._first_readings) < 2 else []
         if not (sources or moved):
             return
+        inputs = list(_digests(data))
         assigned = [(name, value) for name, value in self._variables().items() if identities.get(name) != id(value)]
         arrays = dict(islice(_arrays(assigned), _MAX_VALUES))
         values = dict(zip(arrays, _digests(arrays.values()), strict=True))
@@ -211,7 +212,8 @@ def _readings(
             yield from (Reading((name, part, key, True), process, position, value) for key, value in values.items())
         else:
             # An integer may only count, while the shards get the same prompt and their own random numbers.
-            yield Reading((name, part, _INPUTS, kind == "cursor"), process, position, values[_INPUTS])
+            if kind != "beside samples":
+                yield Reading((name, part, _INPUTS, kind == "cursor"), process, position, values[_INPUTS])
             if gradient:
                 yield Reading((name, part, _GRADIENT, True), process, _checksum([position, gradient]), values[_INPUTS])
 

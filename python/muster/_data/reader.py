@@ -1,6 +1,8 @@
 """Reads a stream at any position, whatever this process has read before."""
 
+import gc
 import time
+import traceback
 from collections.abc import Iterator
 from http.client import HTTPException
 from itertools import chain, islice
@@ -105,6 +107,9 @@ class Reader:
                 if not _is_transient(error):
                     raise
                 self._wait_to_retry(error, next(delays, None))
+            # The workers of the next iterator must not inherit this one, which the error's traceback may keep alive.
+            self._elements = iter(())
+            gc.collect()
 
     def read_chunk_anew(self, position: Position) -> list[Sample]:
         """Open the first epoch at a position, and return the chunk that the stream yields there."""
@@ -133,8 +138,8 @@ class Reader:
         self._has_failed_to_seek = True
         way = "start argument" if self.opener.takes_start else "state_dict"
         warn(
-            f"the {way} of {self.opener.name} does not restore its position exactly, so a failure makes Muster read"
-            " and skip all batches that were used",
+            f"the {way} of {self.opener.name} does not restore its position exactly, or the data has changed;"
+            " Muster will read and skip all used batches instead",
             kind="speed",
         )
 
@@ -299,8 +304,9 @@ class Reader:
             return [copy_of(element) if keep else None for element in islice(self._elements, count)]
 
     def _wait_to_retry(self, error: Exception, delay_s: float | None) -> None:
-        cause = str(error).strip().rpartition("\n")[2]
-        problem = f"cannot read {self.opener.name}: {type(error).__name__}: {cause}"
+        # The error of a loader's worker ends with its type and message.
+        cause = "".join(traceback.format_exception_only(error)).strip().rpartition("\n")[2]
+        problem = f"cannot read {self.opener.name}: {cause}"
         if delay_s is None:
             raise RuntimeError(
                 f"{problem}. It has failed {len(RETRY_DELAYS_S) + 1} times in a row; run the same command to resume"

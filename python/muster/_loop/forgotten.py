@@ -31,7 +31,7 @@ _MAX_TRACED_STEPS = 256
 _MAX_DEPTH = 4
 _MAX_VISITED = 20_000
 
-_PASS_IT = "pass it to muster.Run, in a module if it is a tensor or an array"
+_PASS_IT = "pass it to muster.Run, in a module if it is a tensor or an array, and also as unfreeze if it is frozen"
 
 
 class ForgottenState:
@@ -91,7 +91,8 @@ class ForgottenState:
                 message = (
                     f"the inner loop changes {name}, which influences later gradients, so results would depend on the"
                     " shards that each rank computes, and on failures; make it a buffer of a module that you pass to"
-                    " muster.Run, or update it after the inner loop, from step.sums or step.gathered"
+                    " muster.Run, or update it after the inner loop, from step.sums or step.gathered. If it is a batch"
+                    " that was read ahead, pass the data to run.steps instead"
                 )
                 self._warnings.refuse("unsaved-variable", with_restart(message))
             self._carried.add(name)
