@@ -37,9 +37,8 @@ use muster_rank_engine::wire::{PartHeader, StepHeader, read_array, read_u64};
 /// The maximum number of `f32` values in one piece frame.
 const PIECE_VALUES: usize = 1 << 20;
 
-/// The maximum payload size of a frame. A step's has the metadata of all shards, which may include
-/// sparse gradients and the states of streams.
-const MAX_PAYLOAD_BYTES: usize = MAX_METADATA_BYTES;
+/// The maximum payload size of a frame other than a step.
+const MAX_PAYLOAD_BYTES: usize = 64 << 20;
 
 pub(crate) const PROTOCOL: Protocol = Protocol {
     magic: *b"MSTRFEED",
@@ -146,7 +145,12 @@ impl Frame {
     /// Reads the next frame from the connection of `follower`.
     pub(crate) fn read(stream: &mut impl Read, follower: ProcessId) -> io::Result<Self> {
         let (kind, length, hash) = read_header(stream)?;
-        if length > MAX_PAYLOAD_BYTES {
+        // A step has the metadata of all shards, such as sparse gradients and the states of streams.
+        let limit = match kind {
+            6 => MAX_METADATA_BYTES,
+            _ => MAX_PAYLOAD_BYTES,
+        };
+        if length > limit {
             return Err(WireError::Malformed.into());
         }
         let mut payload = vec![0; length];
