@@ -7,8 +7,8 @@ from unittest import mock
 import pytest
 import torch
 from muster._groups import export
+from muster._host.polling import backing_off
 from muster._loop import barrier
-from muster._polling import backing_off
 from muster._reduction.link_search import LinkSearch
 
 # Each wait below lasts for a minute. Without backing off, they would poll 1,200 to 12,000 times.

@@ -1,1 +1,1 @@
-../../muster/_polling.py
+../../muster/_host/polling.py

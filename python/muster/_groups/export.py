@@ -13,8 +13,8 @@ from torch import Tensor
 
 from muster._groups.file_format import as_bytes
 from muster._groups.layout import OWNER, Layout, Part
+from muster._host.polling import backing_off
 from muster._internals import distributed
-from muster._polling import backing_off
 from muster._state.export import encode_header, write_pieces
 from muster._warnings import warn
 

@@ -12,5 +12,7 @@ Muster rank process that started the program. Under plain ``python``, an in-proc
 - ``libraries``: which modules are the user's own.
 - ``startup``: the package that a rank loads before the script, which handles exits and prompts.
 - ``seeds``: the seeds that the script has set.
+- ``polling``: the pauses of a wait that polls. ``python/boot`` links to it.
+- ``progress``: tells the rank that a stream is being skipped.
 - ``signals`` and ``local_rank``: changes to the process that ``import muster`` makes under a rank.
 """

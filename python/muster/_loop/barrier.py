@@ -15,10 +15,10 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from muster._host import startup
+from muster._host.polling import backing_off
 from muster._host.rank import COMBINE, COMPUTE, EVALUATE, EVALUATED, FINISH, LOAD_STATE, UPDATE
 from muster._host.state_folder import state_folder
 from muster._plan import launch_plan
-from muster._polling import backing_off
 from muster._warnings import warn
 
 # The host's actions, in the order in which they occur between two updates.

@@ -12,7 +12,7 @@ from functools import cache
 import torch
 import torch.distributed as dist
 
-from muster._polling import backing_off
+from muster._host.polling import backing_off
 from muster._reduction import nccl
 from muster._reduction.group import Group, GroupError, gather_hosts, open_store
 

@@ -17,8 +17,8 @@ from transformers.trainer_callback import ExportableState
 from transformers.trainer_utils import get_last_checkpoint
 
 from muster._adapter.staging import remove_abandoned, staging_folder
+from muster._host.polling import backing_off
 from muster._plan import launch_plan
-from muster._polling import backing_off
 from muster._probe.profiler import CHECKPOINTS, PROFILER
 from muster._serialize import dumps, loads
 from muster.transformers import _internals as internals

@@ -1,5 +1,5 @@
 //! The pauses of a wait that polls a shared file system or another machine. Each poll is a request
-//! to a server, and all ranks of a job may wait at once. `muster/_polling.py` has the same rule.
+//! to a server, and all ranks of a job may wait at once. `_host/polling.py` has the same rule.
 
 use std::time::Duration;
 
