@@ -2,6 +2,9 @@
 
 import os
 
+# Without PyTorch, the error must name it, and not one of its dependencies.
+import torch  # noqa: F401
+
 from muster._data.stream import Stream
 from muster._host import startup
 from muster._host.console import separate_log_from_progress_bars
