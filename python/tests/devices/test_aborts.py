@@ -152,6 +152,7 @@ class AbortTest(unittest.TestCase):
         self.patch(mock.patch.object(dist, "ProcessGroupNCCL"))
         self.patch(mock.patch.object(nccl, "_POLL_INTERVAL_S", TIMEOUT_S))
         group = Group(GPU, generation=1, rank=0, size=2)
+        group.machines = ["127.0.0.1"] * 2
         communicator = group._create_backend(store=None, host="127.0.0.1")
         reference = weakref.ref(group)
         del group
