@@ -3,8 +3,8 @@
 import pytest
 from launcher import LauncherTest
 
-# The hang limit is 600 heartbeat timeouts, or 60 s. Skipping takes more than twice as long.
-OPTIONS = ("--nproc=2", "--shards=2", "--detect-ms=100", "--hang-timeout=10s")
+# The hang limit is 600 heartbeat timeouts, or 120 s. Skipping takes more than twice as long.
+OPTIONS = ("--nproc=2", "--shards=2", "--detect-ms=200", "--hang-timeout=10s")
 
 SCRIPT = """
 import itertools, os, time
@@ -14,7 +14,7 @@ is_resumed = os.path.exists("failed")
 
 def open_shard(shard, num_shards):
     for number in itertools.count():
-        time.sleep(1.5 if is_resumed and shard and number < 100 else 0)
+        time.sleep(2.6 if is_resumed and shard and number < 100 else 0)
         yield torch.full((2, 1), shard + number / 100)
 
 torch.manual_seed(0)
