@@ -10,7 +10,7 @@ SCRIPT = """
 import itertools, os, time
 import muster, torch
 
-is_resumed = os.path.exists("failed")
+is_resumed = os.path.exists("resumed")
 
 def open_shard(shard, num_shards):
     for number in itertools.count():
@@ -24,7 +24,6 @@ run = muster.Run(model, optimizer)
 for step in run.steps(muster.Stream(open_shard), count=110):
     for inputs in step:
         if run.step == 100 and not is_resumed:
-            open("failed", "w").close()
             raise RuntimeError("planned failure")
         model(inputs).square().mean().backward()
     optimizer.step()
@@ -36,6 +35,7 @@ class LongSkipTest(LauncherTest):
     def assert_others_wait(self, *options):
         folder = self.folder(main=SCRIPT)
         self.assertEqual(self.launch(folder, *OPTIONS, "--checkpoint-every=100", *options).wait(), 1)
+        (folder / "resumed").touch()
         launcher = self.launch(folder, *OPTIONS, *options)
         self.assertEqual(launcher.process.wait(600), 0, launcher.read())
         output = launcher.read()
