@@ -40,17 +40,17 @@ class _UnreadableError(Exception):
 
 def rehearse(reader: Reader, are_elements_batches: bool) -> bool:
     """Read the start of a stream, and adjust the reader to it. Returns whether it has turned out not to be exact."""
-    with closing(_Understudy(reader)) as understudy:
+    with closing(_Fork(reader)) as fork:
         began = time.monotonic()
         first = reader.read(0, START, reader.chunk_size)
-        understudy.timeout_s += _TIMEOUT_FACTOR * (time.monotonic() - began)
+        fork.timeout_s += _TIMEOUT_FACTOR * (time.monotonic() - began)
         if first.following.is_end or any(map(libraries.is_counted, unwrap_all(reader.opener.stream))):
             return False
         was_exact = reader.is_exact
         try:
-            if _seeks_exactly(reader, understudy, first.following):
+            if _seeks_exactly(reader, fork, first.following):
                 return False
-            _compare(reader, understudy, first.elements)
+            _compare(reader, fork, first.elements)
         except _UnreadableError as error:
             if was_exact:
                 warn(
@@ -59,23 +59,23 @@ def rehearse(reader: Reader, are_elements_batches: bool) -> bool:
                     kind="unknowable",
                 )
     if not reader.is_exact:
-        _hand_back(reader, understudy.chunks, are_elements_batches)
+        _hand_back(reader, fork.chunks, are_elements_batches)
     return was_exact and not reader.is_exact
 
 
-def _seeks_exactly(reader: Reader, understudy: "_Understudy", second: Position) -> bool:
+def _seeks_exactly(reader: Reader, fork: "_Fork", second: Position) -> bool:
     if not reader.seeks:
         return False
     with suppress(_UnreadableError):
-        return digest_of(understudy.read(second))[:8] == second.digest
+        return digest_of(fork.read(second))[:8] == second.digest
     return False
 
 
-def _compare(reader: Reader, understudy: "_Understudy", first: list[Sample]) -> None:
+def _compare(reader: Reader, fork: "_Fork", first: list[Sample]) -> None:
     """Find out why seeking has not led to the second chunk: the stream is not exact, or it cannot seek."""
-    starts_over = digest_of(first) in map(digest_of, understudy.chunks)
+    starts_over = digest_of(first) in map(digest_of, fork.chunks)
     if reader.is_exact:
-        reader.is_exact = digest_of(understudy.read(START)) == digest_of(first)
+        reader.is_exact = digest_of(fork.read(START)) == digest_of(first)
     if reader.is_exact and reader.seeks:
         reader.stop_seeking()
     elif starts_over:
@@ -124,7 +124,7 @@ def _row(batch: Any, row: int, size: int) -> object:
     return fields[row] if is_column else [_row(field, row, size) for field in fields]
 
 
-class _Understudy:
+class _Fork:
     """A forked process that reads a chunk of the stream on request."""
 
     def __init__(self, reader: Reader) -> None:
