@@ -9,7 +9,7 @@ use v1::observation::Kind as Observed;
 use v1::rank_directive::Directive;
 use v1::to_worker::Message as ToWorker;
 
-use super::reconciler::directive_message;
+use super::reconciler::{directive_message, rank_key};
 use super::{Coordinator, Output, wall_seconds};
 use crate::links::Session;
 
@@ -67,7 +67,7 @@ impl Coordinator {
         }
         let is_skipping = busy.is_skipping;
         if is_skipping {
-            self.extend_timeouts(&key, name, outputs);
+            self.extend_timeouts(name, outputs);
             if busy.duration_ms < MIN_SKIPPING_MS {
                 return;
             }
@@ -116,25 +116,23 @@ impl Coordinator {
         }
     }
 
-    /// Tells all ranks of a world that the one with `key` is making progress.
-    fn extend_timeouts(&mut self, key: &v1::RankKey, name: &JobName, outputs: &mut Vec<Output>) {
+    /// Tells all ranks of a job that one of them is making progress.
+    fn extend_timeouts(&mut self, name: &JobName, outputs: &mut Vec<Output>) {
         let now_ms = self.now.monotonic_ms;
         let last_ms = &mut self.tracker_mut(name).keep_waiting_ms;
         if last_ms.is_some_and(|last_ms| now_ms < last_ms + KEEP_WAITING_INTERVAL_MS) {
             return;
         }
         *last_ms = Some(now_ms);
-        let world = self.state.jobs[name].world.iter();
-        for (rank, placement) in (0u32..).zip(world.flat_map(|world| &world.ranks)) {
+        let Some(world) = &self.state.jobs[name].world else {
+            return;
+        };
+        for (rank, placement) in (0u32..).zip(&world.ranks) {
             let location = &placement.location;
             let links = &mut self.leader.links;
             let link = links.get_for_incarnation(&location.worker, location.incarnation);
             if let Some((session, _)) = link {
-                let key = v1::RankKey {
-                    rank,
-                    process: placement.process.0,
-                    ..key.clone()
-                };
+                let key = rank_key(name, world, rank, placement.process);
                 let message = directive_message(&key, Directive::KeepWaiting(v1::KeepWaiting {}));
                 outputs.push(Output::ToWorker { session, message });
             }
