@@ -17,6 +17,7 @@
 - ``prompts`` makes ``input()`` and ``breakpoint()`` work in a local run.
 - ``gpus`` keeps a program that sets ``CUDA_VISIBLE_DEVICES`` on its assigned GPUs.
 - ``adapt`` connects the frameworks to the ``muster`` package for ``--adapt``, or suggests that option.
+- ``unknown_trainer`` refuses a program in replica groups that ``--adapt`` has no adapter for.
 - ``process_view`` shows an adapted program a process for each shard.
 - ``second_rank`` runs the start of the program again as rank 1, to find data that is divided by rank.
 - ``launchers`` makes a torchrun inside an adapted program start one process.

@@ -28,6 +28,7 @@ def install(plan: LaunchPlan) -> None:
         _take_over_from_launcher()
         launchers.install(plan)
         _show_processes(plan)
+        _refuse_unknown_trainer(plan)
         for package, framework in origin.FRAMEWORKS.items():
             if "adapt" in framework:
                 when_imported(package, _adapt)
@@ -51,6 +52,13 @@ def _show_processes(plan: LaunchPlan) -> None:
         from . import process_view
 
         process_view.install(plan)
+
+
+def _refuse_unknown_trainer(plan: LaunchPlan) -> None:
+    if plan.kind == "groups" and sys.version_info >= _OLDEST_ADAPTED_PYTHON:
+        from . import unknown_trainer
+
+        unknown_trainer.install(plan)
 
 
 def _adapt(library: "ModuleType") -> None:

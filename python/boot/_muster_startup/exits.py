@@ -16,6 +16,10 @@ import sys
 
 from .plan import LaunchPlan
 
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
 _RECORD_BYTES = 64
 _STATUS_OFFSET = 8
 _MAP_FIXED = 0x10
@@ -28,6 +32,8 @@ _TRAINING_VARIABLE = "MUSTER_PROGRAM_TRAINING_PID"
 _paths: "dict[int, str]" = {}
 # The folder of this launch's records. It is empty in a preloaded interpreter, which is not a program.
 _folder = ""
+# The functions to call when this process becomes the training one.
+_callbacks: "list[Callable[[], None]]" = []
 
 
 def install(plan: LaunchPlan) -> None:
@@ -73,8 +79,15 @@ def is_launcher() -> bool:
     return os.path.islink(link) and os.readlink(link) != _paths.get(os.getpid())
 
 
+def before_training(callback: "Callable[[], None]") -> None:
+    """Calls ``callback`` once, when this process creates its run."""
+    _callbacks.append(callback)
+
+
 def record_as(role: str) -> None:
     """Makes this process the ``"training"`` one, or a ``"starting"`` one, which counts until a process trains."""
+    while role == "training" and _callbacks:
+        _callbacks.pop()()
     if not _folder:
         return
     pid = os.getpid()
