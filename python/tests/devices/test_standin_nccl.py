@@ -31,6 +31,24 @@ PYTORCH_SCRIPT = """
     dist.destroy_process_group()
 """
 
+SCALED_SCRIPT = """
+    import torch.distributed as dist
+    rank = int(os.environ["RANK"])
+    torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
+    dist.init_process_group("nccl")
+    # The product is 257 or 514. The former is not a bfloat16.
+    left = torch.tensor([[256, 1]], dtype=torch.bfloat16, device="cuda") * (rank + 1)
+    right = torch.ones(2, 2, dtype=torch.bfloat16, device="cuda")
+    total = torch.empty(1, 2, device="cuda")
+    torch.mm(left, right, out_dtype=torch.float32, out=total)
+    torch.addmm(total, left, right, out_dtype=torch.float32, out=total)
+    part = torch.empty(1, device="cuda")
+    dist.reduce_scatter_tensor(part, total[0], op=dist._make_nccl_premul_sum(0.25))
+    dist.all_reduce(total, op=dist._make_nccl_premul_sum(2.0))
+    report("result", part=part.item(), total=total.tolist())
+    dist.destroy_process_group()
+"""
+
 
 def test_buffers_are_allocated_at_their_first_use_and_freed_at_the_end():
     source = """
@@ -175,3 +193,9 @@ class PyTorchTest(GpuCase):
         outcome = self.run_script(PYTORCH_SCRIPT, 3, "--torchrun", "--device=cuda", "--max-restarts=0")
         results = {line["rank"]: (line["received"], line["used_mib"]) for line in lines(outcome, "result")}
         self.assertEqual(results, {0: ([0, 1, 2, 1], 96), 1: ([0, 1, 2, 0], 96), 2: ([0, 1, 2, 0], 48)})
+
+    @pytest.mark.full
+    def test_wide_products_and_premultiplied_sums(self):
+        outcome = self.run_script(SCALED_SCRIPT, 2, "--torchrun", "--device=cuda", "--max-restarts=0")
+        total = 2 * (257 + 514)
+        self.assertEqual(lines(outcome, "result"), [{"part": total / 4, "total": [[2 * total] * 2]}] * 2)

@@ -5,8 +5,15 @@
 
 #include "communicator.h"
 
-// The values of `ncclRedOp_t`.
-typedef enum { SUM, PRODUCT, MAXIMUM, MINIMUM, AVERAGE } ReduceOp;
+// The values of `ncclRedOp_t`. Those from `FIRST_PREMULTIPLIED_SUM` on are created by the program.
+typedef enum { SUM, PRODUCT, MAXIMUM, MINIMUM, AVERAGE, FIRST_PREMULTIPLIED_SUM } ReduceOp;
+
+enum { MAX_PREMULTIPLIED_SUMS = 64, SCALAR_ON_HOST = 1 };
+
+static struct {
+    atomic_bool is_used;
+    double factor;
+} premultiplied_sums[MAX_PREMULTIPLIED_SUMS];
 
 typedef struct {
     void *target;
@@ -14,6 +21,8 @@ typedef struct {
     DataType type;
     ReduceOp op;
     int num_ranks;
+    // The factor of each term, which is 1 except in a pre-multiplied sum.
+    double factor;
     // The elements of each rank in turn. They follow this struct in its allocation.
     char *terms;
 } Reduction;
@@ -79,6 +88,11 @@ static double combine(double left, double right, ReduceOp op) {
 
 static void finish_reduction(void *argument) {
     const Reduction *reduction = argument;
+    // Each product is rounded to the type of the elements, as in NCCL.
+    for (size_t index = 0; reduction->factor != 1 && index < reduction->num_ranks * reduction->count; index++) {
+        double product = reduction->factor * load(reduction->terms, index, reduction->type);
+        store(reduction->terms, index, reduction->type, product);
+    }
     for (size_t index = 0; index < reduction->count; index++) {
         double total = load(reduction->terms, index, reduction->type);
         for (int peer = 1; peer < reduction->num_ranks; peer++) {
@@ -92,11 +106,47 @@ static void finish_reduction(void *argument) {
     }
 }
 
+static bool is_supported(DataType type) {
+    return type != INT8 && type != UINT32 && type != UINT64 && type != FLOAT16 && type <= BFLOAT16;
+}
+
+// FSDP uses this after `set_gradient_divide_factor`. Unlike in NCCL, all ranks must pass the same factor, on the host.
+int ncclRedOpCreatePreMulSum(ReduceOp *op, void *scalar, DataType type, int residence) {
+    if (!is_supported(type) || residence != SCALAR_ON_HOST) {
+        return NCCL_INVALID_ARGUMENT;
+    }
+    for (int index = 0; index < MAX_PREMULTIPLIED_SUMS; index++) {
+        if (!atomic_exchange(&premultiplied_sums[index].is_used, true)) {
+            premultiplied_sums[index].factor = load(scalar, 0, type);
+            *op = FIRST_PREMULTIPLIED_SUM + index;
+            return 0;
+        }
+    }
+    fail("the stand-in has too few pre-multiplied sums");
+}
+
+static bool is_premultiplied_sum(ReduceOp op) {
+    return op >= FIRST_PREMULTIPLIED_SUM && op < FIRST_PREMULTIPLIED_SUM + MAX_PREMULTIPLIED_SUMS &&
+           premultiplied_sums[op - FIRST_PREMULTIPLIED_SUM].is_used;
+}
+
+int ncclRedOpDestroy(ReduceOp op) {
+    if (!is_premultiplied_sum(op)) {
+        return NCCL_INVALID_ARGUMENT;
+    }
+    premultiplied_sums[op - FIRST_PREMULTIPLIED_SUM].is_used = false;
+    return 0;
+}
+
 // Each peer reduces the elements from `source + peer * stride` on.
 static int reduce(void *source, size_t stride, Reduction settings, Communicator *communicator, void *stream) {
     DataType type = settings.type;
-    if (type == INT8 || type == UINT32 || type == UINT64 || type == FLOAT16 || type > BFLOAT16 ||
-        settings.op > AVERAGE) {
+    if (is_premultiplied_sum(settings.op)) {
+        // The program may destroy the operator before the reduction runs.
+        settings.factor = premultiplied_sums[settings.op - FIRST_PREMULTIPLIED_SUM].factor;
+        settings.op = SUM;
+    }
+    if (!is_supported(type) || settings.op > AVERAGE) {
         return NCCL_INVALID_ARGUMENT;
     }
     size_t size = settings.count * ELEMENT_BYTES[type];
@@ -115,10 +165,11 @@ static int reduce(void *source, size_t stride, Reduction settings, Communicator 
 
 int ncclAllReduce(void *source, void *target, size_t count, DataType type, ReduceOp op, Communicator *communicator,
                   void *stream) {
-    return reduce(source, 0, (Reduction){target, count, type, op, communicator->size, NULL}, communicator, stream);
+    return reduce(source, 0, (Reduction){target, count, type, op, communicator->size, 1, NULL}, communicator, stream);
 }
 
 int ncclReduceScatter(void *source, void *target, size_t count, DataType type, ReduceOp op, Communicator *communicator,
                       void *stream) {
-    return reduce(source, count, (Reduction){target, count, type, op, communicator->size, NULL}, communicator, stream);
+    Reduction settings = {target, count, type, op, communicator->size, 1, NULL};
+    return reduce(source, count, settings, communicator, stream);
 }
