@@ -230,6 +230,21 @@ fn no_process_outlives_a_killed_run() {
 }
 
 #[test]
+fn keeper_that_is_slow_to_exit_does_not_outlive_its_run() {
+    let sandbox = sandbox();
+    let child = run(&sandbox, &[], WAIT_SCRIPT).spawn().unwrap();
+    wait_for_pid(&sandbox, 1, 0);
+    let processes = list_processes(&sandbox);
+    let keeper = processes.iter().find(|(_, line)| line == "muster keep");
+    // While its input has a second writer, the keeper does not notice the exit of its rank.
+    let input = format!("/proc/{}/fd/0", keeper.unwrap().0);
+    let _writer = fs::File::options().write(true).open(input).unwrap();
+    release_ranks(&sandbox);
+    let (lines, _) = assert_exited(&sandbox, &child.wait_with_output().unwrap(), 0);
+    assert_eq!(lines, ["done"]);
+}
+
+#[test]
 fn interrupted_program_can_exit_gracefully() {
     let sandbox = sandbox();
     let script = format!("trap 'echo saving; exit 0' INT; {WAIT_SCRIPT}");

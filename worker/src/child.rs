@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::isolation::Refusal;
-use crate::leftovers::Leftovers;
+use crate::leftovers::{Leftovers, wait_for_keeper};
 use crate::limits::Subgroup;
 use crate::log_forwarder::LogForwarder;
 use crate::masking::MASK_ENV_VAR;
@@ -64,6 +64,8 @@ pub(crate) struct Supervisor {
     pub(crate) log_sender: watch::Receiver<Option<LogSender>>,
     /// The tasks that send the last output of exited processes.
     pub(crate) final_output: TaskTracker,
+    /// The tasks that end the processes that have outlived their ranks.
+    pub(crate) cleanups: TaskTracker,
     pub(crate) heartbeat_interval: Duration,
     pub(crate) events: EventSender,
 }
@@ -149,8 +151,9 @@ pub(crate) async fn run(
             let process = RankProcess::Child(rank);
             let exit = supervisor.supervise(process, mask, tail, &launch).await;
             if exit.exit_code != Some(0) {
-                kill_leftovers(&key, token, &launch);
+                supervisor.kill_leftovers(&key, token.clone(), &launch);
             }
+            supervisor.cleanups.spawn(wait_for_keeper(token));
             exit
         }
         Err(Refusal::Temporary(reason)) => Exit {
@@ -232,15 +235,9 @@ pub(crate) async fn adopt(
             }
         }
     };
-    kill_leftovers(&key, token, &launch);
+    supervisor.kill_leftovers(&key, token.clone(), &launch);
+    supervisor.cleanups.spawn(wait_for_keeper(token));
     supervisor.report_exit(key, exit);
-}
-
-/// Kills the processes that have outlived a rank. This runs in the background, because recovery
-/// waits for the exit report.
-fn kill_leftovers(key: &v1::RankKey, token: String, launch: &LaunchOptions) {
-    let leftovers = Leftovers::new(key, token, &launch.logs);
-    crate::task::spawn_blocking(move || leftovers.kill());
 }
 
 impl Supervisor {
@@ -352,6 +349,17 @@ impl Supervisor {
             });
         });
         last_lines
+    }
+
+    /// Kills the processes that have outlived a rank. This runs in the background, because recovery
+    /// waits for the exit report.
+    fn kill_leftovers(&self, key: &v1::RankKey, token: String, launch: &LaunchOptions) {
+        let leftovers = Leftovers::new(key, token, &launch.logs);
+        let cleanup = self.cleanups.token();
+        crate::task::spawn_blocking(move || {
+            leftovers.kill();
+            drop(cleanup);
+        });
     }
 
     fn report_exit(&self, key: v1::RankKey, exit: Exit) {

@@ -106,6 +106,8 @@ pub(crate) struct EventLoop {
     log_sender: watch::Sender<Option<LogSender>>,
     /// The tasks that send the last output of exited processes.
     final_output: TaskTracker,
+    /// The tasks that end the processes that have outlived their ranks.
+    cleanups: TaskTracker,
     open_logs: BTreeMap<ProcessKey, OpenLog>,
     heartbeat_interval: Duration,
     /// A token that is cancelled once the process list may be sent to the coordinator. If the list
@@ -156,6 +158,7 @@ impl EventLoop {
             records: None,
             log_sender: watch::Sender::new(None),
             final_output: TaskTracker::new(),
+            cleanups: TaskTracker::new(),
             open_logs: BTreeMap::new(),
             heartbeat_interval: DEFAULT_HEARTBEAT_INTERVAL,
             ready_to_register: CancellationToken::new(),
@@ -211,6 +214,7 @@ impl EventLoop {
             kill: process.kill.clone(),
             log_sender: self.log_sender.subscribe(),
             final_output: self.final_output.clone(),
+            cleanups: self.cleanups.clone(),
             heartbeat_interval: self.heartbeat_interval,
             events: self.events.clone(),
         }
@@ -271,6 +275,8 @@ impl EventLoop {
             self.handle_while_exiting(event);
         }
         self.close_streams(&mut events, &shutdown.immediate).await;
+        self.cleanups.close();
+        self.cleanups.wait().await;
         self.launch.limiter.finish().await;
         self.rejection_reason
             .map_or(Ok(()), |reason| Err(Error::Refused(reason)))

@@ -11,7 +11,7 @@ use muster_proto::v1;
 use rustix::param::clock_ticks_per_second;
 use rustix::time::{ClockId, clock_gettime};
 
-use crate::process_handle::{ProcessIdentity, is_keeper};
+use crate::process_handle::{KEEPER_TIMEOUT, ProcessIdentity, is_keeper};
 use crate::registry::TOKEN_ENV_VAR;
 use crate::tail::log_path;
 
@@ -80,5 +80,25 @@ impl Leftovers {
         }
         found.retain(|process| !is_keeper(process.pid));
         found
+    }
+}
+
+/// Waits for the keeper of a rank that has exited, and kills it if it takes too long. A keeper only
+/// starts to exit when its rank is gone.
+pub(crate) async fn wait_for_keeper(token: String) {
+    let search = crate::task::spawn_blocking(move || {
+        let keepers = ProcessIdentity::keepers();
+        let own = keepers.filter(|keeper| keeper.has_env_var(TOKEN_ENV_VAR, &token));
+        Vec::from_iter(own.filter_map(|keeper| keeper.open().ok()?))
+    });
+    for keeper in search.await.unwrap_or_default() {
+        let exit = tokio::time::timeout(KEEPER_TIMEOUT, keeper.wait());
+        if exit.await.is_err() {
+            let pid = keeper.pid();
+            tracing::warn!("keeper {pid} did not exit after its rank; killing it");
+            if !keeper.kill_and_wait().await {
+                tracing::warn!("process {pid} did not exit after it was killed");
+            }
+        }
     }
 }

@@ -18,6 +18,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The maximum time to wait for a killed process to exit.
 const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The time that a keeper gets to remove its program's temporary files and exit.
+pub(crate) const KEEPER_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// Uniquely identifies a process within one boot of the machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ProcessIdentity {
@@ -42,8 +45,13 @@ impl ProcessIdentity {
 
     /// Returns all running processes.
     pub(crate) fn all() -> impl Iterator<Item = Self> {
-        let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-        entries.filter_map(|entry| Self::from_pid(entry.file_name().to_str()?.parse().ok()?))
+        all_pids().filter_map(Self::from_pid)
+    }
+
+    /// Returns all running keepers.
+    pub(crate) fn keepers() -> impl Iterator<Item = Self> {
+        let pids = all_pids().filter(|pid| is_keeper(*pid));
+        pids.filter_map(Self::from_pid)
     }
 
     /// Returns the pid of the process's parent, unless the process has exited.
@@ -174,6 +182,11 @@ pub(crate) fn process_tree(pid: u32, limit: usize) -> Vec<u32> {
 /// Whether a process is a keeper, which supervises a user's program.
 pub(crate) fn is_keeper(pid: u32) -> bool {
     fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|command| command == b"muster\0keep\0")
+}
+
+fn all_pids() -> impl Iterator<Item = u32> {
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
 }
 
 /// Splits `/proc/PID/stat`, from the third field on. The second field is the process name in

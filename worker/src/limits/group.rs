@@ -16,10 +16,8 @@ use tokio::process::Command;
 use super::hierarchy::{self, PROCS_FILE, Subgroup};
 use crate::kernel_file;
 use crate::memory::cgroups::parse_field;
-use crate::process_handle::is_keeper;
+use crate::process_handle::{KEEPER_TIMEOUT, is_keeper};
 
-/// The time that a keeper gets to remove its program's temporary files and exit.
-const KEEPER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time for which killed processes are waited for. One may be blocked on a disk or a device.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
