@@ -60,6 +60,9 @@ all_reduce._BUCKET_SIZE = 40 * settings.width
 if settings.late == "cycle":
     overlap._BACKOFF_STEPS = 0
 num_exchanges = num_second_stages = 0
+# The all-reduce's thread advances these, at times during a micro-batch. Muster would then take them for cursors into
+# the loop's own data, and wait for the GPU to compare that data.
+muster_local = ("num_exchanges", "num_second_stages")
 faults = gpu_standin.faults()
 if settings.ranks_per_machine:
     connect = Group.connect
