@@ -47,6 +47,8 @@ class Results:
     # state that is its own. See `_groups.buffers` and `_groups.own_state`.
     buffer_masks: dict[int, int] = field(default_factory=dict)
     own_checksums: dict[int, int] = field(default_factory=dict)
+    # Outside a replica group, the increases of the run's counters, as a list of one vector. See `_reduction.counters`.
+    increases: list[Tensor] = field(default_factory=list)
     # The gradients that are not in the area, by parameter, and their norm. See `_reduction.sparse`.
     sparse_gradients: dict[int, Entries] = field(default_factory=dict)
     sparse_norm: float = 0.0
@@ -179,11 +181,11 @@ def add(name: str, left: Any, right: Any) -> Any:
     return left + right
 
 
-def sums(results: Sequence[Results]) -> dict[str, Any]:
-    """Return the totals of ``step.add``."""
+def add_up(parts: Iterable[Mapping[str, Any]]) -> dict[str, Any]:
+    """Return the total of each name."""
     totals: dict[str, Any] = {}
-    for result in results:
-        for name, value in result.sums.items():
+    for part in parts:
+        for name, value in part.items():
             totals[name] = add(name, totals[name], value) if name in totals else value
     return totals
 

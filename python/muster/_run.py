@@ -5,7 +5,7 @@ the micro-batches of a step that this process computes.
 """
 
 import os
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, ClassVar
 
@@ -17,6 +17,7 @@ from muster._checks.sharded_models import check_sharding
 from muster._checks.versions import warn_if_torch_is_untested
 from muster._checks.warnings import Warnings
 from muster._data.phases import Phase, Steps, create_source
+from muster._data.sequential import StreamSource
 from muster._data.sources import LoaderSource
 from muster._host import kept_rank, startup
 from muster._host.determinism import choose_determinism
@@ -25,12 +26,13 @@ from muster._host.relaunch import default_shards, expect_run, is_relaunch_expect
 from muster._host.seeds import seed_of_job, seed_of_script
 from muster._loop.backend import Backend
 from muster._loop.context import RunContext, RunSettings
-from muster._loop.evaluation import AT_END, ComputeMetrics, DatasetEvaluator, Measure
+from muster._loop.evaluation import AT_END, ON_REQUEST, ComputeMetrics, DatasetEvaluator, Measure
 from muster._loop.first_rank import FirstRank
 from muster._loop.handshake import negotiate_backend
 from muster._loop.outer import OuterLoop
 from muster._loop.step import Step
 from muster._plan import launch_plan
+from muster._reduction.counters import Counters
 from muster._state.moving_average import protect_from_swaps
 from muster._state.optimizers import reject_wrappers
 from muster._state.state import State, Unfreezable
@@ -59,6 +61,10 @@ class Run:
         data_mesh: Under ``muster run --group-size``, the ``DeviceMesh`` over which each shard's samples are split,
             which is the one passed to ``fully_shard``, or has the processes of ``DistributedDataParallel``. Without it,
             all members of a replica group get the same samples.
+        reduce: How the gradients and logged metrics of a step's micro-batches are combined: ``"mean"``, or ``"sum"``
+            for losses that are already divided by a count of the whole step, such as one of :attr:`Step.counts`.
+        counters: The buffers to which the inner loop only adds, such as a router's tokens per expert. After the inner
+            loop, each has the increases of all shards. This needs ``reduce="sum"``.
     """
 
     # The class of the state outside a replica group. An adapter may replace it.
@@ -76,7 +82,14 @@ class Run:
         unfreeze: Unfreezable | Iterable[Unfreezable] = (),
         deterministic: bool = True,
         data_mesh: Any = None,
+        reduce: str = "mean",
+        counters: Iterable[torch.Tensor] = (),
     ) -> None:
+        counters = list(counters)
+        if reduce not in ("mean", "sum"):
+            raise ValueError(f'reduce must be "mean" or "sum", got {reduce!r}')
+        if counters and reduce != "sum":
+            raise ValueError('counters are added up with the gradients, so they need reduce="sum"')
         if not_finite not in ("stop", "skip"):
             raise ValueError(f'not_finite must be "stop" or "skip", got {not_finite!r}')
         require_at_least(1, shards=shards)
@@ -125,8 +138,9 @@ class Run:
             has_explicit_shards=shards is not None,
             not_finite=not_finite,
             is_deterministic=is_deterministic,
+            is_summed=reduce == "sum",
         )
-        self._context = RunContext(state, self._warnings, self._first_rank, settings)
+        self._context = RunContext(state, self._warnings, self._first_rank, settings, Counters(state.buffers, counters))
         self._schedule = self._context.schedule
         self._loop = OuterLoop(self._context, create_backend)
 
@@ -207,7 +221,7 @@ class Run:
         self,
         dataset: Any,
         measure: Measure,
-        every: int | str,
+        every: int | str | None,
         batch_size: int = 256,
         compute_metrics: ComputeMetrics | None = None,
     ) -> None:
@@ -219,7 +233,8 @@ class Run:
             dataset: The validation set, or a loader with its own batch size.
             measure: A function that takes a batch and returns means over its samples, such as ``{"accuracy": 0.9}``.
                 It runs with the models in ``eval()`` mode and gradients disabled.
-            every: The number of steps between evaluations, or ``"epoch"``. The last step is evaluated too.
+            every: The number of steps between evaluations, or ``"epoch"``. The last step is evaluated too. With None,
+                only :meth:`request_evaluation` starts one.
             batch_size: The number of samples per call to ``measure``.
             compute_metrics: A function for metrics that are not means over samples, such as F1. If it is given,
                 ``measure`` returns tensors or lists, such as predictions and labels. This function receives them
@@ -230,7 +245,7 @@ class Run:
         interval = AT_END if isinstance(every, str) else every
         require_at_least(1, every=interval, batch_size=batch_size)
         evaluator = DatasetEvaluator(dataset, measure, batch_size, compute_metrics)
-        self._loop.set_evaluator(evaluator, every=interval, every_epoch=every == "epoch")
+        self._loop.set_evaluator(evaluator, every=interval or ON_REQUEST, every_epoch=every == "epoch")
 
     def request_evaluation(self) -> None:
         """Evaluate after the current step, in addition to the schedule. Call this after the inner loop."""
@@ -240,14 +255,40 @@ class Run:
             raise RuntimeError("call run.request_evaluation in the outer loop, after the inner loop")
         self._state.position["evaluate"] = True
 
-    def on_first(self, callback: Callable[[], None]) -> None:
+    def on_first(self, callback: Callable[[], None], collective: bool = False) -> None:
         """Register a function that runs whenever this process becomes rank 0.
 
         It runs at the start, after a restart, and when this process replaces a failed rank 0, always before the next
         update. Use it to open an experiment tracker, or to write a file that the failed rank may not have written. It
-        must not change the training state.
+        must not change the training state. With ``collective``, it runs on all members of a replica group whenever that
+        group becomes the first, so it may use collectives, as a sharded checkpoint does.
         """
-        self._first_rank.callbacks.append(callback)
+        self._first_rank.add_callback(callback, is_collective=collective)
+
+    def stream_position(self, shard: int) -> Any:
+        """Return the position of a shard's :class:`Stream` after the last inner loop, for your own checkpoint.
+
+        That is the stream's ``state_dict`` if it has one, and otherwise the number of its used micro-batches. Every
+        process knows the positions of all shards.
+        """
+        source = self._schedule.phases[self._schedule.number].source if self._loop.has_started else None
+        if not isinstance(source, StreamSource):
+            raise RuntimeError("run.stream_position needs a muster.Stream whose loop has started")
+        if not 0 <= shard < source.num_shards:
+            raise IndexError(f"run.stream_position got shard {shard}, but the job has {source.num_shards}")
+        return source.position_of(self._loop.cursor, shard)
+
+    def start_at(self, step: int, positions: Sequence[Any]) -> None:
+        """Continue from your own checkpoint. Call this in the ``begin`` function of :meth:`steps`.
+
+        Args:
+            step: The number of steps of ``count`` that the checkpoint has completed. :attr:`step` still starts at 0.
+            positions: The result of :meth:`stream_position` for each shard, or 0 to start its stream over.
+        """
+        if not self._context.is_beginning:
+            raise RuntimeError("call run.start_at in the function that you pass to run.steps as begin")
+        require_at_least(0, step=step)
+        self._schedule.start_at(step, positions)
 
     def export(self, path: str | os.PathLike[str]) -> None:
         """Save the model weights to a ``.safetensors`` file. Only rank 0 writes the file.
@@ -291,7 +332,9 @@ class Run:
             micro_batch_size: The maximum number of samples in one iteration of the inner loop. Larger shards are split.
             batches_per_epoch: The maximum number of batches that an epoch takes from a loader or stream.
             rounds: The names of several steps on each batch, such as ``("D", "G")``. See :attr:`Step.round`.
-            begin: Runs on every rank when this phase begins, but not on resuming in it. Not allowed in the first phase.
+            begin: Runs when this phase begins, but not on resuming in it. In the first phase, it runs only while the
+                job has no state, so it can load your own checkpoint. Other ranks may get their state from those that
+                ran it.
             workers: An older name for ``num_workers``.
         """
         if self._loop.has_started:
@@ -310,8 +353,6 @@ class Run:
         sizes = {"accumulate": accumulate, "micro_batch_size": micro_batch_size, "batches_per_epoch": batches_per_epoch}
         require_at_least(1, batch_size=batch_size, rounds=len(rounds), **sizes)
         number = len(self._schedule.phases)
-        if begin and not number:
-            raise TypeError("begin applies to later phases; prepare the first phase before its loop")
         # Each phase gets its own seed, so that phases on the same data are shuffled differently.
         seed = self._context.settings.seed + (number << 20)
         source = create_source(dataset, seed, batch_size=batch_size, num_workers=num_workers, keep_whole=False, **sizes)

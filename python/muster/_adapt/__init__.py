@@ -1,6 +1,7 @@
 """``muster run --adapt``: adds an adapter to a framework's own trainer when the program constructs it. See ADR 61.
 
 - ``transformers`` and ``lightning`` patch the frameworks' constructors. ``trainers`` builds the classes of the former.
+- ``torchtitan`` is a whole adapter, which has no use without ``--adapt``.
 - ``axolotl`` and ``llamafactory`` are the profiles of those tools. ``legacy_dpo`` serves the latter.
 - ``ranks`` and ``gathers`` show the program and its model one process for each shard, in the frameworks' terms. See
   ADR 75.

@@ -4,7 +4,7 @@ A group computes what the stock trainer computes under torchrun with as many pro
 data-parallel member takes one whole batch. The rounds that a step accumulates are divided among the shards.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -24,10 +24,6 @@ class GroupAdapterRun(AdapterRun):
     def __init__(self, *parts: Any, **options: Any) -> None:
         super().__init__(*parts, **options)
         self._hooks.has_equal_weights = True
-
-    def on_first(self, callback: Callable[[], None]) -> None:
-        """Register a function that all members run when their group becomes the first. It may use collectives."""
-        self._membership.first_group.group_callbacks.append(callback)
 
     def prepare_inner_loop(self, splitting: Splitting) -> None:
         self._current_step._monitor.defer_to_adapter(is_batch_split=False, analyzes_loss=False)

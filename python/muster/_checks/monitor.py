@@ -39,12 +39,13 @@ _POWER_ITERATION = re.compile(r"(^|_)[uv]$")
 class LoopMonitor:
     """Watches a training loop for mistakes. Findings are sent with each shard's results, so all ranks act alike."""
 
-    def __init__(self, state: State, warnings: Warnings, num_shards: int) -> None:
+    def __init__(self, state: State, warnings: Warnings, num_shards: int, is_summed: bool) -> None:
         self._state = state
         self._warnings = warnings
         self._batch_size = self._num_samples = 1
         self._is_batch_split = num_shards > 1
-        self._analyzes_loss = True
+        # The analysis is about losses that are means over their micro-batch.
+        self._analyzes_loss = not is_summed
         self._is_loss_measured = False
         self._is_first_step = True
         self._modules = state.submodules

@@ -174,6 +174,14 @@ class PhaseSchedule:
         self._position.update(start=step - batch, source=self.phases[0].description, cursor=cursor)
         return cursor
 
+    def start_at(self, step: int, positions: Sequence[Any]) -> None:
+        """Count ``step`` steps of a new run as done, with each shard's stream at its position."""
+        phase, *later = self.phases
+        if not isinstance(phase.source, StreamSource) or phase.epochs is not None or later:
+            raise TypeError("run.start_at needs a single call of run.steps, with a muster.Stream and count")
+        cursor = phase.source.cursor_from(step // len(phase.rounds), positions)
+        self._position.update(start=-step, source=phase.description, cursor=cursor)
+
     def check_position(self, step: int) -> None:
         """Raise an error if a loaded state does not belong to these phases."""
         advice = "change it back, or start over with --fresh"

@@ -80,11 +80,18 @@ class Reader:
         self._chunks: dict[int, _Chunk] = {}
         # The epoch and digest of the first chunk that this process has read from the start of an epoch.
         self._first_chunk: tuple[int, bytes | None] | None = None
+        self._origin: bytes | None = None
 
     @property
     def seeks(self) -> bool:
         """Whether the open stream can reach a position without reading the earlier data."""
         return self.opener.can_seek and self._may_seek and not self._lacks_state
+
+    def set_origin(self, state: bytes | None) -> None:
+        """Make the epoch start at a serialized ``state_dict`` of the stream, or with None, where it is opened."""
+        if state != self._origin:
+            self._origin = state
+            self._epoch = self._first_chunk = None
 
     def read(self, epoch: int, position: Position, count: int) -> Portion:
         """Return the ``count`` elements at a position. The chunks before it are released."""
@@ -257,7 +264,13 @@ class Reader:
         start = position.chunk * self.chunk_size
         # A generator runs its first lines with its first element. They must draw the random numbers of the first chunk.
         num_early = 1 if start and self.opener.takes_start and self.is_exact else 0
-        self._elements, reached = self.opener.open(epoch, start - num_early, position.state)
+        state = position.state if position.chunk else self._origin
+        self._elements, reached = self.opener.open(epoch, start - num_early, state)
+        if self._origin is not None and not self.opener.has_state:
+            raise TypeError(
+                f"run.start_at got a state for {self.opener.name}, which needs state_dict and load_state_dict for that,"
+                " and no start parameter; pass the number of its used micro-batches instead"
+            )
         if num_early:
             self._read_seeded(epoch, chunk=0, count=num_early, keep=False)
             reached += num_early
@@ -276,7 +289,7 @@ class Reader:
             if number == self._opened_at.chunk:
                 # A stream may not apply a loaded state until its next element is read.
                 state = self._opened_at.state
-            elif self.opener.has_state and self._may_seek:
+            elif self.opener.has_state:
                 state = self.opener.state(verify=number == 1)
                 self._lacks_state = state is None
             began = time.monotonic()

@@ -1,6 +1,6 @@
 """The sources that are read in sequence: a loader over an ``IterableDataset``, and a ``muster.Stream``."""
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from functools import partial
 from socket import socket
 from typing import Any, NamedTuple
@@ -17,6 +17,8 @@ from muster._data.rehearsal import rehearse
 from muster._data.samples import BatchPosition, even_slice, shard_slice, single_threaded
 from muster._data.sources import MicroBatch, ShardData, Source, split_evenly, with_sample_count
 from muster._data.stream import START, Position, Stream
+from muster._results import add_up, to_transferable
+from muster._serialize import dumps_loadable, loads
 from muster._types import Batch, Sample, SourceCursor
 from muster._warnings import Refusal, refusal_error, warn
 
@@ -42,6 +44,24 @@ class _Cursor(NamedTuple):
     # The number of earlier phases that have read the same pass over the stream, and its epoch when this one began.
     num_earlier: int = 0
     first_epoch: int = 0
+    # The totals of `Stream.counts` over the batch, if the previous step has read them.
+    counts: dict[str, Any] | None = None
+    # The serialized state at which each stream's epoch has started, after `Run.start_at`.
+    origins: Sequence[bytes | None] | None = None
+
+    def stored(self) -> tuple[Any, ...]:
+        """Return the plain tuple. It omits the last two fields if they are unused, which keeps a state's hash."""
+        return tuple(self)[: -2 if self.counts is None and self.origins is None else None]
+
+
+class _Report(NamedTuple):
+    """The report of a ``Stream``'s shard, which travels as a plain tuple."""
+
+    has_batches: bool
+    following: tuple[Any, ...]
+    # The shard's counts in this step and in the next one.
+    counts: dict[str, Any]
+    next_counts: dict[str, Any]
 
 
 class SequentialSource(Source):
@@ -65,6 +85,9 @@ class SequentialSource(Source):
     def open(self, num_batches: int, sockets: Sequence[socket]) -> None:
         self._num_steps = num_batches if num_batches < _UNKNOWN_LENGTH else None
 
+    def release(self) -> None:
+        self._readers.clear()
+
     def has_read(self, epochs: float, number: int, cursor: SourceCursor) -> bool:
         return _Cursor(*cursor or ()).epoch >= epochs
 
@@ -82,11 +105,12 @@ class SequentialSource(Source):
 
     def continued(self, cursor: SourceCursor) -> SourceCursor:
         last = _Cursor(*cursor or ())
-        return tuple(
-            _Cursor(
-                positions=last.positions, num_earlier=last.num_earlier + 1, first_epoch=last.first_epoch + last.epoch
-            )
-        )
+        return _Cursor(
+            positions=last.positions,
+            num_earlier=last.num_earlier + 1,
+            first_epoch=last.first_epoch + last.epoch,
+            origins=last.origins,
+        ).stored()
 
     def seek(self, number: int, cursor: SourceCursor) -> BatchPosition:
         self._cursor = _Cursor(*cursor or ())
@@ -95,7 +119,8 @@ class SequentialSource(Source):
     def first_samples(self) -> list[Sample]:
         reader = self._reader(0)
         # Other samples in the next process do not mean that the data has changed.
-        return reader.peek(0, START, reader.chunk_size).elements if reader.is_exact else []
+        is_comparable = reader.is_exact and not self._cursor.origins
+        return reader.peek(0, START, reader.chunk_size).elements if is_comparable else []
 
     @property
     def _stream_epoch(self) -> int:
@@ -108,11 +133,17 @@ class SequentialSource(Source):
         """Find out whether the first stream is reproducible, before anything else has read it."""
         raise NotImplementedError
 
+    def _owner(self, cursor: _Cursor) -> "SequentialSource":
+        """Return the source of the phase that has the readers."""
+        return self._earlier[-cursor.num_earlier] if cursor.num_earlier else self
+
     def _reader(self, number: int) -> Reader:
-        owner = self._earlier[-self._cursor.num_earlier] if self._cursor.num_earlier else self
+        owner = self._owner(self._cursor)
         if number not in owner._readers:
             owner._readers[number] = owner._create_reader(number, self.num_shards)
-        return owner._readers[number]
+        reader = owner._readers[number]
+        reader.set_origin(self._cursor.origins[number] if self._cursor.origins else None)
+        return reader
 
     def _position(self, number: int) -> Position:
         positions = self._cursor.positions
@@ -137,7 +168,9 @@ class SequentialSource(Source):
             )
         return tuple(position)
 
-    def _advance(self, reported: Sequence[tuple[Any, ...]]) -> tuple[SourceCursor, bool]:
+    def _advance(
+        self, reported: Sequence[tuple[Any, ...]], next_counts: dict[str, Any] | None = None
+    ) -> tuple[SourceCursor, bool]:
         cursor = self._cursor
         positions = [Position(*each) for each in reported]
         ends_epoch = all(position.is_end for position in positions)
@@ -145,10 +178,12 @@ class SequentialSource(Source):
         start = Position(is_exact=positions[0].is_exact, may_seek=positions[0].may_seek)
         if ends_epoch:
             starts = None if start == START else [tuple(start)] * len(positions)
-            return tuple(cursor._replace(epoch=cursor.epoch + 1, batch=0, positions=starts)), True
+            return cursor._replace(
+                epoch=cursor.epoch + 1, batch=0, positions=starts, counts=None, origins=None
+            ).stored(), True
         if start != START:
             reported = [tuple(each._replace(is_exact=start.is_exact, may_seek=start.may_seek)) for each in positions]
-        return tuple(cursor._replace(batch=cursor.batch + 1, positions=list(reported))), False
+        return cursor._replace(batch=cursor.batch + 1, positions=list(reported), counts=next_counts).stored(), False
 
     def _empty_error(self) -> RuntimeError:
         return RuntimeError(f"the stream has no batch in epoch {self._stream_epoch + 1}; check that it found its files")
@@ -230,7 +265,7 @@ class IterableSource(SequentialSource):
         return self._advance([reports[0][1]])
 
     def cursor_at(self, number: int, epoch: int, index: int) -> SourceCursor:
-        return tuple(_Cursor(epoch, index, [tuple(Position(index))]))
+        return _Cursor(epoch, index, [tuple(Position(index))]).stored()
 
     def _create_reader(self, number: int, num_streams: int) -> Reader:
         dataset = self._loader.dataset
@@ -287,6 +322,62 @@ class StreamSource(SequentialSource):
         self._stream = stream
         self._accumulate = accumulate
         self.description = f"a muster.Stream, accumulate={accumulate}, seed={seed}"
+        self.counts: dict[str, Any] | None = None
+        """The totals of ``Stream.counts`` over the selected batch, once they are known."""
+        # The shards that this process has read since the last step.
+        self._used: set[int] = set()
+
+    @property
+    def lacks_counts(self) -> bool:
+        """Whether all shards must be counted before the selected batch is computed."""
+        return self._stream.counts is not None and self.counts is None
+
+    def seek(self, number: int, cursor: SourceCursor) -> BatchPosition:
+        previous = self._cursor
+        position = super().seek(number, cursor)
+        is_same_batch = (previous.epoch, previous.batch) == (position.epoch, position.index)
+        if self._cursor.counts is not None or not is_same_batch:
+            self.counts = self._cursor.counts
+        return position
+
+    def count(self, shard: int) -> dict[str, Any]:
+        """Return a shard's counts in the selected batch."""
+        return self._count(self._read(shard, self._accumulate).elements)
+
+    def set_counts(self, by_shard: Iterable[dict[str, Any]]) -> None:
+        """Take the results of :meth:`count` for all shards, in their order."""
+        self.counts = add_up(by_shard)
+
+    def recover_counts(self, reports: Sequence[Any]) -> None:
+        """Take the counts from the reports of all shards, once the batch has been computed."""
+        self.set_counts(_Report(*report).counts for report in reports)
+
+    def position_of(self, cursor: SourceCursor, shard: int) -> Any:
+        """Return the ``state_dict`` of a shard's stream at a cursor, or else its number of used micro-batches."""
+        at = _Cursor(*cursor or ())
+        position = Position(*at.positions[shard]) if at.positions else START
+        state = at.origins[shard] if at.origins and not position.chunk else position.state
+        if state is not None and not position.offset:
+            return loads(state)
+        if at.origins and at.origins[shard]:
+            raise RuntimeError("this stream has no state_dict at its position, because a phase has changed accumulate")
+        owner = self._owner(at)
+        assert isinstance(owner, StreamSource)
+        return position.chunk * owner._accumulate + position.offset
+
+    def cursor_from(self, number: int, positions: Sequence[Any]) -> SourceCursor:
+        """Return the cursor before a batch, given the result of :meth:`position_of` for each shard."""
+        if len(positions) != self.num_shards:
+            raise ValueError(
+                f"run.start_at got {len(positions)} positions, but the job has {self.num_shards} streams; start it with"
+                " as many shards, times the size of any data_mesh, as the checkpoint has data-parallel ranks"
+            )
+        starts = []
+        for position in positions:
+            chunk, offset = divmod(position, self._accumulate) if isinstance(position, int) else (0, 0)
+            starts.append(tuple(Position(chunk, offset=offset)))
+        origins = [None if isinstance(position, int) else dumps_loadable(position) for position in positions]
+        return _Cursor(batch=number, positions=starts, origins=origins).stored()
 
     def generator_owners(self) -> tuple[object, ...]:
         return (self._stream.open,)
@@ -302,11 +393,19 @@ class StreamSource(SequentialSource):
             )
         # A shard may be computed again, after the program has changed its batches in place.
         micro_batches = [with_sample_count(copy_of(batch), None) for batch in batches]
-        report = bool(batches), self._report_position(following, self.num_shards)
-        return ShardData(micro_batches, digest_of(batches), report)
+        self._used.add(shard)
+        ahead = (
+            self._reader(shard).peek(self._stream_epoch, following, self._accumulate).elements
+            if self._stream.counts
+            else []
+        )
+        position = self._report_position(following, self.num_shards)
+        report = _Report(bool(batches), position, self._count(batches), self._count(ahead))
+        return ShardData(micro_batches, digest_of(batches), tuple(report))
 
     def example(self, shard: int) -> MicroBatch:
         # Reaching the current position of another process's stream could take long.
+        self._used.add(shard)
         (batch,) = self._reader(shard).peek(self._stream_epoch, START, count=1).elements
         return with_sample_count(copy_of(batch), None)
 
@@ -319,9 +418,29 @@ class StreamSource(SequentialSource):
         return first != second
 
     def advance(self, reports: Sequence[Any], position: BatchPosition) -> tuple[SourceCursor, bool]:
-        if not any(has_batches for has_batches, _ in reports):
+        shards = [_Report(*report) for report in reports]
+        if not any(shard.has_batches for shard in shards):
             raise self._empty_error()
-        return self._advance([following for _, following in reports])
+        self._release_unused_readers()
+        next_counts = add_up(shard.next_counts for shard in shards) if self._stream.counts else None
+        return self._advance([shard.following for shard in shards], next_counts)
+
+    def _count(self, batches: list[Batch]) -> dict[str, Any]:
+        count = self._stream.counts
+        if count is None:
+            return {}
+        return add_up(
+            {name: to_transferable(name, value, allow_list=False) for name, value in count(batch).items()}
+            for batch in batches
+        )
+
+    def _release_unused_readers(self) -> None:
+        """Drop the streams of shards that other processes compute, with their threads and buffers, if they can seek."""
+        readers = self._owner(self._cursor)._readers
+        for number in readers.keys() - self._used:
+            if readers[number].seeks and readers[number].is_exact:
+                del readers[number]
+        self._used = set()
 
     def _create_reader(self, number: int, num_streams: int) -> Reader:
         open_stream = partial(self._stream.open, number, num_streams)

@@ -62,6 +62,9 @@ class Source:
     def close(self) -> None:
         """Stop background work."""
 
+    def release(self) -> None:
+        """Drop the open streams, after the last step of the run."""
+
     def seek(self, number: int, cursor: SourceCursor) -> BatchPosition:
         """Select a batch, given the result of :meth:`advance` for the batch before it, or None for the first one."""
         self._number = number

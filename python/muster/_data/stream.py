@@ -1,6 +1,6 @@
 """Data that can only be read in sequence, and a position in it. See ADR 87."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import KW_ONLY, dataclass
 from typing import Any, NamedTuple
 
@@ -17,11 +17,14 @@ class Stream:
             micro-batches. If it also has a parameter ``start``, it must leave out that many of the first micro-batches.
         exact: Whether the stream yields the same data each time that it is opened. With False, a job survives failures
             whatever the stream then yields, but they change its results.
+        counts: A function that takes a micro-batch and returns numbers or tensors by name, such as its number of
+            tokens. :attr:`Step.counts` has their totals over a step before that step is computed.
     """
 
     open: Callable[..., Iterable[Any]]
     _: KW_ONLY
     exact: bool = True
+    counts: Callable[[Any], Mapping[str, Any]] | None = None
 
 
 class Position(NamedTuple):

@@ -6,7 +6,7 @@ the data mesh. Data sources, seeds and results treat a slice as they treat a sha
 
 - ``membership``: joins the group. ``first_group``: the side effects that only one group performs.
 - ``backend`` and ``connection``: the rank's commands. ``step`` and ``evaluation``: those that run the program's code.
-- ``slices``: the division of the data.
+- ``slices``: the division of the data. ``counting``: the counts of a step that no earlier one has announced.
 - ``accumulator``, ``loss_scaling``, ``sums``, ``results`` and ``gradients``: computing the mean gradient.
 - ``buffers``: the shards' changes to buffers. ``ddp`` and ``gathers``: a program's own data parallelism.
 - ``column``: runs the all-reduce of ``_reduction`` between groups. ``buckets`` and ``overlap`` give it the gradients.

@@ -19,6 +19,7 @@ from muster._groups.members import Members
 from muster._groups.state import GroupState
 from muster._groups.sums import PartialSums
 from muster._host.tree import Node
+from muster._reduction.counters import Counters
 from muster._results import Results
 from muster._tensors.checksum import to_integer
 from muster._tensors.dtensor import is_dtensor, local
@@ -34,14 +35,27 @@ class Accumulator:
     # Whether `GroupStep.record` gets this member's part of each gradient, and not just sums that reveal NaN.
     has_shard_gradients = True
 
-    def __init__(self, state: GroupState, members: Members, num_shards: int, warnings: Warnings) -> None:
+    def __init__(
+        self,
+        state: GroupState,
+        members: Members,
+        num_shards: int,
+        warnings: Warnings,
+        counters: Counters,
+        *,
+        is_summed: bool,
+    ) -> None:
         self._state = state
         self._members = members
         self.num_slices = num_shards * members.data_size
-        self.sums = PartialSums(num_shards, state.local_shapes, state.device)
-        self.buffers = BufferChanges(state, num_shards, warnings)
+        self._counters = counters
+        self.sums = PartialSums(
+            num_shards, state.local_shapes, state.device, is_averaged=not is_summed, num_counters=counters.length
+        )
+        self.buffers = BufferChanges(state, num_shards, warnings, counters)
         self.wrappers = DdpWrappers(state, warnings)
-        self.scaler = LossScaler(partial(members.gather_over_data, "backward()"))
+        # In a sum, a weight of 0 or 1 applies as it is.
+        self.scaler = LossScaler((lambda _: [1.0]) if is_summed else partial(members.gather_over_data, "backward()"))
         # Whether the members' weights can differ. If not, the gradients are scaled after the backward pass.
         self.scales_losses = members.data_size > 1
         # Whether the step is audited, and whether the current shards are computed only for their checksums.
@@ -62,13 +76,17 @@ class Accumulator:
         for shard in shards:
             if self.needs_offloading(len(self.sums.shards), len(self.sums.by_node)):
                 self.sums.offload()
-            yield from self._compute_shard(shard, step, is_last=shard == shards[-1])
+            yield from self._compute_shard(shard, step, before, is_last=shard == shards[-1])
             if shard == shards[-1]:
                 # The comparison of the buffers waits for the GPU, so it must follow this.
                 self._end_shards()
             changes = self.buffers.take(before)
             if not self.is_recomputing:
                 self.buffers.by_shard[shard] = changes
+
+    def own_slices(self, shards: Sequence[int]) -> list[int]:
+        """Return the slices that this member reads if its group computes ``shards``."""
+        return [shard * self._members.data_size + self._members.coordinate for shard in shards]
 
     def updating(self) -> AbstractContextManager[None]:
         """Return a context for the code between the inner loop and the end of the step."""
@@ -78,7 +96,7 @@ class Accumulator:
         if self.column and not self.is_audited:
             self.column.end_shards()
 
-    def _compute_shard(self, shard: int, step: "GroupStep", is_last: bool) -> Iterator[Batch]:
+    def _compute_shard(self, shard: int, step: "GroupStep", before: Sequence[Tensor], is_last: bool) -> Iterator[Batch]:
         members = self._members
         first = shard * members.data_size
         own = first + members.coordinate
@@ -108,6 +126,8 @@ class Accumulator:
             totals[index] = torch.zeros(self._state.local_shapes[index], dtype=torch.float32, device=self._state.device)
         tensors = [totals[index] for index in range(len(totals))]
         step.record(own, data, all_results, tensors, unused)
+        if self._counters.length:
+            tensors.append(self._counters.take(before, self._state.device))
         self._add((shard, shard + 1), tensors)
 
     def _current_factor(self, step: "GroupStep") -> float:

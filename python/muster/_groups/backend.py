@@ -9,11 +9,13 @@ from functools import partial
 from torch import Tensor, nn
 
 from muster._data.phases import UNKNOWN_STEPS
+from muster._data.sequential import StreamSource
 from muster._groups import files, saving
 from muster._groups.accumulator import Accumulator
 from muster._groups.agreement import Agreement
 from muster._groups.column import Column, holdings_of
 from muster._groups.connection import Command, Connection, metric_strings, pack, unpack
+from muster._groups.counting import CountingRound, finish_round, is_count
 from muster._groups.elastic import ElasticAccumulator
 from muster._groups.evaluation import assign_chunks, merge_chunks
 from muster._groups.host_copy import write_file
@@ -83,6 +85,7 @@ class GroupBackend(Backend):
         self._update_report: dict[str, object] | None = None
         self._evaluated_share: list[int] | None = None
         self._chunks: list[tuple[int, bytes]] = []
+        self._counting = CountingRound()
 
     def connect(self) -> Connection:
         context = self._context
@@ -180,6 +183,9 @@ class GroupBackend(Backend):
                     self._postponed = command
                     return Seek()
                 self._begin_program_command(command)
+            if command["name"] in ("compute", "update") and self._count_first(command):
+                fields = {}
+                continue
             match command["name"]:
                 case "compute" | "recompute":
                     self._column.expect(command.get("expected"))
@@ -209,7 +215,7 @@ class GroupBackend(Backend):
         self._update_report = {
             "means": metric_strings(self._state.means),
             "num_samples": step.batch_size,
-            "total_steps": total_steps if total_steps < UNKNOWN_STEPS else 0,
+            "total_steps": total_steps - self._schedule.num_skipped if total_steps < UNKNOWN_STEPS else 0,
             "learning_rate": fields["learning_rate"],
             **step.digests,
             "gradient_squares": squares if math.isfinite(squares) else None,
@@ -251,10 +257,22 @@ class GroupBackend(Backend):
 
     def _create_accumulator(self) -> Accumulator:
         kind = ElasticAccumulator if self._settings.is_elastic else Accumulator
-        accumulator = kind(self._state, self._members, self._settings.num_shards, self._context.warnings)
+        context = self._context
+        accumulator = kind(
+            self._state,
+            self._members,
+            self._settings.num_shards,
+            context.warnings,
+            context.counters,
+            is_summed=context.settings.is_summed,
+        )
         if self._state.has_stages and sharding.stage_forward_patch():
             # Each new process runs an additional forward pass, to infer the shapes.
             accumulator.buffers.unsupported_by = "a pipeline"
+            if context.counters.length and not sharding.stages_restore_buffers():
+                raise RuntimeError(
+                    "this PyTorch's pipelines would count an additional forward pass in counters; upgrade it"
+                )
         if self._context.hooks.has_equal_weights:
             accumulator.scales_losses = False
         if usual := self._settings.usual_num_shards:
@@ -269,11 +287,26 @@ class GroupBackend(Backend):
             self._accumulator.is_audited = (self._context.step + 1) % interval == 0
             self._accumulator.is_recomputing = command["name"] == "recompute"
 
+    def _count_first(self, command: Command) -> bool:
+        """Provide ``Step.counts`` for a command. Returns whether its shards were counted, instead of being computed."""
+        source = self._schedule.phases[self._schedule.number].source
+        if not isinstance(source, StreamSource):
+            return False
+        self._step._seek()
+        if source.lacks_counts and self._step.mean is not None:
+            source.recover_counts([results[-1].report for results in self._step.mean.slices])
+        if source.lacks_counts:
+            self._counting.count(source, command["shards"], self._accumulator.own_slices(command["shards"]))
+        return source.lacks_counts
+
     def _execute(self, command: Command) -> dict[str, object]:
         """Carry out a command that does not involve the loop. Returns the fields that it adds to the next status."""
         state = self._state
         match command["name"]:
             case "begin":
+                if self._context.begin_job():
+                    state.save()
+                    self._agree()
                 self._has_state = True
             case "load":
                 self._load(command)
@@ -290,9 +323,7 @@ class GroupBackend(Backend):
             case "reduce":
                 return self._reduce(command)
             case "discard":
-                self._column.expect(None)
-                self._step.forget_shards()
-                self._step.mean = None
+                self._discard()
             case "evaluate":
                 self._evaluate(command)
             case "evaluated":
@@ -318,10 +349,10 @@ class GroupBackend(Backend):
         return {
             "step": self._context.step,
             "trace": state.progress.trace.hex(),
-            "shards": self._accumulator.sums.shards,
+            "shards": self._counting.shards or self._accumulator.sums.shards,
             "has_overwritten_sums": self._accumulator.sums.is_overwritten,
             "checksums": self._accumulator.checksums,
-            "results": pack(self._chunks or [tuple(report) for report in step.reports]),
+            "results": pack(self._chunks or self._counting.reports or [tuple(report) for report in step.reports]),
             "has_mean": step.mean is not None,
             "wants_evaluation": not is_evaluated and self._is_evaluation_due(is_last=end is not None),
             "evaluated_share": self._evaluated_share,
@@ -390,7 +421,21 @@ class GroupBackend(Backend):
         self._has_state = True
         self._is_newly_loaded = True
 
+    def _discard(self) -> None:
+        self._column.expect(None)
+        self._counting.clear()
+        self._step.forget_shards()
+        self._step.mean = None
+
     def _reduce(self, command: Command) -> dict[str, object]:
+        reports = unpack(command["results"])
+        source = self._schedule.phases[self._schedule.number].source
+        if isinstance(source, StreamSource) and any(map(is_count, reports)):
+            # A group without shards has not selected the batch yet.
+            self._step._seek()
+            finish_round(source, reports)
+            self._discard()
+            return {}
         if self._needs_stage_seeds and self._accumulator.sums.shards and not self._stage_seeds.has_seeded:
             self._context.warnings.warn(
                 "stage seeds",
@@ -402,11 +447,13 @@ class GroupBackend(Backend):
         self._step.mean = None
         try:
             tensors = self._column.reduce(command)
-            slices, digest = merge_reports(unpack(command["results"]), self._accumulator.num_slices, self._state.stage)
+            slices, digest = merge_reports(reports, self._accumulator.num_slices, self._state.stage)
             gather = partial(self._column.gather, command)
             buffers = self._accumulator.buffers.combine(slices, holdings_of(command), command["index"], gather)
         except GroupError as error:
             return {"error": str(error)}
+        if self._context.counters.length:
+            buffers |= self._context.counters.split(tensors.pop())
         self._step.mean = Mean(tensors, slices, digest, buffers)
         return {}
 

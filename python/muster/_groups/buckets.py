@@ -10,20 +10,19 @@ from muster._reduction.vector import LazyTensors, Vector, cut
 
 
 class TensorList(Vector):
-    """One contiguous float32 tensor for each of ``shapes``. Without ``tensors``, it reads as zeros."""
+    """One contiguous float32 tensor for each of ``shapes``. Without ``tensors``, it reads as zeros.
 
-    def __init__(self, shapes: Sequence[torch.Size], tensors: Sequence[Tensor] | None, device: torch.device) -> None:
+    The last ``num_counters`` elements are not gradients, and are sent after the backward pass.
+    """
+
+    def __init__(
+        self, shapes: Sequence[torch.Size], tensors: Sequence[Tensor] | None, device: torch.device, num_counters: int
+    ) -> None:
         self.sizes = [shape.numel() for shape in shapes]
         self._starts = [0, *accumulate(self.sizes)]
-        super().__init__(device, num_gradients=self._starts[-1], length=self._starts[-1])
+        super().__init__(device, num_gradients=self._starts[-1] - num_counters, length=self._starts[-1])
         self.tensors = tensors or ()
         self._runs = LazyTensors(len(shapes), lambda index: (tensors or ())[index].view(-1))
-
-    @classmethod
-    def empty(cls, shapes: Sequence[torch.Size], device: torch.device) -> "TensorList":
-        """Return a vector whose tensors are allocated on first use, by which time activations have been freed."""
-        tensors = LazyTensors(len(shapes), lambda index: torch.empty(shapes[index], dtype=torch.float32, device=device))
-        return cls(shapes, tensors, device)
 
     def pieces(self, start: int, end: int) -> list[Tensor]:
         return cut(self._runs, self._starts, start, end)

@@ -12,6 +12,7 @@ from torch import Tensor
 from muster._checks.warnings import Warnings
 from muster._groups.state import GroupState
 from muster._internals import pytorch
+from muster._reduction.counters import Counters
 from muster._reduction.schedule import Holdings
 from muster._results import Results
 from muster._state.large_buffers import restore_buffer
@@ -24,8 +25,9 @@ _ADVICE = "collect the values with step.add or step.gather, and update the buffe
 class BufferChanges:
     """The new values of the buffers after each shard that this member has computed."""
 
-    def __init__(self, state: GroupState, num_shards: int, warnings: Warnings) -> None:
+    def __init__(self, state: GroupState, num_shards: int, warnings: Warnings, counters: Counters) -> None:
         self._state = state
+        self._counters = counters
         self._buffers = state.buffers
         self._num_shards = num_shards
         self._warnings = warnings
@@ -81,9 +83,11 @@ class BufferChanges:
         return {self._buffers.named[index][0]: _mean(values) for index, values in terms.items()}
 
     def apply(self, values: Mapping[str, Tensor]) -> None:
-        """Assign a result of :meth:`combine`."""
+        """Assign a result of :meth:`combine`, and add the increases of counters."""
         for name, buffer in self._buffers.named:
-            if name in values:
+            if name in self._counters.named:
+                self._counters.add(name, values[name])
+            elif name in values:
                 with torch.no_grad():
                     local(buffer).copy_(values[name])
 
@@ -113,7 +117,8 @@ class BufferChanges:
             self._warnings.refuse(
                 "averaged-buffer",
                 f"{problem}, which would take the mean of {self._num_shards} shards. That is right for a running mean,"
-                f" but corrupts a queue or a count; start the job with --shards 1, or {_ADVICE}",
+                f" but corrupts a queue or a count; start the job with --shards 1, pass a count to muster.Run in"
+                f" counters, or {_ADVICE}",
             )
 
 

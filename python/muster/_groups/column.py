@@ -10,7 +10,7 @@ from muster._checks.warnings import Warnings
 from muster._groups.buckets import TensorList
 from muster._groups.connection import Command, Settings
 from muster._groups.members import Members
-from muster._groups.overlap import GroupOverlap
+from muster._groups.overlap import GradientArrivals, GroupOverlap
 from muster._groups.state import GroupState
 from muster._groups.sums import PartialSums
 from muster._host.tree import Node, merge_path
@@ -55,6 +55,7 @@ class Column:
         self._prefix = ""
         self._worker = Worker(state.device)
         self._backoff = Backoff(warnings)
+        self._arrivals = GradientArrivals()
         self._memory = OverlapMemory(state.device, num_bytes=self._num_bytes, sum_bytes=self._num_bytes)
         # The first update allocates the optimizer's state, so it must precede any measurement.
         self._has_completed_step = False
@@ -92,15 +93,16 @@ class Column:
             # If only some members overlapped, NCCL's calls for the columns and for FSDP would have no common order.
             is_able = all(self._members.gather("the last micro-batch", is_able))
         if not is_able:
-            return nullcontext()
+            may_overlap_later = self._supports_overlap and num_shards > 1
+            return self._arrivals.watching(self._state.parameters) if may_overlap_later else nullcontext()
         assert holdings is not None
         node, siblings = merge_path((shard, shard + 1), sums.by_node, num_shards)
-        term = Term(TensorList.empty(sums.shapes, self._device))
+        term = Term(sums.empty_vector())
         self._running = self._all_reduce(holdings, term.vector, {node: term})
         addends = [sums.by_node[sibling] for sibling in siblings]
         overlap = GroupOverlap(self._running, term, addends, self._state.parameters, used)
         self._overlap = node, overlap
-        return overlap.watching(totals, current_factor)
+        return overlap.watching(self._arrivals, totals, current_factor)
 
     def end_shards(self) -> None:
         """Start the rest of the all-reduce. Another member may wait for its whole GPU before it reports its shards."""
@@ -109,7 +111,7 @@ class Column:
             self._overlap = None
             self._flag = overlap.early.finish(self._sums.vector(node), factor=1.0)
         elif holdings := self._expected_holdings():
-            self._running = self._all_reduce(holdings, TensorList.empty(self._sums.shapes, self._device), {})
+            self._running = self._all_reduce(holdings, self._sums.empty_vector(), {})
         if self._running is not None:
             self._running.start_remaining()
 
@@ -162,16 +164,15 @@ class Column:
         sums = self._sums
         own = [terms.get(node) or Term(sums.vector(node)) for node in holdings[self._group.rank]]
         # The root is already divided.
-        divisor = 1 if [sums.root] in holdings else None
+        divisor = 1 if [sums.root] in holdings or not sums.is_averaged else None
         return AllReduce(self._group, self._worker, holdings, own, mean, divisor=divisor)
 
     def _begin_late(self, holdings: Holdings, keeps_sums: bool) -> AllReduce:
         assert self._group is not None
-        shapes = self._sums.shapes
         if keeps_sums or self._has_old_rank:
-            return self._all_reduce(holdings, TensorList.empty(shapes, self._device), {})
+            return self._all_reduce(holdings, self._sums.empty_vector(), {})
         self._sums.is_overwritten = True
-        mean = TensorList(shapes, self._own_sum(holdings[self._group.rank]), self._device)
+        mean = self._sums.vector_of(self._own_sum(holdings[self._group.rank]))
         return self._all_reduce(holdings, mean, {})
 
     def _join(self, all_reduce: AllReduce) -> list[Tensor]:

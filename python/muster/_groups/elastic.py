@@ -29,6 +29,7 @@ from muster._groups.state import GroupState
 from muster._groups.step import GroupStep
 from muster._host.tree import Node, children
 from muster._internals import pytorch
+from muster._reduction.counters import Counters
 from muster._reduction.schedule import plan_additions
 from muster._results import Results
 from muster._tensors.dtensor import local
@@ -40,8 +41,19 @@ class ElasticAccumulator(Accumulator):
 
     has_shard_gradients = False
 
-    def __init__(self, state: GroupState, members: Members, num_shards: int, warnings: Warnings) -> None:
-        super().__init__(state, members, num_shards, warnings)
+    def __init__(
+        self,
+        state: GroupState,
+        members: Members,
+        num_shards: int,
+        warnings: Warnings,
+        counters: Counters,
+        *,
+        is_summed: bool,
+    ) -> None:
+        if counters.length:
+            raise refusal("counters", "collect the values with step.add, and update the buffers after the inner loop")
+        super().__init__(state, members, num_shards, warnings, counters, is_summed=is_summed)
         self.buffers.unsupported_by = "--elastic-group"
         self.num_slices = num_shards
         self._backward: _BackwardPass | None = None
@@ -62,6 +74,9 @@ class ElasticAccumulator(Accumulator):
         for start in range(0, len(shards), self._members.size):
             yield from self._compute_together(shards[start : start + self._members.size], step)
         self.buffers.take(before)
+
+    def own_slices(self, shards: Sequence[int]) -> list[int]:
+        return list(shards[self._members.position :: self._members.size])
 
     def updating(self) -> AbstractContextManager[Any]:
         return UpdateGuard()

@@ -21,9 +21,12 @@ class FirstGroup(FirstRank):
         super().__init__(state, warnings)
         self._members = members
         self.in_first_group = in_first_group
-        # Unlike `callbacks`, these run on every member when its group becomes the first.
-        self.group_callbacks: list[Callable[[], None]] = []
+        # These run on every member when its group becomes the first.
+        self._group_callbacks: list[Callable[[], None]] = []
         self._was_in_first_group = False
+
+    def add_callback(self, callback: Callable[[], None], *, is_collective: bool) -> None:
+        (self._group_callbacks if is_collective else self._callbacks).append(callback)
 
     def on_command(self, action: int, *, in_first_group: bool) -> None:
         """Take the role that a command assigns. ``action`` is the host's equivalent of that command."""
@@ -32,7 +35,7 @@ class FirstGroup(FirstRank):
         if action == EVALUATE:
             return
         if in_first_group and not self._was_in_first_group:
-            for callback in self.group_callbacks:
+            for callback in self._group_callbacks:
                 callback()
         self._was_in_first_group = in_first_group
 

@@ -41,16 +41,15 @@ class GroupGradients(Gradients):
         mean: Mean,
         state: GroupState,
         members: Members,
-        unit_weight: float,
+        scale: float,
         step: int,
         locate: Callable[[str], NotFinite],
     ) -> None:
-        """Move the tensors of ``mean`` to each ``.grad``. ``locate`` finds the origin of a non-finite value."""
+        """Move the tensors of ``mean`` to each ``.grad``, times ``scale``. ``locate`` traces a non-finite value."""
         self._step = step
         self._has_mean = True
         tensors = mean.tensors
-        total_weight = math.fsum(result.weight for results in mean.slices for result in results)
-        self._scale = unit_weight * len(mean.slices) / total_weight if total_weight else 1.0
+        self._scale = scale
         if tensors and self._scale != 1:
             operators.scale_each(tensors, self._scale)
         norms: list[float] = []

@@ -74,7 +74,7 @@ class LossScaler:
             self._applied = self._weight()
             weights = self._gather_weights(self._applied)
             # The mean of equal weights could be rounded.
-            self._mean = self._applied if len(set(weights)) == 1 else math.fsum(weights) / len(weights)
+            self._mean = weights[0] if len(set(weights)) == 1 else math.fsum(weights) / len(weights)
         return self._applied / self._mean if self._applied else 0.0
 
     def _backward(self, tensors: Any, grad_tensors: Any = None, *args: Any, **kwargs: Any) -> None:

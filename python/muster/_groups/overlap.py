@@ -4,6 +4,7 @@ As soon as FSDP has reduced a gradient within the group, it is added to a copy o
 then replaces that copy. The sums themselves stay intact, in case the all-reduce must be repeated.
 """
 
+from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
@@ -20,6 +21,33 @@ from muster._tensors.dtensor import is_dtensor, local
 # The time for which the backward pass waits for other groups. It must stay well below FSDP's own time limit, or a dead
 # link between groups would also break each group.
 _CALL_TIMEOUT_S = 10.0
+
+
+class GradientArrivals:
+    """Learns how often each gradient arrives in a micro-batch, which may accumulate several backward passes."""
+
+    def __init__(self) -> None:
+        # The most arrivals of each parameter's gradient in any micro-batch so far.
+        self._most: Counter[int] = Counter()
+
+    @contextmanager
+    def watching(self, named: NamedParameters, on_last: Callable[[int, Tensor], None] | None = None) -> Iterator[None]:
+        """Return a context for a micro-batch. ``on_last`` gets a parameter whose gradient is probably final."""
+        counts: Counter[int] = Counter()
+
+        def on_gradient(index: int, parameter: Tensor) -> None:
+            if parameter.grad is None or not _is_complete(parameter.grad, parameter):
+                return
+            counts[index] += 1
+            if on_last and counts[index] == max(1, self._most[index]):
+                on_last(index, parameter)
+
+        with ExitStack() as hooks:
+            for index, (_, parameter) in enumerate(named):
+                if parameter.requires_grad:
+                    hooks.enter_context(parameter.register_post_accumulate_grad_hook(partial(on_gradient, index)))
+            yield
+        self._most |= counts
 
 
 class GroupOverlap:
@@ -40,36 +68,32 @@ class GroupOverlap:
         self._siblings = siblings
         self._named = named
         self._expected = {index for index in used if named[index][1].requires_grad}
-        self._seen: set[int] = set()
         self._is_stalled = False
         self._stream: torch.cuda.Stream | None = None
         self.early = EarlyBuckets(all_reduce, term, self._copy.sizes, self._expected)
 
     @contextmanager
-    def watching(self, totals: Mapping[int, Tensor], current_factor: Callable[[], float]) -> Iterator[None]:
+    def watching(
+        self, arrivals: GradientArrivals, totals: Mapping[int, Tensor], current_factor: Callable[[], float]
+    ) -> Iterator[None]:
         """Return a context for the last micro-batch. ``totals`` has the gradients of the shard's earlier ones."""
-        with ExitStack() as hooks:
-            for index, (_, parameter) in enumerate(self._named):
-                if index not in self._expected:
-                    self._prepare(index, totals.get(index), gradient=None, factor=0)
-                if parameter.requires_grad:
-                    hook = partial(self._on_gradient, index, totals.get(index), current_factor)
-                    hooks.enter_context(parameter.register_post_accumulate_grad_hook(hook))
+        for index in range(len(self._named)):
+            if index not in self._expected:
+                self._prepare(index, totals.get(index), gradient=None, factor=0)
+        with arrivals.watching(self._named, partial(self._on_gradient, totals, current_factor)):
             yield
         self._follow_stream()
 
     def _on_gradient(
-        self, index: int, total: Tensor | None, current_factor: Callable[[], float], parameter: Tensor
+        self, totals: Mapping[int, Tensor], current_factor: Callable[[], float], index: int, parameter: Tensor
     ) -> None:
-        gradient = parameter.grad
-        if self._is_stalled or index in self._seen or gradient is None or not _is_complete(gradient, parameter):
+        if self._is_stalled:
             return
-        self._seen.add(index)
         if index in self._expected:
-            values = local(gradient).detach()
+            values = local(parameter.grad).detach()
             factor = current_factor()
             # A member whose micro-batch has no weight must still send its buckets when the others do.
-            self._prepare(index, total, torch.zeros_like(values) if factor == 0 else values, factor)
+            self._prepare(index, totals.get(index), torch.zeros_like(values) if factor == 0 else values, factor)
         self.early.on_gradient(index)
         if self._copy.device.type == "cuda":
             # NCCL needs one order for the calls to all communicators, and FSDP makes its own from this thread.

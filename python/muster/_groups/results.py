@@ -30,7 +30,7 @@ class Mean:
     slices: list[list[Results]]
     # The digest of the step's samples.
     digest: bytes
-    # The new values of the buffers that the shards have changed, by name.
+    # The new values of the buffers that the shards have changed, and the increases of the counters, by name.
     buffers: dict[str, Tensor]
 
 

@@ -99,7 +99,7 @@ class GroupStep(Step):
         self._num_earlier_samples = self._num_computed_samples if number else 0
         self._num_computed_samples = self._num_earlier_samples + num_samples
         self._is_filler = is_filler
-        self.weight = 0 if is_filler else num_samples
+        self.weight = 0 if is_filler else self._default_weight(num_samples)
         self._results = results = Results(self.weight, checksum=self._state.checksum, num_samples=num_samples)
         batch_size = self._batch_position.batch_size or num_samples * self.num_shards
         self._monitor.begin_micro_batch(context.step, num_samples, batch_size)
@@ -218,6 +218,9 @@ class GroupStep(Step):
     def _width(self) -> int:
         return self.num_shards // self._accumulator.sums.root[1]
 
+    def _final_scale(self, results: list[Results]) -> float:
+        return super()._final_scale(results) if self._accumulator.sums.is_averaged else 1.0
+
     def _slice_rows(self, number: int) -> list[int]:
         return self.slices.rows(number)
 
@@ -230,7 +233,9 @@ class GroupStep(Step):
         step = self._context.step
         halves: list[float] = []
         self._context.reads.add(self._checksum(self.mean.tensors), halves.extend)
-        self._gradients.receive_mean(self.mean, self._state, self._members, self._unit_weight(), step, self._locate)
+        self._gradients.receive_mean(
+            self.mean, self._state, self._members, self._final_scale(results), step, self._locate
+        )
         checksum = None if self._gradients.not_finite else to_integer(halves)
         self.digests = {"gradient_checksum": checksum, "sample_digest": self.mean.digest[:8].hex()}
         # The members may have different parameters, but must reach the same verdict.

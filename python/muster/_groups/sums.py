@@ -8,23 +8,34 @@ from torch import Tensor
 from muster._groups.buckets import TensorList
 from muster._host.tree import Node, merge_path
 from muster._internals import operators
-from muster._reduction.vector import add_values
+from muster._reduction.vector import LazyTensors, add_values
 from muster._tensors.memory import allocate_pinnable, pin
 
 _HOST = torch.device("cpu")
 
 
 class PartialSums:
-    """The sums of complete subtrees of the fixed tree. The root is already divided by the number of shards.
+    """The sums of complete subtrees of the fixed tree. With ``is_averaged``, the root is already divided.
 
     A sum has one contiguous float32 tensor per trained parameter. These are the tensors that FSDP has allocated, and
-    they also receive the mean. The sum of empty shards is None, except at the root.
+    they also receive the mean. One more has the ``num_counters`` increases of the run's counters, if there are any. The
+    sum of empty shards is None, except at the root.
     """
 
-    def __init__(self, num_shards: int, shapes: Sequence[torch.Size], device: torch.device) -> None:
+    def __init__(
+        self,
+        num_shards: int,
+        shapes: Sequence[torch.Size],
+        device: torch.device,
+        *,
+        is_averaged: bool = True,
+        num_counters: int = 0,
+    ) -> None:
         self.root = (0, num_shards)
         self.by_node: dict[Node, list[Tensor] | None] = {}
-        self.shapes = shapes
+        self.shapes = [*shapes, torch.Size([num_counters])] if num_counters else shapes
+        self.is_averaged = is_averaged
+        self._num_counters = num_counters
         # Whether a reduction with other groups has begun to replace a sum with the mean.
         self.is_overwritten = False
         # As in `AllReduce`: CUDA would divide by a Python number through its reciprocal.
@@ -46,7 +57,7 @@ class PartialSums:
             tensors = _add_in_place(self.by_node.pop(sibling), tensors)
         if node == self.root:
             tensors = self.zeros() if tensors is None else [tensor.to(self.divisor.device) for tensor in tensors]
-            if num_shards > 1:
+            if num_shards > 1 and self.is_averaged:
                 for tensor in tensors:
                     tensor.div_(self.divisor)
         self.by_node[node] = tensors
@@ -63,8 +74,17 @@ class PartialSums:
 
     def vector(self, node: Node) -> TensorList:
         """Return a sum for the all-reduce."""
-        tensors = self.by_node[node]
-        return TensorList(self.shapes, tensors, tensors[0].device if tensors else self.divisor.device)
+        return self.vector_of(self.by_node[node])
+
+    def vector_of(self, tensors: list[Tensor] | None) -> TensorList:
+        """Return the tensors of a sum as a vector."""
+        device = tensors[0].device if tensors else self.divisor.device
+        return TensorList(self.shapes, tensors, device, self._num_counters)
+
+    def empty_vector(self) -> TensorList:
+        """Return a vector whose tensors are allocated on first use, by which time activations have been freed."""
+        tensors = LazyTensors(len(self.shapes), lambda index: self.divisor.new_empty(self.shapes[index]))
+        return TensorList(self.shapes, tensors, self.divisor.device, self._num_counters)
 
     def zeros(self) -> list[Tensor]:
         """Allocate a gradient of zeros."""
@@ -86,7 +106,7 @@ class PartialSums:
             # A mapping cannot be empty.
             flat = allocate_pinnable(sum(sizes) + 1)
             parts = flat[:-1].split_with_sizes(sizes)
-            memory = TensorList(self.shapes, list(map(Tensor.view, parts, self.shapes)), _HOST)
+            memory = self.vector_of(list(map(Tensor.view, parts, self.shapes)))
             pin(flat, self.divisor.device, owner=memory)
             self._host_memory.append(memory)
         return list(memory.tensors)

@@ -84,6 +84,12 @@ def summing_collective(operator: Any, args: Sequence[Any]) -> Collective | None:
     return Collective(group, arguments, overwrites_input=schema.name.endswith("_"))
 
 
+def stages_restore_buffers() -> bool:
+    """Return whether a pipeline stage undoes the changes to buffers of the pass with which it infers its shapes."""
+    stage = TORCH.find("torch.distributed.pipelining.stage", "PipelineStage")
+    return hasattr(stage, "_pre_metadata_inference_backup")
+
+
 def stage_forward_patch() -> Patch | None:
     """Return the patch for the forward pass of pipeline stages, if the program has imported them."""
     module = sys.modules.get("torch.distributed.pipelining.stage")

@@ -12,6 +12,7 @@ from muster._loop.first_rank import FirstRank
 from muster._loop.hooks import Hooks
 from muster._loop.identity import Identity
 from muster._loop.variables import LoopVariables
+from muster._reduction.counters import Counters
 from muster._state.state import State
 from muster._tensors.host_reads import HostReads
 
@@ -34,13 +35,18 @@ class RunSettings:
     has_explicit_shards: bool
     not_finite: str
     is_deterministic: bool
+    # Whether gradients and metrics are added up, instead of averaged.
+    is_summed: bool
 
 
 class RunContext:
     """A run's settings and progress, with the operations on them that are the same for every backend."""
 
-    def __init__(self, state: State, warnings: Warnings, first_rank: FirstRank, settings: RunSettings) -> None:
+    def __init__(
+        self, state: State, warnings: Warnings, first_rank: FirstRank, settings: RunSettings, counters: Counters
+    ) -> None:
         self.state = state
+        self.counters = counters
         self.warnings = warnings
         self.first_rank = first_rank
         self.settings = settings
@@ -59,6 +65,22 @@ class RunContext:
         # The number of completed steps.
         self.step = 0
         self.is_stopping = False
+        # Whether the first phase's `begin` is running.
+        self.is_beginning = False
+
+    def begin_job(self) -> bool:
+        """Run the first phase's ``begin`` in a job that has no state. Returns whether there is such a function."""
+        begin = self.schedule.phases[0].begin
+        if begin is None:
+            return False
+        self.is_beginning = True
+        # The processes that get the state from this one would keep their own frozen parameters.
+        with self.state.keeping_frozen():
+            begin()
+        self.is_beginning = False
+        if self.variables:
+            self.variables.end_step(self.step)
+        return True
 
     def seed(self, shard: int, micro_batch: int = 0) -> None:
         """Seed from the run's seed, the step and the shard. After the last shard, all ranks use the same seed."""

@@ -28,7 +28,7 @@ class FirstRank:
         self._warnings = warnings
         self._step = 0
         self.is_first = warnings.is_printing = launch_plan().is_first
-        self.callbacks: list[Callable[[], None]] = []
+        self._callbacks: list[Callable[[], None]] = []
         self._has_run_callbacks = False
         # The files that rank 0 exported since the last update, with the parameters' version counters at that time.
         self._exports: dict[str, list[int]] = {}
@@ -39,6 +39,10 @@ class FirstRank:
     def in_first_group(self) -> bool:
         """Whether this process takes part in the side effects that need the whole model."""
         return self.is_first
+
+    def add_callback(self, callback: Callable[[], None], *, is_collective: bool) -> None:
+        """Register a function of ``Run.on_first``."""
+        self._callbacks.append(callback)
 
     def export(self, path: str | os.PathLike[str]) -> None:
         """Save the weights on rank 0. Other ranks remember the request, in case they take over."""
@@ -65,7 +69,7 @@ class FirstRank:
         elif action in (UPDATE, LOAD_STATE, FINISH):
             self._exports = {}
         if is_active and not self._has_run_callbacks:
-            for callback in self.callbacks:
+            for callback in self._callbacks:
                 callback()
         self._has_run_callbacks = is_active
 

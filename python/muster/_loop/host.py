@@ -53,6 +53,8 @@ class HostBackend(Backend):
             phase.source.num_shards = host.num_shards
 
         # Move the state into the shared memory, or load the one that a killed program has left there.
+        if host.step is None and not launch_plan().has_checkpoint:
+            context.begin_job()
         self._prepare_device()
         self._attach(has_state=host.step is not None)
         if is_on_device(state.device):

@@ -17,6 +17,7 @@ from muster._plan import launch_plan
 from muster._probe.profiler import BETWEEN_STEPS, MUSTER, PROFILER, UPDATING
 from muster._scan.script import script_frames
 from muster._tensors.dtensor import local
+from muster._types import SourceCursor
 from muster._warnings import warn
 
 
@@ -54,6 +55,13 @@ class OuterLoop:
         """The backend of a loop that has started."""
         assert self._backend is not None, "the loop has not started"
         return self._backend
+
+    @property
+    def cursor(self) -> SourceCursor:
+        """The position in the current phase's data after the last completed inner loop."""
+        step = self.current
+        is_in_update = step is not None and not self.is_counted and not step._is_inner_loop_pending
+        return step._progress[0] if step and is_in_update else self._schedule._cursor
 
     def set_evaluator(self, evaluator: Evaluator, *, every: int = ON_REQUEST, every_epoch: bool = False) -> None:
         """Schedule an evaluation at an interval of ``every`` steps, and optionally after each epoch."""
@@ -254,6 +262,8 @@ class OuterLoop:
         if context.probe:
             context.probe.record_state(context.step)
         self.backend.close()
+        for phase in self._schedule.phases:
+            phase.source.release()
         context.seed(self._endpoint.num_shards)
         if context.identity:
             context.identity.check_finished(context.step)

@@ -3,16 +3,18 @@
 import math
 from collections.abc import Callable, Generator, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from functools import partial
+from functools import partial, reduce
 from itertools import chain
 from typing import Any
 
+import torch
 from torch import Tensor
 
 from muster._checks.duplicates import DuplicateCheck
 from muster._checks.monitor import LoopMonitor
 from muster._checks.unsaved import UnsavedState
 from muster._data.samples import BatchPosition, describe_batch
+from muster._data.sequential import StreamSource
 from muster._host.console import print_line
 from muster._host.rank import Endpoint, ShardResult
 from muster._loop.actions import Action, Compute, Seek, Update
@@ -25,7 +27,7 @@ from muster._reduction.gradients import Gradients
 from muster._reduction.sparse import checksum as sparse_checksum
 from muster._reduction.tied_weights import find_tied_layers, summing_in_place
 from muster._replay.session import REPLAY
-from muster._results import Results, add, concatenate, means, require_exchangeable, sums, to_transferable
+from muster._results import Results, add, add_up, concatenate, means, require_exchangeable, to_transferable
 from muster._tensors import traversal
 from muster._tensors.dtensor import whole
 from muster._tensors.memory import is_on_device
@@ -61,7 +63,7 @@ class Step:
         if self._spikes.may_skip:
             self._gradients.allow_skipping(needs_exact_norms=self._spikes.skips_spikes)
         self._tied_layers = find_tied_layers(state.modules)
-        self._monitor = LoopMonitor(state, context.warnings, host.num_shards)
+        self._monitor = LoopMonitor(state, context.warnings, host.num_shards, context.settings.is_summed)
         data = [part for phase in context.schedule.phases for part in phase.source.watched_objects()]
         self._unsaved = UnsavedState(state, data, context.warnings)
         self._duplicates = DuplicateCheck(state, context.reads, context.warnings, host.num_shards)
@@ -134,6 +136,14 @@ class Step:
         return self._current_results("step.num_samples").num_samples
 
     @property
+    def counts(self) -> dict[str, Any]:
+        """The totals over the batch of the ``counts`` of a :class:`Stream`. They are known before the inner loop."""
+        source = self._phase.source
+        if not isinstance(source, StreamSource) or source.counts is None:
+            raise RuntimeError("step.counts needs a stream that counts: muster.Stream(open, counts=function)")
+        return source.counts
+
+    @property
     def sums(self) -> dict[str, Any]:
         """The totals over the batch of the values passed to :meth:`add`. Identical on every rank."""
         self._require_inner_loop_done("step.sums")
@@ -165,6 +175,10 @@ class Step:
         number = float(whole(weight))
         if not 0 <= number < math.inf:
             raise ValueError(f"step.weigh needs a finite number that is not negative, got {number}")
+        if self._context.settings.is_summed and number not in (0, 1):
+            raise ValueError(
+                f'with reduce="sum", step.weigh accepts only 0 and 1, got {number:g}; scale the loss instead'
+            )
         results.weight = number
 
     def add(self, **values: float | Tensor) -> None:
@@ -231,6 +245,7 @@ class Step:
         while isinstance(action, Seek):
             action = self._next_action(None)
             self._seek()
+            self._find_counts()
         self._context.hooks.after_report()
         return action
 
@@ -251,7 +266,9 @@ class Step:
         for number, (batch, num_samples) in enumerate(data.micro_batches):
             context.seed(shard, number)
             self._num_earlier_samples = sum(earlier.num_samples for earlier in all_results)
-            self._results = results = Results(num_samples, checksum=state.checksum, num_samples=num_samples)
+            self._results = results = Results(
+                self._default_weight(num_samples), checksum=state.checksum, num_samples=num_samples
+            )
             batch_size = self._batch_position.batch_size or num_samples * self.num_shards
             self._monitor.begin_micro_batch(context.step, num_samples, batch_size)
             is_first = number == 0
@@ -278,6 +295,8 @@ class Step:
             self._monitor.check_gradients()
             self._gradients.write_contribution(area, results, self._unit_weight(), is_first, is_last)
             if is_last:
+                if context.counters.length:
+                    results.increases = [context.counters.take(before, torch.device("cpu"))]
                 take_changes(state.buffers, before, area.buffer_views, results, context.reads)
             self._monitor.end_micro_batch(results)
             all_results.append(results)
@@ -348,9 +367,21 @@ class Step:
         """Return the factor of the current micro-batch's gradient, if its weight does not change any more."""
         return self._current_results("backward").weight / self._unit_weight()
 
+    def _default_weight(self, num_samples: int) -> int:
+        return 1 if self._context.settings.is_summed else num_samples
+
     def _unit_weight(self) -> float:
         """Return the weight of an average shard, whose gradient needs no scaling."""
+        if self._context.settings.is_summed:
+            return 1.0
         return (self._batch_position.batch_size or self.num_shards) / self.num_shards
+
+    def _final_scale(self, results: list[Results]) -> float:
+        """Return the factor that turns the result of the all-reduce into the step's gradient."""
+        if self._context.settings.is_summed:
+            return float(self.num_shards)
+        total_weight = math.fsum(result.weight for result in results)
+        return self._unit_weight() * self.num_shards / total_weight if total_weight else 1.0
 
     def _receive(self, shards: list[list[Results]]) -> None:
         """Combine the results of all shards."""
@@ -386,8 +417,11 @@ class Step:
             state.scans.require_full()
         self._receive_gradients(shards, results)
         self._batch_position = BatchPosition(self.epoch, self.index, ends_epoch, batch_size=num_samples)
-        state.means = means(results)
-        self._sums = sums(results)
+        if context.settings.is_summed:
+            state.means = dict(sorted(add_up(result.metrics for result in results if result.weight).items()))
+        else:
+            state.means = means(results)
+        self._sums = add_up(result.sums for result in results)
         self._gathered = concatenate(result.gathered for result in results)
         if any(result.stop for result in results):
             context.is_stopping = True
@@ -410,7 +444,7 @@ class Step:
         if norm is None:
             norm = self._action.gradient_norm
         self._gradients.digest = self._exchange.digest
-        self._gradients.receive(area, norm, shards, self._unit_weight(), context.step, self._phase.source.rows)
+        self._gradients.receive(area, norm, shards, self._final_scale(results), context.step, self._phase.source.rows)
         self._check_spike(shards, frozen=next((result.frozen for result in results if result.num_samples), []))
         if self._gradients.skipped_name:
             context.warnings.warn(
@@ -423,6 +457,9 @@ class Step:
         if not self._gradients.skips_update():
             mixed = apply_changes(state.buffers, [shard[-1] for shard in shards], area.buffer_views)
             self._monitor.check_mixed_buffers(mixed)
+            if increases := [vector for result in results for vector in result.increases]:
+                for name, increase in context.counters.split(reduce(torch.add, increases)).items():
+                    context.counters.add(name, increase)
 
     def _check_spike(self, slices: list[list[Results]], frozen: list[int]) -> None:
         """Get the rank's verdict on this step, and carry it out."""
@@ -462,6 +499,13 @@ class Step:
         self._is_inner_loop_pending = True
         self._gradients.begin_step()
         self._seek()
+        self._find_counts()
+
+    def _find_counts(self) -> None:
+        """Count all shards, unless the previous step has announced their counts."""
+        source = self._phase.source
+        if isinstance(source, StreamSource) and source.lacks_counts:
+            source.set_counts(map(source.count, range(self.num_shards)))
 
     def _seek(self) -> None:
         """Select the data of the step that follows the current state."""

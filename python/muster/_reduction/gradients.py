@@ -198,16 +198,15 @@ class Gradients:
         area: Area,
         norm: float | None,
         shards: Sequence[Sequence[Results]],
-        unit_weight: float,
+        scale: float,
         step: int,
         rows: Callable[[int], list[int]],
     ) -> None:
-        """Set each ``.grad`` from the mean in ``area``. ``rows`` returns the samples of a shard."""
+        """Set each ``.grad`` to the mean in ``area`` times ``scale``. ``rows`` returns the samples of a shard."""
         self._step = step
         self._norm = norm
         results = [result for shard in shards for result in shard if result.num_samples] or shards[0]
-        total_weight = math.fsum(result.weight for result in results)
-        self._scale = unit_weight * len(shards) / total_weight if total_weight else 1.0
+        self._scale = scale
         if self._norm is not None and self._norm * self._scale < _SAFE_NORM:
             area.multiply(self._scale)
             problem_in_sum = ""

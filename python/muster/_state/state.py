@@ -13,7 +13,7 @@ The parts are the objects that were passed to ``muster.Run``: models, optimizers
 import math
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, contextmanager
 from itertools import islice
 from typing import Any, Protocol, TypeAlias, runtime_checkable
 
@@ -172,6 +172,13 @@ class State:
         }
         self.frozen += parameters
         self._constant += [pair for pair in parameters if id(pair[1]) not in converted]
+
+    @contextmanager
+    def keeping_frozen(self) -> Iterator[None]:
+        """Return a context that raises an error if a frozen parameter changes."""
+        frozen = FrozenParameters(self._constant)
+        yield
+        frozen.check(is_full=True)
 
     def plan_layout(self) -> None:
         """Record the initial settings, and size the memory. Call this again if the parts or values have changed."""

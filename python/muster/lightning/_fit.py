@@ -198,7 +198,7 @@ class Fit:
         run.warnings.topics.add("mode")
         if validation:
             run.set_evaluator(validation)
-        run.on_first(self._become_first)
+        run.on_first(self._become_first, collective=True)
         return run
 
     def _warn(self, topic: str, message: str) -> None:

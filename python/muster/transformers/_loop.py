@@ -98,7 +98,7 @@ class Loop:
             # Its sum over the vocabulary looks like a term with another denominator.
             self._run.warnings.topics.add("weights")
         set_run(self._run)
-        self._run.on_first(self._become_first)
+        self._run.on_first(self._become_first, collective=True)
         if self._can_evaluate():
             self._run.set_evaluator(self._evaluator_type(trainer, ignore_keys, self._finish_evaluation))
 
