@@ -108,6 +108,8 @@ nav:
           - Lightning: guides/lightning.md
           - torchrun scripts: guides/torchrun.md
           - Sharded models: guides/sharded-models.md
+          - torchtitan: guides/torchtitan.md
+          - Your own trainer: guides/own-trainer.md
           - GPUs: guides/gpus.md
           - Examples: repository/examples/README.md
       - Daily work:

@@ -52,7 +52,7 @@ def rehearse(reader: Reader, are_elements_batches: bool) -> bool:
                 return False
             _compare(reader, fork, first.elements)
         except _UnreadableError as error:
-            if was_exact:
+            if was_exact and not _loads_state_exactly(reader, first.following):
                 warn(
                     f"cannot check in a second process whether {reader.opener.name} is reproducible ({error}); if it is"
                     " not, a failure ends this job, unless you use muster.Stream(..., exact=False)",
@@ -69,6 +69,11 @@ def _seeks_exactly(reader: Reader, fork: "_Fork", second: Position) -> bool:
     with suppress(_UnreadableError):
         return digest_of(fork.read(second))[:8] == second.digest
     return False
+
+
+def _loads_state_exactly(reader: Reader, second: Position) -> bool:
+    """Rehearse in this process, as a loader that pins its memory needs once CUDA is in use."""
+    return reader.opener.has_state and reader.seeks and digest_of(reader.read_chunk_anew(second))[:8] == second.digest
 
 
 def _compare(reader: Reader, fork: "_Fork", first: list[Sample]) -> None:

@@ -44,7 +44,8 @@ def compute(
     num_flops = 0
     num_slices = 0
     num_seen = engine.ntokens_seen
-    for microbatches in step:
+    for work in step:
+        microbatches = work.microbatches
         if len(microbatches) < length:
             refuse("a data loader that ends", "make it repeat, or lower training.steps")
         result = forward_backward(
@@ -56,7 +57,7 @@ def compute(
             loss = result.loss
             run.log(loss=dist_sum_tensor(loss, context.get_mesh("cp")) if context.cp_enabled else loss)
         metrics = combine_loss_metrics(each for group in result.loss_metrics for each in group)
-        share = _main_count(count_tokens(microbatches)) / max(1, _main_count(step.counts))
+        share = _main_count(count_tokens(work)) / max(1, _main_count(step.counts))
         step.gather(**{key: [(float(result.loss), share, metrics)]})
         num_flops += result.num_flops
         num_slices += 1

@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Iterator
+from dataclasses import dataclass
 from itertools import islice
 from typing import Any, NoReturn
 
@@ -12,6 +13,15 @@ import muster
 from .support import refuse
 
 _COUNTS = ("loss_token_counts", "routing_token_counts")
+
+
+@dataclass
+class Work:
+    """The micro-batches of one slice in one step. There are too few at the end of its data."""
+
+    microbatches: list[Any]
+    # Muster reports the length of the first dimension as the number of samples, so these are tokens.
+    shape: tuple[int]
 
 
 class Slices:
@@ -26,6 +36,7 @@ class Slices:
         self.own = range(self.mesh.get_local_rank(), self.total, self.mesh.size())
         # The number of a slice's micro-batches in a step.
         self.length = trainer.gradient_accumulation_steps * trainer.num_pp_microbatches
+        self.num_tokens = self.length * trainer.config.training.num_tokens_per_microbatch_per_dp_rank
         self.stream = muster.Stream(self.open, counts=count_tokens)
         self.reading_s = 0.0
 
@@ -44,7 +55,7 @@ class Slices:
 
 
 class Slice:
-    """Yields the micro-batches of one loader as a list for each step. A short list marks the end of its data."""
+    """The stream of one loader."""
 
     def __init__(self, loader: Any, slices: Slices) -> None:
         self._loader = loader
@@ -53,21 +64,21 @@ class Slice:
         self.load_state_dict = loader.load_state_dict
         self.close = loader.close
 
-    def __iter__(self) -> Iterator[list[Any]]:
+    def __iter__(self) -> Iterator[Work]:
         microbatches = iter(self._loader)
         try:
             while True:
                 start = time.perf_counter()
                 of_step = list(islice(microbatches, self._slices.length))
                 self._slices.reading_s += time.perf_counter() - start
-                yield of_step
+                yield Work(of_step, shape=(self._slices.num_tokens,))
         finally:
             self.close()
 
 
-def count_tokens(microbatches: list[Any]) -> dict[str, Tensor]:
+def count_tokens(work: Work) -> dict[str, Tensor]:
     """Return the denominators of the losses."""
-    return {name: sum(getattr(each, name) for each in microbatches) for name in _COUNTS if microbatches}
+    return {name: sum(getattr(each, name) for each in work.microbatches) for name in _COUNTS if work.microbatches}
 
 
 class Counts:

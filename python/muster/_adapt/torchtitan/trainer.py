@@ -149,7 +149,7 @@ class _Loop:
             return result
 
         computed = compute(self._run, self._step, self._engine, forward_backward_and_wait, slices.length)
-        self._logs.record(computed, self._tokens_per_slice(), slices.reading_s)
+        self._logs.record(computed, slices.num_tokens, slices.reading_s)
         slices.reading_s = 0.0
         return computed.result
 
@@ -185,9 +185,6 @@ class _Loop:
         self._logs.take_over()
         if self._checkpoints:
             self._checkpoints.take_over()
-
-    def _tokens_per_slice(self) -> int:
-        return int(self._slices.length * self._trainer.config.training.num_tokens_per_microbatch_per_dp_rank)
 
     def _describe_batch(self) -> str:
         tokens = self._trainer.config.training.num_tokens_per_microbatch_per_dp_rank
