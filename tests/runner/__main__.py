@@ -22,6 +22,7 @@ Without a suite, runs the default tier, which needs only Rust and a C compiler.
 
 def install() -> None:
     environments.NEWEST.python()
+    environments.TORCHTITAN.python()
     environments.LINTERS.python()
     tools.add_debian_server_to_path("prometheus")
 

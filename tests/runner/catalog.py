@@ -2,7 +2,15 @@
 
 from . import commands, rust
 from .commands import CommandSuite
-from .environments import MEGATRON, OLDEST_FRAMEWORKS, OLDEST_TORCH, OLDEST_TRANSFORMERS_5, STREAMS
+from .environments import (
+    MEGATRON,
+    OLDEST_FRAMEWORKS,
+    OLDEST_TORCH,
+    OLDEST_TRANSFORMERS_5,
+    STREAMS,
+    TORCHTITAN,
+    UNPINNED_TORCHTITAN,
+)
 from .gpu import CudaSuite, KernelSuite
 from .python import ALL_FILES, ImageSuite, LibrarySuite, PythonSuite, RecipeSuite
 from .rust import RustSuite
@@ -68,6 +76,14 @@ PACKAGE_SUITES: list[Suite] = [
         "hangs, loss spikes, audits, replay, diff, rewind and fork",
         folder="python/tests/debugging",
         oldest={OLDEST_TRANSFORMERS_5: ALL_FILES},
+    ),
+    LibrarySuite(
+        "torchtitan",
+        Tier.CI,
+        "torchtitan with --adapt, on simulated GPUs",
+        folder="python/tests/titan",
+        libraries=TORCHTITAN,
+        unpinned_libraries=UNPINNED_TORCHTITAN,
     ),
 ]
 

@@ -2,6 +2,7 @@
 
 import shutil
 import sys
+import tempfile
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -27,15 +28,27 @@ class Environment:
 
     def resolve(self) -> str:
         """Return the latest versions that the list of packages allows."""
+        resolved = self._compile(SOURCES / f"{self.name}.in")
+        packages = [line for line in resolved if not line.startswith(GPU_PACKAGES)]
+        packages += [package if "==" in package else self._newest(package) for package in self.bare_packages]
+        return "".join(f"{package}\n" for package in packages)
+
+    def _newest(self, package: str) -> str:
+        """Return a requirement for the newest release of a package, whatever its dependencies are."""
+        with tempfile.TemporaryDirectory() as folder:
+            source = Path(folder, "package.in")
+            source.write_text(package)
+            (requirement,) = self._compile(source, "--no-deps")
+        return requirement
+
+    def _compile(self, source: Path, *other_options: str) -> list[str]:
         options = [
             "--quiet",
             "--no-header",
             "--no-annotate",
             f"--python-version={self.python_version}",
         ]
-        resolved = output(tools.uv(), "pip", "compile", *options, SOURCES / f"{self.name}.in")
-        packages = [line for line in resolved.splitlines() if not line.startswith(GPU_PACKAGES)]
-        return "".join(f"{package}\n" for package in (*packages, *self.bare_packages))
+        return output(tools.uv(), "pip", "compile", *options, *other_options, source).splitlines()
 
     def pin(self) -> None:
         header = f"# Generated from {self.name}.in by `sh scripts/test.sh pin`.\n"
@@ -115,8 +128,15 @@ PUBLISHED = Environment("published", python_version="3.13")
 STREAMS = Environment("streams", python_version="3.13")
 # Megatron imports Triton, although the tests run none of its kernels.
 MEGATRON = Environment("megatron", python_version="3.13", bare_packages=("triton==3.9.0",))
+# So does torchtitan, whose own dependencies include GPU kernels and a tracker.
+TORCHTITAN = Environment("torchtitan", python_version="3.13", bare_packages=("torchtitan==0.5.0", "triton==3.9.0"))
 LINTERS = Environment("linters", python_version="3.13")
 UNPINNED = UnpinnedEnvironment("unpinned", python_version="3.13")
+UNPINNED_TORCHTITAN = UnpinnedEnvironment(
+    "unpinned-torchtitan",
+    python_version="3.13",
+    bare_packages=("torchtitan", "triton==3.9.0"),
+)
 
 PINNED = (
     NEWEST,
@@ -128,5 +148,6 @@ PINNED = (
     PUBLISHED,
     STREAMS,
     MEGATRON,
+    TORCHTITAN,
     LINTERS,
 )

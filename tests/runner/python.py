@@ -161,6 +161,14 @@ class LibrarySuite(PythonSuite):
     """Programs that use published libraries, which have an environment of their own."""
 
     libraries: Environment = environments.PUBLISHED
+    # The environment that replaces ``libraries`` with ``--env unpinned``.
+    unpinned_libraries: Environment | None = None
+
+    def run(self, options: Options) -> None:
+        if options.versions == Versions.UNPINNED and self.unpinned_libraries:
+            replace(self, libraries=self.unpinned_libraries, unpinned_libraries=None).run(options)
+        else:
+            super().run(options)
 
     def prepare(self) -> dict[str, str]:
         return super().prepare() | {"LIBRARIES_PYTHON": str(self.libraries.python())}

@@ -49,6 +49,11 @@ def test_adapter_selects_every_test_file_that_imports_a_framework():
                 assert str(path.relative_to(ROOT)) in selection[name]
 
 
+@pytest.mark.parametrize("folder", ["python/muster/_adapt", "python/muster/_groups", "python/tests/titan"])
+def test_code_that_torchtitan_uses_selects_its_suite(folder):
+    assert changes.select([f"{folder}/file.py"])["torchtitan"] == []
+
+
 @pytest.fixture(scope="module")
 def all_files():
     return sources.files()

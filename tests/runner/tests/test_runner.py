@@ -6,8 +6,9 @@ import sys
 
 import pytest
 
-from tests.runner import environments, inventory, reports, sources, suite
-from tests.runner.python import selects_files
+from tests.runner import environments, inventory, reports, sources, suite, tiers
+from tests.runner.catalog import SUITES
+from tests.runner.python import PythonSuite, selects_files
 from tests.runner.sources import Definition
 from tests.runner.suite import Options, Tier, Versions
 from tests.runner.system import ROOT, Failure, installation
@@ -96,6 +97,18 @@ def test_versions_that_the_manual_promises_are_pinned():
         oldest, newest = re.search(rf"^\| \[{title}.*\| ([\d.]+).* and ([\d.]+) \|$", manual, re.MULTILINE).groups()
         assert f"\n{package}=={oldest}." in pinned
         assert f"\n{package}=={newest}." in environments.NEWEST.requirements()
+
+
+def test_unpinned_tier_tries_the_newest_torchtitan(monkeypatch):
+    options = Options(Tier.FULL, Versions.UNPINNED, allows_skips=False, arguments=[])
+    assert "torchtitan" in tiers.all_suites(options)
+    used = []
+    monkeypatch.setattr(PythonSuite, "run", lambda self, _: used.append(self.libraries.requirements()))
+    monkeypatch.setattr(environments.Environment, "_compile", lambda *_: [])
+    monkeypatch.setattr(environments.Environment, "_newest", lambda _, package: f"{package}==99")
+    SUITES["torchtitan"].run(options)
+    SUITES["torchtitan"].run(STRICT)
+    assert ["torchtitan==99" in requirements for requirements in used] == [True, False]
 
 
 def test_excluded_file_is_not_a_selection():
