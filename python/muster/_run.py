@@ -189,6 +189,14 @@ class Run:
         """
         return self._first_rank.in_first_group
 
+    @property
+    def is_replay(self) -> bool:
+        """Whether this process repeats steps of a job that has already trained, as ``muster replay`` does.
+
+        The ``begin`` of the first phase must then load what it loaded at first, and not the job's later checkpoints.
+        """
+        return launch_plan().replay is not None or launch_plan().branch_step == 0
+
     def log(self, **values: float | torch.Tensor) -> None:
         """Record metrics, such as ``loss``, for the current micro-batch. :attr:`means` has their batch means."""
         if self._current is None:

@@ -85,7 +85,7 @@ def train():
 
     def load():
         print("begin", flush=True)
-        if CHECKPOINT.exists():
+        if CHECKPOINT.exists() and not run.is_replay:
             saved = torch.load(CHECKPOINT)
             model.load_state_dict(saved["model"])
             optimizer.load_state_dict(saved["optimizer"])

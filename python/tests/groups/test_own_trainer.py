@@ -61,6 +61,11 @@ def test_lone_group_continues_an_own_checkpoint_once_and_repeats_its_first_updat
     assert "completed at step 4" in output
 
 
+def test_repeated_command_recomputes_the_first_steps_with_their_counts(lone_group):
+    _, output = train(lone_group[1].parent, ranks=1, options=GROUPS_OF_ONE)
+    assert "already complete" in output
+
+
 def test_ranks_without_groups_continue_a_checkpoint_with_the_bits_of_one_process(tmp_path, reference):
     alone, _ = train(tmp_path)
     assert_close(alone, reference)

@@ -2,8 +2,10 @@
 
 import copy
 import hashlib
-from collections.abc import Callable
-from contextlib import closing
+import json
+import os
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
 from typing import Any
 
 import fsspec
@@ -21,7 +23,8 @@ from .data import Slices
 
 # A checkpoint is complete once it has one of these files.
 _COMPLETION_FILES = (".metadata", "model.safetensors.index.json")
-# The file that marks a checkpoint as written under Muster. It has a fingerprint of the weights.
+# The file that marks a checkpoint as written under Muster. It has a fingerprint of the weights, and the step of the
+# checkpoint from which its job started, or -1.
 _MARK_FILE = ".muster"
 
 
@@ -38,11 +41,8 @@ def load_frozen_parameters(engine: Any) -> None:
 
     checkpointer = engine.checkpointer
     changes = {"states": {MODEL: restrict(checkpointer.states[MODEL])}, "exclude_from_loading": []}
-    changes |= internals.restrict_base_views(checkpointer, restrict)
-    previous = {name: getattr(checkpointer, name) for name in changes}
-    vars(checkpointer).update(changes)
-    checkpointer.load(step=engine.config.checkpointer.load_step)
-    vars(checkpointer).update(previous)
+    with _overriding(checkpointer, changes | internals.restrict_base_views(checkpointer, restrict)):
+        checkpointer.load(step=engine.config.checkpointer.load_step)
 
 
 class Checkpoints:
@@ -57,8 +57,11 @@ class Checkpoints:
 
     def load(self) -> None:
         """Start a job that has no state from the checkpoint that stock torchtitan would load."""
+        start = self._run.state["start"] = _decide_once(self._find_start)
         self._loaders.is_loading = True
-        self._checkpointer.load(step=self._engine.config.checkpointer.load_step)
+        # Without a folder, the checkpointer reads only `initial_load_path`.
+        with _overriding(self._checkpointer, {} if start >= 0 else {"folder": os.devnull}):
+            self._checkpointer.load(step=start)
         self._loaders.is_loading = False
         loaded = {number: state for of_member in _gather(self._loaders.loaded) for number, state in of_member.items()}
         self._loaders.loaded = {}
@@ -73,7 +76,7 @@ class Checkpoints:
         if not internals.is_save_due(self._checkpointer, step, is_last):
             return False
         folder = internals.checkpoint_folder(self._checkpointer, step, is_last)
-        is_needed = _decide_once(lambda: _claim(folder, _fingerprint(self._engine.model_parts)))
+        is_needed = _decide_once(lambda: _claim(folder, self._mark()))
         return is_needed and bool(self._checkpointer.save(step, last_step=is_last))
 
     def wait(self) -> None:
@@ -91,13 +94,23 @@ class Checkpoints:
         if self._run.step:
             self.save()
 
+    def _find_start(self) -> int:
+        """Return the step of the checkpoint to start from, or -1."""
+        if (chosen := self._engine.config.checkpointer.load_step) != -1:
+            return int(chosen)
+        newest = internals.newest_step(self._checkpointer)
+        mark = _read_mark(internals.checkpoint_folder(self._checkpointer, newest)) if self._run.is_replay else None
+        return mark["start"] if mark else newest
+
+    def _mark(self) -> dict[str, Any]:
+        return {"weights": _fingerprint(self._engine.model_parts), "start": self._run.state["start"]}
+
     def _newer_foreign_folder(self) -> str | None:
         newest = internals.newest_step(self._checkpointer)
         if newest <= self._engine.num_completed_steps or self._checkpointer.load_only:
             return None
         folder = internals.checkpoint_folder(self._checkpointer, newest)
-        files, path = fsspec.url_to_fs(folder)
-        return None if files.exists(f"{path}/{_MARK_FILE}") else folder
+        return None if _read_mark(folder) else folder
 
 
 class _LoaderStates:
@@ -127,26 +140,39 @@ class _LoaderStates:
             loader.load_state_dict(copy.deepcopy(self.loaded[number]))
 
 
-def _claim(folder: str, fingerprint: bytes) -> bool:
-    """Prepare a folder for a checkpoint. Returns False if it already has a complete one with this fingerprint."""
+def _read_mark(folder: str) -> Any:
+    """Return the mark of a complete checkpoint, or None."""
+    files, path = fsspec.url_to_fs(f"{folder}/{_MARK_FILE}")
+    return json.loads(files.cat_file(path)) if files.exists(path) else None
+
+
+def _claim(folder: str, mark: dict[str, Any]) -> bool:
+    """Prepare a folder for a checkpoint. Returns False if it already has a complete one with this mark."""
     files, path = fsspec.url_to_fs(folder)
-    mark = f"{path}/{_MARK_FILE}"
     completions = [each for name in _COMPLETION_FILES if files.exists(each := f"{path}/{name}")]
-    if completions and files.exists(mark) and files.cat_file(mark) == fingerprint:
+    if completions and _read_mark(folder) == mark:
         return False
     # A failure must not leave a mixture of two checkpoints that looks complete.
     for completion in completions:
         files.rm_file(completion)
     files.makedirs(path, exist_ok=True)
-    files.pipe_file(mark, fingerprint)
+    files.pipe_file(f"{path}/{_MARK_FILE}", json.dumps(mark).encode())
     return True
 
 
-def _fingerprint(parts: list[torch.nn.Module]) -> bytes:
+def _fingerprint(parts: list[torch.nn.Module]) -> str:
     """Return a digest of the sums of this member's parts of the weights. It does not communicate."""
     weights = (parameter.detach() for part in parts for parameter in part.parameters())
     sums = [(each.to_local() if isinstance(each, DTensor) else each).sum(dtype=torch.float32) for each in weights]
-    return hashlib.sha256(repr(torch.stack(sums).tolist()).encode()).hexdigest().encode()
+    return hashlib.sha256(repr(torch.stack(sums).tolist()).encode()).hexdigest()
+
+
+@contextmanager
+def _overriding(owner: object, values: dict[str, Any]) -> Iterator[None]:
+    previous = {name: getattr(owner, name) for name in values}
+    vars(owner).update(values)
+    yield
+    vars(owner).update(previous)
 
 
 def _decide_once(decide: Callable[[], Any]) -> Any:

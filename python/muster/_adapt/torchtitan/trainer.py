@@ -118,7 +118,7 @@ class _Loop:
             self._checkpoints = Checkpoints(run, engine, self._slices)
         if config.validator:
             trainer.validator = Validation(run, trainer, self._slices.total, self._logs.log_validation)
-        run.state.update(engine.state_dict(), batch=self._describe_batch())
+        run.state.update(engine.state_dict(), batch=self._describe_batch(), start=-1)
         run.on_first(self._take_over, collective=True)
         if run.is_first:
             self._print_notes()

@@ -114,7 +114,7 @@ impl Group {
         Ok(())
     }
 
-    fn step(&mut self, num_shards: u32) -> Result<StepResult, RankError> {
+    fn compute_and_reduce(&mut self, num_shards: u32) -> Result<(), RankError> {
         self.run(|_| Command::Compute {
             expected: None,
             shards: (0..num_shards).collect(),
@@ -128,7 +128,14 @@ impl Group {
             index: 0,
             holdings: vec![vec![(0, num_shards)]],
             results: results.clone(),
-        })?;
+        })
+    }
+
+    fn step(&mut self, num_shards: u32) -> Result<StepResult, RankError> {
+        // Programs that lack the counts of the step first exchange only those.
+        while !self.statuses[0].has_mean {
+            self.compute_and_reduce(num_shards)?;
+        }
         self.run(|_| Command::Update {
             has_mixed_orders: false,
         })?;
