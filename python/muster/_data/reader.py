@@ -289,7 +289,8 @@ class Reader:
             if number == self._opened_at.chunk:
                 # A stream may not apply a loaded state until its next element is read.
                 state = self._opened_at.state
-            elif self.opener.has_state:
+            # A trainer's own checkpoint needs the state even if it is not exact.
+            elif self.opener.has_state and (self._may_seek or self._has_failed_to_seek):
                 state = self.opener.state(verify=number == 1)
                 self._lacks_state = state is None
             began = time.monotonic()

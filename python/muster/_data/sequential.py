@@ -59,7 +59,7 @@ class _Report(NamedTuple):
 
     has_batches: bool
     following: tuple[Any, ...]
-    # The shard's counts in this step and in the next one.
+    # The shard's counts in this step, unless the cursor has their totals, and those in the next one.
     counts: dict[str, Any]
     next_counts: dict[str, Any]
 
@@ -394,13 +394,13 @@ class StreamSource(SequentialSource):
         # A shard may be computed again, after the program has changed its batches in place.
         micro_batches = [with_sample_count(copy_of(batch), None) for batch in batches]
         self._used.add(shard)
-        ahead = (
-            self._reader(shard).peek(self._stream_epoch, following, self._accumulate).elements
-            if self._stream.counts
-            else []
-        )
-        position = self._report_position(following, self.num_shards)
-        report = _Report(bool(batches), position, self._count(batches), self._count(ahead))
+        counts = self._count(batches) if self._cursor.counts is None else {}
+        next_counts = {}
+        if self._stream.counts:
+            next_counts = self._count(
+                self._reader(shard).peek(self._stream_epoch, following, self._accumulate).elements
+            )
+        report = _Report(bool(batches), self._report_position(following, self.num_shards), counts, next_counts)
         return ShardData(micro_batches, digest_of(batches), tuple(report))
 
     def example(self, shard: int) -> MicroBatch:

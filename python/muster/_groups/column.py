@@ -93,8 +93,8 @@ class Column:
             # If only some members overlapped, NCCL's calls for the columns and for FSDP would have no common order.
             is_able = all(self._members.gather("the last micro-batch", is_able))
         if not is_able:
-            may_overlap_later = self._supports_overlap and num_shards > 1
-            return self._arrivals.watching(self._state.parameters) if may_overlap_later else nullcontext()
+            must_observe = self._supports_overlap and num_shards > 1 and not self._arrivals.has_observed
+            return self._arrivals.watching(self._state.parameters) if must_observe else nullcontext()
         assert holdings is not None
         node, siblings = merge_path((shard, shard + 1), sums.by_node, num_shards)
         term = Term(sums.empty_vector())

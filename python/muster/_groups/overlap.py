@@ -30,6 +30,10 @@ class GradientArrivals:
         # The most arrivals of each parameter's gradient in any micro-batch so far.
         self._most: Counter[int] = Counter()
 
+    @property
+    def has_observed(self) -> bool:
+        return bool(self._most)
+
     @contextmanager
     def watching(self, named: NamedParameters, on_last: Callable[[int, Tensor], None] | None = None) -> Iterator[None]:
         """Return a context for a micro-batch. ``on_last`` gets a parameter whose gradient is probably final."""

@@ -11,7 +11,7 @@ from torchtitan.training_engine import ForwardBackwardResult
 
 import muster
 
-from .data import count_tokens
+from .data import as_tensors, count_tokens
 from .support import refuse
 
 # The buffers to which a forward pass only adds. With several shards, Muster refuses a change to any other.
@@ -41,6 +41,7 @@ def compute(
     group_length = engine.config.parallelism.num_pp_microbatches if context.pp_enabled else 1
     # Members with the same slice have different losses under context and pipeline parallelism.
     key = f"member {torch.distributed.get_rank()}"
+    totals = as_tensors(step.counts)
     num_flops = 0
     num_slices = 0
     num_seen = engine.ntokens_seen
@@ -50,8 +51,8 @@ def compute(
             refuse("a data loader that ends", "make it repeat, or lower training.steps")
         result = forward_backward(
             microbatch_groups=[microbatches[at : at + group_length] for at in range(0, length, group_length)],
-            global_loss_token_counts=step.counts["loss_token_counts"],
-            global_routing_token_counts=step.counts["routing_token_counts"],
+            global_loss_token_counts=totals["loss_token_counts"],
+            global_routing_token_counts=totals["routing_token_counts"],
         )
         if engine.pp_has_last_stage:
             loss = result.loss
@@ -74,5 +75,5 @@ def compute(
     return Computed(ForwardBackwardResult(engine.loss, [[on_device]], num_flops), max_loss, num_slices)
 
 
-def _main_count(counts: dict[str, Tensor]) -> int:
-    return int(counts["loss_token_counts"].reshape(-1)[0])
+def _main_count(counts: dict[str, int]) -> int:
+    return int(as_tensors(counts)["loss_token_counts"].reshape(-1)[0])

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Any, NoReturn
 
+import torch
 from torch import Tensor
 
 import muster
@@ -76,16 +77,31 @@ class Slice:
             self.close()
 
 
-def count_tokens(work: Work) -> dict[str, Tensor]:
-    """Return the denominators of the losses."""
-    return {name: sum(getattr(each, name) for each in work.microbatches) for name in _COUNTS if work.microbatches}
+def count_tokens(work: Work) -> dict[str, int]:
+    """Return the denominators of the losses, with a name for each element of a vector.
+
+    Every member receives the counts of all slices in each step, and tensors take far longer to decode than numbers.
+    """
+    if not work.microbatches:
+        return {}
+    counts: dict[str, int] = {}
+    for name in _COUNTS:
+        total = torch.stack([getattr(each, name) for each in work.microbatches]).sum(0).tolist()
+        counts |= {f"{name} {at}": each for at, each in enumerate(total)} if isinstance(total, list) else {name: total}
+    return counts
+
+
+def as_tensors(counts: dict[str, int]) -> dict[str, Tensor]:
+    """Return the attributes of a micro-batch that has these results of :func:`count_tokens`."""
+    vectors = {name: [count for key, count in counts.items() if key.startswith(name)] for name in _COUNTS}
+    return {name: torch.tensor(counts.get(name, vectors[name]), dtype=torch.int64) for name in _COUNTS}
 
 
 class Counts:
     """Stands in for a micro-batch in the stock ``train_step``, which only adds up the counts over its ranks."""
 
-    def __init__(self, totals: dict[str, Tensor], is_first: bool) -> None:
-        for name, total in totals.items():
+    def __init__(self, totals: dict[str, int], is_first: bool) -> None:
+        for name, total in as_tensors(totals).items():
             setattr(self, name, total if is_first else total.new_zeros(total.shape))
 
     def __getattr__(self, name: str) -> NoReturn:
