@@ -344,6 +344,7 @@ class GroupBackend(Backend):
             return {"step": None, **properties}
         state = self._state
         step = self._step
+        reports: list[Any] = self._chunks or self._counting.reports
         end = None if step._is_inner_loop_pending else self._end_reason()
         is_evaluated = state.progress.evaluated_step == self._context.step
         return {
@@ -352,7 +353,7 @@ class GroupBackend(Backend):
             "shards": self._counting.shards or self._accumulator.sums.shards,
             "has_overwritten_sums": self._accumulator.sums.is_overwritten,
             "checksums": self._accumulator.checksums,
-            "results": pack(self._chunks or self._counting.reports or [tuple(report) for report in step.reports]),
+            "results": pack(reports or [tuple(report) for report in step.reports]),
             "has_mean": step.mean is not None,
             "wants_evaluation": not is_evaluated and self._is_evaluation_due(is_last=end is not None),
             "evaluated_share": self._evaluated_share,

@@ -94,7 +94,8 @@ def test_adapter_of_torchtitan_imports_only_the_public_api():
             if isinstance(node, ast.Import):
                 assert not any(alias.name.startswith("muster.") for alias in node.names), place
             elif isinstance(node, ast.ImportFrom):
-                assert node.level <= 1 and not (node.module or "").startswith("muster"), place
+                is_own = node.module.startswith("muster._adapt.torchtitan")
+                assert not node.level and (is_own or not node.module.startswith("muster")), place
             elif isinstance(node, ast.Attribute) and ast.unparse(node.value) == "muster":
                 assert node.attr in muster.__all__, place
             elif isinstance(node, ast.Attribute) and file.name != "_internals.py":

@@ -17,9 +17,8 @@ from torchtitan.components.checkpointer.base import MODEL, ModelWrapper
 from torchtitan.components.checkpointer.utils import canonical_fqn
 
 import muster
-
-from . import _internals as internals
-from .data import Slices
+from muster._adapt.torchtitan import _internals as internals
+from muster._adapt.torchtitan.data import Slices
 
 # A checkpoint is complete once it has one of these files.
 _COMPLETION_FILES = (".metadata", "model.safetensors.index.json")
@@ -183,6 +182,6 @@ def _decide_once(decide: Callable[[], Any]) -> Any:
 
 
 def _gather(value: object) -> list[Any]:
-    values = [None] * dist.get_world_size()
+    values: list[Any] = [None] * dist.get_world_size()
     dist.all_gather_object(values, value)
     return values

@@ -10,9 +10,8 @@ from torchtitan.distributed.utils import dist_sum_tensor
 from torchtitan.training_engine import ForwardBackwardResult
 
 import muster
-
-from .data import as_tensors, count_tokens
-from .support import refuse
+from muster._adapt.torchtitan.data import as_tensors, count_tokens
+from muster._adapt.torchtitan.support import refuse
 
 # The buffers to which a forward pass only adds. With several shards, Muster refuses a change to any other.
 _COUNTERS = ("tokens_per_expert_E", "required_bias_histogram_EB", "instance_acc")

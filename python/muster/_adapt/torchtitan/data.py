@@ -10,8 +10,7 @@ import torch
 from torch import Tensor
 
 import muster
-
-from .support import refuse
+from muster._adapt.torchtitan.support import refuse
 
 _COUNTS = ("loss_token_counts", "routing_token_counts")
 

@@ -6,8 +6,7 @@ import torch
 from torchtitan.distributed.utils import dist_max_tensor
 
 import muster
-
-from .compute import Computed
+from muster._adapt.torchtitan.compute import Computed
 
 
 class Logs:

@@ -2,7 +2,7 @@
 
 import sys
 from collections.abc import Callable, Iterator
-from functools import cache, wraps
+from functools import wraps
 from typing import Any
 
 import torch
@@ -10,14 +10,13 @@ from torchtitan.trainer import Trainer
 from torchtitan.training_engine import TrainingEngine
 
 import muster
-
-from . import _internals as internals
-from .checkpoints import Checkpoints, load_frozen_parameters
-from .compute import compute, counters_of
-from .data import Counts, Slices
-from .logs import Logs
-from .support import check_config, check_trainer, config_of_group, refuse
-from .validation import Validation
+from muster._adapt.torchtitan import _internals as internals
+from muster._adapt.torchtitan.checkpoints import Checkpoints, load_frozen_parameters
+from muster._adapt.torchtitan.compute import compute, counters_of
+from muster._adapt.torchtitan.data import Counts, Slices
+from muster._adapt.torchtitan.logs import Logs
+from muster._adapt.torchtitan.support import check_config, check_trainer, config_of_group, refuse
+from muster._adapt.torchtitan.validation import Validation
 
 
 def install(num_shards: int) -> None:
@@ -51,7 +50,6 @@ def install(num_shards: int) -> None:
     internals.wrap_constructor(TrainingEngine, checking)
 
 
-@cache
 def _with_mixin(mixin: type, kind: type) -> type:
     return type(kind.__name__, (mixin, kind), {"__module__": kind.__module__})
 

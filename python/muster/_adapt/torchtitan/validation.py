@@ -10,8 +10,7 @@ from torch import Tensor
 from torchtitan.components.loss import loss_metric_reduce_op
 
 import muster
-
-from .support import refuse
+from muster._adapt.torchtitan.support import refuse
 
 # The name of the weight of a slice among its metrics.
 _TOKENS = "tokens"
