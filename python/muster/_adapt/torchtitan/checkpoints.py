@@ -53,6 +53,9 @@ class Checkpoints:
         self._checkpointer = engine.checkpointer
         self._slices = slices
         self._loaders = self._checkpointer.states[DATALOADER] = _LoaderStates(run, slices)
+        # Replays and rewinds to the job's first steps need the checkpoint that it started from.
+        is_exempt = self._checkpointer.purge_exempt or (lambda _: False)
+        self._checkpointer.purge_exempt = lambda step: step == run.state["start"] or is_exempt(step)
 
     def load(self) -> None:
         """Start a job that has no state from the checkpoint that stock torchtitan would load."""
