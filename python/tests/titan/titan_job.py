@@ -15,6 +15,10 @@ from launcher import MUSTER
 
 PROGRAMS = Path(__file__).with_name("programs")
 PROGRAM = ["-m", "torchtitan.train", "--module", "recipe", "--config"]
+# Muster starts the processes itself, so this equals the command with torchrun, and saves an import of PyTorch.
+TRAIN = ["python", *PROGRAM, "training"]
+# Importing these takes most of the time of a restart.
+PRELOAD = [f"--preload={name}" for name in ("torch", "torch._dynamo", "datasets", "grain", "renderers")]
 TIMEOUT_S = 900
 # Several ranks that import torchtitan stall a small machine for seconds.
 DETECT = "--detect-ms=20000"
@@ -52,8 +56,9 @@ def torchrun(num_ranks, config="training"):
     return ["torchrun", f"--nproc_per_node={num_ranks}", *options, *PROGRAM, config]
 
 
-def adapt(num_ranks, group_size):
-    return [MUSTER, "run", "--name=job", DETECT, "--adapt", f"--nproc={num_ranks}", f"--group-size={group_size}", "--"]
+def adapt(num_ranks, group_size, options=()):
+    sizes = [f"--nproc={num_ranks}", f"--group-size={group_size}"]
+    return [MUSTER, "run", "--name=job", DETECT, "--adapt", *sizes, *options, "--"]
 
 
 class Job:
@@ -94,7 +99,7 @@ class Job:
         return output
 
     def train(self, num_ranks, group_size):
-        output = self.run(*adapt(num_ranks, group_size), *torchrun(num_ranks))
+        output = self.run(*adapt(num_ranks, group_size, PRELOAD), *TRAIN)
         assert self.num_kills() == len(self.kills), output[-10_000:]
         return output
 
@@ -125,7 +130,7 @@ def stock(options, num_ranks):
 
 def undisturbed(options, num_ranks, group_size):
     """Return a finished job under Muster."""
-    return _reference(options, [*adapt(num_ranks, group_size), *torchrun(num_ranks)])
+    return _reference(options, [*adapt(num_ranks, group_size), *TRAIN])
 
 
 def seeded(options):
