@@ -4,6 +4,7 @@ import copy
 import hashlib
 import json
 import os
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from typing import Any
@@ -87,12 +88,8 @@ class Checkpoints:
 
     def take_over(self) -> None:
         """Complete the checkpoint of the last step, when this group becomes the first."""
-        step = self._engine.num_completed_steps
-        if self._engine.config.checkpointer.load_step == -1 and (newer := _decide_once(self._newer_foreign_folder)):
-            raise SystemExit(
-                f"error: this job is at step {step}, and would overwrite {newer}, which it has not written; to continue"
-                " from that checkpoint, pass --fresh, or else give the job another output folder"
-            )
+        if problem := _decide_once(self._check_newer_checkpoint):
+            raise SystemExit(f"error: {problem}")
         if self._run.step:
             self.save()
 
@@ -107,12 +104,22 @@ class Checkpoints:
     def _mark(self) -> dict[str, Any]:
         return {"weights": _fingerprint(self._engine.model_parts), "start": self._run.state["start"]}
 
-    def _newer_foreign_folder(self) -> str | None:
+    def _check_newer_checkpoint(self) -> str | None:
+        """Return a problem if the folder is ahead of the job through another's work. If it is the job's own, say so."""
+        config = self._engine.config.checkpointer
+        step = self._engine.num_completed_steps
         newest = internals.newest_step(self._checkpointer)
-        if newest <= self._engine.num_completed_steps or self._checkpointer.load_only:
+        if newest <= step or config.load_only or config.load_step != -1:
             return None
         folder = internals.checkpoint_folder(self._checkpointer, newest)
-        return None if _read_mark(folder) else folder
+        advice = "to continue from that checkpoint, pass --fresh"
+        if not _read_mark(folder):
+            return (
+                f"this job is at step {step}, and would overwrite {folder}, which it has not written; {advice}, or else"
+                " give the job another output folder"
+            )
+        print(f"note: this job continues at step {step}, before {folder}; {advice}", file=sys.stderr, flush=True)
+        return None
 
 
 class _LoaderStates:
