@@ -160,7 +160,10 @@ def _check_size(plan: LaunchPlan, num_nodes: int, num_processes: int) -> None:
             f"a launcher with {num_nodes} nodes inside the command; remove its --nnodes,"
             " --num_nodes, --num_machines or NNODES, and pass --nnodes or --hosts to `muster run`"
         )
-    num_shards = plan.adapted_replicas or 1
+    num_shards = plan.adapted_replicas
+    if num_shards is None:
+        # This is the stock run of a check, whose adapted runs have already compared the sizes.
+        return
     # A tool that is given no number counts the GPUs that this rank sees.
     num_visible = len((plan.gpus or "").split(","))
     if num_processes in (1, num_visible, num_shards * _group_size):
