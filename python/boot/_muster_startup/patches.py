@@ -22,6 +22,11 @@ def patch(module: str, substitutes: dict[str, Substitute]) -> None:
     when_imported(module, lambda imported: _apply(imported, substitutes))
 
 
+def replace(owner: object, name: str, substitute: Substitute) -> None:
+    """Replace one method of a class or an instance."""
+    setattr(owner, name, wrap(getattr(owner, name), substitute))
+
+
 def wrap(original: Any, substitute: Substitute) -> Any:
     """Return an object that resembles ``original``, but calls ``substitute``."""
     if isinstance(original, type):

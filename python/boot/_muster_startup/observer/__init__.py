@@ -3,7 +3,7 @@
 This package does not import ``muster``, which would change a stock program.
 
 - ``plan``: the instructions of the command.
-- ``frameworks``: the hooks in Transformers and Lightning. They load the remaining modules, which need PyTorch.
+- ``transformers``, ``lightning`` and ``torchtitan``: the hooks. They load the remaining modules, which need PyTorch.
 - ``recorder``: writes the records of one process.
 - ``samples`` and ``updates``: short descriptions of a batch and of an optimizer's step.
 - ``loaders``: finds out whether the data depends on random numbers.
@@ -15,12 +15,13 @@ from __future__ import annotations
 from .. import launchers
 from ..imports import when_imported
 from ..plan import LaunchPlan
-from . import frameworks
+from . import lightning, torchtitan, transformers
 from .plan import read_observer_plan
 
 
 def install(launch: LaunchPlan) -> None:
     """Hook the frameworks when they are imported, if this run of a check is to be observed."""
+    torchtitan.hide_checkpoints(launch)
     plan = read_observer_plan(launch)
     if plan is None:
         return
@@ -31,4 +32,5 @@ def install(launch: LaunchPlan) -> None:
     if plan.is_stock:
         # Each rank is already one of the processes that a launcher inside the command would start.
         launchers.install(launch)
-    frameworks.install(plan)
+    for framework in (lightning, torchtitan, transformers):
+        framework.install(plan)

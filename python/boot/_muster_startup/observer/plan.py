@@ -15,6 +15,8 @@ class ObserverPlan(NamedTuple):
     is_stock: bool
     # The stock run's number of processes.
     num_processes: int
+    # The number of processes in this run.
+    num_ranks: int
     # The stock processes whose batches this process computes, in that order.
     processes: range
     last_step: int
@@ -41,6 +43,7 @@ def read_observer_plan(launch: LaunchPlan) -> ObserverPlan | None:
     return ObserverPlan(
         is_stock=is_stock,
         num_processes=num_processes,
+        num_ranks=num_ranks,
         processes=range(rank, num_processes, num_ranks),
         last_step=check["last_step"],
         records_folder=check["folder"],

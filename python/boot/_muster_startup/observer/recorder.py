@@ -16,9 +16,9 @@ from torch import Tensor, nn
 from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 from ..polling import backing_off
-from . import generators, loaders
+from . import generators
 from .plan import ObserverPlan
-from .samples import describe_batch
+from .samples import Sample, describe_batch
 from .updates import Update
 
 # The longest wait for the other stock processes, which may need this one in a collective.
@@ -33,9 +33,11 @@ class TrainerView(NamedTuple):
     device: Callable[[], torch.device]
     num_completed_steps: Callable[[], int]
     num_processes: Callable[[], int]
-    loader: Callable[[], Any]
-    # Applies the changes that the framework makes to a batch before `Recorder.take_batch`.
-    transform: Callable[[Any], Any]
+    # Returns the Rust type `Data`. It is called once training is over.
+    examine_data: Callable[[], dict[str, Any]]
+    describe_batch: Callable[[Any], list[Sample]] = describe_batch
+    # The number of pipeline stages that run side by side. Each has consecutive ranks.
+    num_stages: int = 1
 
 
 class Recorder:
@@ -45,7 +47,7 @@ class Recorder:
         self._plan = plan
         self._trainer = trainer
         self._step = 0
-        # Whether `training_step` is running.
+        # Whether the forward and backward passes are running.
         self.is_computing = False
         # This step's batches by their ids, each with the one that is trained on. An adapter may pass a batch twice.
         self._batches: dict[int, tuple[object, object]] = {}
@@ -61,7 +63,7 @@ class Recorder:
             self._begin_step()
         if id(batch) in self._batches:
             return self._batches[id(batch)][1]
-        samples = [vars(sample) for sample in describe_batch(batch)]
+        samples = [vars(sample) for sample in self._trainer.describe_batch(batch)]
         replacement = None
         if self._plan.replaces_batches:
             replacement = self._load_batch(len(self._batches))
@@ -74,7 +76,7 @@ class Recorder:
 
     @contextmanager
     def computing(self) -> Iterator[None]:
-        """Return the context of ``training_step``. Its seed gives equal batches the same dropout and noise."""
+        """Return the context of the forward and backward passes. Its seed gives equal batches the same noise."""
         with ExitStack() as stack:
             if self._plan.is_stock:
                 stack.enter_context(nn.modules.module.register_module_forward_hook(self._after_forward))
@@ -92,7 +94,7 @@ class Recorder:
 
     def finish(self) -> NoReturn:
         """End a stock process, once the others have their records too."""
-        self._write("data", **loaders.examine(self._trainer.loader(), self._trainer.transform))
+        self._write("data", **self._trainer.examine_data())
         folder = Path(self._plan.records_folder)
         (folder / f"finished-{os.getpid()}").touch()
         deadline = time.monotonic() + _EXIT_TIMEOUT_S
@@ -162,7 +164,8 @@ class Recorder:
         if self._updates:
             return
         tensors = update.describe()
-        if self._plan.processes[0] == 0:
+        # The first process of each stage describes that stage's parameters.
+        if self._plan.processes[0] % (self._plan.num_ranks // self._trainer.num_stages) == 0:
             self._write("update", step=self._step, tensors=tensors, has_low_precision=self._has_low_precision)
 
     def _write(self, kind: str, **fields: object) -> None:

@@ -46,7 +46,7 @@ def describe_batch(batch: object) -> list[Sample]:
     """Return the samples of a batch. Their number is the most common length of its tensors."""
     tensors = [leaf for leaf in _leaves(batch) if isinstance(leaf, Tensor) and leaf.dim()]
     if not tensors:
-        return [_describe_plain(item) for item in _plain_samples(batch)]
+        return [describe_sample(item) for item in _plain_samples(batch)]
     # Values beside tensors are left out. They are usually paths and IDs, which may differ while the data does not.
     ((num_samples, _),) = Counter(map(len, tensors)).most_common(1)
     shared = Sample()
@@ -61,14 +61,8 @@ def describe_batch(batch: object) -> list[Sample]:
     return samples
 
 
-def _plain_samples(batch: object) -> list[object]:
-    """Return the samples of a batch without tensors. Only in a list of records can they be told apart."""
-    if isinstance(batch, list) and all(isinstance(item, Mapping) for item in batch):
-        return batch
-    return [batch]
-
-
-def _describe_plain(value: object) -> Sample:
+def describe_sample(value: object) -> Sample:
+    """Return the fingerprint of all numbers, strings and arrays in a value."""
     sample = Sample()
     for leaf in _leaves(value):
         if isinstance(leaf, Tensor):
@@ -76,6 +70,13 @@ def _describe_plain(value: object) -> Sample:
         else:
             sample.add_bytes(ascii(leaf).encode())
     return sample
+
+
+def _plain_samples(batch: object) -> list[object]:
+    """Return the samples of a batch without tensors. Only in a list of records can they be told apart."""
+    if isinstance(batch, list) and all(isinstance(item, Mapping) for item in batch):
+        return batch
+    return [batch]
 
 
 def _leaves(value: Any, depth: int = _MAX_DEPTH) -> Iterator[object]:
