@@ -190,12 +190,21 @@ class Run:
         return self._first_rank.in_first_group
 
     @property
+    def num_shards(self) -> int:
+        """The same as :attr:`Step.num_shards`, which is also the number of streams. It is known before the loop."""
+        if launch_plan().is_in_group:
+            settings = self._membership.settings
+            return settings.num_shards * (1 if settings.is_elastic else self._membership.members.data_size)
+        return launch_plan().num_shards or self._context.settings.num_shards
+
+    @property
     def is_replay(self) -> bool:
-        """Whether this process repeats steps of a job that has already trained, as ``muster replay`` does.
+        """Whether this process repeats a job's steps, as in ``muster replay`` and ``muster check``.
 
         The ``begin`` of the first phase must then load what it loaded at first, and not the job's later checkpoints.
         """
-        return launch_plan().replay is not None or launch_plan().branch_step == 0
+        plan = launch_plan()
+        return plan.replay is not None or plan.is_trial or plan.branch_step == 0
 
     def log(self, **values: float | torch.Tensor) -> None:
         """Record metrics, such as ``loss``, for the current micro-batch. :attr:`means` has their batch means."""
@@ -276,8 +285,9 @@ class Run:
     def stream_position(self, shard: int) -> Any:
         """Return the position of a shard's :class:`Stream` after the last inner loop, for your own checkpoint.
 
-        That is the stream's ``state_dict`` if it has one, and otherwise the number of its used micro-batches. Every
-        process knows the positions of all shards.
+        That is the stream's ``state_dict`` if it has one, and otherwise the number of its used micro-batches.
+        Once the streams have ended an epoch, it is a dict with that position and the epoch. Every process knows the
+        positions of all shards.
         """
         source = self._schedule.phases[self._schedule.number].source if self._loop.has_started else None
         if not isinstance(source, StreamSource):

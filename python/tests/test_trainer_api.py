@@ -27,6 +27,18 @@ def test_stream_without_a_state_starts_at_its_number_of_micro_batches():
     assert [run.stream_position(shard) for shard in range(2)] == [10, 11]
 
 
+@pytest.mark.parametrize("step", [2, 4, 6])
+def test_positions_continue_a_stream_that_is_shuffled_for_each_epoch(step):
+    stream = muster.Stream(lambda *_: torch.randperm(100)[:4, None])
+    whole, _ = create_run()
+    expected = read(whole, whole.steps(stream, epochs=3))
+    first, _ = create_run()
+    read(first, first.steps(stream, count=step))
+    positions = list(map(first.stream_position, range(first.num_shards)))
+    run, _ = create_run()
+    assert read(run, run.steps(stream, epochs=3, begin=lambda: run.start_at(step, positions))) == expected[step:]
+
+
 def test_counts_follow_epochs_and_phases_with_streams_of_unequal_length():
     run, _ = create_run(reduce="sum")
     stream = muster.Stream(lambda shard, _: map(torch.ones, range(1, 4 + shard)), counts=lambda rows: {"n": len(rows)})

@@ -177,8 +177,8 @@ class PhaseSchedule:
     def start_at(self, step: int, positions: Sequence[Any]) -> None:
         """Count ``step`` steps of a new run as done, with each shard's stream at its position."""
         phase, *later = self.phases
-        if not isinstance(phase.source, StreamSource) or phase.epochs is not None or later:
-            raise TypeError("run.start_at needs a single call of run.steps, with a muster.Stream and count")
+        if not isinstance(phase.source, StreamSource) or later:
+            raise TypeError("run.start_at needs a single call of run.steps, with a muster.Stream")
         cursor = phase.source.cursor_from(step // len(phase.rounds), positions)
         self._position.update(start=-step, source=phase.description, cursor=cursor)
 

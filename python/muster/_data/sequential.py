@@ -30,6 +30,9 @@ _UNRESERVED_BYTES = 128 << 10
 # A larger number of batches stands for an unknown one.
 _UNKNOWN_LENGTH = 1 << 60
 
+# Marks a position of `Run.stream_position` that lies in a later epoch.
+_EPOCH_KEY = "muster_epoch"
+
 _INEXACT = "The job will survive failures, but each changes its results, and may repeat or leave out some samples"
 
 
@@ -353,17 +356,11 @@ class StreamSource(SequentialSource):
         self.set_counts(_Report(*report).counts for report in reports)
 
     def position_of(self, cursor: SourceCursor, shard: int) -> Any:
-        """Return the ``state_dict`` of a shard's stream at a cursor, or else its number of used micro-batches."""
+        """Return the result of ``Run.stream_position`` at a cursor."""
         at = _Cursor(*cursor or ())
-        position = Position(*at.positions[shard]) if at.positions else START
-        state = at.origins[shard] if at.origins and not position.chunk else position.state
-        if state is not None and not position.offset:
-            return loads(state)
-        if at.origins and at.origins[shard]:
-            raise RuntimeError("this stream has no state_dict at its position, because a phase has changed accumulate")
-        owner = self._owner(at)
-        assert isinstance(owner, StreamSource)
-        return position.chunk * owner._accumulate + position.offset
+        position = self._position_in_epoch(at, shard)
+        epoch = at.epoch + at.first_epoch
+        return {_EPOCH_KEY: epoch, "batch": at.batch, "position": position} if epoch else position
 
     def cursor_from(self, number: int, positions: Sequence[Any]) -> SourceCursor:
         """Return the cursor before a batch, given the result of :meth:`position_of` for each shard."""
@@ -372,12 +369,17 @@ class StreamSource(SequentialSource):
                 f"run.start_at got {len(positions)} positions, but the job has {self.num_shards} streams; start it with"
                 " as many shards, times the size of any data_mesh, as the checkpoint has data-parallel ranks"
             )
+        epoch = 0
+        if isinstance(first := positions[0], dict) and _EPOCH_KEY in first:
+            epoch = first[_EPOCH_KEY]
+            number = first["batch"]
+            positions = [each["position"] for each in positions]
         starts = []
         for position in positions:
             chunk, offset = divmod(position, self._accumulate) if isinstance(position, int) else (0, 0)
             starts.append(tuple(Position(chunk, offset=offset)))
         origins = [None if isinstance(position, int) else dumps_loadable(position) for position in positions]
-        return _Cursor(batch=number, positions=starts, origins=origins).stored()
+        return _Cursor(epoch, number, starts, origins=origins).stored()
 
     def generator_owners(self) -> tuple[object, ...]:
         return (self._stream.open,)
@@ -424,6 +426,17 @@ class StreamSource(SequentialSource):
         self._release_unused_readers()
         next_counts = add_up(shard.next_counts for shard in shards) if self._stream.counts else None
         return self._advance([shard.following for shard in shards], next_counts)
+
+    def _position_in_epoch(self, at: _Cursor, shard: int) -> Any:
+        position = Position(*at.positions[shard]) if at.positions else START
+        state = at.origins[shard] if at.origins and not position.chunk else position.state
+        if state is not None and not position.offset:
+            return loads(state)
+        if at.origins and at.origins[shard]:
+            raise RuntimeError("this stream has no state_dict at its position, because a phase has changed accumulate")
+        owner = self._owner(at)
+        assert isinstance(owner, StreamSource)
+        return position.chunk * owner._accumulate + position.offset
 
     def _count(self, batches: list[Batch]) -> dict[str, Any]:
         count = self._stream.counts

@@ -95,7 +95,7 @@ def train():
     def save():
         if run.state["step"] == 4 and run.step and mesh is None:
             saved = {"model": model.state_dict(), "optimizer": optimizer.state_dict(), "step": 4}
-            torch.save({**saved, "positions": list(map(run.stream_position, range(NUM_STREAMS)))}, CHECKPOINT)
+            torch.save({**saved, "positions": list(map(run.stream_position, range(run.num_shards)))}, CHECKPOINT)
 
     def count(rows):
         kill_point("count", run.step + 1)
@@ -103,6 +103,7 @@ def train():
 
     counters = [model.positive, model.passes]
     run = muster.Run(model, optimizer, shards=NUM_STREAMS, data_mesh=mesh, reduce="sum", counters=counters)
+    assert run.num_shards == NUM_STREAMS
     run.state["step"] = 0
     run.on_first(save, collective=True)
     for step in run.steps(muster.Stream(Loader, counts=count), count=STEPS, accumulate=ACCUMULATE, begin=load):
