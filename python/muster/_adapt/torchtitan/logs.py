@@ -18,7 +18,7 @@ class Logs:
         self._processor = trainer.metrics_processor
         self._stock_config = stock_config
         self._num_shards = num_shards
-        self._max_loss = 0.0
+        self._max_loss = torch.zeros(())
         # The arguments of a validation of the current step that another group has had to log.
         self._unconfirmed_validation: dict[str, Any] | None = None
         self._log_async = self._processor.log_async
@@ -54,7 +54,7 @@ class Logs:
     def _log_step(
         self, step: int, mean_loss: Any, _: Any, grad_norm: Any, extra_metrics: dict[str, Any], **options: Any
     ) -> None:
-        max_loss = torch.tensor(self._max_loss, device=self._engine.device)
+        max_loss = self._max_loss
         if mesh := self._engine.parallelism_context.get_optional_mesh("loss"):
             max_loss = dist_max_tensor(max_loss, mesh)
         extra_metrics["n_tokens_seen"] = extra_metrics["n_tokens_seen"] * self._num_shards

@@ -12,7 +12,7 @@ from torchtitan.training_engine import TrainingEngine
 import muster
 from muster._adapt.torchtitan import _internals as internals
 from muster._adapt.torchtitan.checkpoints import Checkpoints, load_frozen_parameters
-from muster._adapt.torchtitan.compute import compute, counters_of
+from muster._adapt.torchtitan.compute import InnerLoop
 from muster._adapt.torchtitan.data import Counts, Slices
 from muster._adapt.torchtitan.logs import Logs
 from muster._adapt.torchtitan.support import check_config, check_trainer, config_of_group, refuse
@@ -88,6 +88,7 @@ class _Loop:
         self._stock_config = stock_config
         self._num_shards = num_shards
         self._slices = Slices(trainer, num_shards)
+        self._inner_loop = InnerLoop(self._engine, self._slices)
         self._checkpoints: Checkpoints | None = None
         self._step: muster.Step | None = None
         self._has_begun_step = False
@@ -107,7 +108,7 @@ class _Loop:
             seed=config.debug.seed or 0,
             data_mesh=self._slices.mesh,
             reduce="sum",
-            counters=counters_of(engine.model_parts),
+            counters=self._inner_loop.counters,
         )
         if torch.are_deterministic_algorithms_enabled():
             internals.stop_autotuning()
@@ -146,7 +147,7 @@ class _Loop:
                 self._checkpoints.wait()
             return result
 
-        computed = compute(self._run, self._step, self._engine, forward_backward_and_wait, slices.length)
+        computed = self._inner_loop.compute(self._run, self._step, forward_backward_and_wait)
         self._logs.record(computed, slices.num_tokens, slices.reading_s)
         slices.reading_s = 0.0
         return computed.result
