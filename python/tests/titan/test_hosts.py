@@ -9,7 +9,6 @@ from network.hosts import SiteTest
 from titan_job import (
     DETECT,
     HSDP,
-    PROGRAM,
     ROUNDING,
     TIMEOUT_S,
     TRAIN,
@@ -85,7 +84,7 @@ class HostTest(SiteTest):
         assert_same_checkpoints(job, reference)
         assert_same_validations(job, reference)
 
-    def test_slurm_tasks_run_the_command_for_several_nodes(self):
+    def test_slurm_tasks_train_as_one_job(self):
         options = seeded(Options())
         site = self.site(2)
         job = Job(site.folder, options)
@@ -96,11 +95,9 @@ class HostTest(SiteTest):
             "SLURM_STEP_NODELIST": ",".join(host.address() for host in site.hosts),
             "SLURM_LOCALID": "0",
         }
-        rendezvous = ["--rdzv_id=101", "--rdzv_backend=c10d", f"--rdzv_endpoint={site.hosts[0].address()}:29500"]
-        command = ["torchrun", "--nnodes=2", "--nproc_per_node=1", *rendezvous, *PROGRAM, "training"]
         for host in site.hosts:
             variables = variables_of(host, job, num_gpus=1) | step | {"SLURM_PROCID": str(host.number)}
-            host.start(*adapt(num_ranks=2, group_size=1), *command, **variables)
+            host.start(*adapt(num_ranks=2, group_size=1), *TRAIN, **variables)
         self.assertEqual([host.wait(TIMEOUT_S) for host in site.hosts], [0, 0], site.logs())
         self.assertEqual({entry["host"] for entry in job.trace("forward")}, {host.name for host in site.hosts})
         assert_same_checkpoints(job, stock(options, num_ranks=2), tolerance=ROUNDING)
