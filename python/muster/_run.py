@@ -17,8 +17,8 @@ from muster._checks.sharded_models import check_sharding
 from muster._checks.versions import warn_if_torch_is_untested
 from muster._checks.warnings import Warnings
 from muster._data.phases import Phase, Steps, create_source
-from muster._data.sequential import StreamSource
 from muster._data.sources import LoaderSource
+from muster._data.stream_source import StreamSource
 from muster._host import kept_rank, startup
 from muster._host.determinism import choose_determinism
 from muster._host.drawn_seeds import SEED_WATCH

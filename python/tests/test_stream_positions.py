@@ -12,7 +12,7 @@ from unittest import mock
 import muster
 import pytest
 import torch
-from muster._data import reader, sequential, skipping
+from muster._data import reader, sequential, skipping, stream_source
 from muster._data.opener import Opener
 from muster._data.phases import Phase, PhaseSchedule, create_source
 from muster._data.stream import START, Position
@@ -213,7 +213,7 @@ def test_phase_that_an_earlier_release_began_keeps_its_own_stream():
         return train(lambda: ramp_of_stream(batches))
 
     def earlier_release():
-        with mock.patch.object(sequential.StreamSource, "has_stream_of", return_value=False):
+        with mock.patch.object(stream_source.StreamSource, "has_stream_of", return_value=False):
             return program()
 
     (_, steps), _, _ = run_program(earlier_release, [4], restarted=program)

@@ -15,8 +15,8 @@ from torch import Tensor
 from muster._checks.own_data import OwnDataCheck
 from muster._checks.repeats import MIN_STREAK, Reading, Repeats
 from muster._checks.warnings import Warnings
-from muster._data.sequential import StreamSource
 from muster._data.sources import Source
+from muster._data.stream_source import StreamSource
 from muster._plan import launch_plan
 from muster._results import Results
 from muster._scan.digests import IncomparableError, digest

@@ -12,9 +12,10 @@ from muster._data.iterated import IteratedSource
 from muster._data.loader import Batches, LoaderPlan, reject_distributed_sampler
 from muster._data.loader_parts import is_loader
 from muster._data.samples import BatchPosition
-from muster._data.sequential import IterableSource, StreamSource
+from muster._data.sequential import IterableSource
 from muster._data.sources import DatasetSource, LoaderSource, Source
 from muster._data.stream import Stream
+from muster._data.stream_source import StreamSource
 from muster._types import SourceCursor
 
 # A step count of at least this value means that a run's length is unknown. The value is part of the wire protocol.

@@ -10,7 +10,7 @@ from typing import Any
 from torch import Tensor, nn
 
 from muster._data.phases import UNKNOWN_STEPS
-from muster._data.sequential import StreamSource
+from muster._data.stream_source import StreamSource
 from muster._groups import files, saving
 from muster._groups.accumulator import Accumulator
 from muster._groups.agreement import Agreement

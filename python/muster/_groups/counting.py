@@ -7,7 +7,7 @@ carries the counts of all groups. It leaves no mean, so the rank asks for the sa
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from muster._data.sequential import StreamSource
+from muster._data.stream_source import StreamSource
 
 
 class CountingRound:

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from muster._checks.warnings import Warnings
 from muster._data.phases import PhaseSchedule
-from muster._data.sequential import StreamSource
+from muster._data.stream_source import StreamSource
 from muster._groups.hashing import MODULUS, hash_term
 from muster._groups.layout import Layout
 from muster._groups.members import Members

@@ -14,7 +14,7 @@ from muster._checks.duplicates import DuplicateCheck
 from muster._checks.monitor import LoopMonitor
 from muster._checks.unsaved import UnsavedState
 from muster._data.samples import BatchPosition, describe_batch
-from muster._data.sequential import StreamSource
+from muster._data.stream_source import StreamSource
 from muster._host.console import print_line
 from muster._host.rank import Endpoint, ShardResult
 from muster._loop.actions import Action, Compute, Seek, Update
