@@ -1,5 +1,6 @@
 """The adapted ``Trainer`` and ``TrainingEngine``, and the loop that connects them to ``muster.Run``."""
 
+import atexit
 import sys
 from collections.abc import Callable, Iterator
 from functools import wraps
@@ -30,6 +31,9 @@ def install(num_shards: int) -> None:
             trainer.__class__ = _with_mixin(_AdaptedTrainer, type(trainer))
             trainer.engine_cls = _with_mixin(_AdaptedEngine, TrainingEngine)
             construct(trainer, config_of_group(config, num_shards))
+            if config.checkpointer:
+                # After a refusal, torchtitan would close it too late, and wait forever for a thread that has stopped.
+                atexit.register(trainer.engine.checkpointer.close)
             check_trainer(trainer)
             trainer.engine.muster_loop = _Loop(trainer, config, num_shards)
 

@@ -35,7 +35,6 @@ class OwnValidator(Validator):
 def changed(path, value):
     """Return the recipe with one other value. The numbers in ``path`` are indices."""
     config = recipe.training()
-    config.checkpointer = None
     *owners, name = path.split(".")
     owner = reduce(lambda parent, key: parent[int(key)] if key.isdigit() else getattr(parent, key), owners, config)
     setattr(owner, name, value)
