@@ -144,6 +144,8 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as temporary:
         os.environ.update(PYTHONPATH=os.pathsep.join(folders), STANDIN_GPUS=str(layout.num_gpus))
         os.environ.update(HF_HOME=temporary, HF_HUB_OFFLINE="1")
+        # With the huge pages that Muster's ranks ask for, the stand-in's buffers without values would take memory.
+        os.environ.update(GLIBC_TUNABLES="glibc.malloc.hugetlb=0")
         if options.keep:
             options.keep.mkdir(exist_ok=True)
         compare(options.muster, layout, (options.keep or Path(temporary)).resolve())

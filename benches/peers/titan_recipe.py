@@ -4,10 +4,9 @@ Each process prints its measurements after each step, and saves its launches.
 """
 
 # torchtitan is not in the environment that has the types.
-# mypy: allow-subclassing-any, disable-error-code="import-not-found"
+# mypy: allow-subclassing-any
 
 import json
-import mmap
 import os
 import sys
 import time
@@ -67,31 +66,25 @@ def llama() -> Any:
     config.dataloader = data.GrainDataLoader.Config(dataset=data.ConcatThenSplitPackingConfig(dataset=documents))
     _measure_steps()
     if "muster" in sys.modules:
-        _keep_files_sparse()
+        _omit_weights_from_files()
     return config
 
 
-def _keep_files_sparse() -> None:
+def _omit_weights_from_files() -> None:
     """Leave tensors without values out of the files through which the first group passes on its initial weights.
 
-    They would take 32 GB of host memory. No later step writes such a file.
+    They would take 32 GB of host memory in each group. No later step writes such a file.
     """
-    from muster._groups import host_copy
+    from muster._groups import files
 
-    queue_copy = host_copy._queue_copy
+    model_entries = files._model_entries
 
-    def map_sparsely(file: Any, path: str, length: int) -> None:
-        with open(path, "a+b") as opened:
-            opened.truncate(length)
-            file.bytes = torch.frombuffer(mmap.mmap(opened.fileno(), length), dtype=torch.uint8)
-            vars(file).update(_path=path, _status=os.fstat(opened.fileno()), _is_pinned=True)
+    def entries_with_values(*arguments: Any) -> dict[str, Any]:
+        entries = model_entries(*arguments)
+        return {name: entry for name, entry in entries.items() if not kernels._has_no_values(entry.values)}
 
-    def copy_values(source: Any, target: Tensor) -> None:
-        if not kernels._has_no_values(source.words):
-            queue_copy(source, target)
-
-    vars(host_copy).update(_queue_copy=copy_values)
-    setattr(host_copy.MappedFile, "__init__", map_sparsely)  # noqa: B010
+    vars(files).update(_model_entries=entries_with_values)
+    setattr(files.StateReader, "_finish", lambda _: None)  # noqa: B010
 
 
 def _measure_steps() -> None:
