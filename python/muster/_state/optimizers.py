@@ -357,9 +357,11 @@ class OptimizerState:
     def _load_groups(self, groups: Sequence[dict[str, Any]]) -> None:
         for group, settings in zip(self.optimizer.param_groups, groups, strict=True):
             for key, value in settings.items():
+                # The ranks compare the order of the keys too, which `load_state_dict` may have changed in the saver.
+                previous = group.pop(key, None)
                 # A tensor, such as the learning rate of a capturable optimizer, must stay on its device.
-                has_device = torch.is_tensor(value) and torch.is_tensor(group.get(key))
-                group[key] = value.to(group[key].device) if has_device else value
+                has_device = torch.is_tensor(value) and torch.is_tensor(previous)
+                group[key] = value.to(previous.device) if has_device else value
 
     def detach(self, private: Sequence[Tensor]) -> None:
         """Use ``private``, which holds private copies of the slots, until the next :meth:`save` or :meth:`load`."""

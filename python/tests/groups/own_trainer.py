@@ -88,7 +88,9 @@ def train():
         if CHECKPOINT.exists() and not run.is_replay:
             saved = torch.load(CHECKPOINT)
             model.load_state_dict(saved["model"])
-            optimizer.load_state_dict(saved["optimizer"])
+            # A file may list the settings in another order than a new optimizer does.
+            groups = [dict(reversed(group.items())) for group in saved["optimizer"]["param_groups"]]
+            optimizer.load_state_dict({**saved["optimizer"], "param_groups": groups})
             run.state["step"] = saved["step"]
             run.start_at(saved["step"], saved["positions"])
 

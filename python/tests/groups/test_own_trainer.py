@@ -61,6 +61,13 @@ def test_lone_group_continues_an_own_checkpoint_once_and_repeats_its_first_updat
     assert "completed at step 4" in output
 
 
+def test_second_group_gets_the_state_that_the_first_has_loaded(tmp_path, lone_group):
+    shutil.copy(lone_group[1], tmp_path)
+    result, output = train(tmp_path, ranks=2, options=GROUPS_OF_ONE, kills=[kill("forward", 2)])
+    assert_equal(result, lone_group[0])
+    assert "disagree" not in output, output
+
+
 def test_repeated_command_recomputes_the_first_steps_with_their_counts(lone_group):
     _, output = train(lone_group[1].parent, ranks=1, options=GROUPS_OF_ONE)
     assert "already complete" in output
