@@ -42,6 +42,15 @@ class ChecksumTest(unittest.TestCase):
                     in_parts.read(vector[start : start + 3 * 1024].clone(), start)
                 self.assertEqual(to_integer(in_parts.finish().tolist()), expected)
 
+    def test_wide_matrices_have_the_same_checksum_without_stored_columns(self):
+        matrices = [torch.randn(shape) for shape in [(2, 46), (3, 4), (0, 20), (3, 15)]]
+        layout = [each.shape for each in matrices], [(number << 30, 5) for number in range(4)], torch.device("cpu")
+        for is_strict in False, True:
+            expected = MatrixChecksum(*layout, is_strict)(matrices).tolist()
+            with mock.patch.multiple("muster._tensors.checksum", _MAX_STORED_WIDTH=4, _BLOCK_WIDTH=10):
+                in_blocks = MatrixChecksum(*layout, is_strict)
+                self.assertEqual([in_blocks(matrices).tolist() for _ in range(2)], [expected] * 2)
+
     def test_terms_of_rows_add_up_and_every_bit_counts(self):
         for width in 1, 3, 4:
             # The matrix is not aligned to a word.

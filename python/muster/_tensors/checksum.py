@@ -18,6 +18,10 @@ ROW_LENGTH = 1024
 # A whole vector is read in parts of this many rows, because a strict checksum copies them.
 _PART_HEIGHT = 4096
 _CPU_BLOCK_WORDS = 1 << 16
+# Wider matrices, such as those of stacked experts, have so few rows that their columns' keys and sums would take about
+# as much memory as their values. They get these anew each time, in blocks.
+_MAX_STORED_WIDTH = 1 << 18
+_BLOCK_WIDTH = 1 << 22
 _FACTOR = 0x5851F42D4C957F2D
 _LOW_HALF = (1 << 32) - 1
 
@@ -40,12 +44,17 @@ class MatrixChecksum:
     ) -> None:
         rows = []
         columns = []
-        for (height, width), (seed, first_row) in zip(shapes, origins, strict=True):
+        self._widths = [width if is_strict or width % 2 else width // 2 for _, width in shapes]
+        self._seeds = [seed for seed, _ in origins]
+        for (height, _), width, (seed, first_row) in zip(shapes, self._widths, origins, strict=True):
             rows.append(torch.arange(height, device=device) + seed + first_row)
-            columns.append(~(torch.arange(width if is_strict or width % 2 else width // 2, device=device) + seed))
-        indices = torch.cat([*rows, *columns, torch.arange(0, device=device)])
-        self._keys = _fold_(_fold_(indices * _FACTOR) * _FACTOR) | 1
-        self._sums = torch.zeros_like(indices)
+            columns.append(~(torch.arange(width if width <= _MAX_STORED_WIDTH else 0, device=device) + seed))
+        self._keys = _to_keys_(torch.cat([*rows, *columns, torch.arange(0, device=device)]))
+        self._sums = torch.zeros_like(self._keys)
+        widest = max((width for width in self._widths if width > _MAX_STORED_WIDTH), default=0)
+        self._block_offsets = torch.arange(min(widest, _BLOCK_WIDTH), device=device)
+        # The terms of the wide matrices' columns.
+        self._terms: list[Tensor] = []
         parts = self._sums.split_with_sizes([len(part) for part in rows + columns])
         self._outputs = list(zip(parts[: len(rows)], parts[len(rows) :], strict=True))
         self._row_sums = self._sums[: sum(map(len, rows))]
@@ -57,9 +66,17 @@ class MatrixChecksum:
 
     def read(self, index: int, values: Tensor) -> None:
         """Sum the rows and the columns of one matrix."""
-        if values.numel():
-            rows, columns = self._outputs[index]
-            _sum_rows_and_columns(_as_words(values, len(rows), len(columns)), rows, columns)
+        if not values.numel():
+            return
+        rows, columns = self._outputs[index]
+        words = _as_words(values, len(rows), self._widths[index])
+        if len(columns):
+            _sum_rows_and_columns(words, rows, columns)
+            return
+        torch.sum(words, dim=1, out=rows)
+        for number, block in enumerate(words.split(_BLOCK_WIDTH, dim=1)):
+            indices = ~(self._seeds[index] + number * _BLOCK_WIDTH) - self._block_offsets[: block.shape[1]]
+            self._terms.append(_to_keys_(indices).mul_(block.sum(dim=0)).sum(0, keepdim=True))
 
     def clear(self) -> None:
         """Prepare for :meth:`add_rows`. Rows that are never added count as zeros."""
@@ -76,7 +93,11 @@ class MatrixChecksum:
     def finish(self) -> Tensor:
         """Return the two halves of the checksum, once all matrices are read. This does not wait for the device."""
         _fold_(self._row_sums)
-        return self._sums.mul_(self._keys).sum(0, keepdim=True).view(torch.int32)
+        total = self._sums.mul_(self._keys).sum(0, keepdim=True)
+        if self._terms:
+            total += torch.cat(self._terms).sum()
+            self._terms = []
+        return total.view(torch.int32)
 
 
 class VectorChecksum:
@@ -143,6 +164,11 @@ def _sum_rows_and_columns(words: Tensor, rows: Tensor, columns: Tensor) -> None:
     for block, sums in zip(words.split(height), rows.split(height), strict=True):
         torch.sum(block, dim=1, out=sums)
         columns += block.sum(dim=0)
+
+
+def _to_keys_(indices: Tensor) -> Tensor:
+    """Replace indices with odd factors."""
+    return _fold_(_fold_(indices.mul_(_FACTOR)).mul_(_FACTOR)).bitwise_or_(1)
 
 
 def _fold_(words: Tensor) -> Tensor:
