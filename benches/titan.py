@@ -92,7 +92,10 @@ def _command(muster: str | None, layout: Layout) -> list[str]:
         return [*torchrun, f"--nproc-per-node={layout.num_gpus}", *program]
     options = ["--adapt", f"--nproc={layout.num_gpus}", f"--group-size={layout.group_size}", "--detect-ms=20000"]
     # Only a lone group makes shadow copies, but the ranks would check that the host has room for them.
-    return [muster, "run", *options, "--no-shadows", "--", sys.executable, *program]
+    options.append("--no-shadows")
+    # On few cores, the first step ends after the default interval.
+    options.append(f"--checkpoint-every={LAST_STEP + 100}")
+    return [muster, "run", *options, "--", sys.executable, *program]
 
 
 def _read_launches(path: Path) -> list[Launch]:
