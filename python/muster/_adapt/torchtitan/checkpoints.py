@@ -12,6 +12,7 @@ from typing import Any
 import fsspec
 import torch
 import torch.distributed as dist
+from torch import nn
 from torch.distributed.tensor import DTensor
 from torchtitan.components.checkpointer import DATALOADER
 from torchtitan.components.checkpointer.base import MODEL, ModelWrapper
@@ -30,7 +31,7 @@ _MARK_FILE = ".muster"
 
 def load_frozen_parameters(engine: Any) -> None:
     """Load the frozen parameters, as every process must, because they are not part of a job's state."""
-    named = (pair for part in engine.model_parts for pair in part.named_parameters(remove_duplicate=False))
+    named = (pair for part in engine.model_parts for pair in nn.Module.named_parameters(part, remove_duplicate=False))
     frozen = {canonical_fqn(name) for name, parameter in named if not parameter.requires_grad}
     if engine.config.checkpointer is None or not any(_gather(bool(frozen))):
         return
@@ -169,9 +170,9 @@ def _claim(folder: str, mark: dict[str, Any]) -> bool:
     return True
 
 
-def _fingerprint(parts: list[torch.nn.Module]) -> str:
+def _fingerprint(parts: list[nn.Module]) -> str:
     """Return a digest of the sums of this member's parts of the weights. It does not communicate."""
-    weights = (parameter.detach() for part in parts for parameter in part.parameters())
+    weights = (parameter.detach() for part in parts for parameter in nn.Module.parameters(part))
     sums = [(each.to_local() if isinstance(each, DTensor) else each).sum(dtype=torch.float32) for each in weights]
     return hashlib.sha256(repr(torch.stack(sums).tolist()).encode()).hexdigest()
 

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torchtitan.components.loss import combine_loss_metrics
 from torchtitan.distributed.utils import dist_sum_tensor
 from torchtitan.training_engine import ForwardBackwardResult
@@ -38,7 +38,7 @@ class InnerLoop:
         # reaches the other groups without a wait for the GPU.
         self._losses = torch.zeros(len(slices.own), 2, dtype=torch.float32, device=engine.device)
         engine.model_parts[0].register_buffer("muster_losses", self._losses, persistent=False)
-        named = (pair for part in engine.model_parts for pair in part.named_buffers())
+        named = (pair for part in engine.model_parts for pair in nn.Module.named_buffers(part))
         self.counters = [self._losses, *(buffer for name, buffer in named if name.rpartition(".")[2] in _COUNTERS)]
 
     def compute(self, run: muster.Run, step: muster.Step, forward_backward: Callable[..., Any]) -> Computed:

@@ -6,6 +6,7 @@ import os
 from collections.abc import Iterator
 from typing import Any, NoReturn
 
+from torch import nn
 from torchtitan.components.data.balancing import LocalBalancer
 from torchtitan.components.validator import Validator
 from torchtitan.models.common.moe.moe import BatchWiseLoadBalanceLoss
@@ -57,7 +58,7 @@ def check_config(config: Any) -> None:
 
 def check_trainer(trainer: Any) -> None:
     """Refuse the parts of a constructed trainer that the adapter cannot reproduce."""
-    for module in (module for part in trainer.engine.model_parts for module in part.modules()):
+    for module in (module for part in trainer.engine.model_parts for module in nn.Module.modules(part)):
         # A group would clip by the maxima of its own shards, and a restart would lose them.
         if hasattr(module, "max_attention_logits_H"):
             refuse("QK clipping", "turn it off")
