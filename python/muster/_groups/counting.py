@@ -1,6 +1,6 @@
 """Finds ``Step.counts`` if the previous step has not announced them, as at the start of a job or an epoch.
 
-Each group counts only the shards that it is told to compute, and reports them as computed. The command to reduce then
+Each group counts only the shards that are assigned to it, and reports them as computed. The command to reduce then
 carries the counts of all groups. It leaves no mean, so the rank asks for the same shards again.
 """
 

@@ -19,7 +19,7 @@ ROW_LENGTH = 1024
 _PART_HEIGHT = 4096
 _CPU_BLOCK_WORDS = 1 << 16
 # Wider matrices, such as those of stacked experts, have so few rows that their columns' keys and sums would take about
-# as much memory as their values. They get these anew each time, in blocks.
+# as much memory as their values. These are recomputed for each checksum, in blocks.
 _MAX_STORED_WIDTH = 1 << 18
 _BLOCK_WIDTH = 1 << 22
 _FACTOR = 0x5851F42D4C957F2D

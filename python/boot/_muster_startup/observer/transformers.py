@@ -1,6 +1,6 @@
 """Connects the trainer of Transformers to a recorder.
 
-Like an adapted trainer in a check, a stock one ignores the checkpoint that it is told to resume from.
+Like an adapted trainer in a check, a stock one ignores the checkpoint that its arguments name.
 """
 
 from __future__ import annotations
