@@ -231,6 +231,20 @@ except ModuleNotFoundError as error:
         with self.assertRaises(JobNotFoundError):
             self.client.status("local")
 
+    def test_local_run_of_this_project_does_not_hide_a_job_of_another(self):
+        job, _ = self.submit_gated("namesake")
+        previous = Path.cwd()
+        with tempfile.TemporaryDirectory() as project:
+            command = [MUSTER, "run", "--name=namesake", "--", "true"]
+            subprocess.run(command, cwd=project, env={**os.environ, **self.env}, capture_output=True, check=True)
+            os.chdir(project)
+            try:
+                self.assertIn(self.client.status(job).state, ("queued", "running"))
+                self.client.cancel(job)
+                self.assertEqual(self.client.wait(job, TIMEOUT_S, check=False).state, "cancelled")
+            finally:
+                os.chdir(previous)
+
     def test_timeout_and_ctrl_c_leave_the_job_running_and_no_child(self):
         before = children()
         job, _ = self.submit_gated("endless")

@@ -142,29 +142,24 @@ class Client:
 
     def status(self, job: JobRef) -> JobStatus:
         """Return a job's current state, and its place in the queue."""
-        name = _single_job(job)
-        with self._start("show", name, "--json") as command:
-            lines = command.read_all()
-            notices = command.check()
-        if any(notice.startswith("this is a past run") for notice in notices):
-            # `muster show` fell back to a local run with the same name. `muster logs` reports the cluster's error.
-            self._run("logs", name, "--events")
-            raise MusterError(f"the cluster did not report the status of job {name}; try again")
-        return from_json(JobStatus, lines[0])
+        return from_json(JobStatus, self._run("show", _single_job(job), "--json")[0])
 
     def cancel(self, job: JobRef) -> None:
-        """Ask a job or an array to save a checkpoint and stop. :meth:`wait` returns once it has stopped."""
+        """Ask a job, an array or a sweep to save a checkpoint and stop. :meth:`wait` returns once it has stopped."""
         self._run("cancel", job_name(job), "--json")
 
     def hold(self, job: JobRef) -> None:
-        """Keep a job or an array in the queue until :meth:`release`."""
+        """Keep a job, an array or a sweep in the queue until :meth:`release`."""
         self._run("hold", job_name(job), "--json")
 
     def release(self, job: JobRef) -> None:
-        """Let a held job or array start."""
+        """Let a held job, array or sweep start."""
         self._run("release", job_name(job), "--json")
 
     def _start(self, command: str, operand: str, *options: str) -> AbstractContextManager[Command]:
+        if command != "submit":
+            # The client addresses one cluster, so a local run in the state directory must not take a job's name.
+            options = (*options, *flag("state", os.devnull))
         # After `--`, an operand that starts with a dash is not a flag.
         return start([self._binary, command, *self._options, *options, "--", operand], {**os.environ, **self._env})
 

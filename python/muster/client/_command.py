@@ -87,8 +87,8 @@ class Command:
                     lines += new
         raise TimeoutError
 
-    def check(self) -> list[str]:
-        """Wait for the command to exit, and raise its error if it failed. Log and return its other messages."""
+    def check(self) -> None:
+        """Wait for the command to exit, and raise its error if it failed. Log its other messages."""
         code = self._process.wait()
         self._stderr.seek(0)
         lines = self._stderr.read().decode(errors="replace").splitlines()
@@ -97,7 +97,7 @@ class Command:
         for line in notices:
             _logger.log(logging.WARNING if line.startswith("warning: ") else logging.INFO, "%s", line)
         if code == 0:
-            return notices
+            return
         if not errors:
             ending = f"was killed by signal {-code}" if code < 0 else f"exited with code {code}"
             raise MusterError("\n".join([f"the muster command {ending}", *notices]))
