@@ -1,11 +1,17 @@
 //! The job that a name on the command line means: a cluster's job or a local run.
 //!
-//! `lookup` resolves a name into a [`JobHandle`], by one rule for all commands. `model` finds the
-//! job's checkpoints, and `held_checkpoints` downloads those that only its cluster has.
+//! `lookup` resolves a name into a [`JobHandle`], by one rule for all commands, and `dependencies`
+//! applies that rule to `--after`. `on_cluster` requests a cluster's matches, `precedence` orders
+//! them, and `group` has those with several jobs. `model` finds the job's checkpoints, and
+//! `held_checkpoints` downloads those that only its cluster has.
 
+mod dependencies;
+mod group;
 pub(crate) mod held_checkpoints;
 mod lookup;
 mod model;
+mod on_cluster;
+mod precedence;
 
 use muster_client::Client;
 use muster_proto::v1;
@@ -16,15 +22,20 @@ use muster_runs::stored_run::StoredRun;
 
 use crate::connect::ReadArguments;
 use crate::failure::Failure;
-use crate::render::output::{eprint_line, eprint_once};
+use crate::render::output::eprint_line;
+pub(crate) use dependencies::{Dependencies, Dependency};
+pub(crate) use group::{Group, has_ended, removed_failure};
 pub(crate) use lookup::{Intent, JobLookup};
 pub(crate) use model::{block_on_thread, locate_job, locate_model};
+pub(crate) use on_cluster::unless_refused;
 
 /// A resolved job name.
 pub(crate) struct JobHandle {
     /// The name under which the job is stored.
     pub(crate) name: String,
     pub(crate) location: Location,
+    /// The array or the sweep that the name means. Only [`JobLookup::resolve_each`] accepts one.
+    pub(crate) group: Option<Group>,
     /// The folder of the job's project, unless the current directory belongs to that project.
     other_project: Option<String>,
     connection: ReadArguments,
@@ -80,10 +91,13 @@ impl JobHandle {
 
     /// Tells the user if the job belongs to another project than the current directory.
     pub(crate) fn mention_project(&self) {
-        if let Some(folder) = &self.other_project {
-            let name = &self.name;
-            eprint_once(&format!("job {name} belongs to the project in {folder}"));
-        }
+        lookup::mention_other_project(&self.name, self.other_project.as_deref());
+    }
+
+    /// Returns the job's name, or the names of the group's jobs.
+    pub(crate) fn job_names(&self) -> Vec<String> {
+        let group = self.group.as_ref();
+        group.map_or_else(|| vec![self.name.clone()], Group::job_names)
     }
 
     pub(crate) async fn view(&self) -> Result<v1::JobView, Failure> {

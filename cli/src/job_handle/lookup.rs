@@ -1,14 +1,14 @@
 //! The rule by which every command chooses between a cluster's job and a local run.
 //!
-//! A name means the cluster's job if there is one, unless the user passes `--local`. The command
-//! then mentions the job that it has not chosen. [`Intent`] decides only what happens if the cluster
-//! lacks the job or does not answer.
+//! The one with the better [`Standing`] wins, and the cluster's job wins a tie, unless the user
+//! passes `--local`. The command then mentions the job that it has not chosen. [`Intent`] decides
+//! only what happens if the cluster lacks the job or does not answer.
 
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use muster_client::Client;
 use muster_client::local_clusters::{self, Purpose};
-use muster_client::{Client, Code, Error};
 use muster_runs::lock::is_in_use;
 use muster_runs::notice::warning;
 use muster_runs::past_runs::unknown_job_error;
@@ -16,6 +16,8 @@ use muster_runs::project::lookup::Candidates;
 use muster_runs::state::state_folder;
 use muster_runs::stored_run::StoredRun;
 
+use super::on_cluster::Listing;
+use super::precedence::{ClusterMatch, Query, Scope, Standing};
 use super::{JobHandle, Location};
 use crate::connect::ReadArguments;
 use crate::failure::Failure;
@@ -54,14 +56,49 @@ struct LocalMatch {
     run: Option<StoredRun>,
     /// Whether the run's coordinator can be called.
     is_running: bool,
+    standing: Standing,
     other_project: Option<String>,
 }
 
 impl<C: Args + Clone + Into<ReadArguments>> JobLookup<C> {
     /// Finds the job that `name` means in the current directory.
     pub(crate) async fn resolve(&self, name: &str, intent: Intent) -> Result<JobHandle, Failure> {
+        let query = Query::new(name, None, Scope::Job)?;
+        Box::pin(self.resolve_query(&query, intent, &mut Listing::default())).await
+    }
+
+    /// Like [`Self::resolve`], but each name may also mean an array or a sweep. With an `owner`,
+    /// only that user's jobs on the cluster match.
+    pub(crate) async fn resolve_each(
+        &self,
+        names: &[String],
+        owner: Option<&str>,
+        intent: Intent,
+    ) -> Result<Vec<JobHandle>, Failure> {
+        let mut listing = Listing::default();
+        let mut handles = Vec::new();
+        for name in names {
+            let query = Query::new(name, owner, Scope::JobOrGroup)?;
+            handles.push(Box::pin(self.resolve_query(&query, intent, &mut listing)).await?);
+        }
+        Ok(handles)
+    }
+
+    /// Like [`Self::resolve_each`] with [`Intent::Call`], for one name.
+    pub(crate) async fn resolve_job_or_group(&self, name: &str) -> Result<JobHandle, Failure> {
+        let query = Query::new(name, None, Scope::JobOrGroup)?;
+        Box::pin(self.resolve_query(&query, Intent::Call, &mut Listing::default())).await
+    }
+
+    async fn resolve_query(
+        &self,
+        query: &Query,
+        intent: Intent,
+        listing: &mut Listing,
+    ) -> Result<JobHandle, Failure> {
+        let name = query.reference.as_str();
         let resolver = Resolver {
-            name,
+            query,
             intent,
             connection: self.connection(),
         };
@@ -69,16 +106,11 @@ impl<C: Args + Clone + Into<ReadArguments>> JobLookup<C> {
             (None, true) => Err(Failure::bad_input(format!(
                 "no local run is named {name:?}; `muster runs` lists all runs"
             ))),
-            (None, false) => Box::pin(resolver.on_cluster()).await,
+            (None, false) => Box::pin(resolver.on_cluster(listing)).await,
             (Some(local), true) => Box::pin(resolver.on_this_machine(local)).await,
-            (Some(local), false) => Box::pin(resolver.choose(local)).await,
+            (Some(local), false) => Box::pin(resolver.choose(local, listing)).await,
         }?;
-        if handle.name != name {
-            let stored = &handle.name;
-            eprint_once(&format!(
-                "using job {stored}, which is this project's {name}"
-            ));
-        }
+        mention_stored_name(name, &handle.name);
         Ok(handle)
     }
 
@@ -119,31 +151,39 @@ impl<C: Args + Clone + Into<ReadArguments>> JobLookup<C> {
 
 /// The resolution of one name.
 struct Resolver<'a> {
-    name: &'a str,
+    query: &'a Query,
     intent: Intent,
     connection: ReadArguments,
 }
 
 impl Resolver<'_> {
     /// Chooses between a local run and the cluster's job of the same name, if there is one.
-    async fn choose(&self, local: LocalMatch) -> Result<JobHandle, Failure> {
-        let name = self.name;
+    async fn choose(&self, local: LocalMatch, listing: &mut Listing) -> Result<JobHandle, Failure> {
+        let name = &self.query.reference;
         let client = self.connection.persistent_client()?;
         let Some(client) = client.filter(|_| !self.connection.is_local_run(&local.name)) else {
             return self.on_this_machine(local).await;
         };
         let is_specified = self.connection.has_explicit_coordinator();
         let can_stand_in = self.intent != Intent::Call || local.is_running && !is_specified;
-        match Box::pin(find_on_cluster(name, &client)).await {
-            Ok(Some(candidates)) => {
+        match Box::pin(listing.find(&client, self.query)).await {
+            Ok(Some(found)) if local.standing < found.standing => {
+                let mut note = format!("{name}: using your local run");
+                if let Some(full_name) = &found.full_name {
+                    note += &format!("; for the cluster's job of that name, use {full_name}");
+                }
+                eprint_once(&note);
+                return self.on_this_machine(local).await;
+            }
+            Ok(Some(found)) => {
                 eprint_once(&format!(
                     "{name}: using the cluster's job; for the local run of that name, pass --local"
                 ));
-                return Ok(self.cluster_handle(client, &candidates));
+                return self.cluster_handle(client, found);
             }
             // The command's own request reports that there is no such job.
             Ok(None) if !can_stand_in => {
-                return Ok(self.cluster_handle(client, &Candidates::default()));
+                return self.cluster_handle(client, ClusterMatch::unseen(self.query));
             }
             Ok(None) => {}
             Err(error) if can_stand_in && !is_specified && self.intent != Intent::Delete => {
@@ -168,14 +208,15 @@ impl Resolver<'_> {
     }
 
     /// Resolves a name that no local run has.
-    async fn on_cluster(&self) -> Result<JobHandle, Failure> {
+    async fn on_cluster(&self, listing: &mut Listing) -> Result<JobHandle, Failure> {
+        let name = &self.query.reference;
         // A command that calls a coordinator waits for one at the default address.
         if self.intent != Intent::Call && self.connection.has_no_cluster() {
-            return Err(unknown_job_error(self.name));
+            return Err(unknown_job_error(name));
         }
-        let client = self.connection.client_for_cluster_job(self.name)?;
-        let candidates = Box::pin(Candidates::of_cluster(self.name, &client)).await?;
-        Ok(self.cluster_handle(client, &candidates))
+        let client = self.connection.client_for_cluster_job(name)?;
+        let found = listing.find_or_pass_on(&client, self.query).await?;
+        self.cluster_handle(client, found)
     }
 
     async fn on_this_machine(&self, local: LocalMatch) -> Result<JobHandle, Failure> {
@@ -195,19 +236,39 @@ impl Resolver<'_> {
         Ok(JobHandle {
             name: local.name,
             location,
+            group: None,
             other_project: local.other_project,
             connection: self.connection.clone(),
         })
     }
 
-    fn cluster_handle(&self, client: Client, candidates: &Candidates) -> JobHandle {
-        JobHandle {
-            name: candidates.stored_name(self.name).to_owned(),
+    fn cluster_handle(&self, client: Client, found: ClusterMatch) -> Result<JobHandle, Failure> {
+        Ok(JobHandle {
+            group: found.group(self.query.scope)?.cloned(),
+            name: found.name,
             location: Location::Cluster(client),
-            other_project: candidates.other_project(),
+            other_project: found.other_project,
             connection: self.connection.clone(),
-        }
+        })
     }
+}
+
+pub(super) fn mention_stored_name(typed: &str, stored: &str) {
+    if stored != typed {
+        eprint_once(&format!(
+            "using job {stored}, which is this project's {typed}"
+        ));
+    }
+}
+
+pub(super) fn mention_other_project(name: &str, folder: Option<&str>) {
+    if let Some(folder) = folder {
+        eprint_once(&format!("job {name} belongs to the project in {folder}"));
+    }
+}
+
+pub(super) fn has_local_run(name: &str, state: Option<&Path>) -> bool {
+    find_local(name, Intent::Read, state).is_some()
 }
 
 /// Finds the local run that a name means.
@@ -227,6 +288,7 @@ fn find_local(name: &str, intent: Intent, state: Option<&Path>) -> Option<LocalM
                 name,
                 run: Some(run),
                 is_running,
+                standing: Standing::new(false, candidates.distance()),
                 other_project: candidates.other_project(),
             });
         }
@@ -235,38 +297,19 @@ fn find_local(name: &str, intent: Intent, state: Option<&Path>) -> Option<LocalM
         name,
         run: None,
         is_running: true,
+        standing: Standing::new(false, None),
         other_project: None,
     })
 }
 
-/// Prefers this project's run, and then one with checkpoints to a torchrun script.
+/// Prefers the nearest project's run, and then one with checkpoints to a torchrun script.
 fn find_stored(name: &str, state: Option<&Path>) -> Option<(StoredRun, Candidates)> {
     let state = std::path::absolute(state_folder(state).ok()?).ok()?;
     let folders = ["train", "run"].map(|kind| state.join(kind));
     let mut all = folders.map(|folder| (Candidates::of_local_runs(name, &folder), folder));
-    all.sort_by_key(|(candidates, _)| !candidates.has_own_job());
+    all.sort_by_key(|(candidates, _)| Standing::new(false, candidates.distance()));
     all.into_iter().find_map(|(candidates, folder)| {
         let run = StoredRun::find_in(&folder, candidates.stored_name(name))?;
         Some((run, candidates))
     })
-}
-
-/// Returns the cluster's candidates if `name` means one of its jobs or arrays.
-async fn find_on_cluster(name: &str, client: &Client) -> Result<Option<Candidates>, Error> {
-    let candidates = Candidates::of_cluster(name, client).await?;
-    if candidates.stored_name(name) != name {
-        return Ok(Some(candidates));
-    }
-    match client.job(name).await {
-        Ok(_) => Ok(Some(candidates)),
-        Err(Error::Refused {
-            code: Code::NotFound,
-            ..
-        }) => {
-            let jobs = client.jobs().await?;
-            let mut queues = jobs.iter().filter_map(|job| job.queue.as_ref());
-            Ok(queues.any(|it| it.array == name).then_some(candidates))
-        }
-        Err(error) => Err(error),
-    }
 }

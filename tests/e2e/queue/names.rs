@@ -152,6 +152,76 @@ fn simultaneous_arrays_and_their_dependents_stay_apart() {
 }
 
 #[test]
+fn own_local_run_comes_before_another_users_job() {
+    let cluster = &team();
+    ok_as(cluster, "bob", &script(cluster, "train", "true"));
+    run_ok(cluster, "run --name train -- true");
+    assert_fails(&run(cluster, "cancel train"), 2, "use bob/train");
+    let output = run_as(cluster, "ada", "show train");
+    assert_fails(&output, 0, "using your local run");
+    let after = script(cluster, "next", "true") + " --after";
+    assert_fails(&run(cluster, &format!("{after} train")), 2, "bob/train");
+    assert_fails(&run(cluster, "rm train --yes"), 2, "pass --local");
+    assert_eq!(show(cluster, "bob/train")["state"], "queued");
+
+    run_ok(cluster, &format!("{after} bob/train"));
+    run_ok(cluster, "hold train --user bob");
+    run_ok(cluster, "rm train --yes --local");
+    run_ok(cluster, "cancel train");
+    assert_eq!(show(cluster, "bob/train")["state"], "cancelled");
+}
+
+#[test]
+fn sweeps_several_names_and_a_user_select_jobs() {
+    let cluster = &team();
+    let changed = |user: &str, line: &str| {
+        let output = ok_as(cluster, user, &format!("{line} --json"));
+        let replies = output.lines().map(|line| line.parse::<Value>().unwrap());
+        let mut jobs = Vec::from_iter(replies.map(|it| it["job"].as_str().unwrap().to_owned()));
+        jobs.sort();
+        jobs.join(" ")
+    };
+    cluster.log_in("root", "admin");
+    let sweep = "submit small.toml --set name=s --set train.seed=1,2";
+    ok_as(cluster, "ada", sweep);
+    ok_as(cluster, "bob", sweep);
+    ok_as(cluster, "ada", &script(cluster, "a", "true"));
+    ok_as(
+        cluster,
+        "ada",
+        &(script(cluster, "b", "true") + " --after s"),
+    );
+
+    for (user, line, expected) in [
+        ("ada", "cancel a typo s", "no job was changed"),
+        ("ada", "cancel a bob/s", "belongs to another user"),
+        ("ada", "cancel --user bob --yes", "only an admin"),
+        ("ada", "logs s", "such as s-seed-1"),
+        ("root", "cancel s", "choose one: ada/s, bob/s"),
+        ("root", "cancel --user ada", "pass --yes to cancel 4 jobs"),
+        ("root", "cancel --user typo --yes", "no jobs of user"),
+        ("root", "cancel --yes", "required"),
+    ] {
+        assert_fails(&run_as(cluster, user, line), 2, expected);
+    }
+    assert_eq!(changed("ada", "hold a s s-seed-1"), "a s-seed-1 s-seed-2");
+    assert_eq!(changed("root", "hold --user ada --yes"), "b");
+    assert_eq!(changed("root", "release --user ada a b"), "a b");
+    assert_eq!(changed("ada", "cancel s"), "s-seed-1 s-seed-2");
+    assert_fails(&run_as(cluster, "ada", "wait s"), 1, "s-seed-2: cancelled");
+    assert_fails(&run_as(cluster, "ada", "wait b"), 1, "cancelled");
+    assert_fails(
+        &run_as(cluster, "ada", "cancel b a"),
+        0,
+        "b has already ended",
+    );
+    assert_eq!(changed("root", "cancel --user ada --yes"), "");
+    let bobs = "s-seed-1@bob s-seed-2@bob";
+    assert_eq!(changed("root", "cancel --user bob --yes"), bobs);
+    assert!(ok_as(cluster, "bob", "rm s --yes").contains("removed 2 jobs"));
+}
+
+#[test]
 fn jobs_with_one_name_and_folder_resume_fork_and_rewind_separately() {
     let mut cluster = team();
     cluster.start_secure_worker("a", &[]);

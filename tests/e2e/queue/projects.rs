@@ -107,6 +107,26 @@ fn each_project_reaches_its_own_job_by_a_shared_name() {
 }
 
 #[test]
+fn projects_local_run_comes_before_another_projects_job() {
+    let cluster = &cluster_with_slots(1);
+    create_project(cluster, "cats");
+    create_project(cluster, "dogs");
+    run_in(cluster, "cats", "submit --hold --name t -- sh train.sh a");
+    run_in(cluster, "dogs", "run --name t -- sh train.sh b");
+    let output = command_in(cluster, "dogs", "cancel t").output().unwrap();
+    assert_fails(&output, 2, "the local run t is not running");
+    for (project, note) in [
+        ("dogs", "using your local run"),
+        ("cats", "using the cluster's job"),
+        (".", "using the cluster's job"),
+    ] {
+        let (_, messages) = run_in(cluster, project, "show t");
+        assert!(messages.contains(note), "{project}: {messages}");
+    }
+    assert_eq!(show(cluster, "t")["state"], "queued");
+}
+
+#[test]
 fn unnamed_job_files_in_folders_with_one_name_are_two_jobs() {
     let cluster = &cluster_with_slots(1);
     for (parent, job) in [("a", "net"), ("b", "net-2")] {

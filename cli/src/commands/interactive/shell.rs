@@ -15,11 +15,11 @@ use muster_runs::request::{JobRequest, inputs};
 
 use super::attach::{self, describe_state};
 use super::interrupts::{Interrupts, exit_code};
-use crate::commands::jobs::names::Names;
 use crate::commands::jobs::submit::queue_flags::{QueueFlags, expand_dependencies};
 use crate::commands::jobs::submit::resource_flags::ResourceFlags;
 use crate::connect::ClusterArguments;
 use crate::failure::{Failure, Outcome};
+use crate::job_handle::Dependencies;
 use crate::jobfile::image::ImageOptions;
 use crate::jobfile::{JobArguments, SnapshotArguments, prepare, read_secrets};
 use crate::render::output::eprint_line;
@@ -81,7 +81,7 @@ impl Shell {
         let client = self.cluster.client_for_persistent_cluster()?;
         let max_ms = client.policy().await?.max_time_limit_ms.unwrap_or(u64::MAX);
         let mut request = self.job(DEFAULT_TIME_LIMIT_MS.min(max_ms))?;
-        expand_dependencies(&mut request.job, &mut Names::new(&client)).await?;
+        expand_dependencies(&mut request.job, &mut Dependencies::new(&client)).await?;
         let mut submit = request.to_proto()?;
         submit.inputs = inputs::upload(&client, &request).await?;
         submit

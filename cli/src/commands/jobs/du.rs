@@ -15,7 +15,6 @@ use muster_runs::stored_run::StoredRun;
 use serde_json::{Value, json};
 
 use super::local_files::LocalFiles;
-use super::names::{Names, Target};
 use crate::connect::ClusterArguments;
 use crate::failure::{Failure, Outcome};
 use crate::job_handle::{Intent, JobHandle, JobLookup};
@@ -38,7 +37,7 @@ const SIZE_FIELDS: [&str; 5] = [
          cached container image. HISTORY is events and logs.\n\nExample: muster du"
 )]
 pub(crate) struct Du {
-    /// The names of jobs or job arrays [default: all jobs]
+    /// The names of jobs, job arrays or sweeps [default: all jobs]
     jobs: Vec<String>,
     #[command(flatten)]
     lookup: JobLookup<ClusterArguments>,
@@ -53,7 +52,7 @@ impl Du {
             (StoredRun::list(self.lookup.state()), Vec::new())
         } else {
             let (runs, others) = divide(&self.lookup, &self.jobs, Intent::Read).await?;
-            (runs, others.into_iter().map(|job| job.name).collect())
+            (runs, others.iter().flat_map(JobHandle::job_names).collect())
         };
         let mut local = measure_local_runs(runs);
         let asks_cluster = if self.jobs.is_empty() {
@@ -116,14 +115,14 @@ pub(super) async fn divide(
 ) -> Result<(Vec<StoredRun>, Vec<JobHandle>), Failure> {
     let mut runs = Vec::new();
     let mut others = Vec::new();
-    for name in names {
-        let job = lookup.resolve(name, intent).await?;
+    for job in lookup.resolve_each(names, None, intent).await? {
         match job.local_run() {
             Some(run) if runs.contains(run) => {}
             Some(run) => runs.push(run.clone()),
             None if job.is_local() => {
                 return Err(Failure::bad_input(format!(
-                    "the local run {name} is in another state directory; specify it with --state"
+                    "the local run {} is in another state directory; specify it with --state",
+                    job.name
                 )));
             }
             None => others.push(job),
@@ -144,20 +143,9 @@ fn measure_local_runs(runs: Vec<StoredRun>) -> v1::DiskUseReply {
     reply
 }
 
-/// Measures jobs and arrays, or all jobs. The largest is first.
-pub(super) async fn measure(
-    client: &Client,
-    typed: &[String],
-) -> Result<v1::DiskUseReply, Failure> {
-    let mut names = Names::new(client);
-    let mut jobs = Vec::new();
-    for name in typed {
-        match names.resolve(name).await? {
-            Target::Job => jobs.push(name.clone()),
-            Target::Array(members) => jobs.extend(members.into_iter().map(|it| it.job)),
-        }
-    }
-    let mut reply = client.disk_use(jobs).await?;
+/// Measures these jobs, or all jobs. The largest is first.
+pub(super) async fn measure(client: &Client, jobs: &[String]) -> Result<v1::DiskUseReply, Failure> {
+    let mut reply = client.disk_use(jobs.to_vec()).await?;
     reply.jobs.sort_by_key(|job| Reverse(total_bytes(&[job])));
     Ok(reply)
 }

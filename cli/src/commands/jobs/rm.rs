@@ -36,7 +36,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
     after_help = "This cannot be undone. The folder from which a job was submitted is never deleted. Workers that are offline delete their files when they return. The exit code is 1 if a deletion has failed, or has kept newer work or the files of another job.\n\nExample: muster rm digits"
 )]
 pub(crate) struct Rm {
-    /// The names of jobs, job arrays or local runs
+    /// The names of jobs, job arrays, sweeps or local runs
     #[arg(required = true)]
     jobs: Vec<String>,
     /// Do not ask for confirmation
@@ -63,7 +63,7 @@ impl Rm {
             // A script that cleans up a cluster, or repeats this command, must not delete a local run.
             (Some(run), None) if self.yes && self.has_working_cluster().await? => {
                 Err(Failure::bad_input(format!(
-                    "the cluster has no job named {:?}; to delete the local run, pass --local",
+                    "{} is a local run, not a job of the cluster; to delete it, pass --local",
                     run.name
                 )))
             }
@@ -129,18 +129,18 @@ impl Rm {
         self.report(&plan, false)
     }
 
-    /// Whether there is a cluster that can have run a job, and the user has not excluded it.
+    /// Whether there is a cluster with workers or jobs, and the user has not excluded it.
     async fn has_working_cluster(&self) -> Result<bool, Failure> {
-        match self.lookup.persistent_client()? {
-            Some(client) => Ok(!client.nodes().await?.nodes.is_empty()),
-            None => Ok(false),
-        }
+        let Some(client) = self.lookup.persistent_client()? else {
+            return Ok(false);
+        };
+        Ok(!client.nodes().await?.nodes.is_empty() || !Box::pin(client.jobs()).await?.is_empty())
     }
 
     async fn remove_from_cluster(mut self, jobs: &[JobHandle]) -> Outcome {
         let client = self.lookup.cluster.client_for_persistent_cluster()?;
         jobs.iter().for_each(JobHandle::mention_project);
-        self.jobs = jobs.iter().map(|job| job.name.clone()).collect();
+        self.jobs = jobs.iter().flat_map(JobHandle::job_names).collect();
         let mut plan = Box::pin(du::measure(&client, &self.jobs)).await?;
         // A job that has just ended may still be storing its outputs.
         if plan.jobs.iter().any(|it| !it.obstacle.is_empty()) {

@@ -31,11 +31,11 @@ use self::naming::{Existing, Naming, Submission};
 use self::queue_flags::{QueueFlags, check_support, expand_dependencies};
 use self::resource_flags::ResourceFlags;
 use self::send::Sender;
-use super::names::Names;
 use crate::commands::train::run::submitted::CommandOptions;
 use crate::commands::train::sweep;
 use crate::connect::ClusterArguments;
 use crate::failure::{Failure, Outcome};
+use crate::job_handle::Dependencies;
 use crate::jobfile::destination::Destination;
 use crate::jobfile::{JobArguments, SnapshotArguments, prepare, read_secrets};
 use crate::render::output::{eprint_line, escape_control_chars};
@@ -143,7 +143,7 @@ impl Submit {
             recommend_secrets(first);
             check_support(&client, &first.job.spec.queue).await?;
         }
-        let mut names = Names::new(&client);
+        let mut names = Dependencies::new(&client);
         for request in &mut requests {
             request.snapshot = Some(self.snapshot.options);
             expand_dependencies(&mut request.job, &mut names).await?;

@@ -1,10 +1,10 @@
-//! `muster hold`, `muster release` and `muster update`: change the queue settings of a job.
+//! `muster hold`, `muster release` and `muster update`: change the queue settings of jobs.
 
 use clap::{ArgGroup, Args};
 use muster_cluster::job::queue::{parse_priority, parse_time_limit_ms};
 use muster_proto::v1;
 
-use super::names::change_each;
+use super::change::{Change, Selection};
 use crate::connect::ClusterArguments;
 use crate::failure::Outcome;
 use crate::job_handle::JobLookup;
@@ -13,19 +13,19 @@ use crate::job_handle::JobLookup;
 #[derive(Debug, Args)]
 #[command(
     after_help = "A running job saves a checkpoint and frees its devices. A torchrun script gets \
-         SIGTERM instead.\n\nExample: muster hold digits"
+         SIGTERM instead.\n\nExamples: muster hold digits iris; muster hold --user bob"
 )]
 pub(crate) struct Hold {
     #[command(flatten)]
-    target: JobOrArray,
+    selection: Selection,
 }
 
 /// Let a held job start or resume
 #[derive(Debug, Args)]
-#[command(after_help = "Example: muster release digits")]
+#[command(after_help = "Examples: muster release digits iris; muster release --user bob")]
 pub(crate) struct Release {
     #[command(flatten)]
-    target: JobOrArray,
+    selection: Selection,
 }
 
 /// Change the priority or time limit of a queued or running job
@@ -48,13 +48,7 @@ pub(crate) struct Update {
     /// The new limit on the job's total running time, such as 90m, 2h or 1-12:00:00
     #[arg(long, group = "changes", value_name = "DURATION", value_parser = parse_time_limit_ms)]
     time_limit: Option<u64>,
-    #[command(flatten)]
-    target: JobOrArray,
-}
-
-#[derive(Debug, Args)]
-struct JobOrArray {
-    /// The name of a job or a job array
+    /// The name of a job, a job array or a sweep
     job: String,
     #[command(flatten)]
     lookup: JobLookup<ClusterArguments>,
@@ -65,13 +59,13 @@ struct JobOrArray {
 
 impl Hold {
     pub(crate) async fn run(self) -> Outcome {
-        self.target.set_held(true).await
+        self.selection.apply(Change::Hold).await
     }
 }
 
 impl Release {
     pub(crate) async fn run(self) -> Outcome {
-        self.target.set_held(false).await
+        self.selection.apply(Change::Release).await
     }
 }
 
@@ -82,28 +76,7 @@ impl Update {
             time_limit_ms: self.time_limit,
             ..v1::JobUpdate::default()
         };
-        self.target.apply(update).await
-    }
-}
-
-impl JobOrArray {
-    async fn set_held(self, is_held: bool) -> Outcome {
-        let update = v1::JobUpdate {
-            held: Some(is_held),
-            ..v1::JobUpdate::default()
-        };
-        self.apply(update).await
-    }
-
-    async fn apply(self, update: v1::JobUpdate) -> Outcome {
-        let (name, client) = self.lookup.connect(&self.job).await?;
-        change_each(&client, &name, self.json, async |job| {
-            let update = v1::JobUpdate {
-                job: job.to_owned(),
-                ..update.clone()
-            };
-            Ok(client.update_job(update).await?.message)
-        })
-        .await
+        let handles = [self.lookup.resolve_job_or_group(&self.job).await?];
+        Box::pin(Change::Update(update).apply_to_named(&handles, self.json)).await
     }
 }

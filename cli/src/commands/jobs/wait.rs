@@ -1,4 +1,4 @@
-//! `muster wait`: blocks until a job, or every job of an array, finishes.
+//! `muster wait`: blocks until a job, or every job of an array or a sweep, finishes.
 
 use std::process::ExitCode;
 
@@ -8,10 +8,9 @@ use muster_proto::{JobState, v1};
 use muster_runs::notice::warning;
 use muster_runs::review::warn_if_untrained;
 
-use super::names::{Names, Target, removed_failure};
 use crate::connect::ClusterArguments;
 use crate::failure::{Failure, Outcome, exit_code_for_state};
-use crate::job_handle::JobLookup;
+use crate::job_handle::{JobLookup, removed_failure};
 use crate::render::output::{eprint_line, print_lines};
 use crate::render::reasons;
 use crate::render::stored_outputs;
@@ -21,11 +20,11 @@ use crate::render::stored_outputs;
 #[command(
     after_help = "The wait continues while a job is suspended or held, and until its \
          log is complete and a program's outputs are stored.\n\nExit code: 0 \
-         completed, 1 failed or cancelled, 130 interrupted or out of time. For an array, it is \
-         that of the first job that did not complete."
+         completed, 1 failed or cancelled, 130 interrupted or out of time. For an array or a \
+         sweep, it is that of the first job that did not complete."
 )]
 pub(crate) struct Wait {
-    /// The name of a job or a job array
+    /// The name of a job, a job array or a sweep
     job: String,
     #[command(flatten)]
     lookup: JobLookup<ClusterArguments>,
@@ -35,19 +34,20 @@ pub(crate) struct Wait {
 }
 
 impl Wait {
-    pub(crate) async fn run(mut self) -> Outcome {
-        let (job, client) = self.lookup.connect(&self.job).await?;
-        self.job = job;
-        match Names::new(&client).resolve(&self.job).await? {
-            Target::Job => Ok(self.report(&self.job, until_end(&client, &self.job).await?)),
-            Target::Array(jobs) => self.wait_for_array(&client, jobs).await,
+    pub(crate) async fn run(self) -> Outcome {
+        let job = self.lookup.resolve_job_or_group(&self.job).await?;
+        job.mention_project();
+        let client = job.client()?;
+        match &job.group {
+            None => Ok(self.report(&job.name, until_end(client, &job.name).await?)),
+            Some(group) => self.wait_for_group(client, group.job_names()).await,
         }
     }
 
-    async fn wait_for_array(&self, client: &Client, jobs: Vec<v1::JobView>) -> Outcome {
+    async fn wait_for_group(&self, client: &Client, jobs: Vec<String>) -> Outcome {
         let mut code = ExitCode::SUCCESS;
         let mut removed = None;
-        let mut results = client.wait_for_jobs(jobs.into_iter().map(|view| view.job).collect());
+        let mut results = client.wait_for_jobs(jobs);
         while let Some(result) = results.next().await? {
             print_warnings(&result);
             let view = result.job.unwrap_or_default();

@@ -16,8 +16,8 @@ use muster_runs::project::{ALIAS, Project, Relation};
 use muster_runs::request::JobRequest;
 
 use super::array::{self, Array};
-use crate::commands::jobs::names::unless_refused;
 use crate::failure::Failure;
+use crate::job_handle::unless_refused;
 use crate::jobfile::JobArguments;
 use crate::render::output::eprint_line;
 

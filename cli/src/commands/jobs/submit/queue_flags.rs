@@ -8,8 +8,8 @@ use muster_cluster::quantity::format_duration_ms;
 use muster_job::PreparedJob;
 use muster_program::jobs::quoted;
 
-use crate::commands::jobs::names::{Names, Target, removed_failure};
 use crate::failure::Failure;
+use crate::job_handle::{Dependencies, Dependency, removed_failure};
 
 /// The option and the job file key of each kind of dependency.
 const DEPENDENCIES: [(&str, &str, Condition); 3] = [
@@ -32,7 +32,7 @@ pub(crate) struct QueueFlags {
     /// stops. A job with a limit may start earlier, by backfill
     #[arg(long, value_name = "DURATION", value_parser = parse_time_limit_ms)]
     time_limit: Option<u64>,
-    /// Start after this job, or every job of this array, has completed; may be repeated
+    /// Start after this job, or every job of this array or sweep, has completed; may be repeated
     #[arg(long, value_name = "JOB", value_delimiter = ',')]
     after: Vec<String>,
     /// Like --after, for a job that must end without completing
@@ -94,28 +94,29 @@ pub(super) async fn check_support(client: &Client, queue: &QueueSpec) -> Result<
     }
 }
 
-/// Replaces each array among a job's dependencies with the jobs of that array, and each name with
+/// Replaces each array or sweep among a job's dependencies with its jobs, and each name with
 /// that of this project's job.
 pub(crate) async fn expand_dependencies(
     job: &mut PreparedJob,
-    names: &mut Names<'_>,
+    names: &mut Dependencies<'_>,
 ) -> Result<(), Failure> {
     for (flag, key, condition) in DEPENDENCIES {
         let mut expanded = Vec::new();
         let mut is_changed = false;
         let dependencies = job.spec.queue.after.iter();
         for (name, _) in dependencies.filter(|(_, other)| **other == condition) {
-            let stored = names.in_project(name.as_str()).await?;
-            is_changed |= stored != name.as_str();
-            match names.resolve(&stored).await? {
-                Target::Job => expanded.push(stored),
-                Target::Array(jobs) => {
-                    let problem = jobs.first().and_then(removed_failure);
+            match Box::pin(names.resolve(name.as_str())).await? {
+                Dependency::Job(stored) => {
+                    is_changed |= stored != name.as_str();
+                    expanded.push(stored);
+                }
+                Dependency::Group(group) => {
+                    let problem = group.jobs.first().and_then(removed_failure);
                     if let Some(problem) = problem.filter(|_| condition == Condition::Success) {
                         return Err(Failure::bad_input(format!("{flag}: {problem}")));
                     }
                     is_changed = true;
-                    expanded.extend(jobs.into_iter().map(|view| view.job));
+                    expanded.extend(group.job_names());
                 }
             }
         }
