@@ -108,6 +108,7 @@ fn resources(resources: &v1::Resources) -> Value {
         "memory_bytes": resources.memory_bytes,
         "gpus": resources.gpus,
         "single_machine": resources.single_machine,
+        "per_node": resources.per_node,
         "exclude": resources.exclude,
     })
 }

@@ -79,6 +79,7 @@ pub(crate) fn spec(name: &str, overrides: &[&str]) -> JobSpec {
                 spec.workers.device = DeviceSpec::Cuda(None);
             }
             "single_machine" => spec.queue.resources.single_machine = value.parse().unwrap(),
+            "per_node" => spec.queue.resources.per_node = value.parse().unwrap(),
             "exclude" => spec.queue.resources.exclude.extend([worker(value)]),
             "hold" => spec.queue.starts_held = value.parse().unwrap(),
             "array" => spec.queue.array = Some(job(value)),

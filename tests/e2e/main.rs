@@ -41,6 +41,7 @@ mod logs; // the output of ranks on every coordinator
 mod machine; // host conditions: replaced binaries, resource limits
 mod models;
 mod moved; // resuming after directories have moved
+mod nodes; // `--nodes` and `--until-rank-0-exits`
 mod not_finite;
 mod operations; // day-to-day cluster administration
 mod orphans; // ranks that outlive their worker daemon

@@ -16,12 +16,12 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// named `go`.
 const WAIT_SCRIPT: &str = "echo $$ > pid-$TORCHELASTIC_RESTART_COUNT-$RANK; until [ -e go ]; do sleep 0.02; done; echo done";
 
-fn sandbox() -> Sandbox {
+pub(crate) fn sandbox() -> Sandbox {
     Sandbox::new(env!("CARGO_BIN_EXE_muster"))
 }
 
 /// Returns a `muster run` command with these options that runs a shell script.
-fn run(sandbox: &Sandbox, options: &[&str], script: &str) -> Command {
+pub(crate) fn run(sandbox: &Sandbox, options: &[&str], script: &str) -> Command {
     let mut command = sandbox.muster();
     command.args(["run", LONG_DETECT]).args(options);
     command.args(["--name", "script", "--", "sh", "-c", script]);
@@ -31,7 +31,11 @@ fn run(sandbox: &Sandbox, options: &[&str], script: &str) -> Command {
 
 /// Checks the exit code and that no process remains. Returns the sorted stdout lines, and stderr.
 #[track_caller]
-fn assert_exited(sandbox: &Sandbox, output: &Output, code: i32) -> (Vec<String>, String) {
+pub(crate) fn assert_exited(
+    sandbox: &Sandbox,
+    output: &Output,
+    code: i32,
+) -> (Vec<String>, String) {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let stdout = text(&output.stdout);
     let stderr = text(&output.stderr);

@@ -119,6 +119,7 @@ pub(crate) async fn prepare(
         inherits_stdin: options.exits_on_stdin_close,
         orphan_timeout: options.orphan_timeout,
         gpus: offer.uuids,
+        gpus_by_bus: offer.uuids_by_bus,
         gpu_set: offer.accessible_set,
         shares_gpus: options.shares_gpus,
         logs: folder.logs(),
@@ -197,6 +198,8 @@ struct GpuOffer {
     driver: Option<Driver>,
     /// The UUIDs of all GPUs visible to this worker, by index.
     uuids: Vec<String>,
+    /// The UUIDs of all GPUs that the worker can open, whatever its variables hide.
+    uuids_by_bus: Vec<String>,
     /// A name for the set of GPUs that this worker can open.
     accessible_set: String,
     /// Keeps other workers on this machine from offering the same GPUs.
@@ -234,6 +237,7 @@ fn claim_gpus(options: &Options) -> Result<GpuOffer, Error> {
         }
     }
     offer.uuids = devices::uuids_by_index(&inventory);
+    offer.uuids_by_bus = Vec::from_iter(inventory.all.iter().map(|gpu| gpu.uuid.clone()));
     offer.accessible_set = devices::accessible_set(&inventory);
     offer.driver = inventory.driver;
     Ok(offer)

@@ -54,6 +54,7 @@ mod tests {
             memory_bytes: Some(1 << 50),
             gpus: Some(2),
             single_machine: true,
+            per_node: false,
             exclude: [WorkerName::new("worker-1").unwrap()].into(),
         };
         let error = |wanted: &Resources, num_machines| check(wanted, 2, num_machines).unwrap_err();

@@ -17,6 +17,9 @@ pub(crate) fn requests(job: &v1::JobView) -> Option<String> {
     if resources.single_machine {
         parts.push("a single machine".to_owned());
     }
+    if resources.per_node {
+        parts.push("one rank per machine".to_owned());
+    }
     if !resources.exclude.is_empty() {
         let names: Vec<String> = resources.exclude.iter().map(ToString::to_string).collect();
         parts.push(format!("not on {}", names.join(", ")));

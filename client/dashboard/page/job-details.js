@@ -76,6 +76,7 @@ function describeRequests({ workers, resources, demand }) {
   if (resources?.memory_bytes) perRank.push(`${formatBytes(resources.memory_bytes)} of memory`);
   const parts = [perRank.length ? `${ranks}, each with ${perRank.join(", ")}` : ranks];
   if (resources?.single_machine) parts.push("on one machine");
+  if (resources?.per_node) parts.push("one per machine");
   if (demand?.gpu_model) parts.push(demand.gpu_model);
   const labels = Object.entries(demand?.labels ?? {}).map(([name, value]) => `${name}=${value}`);
   return [...parts, ...labels].join("; ");

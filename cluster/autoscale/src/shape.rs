@@ -88,7 +88,8 @@ impl Shape {
                 format_memory(request.memory_bytes)
             ));
         }
-        let limits = by_cpus.into_iter().chain(by_memory);
+        let by_node = needs.resources.per_node.then_some(1);
+        let limits = by_cpus.into_iter().chain(by_memory).chain(by_node);
         Ok(limits.fold(num_ranks.into(), u64::min) as u32)
     }
 

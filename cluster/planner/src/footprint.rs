@@ -9,6 +9,8 @@ pub(super) struct Footprint {
     /// At least 1.
     pub(super) num_devices: u32,
     pub(super) amount: Amount,
+    /// Whether a worker may have only one of the job's processes.
+    pub(super) is_per_node: bool,
 }
 
 /// Thousandths of a CPU, and bytes of memory. A worker's free amount is negative while a job lists
@@ -21,12 +23,13 @@ impl Footprint {
         Self {
             num_devices: spec.resources().devices_per_process(),
             amount: spec.resources().per_process().into(),
+            is_per_node: spec.resources().per_node,
         }
     }
 
-    /// Whether the process needs nothing but one device.
+    /// Whether the process needs nothing but any one device.
     pub(super) fn is_one_device(self) -> bool {
-        self.num_devices == 1 && self.amount.is_zero()
+        self.num_devices == 1 && self.amount.is_zero() && !self.is_per_node
     }
 
     /// Counts the processes that fit on a worker with `num_devices` suitable devices and `room`.
@@ -36,6 +39,7 @@ impl Footprint {
         }
         let pairs = room.0.into_iter().zip(self.amount.0);
         let counts = pairs.filter_map(|(room, request)| room.max(0).checked_div(request));
+        let counts = counts.chain(self.is_per_node.then_some(1));
         counts.fold(i64::from(num_devices / self.num_devices), i64::min) as u32
     }
 }
@@ -94,8 +98,12 @@ pub(super) fn needs_counts_per_worker(spec: &JobSpec) -> bool {
 pub(super) fn describe(spec: &JobSpec) -> String {
     let resources = spec.resources();
     let mut text = String::new();
-    if !Footprint::of(spec).is_one_device() {
+    let footprint = Footprint::of(spec);
+    if footprint.num_devices > 1 || !footprint.amount.is_zero() {
         text += &format!("; each rank needs {}", resources.describe_requests());
+    }
+    if resources.per_node {
+        text += "; each rank needs its own machine";
     }
     if resources.single_machine {
         text += "; all ranks must be on one machine";

@@ -78,7 +78,8 @@ impl<'a> NextWorld<'a> {
         }
         let num_without_progress = self.num_without_progress();
         let restarts = running.job.spec.restarts;
-        if restarts.is_some_and(|max| num_without_progress > max) {
+        let is_hopeless = num_without_progress > 0 && self.has_failed_at_start();
+        if is_hopeless || restarts.is_some_and(|max| num_without_progress > max) {
             return self.fail(num_without_progress);
         }
         if !running.job.spec.is_script()
@@ -130,7 +131,9 @@ impl<'a> NextWorld<'a> {
             job: running.name.clone(),
             world,
             reason: self.describe(members),
-            predecessor_progressed: self.progressed() || self.is_planned(),
+            predecessor_progressed: self.progressed()
+                || self.is_planned()
+                || running.has_script_lost_machine(),
             suspect_shards,
             digests_variables: false,
         })
@@ -265,6 +268,13 @@ impl<'a> NextWorld<'a> {
         self.survivors.iter().all(|survivor| survivor.report.paused)
     }
 
+    /// Returns whether the world's first failure is that of a script which has hardly started.
+    fn has_failed_at_start(&self) -> bool {
+        let failure = self.running.program_failure();
+        let status = failure.and_then(|failure| self.statuses.get(failure.rank.0 as usize));
+        matches!(status, Some(RankStatus::Closed(report)) if report.failed_at_start)
+    }
+
     fn has_found_bad_link(&self) -> bool {
         let mut reports = self.survivors.iter().map(|survivor| survivor.report);
         reports.any(|report| !report.isolated.is_empty())
@@ -280,7 +290,8 @@ impl<'a> NextWorld<'a> {
     /// Returns the number of consecutive worlds, including this one, that completed no step even
     /// though no rank was lost and no bad link was found.
     fn num_without_progress(&self) -> u32 {
-        let all_survived = self.survivors.len() == self.closed_world.ranks.len();
+        let all_survived = self.survivors.len() == self.closed_world.ranks.len()
+            && !self.running.has_script_lost_machine();
         if self.progressed() || self.is_planned() || !all_survived || self.has_found_bad_link() {
             0
         } else {

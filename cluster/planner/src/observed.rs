@@ -18,6 +18,8 @@ pub struct Observed {
     /// The workers that get no new processes, because they are waiting for their ranks to leave,
     /// are registering again, are suspected of failing every job, or are over their pool's budget.
     pub leaving: BTreeSet<WorkerName>,
+    /// The workers that have announced their shutdown, as after a spot notice.
+    pub shutting_down: BTreeSet<WorkerName>,
     /// The workers of the pools that have used their daily budget.
     pub over_budget: BTreeSet<WorkerName>,
     /// The workers whose health check has failed. They get no new processes.

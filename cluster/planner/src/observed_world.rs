@@ -94,6 +94,8 @@ pub struct CloseReport {
     pub reason: String,
     /// Whether the rank closed after a step as instructed, in which case the other ranks do so too.
     pub paused: bool,
+    /// Whether the rank's script has failed so early that a restart would probably fail again.
+    pub failed_at_start: bool,
     /// The peers that the rank cannot reach.
     pub lost: Vec<RankId>,
     /// The ranks with incorrect results, possibly including the reporting rank.

@@ -309,7 +309,7 @@ impl<'a> Pass<'a> {
                 return (!is_full || !job.standbys.is_empty()).then_some(task);
             }
         };
-        let outcome = final_outcome(job, observed_world, &reason).or_else(|| {
+        let outcome = final_outcome(running, &reason).or_else(|| {
             suspect_shards::failure_outcome(job, observed_world, suspect_shards.as_ref(), &reason)
         });
         if let Some(outcome) = outcome {
@@ -348,6 +348,7 @@ impl<'a> Pass<'a> {
             reason,
             since: waiting_for_ranks_since_ms(running),
             observed_world: running.observed_world,
+            has_lost_machine: running.has_script_lost_machine(),
             last_failure_ms: &running.observed.last_failure_ms,
             suspect_shards,
             kind,
@@ -483,17 +484,16 @@ fn overdue_outcome(running: &RunningJob<'_>) -> Option<Outcome> {
 }
 
 /// Returns the outcome of a job whose world is lost, or `None` if the job gets another world.
-fn final_outcome(
-    job: &Job,
-    observed_world: Option<&ObservedWorld>,
-    reason: &str,
-) -> Option<Outcome> {
+fn final_outcome(running: &RunningJob<'_>, reason: &str) -> Option<Outcome> {
+    let job = running.job;
+    let observed_world = running.observed_world;
     if let Phase::Stopping(stop) = job.phase {
         let reason =
             format!("the job lost its ranks before it could write another checkpoint: {reason}");
         return Some(job.outcome_at_checkpoint(stop.into(), reason));
     }
-    let is_failed_attempt = observed_world.is_none_or(ObservedWorld::is_failed_attempt);
+    let is_failed_attempt = observed_world.is_none_or(ObservedWorld::is_failed_attempt)
+        && !running.has_script_lost_machine();
     let num_without_progress = job.num_worlds_without_progress.saturating_add(1);
     let max = job
         .spec

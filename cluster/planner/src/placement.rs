@@ -41,6 +41,8 @@ pub(super) struct WorldRequest<'a> {
     pub(super) since: Option<u64>,
     /// The observations of the job's last world.
     pub(super) observed_world: Option<&'a ObservedWorld>,
+    /// Whether that world is a script's, and has ended because it lost a machine.
+    pub(super) has_lost_machine: bool,
     /// The workers on which the last job has failed, each with the time.
     pub(super) last_failure_ms: &'a BTreeMap<WorkerName, u64>,
     /// The logical shards suspected of crashing ranks.
@@ -186,9 +188,8 @@ pub(super) fn place_world(
             recovery: None,
         },
         reason,
-        predecessor_progressed: request
-            .observed_world
-            .is_some_and(|world| !world.is_failed_attempt()),
+        predecessor_progressed: request.has_lost_machine
+            || (request.observed_world).is_some_and(|world| !world.is_failed_attempt()),
         suspect_shards: request.suspect_shards,
         // Earlier builds reject such an entry, so set this only if it makes a difference.
         digests_variables: job.previous_settings.as_ref().is_some_and(|previous| {

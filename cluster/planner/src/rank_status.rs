@@ -112,6 +112,17 @@ impl<'a> RunningJob<'a> {
         self.observed_world?.program_failure
     }
 
+    /// Returns whether a script's world is losing a machine, or has lost one. That explains the
+    /// exits of all of its programs.
+    pub(super) fn has_script_lost_machine(&self) -> bool {
+        let mut ranks = self.job.world.iter().flat_map(|world| &world.ranks);
+        self.job.spec.is_script()
+            && ranks.any(|rank| {
+                !self.is_worker_connected(rank)
+                    || self.observed.shutting_down.contains(&rank.location.worker)
+            })
+    }
+
     /// Returns the minimum number of ranks on which the model fits in memory, or 0 if unknown.
     pub(super) fn required_ranks(&self) -> usize {
         let required = self

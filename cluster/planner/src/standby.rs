@@ -212,6 +212,8 @@ fn score_workers<'a>(
     let usable = usable.filter(|worker| worker.is_usable && worker.is_local == is_world_local);
     let machine = machine_for(&job.spec, workers.get(&first.worker)?.node);
     let usable = usable.filter(|worker| machine_for(&job.spec, worker.node) == machine);
+    let occupied = occupied_nodes(running, world);
+    let usable = usable.filter(|worker| !occupied.contains(worker.name));
     let scores = usable.filter_map(|entry| {
         let worker = entry.name;
         let node = entry.node;
@@ -239,6 +241,18 @@ fn score_workers<'a>(
         is_usable.then_some((score, device))
     });
     Some(scores.collect())
+}
+
+/// Returns the workers that have a process of a job with one process per machine.
+fn occupied_nodes<'a>(running: &RunningJob<'a>, world: &'a World) -> BTreeSet<&'a WorkerName> {
+    if !running.job.spec.resources().per_node {
+        return BTreeSet::new();
+    }
+    let ranks = (0u32..).map(RankId).zip(&world.ranks);
+    let ranks = ranks.filter(|(rank, placement)| !running.has_exited(*rank, placement));
+    let locations = ranks.map(|(_, placement)| &placement.location);
+    let locations = locations.chain(running.job.standbys.values());
+    locations.map(|location| &location.worker).collect()
 }
 
 /// Returns whether any device of the kind that the job runs on is free.

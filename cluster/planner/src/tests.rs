@@ -108,6 +108,9 @@ scenarios! {
     poison_single_rank
     programs
     script_ranks
+    script_failures
+    per_node
+    per_node_preempts
     past_the_budget
     program_rank_order
     random_failures_at_one_step

@@ -125,6 +125,7 @@ impl ClusterState {
                 "value of single_machine",
                 wants.single_machine && !had.single_machine,
             ),
+            ("value of per_node", wants.per_node != had.per_node),
             (
                 "list of excluded workers",
                 differs(&had.exclude, &wants.exclude),

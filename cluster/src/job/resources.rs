@@ -12,6 +12,8 @@ use crate::text::format_count;
 
 /// The maximum number of GPUs of one process.
 pub const MAX_GPUS_PER_PROCESS: u32 = 64;
+/// The key that starts one process on each machine.
+pub const PER_NODE_PATH: &str = "workers.per_node";
 const MAX_EXCLUDED_WORKERS: usize = 1_000;
 
 /// The requests of each process of a job, and the job's restrictions on machines.
@@ -24,6 +26,8 @@ pub struct Resources {
     pub gpus: Option<u32>,
     /// Whether all processes must run on workers with the same host.
     pub single_machine: bool,
+    /// Whether each process is the job's only one on its worker, and starts its own processes.
+    pub per_node: bool,
     /// The workers that the job must not use.
     pub exclude: BTreeSet<WorkerName>,
 }
@@ -36,7 +40,7 @@ pub struct Capacity {
     pub memory_bytes: u64,
 }
 
-pub(super) const KEYS: [Key; 5] = [
+pub(super) const KEYS: [Key; 6] = [
     Key::of("cpus", Kind::TextOrNumber, "2")
         .optional()
         .about("CPUs reserved for each rank, such as 0.5 or 4; default: the policy's, or none."),
@@ -49,6 +53,10 @@ pub(super) const KEYS: [Key; 5] = [
     Key::of("single_machine", Kind::Flag, "true")
         .optional()
         .about("Run all ranks on one machine; default: false."),
+    Key::of("per_node", Kind::Flag, "true").optional().about(
+        "Start a program once on each machine, without torchrun's variables for ranks; min and max \
+         then count machines; default: false.",
+    ),
     Key::of("exclude", Kind::TextList, "[\"worker-3\"]")
         .optional()
         .about("Workers that the job must not use."),
@@ -64,11 +72,23 @@ impl Resources {
         if let Some(message) = gpus.and_then(|gpus| gpu_conflict(resolved, gpus)) {
             resolved.refuse("workers.gpus", message);
         }
+        let single_machine = resolved.table.get("workers.single_machine") == Some("true");
+        let per_node = resolved.table.get(PER_NODE_PATH) == Some("true");
+        if per_node && !resolved.table.has_program() {
+            resolved.refuse(
+                PER_NODE_PATH,
+                "per_node applies only to a program; remove it",
+            );
+        } else if per_node && single_machine {
+            let message = "per_node conflicts with single_machine; remove one of them";
+            resolved.refuse(PER_NODE_PATH, message);
+        }
         Self {
             millicpus: parse(resolved, "workers.cpus", parse_millicpus),
             memory_bytes: parse(resolved, "workers.memory", parse_memory_bytes),
             gpus,
-            single_machine: resolved.table.get("workers.single_machine") == Some("true"),
+            single_machine,
+            per_node,
             exclude: exclude.into_iter().collect(),
         }
     }
@@ -91,7 +111,7 @@ impl Resources {
     /// Returns whether the job has neither requests nor restrictions.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        !self.has_requests() && !self.single_machine && self.exclude.is_empty()
+        !self.has_requests() && !self.single_machine && !self.per_node && self.exclude.is_empty()
     }
 
     /// Returns whether the job requests CPUs, memory or a number of GPUs.

@@ -88,6 +88,9 @@ pub struct RankFailure {
     pub worker: WorkerName,
     /// The cause, in one sentence.
     pub message: String,
+    /// Whether the failure ends the job. For a script, the planner decides that once it knows that
+    /// no machine was lost.
+    pub is_final: bool,
     /// Set if the user's program has failed.
     pub program_failure: Option<ProgramFailure>,
 }
@@ -325,6 +328,7 @@ impl WorldTracker {
         let report = CloseReport {
             reason,
             paused: closed.paused,
+            failed_at_start: closed.failed_at_start,
             lost: closed.lost.into_iter().map(RankId).collect(),
             suspects: closed.suspects.into_iter().map(RankId).collect(),
             isolated: closed.isolated.into_iter().map(RankId).collect(),

@@ -15,6 +15,7 @@ pub fn resources_to_proto(resources: &Resources) -> Option<v1::Resources> {
         memory_bytes: resources.memory_bytes,
         gpus: resources.gpus,
         single_machine: resources.single_machine,
+        per_node: resources.per_node,
         exclude: resources.exclude.iter().map(ToString::to_string).collect(),
     })
 }
@@ -33,6 +34,7 @@ pub fn resources_from_proto(message: &v1::Resources) -> Result<Resources, BadMes
         memory_bytes: message.memory_bytes,
         gpus: message.gpus,
         single_machine: message.single_machine,
+        per_node: message.per_node,
         exclude: exclude.collect::<Result<_, _>>()?,
     })
 }

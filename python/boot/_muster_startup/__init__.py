@@ -21,6 +21,7 @@
 - ``process_view`` shows an adapted program a process for each shard.
 - ``second_rank`` runs the start of the program again as rank 1, to find data that is divided by rank.
 - ``launchers`` makes a torchrun inside an adapted program start one process.
+- ``own_processes`` lets a script have its own process group or launcher.
 - ``observer`` measures a stock or an adapted trainer, so that ``muster check`` can compare them.
 - ``watchdog`` samples a torchrun script, so that its rank can find a hang.
 
@@ -31,7 +32,7 @@ of the ``muster`` package use its name, ``exits.record_as``, ``prompts.follow_ru
 import os
 import sys
 
-from . import adapt, exits, gpus, output, prompts, relaunch, second_rank
+from . import adapt, exits, gpus, output, own_processes, prompts, relaunch, second_rank
 from .imports import when_imported
 from .plan import LaunchPlan, read_plan
 
@@ -144,6 +145,7 @@ def _install_hooks(plan: LaunchPlan) -> None:
     prompts.install(plan)
     gpus.install(plan)
     adapt.install(plan)
+    own_processes.install(plan)
     if plan.kind == "run":
         second_rank.install(plan)
     sample_file = plan.hang_sample_file

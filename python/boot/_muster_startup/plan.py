@@ -32,6 +32,17 @@ class InputsPlan:
         self.wrapper_started_ns: int = values.get("wrapper_started_ns") or 0
 
 
+class ScriptWorld:
+    """The processes that Muster starts for a script."""
+
+    def __init__(self, values: "dict[str, Any]") -> None:
+        self.is_per_node: bool = values["unit"] == "nodes"
+        self.size: int = values["num_nodes" if self.is_per_node else "num_ranks"]
+        self.local_size: int = values.get("num_local_ranks", 1)
+        # The host and the port of the store that Muster serves.
+        self.store = None if self.is_per_node else (values["store_host"], values["store_port"])
+
+
 class LaunchPlan:
     """The way in which a rank starts its program. It is not a dataclass, because that module is slow to import."""
 
@@ -50,6 +61,8 @@ class LaunchPlan:
         self.check: str | None = values.get("check")
         # Only `with_changes` sets this: the file to which a trial of rank 1 writes the description of its data.
         self.second_rank_file: str | None = values.get("second_rank_file")
+        self.allowed: list[str] = values.get("allowed", [])
+        self.world = ScriptWorld(values["world"]) if values.get("world") else None
         self.snapshot = SnapshotPlan(values["snapshot"]) if values["snapshot"] else None
         self.inputs = InputsPlan(values["inputs"]) if values["inputs"] else None
         self.sandbox_folder: str | None = values["sandbox_folder"]
@@ -58,8 +71,10 @@ class LaunchPlan:
         self.hang_sample_file: str | None = values.get("hang_sample_file")
         self.input_file: str | None = values["input_file"]
         self.answers_file: str | None = values["answers_file"]
+        # The UUIDs of the rank's own GPUs.
+        self.rank_gpus: str | None = values["rank_gpus"]
         # The value of CUDA_VISIBLE_DEVICES that Muster has chosen, if any.
-        self.gpus: str | None = values["rank_gpus"] if values["gpus"] is None else values["gpus"]
+        self.gpus: str | None = self.rank_gpus if values["gpus"] is None else values["gpus"]
 
 
 def read_plan() -> "LaunchPlan | None":

@@ -7,7 +7,7 @@ import sys
 import pytest
 from device_case import lines
 from gpu_case import GpuCase, write_script
-from launcher import MUSTER
+from launcher import LONG_DETECT, MUSTER
 
 LOOP = """
     exec(os.environ["SELECTION"])
@@ -69,3 +69,37 @@ class AssignmentTest(GpuCase):
         selection = "os.putenv('CUDA_VISIBLE_DEVICES', '0')"
         outcome = self.run_script(LOOP, 1, code=1, SELECTION=selection, CUDA_VISIBLE_DEVICES="5")
         self.assertRegex(outcome.output, r"the model is on cuda:0 \(GPU-.*01\), but this rank's GPU is GPU-.*06")
+
+
+class NodeTest(GpuCase):
+    """Jobs with ``--nodes`` on a cluster whose worker offers the GPUs 5 and 6."""
+
+    def setUp(self):
+        self.root = self.folder()
+        self.variables = os.environ | {"CUDA_VISIBLE_DEVICES": "5,6", "MUSTER_STATE": str(self.root / "state")}
+        command = [MUSTER, "up", "--port=0", "--json", LONG_DETECT]
+        cluster = self.enterContext(subprocess.Popen(command, env=self.variables, stdout=subprocess.PIPE))
+        self.addCleanup(cluster.terminate)
+        self.assertIn(b"coordinator", cluster.stdout.readline())
+
+    def submit(self, source):
+        """Return the job's log."""
+        write_script(self.root, source)
+        options = {"cwd": self.root, "env": self.variables, "text": True, "capture_output": True}
+        subprocess.run([MUSTER, "submit", "--nodes=1", "--", sys.executable, "main.py"], check=True, **options)
+        log = subprocess.run([MUSTER, "logs", "main", "--until-end"], check=False, **options)
+        return log.stdout + log.stderr
+
+    def test_program_selects_by_number_or_by_position(self):
+        source = """
+            seen = [os.environ["CUDA_VISIBLE_DEVICES"]]
+            for value in ("7", "1,0", "6"):
+                os.environ["CUDA_VISIBLE_DEVICES"] = value
+                seen.append(os.environ["CUDA_VISIBLE_DEVICES"])
+            print("seen", *seen, "used", torch.ones(1, device="cuda").item(), gpu_standin.current_gpu())
+        """
+        self.assertIn("seen 5,6 5,6 6,5 6 used 1.0 6", self.submit(source))
+
+    def test_gpu_of_another_job_is_refused(self):
+        log = self.submit("os.putenv('CUDA_VISIBLE_DEVICES', '0,1'); torch.ones(1, device='cuda')")
+        self.assertRegex(log, "includes GPU-.*01, which is not assigned to this job")

@@ -1,9 +1,11 @@
 //! The environment variables that give a program its position in a world.
 //!
-//! The variables of `torchrun` are always set. Those of other frameworks are set only if the
-//! program uses that framework, because some libraries would otherwise assume a different launcher.
+//! The variables of `torchrun` are set unless the job is [`per_node`]. Those of other frameworks are
+//! set only if the program uses that framework, because some libraries would otherwise assume a
+//! different launcher.
 
 mod gloo;
+pub mod per_node;
 
 use std::net::SocketAddr;
 

@@ -8,6 +8,7 @@ mod adapt;
 mod groups;
 mod image;
 mod numerics;
+mod scripts;
 mod shards;
 
 use std::path::{Path, PathBuf};
@@ -32,6 +33,7 @@ pub use groups::group_conflict;
 pub use image::{IMAGE_PATH, ImageSpec, MOUNTS_PATH, Mount};
 pub use muster_training::spike::parse_range;
 pub use numerics::{DETERMINISTIC_PATH, Numerics, with_precision_of_new_job};
+pub(crate) use scripts::UNTIL_FIRST_PATH;
 pub(crate) use shards::chooses_shards;
 pub use shards::with_default_shards;
 
@@ -54,8 +56,9 @@ pub struct ProgramSpec {
     pub variables: Vec<(String, String)>,
     /// The framework whose variables must be set, if it is not PyTorch.
     pub framework: Option<Framework>,
-    /// The number of compute threads per rank, passed as `OMP_NUM_THREADS`.
-    pub threads: u32,
+    /// The number of compute threads per rank, passed as `OMP_NUM_THREADS`. A job with one process
+    /// per machine has no default.
+    pub threads: Option<u32>,
     /// Python modules to import once for all launches; `None` selects slow imports automatically.
     pub preload: Option<Vec<String>>,
     /// The number of shards per step, if the program passes its gradients to Muster. `None` if the
@@ -67,6 +70,8 @@ pub struct ProgramSpec {
     pub numerics: Numerics,
     /// The time that a program which manages its own state may take to exit after a signal.
     pub shutdown_timeout: Duration,
+    /// Whether a script's job is complete once the program of rank 0 has succeeded.
+    pub ends_with_first_rank: bool,
     /// The response to a hang.
     pub hang_policy: HangPolicy,
 }
@@ -109,7 +114,9 @@ const PROGRAM_KEYS: [Key; 13] = [
     Key::integer("threads", 1, 4096, "1")
         .default_to_example()
         .affects(Affects::Steps)
-        .about("The value of OMP_NUM_THREADS for each rank."),
+        .about(
+            "The value of OMP_NUM_THREADS for each rank; with workers.per_node, unset by default.",
+        ),
     Key::integer("restarts", 0, 1_000_000, "3")
         .default_to_example()
         .affects(Affects::Nothing)
@@ -229,7 +236,13 @@ pub fn schema() -> &'static Schema {
     static SCHEMA: LazyLock<Schema> = LazyLock::new(|| {
         let program = Section {
             name: "program",
-            keys: [&PROGRAM_KEYS[..], &image::KEYS, &groups::KEYS].concat(),
+            keys: [
+                &PROGRAM_KEYS[..],
+                &scripts::KEYS,
+                &image::KEYS,
+                &groups::KEYS,
+            ]
+            .concat(),
             choice: None,
         };
         let train = Section {
@@ -301,6 +314,7 @@ pub fn check(draft: &JobDraft, base_dir: &Path) -> Result<JobSpec, Error> {
     if resolved.is_valid() {
         let table = resolved.table.clone();
         resolve_state_location(&mut resolved, num_shards.is_some(), num_ranks);
+        scripts::resolve(&mut resolved, num_shards.is_some());
         image::validate(&mut resolved);
         spike::validate(&mut resolved);
         let run_keys = spike::KEYS.into_iter().chain([AUDIT_KEY]);
@@ -443,11 +457,12 @@ impl ProgramSpec {
             },
             variables: pairs.ok_or_else(|| table.unknown("program.variables", "NAME=value"))?,
             framework: framework.transpose()?,
-            threads: table.value("program.threads")?,
+            threads: table.optional("program.threads")?,
             preload: optional_strings(table, "program.preload")?,
             num_shards: table.optional(SHARDS_PATH)?,
             is_adapted: is_adapted(table),
             numerics: Numerics::from_table(table)?,
+            ends_with_first_rank: table.get(UNTIL_FIRST_PATH) == Some("true"),
             hang_policy: table.optional(HANG_TIMEOUT_PATH)?.unwrap_or_default(),
             shutdown_timeout: Duration::from_secs(
                 shutdown_timeout_s.unwrap_or(DEFAULT_SHUTDOWN_TIMEOUT_S),

@@ -323,7 +323,11 @@ impl Keeper {
         };
         let is_first = launch.plan.as_ref().is_some_and(|plan| plan.is_first);
         let input = input::open_shared().filter(|_| is_first);
-        let mut child = Command::new(program)
+        let mut command = Command::new(program);
+        for name in launch.removed_variables() {
+            command.env_remove(name);
+        }
+        let mut child = command
             .args(arguments)
             .current_dir(&launch.folder)
             .envs(launch.environment())

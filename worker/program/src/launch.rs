@@ -15,8 +15,8 @@ use std::path::{Path, PathBuf};
 use muster_training::vector::CpuFeatures;
 use serde::{Deserialize, Serialize};
 
-use crate::environment::VISIBLE_GPUS_ENV_VAR;
-use plan::LaunchPlan;
+use crate::environment::{VISIBLE_GPUS_ENV_VAR, per_node};
+use plan::{LaunchPlan, ScriptWorld};
 
 /// The variable that says that the user has not passed `--shards`. It is also among the stored
 /// settings of a local job whose program was first started as a torchrun script.
@@ -66,14 +66,29 @@ pub struct Launch {
 impl Launch {
     /// Gives the program these GPUs in place of its rank's own, unless it must see none. The plan
     /// repeats them, because the program may overwrite the variable.
-    pub fn set_gpus(&mut self, uuids: &[&str]) {
+    pub fn set_gpus(&mut self, gpus: &[&str]) {
         let Some(plan) = &mut self.plan else {
             return;
         };
-        let gpus = plan.gpus.get_or_insert_with(|| uuids.join(","));
+        let gpus = plan.gpus.get_or_insert_with(|| gpus.join(","));
         let variable = (VISIBLE_GPUS_ENV_VAR.to_owned(), gpus.clone());
         // The job's own variables come later, and take precedence.
         self.variables.insert(0, variable);
+    }
+
+    /// Tells a script which processes Muster has started.
+    pub fn set_world(&mut self, world: ScriptWorld) {
+        if let Some(plan) = &mut self.plan {
+            plan.world = Some(world);
+        }
+    }
+
+    /// Returns the keeper's variables that the program must not inherit.
+    pub(crate) fn removed_variables(&self) -> &'static [&'static str] {
+        match self.plan.as_ref().and_then(|plan| plan.world) {
+            Some(ScriptWorld::Nodes { .. }) => per_node::REMOVED_VARIABLES,
+            Some(ScriptWorld::Ranks { .. }) | None => &[],
+        }
     }
 
     /// Returns the variables that the program gets in addition to the keeper's and the plan's.

@@ -5,8 +5,11 @@
 //! The keeper is the process that supervises a user's program.
 
 mod completed;
+mod messages;
+mod monitor;
 mod peers;
 mod shutdown;
+mod supervision;
 mod watchdog;
 mod world;
 
@@ -155,8 +158,8 @@ pub(crate) fn run_lifecycle(
         .node
         .as_ref()
         .and_then(|node| node.log_files.as_ref());
-    let modules = if log_files.is_some_and(LogFiles::has_redirects) {
-        // A shell redirects the output, so the program cannot be forked from an interpreter.
+    let modules = if log_files.is_some_and(LogFiles::has_redirects) || runner.is_per_node() {
+        // A shell redirects the output, or the program is a launcher whose children do the imports.
         Some(Vec::new())
     } else {
         runner.program_spec.preload.clone()
@@ -181,6 +184,11 @@ pub(crate) fn run_lifecycle(
 }
 
 impl ProgramRunner<'_> {
+    /// Whether the program is the only one of its machine, and starts its own processes.
+    fn is_per_node(&self) -> bool {
+        self.spec.resources().per_node
+    }
+
     /// Reports that the rank is listening, and has its files for the world `generation`. The launcher
     /// of a local run moves no files, so its ranks are ready for every world at once.
     fn report_ready(&self, generation: u64) {
@@ -235,7 +243,7 @@ impl ProgramRunner<'_> {
 
     fn launch(&self, variables: Vec<(String, String)>, is_first: bool) -> Launch {
         let node = self.node.as_ref();
-        let threads = node.map_or(Some(self.program_spec.threads), |node| node.threads);
+        let threads = node.map_or(self.program_spec.threads, |node| node.threads);
         // Libraries read this variable when they are imported, so preloading needs it too.
         let threads = threads.map(|threads| ("OMP_NUM_THREADS".to_owned(), threads.to_string()));
         Launch {

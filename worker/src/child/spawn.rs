@@ -46,6 +46,8 @@ pub(crate) struct LaunchOptions {
     pub(crate) orphan_timeout: Duration,
     /// The UUIDs of the GPUs visible to this worker, by index; empty if it offers none.
     pub(crate) gpus: Vec<String>,
+    /// The UUIDs of all GPUs that this worker can open, in the order of the PCI bus.
+    pub(crate) gpus_by_bus: Vec<String>,
     /// A name for the set of GPUs that this worker can open.
     pub(crate) gpu_set: String,
     /// Whether several ranks may share one GPU.
@@ -241,6 +243,7 @@ fn rank_command(
     }
     // A program may overwrite `CUDA_VISIBLE_DEVICES`, so a private variable repeats its value.
     command.env_remove("MUSTER_RANK_GPUS");
+    command.env_remove("MUSTER_RANK_GPU_NUMBERS");
     if request.hides_gpus {
         command
             .env("CUDA_VISIBLE_DEVICES", "")
@@ -248,7 +251,21 @@ fn rank_command(
     } else if !request.gpus.is_empty() {
         // Expose only the rank's own GPUs, regardless of CUDA's device order. Every rank then sees
         // its GPU at index 0, so kernel caches keyed by device index work for all GPUs.
-        let uuids = gpu_uuids(request.gpus, launch)?.join(",");
+        let uuids = gpu_uuids(request.gpus, launch)?;
+        // A MIG instance has no number.
+        let number = |uuid| {
+            Some(
+                launch
+                    .gpus_by_bus
+                    .iter()
+                    .position(|it| it == uuid)?
+                    .to_string(),
+            )
+        };
+        if let Some(numbers) = uuids.iter().map(number).collect::<Option<Vec<_>>>() {
+            command.env("MUSTER_RANK_GPU_NUMBERS", numbers.join(","));
+        }
+        let uuids = uuids.join(",");
         command
             .env("CUDA_VISIBLE_DEVICES", &uuids)
             .env("MUSTER_RANK_GPUS", &uuids)

@@ -139,6 +139,7 @@ fn launch_options(folder: &Path) -> LaunchOptions {
         inherits_stdin: false,
         orphan_timeout: Duration::from_secs(30),
         gpus: Vec::new(),
+        gpus_by_bus: Vec::new(),
         gpu_set: String::new(),
         shares_gpus: false,
         logs: folder.join("logs"),

@@ -81,6 +81,10 @@ fn control_keys<'a>(spec: &JobSpec) -> impl Iterator<Item = (&'a str, String)> {
             resources.single_machine.then(|| "true".into()),
         ),
         (
+            "workers.per_node",
+            resources.per_node.then(|| "true".into()),
+        ),
+        (
             "workers.exclude",
             exclude.first().map(|_| format!("{exclude:?}")),
         ),

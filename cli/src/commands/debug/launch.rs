@@ -200,7 +200,7 @@ impl Options {
             .flatten();
         let threads = program
             .as_ref()
-            .map_or(num_cores() / ranks.max, |it| it.threads);
+            .map_or(num_cores() / ranks.max, |it| it.threads.unwrap_or(1));
         let node = program.map(|program| Node {
             command: program.command,
             folder: program.folder,

@@ -1,6 +1,7 @@
 //! `muster submit`: submits a job, or every job of a sweep or an array, to a cluster.
 
 mod array;
+mod machine_size;
 mod naming;
 pub(crate) mod queue_flags;
 pub(crate) mod resource_flags;
@@ -15,7 +16,9 @@ use std::time::Duration;
 use clap::Args;
 use clap::builder::ArgPredicate;
 use muster_client::Client;
+use muster_cluster::job::Override;
 use muster_cluster::job::source::Source;
+use muster_cluster::text::format_count;
 use muster_program::keeper::is_python;
 use muster_program::snapshot::FileKind;
 use muster_proto::{JobState, v1};
@@ -55,8 +58,8 @@ const REASON_POLL_INTERVAL: Duration = Duration::from_millis(20);
         .required(false)
         .required_unless_present("command")
         .default_value_if("command", ArgPredicate::IsPresent, "-")),
-    after_help = "The command returns once the jobs are queued; `muster wait` waits for a job \
-         or an array. Each queue option replaces a key of the job file's [queue] section.\n\n\
+    after_help = "The command returns once the jobs are queued; `muster wait` waits for a job, \
+         an array or a sweep. Each queue option replaces a key of the job file's [queue] section.\n\n\
          Submitting an array again resumes its stopped jobs, and leaves its queued, running and \
          completed jobs as they are.\n\n\
          Examples: muster submit job.toml --coordinator 10.0.0.1:4600\n          \
@@ -128,17 +131,13 @@ impl Submit {
         ));
         self.job.flags = [self.resources.overrides(), self.queue.overrides()].concat();
         self.apply_command()?;
-        let mut requests = match &self.array {
-            Some(array) => array.jobs(&self.job)?,
-            None if sweep::is_sweep(&self.job) => {
-                let (name, variants) = sweep::variants(&self.job, Path::new(""))?;
-                self.sweep = Some(name);
-                variants.into_iter().map(|job| job.request).collect()
-            }
-            None => vec![prepare(&self.job, |_| Ok(None))?],
-        };
+        let mut requests = self.prepare_requests()?;
         let secrets = read_secrets(&self.secret)?;
         let client = self.cluster.client_for_persistent_cluster()?;
+        if let Some(gpus) = self.gpus_of_machine(&client, &requests).await? {
+            self.job.flags.push(gpus);
+            requests = self.prepare_requests()?;
+        }
         if let Some(first) = requests.first() {
             recommend_secrets(first);
             check_support(&client, &first.job.spec.queue).await?;
@@ -175,6 +174,48 @@ impl Submit {
             let _ = tokio::time::timeout(REASON_TIMEOUT, print_wait_reason(&client, &job)).await;
         }
         Ok(ExitCode::SUCCESS)
+    }
+
+    /// Returns the job, or the jobs of the array or the sweep.
+    fn prepare_requests(&mut self) -> Result<Vec<JobRequest>, Failure> {
+        Ok(match &self.array {
+            Some(array) => array.jobs(&self.job)?,
+            None if sweep::is_sweep(&self.job) => {
+                let (name, variants) = sweep::variants(&self.job, Path::new(""))?;
+                self.sweep = Some(name);
+                variants.into_iter().map(|job| job.request).collect()
+            }
+            None => vec![prepare(&self.job, |_| Ok(None))?],
+        })
+    }
+
+    /// Returns the request for all GPUs of a machine, if `--nodes` is the job's only one.
+    async fn gpus_of_machine(
+        &self,
+        client: &Client,
+        requests: &[JobRequest],
+    ) -> Result<Option<Override>, Failure> {
+        let spec = requests.first().map(|request| &request.job.spec);
+        let spec = spec.filter(|_| self.command_options.wants_whole_machines(&self.job.set));
+        let Some(spec) = spec.filter(|spec| spec.resources().gpus.is_none()) else {
+            return Ok(None);
+        };
+        let nodes = client.nodes().await?.nodes;
+        if nodes.is_empty() {
+            eprint_line("note: requesting no GPUs, because the cluster has no workers; see --gpus");
+        }
+        let Some(count) = machine_size::num_gpus(&spec.queue, spec.workers.min, &nodes) else {
+            return Ok(None);
+        };
+        let gpus = format_count(count as u64, "GPU");
+        eprint_line(&format!(
+            "note: requesting {gpus} on each machine; --gpus sets another number"
+        ));
+        Ok(Some(Override::for_flag(
+            "--nodes",
+            "workers.gpus",
+            &count.to_string(),
+        )))
     }
 
     /// Generates the job for a command, if there is one.

@@ -44,7 +44,7 @@ use torchrun::{Launchers, Torchrun};
      --nproc-per-node 8 train.py\n\nEach rank gets the environment variables that torchrun sets. \
      Each torchrun option may be spelled with underscores, or set in a variable such as \
      PET_NNODES. If a rank fails, all ranks restart from the program's own checkpoint. A program \
-     that fails before the rendezvous completes is not restarted. Ctrl-C stops all ranks, and a \
+     that fails before the rendezvous and within 30 s is not restarted. Ctrl-C stops all ranks, and a \
      second Ctrl-C stops them immediately. To run a program on a cluster, use \
      `muster submit -- COMMAND`.\n\nExit codes:\n  0      The job completed, or had already completed.\n  \
      1      The job failed for another reason, or its program exited with 130.\n  \
@@ -128,6 +128,13 @@ impl Run {
         if self.nproc.is_some() {
             self.flags.discard_default("nproc-per-node");
         }
+        if let Some(nodes) = self.program.nodes {
+            self.flags.set_nodes(nodes).map_err(Failure::bad_input)?;
+            if self.device != DeviceChoice::Cpu {
+                // The command finds its machine's GPUs as it would without Muster.
+                self.device = DeviceChoice::Unmanaged;
+            }
+        }
         let mut tasks = self.local.task_options();
         let torchrun = Torchrun::from_flags(self.flags, !tasks.hosts.is_empty());
         let torchrun = torchrun.map_err(Failure::bad_input)?;
@@ -172,6 +179,7 @@ fn shorten_help(arg: Arg) -> Arg {
     let summary = match arg.get_id().as_str() {
         "command" => "The script or program, and its arguments",
         "nproc" => "Number of ranks: N, MIN:MAX or gpu",
+        "nodes" => "One process per machine, such as torchrun or Ray",
         "name" => "The job's name [default: the script's]",
         "fresh" => "Discard the saved run, and start over",
         "shards" => "Number of shards per step",

@@ -109,6 +109,18 @@ fn job_that_fits_no_pool_is_told_the_missing_key() {
 }
 
 #[test]
+fn job_with_one_process_per_node_gets_a_machine_for_each() {
+    let mut job = demand("ray", 2..=2);
+    job.needs.resources.per_node = true;
+    Case::new(&["max = 5, devices = 4"], &[job]).at_minute(
+        0,
+        &expect![[r#"
+        create a-c-0: job ray needs 2 ranks
+        create a-c-1: job ray needs 2 ranks"#]],
+    );
+}
+
+#[test]
 fn growth_respects_requests_and_replica_groups() {
     let mut job = demand("groups", 2..=8);
     job.group_size = 2;

@@ -317,6 +317,7 @@ impl<'a> Allocation<'a> {
             let Footprint {
                 num_devices,
                 amount,
+                ..
             } = job.footprint;
             if !amount.is_zero() && index.is_multiple_of(num_devices as usize) {
                 let room = &mut self.rooms[self.group_workers[group]];

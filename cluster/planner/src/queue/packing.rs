@@ -201,6 +201,9 @@ impl<'a> Allocation<'a> {
                 return false;
             }
             let num_wanted = self.num_fitting(job, own).saturating_add(1);
+            if footprint.is_per_node && num_wanted > 1 || self.is_node_of(job, group) {
+                return false;
+            }
             let available = self.room_of(group).available;
             let remainder = available.plus(-i64::from(num_wanted), footprint.amount);
             let lacks_devices = self.num_available(own) / footprint.num_devices < num_wanted;
@@ -256,10 +259,18 @@ impl<'a> Allocation<'a> {
     fn num_fitting(&self, job: JobId, groups: &[GroupId]) -> u32 {
         match self.num_available(groups) {
             0 => 0,
+            _ if self.is_node_of(job, groups[0]) => 0,
             count => {
                 (self.jobs[job].footprint).num_fitting(count, self.room_of(groups[0]).available)
             }
         }
+    }
+
+    /// Whether a job with one process per machine already has one on the worker of `group`.
+    fn is_node_of(&self, job: JobId, group: GroupId) -> bool {
+        let room = self.room_of(group);
+        self.jobs[job].footprint.is_per_node
+            && (room.assigned_jobs.contains(&job) || room.running_jobs.contains(&job))
     }
 
     fn room_of(&self, group: GroupId) -> &Room<'a> {

@@ -19,6 +19,7 @@
 //! leader                              a new leader starts with the log but no observations
 //! submit j1 workers.min=2 [fresh]     submits a small job with these overrides
 //! stop j1                             the user cancels the job
+//! notice w1                           w1 announces its shutdown
 //! drain w1 | undrain w1               an operator drains w1 | returns it to service
 //! scale j1 max=3                      the user sets the maximum number of ranks
 //! samples j1 step=40 shard=2 rows=17,803
@@ -35,6 +36,7 @@
 //!                                     active: its replica group's program has the state;
 //!                                     shadows=0/2: it has a copy of position 0 of 2;
 //!                                     notice=TEXT: a clause for the ledger;
+//!                                     code=1 [at_start]: its script has failed with this code;
 //!                                     rank=0,1: several ranks report the same
 //! active j1 groups=0,1                these replica groups have the state
 //! excluded j1 groups=1                these sum in another order, and may not train
@@ -139,6 +141,10 @@ impl Scenario {
                 self.observed.silent_since_ms.insert(worker(name), now_ms);
             }
             "back" => self.connect(name, self.state.nodes[&worker(name)].incarnation),
+            "notice" => {
+                self.observed.leaving.insert(worker(name));
+                self.observed.shutting_down.insert(worker(name));
+            }
             "over-budget" => drop(self.observed.over_budget.insert(worker(name))),
             "late" => self.restart_timeouts(),
             "leader" => self.switch_leader(),
@@ -169,6 +175,8 @@ impl Scenario {
             "closed" => {
                 let observed = self.observed_world(name);
                 for rank in line.numbers("rank") {
+                    let exit_code = line.number("code").unwrap_or_default();
+                    observed.record_program_exit(RankId(rank), exit_code.try_into().unwrap());
                     observed
                         .close_reports
                         .insert(RankId(rank), line.close_report());

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use muster_cluster::access::{Actor, Role};
 use muster_cluster::apply::Refusal;
 use muster_cluster::command::{Command, Outcome, OutcomeKind, StampedCommand, StopReason};
-use muster_cluster::ids::{Incarnation, RankId, Step, WorkerName};
+use muster_cluster::ids::{Incarnation, Step, WorkerName};
 use muster_cluster::job::source;
 use muster_cluster::state::{Job, Manifest, Phase, ProgramFailure, World};
 use muster_proto::convert::LogEntry;
@@ -224,6 +224,9 @@ impl Coordinator {
             |link: &&Link| link.is_leaving || !link.supports_job_spec || !is_registered(link);
         let leaving = links.filter(is_unavailable);
         self.leader.observed.leaving = leaving.map(|link| link.worker.clone()).collect();
+        let shutting_down = self.leader.links.iter().filter(|(_, link)| link.is_leaving);
+        let shutting_down = shutting_down.map(|(_, link)| link.worker.clone());
+        self.leader.observed.shutting_down = shutting_down.collect();
         self.observe_worlds();
     }
 
@@ -327,9 +330,6 @@ impl Coordinator {
             {
                 tracker.failure_reason.get_or_insert(reason);
             }
-            if is_terminating_scripts(job, tracker, world, &self.leader.observed.connected) {
-                continue;
-            }
             if let Some(outcome) = job_outcome(job, tracker, world) {
                 let command = Command::Finish {
                     job: name.clone(),
@@ -395,26 +395,6 @@ fn cluster_wide_failure_reason(
         .next()
         .filter(|_| all_hosts_failed)
         .cloned()
-}
-
-/// Whether a torchrun script failed during job startup, and the scripts on other ranks may still be
-/// handling their termination signal. Ending the job would kill them.
-fn is_terminating_scripts(
-    job: &Job,
-    tracker: &WorldTracker,
-    world: &World,
-    connected: &BTreeMap<WorkerName, Incarnation>,
-) -> bool {
-    let observed = &tracker.observed;
-    let mut ranks = (0u32..).map(RankId).zip(&world.ranks);
-    job.spec.is_script()
-        && tracker.program_failure.is_some()
-        && world.recovery.is_none()
-        && ranks.any(|(rank, placement)| {
-            connected.get(&placement.location.worker) == Some(&placement.location.incarnation)
-                && !observed.close_reports.contains_key(&rank)
-                && !observed.exits.contains_key(&rank)
-        })
 }
 
 /// Returns the job's outcome according to its ranks' reports, or `None` while it is still running.

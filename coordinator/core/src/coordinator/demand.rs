@@ -40,6 +40,10 @@ fn view(job: &Job, demand: &JobDemand) -> v1::Demand {
     resources
         .exclude
         .extend(job.excluded_workers.keys().cloned());
+    if resources.per_node {
+        // These have no room for another of the job's processes.
+        resources.exclude.extend(demand.workers.iter().cloned());
+    }
     v1::Demand {
         device: device.to_string(),
         gpu_model: spec.queue.gpu_model.clone().unwrap_or_default(),

@@ -29,7 +29,7 @@ impl Coordinator {
                 failure.message, health.failure
             );
             self.on_rank_lost(job, &failure.worker, failure.rank, failure.key, reason);
-        } else if tracker.failure_reason.is_none() {
+        } else if failure.is_final && tracker.failure_reason.is_none() {
             tracker.failure_reason = Some(format!(
                 "rank {} on {}: {}",
                 failure.rank, failure.worker, failure.message

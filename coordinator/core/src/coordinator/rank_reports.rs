@@ -64,6 +64,7 @@ impl Coordinator {
                     rank,
                     worker,
                     message: failed.message + &workers,
+                    is_final: true,
                     program_failure: program_failure.map(|it| it.in_step(failed.step.map(Step))),
                 };
                 self.on_rank_failed(&job, failure);
@@ -78,11 +79,21 @@ impl Coordinator {
                 });
             }
             Report::Closed(closed) => {
+                let failure = closed.failed_at_start.then(|| RankFailure {
+                    key,
+                    rank,
+                    worker: worker.clone(),
+                    message: closed.reason.clone(),
+                    is_final: false,
+                    program_failure: None,
+                });
                 if tracker
                     .record_closed(rank, &worker, closed, now.monotonic_ms)
                     .is_err()
                 {
                     self.num_stale_reports += 1;
+                } else if let Some(failure) = failure {
+                    self.on_rank_failed(&job, failure);
                 }
             }
             Report::CheckpointDamaged(damaged) => {

@@ -76,7 +76,7 @@ impl RunLaunch {
     }
 
     fn with_kind(&self, kind: KindPlan, is_first: bool) -> Launch {
-        let threads = self.program.threads.to_string();
+        let threads = self.program.threads.unwrap_or(1).to_string();
         let mut own = vec![
             ("OMP_NUM_THREADS", threads.as_str()),
             ("MKL_NUM_THREADS", &threads),

@@ -4,6 +4,7 @@
 //! program. The readers are `python/boot/_muster_startup/plan.py` and `python/muster/_plan.py`. The
 //! second may belong to another release, so fields may be added, but not renamed or removed.
 
+use std::net::IpAddr;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
@@ -30,6 +31,8 @@ pub struct LaunchPlan {
     pub is_first: bool,
     /// The value of `CUDA_VISIBLE_DEVICES`, if the program gets other GPUs than its rank's own.
     pub gpus: Option<String>,
+    /// The processes that Muster starts for a script, once its world is known.
+    pub world: Option<ScriptWorld>,
     /// The submitted code, if the program runs in a folder that may have been edited since.
     pub snapshot: Option<SnapshotPlan>,
     /// The places for the record of what the program reads.
@@ -70,6 +73,28 @@ impl Default for KindPlan {
             hang_sample_file: None,
         }
     }
+}
+
+/// The processes that Muster starts for a script.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "unit", rename_all = "snake_case")]
+pub enum ScriptWorld {
+    /// Each process has torchrun's variables.
+    Ranks {
+        /// The number of processes.
+        num_ranks: u32,
+        /// The number of processes on this machine.
+        num_local_ranks: u32,
+        /// The address of the world's key-value store.
+        store_host: IpAddr,
+        /// The port of that store.
+        store_port: u16,
+    },
+    /// Each machine has one process.
+    Nodes {
+        /// The number of machines.
+        num_nodes: u32,
+    },
 }
 
 /// The settings of a program that trains with `muster.Run`. It needs them before it connects: the

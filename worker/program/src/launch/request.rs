@@ -2,11 +2,14 @@
 
 use muster_cluster::device::DeviceSpec;
 use muster_cluster::job::program_settings::{AUTO_SHARDS_PATH, SHARDS_PATH};
+use muster_cluster::job::resources::PER_NODE_PATH;
 use muster_cluster::job::spec::ENCRYPT_PATH;
 use muster_cluster::job::{GroupSpec, KindGuess};
 use toml_edit::{Array, Value};
 
-use crate::jobs::{ADAPT_PATH, ALLOW_PATH, DETERMINISTIC_PATH, IMAGE_PATH, MOUNTS_PATH, Mount};
+use crate::jobs::{
+    ADAPT_PATH, ALLOW_PATH, DETERMINISTIC_PATH, IMAGE_PATH, MOUNTS_PATH, Mount, UNTIL_FIRST_PATH,
+};
 
 /// A program and the options of its job. An option that is not set gets the job file's default.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -22,6 +25,10 @@ pub struct ProgramRequest {
     pub min_ranks: Option<u32>,
     /// The largest number of ranks.
     pub max_ranks: u32,
+    /// Whether each rank is the only one of its machine, and starts its own processes.
+    pub is_per_node: bool,
+    /// Whether a script's job ends with its first rank.
+    pub ends_with_first_rank: bool,
     /// The ranks' devices.
     pub device: Option<DeviceSpec>,
     /// Whether the program must see no GPU.
@@ -124,6 +131,12 @@ impl ProgramRequest {
         keys.set_optional("workers.device", device);
         if self.hides_gpus {
             keys.set("workers.gpus", 0);
+        }
+        if self.is_per_node {
+            keys.set(PER_NODE_PATH, true);
+        }
+        if self.ends_with_first_rank {
+            keys.set(UNTIL_FIRST_PATH, true);
         }
         if self.is_encrypted {
             keys.set(ENCRYPT_PATH, true);

@@ -4,9 +4,10 @@
 use std::net::{IpAddr, SocketAddr};
 
 use muster_program::environment::{
-    Framework, LaunchSettings, RankPosition, gloo_variable, variables,
+    Framework, LaunchSettings, RankPosition, gloo_variable, per_node, variables,
 };
 use muster_program::launch::Launch;
+use muster_program::launch::plan::ScriptWorld;
 use muster_program::node::LOCAL_RANK_MACRO;
 use muster_proto::v1;
 use muster_rank_engine::RankError;
@@ -16,7 +17,8 @@ use super::ProgramRunner;
 
 /// The information that one rank sends to its peers.
 pub(super) struct PeerInfo {
-    /// The address of the rendezvous key-value store on rank 0.
+    /// The address of the rendezvous key-value store on rank 0, unless the job has one process per
+    /// machine.
     pub(super) store: Option<SocketAddr>,
     /// A free address for the rank's program, for frameworks that need one.
     pub(super) free_address: SocketAddr,
@@ -73,10 +75,9 @@ impl ProgramRunner<'_> {
     ) -> Result<Launch, RankError> {
         let peers = peer_infos.iter().map(|peer| PeerInfo::decode(peer));
         let peers = peers.collect::<Option<Vec<_>>>().unwrap_or_default();
-        let store = peers.first().and_then(|first| first.store);
-        let store = store.ok_or_else(|| {
-            RankError::Fault("rank 0 did not send the address of this world's store".to_owned())
-        })?;
+        let first = peers
+            .first()
+            .ok_or_else(|| RankError::Fault("the ranks did not send valid addresses".to_owned()))?;
         let nodes = hosts.iter().zip(&peers);
         // Ranks that cannot open each other's GPUs count as separate nodes, so that each local rank
         // is a valid device index.
@@ -90,21 +91,56 @@ impl ProgramRunner<'_> {
         let attempt = attempt.unwrap_or(assignment.generation.saturating_sub(1));
         // This world counts as a failure unless it ends in a planned restart.
         self.num_failures = Some(attempt + 1);
-        let node = self.node.clone().unwrap_or_default();
-        if let Some(files) = &node.log_files {
+        if let Some(files) = self.node.as_ref().and_then(|node| node.log_files.as_ref()) {
             let logs = files.open(attempt, position.local_rank).map_err(|error| {
                 let folder = files.folder.display();
                 RankError::Failed(format!("--log-dir: cannot write to {folder}: {error}"))
             })?;
             self.logs = Some(logs);
         }
-        let logs = self.logs.as_ref();
+        let mut launch = match first.store {
+            Some(store) => {
+                let own_node = nodes[assignment.rank as usize];
+                let local_peers = peers.iter().zip(&nodes);
+                let local_peers = local_peers.filter(|(_, node)| **node == own_node);
+                let gpus = Vec::from_iter(local_peers.map(|(peer, _)| peer.gpu.as_str()));
+                let addresses = Vec::from_iter(peers.iter().map(|peer| peer.free_address));
+                let variables = self.torchrun_variables(assignment, &position, store, attempt);
+                let mut launch = self.launch_as_rank(variables, &position, &addresses, &gpus);
+                launch.set_world(ScriptWorld::Ranks {
+                    num_ranks: position.size,
+                    num_local_ranks: position.local_size,
+                    store_host: store.ip(),
+                    store_port: store.port(),
+                });
+                launch
+            }
+            None => self.launch_as_node(assignment, first.free_address, attempt),
+        };
+        // The job's own variables come later, and take precedence.
+        launch
+            .variables
+            .splice(..0, gloo_variable(self.host, hosts));
+        if let Some(logs) = &self.logs {
+            launch.command = logs.command(launch.command);
+        }
+        Ok(launch)
+    }
+
+    /// Returns torchrun's variables, and creates the folder of the error file that they name.
+    fn torchrun_variables(
+        &mut self,
+        assignment: &v1::Assignment,
+        position: &RankPosition,
+        store: SocketAddr,
+        attempt: u64,
+    ) -> Vec<(String, String)> {
         self.error_folder = create_error_folder();
         let folder = self.error_folder.as_ref();
         if let Some(folder) = folder {
             self.program.remove_at_exit(folder.path());
         }
-        let error_file = match logs {
+        let error_file = match &self.logs {
             Some(logs) => logs.error_file(),
             None => {
                 let file = folder.map(|folder| folder.path().join("error.json"));
@@ -113,47 +149,74 @@ impl ProgramRunner<'_> {
             }
         };
         let nccl_error_handling = std::env::var("TORCH_NCCL_ASYNC_ERROR_HANDLING").ok();
-        let mut variables = variables(
-            &position,
-            &LaunchSettings {
-                run_id: node.run_id.as_deref().unwrap_or(&assignment.job),
-                role: node.role.as_deref(),
-                store,
-                attempt,
-                max_restarts: self.spec.restarts.unwrap_or_default(),
-                error_file: &error_file.display().to_string(),
-                nccl_error_handling: nccl_error_handling.as_deref(),
-            },
-        );
-        variables.extend(gloo_variable(self.host, hosts));
-        if let Some(framework) = self.program_spec.framework {
-            let addresses: Vec<SocketAddr> = peers.iter().map(|peer| peer.free_address).collect();
-            variables.extend(framework.variables(&position, &addresses));
+        let node = self.node.as_ref();
+        let run_id = node.and_then(|node| node.run_id.as_deref());
+        let settings = LaunchSettings {
+            run_id: run_id.unwrap_or(&assignment.job),
+            role: node.and_then(|node| node.role.as_deref()),
+            store,
+            attempt,
+            max_restarts: self.spec.restarts.unwrap_or_default(),
+            error_file: &error_file.display().to_string(),
+            nccl_error_handling: nccl_error_handling.as_deref(),
+        };
+        variables(position, &settings)
+    }
+
+    /// Returns the launch of a torchrun script, given each rank's free address, and the GPUs of the
+    /// ranks on this node.
+    fn launch_as_rank(
+        &self,
+        mut variables: Vec<(String, String)>,
+        position: &RankPosition,
+        addresses: &[SocketAddr],
+        gpus: &[&str],
+    ) -> Launch {
+        let framework = self.program_spec.framework;
+        if let Some(framework) = framework {
+            variables.extend(framework.variables(position, addresses));
         }
+        let mut launch = self.launch(variables, position.rank == 0);
         // A program selects its GPU by local rank from all of the job's GPUs on its node.
         // TensorFlow uses every GPU that it sees, so it keeps seeing only the rank's own. So does a
         // program with several GPUs per rank.
-        let selects_gpu = self.program_spec.framework != Some(Framework::TensorFlow);
-        let own_node = nodes[assignment.rank as usize];
-        let local_peers = peers.iter().zip(&nodes);
-        let local_peers = local_peers.filter(|(_, node)| **node == own_node);
-        let gpus: Vec<&str> = local_peers.map(|(peer, _)| peer.gpu.as_str()).collect();
-        let mut launch = self.launch(variables, assignment.rank == 0);
+        let selects_gpu = framework != Some(Framework::TensorFlow);
         if selects_gpu && gpus.iter().all(|gpu| !gpu.is_empty() && !gpu.contains(',')) {
-            launch.set_gpus(&gpus);
+            launch.set_gpus(gpus);
         }
         if self.node.is_some() {
             for argument in launch.command.iter_mut().skip(1) {
                 *argument = argument.replace(LOCAL_RANK_MACRO, &position.local_rank.to_string());
             }
         }
-        if let Some(framework) = self.program_spec.framework {
+        if let Some(framework) = framework {
             launch.command = framework.command(launch.command);
         }
-        if let Some(logs) = logs {
-            launch.command = logs.command(launch.command);
+        launch
+    }
+
+    /// Returns the launch of a machine's only process. Nothing listens on `first` yet.
+    fn launch_as_node(
+        &self,
+        assignment: &v1::Assignment,
+        first: SocketAddr,
+        attempt: u64,
+    ) -> Launch {
+        let num_nodes = assignment.num_ranks();
+        let mut variables = per_node::variables(assignment.rank, num_nodes, first, attempt);
+        let gpus = assignment
+            .cuda
+            .and_then(|_| std::env::var("MUSTER_RANK_GPU_NUMBERS").ok());
+        if gpus.is_some() {
+            // The numbers are those of nvidia-smi.
+            variables.push(("CUDA_DEVICE_ORDER".to_owned(), "PCI_BUS_ID".to_owned()));
         }
-        Ok(launch)
+        let mut launch = self.launch(variables, assignment.rank == 0);
+        if let Some(gpus) = &gpus {
+            launch.set_gpus(&Vec::from_iter(gpus.split(',')));
+        }
+        launch.set_world(ScriptWorld::Nodes { num_nodes });
+        launch
     }
 }
 

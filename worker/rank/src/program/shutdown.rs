@@ -25,7 +25,7 @@ const STOP_ORDER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The reason for terminating a script.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Shutdown {
-    /// Another rank has failed, or this rank's worker is shutting down.
+    /// Another rank has failed or has ended the job, or this rank's worker is shutting down.
     WorldLost,
     /// All scripts restart with a different size or placement.
     Restart,

@@ -5,16 +5,15 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use muster_cluster::RankId;
 use muster_collective::Group;
 use muster_program::hang::{Alarm, HangPolicy, Observer, RankStatus, diagnose};
 use muster_proto::v1;
 use muster_rank_engine::machine::Cause;
 use muster_trainer::log_warning;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use v1::rank_report::Report;
 
+use super::messages::{receive, send};
 use crate::shared::Shared;
 
 /// The interval between two polls of the script.
@@ -31,7 +30,7 @@ const EXIT_CODE: u8 = 124;
 
 /// An order to restart the scripts.
 #[derive(Serialize, Deserialize)]
-struct Restart {
+pub(super) struct Restart {
     rank: u32,
     reason: String,
 }
@@ -79,12 +78,12 @@ impl Watchdog {
         }
     }
 
-    /// Polls the script and exchanges messages, at most once per [`INTERVAL`]. Messages from the
-    /// parent are left to the caller until `has_rendezvous_started`.
-    pub(super) fn poll(&mut self, group: &mut Group, has_rendezvous_started: bool) {
+    /// Polls the script and passes on the statuses, at most once per [`INTERVAL`]. On rank 0,
+    /// returns the order to restart if one is due.
+    pub(super) fn poll(&mut self, group: &mut Group) -> Option<Restart> {
         let elapsed = self.last_poll.elapsed();
         if elapsed < INTERVAL {
-            return;
+            return None;
         }
         self.last_poll += elapsed;
         let mut updates: Vec<(u32, RankStatus)> = Vec::new();
@@ -93,28 +92,15 @@ impl Watchdog {
             updates.push((self.rank, observer.poll(elapsed_ms)));
         }
         for child in group.topology().children() {
-            while let Some(more) = receive::<Vec<(u32, RankStatus)>>(group, child) {
+            while let Some(more) = receive::<Vec<(u32, RankStatus)>>(group, child, Duration::ZERO) {
                 updates.extend(more);
             }
         }
-        let restart = match group.topology().parent() {
-            Some(parent) => {
-                send(group, parent, &updates);
-                has_rendezvous_started
-                    .then(|| receive(group, parent))
-                    .flatten()
-            }
-            None => self.decide(updates),
+        let Some(parent) = group.topology().parent() else {
+            return self.decide(updates);
         };
-        match restart {
-            Some(Restart { rank, reason }) if rank == self.rank => self.close(reason),
-            Some(restart) => {
-                for child in group.topology().children() {
-                    send(group, child, &restart);
-                }
-            }
-            None => {}
-        }
+        send(group, parent, &updates);
+        None
     }
 
     /// Reports a hang, and returns the order to restart if one is due.
@@ -150,9 +136,13 @@ impl Watchdog {
         restart
     }
 
-    fn close(&self, reason: String) {
+    /// Closes the world, if the order names this rank.
+    pub(super) fn follow(&self, restart: Restart) {
+        if restart.rank != self.rank {
+            return;
+        }
         let cause = Cause {
-            reason,
+            reason: restart.reason,
             program_exit_code: EXIT_CODE,
             ..Cause::default()
         };
@@ -163,17 +153,4 @@ impl Watchdog {
             }
         });
     }
-}
-
-/// Queues a message. After an error, the group's next operation fails too and reports it.
-fn send(group: &mut Group, to: RankId, message: &impl Serialize) {
-    if let Ok(bytes) = serde_json::to_vec(message) {
-        // The wait for space ends when the world closes, and a timeout would close a healthy one.
-        let _ = group.send(to, bytes, Duration::MAX);
-    }
-}
-
-/// Returns a message that has already arrived.
-fn receive<T: DeserializeOwned>(group: &mut Group, from: RankId) -> Option<T> {
-    serde_json::from_slice(&group.recv(from, Duration::ZERO).ok()?).ok()
 }

@@ -7,6 +7,7 @@ use std::str::FromStr;
 
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
 
+use super::ranks::Ranks;
 use Support::{Ignored, Supported, Unsupported};
 
 /// How Muster handles a torchrun flag.
@@ -133,6 +134,21 @@ impl Flags {
     /// Discards a flag's default, because another flag overrides it.
     pub(super) fn discard_default(&mut self, name: &str) {
         self.defaults.remove(name);
+    }
+
+    /// Applies `--nodes`, which replaces `--nproc-per-node`. If other flags say how the nodes find
+    /// each other, it also stands for `--nnodes`.
+    pub(super) fn set_nodes(&mut self, nodes: Ranks) -> Result<(), String> {
+        if self.is_given("nproc-per-node") {
+            let advice = "pass --nproc-per-node to the launcher in the command instead";
+            return Err(format!("--nodes starts one process per machine; {advice}"));
+        }
+        self.discard_default("nproc-per-node");
+        let mut rendezvous = ["node-rank", "master-addr", "rdzv-endpoint"].into_iter();
+        if self.text("nnodes").is_none() && rendezvous.any(|name| self.text(name).is_some()) {
+            (self.defaults).insert("nnodes", format!("{}:{}", nodes.min, nodes.max));
+        }
+        Ok(())
     }
 
     /// Whether the flag is on the command line.

@@ -23,7 +23,7 @@ use super::devices::{DeviceChoice, GpuDemand, GpuSelection, find_gpus};
 use super::options::ProgramOptions;
 use super::program::{resolve_command, sanitize_name};
 use super::ranks::{NumRanks, Ranks};
-use super::torchrun::Torchrun;
+use super::torchrun::{Launchers, Torchrun};
 use crate::failure::{Failure, Outcome};
 use crate::jobfile::prepare_program;
 use crate::local_run::LocalOptions;
@@ -92,6 +92,9 @@ impl<'a> Launch<'a> {
             _ => 0,
         };
         let num_tasks = tasks.map_or(1, |tasks| tasks.num_tasks);
+        if let Some(nodes) = options.program.nodes {
+            check_nodes(nodes, &torchrun.launchers, num_tasks)?;
+        }
         let ranks = request.resolve(num_gpus);
         let ranks = match options.nproc {
             Some(NumRanks::Exact(_) | NumRanks::Range(..)) => ranks,
@@ -351,4 +354,25 @@ impl<'a> Launch<'a> {
         let DefaultName { name, taken_by } = claim.default_name(preferred, &fallback, &runs_dir);
         Ok((name, taken_by))
     }
+}
+
+/// Refuses a value of `--nodes` that is not the number of machines in the run.
+fn check_nodes(nodes: Ranks, launchers: &Launchers, num_tasks: u32) -> Result<(), Failure> {
+    let problem = match launchers {
+        Launchers::Nodes(options) if (options.min, options.max) == (nodes.min, nodes.max) => None,
+        Launchers::Nodes(_) => Some("differs from --nnodes; remove that option".to_owned()),
+        _ if (nodes.min..=nodes.max).contains(&num_tasks) => None,
+        _ if num_tasks == 1 => Some(
+            "needs several machines; name the others with --hosts, use srun or `muster submit`, or \
+             run this command on each with --node-rank and --master-addr"
+                .to_owned(),
+        ),
+        _ => Some(format!(
+            "differs from the number of hosts or Slurm tasks, which is {num_tasks}; start one task \
+             per machine, and pass their number"
+        )),
+    };
+    problem.map_or(Ok(()), |problem| {
+        Err(Failure::bad_input(format!("--nodes {problem}")))
+    })
 }

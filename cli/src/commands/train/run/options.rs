@@ -15,6 +15,7 @@ use muster_program::launch::request::{
 
 use super::groups::GroupFlags;
 use super::program::{Environment, ProgramKind, derive_job_name, recipe_name};
+use super::ranks::{Ranks, parse_range};
 use crate::arguments::parse_nonzero;
 use crate::failure::Failure;
 use crate::jobfile::image::ImageOptions;
@@ -42,7 +43,21 @@ pub(super) struct ProgramOptions {
     /// Start the program with torchrun's variables, although its code imports muster.Run or an
     /// adapter
     #[arg(long, conflicts_with_all = ["shards", "group_size"])]
-    pub(super) torchrun: bool,
+    torchrun: bool,
+    /// Start the command once on each of N machines (or MIN:MAX), for one that starts its own
+    /// processes: torchrun, accelerate launch, deepspeed, Lightning or Ray. It gets the machine's
+    /// GPUs, NODE_RANK, NNODES, MASTER_ADDR and MASTER_PORT, but no RANK or WORLD_SIZE
+    #[arg(
+        long,
+        value_name = "N",
+        value_parser = parse_nodes,
+        conflicts_with_all = ["nproc", "shards", "adapt", "group_size", "env", "hang_timeout", "preload"]
+    )]
+    pub(super) nodes: Option<Ranks>,
+    /// Once rank 0 has succeeded, stop the other ranks and complete the job, as for a driver with
+    /// its servers
+    #[arg(long, conflicts_with_all = ["shards", "adapt", "group_size"])]
+    until_rank_0_exits: bool,
     #[command(flatten)]
     groups: GroupFlags,
     /// How long ranks wait for a stuck rank: a duration such as 45m, or "off". A torchrun script
@@ -113,7 +128,12 @@ impl ProgramOptions {
 
     /// Whether an option makes the program a torchrun script, whatever its code is.
     pub(super) fn requests_script(&self) -> bool {
-        self.torchrun || self.env.is_some()
+        self.stays_script() || self.env.is_some()
+    }
+
+    /// Whether the program remains a script even if it creates a `muster.Run`.
+    pub(super) fn stays_script(&self) -> bool {
+        self.torchrun || self.nodes.is_some() || self.until_rank_0_exits
     }
 
     /// Predicts whether a command without `--shards` trains with `muster.Run`.
@@ -155,6 +175,8 @@ impl ProgramOptions {
     pub(super) fn to_request(&self, command: &[String]) -> ProgramRequest {
         ProgramRequest {
             command: command.to_vec(),
+            is_per_node: self.nodes.is_some(),
+            ends_with_first_rank: self.until_rank_0_exits,
             is_encrypted: self.encrypt,
             environment: EnvironmentRequest {
                 requirements: self.requirements.clone(),
@@ -188,6 +210,11 @@ impl ProgramOptions {
             None => RequestedKind::Run { num_shards },
         }
     }
+}
+
+fn parse_nodes(text: &str) -> Result<Ranks, &'static str> {
+    let (min, max) = parse_range(text).ok_or("expected a number such as 2, or MIN:MAX")?;
+    Ok(Ranks { min, max })
 }
 
 fn parse_hang_timeout(text: &str) -> Result<String, &'static str> {

@@ -61,6 +61,17 @@ impl CommandOptions {
         self.program.name.is_none()
     }
 
+    /// Whether each of the job's processes should get all GPUs of its machine, unless it requests a
+    /// number.
+    pub(crate) fn wants_whole_machines(&self, set: &[String]) -> bool {
+        self.program.nodes.is_some()
+            && !matches!(
+                self.device,
+                Some(DeviceChoice::Cpu | DeviceChoice::Unmanaged)
+            )
+            && setting(set, "workers.device").is_none()
+    }
+
     /// Makes `job` run `command_line`, which is not empty. Returns the values that the job's source
     /// must have, if its kind is a guess.
     pub(crate) fn apply(
@@ -83,6 +94,8 @@ impl CommandOptions {
         let default_name = || self.program.default_name(command_line, program_kind);
         request.name = Some(self.program.name.clone().unwrap_or_else(default_name));
         match self.device {
+            // The request for a machine's GPUs selects the device, if the cluster has any.
+            Some(DeviceChoice::Auto) if request.is_per_node => {}
             Some(DeviceChoice::Auto) => request.device = Some(DeviceSpec::Auto),
             Some(DeviceChoice::Cuda) => request.device = Some(DeviceSpec::Cuda(None)),
             Some(DeviceChoice::Unmanaged) => request.device = Some(DeviceSpec::Cpu),
@@ -90,10 +103,12 @@ impl CommandOptions {
             None => {}
         }
 
-        let ranks = self.nproc.unwrap_or(NumRanks::Exact(1)).resolve(0);
+        let nodes = (self.program.nodes).map(|nodes| NumRanks::Range(nodes.min, nodes.max));
+        let nproc = nodes.or(self.nproc);
+        let ranks = nproc.unwrap_or(NumRanks::Exact(1)).resolve(0);
         let chosen = self.chosen_kind(ranks, &request.run, &job.set)?;
         request.max_ranks = ranks.max;
-        if matches!(self.nproc, Some(NumRanks::Range(..))) {
+        if matches!(nproc, Some(NumRanks::Range(..))) {
             request.min_ranks = Some(ranks.min);
         }
         request.kind = chosen.unwrap_or_else(|| self.predict_kind(&command));

@@ -82,7 +82,7 @@ impl Cluster {
                     ],
                     &["", "cpus=0.5", "cpus=3"],
                     &["", "memory=1GiB", "memory=3GiB", "memory=7GiB"],
-                    &["", "", "single_machine=true", "exclude=w2"],
+                    &["", "", "single_machine=true", "per_node=true", "exclude=w2"],
                     &["", "priority=1", "time_limit=10m"],
                     &["user=a team=a", "user=b team=b"],
                 ],
@@ -169,6 +169,7 @@ impl Cluster {
                 let wanted = job.spec.resources();
                 let devices = super::devices::live_devices(job, observed, worker, node.incarnation);
                 let count = devices.len() as u64 / u64::from(wanted.devices_per_process());
+                prop_assert!(!wanted.per_node || count <= 1, "{name} twice on {worker}");
                 millicpus += count * wanted.millicpus.unwrap_or(0);
                 memory_bytes += count * wanted.memory_bytes.unwrap_or(0);
             }

@@ -88,7 +88,14 @@ impl<'a> Line<'a> {
 
     /// Parses the report of a rank that has stopped training. Flags are not part of the reason.
     pub(super) fn close_report(&self) -> CloseReport {
-        const FLAGS: [&str; 5] = ["active", "reduced", "evaluated", "paused", "partial"];
+        const FLAGS: [&str; 6] = [
+            "active",
+            "reduced",
+            "evaluated",
+            "paused",
+            "partial",
+            "at_start",
+        ];
         let numbers = |key| self.find(key).into_iter().flat_map(|list| list.split(','));
         let ranks = |key| numbers(key).map(|rank| RankId(rank.parse().unwrap()));
         let ranges = |key| {
@@ -116,6 +123,7 @@ impl<'a> Line<'a> {
         CloseReport {
             reason: plain.copied().collect::<Vec<_>>().join(" "),
             paused: self.has("paused"),
+            failed_at_start: self.has("at_start"),
             lost: ranks("lost").collect(),
             suspects: ranks("suspects").collect(),
             isolated: ranks("isolated").collect(),

@@ -22,6 +22,8 @@ pub struct Cause {
     pub paused: bool,
     /// The exit code of the rank's program, if its failure is the cause; otherwise 0.
     pub program_exit_code: u8,
+    /// Whether the rank's script has failed so early that a restart would probably fail again.
+    pub failed_at_start: bool,
 }
 
 impl Cause {
@@ -98,6 +100,7 @@ impl RankMachine {
             holdings: Some(self.holdings.to_proto()),
             paused: cause.paused,
             program_exit_code: cause.program_exit_code.into(),
+            failed_at_start: cause.failed_at_start,
         });
     }
 

@@ -52,7 +52,9 @@ impl Launch<'_> {
         // A second start would run the top of the script, which may empty the running job's files.
         let (own_name, _) = self.choose_name(true)?;
         let own_folder = runs_dir.join(own_name);
-        if !options.program.torchrun && last_command::is_running(&own_folder, &self.node.command) {
+        if !options.program.stays_script()
+            && last_command::is_running(&own_folder, &self.node.command)
+        {
             drop(lock(&own_folder, ", or another name with --name")?);
         }
 
@@ -118,7 +120,7 @@ impl Launch<'_> {
         }
         let name = self.name(false)?;
         let file = self.expect_report(&self.options.local.runs_dir(false)?.join(&name))?;
-        if self.options.program.torchrun {
+        if self.options.program.stays_script() {
             self.node.shards_file = None;
         }
         let mut ranks = self.ranks;
