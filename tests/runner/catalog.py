@@ -7,6 +7,7 @@ from .environments import (
     OLDEST_FRAMEWORKS,
     OLDEST_TORCH,
     OLDEST_TRANSFORMERS_5,
+    RAY,
     STREAMS,
     TORCHTITAN,
     UNPINNED_TORCHTITAN,
@@ -122,6 +123,13 @@ OTHER_SUITES: list[Suite] = [
         "the Megatron-Core example, on simulated GPUs",
         folder="python/tests/megatron_core",
         libraries=MEGATRON,
+    ),
+    LibrarySuite(
+        "ray",
+        Tier.FULL,
+        "the Ray example, on emulated hosts",
+        folder="python/tests/ray_jobs",
+        libraries=RAY,
     ),
     PythonSuite(
         "systemd",

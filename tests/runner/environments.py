@@ -126,6 +126,7 @@ AXOLOTL = Environment(
 )
 PUBLISHED = Environment("published", python_version="3.13")
 STREAMS = Environment("streams", python_version="3.13")
+RAY = Environment("ray", python_version="3.13")
 # Megatron imports Triton, although the tests run none of its kernels.
 MEGATRON = Environment("megatron", python_version="3.13", bare_packages=("triton==3.9.0",))
 # So does torchtitan, whose own dependencies include GPU kernels and a tracker.
@@ -147,6 +148,7 @@ PINNED = (
     AXOLOTL,
     PUBLISHED,
     STREAMS,
+    RAY,
     MEGATRON,
     TORCHTITAN,
     LINTERS,
