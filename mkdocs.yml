@@ -107,6 +107,7 @@ nav:
           - Accelerate: guides/accelerate.md
           - Lightning: guides/lightning.md
           - torchrun scripts: guides/torchrun.md
+          - Launchers: guides/launchers.md
           - Ray: guides/ray.md
           - Sharded models: guides/sharded-models.md
           - torchtitan: guides/torchtitan.md

@@ -23,7 +23,7 @@ interface JobRow {
   position: number | null;
   rank_limit: number | null;
   limit_reason: string | null;
-  resources: { cpus: number | null; memory_bytes: number | null; gpus: number | null; single_machine: boolean } | null;
+  resources: { cpus: number | null; memory_bytes: number | null; gpus: number | null; single_machine: boolean; per_node: boolean } | null;
   demand: { labels: Record<string, string>; gpu_model: string | null } | null;
   checkpoint_failure: { message: string } | null;
 }
