@@ -126,13 +126,37 @@ fn script_without_the_store_is_restarted_once_it_has_run_for_long() {
 }
 
 #[test]
+fn all_nodes_can_save_together_when_one_machine_leaves() {
+    let mut cluster = Cluster::new(BINARY);
+    let workers = ["a", "b"].map(|name| cluster.start_worker(name, 1));
+    cluster.wait_for_workers(2);
+    let script = r#"save() {
+            touch saving-$NODE_RANK
+            until [ -e saving-0 ] && [ -e saving-1 ]; do sleep 0.02; done
+            echo together > saved-$NODE_RANK; exit 0
+        }
+        trap save TERM
+        echo $$ > pid-$NODE_RANK
+        sleep 600 & wait"#;
+    submit(&cluster, "--nodes 2", script);
+    for name in ["pid-0", "pid-1"] {
+        read_line(&cluster, name);
+    }
+    cluster.sandbox.kill(workers[1], Signal::TERM);
+    for name in ["saved-0", "saved-1"] {
+        assert_eq!(read_line(&cluster, name), "together");
+    }
+}
+
+#[test]
 fn exit_that_a_leaving_machine_causes_is_no_failure() {
     let mut cluster = Cluster::new(BINARY);
     let workers = [("a", 2), ("b", 2)].map(|(name, slots)| cluster.start_worker(name, slots));
     cluster.wait_for_workers(2);
-    // The node that gets the signal makes its peer fail, and itself exits only afterwards.
+    // Node 1 gets the notice and makes its peer fail, and itself exits only afterwards.
     let script = r#"[ -e noticed ] && exit 0
         trap 'touch noticed; until [ -e failed ]; do sleep 0.02; done; exit 0' TERM
+        [ $NODE_RANK = 1 ] || trap '' TERM
         echo $$ > pid-$NODE_RANK
         until [ -e noticed ]; do sleep 0.02; done
         touch failed; exit 1"#;

@@ -249,6 +249,21 @@ fn keeper_that_is_slow_to_exit_does_not_outlive_its_run() {
 }
 
 #[test]
+fn program_can_print_into_a_pipeline_while_it_saves() {
+    let sandbox = sandbox();
+    // This is more output than a pipe holds.
+    let save = "yes | head -n 100000 >&2 && echo saved; exit 0";
+    let inner = format!("trap '{save}' TERM; {WAIT_SCRIPT}");
+    fs::write(sandbox.path().join("train.sh"), inner).unwrap();
+    let script = "trap : TERM; sh train.sh 2>&1 | cat | tail -n 1";
+    let child = run(&sandbox, &[], script).spawn().unwrap();
+    wait_for_pid(&sandbox, 1, 0);
+    sandbox.kill(child.id(), Signal::TERM);
+    let (lines, _) = assert_exited(&sandbox, &child.wait_with_output().unwrap(), 130);
+    assert_eq!(lines, ["saved"]);
+}
+
+#[test]
 fn interrupted_program_can_exit_gracefully() {
     let sandbox = sandbox();
     let script = format!("trap 'echo saving; exit 0' INT; {WAIT_SCRIPT}");

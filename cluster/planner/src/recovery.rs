@@ -185,6 +185,13 @@ fn reconfiguration_reason(
     if !matches!(running.job.phase, Phase::Running) || statuses.iter().any(is_silent) {
         return None;
     }
+    // The script there has its signal already. Its peers need theirs at once, to save with it.
+    let mut workers = world.ranks.iter().map(|rank| &rank.location.worker);
+    if running.job.spec.is_script()
+        && let Some(worker) = workers.find(|it| running.observed.shutting_down.contains(*it))
+    {
+        return Some(format!("{worker} is shutting down"));
+    }
     let (min, max) = running.bounds();
     let size = world.ranks.len();
     let (leaving, staying): (Vec<_>, Vec<_>) = world

@@ -27,10 +27,16 @@ def install(plan: LaunchPlan) -> None:
         return
     when_imported("torch.distributed.launcher.api", partial(_check_torchrun, plan, world))
     when_imported("deepspeed.launcher.runner", partial(_check_deepspeed, plan, world))
+    environments = [f"{package}.plugins.environments" for package in _LIGHTNING_PACKAGES]
     if world.store:
         when_imported("torch.distributed.rendezvous", partial(_limit_agent_store, world.store))
-        for package in _LIGHTNING_PACKAGES:
-            when_imported(f"{package}.plugins.environments.torchelastic", _explain_lightning_error)
+        for package in environments:
+            when_imported(f"{package}.torchelastic", _explain_lightning_error)
+    else:
+        # With torchrun's variables, these two join the job's world, whatever their settings are.
+        when_imported("accelerate.utils.launch", partial(_check_accelerate, plan, world))
+        for package in environments:
+            when_imported(f"{package}.lightning", partial(_check_lightning, plan, world))
 
 
 def _limit_agent_store(store: "tuple[str, int]", module: "Any") -> None:
@@ -64,7 +70,8 @@ def _check_torchrun(plan: LaunchPlan, world: ScriptWorld, module: "Any") -> None
     def launch_agent(config: "Any", *args: "Any", **kwargs: "Any") -> "Any":
         # With port 0, as after --standalone, no other machine can find the rendezvous.
         is_private = config.rdzv_endpoint.endswith(":0")
-        _begin_launcher(plan, world, "torchrun", num_nodes=1 if is_private else config.max_nodes)
+        remedy = "remove its --standalone, --nnodes and --rdzv options, or use $NNODES, $MASTER_ADDR and $MASTER_PORT"
+        _begin_launcher(plan, world, "torchrun", remedy, num_nodes=1 if is_private else config.max_nodes)
         return launch(config, *args, **kwargs)
 
     module.launch_agent = launch_agent
@@ -76,21 +83,49 @@ def _check_deepspeed(plan: LaunchPlan, world: ScriptWorld, module: "Any") -> Non
     @wraps(main)
     def checked_main(args: "list[str] | None" = None) -> "Any":
         has_hosts = os.path.isfile(module.parse_args(args).hostfile)
-        _begin_launcher(plan, world, "deepspeed", num_nodes=sys.maxsize if has_hosts else 1)
+        remedy = "give it a host file, or start the script with torchrun"
+        _begin_launcher(plan, world, "deepspeed", remedy, num_nodes=sys.maxsize if has_hosts else 1)
         return main(args)
 
     module.main = checked_main
 
 
-def _begin_launcher(plan: LaunchPlan, world: ScriptWorld, name: str, num_nodes: int) -> None:
-    """Refuses a launcher that is set up for fewer nodes than there are copies of it."""
+def _check_accelerate(plan: LaunchPlan, world: ScriptWorld, module: "Any") -> None:
+    remedy = (
+        "pass --num_machines $NNODES --machine_rank $NODE_RANK --main_process_ip $MASTER_ADDR"
+        " --main_process_port $MASTER_PORT"
+    )
+
+    def prepare(original: "Any", options: "Any") -> "Any":
+        _begin_launcher(plan, world, "accelerate launch", remedy, num_nodes=options.num_machines or 1)
+        return original(options)
+
+    for name in ("prepare_simple_launcher_cmd_env", "prepare_multi_gpu_env"):
+        if hasattr(module, name):
+            setattr(module, name, partial(prepare, getattr(module, name)))
+
+
+def _check_lightning(plan: LaunchPlan, world: ScriptWorld, module: "Any") -> None:
+    """Gives the environment of Lightning's own launcher the check that its others have."""
+
+    def validate_settings(self: object, num_devices: int, num_nodes: int) -> None:
+        _begin_launcher(plan, world, "Lightning launcher", f"set num_nodes={world.size}", num_nodes=num_nodes)
+
+    module.LightningEnvironment.validate_settings = validate_settings
+
+
+def _begin_launcher(plan: LaunchPlan, world: ScriptWorld, name: str, remedy: str, num_nodes: int) -> None:
+    """Refuses a launcher that is set up for fewer nodes than there are copies of it.
+
+    ``remedy`` says how to connect it to the other machines.
+    """
     # A torchrun script with one rank on each machine may give each of them other work.
     is_repeated = num_nodes < world.size and (world.is_per_node or world.local_size > 1)
     if is_repeated and _INNER_VARIABLE not in os.environ:
         if world.is_per_node:
             problem = (
                 f"the command's {name} does not connect to the job's {world.size} machines, so each would train"
-                " separately; give it $NNODES, $NODE_RANK, $MASTER_ADDR and $MASTER_PORT, without --standalone"
+                f" separately; {remedy}"
             )
         else:
             problem = (

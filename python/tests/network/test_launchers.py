@@ -146,9 +146,14 @@ class RepeatedLauncherTest(LauncherCase):
 
     @pytest.mark.full
     def test_launcher_that_ignores_the_other_hosts_is_refused(self):
-        worlds, output = self.run_on_hosts(2, ["--nodes=2"], ["sh", "-c", RUN_TRAIN], code=1)
-        self.assertEqual(worlds, [])
-        self.assertIn("does not connect to the job's 2 machines", output)
+        for command, remedy in [
+            (["sh", "-c", RUN_TRAIN], "remove its --standalone"),
+            ([*ACCELERATE, "--cpu", "accelerated.py"], "pass --num_machines"),
+            ([PYTHON, "lit.py", "1"], "set num_nodes=2"),
+        ]:
+            worlds, output = self.run_on_hosts(2, ["--nodes=2"], command, code=1)
+            self.assertEqual(worlds, [])
+            self.assertRegex(output, f"does not connect to the job's 2 machines.*{remedy}")
 
     @pytest.mark.full
     def test_separate_worlds_can_be_allowed(self):

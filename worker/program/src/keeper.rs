@@ -40,8 +40,8 @@ pub use exit::ExitReason;
 pub(crate) use exit::UNKNOWN_SIGNAL;
 use fork_server::{Interpreter, Preload};
 pub use handle::Program;
-use processes::group_handles;
 pub use processes::{children, is_python, kill_children_except};
+use processes::{group_handles, signal_group_except_filters};
 pub use published::PublishedLaunch;
 
 use crate::input;
@@ -160,7 +160,12 @@ pub fn keep() -> ExitCode {
 
 impl State {
     fn signal(&self, signal: Signal) {
-        if let Some(program) = self.program {
+        let Some(program) = self.program else {
+            return;
+        };
+        if is_stop_signal(signal.as_raw()) {
+            signal_group_except_filters(program, signal);
+        } else {
             // The process group may have just exited.
             let _ = kill_process_group(program, signal);
         }

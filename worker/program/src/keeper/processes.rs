@@ -4,7 +4,9 @@ use std::collections::HashSet;
 use std::fs;
 use std::path::Path;
 
-use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process, waitpid};
+use rustix::process::{
+    Pid, Signal, WaitOptions, getpid, kill_process, kill_process_group, waitpid,
+};
 
 /// Bounds the search for a handler in a program that creates orphans all the time.
 const MAX_SEARCH_ROUNDS: usize = 16;
@@ -43,6 +45,37 @@ pub fn kill_children_except(spared: &[Pid]) {
     }
 }
 
+/// Sends a signal to a process group of this process's descendants. A later stage of a pipeline, such
+/// as `tee`, is spared unless it has a handler: without it, the first line that an earlier stage
+/// prints while it saves would end that stage. It exits by itself at the end of its input.
+pub(super) fn signal_group_except_filters(group: Pid, signal: Signal) {
+    let mut members = children(getpid());
+    let mut next = 0;
+    while let Some(parent) = members.get(next) {
+        members.extend(children(*parent));
+        next += 1;
+    }
+    members.retain(|member| is_in_group(*member, group));
+    let pipe = |process: Pid, fd: u8| {
+        let target = fs::read_link(format!("/proc/{}/fd/{fd}", process.as_raw_pid())).ok();
+        target.filter(|target| target.to_string_lossy().starts_with("pipe:"))
+    };
+    let outputs = members.iter().flat_map(|it| [pipe(*it, 1), pipe(*it, 2)]);
+    let outputs: HashSet<_> = outputs.flatten().collect();
+    let (filters, others): (Vec<Pid>, Vec<Pid>) = members.into_iter().partition(|member| {
+        pipe(*member, 0).is_some_and(|input| outputs.contains(&input))
+            && !handles(*member, signal.as_raw())
+    });
+    // Any of the processes may have just exited.
+    if filters.is_empty() {
+        let _ = kill_process_group(group, signal);
+    } else {
+        for process in others {
+            let _ = kill_process(process, signal);
+        }
+    }
+}
+
 /// Whether a descendant of `keeper` in the process group `group` has a handler for a signal.
 ///
 /// If a wrapper exits during the search, its children are reparented to the keeper. The search
@@ -67,17 +100,21 @@ pub(super) fn group_handles(keeper: Pid, group: Pid, signal: i32) -> bool {
 /// PyTorch's data loaders handle SIGTERM even if their script does not.
 fn tree_handles(process: Pid, group: Pid, signal: i32) -> bool {
     if is_in_group(process, group) {
-        let folder = format!("/proc/{}", process.as_raw_pid());
-        let status = fs::read(format!("{folder}/status")).unwrap_or_default();
-        if has_handler(&String::from_utf8_lossy(&status), signal) {
+        if handles(process, signal) {
             return true;
         }
         // A process that is exiting has no executable, but may still have children.
-        if fs::read_link(format!("{folder}/exe")).is_ok_and(|exe| is_python(&exe)) {
+        let exe = fs::read_link(format!("/proc/{}/exe", process.as_raw_pid()));
+        if exe.is_ok_and(|exe| is_python(&exe)) {
             return false;
         }
     }
     (children(process).into_iter()).any(|child| tree_handles(child, group, signal))
+}
+
+fn handles(process: Pid, signal: i32) -> bool {
+    let status = fs::read(format!("/proc/{}/status", process.as_raw_pid())).unwrap_or_default();
+    has_handler(&String::from_utf8_lossy(&status), signal)
 }
 
 fn is_in_group(process: Pid, group: Pid) -> bool {

@@ -122,7 +122,7 @@ impl ProgramOptions {
 
     /// Returns the name of a job without `--name`.
     pub(super) fn default_name(&self, command: &[String], kind: ProgramKind) -> String {
-        let recipe = recipe_name(command).filter(|_| self.adapt);
+        let recipe = recipe_name(command).filter(|_| self.adapt || self.nodes.is_some());
         recipe.unwrap_or_else(|| derive_job_name(command, kind))
     }
 
