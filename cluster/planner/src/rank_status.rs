@@ -118,9 +118,13 @@ impl<'a> RunningJob<'a> {
         let mut ranks = self.job.world.iter().flat_map(|world| &world.ranks);
         self.job.spec.is_script()
             && ranks.any(|rank| {
-                !self.is_worker_connected(rank)
-                    || self.observed.shutting_down.contains(&rank.location.worker)
+                !self.is_worker_connected(rank) || self.is_script_leaving(&rank.location.worker)
             })
+    }
+
+    /// Returns whether the job is a script, and this worker is shutting down.
+    pub(super) fn is_script_leaving(&self, worker: &WorkerName) -> bool {
+        self.job.spec.is_script() && self.observed.shutting_down.contains(worker)
     }
 
     /// Returns the minimum number of ranks on which the model fits in memory, or 0 if unknown.
@@ -199,6 +203,8 @@ impl<'a> RunningJob<'a> {
             {
                 RankStatus::Unreachable("no heartbeat from its worker".to_owned())
             }
+            // This rank is about to exit, and so cannot be in the next world.
+            (Presence::Connected, Some(_)) if self.is_script_leaving(worker) => RankStatus::Alive,
             (_, Some(report)) => RankStatus::Closed(report),
             (Presence::SilentForMs(_), None) => RankStatus::Silent,
             (Presence::Connected, None) => self.status_of_busy_rank(rank).unwrap_or_else(|| {

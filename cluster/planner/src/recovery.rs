@@ -41,6 +41,14 @@ pub(super) fn decide(running: &RunningJob<'_>) -> Verdict {
         if let Some(sizes) = group_sizes {
             return resize::decide(running, world, &statuses, sizes);
         }
+        // The script there has its signal already. Its peers need theirs at once, to save with it.
+        let mut workers = world.ranks.iter().map(|rank| &rank.location.worker);
+        if running.job.phase == Phase::Running
+            && let Some(worker) = workers.find(|it| running.is_script_leaving(it))
+        {
+            let reason = format!("{worker} is shutting down");
+            return Verdict::Close(CloseDirective::Now(reason), None);
+        }
         return match reconfiguration_reason(running, world, &statuses) {
             Some(reason) => Verdict::Close(CloseDirective::AfterStep(reason), None),
             None => Verdict::Healthy,
@@ -184,13 +192,6 @@ fn reconfiguration_reason(
     let is_silent = |status: &RankStatus<'_>| matches!(status, RankStatus::Silent);
     if !matches!(running.job.phase, Phase::Running) || statuses.iter().any(is_silent) {
         return None;
-    }
-    // The script there has its signal already. Its peers need theirs at once, to save with it.
-    let mut workers = world.ranks.iter().map(|rank| &rank.location.worker);
-    if running.job.spec.is_script()
-        && let Some(worker) = workers.find(|it| running.observed.shutting_down.contains(*it))
-    {
-        return Some(format!("{worker} is shutting down"));
     }
     let (min, max) = running.bounds();
     let size = world.ranks.len();
