@@ -80,6 +80,13 @@ impl From<ClusterArguments> for ReadArguments {
 }
 
 impl ClusterArguments {
+    /// Returns the options with which another command reaches the same cluster.
+    pub(crate) fn to_options(&self) -> Vec<String> {
+        let addresses = self.coordinator.iter();
+        let addresses = addresses.map(|address| format!("--coordinator={address}"));
+        (addresses.chain([format!("--timeout={}", self.timeout)])).collect()
+    }
+
     /// Returns a client for the specified coordinators, or else for the user's local cluster.
     pub(crate) fn client(&self) -> Result<Client, Failure> {
         self.client_for(Purpose::Any, false)

@@ -74,6 +74,9 @@ pub(crate) struct JobArguments {
     /// The text of a job that has no file.
     #[arg(skip)]
     pub(crate) generated: Option<String>,
+    /// The text to use in place of the file's.
+    #[arg(skip)]
+    pub(crate) edited: Option<String>,
 }
 
 /// The options of the commands that send a program's folder to other machines.
@@ -108,7 +111,7 @@ impl JobArguments {
 
     /// Returns the text of the job.
     pub(crate) fn text(&self) -> Result<String, Failure> {
-        match &self.generated {
+        match self.generated.as_ref().or(self.edited.as_ref()) {
             Some(text) => Ok(text.clone()),
             None => Ok(read_text(&self.file)?),
         }
@@ -286,6 +289,8 @@ pub(crate) fn job_name_from_file(
     set: &[String],
     runs_dir: &Path,
 ) -> Result<String, Failure> {
+    // The claim hashes the file, which may be far too large.
+    read_text(file)?;
     let path = std::path::absolute(file)?;
     let name = Claim::of_job_file(&path)
         .default_name_of_file(&path, runs_dir)

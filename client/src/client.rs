@@ -8,6 +8,8 @@
 mod access;
 mod exec;
 mod files;
+mod lists;
+mod log_tail;
 mod queue;
 mod removal;
 mod submit;
@@ -28,10 +30,8 @@ use crate::streams::{Events, Logs};
 
 pub use exec::{ExecCall, ExecOutputs};
 pub use files::Upload;
+pub use lists::JobPages;
 pub use wait::{JobEnd, JobResults};
-
-/// The page size for listing jobs.
-const JOBS_PER_PAGE: u32 = 2_000;
 
 /// Options for a [`Client`].
 #[derive(Clone, Debug)]
@@ -239,45 +239,6 @@ impl Client {
                 async move { Ok(rpc.show_ledger(request).await?.into_inner()) }
             })
             .await
-    }
-
-    /// Returns a summary of every job.
-    pub async fn jobs(&self) -> Result<Vec<v1::JobView>, Error> {
-        self.list_jobs(false).await
-    }
-
-    /// Returns every job with its ranks, worlds and checkpoints.
-    pub async fn jobs_with_details(&self) -> Result<Vec<v1::JobView>, Error> {
-        self.list_jobs(true).await
-    }
-
-    /// An alias of [`Client::jobs_with_details`].
-    #[deprecated(note = "use `jobs_with_details`")]
-    pub async fn whole_jobs(&self) -> Result<Vec<v1::JobView>, Error> {
-        self.jobs_with_details().await
-    }
-
-    async fn list_jobs(&self, with_details: bool) -> Result<Vec<v1::JobView>, Error> {
-        let mut jobs: Vec<v1::JobView> = Vec::new();
-        loop {
-            let request = v1::ListJobsRequest {
-                limit: JOBS_PER_PAGE,
-                // Continue after the last job of the previous page.
-                behind: jobs.last().map(|job| job.job.clone()).unwrap_or_default(),
-                whole: with_details,
-            };
-            let reply = self.coordinators.call(|mut rpc| {
-                let request = self.read_request(request.clone());
-                async move { Ok(rpc.list_jobs(request).await?.into_inner()) }
-            });
-            let reply = reply.await?;
-            let has_jobs = !reply.jobs.is_empty();
-            jobs.extend(reply.jobs);
-            // An older coordinator returns all jobs in one response.
-            if !(reply.more && has_jobs) {
-                return Ok(jobs);
-            }
-        }
     }
 
     /// Returns a job with its ranks, worlds and checkpoints.

@@ -32,6 +32,10 @@ pub struct Curves {
     marks: Vec<Mark>,
     /// Identifies the data already received, so that a request fetches only what is new.
     cursor: Option<CurvesKnown>,
+    search: String,
+    max_curves: u32,
+    omitted: Vec<String>,
+    unstored: Vec<String>,
 }
 
 /// Deprecated name of [`CurveSource`].
@@ -60,6 +64,28 @@ impl CurveChanges {
 }
 
 impl Curves {
+    /// Returns curves that fetch only some metrics. See [`CurvesRequest`] for the two arguments.
+    #[must_use]
+    pub fn limited(search: String, max_curves: u32) -> Self {
+        Self {
+            search,
+            max_curves,
+            ..Self::default()
+        }
+    }
+
+    /// Returns the metrics that exceed the limit of [`Self::limited`].
+    #[must_use]
+    pub fn omitted(&self) -> &[String] {
+        &self.omitted
+    }
+
+    /// Returns the first metrics that have no curve, because the job has logged too many names.
+    #[must_use]
+    pub fn unstored(&self) -> &[String] {
+        &self.unstored
+    }
+
     /// Fetches and applies the changes since the previous update.
     ///
     /// # Errors
@@ -77,6 +103,8 @@ impl Curves {
             job,
             worker,
             known: self.cursor.clone(),
+            search: self.search.clone(),
+            max_curves: self.max_curves,
             ..CurvesRequest::default()
         });
         let reply = reply.await?;
@@ -107,6 +135,8 @@ impl Curves {
         let surplus = self.marks.len().saturating_sub(MAX_MARKS);
         self.marks.drain(..surplus);
         self.cursor = reply.known;
+        self.omitted = reply.omitted;
+        self.unstored = reply.unstored;
         Ok(changes)
     }
 

@@ -137,6 +137,8 @@ fn stored_outputs(stored: &v1::StoredOutputs) -> Value {
         "bytes": stored.total_bytes(),
         "holders": stored.fewest_holders().unwrap_or_default(),
         "problem": (!stored.problem.is_empty()).then_some(&stored.problem),
+        "num_files": stored.num_files,
+        "largest_files": stored.largest_files,
     })
 }
 

@@ -39,7 +39,9 @@ pub mod local_clusters;
 mod streams;
 mod user;
 
-pub use client::{Client, ExecCall, ExecOutputs, JobEnd, JobResults, Options, Upload, random_id};
+pub use client::{
+    Client, ExecCall, ExecOutputs, JobEnd, JobPages, JobResults, Options, Upload, random_id,
+};
 pub use error::Error;
 pub use muster_proto::{JobState, event, v1};
 pub use muster_security::Connector;

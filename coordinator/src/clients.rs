@@ -50,6 +50,8 @@ pub(crate) struct ClientsService {
     pub(crate) resolve_job: ResolveJob,
     pub(crate) metrics_store: LazyMetricsStore,
     pub(crate) delivered: DeliveredUntil,
+    /// Distinguishes the revisions of this process's job list from those of any other.
+    pub(crate) instance: String,
     /// `None` on an open cluster.
     pub(crate) gate: Option<Gate>,
 }
@@ -298,7 +300,7 @@ impl Clients for ClientsService {
         let consistency = Consistency::of(&request);
         let request = request.into_inner();
         Ok(Response::new(
-            lists::jobs(&self.driver, &caller, consistency, request).await?,
+            self.list_page(&caller, consistency, request).await?,
         ))
     }
 
@@ -439,15 +441,12 @@ impl Clients for ClientsService {
         let epoch = self.driver.leadership().borrow().epoch;
         let request = request.into_inner();
         let (_, key) = self.find_job(&caller, consistency, &request.job).await?;
-        let key = key.to_string();
-        // Wait until the file contains the events of all applied entries.
-        self.event_files.wait_written().await;
-        let (path, length) = self.event_files.stream(&key);
+        let stream = follow::EventStream::open(&self.driver, &self.event_files, key).await?;
         let (sender, receiver) = mpsc::channel(MAX_QUEUED_RECORDS);
         let driver = self.driver.clone();
         crate::task::spawn(async move {
             let sent = tokio::select! {
-                sent = follow::send_events(path, length, &request, &sender) => sent,
+                sent = stream.send(&request, &sender) => sent,
                 status = driver.leadership_lost(epoch), if consistency == Consistency::Linearizable => Err(status),
             };
             if let Err(status) = sent {

@@ -35,6 +35,9 @@ const MAX_INDIVIDUAL_SYNCS: usize = 64;
 /// Maximum number of files that one request deletes, so that new events do not wait for long.
 const MAX_DELETIONS: usize = 256;
 
+/// A job counts as grown whenever its length passes a multiple of this.
+const GROWTH_BYTES: u64 = 256 << 10;
+
 /// An error while reading or writing event files.
 #[derive(Debug, thiserror::Error)]
 pub enum EventFilesError {
@@ -98,6 +101,8 @@ struct Streams {
     lengths: EventFileLengths,
     /// Per-job channels that publish the file length to clients following the job's events.
     subscribers: BTreeMap<String, watch::Sender<u64>>,
+    /// The jobs for the next [`EventFiles::take_grown`].
+    grown: BTreeSet<String>,
 }
 
 /// A handle to the event files of all jobs. Clones share the same files.
@@ -127,7 +132,7 @@ impl EventFiles {
         staging::install(folder, index, &lengths, &Disk::default())?;
         let streams = Arc::new(Mutex::new(Streams {
             lengths,
-            subscribers: BTreeMap::new(),
+            ..Streams::default()
         }));
         let (requests, receiver) = channel();
         let writer = Writer {
@@ -183,6 +188,14 @@ impl EventFiles {
         let subscribers = streams.subscribers.entry(job.to_owned());
         let stream = subscribers.or_insert_with(|| watch::Sender::new(length));
         (file_path(&self.folder, job), stream.subscribe())
+    }
+
+    /// Returns the jobs that have grown since the last call, with their lengths.
+    pub(crate) fn take_grown(&self) -> EventFileLengths {
+        let mut streams = lock(&self.streams);
+        let grown = std::mem::take(&mut streams.grown).into_iter();
+        let lengths = grown.filter_map(|job| Some((job.clone(), *streams.lengths.get(&job)?)));
+        lengths.collect()
     }
 
     /// Returns the jobs whose events a client is reading.
@@ -399,8 +412,12 @@ impl Writer {
         }
         let mut streams = lock(&self.streams);
         let length = streams.lengths.entry(job.to_owned()).or_default();
+        let previous = *length;
         *length += text.len() as u64;
         let length = *length;
+        if previous / GROWTH_BYTES < length / GROWTH_BYTES {
+            streams.grown.insert(job.to_owned());
+        }
         if let Some(stream) = streams.subscribers.get(job) {
             if stream.is_closed() {
                 streams.subscribers.remove(job);

@@ -34,6 +34,7 @@ mod backup;
 mod bootstrap;
 mod cleanup;
 mod clients;
+mod curve_builder;
 mod disk;
 mod disk_monitor;
 mod driver;

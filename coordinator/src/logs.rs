@@ -4,10 +4,11 @@
 //! The leader numbers the lines, and a file has them in ascending order. The files are never synced,
 //! so lines can be lost: `replication` fetches them from the other members, and `gaps` reports those
 //! that no member has. `worker_stream` acknowledges a worker's lines, and `open_logs` knows whether
-//! more are still to come.
+//! more are still to come. `reader` passes the stored lines to a client, a few at a time.
 
 mod gaps;
 mod open_logs;
+mod reader;
 mod replication;
 mod stored;
 mod worker_stream;
@@ -24,6 +25,7 @@ use tokio::io::{AsyncWriteExt as _, BufWriter};
 use tokio::sync::{Mutex, broadcast};
 
 use self::open_logs::{LogId, OpenLogs};
+use self::reader::Reader;
 pub(crate) use self::replication::member_request_key;
 use self::replication::{LineNumbers, Replication};
 use self::stored::ROTATED_SUFFIX;
@@ -59,10 +61,7 @@ struct OpenFile {
 type OpenFiles = BTreeMap<String, OpenFile>;
 
 /// A job's existing lines, and a subscription to the new lines of all jobs.
-pub(crate) type Lines = (
-    Vec<v1::LogRecord>,
-    broadcast::Receiver<(String, v1::LogRecord)>,
-);
+pub(crate) type Lines = (Reader, broadcast::Receiver<(String, v1::LogRecord)>);
 
 #[derive(Debug)]
 struct Inner {
@@ -316,20 +315,16 @@ impl Logs {
         // Hold the lock so that no line is missed between reading and subscribing.
         let _files = self.0.files.lock().await;
         let live = self.0.live.subscribe();
-        let mut records = self.read_tail(job, from).await?;
-        records.retain(|record| record.seq >= from);
-        Ok((records, live))
+        let last = self.last_seq(job).await?;
+        Ok((Reader::new(job, self.paths(job), from, last), live))
     }
 
     /// Returns the number of a job's last stored line, or 0.
     async fn last_seq(&self, job: &str) -> io::Result<u64> {
-        let tail = self.read_tail(job, u64::MAX).await?;
-        Ok(tail.last().map_or(0, |line| line.seq))
-    }
-
-    async fn read_tail(&self, job: &str, from: u64) -> io::Result<Vec<v1::LogRecord>> {
         let paths = self.paths(job);
-        task::spawn_blocking(move || stored::read_tail(&paths, from)).await?
+        let read = move || stored::read_tail(&paths, &|lines| !lines.is_empty());
+        let tail = task::spawn_blocking(read).await??;
+        Ok(tail.last().map_or(0, |line| line.seq))
     }
 }
 
@@ -357,7 +352,8 @@ mod tests {
     }
 
     async fn stored_lines(logs: &Logs) -> Vec<(u64, String)> {
-        let (stored, _) = logs.read("digits", 0).await.unwrap();
+        let (reader, _) = logs.read("digits", 0).await.unwrap();
+        let stored = reader.read_all().await;
         stored
             .into_iter()
             .map(|line| (line.seq, line.text))

@@ -4,8 +4,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
-use std::sync::Arc;
-use std::time::Duration;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use muster_coordinator_core::consensus::{Change, ReplicaId, Status as ReplicaStatus};
 use muster_coordinator_core::{Member, Reply};
@@ -36,6 +36,25 @@ pub(crate) struct Storage {
     pub(crate) data: PathBuf,
     pub(crate) snapshots: PathBuf,
     pub(crate) syncs: Arc<SyncStats>,
+    /// The size of the event files, and the time until which it is reused.
+    pub(crate) events_size: Arc<Mutex<Option<(u64, Instant)>>>,
+}
+
+impl Storage {
+    /// Returns the recent size of the event files. Every job has one, and dashboards ask each second.
+    fn event_bytes(&self) -> u64 {
+        /// A size is reused for this multiple of the time that measuring it took.
+        const REUSE_FACTOR: u32 = 1000;
+        let mut cached = (self.events_size.lock()).unwrap_or_else(PoisonError::into_inner);
+        let start = Instant::now();
+        if let Some((num_bytes, _)) = cached.filter(|(_, until)| start < *until) {
+            return num_bytes;
+        }
+        let num_bytes = directory_size(&self.data.join("events"));
+        let lifetime = (start.elapsed() * REUSE_FACTOR).min(Duration::from_secs(300));
+        *cached = Some((num_bytes, start + lifetime));
+        num_bytes
+    }
 }
 
 /// Maximum number of backup chunks queued for the client.
@@ -212,10 +231,9 @@ impl DiskUsage {
             snapshot_bytes: snapshot.map_or(0, |file| file.len()),
             // Rank logs are not counted, and neither are checkpoints, which may be numerous and
             // remote.
-            used_bytes: ["log", "snapshots", "events"]
-                .map(|part| directory_size(&storage.data.join(part)))
-                .iter()
-                .sum(),
+            used_bytes: directory_size(&storage.data.join("log"))
+                + directory_size(&storage.snapshots)
+                + storage.event_bytes(),
             free_bytes: free_bytes(&storage.data).unwrap_or_default(),
         }
     }

@@ -54,6 +54,13 @@ pub(crate) fn event_summary(event: &EventKind) -> Option<String> {
             rank,
             worker,
             reason,
+            planned: true,
+        } => format!("rank {rank} on {worker} stopped: {reason}"),
+        EventKind::Lost {
+            rank,
+            worker,
+            reason,
+            planned: false,
         } => format!("lost rank {rank} on {worker}: {reason}"),
         EventKind::Distrusted { worker, reason } => {
             format!("worker {worker} will not be used again: {reason}")

@@ -204,6 +204,9 @@ pub enum EventKind {
         worker: String,
         /// The evidence from which the leader concluded that the rank is lost.
         reason: String,
+        /// Whether the rank has left because its worker was shut down, which is not a failure.
+        #[serde(skip_serializing_if = "std::ops::Not::not", default)]
+        planned: bool,
     },
     /// A worker produced incorrect results and was excluded from the job.
     Distrusted {

@@ -23,6 +23,11 @@ class RefusalTest(EverydayCase):
         self.write(inner=f"model(inputs).square().mean().backward(); {clip}; continue", outer='note("steps", run.step)')
         self.assert_refused_and_resumed("micro-batch-clipping")
 
+    def test_more_metrics_than_a_step_can_have(self):
+        self.write(inner='run.log(**{f"m{index}": 1.0 for index in range(1000 + run.step // 2)})')
+        self.assertIn("run.log got 1,001 metrics in one step, but the limit is 1,000", self.start(code=1))
+        self.assertEqual(len(self.events("step")[0]["metrics"]), 1000)
+
     def test_scheduler_that_steps_late(self):
         self.write(
             before_loop="late = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)",

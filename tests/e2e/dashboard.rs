@@ -21,7 +21,7 @@ const BINARY: &str = env!("CARGO_BIN_EXE_muster");
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Sends a GET request for `path` with the given `Host` header.
-fn request(url: &str, host: &str, path: &str) -> BufReader<TcpStream> {
+pub(crate) fn request(url: &str, host: &str, path: &str) -> BufReader<TcpStream> {
     let address = url.strip_prefix("http://").unwrap();
     let mut stream = TcpStream::connect(address).unwrap();
     stream.set_read_timeout(Some(TIMEOUT)).unwrap();
@@ -42,7 +42,11 @@ pub(crate) fn http_get(url: &str, path: &str) -> String {
 }
 
 /// Returns the first result of `find` on the following server-sent events of this kind.
-fn next_event<T>(updates: &mut impl BufRead, kind: &str, find: impl Fn(&Value) -> Option<T>) -> T {
+pub(crate) fn next_event<T>(
+    updates: &mut impl BufRead,
+    kind: &str,
+    find: impl Fn(&Value) -> Option<T>,
+) -> T {
     let mut is_wanted = false;
     for line in updates.lines() {
         let line = line.unwrap();

@@ -27,6 +27,7 @@ mod goodput;
 mod gpu_assignment; // GPUs for programs, and GPU faults
 mod group; // the coordinators' Raft group
 mod group_partitions;
+mod history; // long jobs, and many jobs
 mod hooks;
 mod image_folders;
 mod inputs; // data and models that are uploaded, or in a bucket

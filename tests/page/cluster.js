@@ -19,8 +19,8 @@ const LONG_DETECT = "--detect-ms=10000";
 const environment = (state) => ({ ...process.env, MUSTER_STATE: state, XDG_CONFIG_HOME: state });
 
 /** Starts a program that prints a line when it is ready, and returns it with that line. */
-async function start(args, state) {
-  const child = spawn(MUSTER, args, { cwd: ROOT, env: environment(state), stdio: ["ignore", "pipe", "inherit"] });
+export async function start(args, state, cwd = ROOT) {
+  const child = spawn(MUSTER, args, { cwd, env: environment(state), stdio: ["ignore", "pipe", "inherit"] });
   process.on("exit", () => child.kill("SIGINT"));
   for await (const line of createInterface({ input: child.stdout })) {
     child.stdout.resume();

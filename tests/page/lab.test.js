@@ -102,9 +102,9 @@ test("which trial won, and where is its model?", OPTIONS, async () => {
   await page.getByRole("button", { name: "optimizer.learning_rate" }).click();
   assert.deepEqual(await rates(), [0.01, 0.0002, 0.00001]);
 
-  await page.getByRole("button", { name: "Logarithmic scale for loss" }).click();
+  await page.getByRole("button", { name: "Logarithmic scale for training loss" }).click();
   // `view` is the page's global. In uPlot, 3 is the logarithmic distribution.
-  const plot = await page.evaluate("(({ series, scales }) => [series.length - 1, scales.y.distr])(view.charts.charts.get('loss').chart)");
+  const plot = await page.evaluate("(({ series, scales }) => [series.length - 1, scales.y.distr])(view.charts.charts.get('training loss').chart)");
   assert.deepEqual(plot, [3, 3]);
 
   await clickFromOverview("rates", names[0]);

@@ -19,7 +19,9 @@ use muster_runs::notice::WarningKind;
 use muster_runs::outputs::{download_from_hosts, report_location_on_hosts};
 use muster_runs::request::{JobRequest, inputs};
 use muster_runs::review::Action;
+use muster_runs::settings::record_settings;
 use muster_runs::sources::Sources;
+use muster_runs::stored_run::StoredRun;
 use muster_runs::{last_command, notice};
 use tokio::task::JoinHandle;
 
@@ -172,7 +174,7 @@ impl Run<'_> {
                     self.reporter.message(&format!(
                         "job {job} was still running when the last run exited"
                     ));
-                    let num_events = self.count_events(&client, &job).await?;
+                    let num_events = client.job(&job).await?.num_events;
                     // The leader ends the job at once if that run had asked it to stop.
                     let state = JobState::parse(&client.job(&job).await?.state);
                     if state.is_some_and(JobState::has_ended) {
@@ -222,6 +224,9 @@ impl Run<'_> {
             if inputs.contains_key(ARCHIVE_INPUT) {
                 // The hosts' workers exit with this run.
                 download_unless_interrupted(&client, &job, signals).await;
+            }
+            if self.checkpoints.is_none() {
+                Box::pin(record_settings(&StoredRun::new(&job, self.folder), &client)).await;
             }
             return Ok(self.exit_code(&state));
         }
@@ -346,15 +351,6 @@ impl Run<'_> {
         // requeue the run.
         let program_code = program_code.filter(|code| *code != INTERRUPTED);
         program_code.map_or_else(|| exit_code_for_state(state), ExitCode::from)
-    }
-
-    async fn count_events(&self, client: &Client, job: &str) -> Result<u64, Failure> {
-        let mut events = client.events(job, 0, false);
-        let mut count = 0;
-        while let Some(record) = events.next().await? {
-            count = record.seq + 1;
-        }
-        Ok(count)
     }
 }
 

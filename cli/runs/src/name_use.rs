@@ -50,3 +50,18 @@ pub async fn login_name(client: &Client) -> Result<Option<String>, Error> {
         reply => Ok(reply?.actor.map(|actor| actor.name)),
     }
 }
+
+/// Returns a filter that passes the jobs with any of these names, and few others.
+#[must_use]
+pub fn filter_for<'a>(names: impl IntoIterator<Item = &'a str>) -> v1::JobFilter {
+    let bases = names.into_iter().filter_map(|name| name.split('@').next());
+    let prefix = bases.reduce(|prefix, name| {
+        let mut ends = (0..=prefix.len()).rev();
+        let common = ends.find_map(|end| prefix.get(..end).filter(|it| name.starts_with(it)));
+        common.unwrap_or_default()
+    });
+    v1::JobFilter {
+        prefix: prefix.unwrap_or_default().to_owned(),
+        ..v1::JobFilter::default()
+    }
+}

@@ -11,14 +11,13 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+pub use muster_cluster::job::source::ALIAS;
 use muster_cluster::job::source::{FOLDER, FOLDER_ID, Source};
 use muster_program::snapshot::hash_file;
 
 use crate::failure::Failure;
 use crate::text::escape_control_chars;
 
-/// The key of the name that the project uses for a job which is stored under another one.
-pub const ALIAS: &str = "alias";
 const MACHINE: &str = "machine";
 const MAIN_FILE: &str = "main_file";
 

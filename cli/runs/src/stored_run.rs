@@ -1,7 +1,8 @@
 //! Reads the job, the events and the output of a local run from its directory, without a coordinator.
 
 use std::fs::{self, File};
-use std::io::{BufRead as _, BufReader};
+use std::io::{self, BufRead as _, BufReader, Seek as _, SeekFrom};
+use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 use muster_cluster::error_chain;
@@ -99,11 +100,55 @@ impl StoredRun {
     pub fn events(
         &self,
     ) -> Result<impl Iterator<Item = Result<v1::EventRecord, Failure>>, Failure> {
+        self.events_at(0)
+    }
+
+    /// Returns the offset of the last `count` events, which is 0 if there are no more than that.
+    ///
+    /// # Errors
+    /// Returns an error if the event file cannot be read.
+    pub fn offset_of_last_events(&self, count: usize) -> Result<u64, Failure> {
+        const CHUNK_BYTES: u64 = 64 << 10;
+        let search = || {
+            let file = self.open_events()?;
+            let mut end = file.metadata()?.len();
+            let mut num_to_skip = count;
+            while end > 0 {
+                let start = end.saturating_sub(CHUNK_BYTES);
+                let mut bytes = vec![0; (end - start) as usize];
+                file.read_exact_at(&mut bytes, start)?;
+                for position in memchr::memrchr_iter(b'\n', &bytes) {
+                    if num_to_skip == 0 {
+                        return Ok(start + position as u64 + 1);
+                    }
+                    num_to_skip -= 1;
+                }
+                end = start;
+            }
+            Ok(0)
+        };
+        search().map_err(|error: io::Error| self.unreadable(&error))
+    }
+
+    fn open_events(&self) -> io::Result<File> {
         let file = format!("events/{}.jsonl", self.name);
         let files = self.members().into_iter().map(|data| data.join(&file));
         let longest = files.max_by_key(|path| path.metadata().map_or(0, |it| it.len()));
-        let file =
-            File::open(longest.unwrap_or_default()).map_err(|error| self.unreadable(&error))?;
+        File::open(longest.unwrap_or_default())
+    }
+
+    /// Like [`Self::events`], from the event at an offset, which gets the number 0.
+    ///
+    /// # Errors
+    /// Returns an error if the event file cannot be opened.
+    pub fn events_at(
+        &self,
+        offset: u64,
+    ) -> Result<impl Iterator<Item = Result<v1::EventRecord, Failure>>, Failure> {
+        let mut file = self
+            .open_events()
+            .map_err(|error| self.unreadable(&error))?;
+        file.seek(SeekFrom::Start(offset))?;
         let lines = BufReader::new(file).split(b'\n');
         // Skip lines that a crash left truncated.
         let is_truncated = |line: &Vec<u8>| serde_json::from_slice::<IgnoredAny>(line).is_err();
@@ -117,15 +162,19 @@ impl StoredRun {
         }))
     }
 
-    /// Returns the stored output of the ranks, oldest first.
+    /// Returns the stored output of the ranks, oldest first. It starts as late as `is_enough` allows.
     ///
     /// # Errors
     /// Returns an error if the stored output cannot be read.
-    pub fn output(&self) -> Result<Vec<v1::LogRecord>, Failure> {
+    pub fn output(
+        &self,
+        is_enough: &dyn Fn(&[v1::LogRecord]) -> bool,
+    ) -> Result<Vec<v1::LogRecord>, Failure> {
         let mut lines = Vec::new();
         for data in self.members() {
             lines.extend(
-                read_stored_output(&data, &self.name).map_err(|error| self.unreadable(&error))?,
+                read_stored_output(&data, &self.name, is_enough)
+                    .map_err(|error| self.unreadable(&error))?,
             );
         }
         lines.sort_by_key(|line| line.seq);

@@ -1,17 +1,15 @@
 //! Asks a cluster for the jobs that match a name.
 
 use muster_client::{Client, Code, Error};
-use muster_proto::v1;
 use muster_runs::name_use::login_name;
 use muster_runs::project::lookup::distance;
 
 use super::precedence::{Caller, ClusterMatch, Query};
 
-/// The answers of one cluster that all names of a command share. Each is requested at most once.
+/// The answer of one cluster that all names of a command share. It is requested at most once.
 #[derive(Debug, Default)]
 pub(super) struct Listing {
     caller: Option<Caller>,
-    jobs: Option<Vec<v1::JobView>>,
 }
 
 impl Listing {
@@ -43,11 +41,12 @@ impl Listing {
             unknown => unknown.insert(Box::pin(identify(client)).await?),
         };
         let holder = holder.as_ref();
-        if self.jobs.is_none() && !holder.is_some_and(|job| caller.is_settled(query, job)) {
-            self.jobs = unless_refused(Box::pin(client.jobs()).await)?;
+        let mut jobs = Vec::new();
+        if !holder.is_some_and(|job| caller.is_settled(query, job)) {
+            let matches = Box::pin(client.jobs_matching(query.to_filter())).await;
+            jobs = unless_refused(matches)?.unwrap_or_default();
         }
-        let jobs = self.jobs.as_deref().unwrap_or_default();
-        Ok(caller.choose(query, holder, jobs).or(unseen))
+        Ok(caller.choose(query, holder, &jobs).or(unseen))
     }
 
     /// Like [`Self::find`], but leaves an unknown name or a refusal to the request that follows.

@@ -79,6 +79,14 @@ impl Query {
             is_bare: typed_owner.is_none(),
         })
     }
+
+    /// Returns a filter that passes every job which the name could mean.
+    pub(super) fn to_filter(&self) -> v1::JobFilter {
+        v1::JobFilter {
+            name: self.base.clone(),
+            ..v1::JobFilter::default()
+        }
+    }
 }
 
 /// The user who runs the command, and the place where it runs.

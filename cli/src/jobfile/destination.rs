@@ -1,6 +1,6 @@
 //! The cluster to which a job is submitted, as far as the job's preparation depends on it.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use muster_client::{Client, Error};
 use muster_cluster::job::Table;
@@ -18,7 +18,7 @@ type Connect = fn(&ClusterArguments) -> Result<Client, Failure>;
 pub(crate) struct Destination {
     cluster: ClusterArguments,
     connect: Connect,
-    listing: Arc<OnceLock<ClusterListing>>,
+    listing: Arc<Mutex<Option<Arc<ClusterListing>>>>,
 }
 
 impl Destination {
@@ -42,7 +42,7 @@ impl Destination {
         })?;
         match found {
             Some((_, Some(stored))) => Ok(earlier.job.resume_job(&stored)),
-            Some((listing, None)) => earlier.resume_checkpoints(listing),
+            Some((listing, None)) => earlier.resume_checkpoints(&listing),
             None => Ok(None),
         }
     }
@@ -52,13 +52,16 @@ impl Destination {
         &self,
         client: &Client,
         earlier: &EarlierRun<'_>,
-    ) -> Result<(&ClusterListing, Option<Table>), Error> {
-        let listing = if let Some(listing) = self.listing.get() {
-            listing
-        } else {
-            let fetched = ClusterListing::fetch(client).await?;
-            self.listing.get_or_init(|| fetched)
+    ) -> Result<(Arc<ClusterListing>, Option<Table>), Error> {
+        let cached = || self.listing.lock().unwrap_or_else(PoisonError::into_inner);
+        let name = earlier.job.spec().name.as_str();
+        let known = cached().clone();
+        let listing = match known {
+            Some(listing) if listing.covers(name) => listing,
+            other => Arc::new(ClusterListing::fetch(client, name, other.as_deref()).await?),
         };
-        Ok((listing, earlier.fetch_settings(client, listing).await?))
+        *cached() = Some(Arc::clone(&listing));
+        let settings = earlier.fetch_settings(client, &listing).await?;
+        Ok((listing, settings))
     }
 }

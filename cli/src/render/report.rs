@@ -65,6 +65,8 @@ pub(crate) struct EventFormatter {
     progress: Progress,
     learning_check: LearningCheck,
     spikes: ReportedSpikes,
+    /// Whether the start of the submission was not read, so that `num_lost` may be too low.
+    has_started_late: bool,
     /// The number of ranks lost since the job was submitted.
     num_lost: u64,
     /// The step of the newest evaluation.
@@ -123,6 +125,15 @@ impl EventFormatter {
         }
     }
 
+    /// Creates a formatter that does not get a job's first events.
+    pub(crate) fn starting_late() -> Self {
+        Self {
+            has_started_late: true,
+            membership: Membership::of_unknown_size(),
+            ..Self::default()
+        }
+    }
+
     /// Limits evaluations to one line per second if `is_throttled` is set.
     pub(crate) fn throttled(self, is_throttled: bool) -> Self {
         Self {
@@ -172,6 +183,7 @@ impl EventFormatter {
                 self.membership = Membership::submitted_at(*from_step);
                 self.first_step = FirstStep::Running;
                 self.num_lost = 0;
+                self.has_started_late = false;
             }
             EventKind::Step { .. } => self.first_step = FirstStep::Completed,
             EventKind::Evaluated { step, .. } => self.last_evaluated_step = Some(*step),
@@ -179,6 +191,7 @@ impl EventFormatter {
                 rank,
                 worker,
                 reason,
+                planned: false,
             } => {
                 self.membership.record_loss(*rank, worker, reason);
                 self.num_lost += 1;
@@ -428,6 +441,13 @@ fn describe(kind: &EventKind) -> Option<String> {
             rank,
             worker,
             reason,
+            planned: true,
+        } => Some(format!("rank {rank} on {worker} stopped: {reason}")),
+        EventKind::Lost {
+            rank,
+            worker,
+            reason,
+            planned: false,
         } => Some(format!("lost rank {rank} on {worker}: {reason}")),
     }
 }

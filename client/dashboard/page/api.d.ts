@@ -19,6 +19,8 @@ interface JobRow {
   workers: { min: number; max: number };
   submitted_ms: number;
   run_time_s: number | null;
+  /** Includes the earlier submissions from which the job has resumed. */
+  total_run_time_s: number | null;
   time_limit_s: number | null;
   position: number | null;
   rank_limit: number | null;
@@ -41,6 +43,8 @@ interface StoredOutputs {
   bytes: number;
   holders: string[];
   problem: string | null;
+  num_files: number;
+  largest_files: Record<string, number>;
 }
 
 interface Revision {
@@ -54,7 +58,7 @@ interface Revision {
 /** The reply of `/api/jobs/{job}`. */
 interface JobDetails extends JobRow {
   image: string | null;
-  step_us: number | null;
+  mean_step_us: number | null;
   checkpoints: Checkpoint[];
   outputs: StoredOutputs[];
   shared_folder_workers: string[];

@@ -15,6 +15,16 @@ function takeKey() {
 takeKey();
 const key = sessionStorage.getItem("key");
 
+// A new tab gets the key from the open ones, so that it is never written to the disk.
+const otherTabs = new BroadcastChannel("key");
+otherTabs.addEventListener("message", ({ data }) => {
+  if (key && !data) otherTabs.postMessage(key);
+  if (key || !data) return;
+  sessionStorage.setItem("key", data);
+  location.reload();
+});
+if (!key) otherTabs.postMessage("");
+
 function el(tag, attributes = {}, ...children) {
   const one = document.createElement(tag);
   for (const [name, value] of Object.entries(attributes)) {
@@ -82,12 +92,18 @@ function facts(pairs) {
     el("div", {}, el("dt", {}, name), el("dd", { class: kind }, value))));
 }
 
+// A narrow screen has no room for columns, and shows the title with each cell.
+function tableCell(content, title, kind) {
+  const cell = content instanceof HTMLTableCellElement ? content : el("td", { class: kind }, content ?? "");
+  if (title && cell.textContent) cell.dataset.title = title;
+  return cell;
+}
+
 function table(label, heads, rows, empty) {
   if (!rows.length) return el("div", { class: "scroll empty" }, empty);
   const kind = (head) => (head.startsWith("#") ? "number" : undefined);
   const names = heads.map((head) => el("th", { scope: "col", class: kind(head) }, head.replace("#", "")));
-  const lines = rows.map((cells) => el("tr", {}, ...cells.map((cell, at) =>
-    cell instanceof HTMLTableCellElement ? cell : el("td", { class: kind(heads[at]) }, cell ?? ""))));
+  const lines = rows.map((cells) => el("tr", {}, ...cells.map((cell, at) => tableCell(cell, heads[at].replace("#", ""), kind(heads[at])))));
   return el("div", { class: "scroll", role: "region", "aria-label": label, tabindex: "0" },
     el("table", {}, el("thead", {}, el("tr", {}, ...names)), el("tbody", {}, ...lines)));
 }
@@ -117,7 +133,7 @@ function patch(old, fresh) {
     // A button and a link belong to what they are for.
     else if (was.nodeType !== Node.ELEMENT_NODE || was.tagName !== node.tagName || ["A", "BUTTON"].includes(was.tagName)) was.replaceWith(node);
     else {
-      for (const { name } of [...was.attributes]) if (!node.hasAttribute(name)) was.removeAttribute(name);
+      for (const { name } of [...was.attributes]) if (!node.hasAttribute(name) && name !== "open") was.removeAttribute(name);
       for (const { name, value } of node.attributes) if (was.getAttribute(name) !== value) was.setAttribute(name, value);
       patch(was, node);
     }
@@ -132,8 +148,17 @@ function replace(place, content) {
   if (focused && !focused.isConnected) [...place.querySelectorAll("a, button")].find((one) => one.isEqualNode(focused))?.focus({ preventScroll: true });
 }
 
+// The reads that have no reply yet, by URL. Repeating them during an outage would use up the browser's connections.
+const pendingReads = new Map();
+
 // Asks this server for something, or to do something; an error has its sentence.
-async function ask(to, body) {
+function ask(to, body) {
+  if (body !== undefined) return request(to, body);
+  if (!pendingReads.has(to)) pendingReads.set(to, request(to).finally(() => pendingReads.delete(to)));
+  return pendingReads.get(to);
+}
+
+async function request(to, body) {
   const options = body === undefined ? {} : {
     method: "POST", body: JSON.stringify(body), headers: { Authorization: `Bearer ${key}`, "Content-Type": "application/json" },
   };

@@ -89,8 +89,8 @@ class Chart {
       scales: { x: { time: this.isTime }, y: isSteps ? { range: (_, _min, max) => [0, max + 1] } : { distr: this.isLogarithmic ? 3 : 1 } },
       axes: [{ ...axis, size: this.isTime ? 40 : 26 }, { ...axis, size: 56, values: (_, ticks) => ticks.map(tickLabel) }],
       cursor: { y: false },
-      series: [{}, ...curves.map(([name, points], at) => ({
-        label: name, stroke: css(COLORS[at % COLORS.length]), width: 1.5, spanGaps: true, dash: name.includes(": ") ? [5, 4] : undefined, points: { show: points.length < 2 },
+      series: [{}, ...curves.map(([name], at) => ({
+        label: name, stroke: css(COLORS[at % COLORS.length]), width: 1.5, spanGaps: true, dash: name.includes(": ") ? [5, 4] : undefined, points: { show: () => this.curves[at]?.[1].length < 2 },
         paths: isSteps ? uPlot.paths.stepped({ align: 1 }) : undefined,
       }))],
       hooks: { drawClear: [(plot) => this.drawMarks(plot)], setSelect: [(plot) => this.zoom(plot)] },
@@ -154,6 +154,12 @@ class Charts {
 
   // `groups`: by the name of a chart, its curves.
   draw(groups) {
+    for (const [name, chart] of this.charts) {
+      if (groups.has(name)) continue;
+      chart.end();
+      chart.figure.remove();
+      this.charts.delete(name);
+    }
     for (const [name, curves] of [...groups].sort(([a], [b]) => this.rank(a) - this.rank(b) || a.localeCompare(b))) {
       if (!this.charts.has(name)) {
         const chart = new Chart(name, this.options(name));

@@ -58,7 +58,7 @@ function stateNotice(job) { // oxlint-disable-line no-unused-vars -- job.js uses
 function timeLeft(job) { // oxlint-disable-line no-unused-vars -- job.js uses it.
   if (job.status !== "running") return "";
   let stepsSeconds = Infinity;
-  if (job.total_steps && job.step_us) stepsSeconds = (Math.max(0, job.total_steps - job.step) * job.step_us) / 1e6;
+  if (job.total_steps && job.mean_step_us) stepsSeconds = (Math.max(0, job.total_steps - job.step) * job.mean_step_us) / 1e6;
   const limitSeconds = Math.max(0, (job.time_limit_s ?? Infinity) - (job.run_time_s ?? 0));
   if (stepsSeconds < limitSeconds) return `about ${duration(stepsSeconds)}`;
   return limitSeconds < Infinity ? `at most ${duration(limitSeconds)}` : "";
@@ -127,26 +127,71 @@ function commandHint(purpose, words) {
 }
 
 /**
+ * Names the metrics that have no chart.
+ * @param {string[]} omitted Those that a search can show.
+ * @param {string[]} unstored The first of those that have no curve.
+ * @returns {Content}
+ */
+function omittedCurves(omitted, unstored) { // oxlint-disable-line no-unused-vars -- job.js uses it.
+  const list = (/** @type {string} */ summary, /** @type {string[]} */ names) =>
+    (names.length ? el("details", { class: "legend" }, el("summary", {}, summary), names.join(", ")) : undefined);
+  return [
+    list(`Not drawn: ${formatCount(omitted.length, "more metric")}. Search the metrics to draw them.`, omitted),
+    list("This job has logged too many different names, so some have no curve. muster metrics exports them.", unstored),
+  ];
+}
+
+/**
+ * Returns the tiles with a job's final metrics, and with those of its best step.
+ * @param {JobSettings | undefined} about
+ * @returns {Content}
+ */
+function resultTiles(about) {
+  const { best_step: bestStep, ...results } = about?.results ?? {};
+  const tiles = (/** @type {string} */ prefix, /** @type {string[]} */ names) =>
+    facts(names.map((name) => [resultTitle(name), number(results[prefix + name], 4) || "not finite"]));
+  const names = Object.keys(results);
+  if (!bestStep) return names.length ? [tiles("", names)] : [];
+  const best = names.filter((name) => name.startsWith("best_")).map((name) => name.slice("best_".length));
+  const metric = resultTitle(about?.settings["train.best"] ?? "loss");
+  return [
+    el("p", {}, `At step ${number(bestStep)}, which has the best ${metric}:`),
+    tiles("best_", best),
+    el("p", {}, "At the end:"),
+    tiles("", names.filter((name) => !name.startsWith("best_"))),
+  ];
+}
+
+/**
+ * Returns a row for each file that stored outputs name, and one for their other files.
+ * @param {StoredOutputs} stored
+ * @returns {(HTMLElement | string)[][]}
+ */
+function outputRows({ worker, bytes, holders, folder, num_files: numFiles, largest_files: largest }) {
+  const files = Object.entries(largest).map(([name, size]) => [el("td", { class: "file" }, name), formatBytes(size), ""]);
+  const numOthers = numFiles - files.length;
+  if (numOthers > 0) files.push([el("td", { class: "file" }, `and ${formatCount(numOthers, "other file")}`), "", ""]);
+  return [[`outputs from ${worker}`, formatBytes(bytes), locationCell(holders, folder)], ...files];
+}
+
+/**
  * Lists a job's checkpoints and outputs, with the commands that fetch them.
  * @param {JobDetails} job
  * @param {JobSettings | undefined} about
  * @returns {Content}
  */
 function resultsSection(job, about) { // oxlint-disable-line no-unused-vars -- job.js uses it.
-  /** @type {Content} */
-  const content = [];
-  const results = Object.entries(about?.results ?? {});
-  if (results.length) content.push(facts(results.map(([name, value]) => [resultTitle(name), number(value, 4) || "not finite"])));
-
-  const checkpoints = job.checkpoints.toReversed().map(({ step, folder, files }) => [
-    `checkpoint of step ${number(step)}`,
+  const content = resultTiles(about);
+  const bestStep = about?.results?.best_step;
+  const withBest = bestStep ? `, with the best model, of step ${number(bestStep)}` : "";
+  const checkpoints = job.checkpoints.toReversed().map(({ step, folder, files }, age) => [
+    `checkpoint of step ${number(step)}${age ? "" : withBest}`,
     formatBytes(files.reduce((total, file) => total + file.bytes, 0)),
     locationCell(files.flatMap((file) => file.holders), folder),
   ]);
-  const outputs = job.outputs.filter((stored) => stored.file).map(({ worker, bytes, holders, folder }) => [
-    `outputs from ${worker}`, formatBytes(bytes), locationCell(holders, folder),
-  ]);
-  if (checkpoints.length) content.push(commandHint("To get the model, run", ["muster", "export", job.job, `${job.job}.safetensors`]));
+  const outputs = job.outputs.filter((stored) => stored.file).flatMap(outputRows);
+  const model = bestStep ? `the model of step ${number(bestStep)}` : "the model";
+  if (checkpoints.length) content.push(commandHint(`To get ${model}, run`, ["muster", "export", job.job, `${job.job}.safetensors`]));
   if (job.shared_folder_workers.length) {
     const workers = job.shared_folder_workers.join(", ");
     content.push(el("p", {}, "The program's files are in ", el("code", {}, job.project), `, where it ran on ${workers}.`));

@@ -12,6 +12,14 @@ const MAX_COMPARED_JOBS = 1000;
 const STATE_ORDER = { running: 0, queued: 1 };
 
 /**
+ * @param {JobRow} job
+ * @returns {boolean}
+ */
+function hasEnded(job) { // oxlint-disable-line no-unused-vars -- page.js uses it.
+  return !["queued", "running", "stopping"].includes(job.state);
+}
+
+/**
  * Returns the name of a job's array or sweep.
  * @param {JobRow} job
  * @returns {string | null}
@@ -44,7 +52,7 @@ function stateBadge(status, text = status) {
  * @returns {HTMLElement[]}
  */
 function stateCounts(jobs) {
-  const statuses = jobs.map((job) => job.status);
+  const statuses = jobs.map((job) => asKnown(job).status);
   const count = (/** @type {string} */ status) => statuses.filter((other) => other === status).length;
   return [...new Set(statuses)].map((status) => stateBadge(status, `${count(status)} ${status}`));
 }
@@ -58,7 +66,9 @@ function stateCounts(jobs) {
 function searchJobs(jobs, search) {
   const words = search.toLowerCase().split(/\s+/).filter(Boolean);
   return jobs.filter((job) => {
-    const text = [job.job, job.owner, job.team, job.state, job.status].join(" ").toLowerCase();
+    // The table does not show the default team.
+    const team = job.team === "default" ? "" : job.team;
+    const text = [job.job, job.owner, team, job.state, job.status].join(" ").toLowerCase();
     return words.every((word) => text.includes(word));
   });
 }
@@ -75,22 +85,34 @@ function compareJobs(a, b) {
 }
 
 /**
+ * Identifies a job's row. Two users' arrays may have the same name.
+ * @param {JobRow} job
+ * @returns {string}
+ */
+function rowId(job) {
+  const group = groupOf(job);
+  return group ? `${job.owner}\n${group}` : job.job;
+}
+
+/**
+ * Returns a cell with a name, and below it the reasons for the state.
+ * @param {HTMLElement} link
+ * @param {(HTMLElement | string)[]} reason
+ * @param {...(HTMLElement | null | undefined)} details
+ * @returns {HTMLElement}
+ */
+function nameCell(link, reason, ...details) {
+  const excerpt = reason.some(Boolean) ? el("div", { class: "why excerpt" }, ...reason) : undefined;
+  return el("td", { class: "name" }, link, ...details, excerpt);
+}
+
+/**
  * Returns the jobs of each row. A group takes the place of its first job.
  * @param {JobRow[]} jobs
  * @returns {JobRow[][]}
  */
 function groupJobs(jobs) {
-  /** @type {Map<string, JobRow[]>} */
-  const rows = new Map();
-  for (const job of jobs) {
-    const group = groupOf(job);
-    // Two users' arrays may have the same name.
-    const id = group ? `${job.owner}\n${group}` : job.job;
-    const row = rows.get(id) ?? [];
-    row.push(job);
-    rows.set(id, row);
-  }
-  return [...rows.values()];
+  return [...Map.groupBy(jobs, rowId).values()];
 }
 
 /**
@@ -111,34 +133,35 @@ function jobCells(job, queueCells) {
   const isOpen = job.state in STATE_ORDER;
   const failure = job.checkpoint_failure && el("div", { class: "fault" }, job.checkpoint_failure.message);
   return [
-    el("td", { class: "name" }, LINK("job", job.job)),
-    stateBadge(job.status),
+    nameCell(LINK("job", job.job), [reasonOf(job)], failure),
+    stateBadge(asKnown(job).status),
     formatSteps(job),
     isOpen ? `${job.live_ranks} of ${job.workers.max}` : "",
     job.step ? number(job.loss) : "",
     job.owner,
     ...queueCells,
-    job.run_time_s ? duration(job.run_time_s) : "",
+    job.total_run_time_s ? duration(job.total_run_time_s) : "",
     `${since(job.submitted_ms)} ago`,
-    el("td", { class: "why" }, el("div", { class: "excerpt" }, reasonOf(job)), failure),
     el("a", { href: `#${path("job", job.job, "logs")}` }, "logs"),
   ];
 }
 
 /**
- * @param {JobRow[]} jobs The jobs of one array or sweep.
+ * @param {JobRow[]} jobs The jobs of one array or sweep that match the search.
+ * @param {number} numJobs The number of all its jobs.
  * @param {string[]} queueCells
  * @returns {(HTMLElement | string)[]}
  */
-function groupCells(jobs, queueCells) {
+function groupCells(jobs, numJobs, queueCells) {
   const [first] = jobs;
-  const kind = el("div", { class: "detail" }, `${first.array ? "array" : "sweep"}, ${jobs.length} jobs`);
+  const count = jobs.length < numJobs ? `${jobs.length} of ${numJobs}` : numJobs;
+  const kind = el("div", { class: "detail" }, `${first.array ? "array" : "sweep"}, ${count} jobs`);
   const numRanks = jobs.filter((job) => job.state === "running").reduce((total, job) => total + job.live_ranks, 0);
   const troubled = jobs.find((job) => job.state === "failed") ?? jobs.find((job) => job.state in STATE_ORDER && job.reason);
-  const reason = el("div", { class: "excerpt" }, ...(troubled ? [LINK("job", troubled.job), `: ${troubled.reason}`] : []));
+  const reason = troubled ? [LINK("job", troubled.job), `: ${troubled.reason}`] : [];
   const failure = jobs.find((job) => job.checkpoint_failure)?.checkpoint_failure;
   return [
-    el("td", { class: "name" }, groupLink(groupOf(first) ?? "", first.owner), kind),
+    nameCell(groupLink(groupOf(first) ?? "", first.owner), reason, kind, failure && el("div", { class: "fault" }, failure.message)),
     el("td", { class: "badges" }, ...stateCounts(jobs)),
     "",
     numRanks ? String(numRanks) : "",
@@ -147,7 +170,6 @@ function groupCells(jobs, queueCells) {
     ...queueCells,
     "",
     `${since(first.submitted_ms)} ago`,
-    el("td", { class: "why" }, reason, failure && el("div", { class: "fault" }, failure.message)),
     "",
   ];
 }
@@ -160,14 +182,16 @@ function groupCells(jobs, queueCells) {
 function jobsSection(jobs, search) { // oxlint-disable-line no-unused-vars -- views.js uses it.
   const found = searchJobs(jobs, search).sort(compareJobs);
   const groups = groupJobs(found);
+  const allGroups = Map.groupBy(jobs, rowId);
   const shown = groups.slice(0, MAX_ROWS);
   const fields = /** @type {[string, (job: JobRow) => string][]} */ (queueFields(shown.map(([first]) => first)));
   const rows = shown.map((group) => {
     // A group shows the values on which its jobs agree.
     const queueCells = fields.map(([, text]) => (new Set(group.map(text)).size === 1 ? text(group[0]) : ""));
-    return group.length > 1 ? groupCells(group, queueCells) : jobCells(group[0], queueCells);
+    const numJobs = allGroups.get(rowId(group[0]))?.length ?? 0;
+    return group.length > 1 ? groupCells(group, numJobs, queueCells) : jobCells(group[0], queueCells);
   });
-  const heads = ["Job", "State", "#Steps", "#Ranks", "#Loss", "Owner", ...fields.map(([title]) => title), "#Duration", "#Submitted", "Reason", ""];
+  const heads = ["Job", "State", "#Steps", "#Ranks", "#Loss", "Owner", ...fields.map(([title]) => title), "#Duration", "#Submitted", ""];
   const empty = jobs.length ? "No job matches the search" : "No jobs. Submit one with: muster submit -- python train.py";
   const content = [table("Jobs", heads, rows, empty)];
   if (groups.length > MAX_ROWS) content.push(el("p", { class: "empty" }, `${number(groups.length - MAX_ROWS)} more: search to see them`));

@@ -4,6 +4,8 @@
 const MAX_MARKS = 500;
 // Between two looks at the jobs that this one is compared with.
 const OTHERS_MS = 5000;
+// The number of validation metrics, and of other metrics, that a page draws at once.
+const MAX_CURVES = 40;
 const TABS = { "": "Overview", logs: "Logs", settings: "Settings" };
 
 // Which curves share a chart, and its name.
@@ -33,7 +35,6 @@ class Job {
   constructor(name, tab) {
     this.name = name;
     this.tab = Object.hasOwn(TABS, tab) ? tab : "";
-    this.query = `job=${encodeURIComponent(name)}`;
     this.curves = new Map();
     this.marks = [];
     // By name: the curves of other jobs, to compare with.
@@ -50,29 +51,49 @@ class Job {
     this.names = el("datalist", { id: "jobs" });
     this.compare = el("input", { type: "search", list: "jobs", placeholder: "compare with another job", "aria-label": "Compare with another job" });
     this.compare.addEventListener("change", () => this.addOther(this.compare.value.trim()));
+    this.compare.addEventListener("focus", () => this.offerJobs());
+    this.metric = searchBox("search the metrics", () => listen());
+    this.omitted = el("div");
     this.compared = el("span", { class: "actions" });
     this.timer = setInterval(() => document.hidden || this.refresh(), OTHERS_MS);
-    this.logs = new Logs(name, (rank) => {
-      this.query = `job=${encodeURIComponent(name)}${rank && `&rank=${rank}`}`;
-      listen();
-    });
+    this.logs = new Logs(name, () => listen());
     this.logs.place.hidden = this.tab !== "logs";
     this.results = el("div");
     this.settings = el("div");
-    const ranks = () => {
-      const max = Number(prompt("Maximum number of ranks:", this.max));
-      return max > 0 ? { max } : undefined;
-    };
-    this.actions = el("p", { class: "actions", hidden: true },
-      action("Scale", ({ max }) => `Scale ${name} to at most ${max} ranks?`, `api/${path("jobs", name, "scale")}`, ranks),
+    this.scale = action("Scale", ({ max }) => `Scale ${name} to at most ${max} ranks?`, `api/${path("jobs", name, "scale")}`, () => this.askForRanks());
+    this.actions = el("p", { class: "actions", hidden: true }, this.scale,
       action("Cancel", `Save a checkpoint and cancel ${name}?`, `api/${path("jobs", name, "cancel")}`, {}));
     this.metrics = el("section", { hidden: true }, el("h2", {}, "Metrics"),
-      el("p", { class: "option" }, el("label", { for: "smooth" }, this.smooth, " smooth curves"), this.compare, this.names, this.compared),
-      this.charts.place);
+      el("p", { class: "option" }, el("label", { for: "smooth" }, this.smooth, " smooth curves"), this.metric, this.compare, this.names, this.compared),
+      this.charts.place, this.omitted);
     const tabs = Object.entries(TABS).map(([part, title]) =>
       el("a", { href: `#${path("job", name, ...(part ? [part] : []))}`, "aria-current": part === this.tab && "page" }, title));
     const content = { "": [this.results, this.logs.place, this.metrics, this.rest, this.events], logs: [this.logs.place], settings: [this.settings] };
-    main.replaceChildren(el("h1", {}, name), this.top, this.actions, el("nav", { class: "tabs" }, ...tabs), ...content[this.tab]);
+    const messages = submitMessages.get(name) ?? [];
+    submitMessages.delete(name);
+    const submitted = el("div", { class: "notice", hidden: !messages.length }, messages.join("\n"));
+    main.replaceChildren(el("h1", {}, name), this.top, submitted, this.actions, el("nav", { class: "tabs" }, ...tabs), ...content[this.tab]);
+  }
+
+  get query() {
+    return new URLSearchParams({ job: this.name, metric: this.metric.value.replace(/^validation /, "held-out "), ...this.logs.filter });
+  }
+
+  // Returns the body of a request to scale the job, or nothing if the user gives up.
+  askForRanks() {
+    const { workers: { min, max: current }, scale_limit: limit } = this.job;
+    const question = `Maximum number of ranks, from ${min} to ${limit}:`;
+    let answer = prompt(question, current);
+    while (answer !== null) {
+      const max = Number(answer);
+      if (Number.isInteger(max) && max >= min && max <= limit) return { max };
+      answer = prompt(`"${answer}" is not a whole number in this range. ${question}`, current);
+    }
+    return undefined;
+  }
+
+  outage() {
+    if (this.job) this.show(this.job);
   }
 
   end() {
@@ -83,11 +104,14 @@ class Job {
   // All is told anew.
   begin() {
     this.marks = [];
+    this.curves.clear();
     this.logs.clear();
   }
 
-  cluster({ jobs }) {
-    replace(this.names, (jobs ?? []).filter((job) => job.job !== this.name).slice(0, MAX_ROWS).map((job) => el("option", { value: job.job })));
+  async offerJobs() {
+    const { jobs } = await ask("api/cluster").catch(() => ({}));
+    const others = (jobs ?? []).filter((job) => job.job !== this.name && job.step).sort(compareJobs);
+    replace(this.names, others.slice(0, MAX_ROWS).map((job) => el("option", { value: job.job })));
   }
 
   async addOther(name) {
@@ -113,10 +137,14 @@ class Job {
   // Asks for the curves of the jobs that this one is compared with.
   async refresh() {
     await Promise.all([...this.others.keys()].map(async (name) => {
-      const curves = new Map(Object.entries(await ask(`api/${path("jobs", name, "curves")}`)));
+      const curves = new Map(Object.entries(await ask(`api/${path("jobs", name, "curves")}?${this.curveFilter()}`)));
       if (this.others.has(name)) this.others.set(name, curves);
     }));
     if (this.others.size) this.draw();
+  }
+
+  curveFilter() {
+    return new URLSearchParams({ search: this.query.get("metric"), limit: MAX_CURVES });
   }
 
   print(lines) {
@@ -138,22 +166,30 @@ class Job {
     this.show(this.job);
   }
 
-  show(job) {
-    this.job = job;
-    if (job.error) {
-      replace(this.top, [el("p", { class: "fault" }, job.error)]);
+  show(reply) {
+    // An outage has its own banner, and says nothing about the job.
+    if (reply.is_unavailable) return;
+    // All else on the page belongs to the job that had this name.
+    if (this.job && this.job.removal_round !== reply.removal_round) {
+      open();
       return;
     }
+    this.job = reply;
+    if (reply.error) {
+      replace(this.top, [el("p", { class: "fault" }, reply.error)]);
+      return;
+    }
+    const job = asKnown(reply);
     this.loadSettings(job);
     const isScript = this.about?.kind === "script";
     const isOpen = ["running", "queued"].includes(job.state);
-    this.logs.offerRanks(job.worlds.reduce((most, world) => Math.max(most, world.world_size), 0));
+    this.logs.offerRanks(job.worlds.reduce((most, world) => Math.max(most, world.world_size), 0), job.failed_rank);
     // The logs are all that a script reports, and they explain a failure.
     if (this.logs.place.hidden && job.worlds.length && (isScript || job.state === "failed")) {
       this.logs.place.hidden = false;
       this.logs.scrollIfFollowing();
     }
-    this.max = job.workers.max;
+    if (this.scale) this.scale.hidden = job.scale_limit <= job.workers.min;
     this.actions.hidden = !key || !isOpen;
     const time = job.rank_time;
     const total = Object.values(time).reduce((all, part) => all + part, 0);
@@ -168,10 +204,10 @@ class Job {
       facts([
         ["State", job.status, job.status],
         ["Step", formatSteps(job)],
-        ["Duration", job.run_time_s ? duration(job.run_time_s) : ""],
+        ["Duration", job.total_run_time_s ? duration(job.total_run_time_s) : ""],
         ["Time left", timeLeft(job)],
         ["Ranks", isOpen ? `${job.live_ranks} of ${job.workers.max}` : ""],
-        ["Goodput", total && job.step ? percent(job.goodput) : ""],
+        ["Goodput", total > time.queued_s && job.step ? percent(time.useful_s / (total - time.queued_s)) : ""],
         ["Checkpoint", job.step || job.checkpoint_failure ? lastCheckpointOf(job) : "", job.checkpoint_failure ? "fault" : undefined],
         ...queueFields([job]).map(([title, text]) => [title.replace("#", ""), text(job)]),
       ].filter(([, value]) => value)),
@@ -204,8 +240,9 @@ class Job {
     ]);
   }
 
-  news({ curves, marks }) {
+  news({ curves, marks, omitted, unstored }) {
     grow(this.curves, curves);
+    if (omitted) replace(this.omitted, omittedCurves(omitted.map(labelOf), unstored.map(labelOf)));
     for (const mark of marks) {
       // Of checkpoints in a row the newest tells all.
       if (mark.kind === "checkpoint" && this.marks.at(-1)?.kind === "checkpoint") this.marks.pop();
@@ -229,13 +266,13 @@ class Job {
     for (const [job, curves] of this.others) {
       for (const name of names) if (curves.has(name)) add(name, `${job}: ${labelOf(name)}`, curves.get(name));
     }
-    this.metrics.hidden = !groups.size;
+    this.metrics.hidden = !groups.size && !this.metric.value;
     if (!this.tab) this.charts.draw(groups);
   }
 
   // What a chart is to show of its curves between two steps.
   async detail(from, to) {
-    const parts = `from=${from}&to=${to}`;
+    const parts = `from=${from}&to=${to}&${this.curveFilter()}`;
     const jobs = [["", this.name], ...[...this.others.keys()].map((job) => [`${job}: `, job])];
     const found = await Promise.all(jobs.map(async ([head, job]) => [head, await ask(`api/${path("jobs", job, "curves")}?${parts}`)]));
     const curves = new Map(found.flatMap(([head, curves]) => Object.entries(curves).map(([name, points]) => [head + labelOf(name), points])));

@@ -22,10 +22,10 @@ function showSession({ user, role, can_log_out: canLogOut, warning }) {
 
 function showLogin(reason) {
   isLoggedOut = true;
-  source?.close();
+  disconnect();
   view?.end?.();
   view = undefined;
-  status.textContent = "";
+  showOutage("");
   document.title = "Log in · Muster";
   document.getElementById("user").replaceChildren();
   // The field has no name, so the browser cannot put the token into a URL.

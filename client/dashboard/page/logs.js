@@ -13,7 +13,7 @@
 
 /** @typedef {{ label: string, percent: number, rest: string }} ProgressBar */
 
-/** @typedef {{ element: HTMLElement, rank?: number, searchText: string, bar?: ProgressBar }} ShownLine */
+/** @typedef {{ element: HTMLElement, rank?: number, isBlank: boolean, bar?: ProgressBar }} ShownLine */
 
 const MAX_LOG_LINES = 2000;
 
@@ -24,8 +24,11 @@ const FOLLOW_MARGIN = 30;
 // oxlint-disable-next-line no-control-regex -- Matching them is the purpose.
 const ESCAPE = /\x1b\[([0-?]*)[ -/]*([@-~])|\x1b\][^\x07\x1b]*(?:\x07|\x1b\\)?|\x1b[ -/]*[0-~]?|[\x00-\x08\x0b-\x1f\x7f-\x9f]/g;
 
-/** The percentage and the bar of tqdm, which most training libraries use. */
-const TQDM_BAR = /(\d{1,3})%\|[^|]*\|/;
+/** The percentage and the bar of tqdm, which most training libraries use. Its count follows, as in `5/10`. */
+const TQDM_BAR = /(\d{1,3})%\|[ #\d\u2588-\u258f]+\|(?= *[\d.]+\w*\/)/;
+
+/** The pause in typing after which a search is sent to the server. */
+const SEARCH_DELAY_MS = 300;
 
 /** The time, level and module that start Muster's own lines. */
 const LOG_PREFIX = /^\d{4}-[\d-]+T[\d:.]+Z +(INFO|WARN|ERROR) muster[\w:]*: /;
@@ -141,12 +144,31 @@ function parseProgressBar(text) {
   return { label, percent: Number(match[1]), rest };
 }
 
+/**
+ * @param {string} label
+ * @param {() => void} onSearch
+ * @returns {HTMLInputElement}
+ */
+function searchBox(label, onSearch) {
+  const box = el("input", { type: "search", placeholder: label, "aria-label": label[0].toUpperCase() + label.slice(1) });
+  let timer = 0;
+  box.addEventListener("input", () => {
+    clearTimeout(timer);
+    timer = setTimeout(() => box.isConnected && onSearch(), SEARCH_DELAY_MS);
+  });
+  return box;
+}
+
 class Logs { // oxlint-disable-line no-unused-vars -- job.js uses it.
   /**
    * @param {string} job
-   * @param {(rank: string) => void} onRankChange Called with the rank to show, or with "" for all ranks.
+   * @param {() => void} onFilterChange Called once `filter` has another value.
    */
-  constructor(job, onRankChange) {
+  constructor(job, onFilterChange) {
+    this.onFilterChange = onFilterChange;
+    this.rankKey = `rank of ${job}`;
+    /** The rank to show, "" for all, or null if nobody has chosen. */
+    this.chosenRank = sessionStorage.getItem(this.rankKey);
     /** @type {ShownLine[]} */
     this.lines = [];
     /**
@@ -155,13 +177,13 @@ class Logs { // oxlint-disable-line no-unused-vars -- job.js uses it.
      */
     this.styles = new Map();
 
-    this.search = el("input", { type: "search", placeholder: "search the logs", "aria-label": "Search the logs" });
-    this.search.addEventListener("input", () => {
-      for (const line of this.lines) this.applySearch(line);
-      this.scrollIfFollowing();
-    });
+    this.search = searchBox("search the logs", onFilterChange);
     this.rank = el("select", { "aria-label": "Rank" }, el("option", { value: "" }, "all ranks"));
-    this.rank.addEventListener("change", () => onRankChange(this.rank.value));
+    this.rank.addEventListener("change", () => {
+      this.chosenRank = this.rank.value;
+      sessionStorage.setItem(this.rankKey, this.rank.value);
+      onFilterChange();
+    });
     this.follow = el("input", { type: "checkbox", checked: "" });
     this.follow.addEventListener("change", () => this.scrollIfFollowing());
     this.output = el("div", { class: "output", role: "log", "aria-live": "off", "aria-label": "Logs", tabindex: "0" });
@@ -174,6 +196,11 @@ class Logs { // oxlint-disable-line no-unused-vars -- job.js uses it.
     this.place = el("section", {}, el("h2", {}, "Logs"), controls, this.output, hint);
   }
 
+  /** @returns {{ text: string, rank?: string }} The parameters with which the server selects the lines. */
+  get filter() {
+    return { text: this.search.value, ...(this.chosenRank ? { rank: this.chosenRank } : {}) };
+  }
+
   /** @returns {void} */
   clear() {
     this.lines = [];
@@ -183,12 +210,20 @@ class Logs { // oxlint-disable-line no-unused-vars -- job.js uses it.
 
   /**
    * @param {number} numRanks
+   * @param {number | null} failedRank The rank that is shown by default, because the others may have buried its error.
    * @returns {void}
    */
-  offerRanks(numRanks) {
-    for (let rank = this.rank.options.length - 1; rank < numRanks; rank += 1) {
+  offerRanks(numRanks, failedRank) {
+    if (this.chosenRank === null && failedRank !== null && numRanks > 1) {
+      this.chosenRank = String(failedRank);
+      this.onFilterChange();
+    }
+    // An earlier job with this name may have had more ranks.
+    const count = Math.max(numRanks, Number(this.chosenRank) + 1);
+    for (let rank = this.rank.options.length - 1; rank < count; rank += 1) {
       this.rank.append(el("option", { value: rank }, `rank ${rank}`));
     }
+    this.rank.value = this.chosenRank ?? "";
     this.rank.hidden = this.rank.options.length <= 2;
   }
 
@@ -217,7 +252,7 @@ class Logs { // oxlint-disable-line no-unused-vars -- job.js uses it.
       ? [`${bar.label} ${bar.percent}% `.trimStart(), el("progress", { max: 100, value: bar.percent }), bar.rest]
       : parts.filter((part) => part.text).map(styledSpan);
     const prefix = el("span", { class: "prefix" }, `${clock(time)} ${missing ? "warning:" : `[${rank}]`} `);
-    return { element: el("div", {}, prefix, ...content), rank, searchText: plainText.toLowerCase(), bar };
+    return { element: el("div", {}, prefix, ...content), rank, isBlank: !plainText, bar };
   }
 
   /**
@@ -225,7 +260,6 @@ class Logs { // oxlint-disable-line no-unused-vars -- job.js uses it.
    * @returns {void}
    */
   appendLine(line) {
-    this.applySearch(line);
     const position = this.findEarlierState(line);
     if (position === undefined) {
       this.lines.push(line);
@@ -245,22 +279,13 @@ class Logs { // oxlint-disable-line no-unused-vars -- job.js uses it.
     if (!bar) return undefined;
     for (let position = this.lines.length - 1; position >= 0; position -= 1) {
       const earlier = this.lines[position];
-      if (earlier.rank !== rank || !earlier.searchText) continue;
+      if (earlier.rank !== rank || earlier.isBlank) continue;
       if (!earlier.bar) return undefined;
       if (earlier.bar.label !== bar.label) continue;
       const isSameBar = earlier.bar.percent < 100 && earlier.bar.percent <= bar.percent;
       return isSameBar ? position : undefined;
     }
     return undefined;
-  }
-
-  /**
-   * @param {ShownLine} line
-   * @returns {void}
-   */
-  applySearch({ element, rank, searchText }) {
-    // A notice about lost lines has no rank, and concerns every search.
-    element.hidden = rank !== undefined && !searchText.includes(this.search.value.toLowerCase());
   }
 
   /**

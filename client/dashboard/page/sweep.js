@@ -36,7 +36,16 @@ const naturalOrder = new Intl.Collator("en", { numeric: true });
  * @returns {string}
  */
 function resultTitle(name) {
-  return name.replace(/^(best_)?loss$/, "$1validation loss").replace(/^best_/, "best ");
+  return name.endsWith("_rmse") ? `baseline: ${name.replaceAll("_", " ")}` : `validation ${name}`;
+}
+
+/**
+ * Returns the title of a curve's chart, which tells a training metric from the validation metric with its name.
+ * @param {string} curve
+ * @returns {string}
+ */
+function chartTitle(curve) {
+  return curve.startsWith("held-out ") || ["learning rate", "gradient norm"].includes(curve) ? labelOf(curve) : `training ${curve}`;
 }
 
 /**
@@ -79,6 +88,9 @@ function settingColumns(trials) {
     cell: ({ about }) => el("td", { class: "value" }, about?.hyperparameters[name]),
   }));
 }
+
+/** @type {Column} */
+const STEPS = { title: "steps", value: ({ row }) => row.step, cell: ({ row }) => formatSteps(row), isNumber: true };
 
 /** @type {Column} */
 const TRAINING_LOSS = {
@@ -149,7 +161,7 @@ class Comparison {
     this.summary = el("div");
     this.table = el("div");
     this.caption = el("div");
-    this.charts = new Charts(["validation loss", "loss"], (/** @type {string} */ chart) => ({
+    this.charts = new Charts(["validation loss", "training loss"], (/** @type {string} */ chart) => ({
       hasTitle: true,
       detail: (/** @type {number} */ from, /** @type {number} */ to) => this.detail(chart, from, to),
     }));
@@ -162,6 +174,11 @@ class Comparison {
     this.hasEnded = true;
     clearInterval(this.timer);
     this.charts.end();
+  }
+
+  /** @returns {void} */
+  outage() {
+    if (this.rows.length) this.render();
   }
 
   /**
@@ -207,13 +224,8 @@ class Comparison {
     const trials = this.rows.map((row) => ({ row, about: this.settings.get(row.job)?.about }));
     const results = resultColumns(trials);
     const ranking = rankingColumn(trials, results);
-    const columns = [...this.jobColumns(), ...results.values(), ...settingColumns(trials)];
-    if (trials.some(({ row }) => row.step)) {
-      columns.push(TRAINING_LOSS, { title: "steps", value: ({ row }) => row.step, cell: ({ row }) => formatSteps(row), isNumber: true });
-    }
-    if (trials.some(({ row }) => row.reason)) {
-      columns.push({ title: "reason", value: ({ row }) => row.reason, cell: ({ row }) => el("td", { class: "why" }, el("div", { class: "excerpt" }, row.reason)) });
-    }
+    const progress = trials.some(({ row }) => row.step) ? [STEPS, TRAINING_LOSS] : [];
+    const columns = [...this.jobColumns(), ...progress, ...results.values(), ...settingColumns(trials)];
     const order = this.order ?? { title: ranking.title, isDescending: Boolean(ranking.isHigherBetter) };
     const sorted = sortTrials(trials, columns.find(({ title }) => title === order.title) ?? ranking, order.isDescending);
     this.shownOrder = order;
@@ -232,8 +244,8 @@ class Comparison {
   /** @returns {Column[]} */
   jobColumns() {
     return [
-      { title: "job", value: ({ row }) => row.job, cell: ({ row }) => el("td", { class: "name" }, LINK("job", row.job)) },
-      { title: "state", value: ({ row }) => row.status, cell: ({ row }) => stateBadge(row.status) },
+      { title: "job", value: ({ row }) => row.job, cell: ({ row }) => nameCell(LINK("job", row.job), [row.reason]) },
+      { title: "state", value: ({ row }) => row.status, cell: ({ row }) => stateBadge(asKnown(row).status) },
     ];
   }
 
@@ -271,7 +283,7 @@ class Comparison {
     });
     const lines = trials.map((trial) => el("tr", {}, ...columns.map((column) => {
       const content = column.cell?.(trial) ?? number(column.value(trial), 4);
-      return content instanceof HTMLTableCellElement ? content : el("td", { class: column.isNumber && "number" }, content);
+      return tableCell(content, column.title, column.isNumber && "number");
     })));
     return el("div", { class: "scroll trials", role: "region", "aria-label": "Trials", tabindex: "0" },
       el("table", {}, el("thead", {}, el("tr", {}, ...heads)), el("tbody", {}, ...lines)));
@@ -292,7 +304,7 @@ class Comparison {
     for (const row of this.plotted) {
       const version = `${settingsVersion(row)} ${row.step}`;
       if (this.curves.get(row.job)?.version === version) continue;
-      const curves = await ask(`api/${path("jobs", row.job, "curves")}`).catch(() => undefined);
+      const curves = await ask(`api/${path("jobs", row.job, "curves")}?limit=${MAX_CURVES}`).catch(() => undefined);
       if (curves) this.curves.set(row.job, { version, curves });
     }
     if (!this.hasEnded) this.draw();
@@ -304,10 +316,11 @@ class Comparison {
     const names = new Set(loaded.flatMap(({ curves }) => Object.keys(curves)));
     const charted = [...names].filter((name) => !SYSTEM_CURVES.includes(name));
     // Every chart has every job, so that a job has the same colour in all of them.
-    this.charts.draw(new Map(charted.map((name) => [labelOf(name), loaded.map(({ job, curves }) => [job, curves[name] ?? []])])));
+    this.charts.draw(new Map(charted.map((name) => [chartTitle(name), loaded.map(({ job, curves }) => [job, curves[name] ?? []])])));
     const isPartial = this.rows.filter((row) => row.step).length > loaded.length;
     const hint = el("p", { class: "legend" }, `These are the first ${loaded.length} rows. Sort the table to see others.`);
-    replace(this.caption, charted.length ? [el("h2", {}, "Curves"), isPartial && hint] : []);
+    const limit = el("p", { class: "legend" }, `At most ${MAX_CURVES} training and ${MAX_CURVES} validation metrics are compared. A job's page has all.`);
+    replace(this.caption, charted.length ? [el("h2", {}, "Curves"), isPartial && hint, charted.length >= MAX_CURVES && limit] : []);
   }
 
   /**
@@ -322,8 +335,8 @@ class Comparison {
     const points = new Map();
     for (const { job } of this.plotted) {
       /** @type {Curves} */
-      const curves = await ask(`api/${path("jobs", job, "curves")}?from=${from}&to=${to}`);
-      points.set(job, Object.entries(curves).find(([name]) => labelOf(name) === chart)?.[1]);
+      const curves = await ask(`api/${path("jobs", job, "curves")}?from=${from}&to=${to}&limit=${MAX_CURVES}`);
+      points.set(job, Object.entries(curves).find(([name]) => chartTitle(name) === chart)?.[1]);
     }
     return (job) => points.get(job) ?? [];
   }

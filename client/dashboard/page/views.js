@@ -5,6 +5,7 @@ const TIMELINE_MS = 5000;
 const LINK = (kind, name) => el("a", { href: `#${path(kind, name)}` }, name);
 
 function stateOf(worker) {
+  if (!outageBanner.hidden) return ["unknown", "unknown"];
   if (!worker.connected) return ["gone", `offline for ${since(Date.now() - worker.last_seen_ms_ago)}`];
   if (worker.health === "unhealthy") return ["gone", worker.draining ? "unhealthy, draining" : "unhealthy"];
   if (worker.draining) return ["draining", "draining"];
@@ -22,6 +23,12 @@ function devicesInUse(workers) {
   if (!gpus.length) return slots;
   const text = `${gpus.filter((gpu) => gpu.job).length} of ${gpus.length} ${gpus.length === 1 ? "GPU" : "GPUs"}`;
   return sum("busy") ? `${text}, ${slots} CPU slots` : text;
+}
+
+// Counts equal GPUs, as in "4 × H100".
+function describeGpus(gpus) {
+  const kinds = Map.groupBy(gpus, (gpu) => (gpu.fault ? `${gpu.name} (faulty)` : gpu.name));
+  return [...kinds].map(([name, { length }]) => (length > 1 ? `${length} × ${name}` : name)).join(", ") || "CPU";
 }
 
 function drain({ worker, draining }) {
@@ -81,8 +88,12 @@ class Cluster {
     clearInterval(this.timer);
   }
 
+  outage(isOut) {
+    if (isOut) this.cluster(this.last && { group: this.last.group, isSilent: true });
+  }
+
   async tell() {
-    if (document.hidden) return;
+    if (document.hidden || !outageBanner.hidden) return;
     // An older coordinator refuses this request, and the page then has no usage section.
     ask("api/usage").then((usage) => replace(this.usage, usageTables(usage)), () => undefined);
     const marks = await ask("api/timeline").catch(() => undefined);
@@ -96,21 +107,22 @@ class Cluster {
     // The events wait for the jobs, which they would slow down.
     if (!this.last) this.tell();
     // While nobody leads, jobs and workers are those of before.
-    this.last = { jobs: [], workers: [], ...this.last, ...now };
-    const { jobs, workers, group, autoscaler } = this.last;
+    this.last = { jobs: [], workers: [], ...this.last, isSilent: false, ...now };
+    const { jobs, workers, group, autoscaler, isSilent } = this.last;
+    const known = (text) => (outageBanner.hidden ? text : "unknown");
     const numKept = Object.keys(autoscaler?.kept_machines ?? {}).length;
     const count = (state) => jobs.filter((job) => job.status === state).length;
     const heard = workers.filter((worker) => worker.connected).length;
     const failing = jobs.filter((job) => job.checkpoint_failure).length;
-    const answering = group.members.filter((member) => member.answers).length;
+    const answering = group.members.filter((member) => member.answers && !isSilent).length;
     replace(this.top, [facts([
-      ["Running", String(count("running"))],
-      ["Queued", String(count("queued")), count("queued") ? "queued" : undefined],
+      ["Running", known(String(count("running")))],
+      ["Queued", known(String(count("queued"))), count("queued") ? "queued" : undefined],
       count("failed") && ["Failed", String(count("failed")), "failed"],
       numKept && ["Machines kept", String(numKept), "fault"],
       failing && ["Checkpoints failing", `${failing} ${failing === 1 ? "job" : "jobs"}`, "fault"],
-      ["Devices in use", devicesInUse(workers)],
-      ["Workers online", `${heard} of ${workers.length}`, heard < workers.length ? "gone" : undefined],
+      ["Devices in use", known(devicesInUse(workers))],
+      ["Workers online", known(`${heard} of ${workers.length}`), heard < workers.length ? "gone" : undefined],
       ["Coordinators", `${answering} of ${group.members.length}`, answering < group.members.length ? "gone" : undefined],
     ])]);
     const words = this.filter.value.toLowerCase().split(/\s+/).filter(Boolean);
@@ -128,11 +140,11 @@ class Cluster {
       const { machine } = worker;
       return [LINK("worker", worker.worker), el("td", { class: kind }, text, ...reasonsOf(worker, "div")), devicesInUse([worker]),
         machine ? percent(machine.processors) : "", machine?.memory_total_bytes ? percent(machine.memory_bytes / machine.memory_total_bytes) : "",
-        worker.gpus.map((gpu) => gpu.fault ? `${gpu.name} (faulty)` : gpu.name).join(", ") || "CPU", worker.jobs.join(", "), worker.host,
+        describeGpus(worker.gpus), worker.jobs.join(", "), worker.host,
         ...(hasLabels ? [el("td", { class: "why" }, labelsOf(worker))] : []), ...(key ? [drain(worker)] : [])];
     });
     const members = group.members.map((member) => [String(member.id),
-      el("td", { class: member.answers ? "connected" : "gone" }, member.answers ? member.role : "not responding"),
+      member.answers && !isSilent ? el("td", { class: "connected" }, member.role) : el("td", { class: "gone" }, "not responding"),
       member.address, number(member.lag), member.disk_free_bytes ? gib(member.disk_free_bytes) : ""]);
     replace(this.rest, [
       el("h2", {}, "Workers"),
@@ -166,9 +178,14 @@ class Worker {
     this.charts.end();
   }
 
+  outage() {
+    this.cluster({ workers: this.workers });
+  }
+
   cluster({ workers }) {
     // While nobody leads, it is as it was.
     if (!workers) return;
+    this.workers = workers;
     const worker = workers.find((one) => one.worker === this.name);
     if (!worker) {
       replace(this.top, [el("p", { class: "fault" }, `There is no worker named ${this.name}.`)]);
@@ -237,12 +254,21 @@ class Worker {
   }
 }
 
-const EXAMPLE = `# Paths are relative to the directory in which muster dashboard was started.
-model.family = "mlp"
-data.source = "examples/digits/digits.csv.gz"
-train = { global_batch_size = 64, logical_shards = 8, epochs = 30 }
-optimizer = { kind = "adamw", learning_rate = 0.003 }
+const EXAMPLE = `# The program runs in the directory in which muster dashboard was started.
+# muster job-reference lists all keys.
+name = "hello"
+program.command = ["sh", "-c", "echo hello from rank $RANK"]
+workers = { min = 1, max = 1 }
 `;
+
+// The replies to a submission that has started nothing.
+const NOT_STARTED = {
+  already_finished: " has already finished, so nothing was started. To run it again, tick Start over, or choose another name.",
+  already_running: " is already running. Any new rank counts, priority or time limit apply.",
+};
+
+// What `muster submit` has printed for each job, until the job's page shows it.
+const submitMessages = new Map();
 
 class Submit {
   constructor() {
@@ -256,7 +282,9 @@ class Submit {
     this.answer = el("div", { role: "status" });
     this.button = el("button", { type: "button", disabled: true }, "Submit");
     this.button.addEventListener("click", () => this.submit());
-    main.replaceChildren(el("h1", {}, "New job"), this.text, el("p", { class: "actions" }, this.button), this.answer);
+    this.fresh = el("input", { type: "checkbox" });
+    const fresh = el("label", {}, this.fresh, " Start over (--fresh): discard any earlier run with this name");
+    main.replaceChildren(el("h1", {}, "New job"), this.text, el("p", { class: "actions" }, this.button, fresh), this.answer);
     this.check();
     if (!key) replace(this.answer, [el("p", { class: "why" }, "This dashboard is read-only. Run muster dashboard to open one that can submit jobs.")]);
   }
@@ -281,9 +309,17 @@ class Submit {
   }
 
   async submit() {
+    // A pending check would replace the result.
+    clearTimeout(this.timer);
     this.button.disabled = true;
     try {
-      const { job } = await ask("api/jobs", { text: this.text.value });
+      const { job, status, step, messages } = await ask("api/jobs", { text: this.text.value, fresh: this.fresh.checked });
+      if (status in NOT_STARTED) {
+        this.button.disabled = false;
+        replace(this.answer, [el("div", { class: "notice warning" }, "Job ", LINK("job", job), [NOT_STARTED[status], ...messages].join("\n"))]);
+        return;
+      }
+      submitMessages.set(job, status === "resumed" ? [`This job resumes from step ${number(step)}.`, ...messages] : messages);
       if (view === this) location.hash = `#${path("job", job)}`;
     } catch (error) {
       this.button.disabled = false;

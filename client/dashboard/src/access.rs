@@ -10,7 +10,7 @@ use axum::http::{HeaderMap, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
-use muster_client::v1::{self, Actor};
+use muster_client::v1::Actor;
 use serde_json::{Value, json};
 
 use crate::error::{ApiError, bad_request};
@@ -38,25 +38,44 @@ pub struct ParsedJob {
     pub job: String,
     /// A summary of the job, one line per item.
     pub summary_lines: Vec<String>,
-    /// The submission to send to the cluster.
-    pub submit: v1::Submit,
 }
 
-/// A function that parses the text of a job file, or returns an error message.
-pub type JobParser = Arc<dyn Fn(&str) -> Result<ParsedJob, String> + Send + Sync>;
+/// The outcome of a submission that was not refused.
+#[derive(Clone, Debug)]
+pub struct Submitted {
+    /// The object that `muster submit --json` prints.
+    pub reply: serde_json::Map<String, Value>,
+    /// The notes and warnings that it prints.
+    pub messages: Vec<String>,
+}
+
+/// Handles the text of a job file as the command line does. Its methods may block.
+pub trait JobForm: Send + Sync {
+    /// Validates a job.
+    ///
+    /// # Errors
+    /// Returns a message if the job is invalid.
+    fn check(&self, text: &str) -> Result<ParsedJob, String>;
+
+    /// Submits a job, from its first step if `is_fresh` is set.
+    ///
+    /// # Errors
+    /// Returns a message if the job is invalid or refused.
+    fn submit(&self, text: &str, is_fresh: bool) -> Result<Submitted, String>;
+}
 
 /// The settings that let the dashboard modify the cluster.
 #[derive(Clone)]
 pub struct WriteAccess {
     /// The access key, which the browser receives in the URL fragment `#key=KEY`.
     pub key: String,
-    /// Parses job files.
-    pub parse_job: JobParser,
+    /// Checks and submits job files.
+    pub job_form: Arc<dyn JobForm>,
 }
 
 impl fmt::Debug for WriteAccess {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The key is secret, and a function cannot be printed.
+        // The key is secret, and the form cannot be printed.
         f.debug_struct("WriteAccess").finish_non_exhaustive()
     }
 }

@@ -7,13 +7,15 @@
 //! 3. `queries` and `actions`: the routes that read and modify the cluster. `error`: their
 //!    refusals.
 //! 4. [`overview`]: the current jobs, workers and coordinators, polled once per second while a
-//!    browser is connected. `updates`: live updates, as server-sent events.
+//!    browser is connected. [`feed`]: one viewer's updates. `updates`: those updates as server-sent
+//!    events. `timeline`: recent events.
 //! 5. [`metrics`]: metrics in the Prometheus text format.
 //! 6. `page/`: the browser code, which loads no external resources. `page.js` picks the view.
 
 mod access;
 mod actions;
 mod error;
+pub mod feed;
 mod https;
 mod logins;
 pub mod metrics;
@@ -21,8 +23,9 @@ pub mod overview;
 mod queries;
 mod routes;
 mod serve;
+mod timeline;
 mod updates;
 
-pub use access::{JobParser, ParsedJob, Rule, WriteAccess};
+pub use access::{JobForm, ParsedJob, Rule, Submitted, WriteAccess};
 pub use routes::{Route, routes};
 pub use serve::{ConnectionFilter, serve, serve_https, serve_metrics};

@@ -11,11 +11,11 @@ use axum::http::{HeaderMap, StatusCode, header};
 use muster_client::v1::Actor;
 use muster_client::{Client, Connector, Options};
 use muster_security::{Digest, JoinToken};
-use serde_json::Value;
 use tokio::sync::Semaphore;
 
 use crate::error::{ApiError, bad_request};
 use crate::overview::Overview;
+use crate::timeline::Timeline;
 
 /// The maximum number of cached sessions. Each has a connection to a coordinator.
 const MAX_SESSIONS: usize = 32;
@@ -34,8 +34,7 @@ const COOKIE_LIFETIME: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 pub(crate) struct Session {
     pub(crate) client: Client,
     pub(crate) overview: Overview,
-    /// The cached timeline and the time at which it was fetched.
-    pub(crate) timeline: tokio::sync::Mutex<Option<(Instant, Value)>>,
+    pub(crate) timeline: tokio::sync::Mutex<Timeline>,
 }
 
 impl Session {

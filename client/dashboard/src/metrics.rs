@@ -51,7 +51,7 @@ const CHECKPOINT_METRICS: [Metric<v1::JobView>; 3] = [
 /// # Errors
 /// Returns an error if the Prometheus library cannot encode the metrics.
 pub fn render(
-    jobs: Option<&[v1::JobView]>,
+    jobs: Option<&v1::ListJobsReply>,
     nodes: Option<&v1::ListNodesReply>,
     usage: Option<&v1::UsageReply>,
     group: &GroupStatus,
@@ -73,8 +73,12 @@ pub fn render(
     gauges.encode()
 }
 
-fn add_jobs(gauges: &mut Gauges, jobs: &[v1::JobView]) {
-    let count = |state: JobState| jobs.iter().filter(|job| job.state == state).count() as f64;
+fn add_jobs(gauges: &mut Gauges, list: &v1::ListJobsReply) {
+    let jobs = &list.jobs;
+    let count = |state: JobState| match list.num_ended.get(state.as_str()) {
+        Some(count) => *count as f64,
+        None => jobs.iter().filter(|job| job.state == state).count() as f64,
+    };
     let states = STATES.map(|state| (vec![state.to_string()], count(state)));
     gauges.add(
         "muster_jobs",

@@ -1,4 +1,5 @@
-//! Polls the current jobs, workers and coordinators, and builds the event timeline.
+//! Polls the open jobs, the workers and the coordinators. A poll reads no job that has ended, unless
+//! it has just changed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,32 +17,23 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The age up to which a new subscriber gets the last poll's result.
 const MAX_SNAPSHOT_AGE: Duration = Duration::from_secs(3);
 
-/// The latest poll result, as JSON.
+/// The result of one poll.
 #[derive(Clone, Debug, Default)]
-pub struct Snapshot {
-    sequence: u64,
+pub(crate) struct Snapshot {
+    /// Increases by one if `changes` follows from the previous snapshot, and otherwise by more.
+    pub(crate) sequence: u64,
     polled_at: Option<Instant>,
-    /// The full cluster state.
-    pub full: Arc<str>,
-    /// The changes since the previous poll. With thousands of jobs, most rows are unchanged.
-    changes: Arc<str>,
-}
-
-impl Snapshot {
-    /// Returns the sequence number, event kind and payload to send to a subscriber. `last` is the
-    /// sequence number that the subscriber received most recently.
-    pub(crate) fn update_after(&self, last: Option<u64>) -> (u64, &'static str, &str) {
-        match last {
-            Some(last) if last + 1 == self.sequence => (self.sequence, "changes", &self.changes),
-            _ => (self.sequence, "cluster", &self.full),
-        }
-    }
+    /// The cluster's state, without the jobs that have ended.
+    pub(crate) state: Arc<Value>,
+    /// The changes since the previous poll, as JSON. They include the jobs that have ended.
+    pub(crate) changes: Arc<str>,
 }
 
 /// The cluster state shared by the open dashboards of one identity. Polling pauses while no
 /// dashboard is open, and ends when the last clone is dropped.
 #[derive(Clone, Debug)]
 pub struct Overview {
+    pub(crate) client: Client,
     latest: watch::Sender<Snapshot>,
     has_subscriber: Arc<Notify>,
     _poller: Arc<JoinSet<()>>,
@@ -55,11 +47,12 @@ impl Overview {
         let has_subscriber = Arc::default();
         let mut poller = JoinSet::new();
         poller.spawn(Self::poll(
-            client,
+            client.clone(),
             latest.clone(),
             Arc::clone(&has_subscriber),
         ));
         Self {
+            client,
             latest,
             has_subscriber,
             _poller: Arc::new(poller),
@@ -67,10 +60,9 @@ impl Overview {
     }
 
     /// Subscribes to the current state and all later updates.
-    #[must_use]
-    pub fn subscribe(&self) -> watch::Receiver<Snapshot> {
+    pub(crate) fn subscribe(&self) -> watch::Receiver<Snapshot> {
         let mut latest = self.latest.subscribe();
-        // With thousands of jobs, the next poll would keep a new page empty for seconds.
+        // A new page does not wait for the next poll.
         let polled_at = latest.borrow().polled_at;
         if polled_at.is_some_and(|time| time.elapsed() < MAX_SNAPSHOT_AGE) {
             latest.mark_changed();
@@ -80,31 +72,72 @@ impl Overview {
     }
 
     async fn poll(client: Client, latest: watch::Sender<Snapshot>, has_subscriber: Arc<Notify>) {
-        let mut previous = json!({});
+        let mut previous = Arc::new(json!({}));
         let mut sequence = 0;
         loop {
             if latest.is_closed() {
                 has_subscriber.notified().await;
             }
-            let state = match current(&client).await {
-                Ok(state) => state,
-                Err(error) => json!({ "error": error.to_string() }),
-            };
+            let since = previous["revision"].as_str().unwrap_or_default();
+            let state = with_jobs(&client, changed_jobs(&client, since)).await;
+            let (mut state, list) =
+                state.unwrap_or_else(|error| (json!({ "error": error.to_string() }), None));
+            let mut changes = changes(&previous, &state);
             sequence += 1;
+            if let Some(list) = &list {
+                sequence += u64::from(!list.adds);
+                if let Some(gone) = changes["gone"]["jobs"].as_array_mut() {
+                    gone.extend(list.removed.iter().map(|name| json!(name)));
+                }
+            }
+            if let Some(jobs) = state.get_mut("jobs").and_then(Value::as_array_mut) {
+                jobs.retain(|job| !has_ended(job["state"].as_str().unwrap_or_default()));
+            }
+            let state = Arc::new(state);
             latest.send_replace(Snapshot {
                 sequence,
                 polled_at: Some(Instant::now()),
-                full: state.to_string().into(),
-                changes: changes(&previous, &state).to_string().into(),
+                state: Arc::clone(&state),
+                changes: changes.to_string().into(),
             });
             // Without a leader, the state lists no jobs or workers. Keep the previous state as the
             // baseline for the next diff.
-            if state["jobs"].is_array() {
+            if list.is_some() {
                 previous = state;
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
+}
+
+pub(crate) fn has_ended(state: &str) -> bool {
+    JobState::parse(state).is_some_and(JobState::has_ended)
+}
+
+/// Returns a request for the open jobs, and for the `max_ended` newest others.
+pub(crate) fn recent_jobs(max_ended: u32) -> v1::ListJobsRequest {
+    v1::ListJobsRequest {
+        filter: Some(v1::JobFilter {
+            max_ended: Some(max_ended),
+            ..v1::JobFilter::default()
+        }),
+        ..v1::ListJobsRequest::default()
+    }
+}
+
+/// Lists the open jobs, and the others that have changed since a revision, if that is known.
+async fn changed_jobs(client: &Client, since: &str) -> Result<v1::ListJobsReply, Error> {
+    if !since.is_empty() {
+        let mut pages = client.job_pages(v1::ListJobsRequest {
+            since: since.to_owned(),
+            ..v1::ListJobsRequest::default()
+        });
+        if let Some(mut list) = pages.next().await?.filter(|page| page.adds) {
+            list.jobs.extend(pages.merge().await?.jobs);
+            return Ok(list);
+        }
+    }
+    client.job_pages(recent_jobs(0)).merge().await
 }
 
 /// Returns `state` with only the jobs and workers that changed since `previous`, plus the names of
@@ -135,21 +168,34 @@ fn changes(previous: &Value, state: &Value) -> Value {
 /// # Errors
 /// Returns an error if no coordinator responds.
 pub async fn current(client: &Client) -> Result<Value, Error> {
-    let (jobs, nodes, group) =
-        tokio::join!(client.jobs(), client.nodes(), GroupStatus::ask(client));
-    let mut current = json!({
+    let jobs = client.job_pages(v1::ListJobsRequest::default()).merge();
+    Ok(with_jobs(client, jobs).await?.0)
+}
+
+/// Like [`current`], with the jobs of a list. Also returns that list, if there is a leader.
+async fn with_jobs(
+    client: &Client,
+    list: impl Future<Output = Result<v1::ListJobsReply, Error>>,
+) -> Result<(Value, Option<v1::ListJobsReply>), Error> {
+    let (list, nodes, group) =
+        tokio::join!(Box::pin(list), client.nodes(), GroupStatus::ask(client));
+    let mut state = json!({
         "time": UNIX_EPOCH.elapsed().unwrap_or_default().as_secs_f64(),
         "group": json::group(&group?),
     });
-    match (jobs, nodes) {
-        (Ok(jobs), Ok(nodes)) => {
-            current["jobs"] = jobs.iter().map(json::job_row).collect();
-            current["workers"] = nodes.nodes.iter().map(worker).collect();
-            current["autoscaler"] = json!(nodes.pools.as_ref().map(json::pools));
+    match (list, nodes) {
+        (Ok(list), Ok(nodes)) => {
+            state["revision"] = json!(list.revision);
+            state["jobs"] = list.jobs.iter().map(json::job_row).collect();
+            state["workers"] = nodes.nodes.iter().map(worker).collect();
+            state["autoscaler"] = json!(nodes.pools.as_ref().map(json::pools));
+            Ok((state, Some(list)))
         }
-        (Err(error), _) | (_, Err(error)) => current["error"] = error.to_string().into(),
+        (Err(error), _) | (_, Err(error)) => {
+            state["error"] = error.to_string().into();
+            Ok((state, None))
+        }
     }
-    Ok(current)
 }
 
 /// Returns a worker's table row.
@@ -160,57 +206,6 @@ fn worker(node: &v1::NodeView) -> Value {
         worker["last_seen_ms_ago"] = 0.into();
     }
     worker
-}
-
-/// The maximum number of jobs in the timeline: active jobs first, then the most recent others.
-const MAX_TIMELINE_JOBS: usize = 40;
-
-const MAX_TIMELINE_EVENTS: usize = 300;
-
-/// Returns recent job and coordinator events, newest first.
-///
-/// # Errors
-/// Returns an error if no coordinator responds.
-pub async fn timeline(client: &Client) -> Result<Value, Error> {
-    let mut jobs = client.jobs().await?;
-    let is_finished =
-        |job: &v1::JobView| JobState::parse(&job.state).is_none_or(JobState::has_ended);
-    jobs.sort_by_key(|job| (is_finished(job), std::cmp::Reverse(job.submitted_ms)));
-    let mut events = Vec::new();
-    for job in jobs.into_iter().take(MAX_TIMELINE_JOBS) {
-        let request = v1::CurvesRequest {
-            job: job.job.clone(),
-            max_points: 1,
-            ..v1::CurvesRequest::default()
-        };
-        // A job with unreadable events must not hide the others.
-        let Ok(curves) = client.curves(request).await else {
-            continue;
-        };
-        // Marks are the job's notable events, such as checkpoints and lost ranks.
-        let marks = curves.marks.into_iter();
-        events.extend(marks.map(|mark| (mark, job.job.clone())));
-    }
-    let group = GroupStatus::ask(client).await?;
-    let reply = group.best_answer();
-    if reply.elected_ms > 0 {
-        let mark = v1::Mark {
-            time: reply.elected_ms as f64 / 1000.0,
-            kind: "leader".to_owned(),
-            step: 0,
-            text: format!(
-                "coordinator {} became the leader: {}",
-                reply.leader, reply.elected_why
-            ),
-        };
-        events.push((mark, String::new()));
-    }
-    events.sort_by(|(a, _), (b, _)| b.time.total_cmp(&a.time));
-    let events = events.into_iter().take(MAX_TIMELINE_EVENTS).map(|(mark, job)| {
-        let text = json::mark_text(&mark);
-        json!({ "time": mark.time, "job": job, "kind": mark.kind, "step": mark.step, "text": text })
-    });
-    Ok(events.collect())
 }
 
 #[cfg(test)]
@@ -229,15 +224,5 @@ mod tests {
         assert_eq!(changes(&previous, &state), expected);
         let no_leader = json!({ "error": "none" });
         assert_eq!(changes(&previous, &no_leader), no_leader);
-
-        let latest = Snapshot {
-            sequence: 7,
-            polled_at: None,
-            full: "all".into(),
-            changes: "new".into(),
-        };
-        assert_eq!(latest.update_after(Some(6)), (7, "changes", "new"));
-        assert_eq!(latest.update_after(Some(5)), (7, "cluster", "all"));
-        assert_eq!(latest.update_after(None), (7, "cluster", "all"));
     }
 }

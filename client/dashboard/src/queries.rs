@@ -1,7 +1,5 @@
 //! HTTP routes that read the cluster, with the caller's identity.
 
-use std::time::{Duration, Instant};
-
 use axum::extract::{Path, Query};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
@@ -14,9 +12,6 @@ use serde_json::Value;
 use crate::access::Caller;
 use crate::error::{ApiError, bad_request};
 use crate::{metrics, overview};
-
-/// The lifetime of the cached timeline.
-const TIMELINE_TTL: Duration = Duration::from_secs(2);
 
 /// The content type of the Prometheus text format.
 pub(crate) const METRICS_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
@@ -52,15 +47,8 @@ pub(crate) async fn timeline(
     Extension(caller): Extension<Caller>,
 ) -> Result<Json<Value>, ApiError> {
     // The browsers of a session share one result. Holding the lock prevents concurrent queries.
-    let mut cached = caller.session.timeline.lock().await;
-    if let Some((fetched_at, timeline)) = &*cached
-        && fetched_at.elapsed() < TIMELINE_TTL
-    {
-        return Ok(Json(timeline.clone()));
-    }
-    let timeline = overview::timeline(&caller.session.client).await?;
-    *cached = Some((Instant::now(), timeline.clone()));
-    Ok(Json(timeline))
+    let mut timeline = caller.session.timeline.lock().await;
+    Ok(Json(timeline.events(&caller.session.client).await?))
 }
 
 /// The requested range and resolution of curves.
@@ -74,6 +62,12 @@ pub(crate) struct CurveRange {
     /// The approximate maximum number of points per curve.
     #[serde(default)]
     points: u32,
+    /// Limits the curves to those whose names contain this text.
+    #[serde(default)]
+    search: String,
+    /// The maximum number of validation metrics, and of other metrics.
+    #[serde(default)]
+    limit: u32,
 }
 
 pub(crate) async fn job_curves(
@@ -109,6 +103,8 @@ async fn curves(
         from: range.from,
         to: range.to,
         max_points: range.points,
+        search: range.search.clone(),
+        max_curves: range.limit,
         ..base
     };
     let reply = caller.session.client.curves(request).await?;
@@ -121,8 +117,12 @@ async fn curves(
 
 pub(crate) async fn prometheus(Extension(caller): Extension<Caller>) -> Result<Response, ApiError> {
     let client = &caller.session.client;
+    let open_jobs = v1::ListJobsRequest {
+        counts_ended: true,
+        ..overview::recent_jobs(0)
+    };
     let (jobs, nodes, usage, group) = tokio::join!(
-        client.jobs(),
+        client.job_pages(open_jobs).merge(),
         client.nodes(),
         client.usage(),
         GroupStatus::ask(client)
@@ -132,7 +132,7 @@ pub(crate) async fn prometheus(Extension(caller): Extension<Caller>) -> Result<R
     let jobs = jobs.ok();
     let nodes = nodes.ok();
     let usage = usage.ok();
-    let text = metrics::render(jobs.as_deref(), nodes.as_ref(), usage.as_ref(), &group?);
+    let text = metrics::render(jobs.as_ref(), nodes.as_ref(), usage.as_ref(), &group?);
     let text =
         text.map_err(|error| ApiError(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
     Ok(([(header::CONTENT_TYPE, METRICS_CONTENT_TYPE)], text).into_response())

@@ -1,7 +1,6 @@
 //! Server-sent events that keep the dashboard current: cluster state, and optionally one job or
 //! worker. The stream ends with a `refused` event when the caller's token stops being valid.
 
-use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::time::Duration;
 
@@ -9,7 +8,7 @@ use axum::Extension;
 use axum::extract::Query;
 use axum::response::sse::{Event, KeepAlive, Sse};
 use muster_client::curves::{CurveSource, Curves};
-use muster_client::{Client, json, v1};
+use muster_client::{Client, Error, json, v1};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
@@ -18,13 +17,16 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt as _};
 
 use crate::access::Caller;
-use crate::overview::Overview;
+use crate::feed::{EndedJobs, Feed, Update};
 
 /// The interval between job and curve updates.
 const UPDATE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The maximum number of existing log lines that a new subscriber receives.
 const MAX_LINES: usize = 1000;
+
+/// The number of validation metrics, and of other metrics, whose curves a job's page draws at once.
+const MAX_CURVES: u32 = 40;
 
 /// The delay before reopening the log stream.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -35,7 +37,16 @@ pub(crate) struct Subscription {
     job: Option<String>,
     /// Limits the job's output to one rank.
     rank: Option<u32>,
+    /// Limits the job's output to the lines with this text.
+    #[serde(default)]
+    text: String,
+    /// Limits the job's curves to those with this text in their names.
+    #[serde(default)]
+    metric: String,
     worker: Option<String>,
+    /// The revision of the job list that the browser has.
+    #[serde(default)]
+    since: String,
 }
 
 /// The error returned once the browser has disconnected.
@@ -46,7 +57,12 @@ pub(crate) async fn updates(
     Query(subscription): Query<Subscription>,
 ) -> Sse<impl Stream<Item = Result<Event, Infallible>>> {
     let (sender, receiver) = mpsc::channel(8);
-    let mut source = subscription.worker.map(CurveSource::Worker);
+    let ended = if subscription.job.is_some() || subscription.worker.is_some() {
+        EndedJobs::None
+    } else {
+        EndedJobs::Since(subscription.since)
+    };
+    let mut source = (subscription.worker).map(|it| (CurveSource::Worker(it), Curves::default()));
     let session = &caller.session;
     // These tasks fail only if the browser disconnects, so their results are ignored.
     let mut tasks = JoinSet::new();
@@ -56,26 +72,30 @@ pub(crate) async fn updates(
         let request = v1::LogsRequest {
             job: job.clone(),
             rank: subscription.rank,
-            ..v1::LogsRequest::default()
+            follow: true,
+            from: 0,
         };
-        tasks.spawn(async move { send_lines(&client, request, &browser).await });
+        let search = subscription.text;
+        tasks.spawn(async move { send_lines(&client, request, &search, &browser).await });
         let client = session.client.clone();
         let browser = sender.clone();
         let job_name = job.clone();
         tasks.spawn(async move { send_job(&client, &job_name, &browser).await });
-        source = Some(CurveSource::Job(job));
+        let curves = Curves::limited(subscription.metric, MAX_CURVES);
+        source = Some((CurveSource::Job(job), curves));
     }
-    if let Some(source) = source {
+    if let Some((source, curves)) = source {
         let client = session.client.clone();
         let browser = sender.clone();
-        tasks.spawn(async move { send_curves(&client, &source, &browser).await });
+        tasks.spawn(async move { send_curves(&client, &source, curves, &browser).await });
     }
-    let overview = session.overview.clone();
+    let feed = Feed::new(&session.overview, ended);
     let browser = sender.clone();
-    tasks.spawn(async move { send_cluster(&overview, &browser).await });
+    tasks.spawn(async move { send_cluster(feed, &browser).await });
     tokio::spawn(async move {
         let reason = tokio::select! {
             reason = caller.refused() => reason,
+            // This drops the tasks.
             () = sender.closed() => return,
         };
         tasks.shutdown().await;
@@ -89,22 +109,15 @@ fn event(kind: &str, data: impl AsRef<str>) -> Event {
     Event::default().event(kind).data(data)
 }
 
-async fn send_cluster(overview: &Overview, browser: &mpsc::Sender<Event>) -> Result<(), Closed> {
-    let mut cluster = overview.subscribe();
-    let mut last = None;
-    loop {
-        tokio::select! {
-            changed = cluster.changed() => if changed.is_err() { return Ok(()) },
-            () = browser.closed() => return Ok(()),
-        }
-        let update = {
-            let snapshot = cluster.borrow_and_update();
-            let (sequence, kind, text) = snapshot.update_after(last);
-            last = Some(sequence);
-            event(kind, text)
+async fn send_cluster(mut feed: Feed, browser: &mpsc::Sender<Event>) -> Result<(), Closed> {
+    while let Some(update) = feed.next().await {
+        let update = match update {
+            Update::Cluster(text) => event("cluster", text),
+            Update::Changes(text) => event("changes", text),
         };
         browser.send(update).await?;
     }
+    Ok(())
 }
 
 async fn send_job(client: &Client, job: &str, browser: &mpsc::Sender<Event>) -> Result<(), Closed> {
@@ -112,7 +125,10 @@ async fn send_job(client: &Client, job: &str, browser: &mpsc::Sender<Event>) -> 
     while !browser.is_closed() {
         let view = match client.job(job).await {
             Ok(view) => json::job_page(&view),
-            Err(error) => json!({ "error": error.to_string() }),
+            Err(error) => {
+                let is_unavailable = !matches!(error, Error::Refused { .. });
+                json!({ "error": error.to_string(), "is_unavailable": is_unavailable })
+            }
         };
         if view != last {
             browser.send(event("job", view.to_string())).await?;
@@ -126,61 +142,64 @@ async fn send_job(client: &Client, job: &str, browser: &mpsc::Sender<Event>) -> 
 async fn send_curves(
     client: &Client,
     source: &CurveSource,
+    mut curves: Curves,
     browser: &mpsc::Sender<Event>,
 ) -> Result<(), Closed> {
-    let mut curves = Curves::default();
+    let mut sent_counts = None;
     while !browser.is_closed() {
         // Errors are ignored here because the job view reports them.
-        if let Ok(update) = curves.update(client, source).await
-            && !update.is_empty()
-        {
-            let update = curves.changes_to_json(&update).to_string();
-            browser.send(event("curves", update)).await?;
+        if let Ok(changes) = curves.update(client, source).await {
+            let mut update = curves.changes_to_json(&changes);
+            // Both lists only grow.
+            let counts = Some((curves.omitted().len(), curves.unstored().len()));
+            if counts != sent_counts {
+                update["omitted"] = json!(curves.omitted());
+                update["unstored"] = json!(curves.unstored());
+            }
+            if counts != sent_counts || !changes.is_empty() {
+                browser.send(event("curves", update.to_string())).await?;
+            }
+            sent_counts = counts;
         }
         tokio::time::sleep(UPDATE_INTERVAL).await;
     }
     Ok(())
 }
 
-/// Streams the output of a job's ranks, starting with the most recent lines.
+/// Streams the lines of a job's output that contain `search`, starting with the most recent ones.
 async fn send_lines(
     client: &Client,
-    request: v1::LogsRequest,
+    mut request: v1::LogsRequest,
+    search: &str,
     browser: &mpsc::Sender<Event>,
 ) -> Result<(), Closed> {
-    let lines = |lines: &VecDeque<Value>| event("lines", json!(lines).to_string());
-    let mut recent_lines = VecDeque::new();
-    let mut next_seq = 0;
-    let mut existing = client.logs(request.clone());
-    while let Ok(Some(line)) = existing.next().await {
-        next_seq = line.seq + 1;
-        if recent_lines.len() == MAX_LINES {
-            recent_lines.pop_front();
-        }
-        recent_lines.push_back(json::log(&line));
-    }
-    browser.send(lines(&recent_lines)).await?;
-    // The stream ends if there is no leader for a long time, so reopen it.
-    loop {
-        let mut stream = client.logs(v1::LogsRequest {
-            follow: true,
-            from: next_seq,
-            ..request.clone()
-        });
-        loop {
-            let line = tokio::select! {
-                line = stream.next() => line,
-                () = browser.closed() => return Ok(()),
-            };
-            let Ok(Some(line)) = line else { break };
-            next_seq = line.seq + 1;
-            browser
-                .send(lines(&VecDeque::from([json::log(&line)])))
-                .await?;
+    let search = search.to_lowercase();
+    // A notice about missing lines concerns every search.
+    let is_wanted =
+        |line: &v1::LogRecord| line.num_missing > 0 || line.text.to_lowercase().contains(&search);
+    // The job may not exist yet, or there may be no leader.
+    let (recent_lines, next_seq) = loop {
+        if let Ok(job) = client.job(&request.job).await
+            && let Ok(tail) = (client.log_tail(&job, request.rank, MAX_LINES, &is_wanted)).await
+        {
+            break tail;
         }
         tokio::time::sleep(RETRY_DELAY).await;
-        if browser.is_closed() {
-            return Ok(());
+    };
+    let rows: Value = recent_lines.into_iter().map(|it| json::log(&it)).collect();
+    browser.send(event("lines", rows.to_string())).await?;
+    drop(rows);
+    request.from = next_seq;
+    // The stream ends if there is no leader for a long time, so reopen it.
+    loop {
+        let mut stream = client.logs(request.clone());
+        while let Ok(Some(line)) = stream.next().await {
+            request.from = line.seq + 1;
+            if is_wanted(&line) {
+                let rows = json!([json::log(&line)]);
+                browser.send(event("lines", rows.to_string())).await?;
+            }
         }
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }

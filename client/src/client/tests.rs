@@ -155,7 +155,7 @@ impl Clients for FakeCoordinator {
         };
         Ok(Response::new(v1::ListJobsReply {
             jobs: vec![job],
-            more: false,
+            ..Default::default()
         }))
     }
 

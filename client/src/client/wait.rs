@@ -77,8 +77,8 @@ impl Client {
     /// Waits until the latest submission of a job finishes.
     pub async fn wait_for_job(&self, job: &str) -> Result<JobEnd, Error> {
         let mut last = None;
-        let mut past_events = self.events(job, 0, false);
-        let mut next_seq = 0;
+        let mut next_seq = self.job(job).await?.num_events.saturating_sub(1);
+        let mut past_events = self.events(job, next_seq, false);
         while let Some(record) = past_events.next().await? {
             next_seq = record.seq + 1;
             last = Some(record);

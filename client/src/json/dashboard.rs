@@ -12,15 +12,22 @@ use super::{job, job_summary, seconds};
 const COMMAND_KEY: &str = "program.command";
 const MS_PER_HOUR: f64 = 3_600_000.0;
 
-/// Returns [`job_summary`] with the name of the job's sweep.
+/// Returns [`job_summary`] with the name of the job's sweep, and its total running time.
 #[must_use]
 pub fn job_row(view: &v1::JobView) -> Value {
     let mut row = job_summary(view);
-    row["sweep"] = json!(view.source.get(source::SWEEP));
+    add_row_fields(&mut row, view);
     row
 }
 
-/// Returns [`job`] with the job's sweep, and with the workers that write to its project's folder.
+fn add_row_fields(row: &mut Value, view: &v1::JobView) {
+    row["sweep"] = json!(view.source.get(source::SWEEP));
+    let queue = view.queue.as_ref();
+    let total_ms = queue.map(|queue| queue.run_ms.saturating_add(queue.resumed_run_ms));
+    row["total_run_time_s"] = json!(total_ms.map(seconds));
+}
+
+/// Returns [`job`] with the fields of [`job_row`], and those that only the job's page needs.
 #[must_use]
 pub fn job_page(view: &v1::JobView) -> Value {
     let mut view = view.clone();
@@ -34,7 +41,12 @@ pub fn job_page(view: &v1::JobView) -> Value {
         mask(&mut world.reason);
     }
     let mut page = job(&view);
-    page["sweep"] = json!(view.source.get(source::SWEEP));
+    add_row_fields(&mut page, &view);
+    page["removal_round"] = json!(view.removal_round);
+    page["mean_step_us"] = json!((view.mean_step_us > 0).then_some(view.mean_step_us));
+    page["scale_limit"] = json!(view.scale_limit);
+    let failure = view.outcome.as_ref().and_then(|it| it.program_failure);
+    page["failed_rank"] = json!(failure.map(|it| it.rank));
     page["shared_folder_workers"] = json!(Vec::from_iter(view.program_folders.keys()));
     page
 }

@@ -104,6 +104,7 @@ fn queue_fields_are_null_when_they_are_unknown() {
         held: false,
         time_limit_ms: Some(1_500),
         run_ms: 250,
+        resumed_run_ms: 0,
         array: "sweep".to_owned(),
         rank_limit: Some(3),
         limit_reason: "the team is at its cap".to_owned(),

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use muster_cluster::ids::{Incarnation, JobName, WorkerName};
+use muster_cluster::ids::{Incarnation, JobName, RankId, WorkerName};
 
 use super::observed_world::ObservedWorld;
 
@@ -20,6 +20,8 @@ pub struct Observed {
     pub leaving: BTreeSet<WorkerName>,
     /// The workers that have announced their shutdown, as after a spot notice.
     pub shutting_down: BTreeSet<WorkerName>,
+    /// The ranks of each job's world that have left because their workers were shut down.
+    pub stopped_ranks: BTreeMap<JobName, BTreeSet<RankId>>,
     /// The workers of the pools that have used their daily budget.
     pub over_budget: BTreeSet<WorkerName>,
     /// The workers whose health check has failed. They get no new processes.

@@ -11,9 +11,9 @@
 //!                                  ------------------------------------------> FallBack
 //! ```
 
-use muster_cluster::ids::Step;
+use muster_cluster::ids::{RankId, Step};
 use muster_cluster::segment_assignment;
-use muster_cluster::state::{Phase, ProgramFailure, World};
+use muster_cluster::state::{Phase, World};
 use muster_cluster::text::format_count;
 
 use super::groups::capacity::Sizes;
@@ -37,7 +37,7 @@ pub(super) fn decide(running: &RunningJob<'_>) -> Verdict {
     let statuses = running.statuses(world);
     let groups = running.job.spec.groups();
     let group_sizes = groups.map(|groups| Sizes::new(running, world, groups));
-    let Some(reason) = failure_reason(world, &statuses, running.program_failure()) else {
+    let Some(reason) = failure_reason(running, world, &statuses) else {
         if let Some(sizes) = group_sizes {
             return resize::decide(running, world, &statuses, sizes);
         }
@@ -136,16 +136,29 @@ fn lost_segment(running: &RunningJob<'_>, survivors: &[Survivor<'_>], step: Step
 /// Returns the reason why a world cannot continue, if any. A lost rank is a better explanation than
 /// the reports of the ranks that noticed the loss.
 fn failure_reason(
+    running: &RunningJob<'_>,
     world: &World,
     statuses: &[RankStatus<'_>],
-    failure: Option<ProgramFailure>,
 ) -> Option<String> {
+    let failure = running.program_failure();
+    let stopped_ranks = running.observed.stopped_ranks.get(running.name);
+    let has_stopped =
+        |rank: usize| stopped_ranks.is_some_and(|it| it.contains(&RankId(rank as u32)));
     let ranks = || statuses.iter().enumerate();
     let name = |rank: usize| format!("rank {rank} on {}", world.ranks[rank].location.worker);
     let gone = ranks().find_map(|(rank, status)| match status {
-        RankStatus::Gone(cause) => Some(format!("{} failed ({cause})", name(rank))),
+        RankStatus::Gone(cause) if !has_stopped(rank) => {
+            Some(format!("{} failed ({cause})", name(rank)))
+        }
         _ => None,
     });
+    let stopped = || {
+        let (rank, _) = ranks().find(|(_, status)| matches!(status, RankStatus::Gone(_)))?;
+        Some(format!(
+            "{} was shut down",
+            world.ranks[rank].location.worker
+        ))
+    };
     let unreachable = || {
         ranks().find_map(|(rank, status)| match status {
             RankStatus::Unreachable(cause) => {
@@ -176,6 +189,7 @@ fn failure_reason(
         first.map(|report| report.reason.clone())
     };
     gone.or_else(unreachable)
+        .or_else(stopped)
         .or_else(failed)
         .or_else(first_report)
 }

@@ -56,14 +56,20 @@ impl ClusterState {
             None => self.submit_spec(submission, spec)?,
         };
         match &effect {
-            Effect::Queued { job, .. } => {
+            Effect::Queued { job, from } => {
                 if !queue.pending.is_empty() {
                     self.dependents.insert(job.clone());
                 }
                 let default_limit_ms = self.policy.default_time_limit_ms;
                 let job = self.job_mut(job)?;
                 job.secrets = secrets;
-                job.queue = queue;
+                let previous = std::mem::replace(&mut job.queue, queue);
+                if from.0 > 0 {
+                    let run_ms = (previous.ended_ms).map_or(previous.earlier_run_ms, |ended_ms| {
+                        previous.run_ms(ended_ms)
+                    });
+                    job.queue.resumed_run_ms = previous.resumed_run_ms.saturating_add(run_ms);
+                }
                 storage.apply_to(&mut job.outputs);
                 job.spec.queue.time_limit_ms = job.spec.queue.time_limit_ms.or(default_limit_ms);
             }

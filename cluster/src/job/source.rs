@@ -36,6 +36,8 @@ pub const LEFT_LOOP: &str = "left_loop";
 
 /// The name of the sweep with which the job was submitted.
 pub const SWEEP: &str = "sweep";
+/// The default name of a job that has another one, because that name was taken.
+pub const ALIAS: &str = "alias";
 
 /// The size limit of all keys and values together.
 const MAX_BYTES: usize = 32 << 10;

@@ -57,6 +57,10 @@ pub struct StoredOutputs {
     pub last_world: Option<Generation>,
     /// Set once another worker's archive has all files of this one, to its [`Self::generation`].
     pub superseded: Option<Generation>,
+    /// The number of files in the archive and its parts. Earlier releases did not record it.
+    pub num_files: u64,
+    /// The sizes of those that [`Self::largest`] has chosen, by name.
+    pub largest_files: BTreeMap<String, u64>,
 }
 
 /// The result of storing a job's outputs on one worker.
@@ -92,6 +96,17 @@ pub fn generation_of_archive(name: &str) -> Option<Generation> {
 }
 
 impl StoredOutputs {
+    /// Returns the few files that an entry names, given the name and the size of each.
+    #[must_use]
+    pub fn largest(files: impl IntoIterator<Item = (String, u64)>) -> BTreeMap<String, u64> {
+        const MAX_FILES: usize = 20;
+        const MAX_NAME_BYTES: usize = 256;
+        let mut files = Vec::from_iter(files);
+        files.retain(|(name, _)| name.len() <= MAX_NAME_BYTES);
+        files.sort_by_key(|(_, num_bytes)| std::cmp::Reverse(*num_bytes));
+        files.into_iter().take(MAX_FILES).collect()
+    }
+
     /// Whether the entry belongs to the folder with this id.
     #[must_use]
     pub fn is_in(&self, folder: FolderId) -> bool {

@@ -20,6 +20,9 @@ pub struct QueueState {
     pub idle_since_ms: Option<u64>,
     /// The running time before the job was last suspended or idle.
     pub earlier_run_ms: u64,
+    /// The running time of the earlier submissions from whose checkpoint the job has resumed. It
+    /// does not count towards the time limit.
+    pub resumed_run_ms: u64,
     /// The reason why the queue is stopping the job or, once it is queued again, has suspended it.
     pub eviction: Option<Eviction>,
     /// The time at which the job was first asked to stop, while it is stopping.

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use muster_cluster::command::ResolveJob;
 use muster_cluster::ids::JobName;
+use muster_cluster::job::source;
 use muster_cluster::state::Job;
 use muster_proto::convert::{self, BadMessage};
 use muster_proto::v1;
@@ -45,6 +46,15 @@ struct ArchivedJob {
     /// Whether the job has checkpoints and has not completed.
     is_resumable: bool,
     array: Option<JobName>,
+    summary: Arc<v1::EndedJobSummary>,
+}
+
+/// The facts about an ended job that need no decoding.
+#[derive(Clone, Copy)]
+pub(crate) struct Listed<'a> {
+    pub(crate) name: &'a JobName,
+    pub(crate) array: Option<&'a JobName>,
+    pub(crate) summary: &'a v1::EndedJobSummary,
 }
 
 /// A job and the progress derived from its events.
@@ -61,6 +71,7 @@ impl Archive {
             has_copies: has_copies(&state) || job.is_storing_outputs(),
             is_resumable: is_resumable(&state),
             array: job.spec.queue.array.clone(),
+            summary: Arc::new(summarize(&state)),
         };
         if job.is_storing_outputs() {
             self.storing_outputs.insert(name.clone());
@@ -161,6 +172,16 @@ impl Archive {
         self.jobs.keys()
     }
 
+    /// Iterates over the jobs, sorted by name.
+    pub(crate) fn list(&self) -> impl Iterator<Item = Listed<'_>> {
+        self.jobs.iter().map(|(name, job)| job.listed(name))
+    }
+
+    pub(crate) fn listed(&self, name: &JobName) -> Option<Listed<'_>> {
+        let (name, job) = self.jobs.get_key_value(name)?;
+        Some(job.listed(name))
+    }
+
     /// Returns the size of each job's event file.
     pub(crate) fn event_bytes(&self) -> impl Iterator<Item = (JobKey, u64)> {
         let jobs = self.jobs.iter();
@@ -179,6 +200,7 @@ impl Archive {
             has_copies: job.has_copies,
             is_resumable: job.is_resumable,
             array: job.array.as_ref().map(ToString::to_string),
+            summary: Some(v1::EndedJobSummary::clone(&job.summary)),
         })
     }
 
@@ -195,7 +217,11 @@ impl Archive {
             (job.ended_ms, job.has_copies) =
                 state.map_or((0, true), |state| (ended_ms(&state), has_copies(&state)));
         }
+        let summary = job.summary.unwrap_or_else(|| {
+            convert::decode_job_state(&job.state).map_or_default(|state| summarize(&state))
+        });
         let archived = ArchivedJob {
+            summary: Arc::new(summary),
             state: job.state.into(),
             event_bytes: job.event_bytes,
             ended_ms: job.ended_ms,
@@ -210,6 +236,14 @@ impl Archive {
 }
 
 impl ArchivedJob {
+    fn listed<'a>(&'a self, name: &'a JobName) -> Listed<'a> {
+        Listed {
+            name,
+            array: self.array.as_ref(),
+            summary: &self.summary,
+        }
+    }
+
     fn key(&self, name: &JobName) -> JobKey {
         JobKey {
             name: name.clone(),
@@ -223,6 +257,25 @@ impl ArchivedJob {
         let (_, job) =
             convert::job_from_snapshot(state, &|submission| resolve_job(submission, None))?;
         Ok((Arc::new(job), Arc::new(JobProgress::from_proto(progress))))
+    }
+}
+
+fn summarize(job: &v1::JobState) -> v1::EndedJobSummary {
+    let spec = job.job_spec.as_ref();
+    let source_value = |key: &str| {
+        let entries = &spec?.table.as_ref()?.entries;
+        let entry = entries.get(&format!("{}{key}", source::PREFIX))?;
+        Some(entry.text.clone())
+    };
+    // The first release stored only the submission.
+    let submitter = job.submission.as_ref().map(|it| &it.owner);
+    let owner = spec.map(|it| &it.owner).or(submitter);
+    v1::EndedJobSummary {
+        owner: owner.cloned().unwrap_or_default(),
+        outcome: job.outcome.as_ref().map_or(0, |outcome| outcome.kind),
+        submitted_ms: job.submitted_ms,
+        sweep: source_value(source::SWEEP),
+        alias: source_value(source::ALIAS),
     }
 }
 

@@ -18,6 +18,7 @@ use muster_proto::v1;
 
 use crate::archive::{Archive, JobAndProgress};
 use crate::goodput::LiveStatus;
+use crate::job_changes::JobChanges;
 use crate::job_progress::JobProgress;
 use crate::members::Members;
 use crate::snapshot::Snapshot;
@@ -35,6 +36,7 @@ mod group;
 mod idle_gpus;
 mod io;
 mod job_events;
+mod job_list;
 mod leader_state;
 mod moves;
 mod names;
@@ -63,6 +65,7 @@ pub use admission::AdmissionError;
 use compaction::Snapshots;
 pub use compaction::Thresholds;
 pub use io::{Input, Now, Output, Reply, ReplyTo};
+pub use job_list::{JobQuery, JobSelection};
 use leader_state::LeaderState;
 pub use moves::{DueOutputs, Reach};
 pub use options::{GENESIS_INDEX, Options};
@@ -83,6 +86,7 @@ pub struct Coordinator {
     members: Members,
     /// The address and disk ID that each member announced when it last connected.
     announcements: BTreeMap<ReplicaId, v1::Member>,
+    changes: JobChanges,
     // Consensus state.
     options: Options,
     replica: Replica,
@@ -145,6 +149,7 @@ impl Coordinator {
         let mut coordinator = Self {
             state: snapshot.state,
             archive: snapshot.archive,
+            changes: JobChanges::default(),
             progress: snapshot.progress,
             members: snapshot.members,
             announcements: options.initial_announcements(),

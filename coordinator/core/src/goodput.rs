@@ -3,7 +3,8 @@
 //!
 //! A rank is counted from the creation of its world until the next world is created or the job
 //! ends. A queued job is counted with the size of its first world. Until that world exists, the
-//! job's minimum size is used. A suspended job counts as queued, with the size of its last world.
+//! job's minimum size is used. A suspended job counts as queued, with the size of its last world,
+//! and so does a job whose workers were all shut down.
 //!
 //! ```text
 //! submitted      created            first step       last step   rank lost   created, or ended
@@ -185,6 +186,15 @@ impl Goodput {
             | EventKind::Stalled { .. }
             | EventKind::Partition { .. }
             | EventKind::Distrusted { .. } => {}
+        }
+    }
+
+    /// Records that `num_stopped` ranks of the latest world have left with their workers.
+    pub(crate) fn record_stop(&mut self, num_stopped: usize, time_s: f64) {
+        if let Some(world) = self.worlds.last_mut()
+            && num_stopped as f64 >= world.size
+        {
+            world.suspended_s.get_or_insert(time_s);
         }
     }
 

@@ -31,6 +31,8 @@ pub(crate) struct JobProgress {
     ranks: BTreeSet<(u32, u32)>,
     /// The ranks of the latest world that have a `Lost` event.
     lost: BTreeSet<u32>,
+    /// Those of them that have left because their workers were shut down.
+    pub(crate) stopped: BTreeSet<u32>,
     /// The reason in the latest world's partition event. Empty until that event is published.
     partition: String,
     /// The latest applied step of each generation, according to its records.
@@ -110,6 +112,7 @@ impl JobProgress {
         } = &event.what
         {
             self.lost.clear();
+            self.stopped.clear();
             self.partition.clear();
             self.ledger_hashes.insert(*generation, ledger_hash.clone());
         }
@@ -165,8 +168,12 @@ impl JobProgress {
                 self.ranks.insert((*rank, *pid));
             }
             EventKind::Partition { reason, .. } => self.partition.clone_from(reason),
-            EventKind::Lost { rank, .. } => {
+            EventKind::Lost { rank, planned, .. } => {
                 self.lost.insert(*rank);
+                if *planned {
+                    self.stopped.insert(*rank);
+                    self.goodput.record_stop(self.stopped.len(), event.time);
+                }
             }
             EventKind::Checkpoint {
                 step,
@@ -217,6 +224,7 @@ impl JobProgress {
                 .collect(),
             partition: self.partition.clone(),
             lost: self.lost.iter().copied().collect(),
+            stopped: self.stopped.iter().copied().collect(),
             reached: self.last_step_by_generation.clone(),
             worlds: self.ledger_hashes.clone(),
             committed: committed
@@ -255,6 +263,7 @@ impl JobProgress {
             ranks: ranks.map(|rank| (rank.rank, rank.pid)).collect(),
             partition: progress.partition,
             lost: progress.lost.into_iter().collect(),
+            stopped: progress.stopped.into_iter().collect(),
             last_step_by_generation: progress.reached,
             ledger_hashes: progress.worlds,
             manifest_hashes: committed

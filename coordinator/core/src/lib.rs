@@ -8,7 +8,7 @@
 //! 4. `timings`: rank speeds and straggler detection; `stall`: explanations for stalled jobs.
 //! 5. `job_progress`: job progress derived from events; `goodput`: the breakdown of rank time;
 //!    `checkpoint_health`: failing checkpoints; `gpu_use`: GPU utilization and idle time.
-//! 6. [`view`]: user-facing views of jobs and workers.
+//! 6. [`view`]: user-facing views of jobs and workers; `job_changes`: the recently changed jobs.
 //! 7. [`members`]: Raft group membership; `archive`: ended jobs; [`snapshot`]: the serialized
 //!    replicated state.
 //! 8. [`retention`]: the choice of finished jobs to remove; `job_key`: the names of jobs' files.
@@ -40,6 +40,7 @@ mod exec_target;
 mod goodput;
 mod gpu_use;
 mod group_view;
+mod job_changes;
 mod job_key;
 mod job_progress;
 pub mod links;
@@ -59,7 +60,9 @@ mod stranded;
 mod timings;
 pub mod view;
 
-pub use coordinator::{Coordinator, DueOutputs, Input, Now, Output, Reach, Reply, ReplyTo};
+pub use coordinator::{
+    Coordinator, DueOutputs, Input, JobQuery, JobSelection, Now, Output, Reach, Reply, ReplyTo,
+};
 pub use exec_target::ExecTarget;
 pub use job_key::{JobKey, RemovedJobs};
 pub use links::Session;

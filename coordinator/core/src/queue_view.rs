@@ -31,6 +31,7 @@ impl Coordinator {
             held: job.queue.is_held && !job.has_ended(),
             time_limit_ms: spec.time_limit_ms,
             run_ms: job.queue.run_ms(job.queue.ended_ms.unwrap_or(now_ms)),
+            resumed_run_ms: job.queue.resumed_run_ms,
             array: (spec.array.as_ref().map(ToString::to_string)).unwrap_or_default(),
             removed_failure: self.removed_failure(job).unwrap_or_default(),
             rank_limit: limit.as_ref().map(|(limit, _)| *limit),

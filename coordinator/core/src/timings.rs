@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use muster_cluster::ids::{ProcessId, RankId};
+use muster_cluster::ids::{Generation, ProcessId, RankId};
 use muster_cluster::state::World;
 use muster_planner::{Activity, ProcessTimings, Straggler, WorldTimings};
 use muster_proto::v1;
@@ -47,6 +47,37 @@ impl Window {
     }
 }
 
+/// The steps of one world, for estimating the time left. A median would miss the slow steps, such
+/// as those after an evaluation.
+#[derive(Clone, Debug, Default)]
+struct MeanStep {
+    generation: Generation,
+    total_ms: f64,
+    num_steps: f64,
+}
+
+impl MeanStep {
+    /// Once the steps cover this much time, their weight is halved.
+    const MAX_TOTAL_MS: f64 = 3_600_000.0;
+
+    fn record(&mut self, generation: Generation, wall_ms: f64) {
+        if generation != self.generation {
+            // A world's first step includes its start.
+            *self = Self {
+                generation,
+                ..Self::default()
+            };
+        } else if wall_ms.is_finite() {
+            if self.total_ms > Self::MAX_TOTAL_MS {
+                self.total_ms /= 2.0;
+                self.num_steps /= 2.0;
+            }
+            self.total_ms += wall_ms.max(0.0);
+            self.num_steps += 1.0;
+        }
+    }
+}
+
 /// The recent timings of one process, in microseconds.
 #[derive(Clone, Debug, Default)]
 struct Durations {
@@ -60,6 +91,7 @@ struct Durations {
 pub struct TimingTracker {
     by_process: BTreeMap<ProcessId, Durations>,
     steps: Window,
+    mean_step: MeanStep,
     /// The times for which the all-reduce has outlasted the slowest rank's computation.
     reduction_waits: Window,
     /// The total step time since the last check.
@@ -70,6 +102,11 @@ pub struct TimingTracker {
 }
 
 impl TimingTracker {
+    /// Returns the mean time between the steps of the latest world, or 0 if it is unknown.
+    pub(crate) fn mean_step_us(&self) -> u64 {
+        (1000.0 * self.mean_step.total_ms / self.mean_step.num_steps.max(1.0)) as u64
+    }
+
     /// Records a step of `world` and updates `speed` with the new medians.
     pub(crate) fn record(
         &mut self,
@@ -82,6 +119,7 @@ impl TimingTracker {
         if has_rank_timings && applied.rank_timings.len() != world.ranks.len() {
             return;
         }
+        self.mean_step.record(world.generation, applied.wall_ms);
         self.steps.push(ms_to_us(applied.wall_ms));
         speed.step_us = self.steps.median();
         if !has_rank_timings {
@@ -173,6 +211,7 @@ impl TimingTracker {
         Self {
             by_process: self.by_process,
             steps: Window::default(),
+            mean_step: MeanStep::default(),
             reduction_waits: Window::default(),
             since_check_ms: 0.0,
             checks: self.checks,
@@ -361,5 +400,18 @@ mod tests {
         timings.record(&world, &step(&[(0, 1, 1), (300, 0, 1)]), &mut speed);
         assert_eq!(speed.timings[&ProcessId(1)].computing_us, 100);
         assert_eq!(speed.timings[&ProcessId(2)].computing_us, 300);
+    }
+
+    #[test]
+    fn mean_step_counts_slow_steps_but_not_the_start() {
+        let mut mean = MeanStep::default();
+        for wall_ms in [9000.0, 50.0, 50.0, 50.0, 50.0, 1000.0] {
+            mean.record(Generation(1), wall_ms);
+        }
+        let tracker = TimingTracker {
+            mean_step: mean,
+            ..TimingTracker::default()
+        };
+        assert_eq!(tracker.mean_step_us(), 240_000);
     }
 }

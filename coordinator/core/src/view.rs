@@ -29,6 +29,20 @@ impl Coordinator {
         Some(self.build_job_view(&name, &job, &progress))
     }
 
+    /// Like [`Self::job_view`], with the job's `settings`.
+    #[must_use]
+    pub fn job_view_with_settings(&self, name: &str) -> Option<v1::JobView> {
+        let name = JobName::new(name).ok()?;
+        let (job, progress) = self.job_and_progress(&name)?;
+        let settings = job.spec.table().settings().with_masked_secrets();
+        let entries = settings.iter();
+        let settings = entries.map(|(key, entry)| (key.to_owned(), entry.text.clone()));
+        Some(v1::JobView {
+            settings: settings.collect(),
+            ..self.build_job_view(&name, &job, &progress)
+        })
+    }
+
     /// Returns the jobs whose checkpoints are failing.
     #[must_use]
     pub fn checkpoint_failures(&self) -> Vec<(String, v1::CheckpointFailureView)> {
@@ -99,17 +113,6 @@ impl Coordinator {
             revisions: revision_view::masked(&job, arguments),
             records_revisions: true,
         })
-    }
-
-    /// Returns up to `limit` job names that sort after `name`, and whether more follow.
-    #[must_use]
-    pub fn jobs_after(&self, name: &str, limit: usize) -> (Vec<String>, bool) {
-        let names = self.job_names();
-        let mut names = names
-            .into_iter()
-            .filter(|candidate| candidate.as_str() > name);
-        let page = names.by_ref().take(limit).map(ToString::to_string);
-        (page.collect(), names.next().is_some())
     }
 
     /// Returns every worker that ever registered, sorted by name. The human-readable `drains` field
@@ -309,6 +312,12 @@ impl Coordinator {
             step_us: self
                 .current_tracker(name, job)
                 .map_or(0, |tracker| tracker.observed.speed.step_us),
+            mean_step_us: self
+                .current_tracker(name, job)
+                .map_or(0, |tracker| tracker.timings.mean_step_us()),
+            scale_limit: job.spec.max_ranks(),
+            removal_round: progress.removal_round,
+            settings: BTreeMap::new(),
         }
     }
 

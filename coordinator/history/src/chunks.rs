@@ -19,7 +19,7 @@ pub(crate) struct Point {
 /// Identifies one chunk among the curves of a job or worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Key {
-    pub(crate) curve: u8,
+    pub(crate) curve: u16,
     pub(crate) level: u8,
     pub(crate) number: u64,
 }

@@ -36,7 +36,7 @@ fn stride(level: u8) -> u64 {
     DOWNSAMPLE_FACTOR.saturating_pow(u32::from(level))
 }
 
-fn key(curve: u8, level: u8, position: u64) -> Key {
+fn key(curve: u16, level: u8, position: u64) -> Key {
     let number = position / stride(level) / CHUNK_LEN;
     Key {
         curve,
@@ -46,7 +46,7 @@ fn key(curve: u8, level: u8, position: u64) -> Key {
 }
 
 /// Returns the keys of the chunks that cover `from..=to` at `level`.
-fn chunk_keys(curve: u8, level: u8, from: u64, to: u64) -> impl Iterator<Item = Key> {
+fn chunk_keys(curve: u16, level: u8, from: u64, to: u64) -> impl Iterator<Item = Key> {
     let first = key(curve, level, from);
     let last = key(curve, level, to);
     (first.number..=last.number).map(move |number| Key { number, ..first })
@@ -88,7 +88,7 @@ impl Curve {
     pub(crate) fn add(
         &mut self,
         chunks: &mut Chunks<'_>,
-        curve_index: u8,
+        curve_index: u16,
         position: u64,
         value: f64,
     ) -> Result<(), Error> {
@@ -144,7 +144,7 @@ impl Curve {
 
     /// Evicts the chunks that become too old when the end of the curve advances from `from` to
     /// `to`.
-    fn evict(&mut self, chunks: &mut Chunks<'_>, curve: u8, from: u64, to: u64) {
+    fn evict(&mut self, chunks: &mut Chunks<'_>, curve: u16, from: u64, to: u64) {
         for (level, start) in (0u8..).zip(&mut self.retained_from) {
             let last = key(curve, level, from).number;
             let newest = key(curve, level, to).number;
@@ -164,7 +164,7 @@ impl Curve {
     fn stored_points(
         &self,
         chunks: &mut Chunks<'_>,
-        curve: u8,
+        curve: u16,
         level: u8,
         from: u64,
         to: u64,
@@ -203,7 +203,7 @@ impl Curve {
     pub(crate) fn points(
         &self,
         chunks: &mut Chunks<'_>,
-        curve: u8,
+        curve: u16,
         level: u8,
         from: u64,
         to: u64,
@@ -227,7 +227,7 @@ impl Curve {
     pub(crate) fn truncate(
         &mut self,
         chunks: &mut Chunks<'_>,
-        curve: u8,
+        curve: u16,
         after: u64,
     ) -> Result<bool, Error> {
         let Some((first, last)) = self.extent.filter(|(_, last)| *last > after) else {

@@ -1,7 +1,7 @@
 //! The curves (metric time series) and marks (timeline annotations) of one owner, which is a job or
 //! a worker. An owner's data is read and updated together.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use muster_proto::v1::{Curve as CurveMessage, CurvesKnown, CurvesReply, CurvesRequest, Mark};
 use serde::{Deserialize, Serialize};
@@ -10,14 +10,68 @@ use crate::chunks::Chunks;
 use crate::curve::Curve;
 use crate::error::Error;
 
-/// Maximum number of curves per owner. A program can report arbitrary metric names.
-const MAX_CURVES: usize = 64;
+/// Maximum number of curves of each [`Kind`]. A step has at most 1,000 metrics, but a program can
+/// log other names in each step.
+const MAX_CURVES: usize = 2000;
+
+/// Maximum number of names that are kept of the metrics beyond that limit.
+const MAX_UNSTORED_NAMES: usize = 100;
+
+/// The start of the name of a validation metric's curve.
+pub(crate) const VALIDATION_PREFIX: &str = "held-out ";
+
+/// The curves that every job has.
+pub(crate) const BUILT_IN_CURVES: [&str; 8] = [
+    "loss",
+    "ranks",
+    "samples/s",
+    "learning rate",
+    "gradient norm",
+    "contribute ms",
+    "reduce ms",
+    "update ms",
+];
 
 /// Maximum number of marks per job. The oldest are deleted first.
 const MAX_MARKS: u64 = 500;
 
 /// The default number of points per curve in a reply, roughly the width of a wide screen.
 const DEFAULT_MAX_POINTS: u64 = 1500;
+
+/// The curves that share a limit, so that one kind never displaces another.
+#[derive(Clone, Copy)]
+enum Kind {
+    BuiltIn,
+    Validation,
+    Other,
+}
+
+impl Kind {
+    fn of(name: &str) -> Self {
+        if BUILT_IN_CURVES.contains(&name) {
+            Self::BuiltIn
+        } else if name.starts_with(VALIDATION_PREFIX) {
+            Self::Validation
+        } else {
+            Self::Other
+        }
+    }
+}
+
+/// The number of curves of each [`Kind`].
+#[derive(Default)]
+struct Counts([usize; 3]);
+
+impl Counts {
+    /// Counts a curve, unless its kind has reached `limit`. Returns whether it was counted.
+    fn admit(&mut self, name: &str, limit: usize) -> bool {
+        let kind = Kind::of(name);
+        let count = &mut self.0[kind as usize];
+        let has_room = *count < limit || matches!(kind, Kind::BuiltIn);
+        *count += usize::from(has_room);
+        has_room
+    }
+}
 
 /// The metadata stored for a job or worker in addition to its chunks.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -35,6 +89,16 @@ pub(crate) struct Metadata {
     /// Of consecutive checkpoint marks, only the newest is kept.
     last_checkpoint: Option<u64>,
     pub(crate) curves: Vec<Curve>,
+    /// The first metrics beyond [`MAX_CURVES`]. `None` if a release up to 0.6.0 has written this.
+    #[serde(default)]
+    pub(crate) unstored: Option<BTreeSet<String>>,
+}
+
+impl Metadata {
+    /// Whether curves may be missing, because a release that kept only 64 has written this.
+    pub(crate) fn is_outdated(&self) -> bool {
+        self.unstored.is_none() && self.curves.len() == 64
+    }
 }
 
 /// The state of a job or worker, including changes that have not been written yet.
@@ -43,19 +107,44 @@ pub(crate) struct CurveSet<'a> {
     pub(crate) chunks: Chunks<'a>,
     /// Changed marks, keyed by number. `None` means that the mark is deleted.
     pub(crate) marks: BTreeMap<u64, Option<Mark>>,
+    /// The index of each curve. It is filled by the first [`Self::append`].
+    indices: HashMap<String, usize>,
+    counts: Counts,
 }
 
-impl CurveSet<'_> {
+impl<'a> CurveSet<'a> {
+    pub(crate) fn new(metadata: Metadata, chunks: Chunks<'a>) -> Self {
+        Self {
+            metadata,
+            chunks,
+            marks: BTreeMap::new(),
+            indices: HashMap::new(),
+            counts: Counts::default(),
+        }
+    }
+
     /// Appends a value to the named curve, creating the curve if needed.
     pub(crate) fn append(&mut self, name: &str, position: u64, value: f64) -> Result<(), Error> {
         let curves = &mut self.metadata.curves;
-        let index = match curves.iter().position(|curve| curve.name == name) {
-            Some(index) => index,
-            None if curves.len() < MAX_CURVES && value.is_finite() => {
+        let unstored = self.metadata.unstored.get_or_insert_default();
+        for (index, curve) in curves.iter().enumerate().skip(self.indices.len()) {
+            self.indices.insert(curve.name.clone(), index);
+            self.counts.admit(&curve.name, MAX_CURVES);
+        }
+        let index = match self.indices.get(name) {
+            Some(index) => *index,
+            None if !value.is_finite() => return Ok(()),
+            None if self.counts.admit(name, MAX_CURVES) => {
+                self.indices.insert(name.to_owned(), curves.len());
                 curves.push(Curve::new(name));
                 curves.len() - 1
             }
-            None => return Ok(()),
+            None => {
+                if unstored.len() < MAX_UNSTORED_NAMES {
+                    unstored.insert(name.to_owned());
+                }
+                return Ok(());
+            }
         };
         curves[index].add(&mut self.chunks, curve_index(index), position, value)
     }
@@ -121,9 +210,23 @@ impl CurveSet<'_> {
                 last: BTreeMap::new(),
                 num_marks: self.metadata.num_marks,
             }),
+            unstored: self.metadata.unstored.iter().flatten().cloned().collect(),
             ..CurvesReply::default()
         };
+        let search = request.search.to_lowercase();
+        let max_curves = match request.max_curves {
+            0 => usize::MAX,
+            count => count as usize,
+        };
+        let mut counts = Counts::default();
         for (index, curve) in self.metadata.curves.iter().enumerate() {
+            if !curve.name.to_lowercase().contains(&search) {
+                continue;
+            }
+            if !counts.admit(&curve.name, max_curves) {
+                reply.omitted.push(curve.name.clone());
+                continue;
+            }
             let last = curve.last().map(|last| last * unit);
             let client_last = known.and_then(|known| known.last.get(&curve.name).copied());
             if let (Some(last), Some(known)) = (last, &mut reply.known) {
@@ -145,6 +248,6 @@ impl CurveSet<'_> {
     }
 }
 
-fn curve_index(index: usize) -> u8 {
-    u8::try_from(index).unwrap_or(u8::MAX)
+fn curve_index(index: usize) -> u16 {
+    u16::try_from(index).unwrap_or(u16::MAX)
 }

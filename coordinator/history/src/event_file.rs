@@ -152,6 +152,29 @@ impl EventFile {
         })
     }
 
+    /// Like [`Self::skip_blocks_before`], but searches from the end if the line is not compressed.
+    /// The stream has exactly `num_lines` lines before the offset `end`.
+    pub fn seek(&self, line: u64, (num_lines, end): (u64, u64)) -> io::Result<(u64, u64)> {
+        let mut offset = end;
+        let mut index = num_lines;
+        if index <= line && offset <= self.end()? {
+            return Ok((offset, index));
+        }
+        // Small chunks keep the caller from reading many lines that it does not want.
+        let mut chunk = vec![0; 16 << 10];
+        while offset > self.start && offset <= self.end()? {
+            let start = (offset.saturating_sub(chunk.len() as u64)).max(self.start);
+            let bytes = &mut chunk[..(offset - start) as usize];
+            self.file.read_exact_at(bytes, self.position(start)?)?;
+            offset = start;
+            index = index.saturating_sub(count_newlines(bytes));
+            if index < line {
+                return Ok((offset, index));
+            }
+        }
+        self.skip_blocks_before(line)
+    }
+
     /// Skips the blocks before the line with index `line`, without decoding them. Returns an offset
     /// that is not after that line's start, and the index of the line that contains the offset.
     pub fn skip_blocks_before(&self, line: u64) -> io::Result<(u64, u64)> {

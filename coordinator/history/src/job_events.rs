@@ -10,7 +10,7 @@ use muster_proto::event::{Event, EventKind};
 use muster_proto::v1::Mark;
 use serde::Deserialize;
 
-use crate::curve_set::CurveSet;
+use crate::curve_set::{BUILT_IN_CURVES, CurveSet, VALIDATION_PREFIX};
 use crate::error::Error;
 use crate::event_file::EventFile;
 
@@ -69,18 +69,19 @@ fn add_step(curve_set: &mut CurveSet<'_>, step: &Step<'_>) -> Result<(), Error> 
         return Ok(());
     }
     curve_set.metadata.step = step.step;
-    let builtin = [
-        ("loss", step.loss),
-        ("ranks", Some(f64::from(curve_set.metadata.num_ranks))),
-        ("samples/s", step.samples_per_s),
-        ("learning rate", step.learning_rate),
-        ("gradient norm", step.grad_norm),
-        ("contribute ms", step.contribute_ms),
-        ("reduce ms", step.reduce_ms),
-        ("update ms", step.update_ms),
+    let values: [_; BUILT_IN_CURVES.len()] = [
+        step.loss,
+        Some(f64::from(curve_set.metadata.num_ranks)),
+        step.samples_per_s,
+        step.learning_rate,
+        step.grad_norm,
+        step.contribute_ms,
+        step.reduce_ms,
+        step.update_ms,
     ];
+    let builtin = BUILT_IN_CURVES.into_iter().zip(values);
     let custom = step.metrics.iter().map(|(name, value)| (&**name, *value));
-    for (name, value) in builtin.into_iter().chain(custom) {
+    for (name, value) in builtin.chain(custom) {
         // Non-finite numbers are written as JSON null.
         curve_set.append(name, step.step, value.unwrap_or(f64::NAN))?;
     }
@@ -99,7 +100,7 @@ fn add_event(curve_set: &mut CurveSet<'_>, event: &Event) -> Result<(), Error> {
         EventKind::Evaluated { .. } if event.history < curve_set.metadata.history => {}
         EventKind::Evaluated { step, metrics } => {
             for (name, value) in metrics {
-                curve_set.append(&format!("held-out {name}"), *step, *value)?;
+                curve_set.append(&format!("{VALIDATION_PREFIX}{name}"), *step, *value)?;
             }
         }
         EventKind::Submitted { from_step, .. } => {
@@ -122,9 +123,15 @@ fn add_event(curve_set: &mut CurveSet<'_>, event: &Event) -> Result<(), Error> {
             rank,
             worker,
             reason,
+            planned,
         } => {
-            let text = format!("rank {rank} on {worker} was lost: {reason}");
-            curve_set.mark(mark("lost", step, text));
+            let (kind, verb) = if *planned {
+                ("stop", "stopped")
+            } else {
+                ("lost", "was lost")
+            };
+            let text = format!("rank {rank} on {worker} {verb}: {reason}");
+            curve_set.mark(mark(kind, step, text));
         }
         EventKind::Checkpoint { step, .. } => {
             curve_set.mark(mark("checkpoint", *step, "checkpoint".to_owned()));

@@ -78,8 +78,11 @@ impl KeyPrefix {
     }
 
     fn chunk(&self, key: Key) -> Vec<u8> {
-        let curve_prefix = [b'c', key.curve, key.level];
-        [&*self.0, &curve_prefix, &key.number.to_be_bytes()].concat()
+        let [low, high] = key.curve.to_le_bytes();
+        let mut bytes = [&*self.0, &[b'c', low, key.level], &key.number.to_be_bytes()].concat();
+        // The stored keys of the first 256 curves have no such byte.
+        bytes.extend((high > 0).then_some(high));
+        bytes
     }
 
     fn marks(&self) -> Vec<u8> {
@@ -194,8 +197,17 @@ impl MetricsStore {
         Ok(())
     }
 
-    /// Returns the requested curves of a job. `events` is the path of its event log, of which the
+    /// Adds a job's new events to its curves. `events` is the path of its event log, of which the
     /// first `end` bytes are valid.
+    ///
+    /// # Errors
+    /// Returns an error if the event log or the store cannot be read.
+    pub fn ingest(&self, job: &str, events: &Path, end: u64) -> Result<(), Error> {
+        let name = KeyPrefix::job(job);
+        self.rebuilding(&name, || self.catch_up(&name, events, end))
+    }
+
+    /// Like [`Self::ingest`], and returns the requested curves.
     ///
     /// # Errors
     /// Returns an error if the event log or the store cannot be read.
@@ -207,26 +219,39 @@ impl MetricsStore {
         request: &CurvesRequest,
     ) -> Result<CurvesReply, Error> {
         let name = KeyPrefix::job(job);
-        let catch_up = || {
-            let has_new_events = || Ok::<_, Error>(self.metadata(&name)?.position < end);
-            // Release the lock between batches of a long log, so that other requests can proceed.
-            let ingest_batch = || {
-                let _guard = self.lock(&name);
-                Ok::<_, Error>(
-                    has_new_events()?
-                        && self.update(&name, |curve_set| {
-                            job_events::ingest(curve_set, events, end)
-                        })?,
-                )
-            };
-            while ingest_batch()? {}
+        self.rebuilding(&name, || {
+            self.catch_up(&name, events, end)?;
             let _guard = self.lock(&name);
             self.read(&name, request, 1)
-        };
-        match catch_up() {
+        })
+    }
+
+    fn catch_up(&self, name: &KeyPrefix, events: &Path, end: u64) -> Result<(), Error> {
+        // Release the lock between batches of a long log, so that other requests can proceed.
+        loop {
+            let _guard = self.lock(name);
+            let metadata = self.metadata(name)?;
+            if metadata.is_outdated() && end > 0 {
+                self.delete(name)?;
+            } else if metadata.position >= end
+                || !self.update(name, |curve_set| job_events::ingest(curve_set, events, end))?
+            {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Runs `operation`, and runs it again on empty curves if those under `name` are corrupt.
+    fn rebuilding<T>(
+        &self,
+        name: &KeyPrefix,
+        operation: impl Fn() -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        match operation() {
             Err(Error::Corrupt) => {
-                self.clear(&name)?;
-                catch_up()
+                tracing::warn!("part of the metrics store is corrupt and will be rebuilt");
+                self.delete(name)?;
+                operation()
             }
             other => other,
         }
@@ -240,13 +265,7 @@ impl MetricsStore {
         let name = KeyPrefix::worker(worker);
         let _guard = self.lock(&name);
         self.flush_buffered(&name, worker)?;
-        match self.read(&name, request, SAMPLE_INTERVAL_S) {
-            Err(Error::Corrupt) => {
-                self.clear(&name)?;
-                self.read(&name, request, SAMPLE_INTERVAL_S)
-            }
-            other => other,
-        }
+        self.rebuilding(&name, || self.read(&name, request, SAMPLE_INTERVAL_S))
     }
 
     /// Returns the time of the latest known sample of a worker's machine, in seconds since the Unix
@@ -331,20 +350,13 @@ impl MetricsStore {
     }
 
     fn add(&self, name: &KeyPrefix, samples: &[Sample]) -> Result<(), Error> {
-        let add = || {
+        self.rebuilding(name, || {
             self.update(name, |curve_set| {
                 samples
                     .iter()
                     .try_for_each(|sample| machine_samples::add(curve_set, sample))
             })
-        };
-        match add() {
-            Err(Error::Corrupt) => {
-                self.clear(name)?;
-                add()
-            }
-            other => other,
-        }
+        })
     }
 
     fn lock(&self, name: &KeyPrefix) -> MutexGuard<'_, ()> {
@@ -376,11 +388,7 @@ impl MetricsStore {
             let points = bytes.map(|bytes| chunks::decode(&bytes).ok_or(Error::Corrupt));
             Ok(points.transpose()?.unwrap_or_default())
         });
-        Ok(CurveSet {
-            metadata: self.metadata(name)?,
-            chunks,
-            marks: BTreeMap::new(),
-        })
+        Ok(CurveSet::new(self.metadata(name)?, chunks))
     }
 
     /// Atomically updates the data stored under `name`.
@@ -427,11 +435,6 @@ impl MetricsStore {
             reply.marks.push(mark);
         }
         Ok(reply)
-    }
-
-    fn clear(&self, name: &KeyPrefix) -> Result<(), Error> {
-        tracing::warn!("part of the metrics store is corrupt and will be rebuilt");
-        self.delete(name)
     }
 
     fn delete(&self, name: &KeyPrefix) -> Result<(), Error> {

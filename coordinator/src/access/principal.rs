@@ -96,8 +96,17 @@ impl Principal {
 
     /// Returns the view of a job, with a name that the caller can use in other requests.
     pub(crate) fn job_view(&self, coordinator: &Coordinator, stored: &str) -> Option<v1::JobView> {
-        let mut view = coordinator.job_view(stored)?;
-        let name = coordinator.name_for(self.identity(), JobName::new(stored).ok()?, &view.owner);
+        self.renamed(coordinator, coordinator.job_view(stored)?)
+    }
+
+    /// Replaces the stored name in a view with one that the caller can use in other requests.
+    pub(crate) fn renamed(
+        &self,
+        coordinator: &Coordinator,
+        mut view: v1::JobView,
+    ) -> Option<v1::JobView> {
+        let stored = JobName::new(&view.job).ok()?;
+        let name = coordinator.name_for(self.identity(), stored, &view.owner);
         view.job = name.to_string();
         Some(view)
     }

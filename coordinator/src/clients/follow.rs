@@ -6,68 +6,104 @@ use std::io::{self, BufRead as _};
 use std::path::{Path, PathBuf};
 
 use muster_cluster::job::{arguments, variables};
+use muster_coordinator_core::JobKey;
 use muster_history::EventFile;
 use muster_proto::v1;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tonic::Status;
 
+use crate::driver_handle::Handle;
+use crate::event_files::EventFiles;
+
 /// Limits the number of files open at once across all clients; other readers wait briefly.
 static FILE_PERMITS: Semaphore = Semaphore::const_new(32);
 
-/// Sends the lines of a job's event file and, in follow mode, the lines appended later.
-pub(super) async fn send_events(
+/// The events of one job.
+pub(super) struct EventStream {
     path: PathBuf,
-    mut length: watch::Receiver<u64>,
-    request: &v1::EventsRequest,
-    sender: &mpsc::Sender<Result<v1::EventRecord, Status>>,
-) -> Result<(), Status> {
-    let read_error = |error: io::Error| Status::internal(format!("{}: {error}", path.display()));
-    let from = request.from;
-    let may_skip = from > 0 && *length.borrow() >= EventFile::BLOCK_BYTES;
-    let (mut position, mut seq) = if may_skip {
-        read(&path, move |file| file.skip_blocks_before(from))
-            .await
-            .map_err(read_error)?
-    } else {
-        (0, 0)
-    };
-    // A line may span several chunks.
-    let mut line = Vec::new();
-    loop {
-        // Bytes past this length may still be overwritten.
-        let end = *length.borrow_and_update();
-        while position < end {
-            let chunk = read(&path, move |file| file.read_chunk(position..end));
-            let chunk = chunk.await.map_err(read_error)?;
-            if chunk.is_empty() {
-                return Err(Status::internal(format!(
-                    "{}: the file was truncated",
-                    path.display()
-                )));
-            }
-            position += chunk.len() as u64;
-            let mut rest = chunk.as_slice();
-            while rest.read_until(b'\n', &mut line).is_ok() && line.ends_with(b"\n") {
-                if seq >= from {
-                    let json = mask_event(String::from_utf8_lossy(&line).trim_end());
-                    if sender
-                        .send(Ok(v1::EventRecord { seq, json }))
-                        .await
-                        .is_err()
-                    {
-                        return Ok(());
-                    }
+    length: watch::Receiver<u64>,
+    /// The number of events and their size, at one time.
+    known_end: (u64, u64),
+}
+
+impl EventStream {
+    pub(super) async fn open(
+        driver: &Handle,
+        event_files: &EventFiles,
+        key: JobKey,
+    ) -> Result<Self, Status> {
+        let job = key.to_string();
+        let known_end = driver.read_local(move |it, _| it.events_end(&key)).await?;
+        // Wait until the file contains the events of all applied entries.
+        event_files.wait_written().await;
+        let (path, length) = event_files.stream(&job);
+        Ok(Self {
+            path,
+            length,
+            known_end,
+        })
+    }
+
+    /// Sends the lines of the job's event file and, in follow mode, the lines appended later.
+    pub(super) async fn send(
+        self,
+        request: &v1::EventsRequest,
+        sender: &mpsc::Sender<Result<v1::EventRecord, Status>>,
+    ) -> Result<(), Status> {
+        let Self {
+            path,
+            mut length,
+            known_end,
+        } = self;
+        let read_error =
+            |error: io::Error| Status::internal(format!("{}: {error}", path.display()));
+        let from = request.from;
+        let may_skip = from > 0 && (1..=*length.borrow()).contains(&known_end.1);
+        let (mut position, mut seq) = if may_skip {
+            read(&path, move |file| file.seek(from, known_end))
+                .await
+                .map_err(read_error)?
+        } else {
+            (0, 0)
+        };
+        // A line may span several chunks.
+        let mut line = Vec::new();
+        loop {
+            // Bytes past this length may still be overwritten.
+            let end = *length.borrow_and_update();
+            while position < end {
+                let chunk = read(&path, move |file| file.read_chunk(position..end));
+                let chunk = chunk.await.map_err(read_error)?;
+                if chunk.is_empty() {
+                    return Err(Status::internal(format!(
+                        "{}: the file was truncated",
+                        path.display()
+                    )));
                 }
-                seq += 1;
-                line.clear();
+                position += chunk.len() as u64;
+                let mut rest = chunk.as_slice();
+                while rest.read_until(b'\n', &mut line).is_ok() && line.ends_with(b"\n") {
+                    if seq >= from {
+                        let json = mask_event(String::from_utf8_lossy(&line).trim_end());
+                        if sender
+                            .send(Ok(v1::EventRecord { seq, json }))
+                            .await
+                            .is_err()
+                        {
+                            return Ok(());
+                        }
+                    }
+                    seq += 1;
+                    line.clear();
+                }
             }
-        }
-        if !request.follow {
-            return Ok(());
-        }
-        tokio::select! {
-            () = sender.closed() => return Ok(()),
-            changed = length.changed() => if changed.is_err() { return Ok(()) },
+            if !request.follow {
+                return Ok(());
+            }
+            tokio::select! {
+                () = sender.closed() => return Ok(()),
+                changed = length.changed() => if changed.is_err() { return Ok(()) },
+            }
         }
     }
 }
@@ -126,8 +162,12 @@ mod tests {
             follow: true,
             ..Default::default()
         };
-        let task_path = path.clone();
-        let sending = async move { send_events(task_path, receiver, &request, &sender).await };
+        let stream = EventStream {
+            path: path.clone(),
+            length: receiver,
+            known_end: (9, visible.len() as u64),
+        };
+        let sending = async move { stream.send(&request, &sender).await };
         let follower = tokio::spawn(sending);
         for number in 1..9 {
             let event = events.recv().await.unwrap().unwrap();

@@ -1,17 +1,18 @@
 //! Paginates the job list so that each page fits in a message. A job's details, such as its ranks
 //! and checkpoints, are included only if the client asks for them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use muster_cluster::ids::JobName;
 use muster_cluster::state::Phase;
-use muster_coordinator_core::Coordinator;
+use muster_coordinator_core::{Coordinator, JobQuery, JobSelection};
 use muster_proto::v1;
 use prost::Message as _;
 use tonic::Status;
 
+use super::ClientsService;
 use crate::access::Principal;
-use crate::driver_handle::{Consistency, Handle};
+use crate::driver_handle::Consistency;
 
 /// Maximum number of jobs read at a time, so that a long list does not delay the state machine's
 /// timer ticks.
@@ -20,80 +21,109 @@ const MAX_VIEWS_PER_CALL: usize = 100;
 /// The page size limit in bytes. The last job on a page may exceed it.
 const MAX_PAGE_BYTES: usize = 3 << 20;
 
-/// Maximum reply size for older builds, which do not paginate.
-const MAX_LEGACY_REPLY_BYTES: usize = 60 << 20;
+/// The size limit of the reply to a request without a limit.
+const MAX_UNPAGED_BYTES: usize = 60 << 20;
 
-/// Returns one page of the job list, or the whole list for an older build that does not paginate.
-/// The list has only the jobs that `caller` may access.
-pub(super) async fn jobs(
-    driver: &Handle,
-    caller: &Principal,
-    consistency: Consistency,
-    request: v1::ListJobsRequest,
-) -> Result<v1::ListJobsReply, Status> {
-    let is_legacy = request.limit == 0;
-    let limit = match request.limit {
-        0 => usize::MAX,
-        limit => limit as usize,
-    };
-    let after = request.behind;
-    // The owners are not known yet, so a submitter's page may need any number of names.
-    let num_names = if caller.can_access_job_of("") {
-        limit
-    } else {
-        usize::MAX
-    };
-    let names = driver.read(consistency, move |coordinator, _| {
-        // The previous page may have added the owner to its last name.
-        let stored = JobName::new(&after)
-            .ok()
-            .and_then(|name| coordinator.job_of_user(name.user()?, &name));
-        coordinator.jobs_after(
-            stored.as_ref().map_or(after.as_str(), JobName::as_str),
-            num_names,
-        )
-    });
-    let (names, mut more) = names.await?;
-    let mut jobs: Vec<v1::JobView> = Vec::new();
-    let mut num_bytes = 0;
-    'list: for batch in names.chunks(MAX_VIEWS_PER_CALL) {
-        let batch = batch.to_vec();
-        let reader = caller.clone();
-        let views = move |coordinator: &Coordinator, _| -> Vec<v1::JobView> {
-            let views = batch
-                .iter()
-                .filter_map(|job| reader.job_view(coordinator, job));
-            views.collect()
+impl ClientsService {
+    /// Returns one page of the jobs that `caller` may access, or all of them if there is no limit.
+    pub(super) async fn list_page(
+        &self,
+        caller: &Principal,
+        consistency: Consistency,
+        request: v1::ListJobsRequest,
+    ) -> Result<v1::ListJobsReply, Status> {
+        let is_paged = request.limit > 0;
+        let (selection, num_ended) = self.select(caller, consistency, request.clone()).await?;
+        let mut reply = v1::ListJobsReply {
+            jobs: Vec::new(),
+            more: selection.has_more,
+            revision: format!("{}.{}", self.instance, selection.revision),
+            adds: selection.removed.is_some(),
+            removed: (selection.removed.filter(|_| request.behind.is_empty())).unwrap_or_default(),
+            num_ended,
         };
-        for job in driver.read_local(views).await? {
-            if !caller.can_access_job_of(&job.owner) {
-                continue;
+        let mut num_bytes = 0;
+        for batch in selection.names.chunks(MAX_VIEWS_PER_CALL) {
+            for job in self.views(caller, batch, request.with_settings).await? {
+                if is_paged && num_bytes > MAX_PAGE_BYTES {
+                    reply.more = true;
+                    return Ok(reply);
+                }
+                let job = if !is_paged || request.whole {
+                    job
+                } else {
+                    without_details(job, request.with_settings)
+                };
+                num_bytes += job.encoded_len();
+                reply.jobs.push(job);
             }
-            if !is_legacy && (num_bytes > MAX_PAGE_BYTES || jobs.len() == limit) {
-                more = true;
-                break 'list;
-            }
-            let job = if is_legacy || request.whole {
-                job
-            } else {
-                without_details(job)
-            };
-            num_bytes += job.encoded_len();
-            jobs.push(job);
         }
-    }
-    if is_legacy && num_bytes > MAX_LEGACY_REPLY_BYTES {
-        jobs = jobs.into_iter().map(without_details).collect();
-        let num_bytes: usize = jobs.iter().map(v1::JobView::encoded_len).sum();
-        if num_bytes > MAX_LEGACY_REPLY_BYTES {
+        if num_bytes > MAX_UNPAGED_BYTES && !is_paged {
             return Err(Status::failed_precondition(format!(
-                "there are {} jobs, more than this older build of muster can receive in one \
-                 reply; use the same build as the coordinator",
-                jobs.len()
+                "there are {} jobs, more than fit in one reply; request them in pages, as the \
+                 coordinator's build of muster does",
+                reply.jobs.len()
             )));
         }
+        Ok(reply)
     }
-    Ok(v1::ListJobsReply { jobs, more })
+
+    /// Returns the jobs of a page, and the requested counts.
+    async fn select(
+        &self,
+        caller: &Principal,
+        consistency: Consistency,
+        request: v1::ListJobsRequest,
+    ) -> Result<(JobSelection, BTreeMap<String, u64>), Status> {
+        let since = request.since.rsplit_once('.');
+        let since = since.filter(|(instance, _)| *instance == self.instance);
+        let since = since.and_then(|(_, revision)| revision.parse().ok());
+        let caller = caller.clone();
+        let select = move |coordinator: &Coordinator, _| {
+            // The previous page may have added the owner to its last name.
+            let stored = JobName::new(&request.behind)
+                .ok()
+                .and_then(|name| coordinator.job_of_user(name.user()?, &name));
+            let selection = coordinator.select_jobs(&JobQuery {
+                caller: caller.identity(),
+                filter: &request.filter.unwrap_or_default(),
+                since,
+                after: stored.as_ref().map_or(&request.behind, JobName::as_str),
+                limit: match request.limit {
+                    0 => usize::MAX,
+                    limit => limit as usize,
+                },
+            });
+            let count = || coordinator.count_ended_jobs(caller.identity());
+            (
+                selection,
+                request.counts_ended.then(count).unwrap_or_default(),
+            )
+        };
+        self.driver.read(consistency, select).await
+    }
+
+    async fn views(
+        &self,
+        caller: &Principal,
+        names: &[String],
+        with_settings: bool,
+    ) -> Result<Vec<v1::JobView>, Status> {
+        let names = names.to_vec();
+        let caller = caller.clone();
+        let view = if with_settings {
+            Coordinator::job_view_with_settings
+        } else {
+            Coordinator::job_view
+        };
+        let views = move |coordinator: &Coordinator, _| {
+            let views = names.iter().filter_map(|name| view(coordinator, name));
+            // A name may have passed to another user since it was selected.
+            let views = views.filter(|view| caller.can_access_job_of(&view.owner));
+            (views.filter_map(|view| caller.renamed(coordinator, view))).collect()
+        };
+        self.driver.read_local(views).await
+    }
 }
 
 /// Removes the names of the jobs that `caller` may not access from a list of nodes.
@@ -150,7 +180,7 @@ pub(super) fn count_jobs(coordinator: &Coordinator) -> v1::JobCounts {
 }
 
 /// Removes the details that the job list omits.
-fn without_details(job: v1::JobView) -> v1::JobView {
+fn without_details(job: v1::JobView, keeps_outcome: bool) -> v1::JobView {
     v1::JobView {
         ranks: Vec::new(),
         standbys: Vec::new(),
@@ -159,7 +189,7 @@ fn without_details(job: v1::JobView) -> v1::JobView {
         spikes: Vec::new(),
         revisions: Vec::new(),
         outputs: Vec::new(),
-        outcome: None,
+        outcome: job.outcome.filter(|_| keeps_outcome),
         ..job
     }
 }

@@ -24,12 +24,9 @@ impl ClientsService {
         let (_, key) = self.find_job(&caller, consistency, &request.job).await?;
         let key = key.to_string();
         let driver = self.driver.clone();
-        let read_error = |error| {
-            Status::internal(format!(
-                "cannot read the log of job {}: {error}",
-                request.job
-            ))
-        };
+        let job = request.job.clone();
+        let read_error =
+            move |error| Status::internal(format!("cannot read the log of job {job}: {error}"));
         let lines = match member_key {
             None => self.logs.read(&key, request.from).await,
             Some(wanted) if wanted == key => self.logs.read_local(&key, request.from).await,
@@ -39,7 +36,7 @@ impl ClientsService {
                 ));
             }
         };
-        let (stored, mut live) = lines.map_err(read_error)?;
+        let (mut stored, mut live) = lines.map_err(&read_error)?;
         let (sender, receiver) = mpsc::channel(MAX_QUEUED_RECORDS);
         crate::task::spawn(async move {
             let is_wanted = |record: &v1::LogRecord| {
@@ -47,9 +44,16 @@ impl ClientsService {
                 let is_of_rank = |rank| rank == record.rank || record.num_missing > 0;
                 record.seq >= request.from && request.rank.is_none_or(is_of_rank)
             };
-            for record in stored.into_iter().filter(is_wanted) {
-                if sender.send(Ok(record)).await.is_err() {
-                    return;
+            while !sender.is_closed() {
+                let chunk = match stored.next_chunk().await {
+                    Ok(chunk) if chunk.is_empty() => break,
+                    Ok(chunk) => chunk,
+                    Err(error) => return drop(sender.send(Err(read_error(error))).await),
+                };
+                for record in chunk.into_iter().filter(is_wanted) {
+                    if sender.send(Ok(record)).await.is_err() {
+                        return;
+                    }
                 }
             }
             if !request.follow {

@@ -125,14 +125,14 @@ impl Waiter {
         key: &JobKey,
         num_events: u64,
     ) -> Result<Option<v1::EventRecord>, Status> {
-        self.event_files.wait_written().await;
-        let (path, length) = self.event_files.stream(&key.to_string());
+        let stream =
+            follow::EventStream::open(&self.driver, &self.event_files, key.clone()).await?;
         let request = v1::EventsRequest {
             from: num_events.saturating_sub(1),
             ..v1::EventsRequest::default()
         };
         let (sender, mut receiver) = mpsc::channel(1);
-        let sending = async move { follow::send_events(path, length, &request, &sender).await };
+        let sending = async move { stream.send(&request, &sender).await };
         let receiving = async move { receiver.recv().await };
         let (sent, first) = tokio::join!(sending, receiving);
         sent?;

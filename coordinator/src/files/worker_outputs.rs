@@ -77,6 +77,9 @@ impl Task {
             parts: reply.parts.into_iter().map(Into::into).collect(),
             last_world: reply.last_world.map(Generation),
             superseded: None,
+            num_files: reply.num_files,
+            // The reply comes from a process of the job's account.
+            largest_files: StoredOutputs::largest(reply.largest_files),
         };
         self.log_problem(&stored, logs).await;
         let absorbed = reply.absorbed.into_iter();

@@ -17,10 +17,9 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Request, Status};
 
-use super::{Lines, Logs, gaps};
+use super::{Lines, Logs};
 use crate::driver_handle::Call;
 use crate::other_members::{OtherMembers, Reach, stale_request};
-use crate::system::wall_ms;
 
 /// The request metadata with which a member asks another for its own lines. The value is the job's
 /// key, because a member that lags may still have a removed job of the same name.
@@ -110,17 +109,8 @@ impl Logs {
         };
         let num_lines = committed_count(members, job).await;
         self.catch_up(members, job, num_lines, FETCH_TIMEOUT).await;
-        let (mut lines, live) = self.read_local(job, from).await?;
-        // A file is only appended to, so lines that fill its gaps are fetched for each reader.
-        if let Some(span) = gaps::span(&lines, from) {
-            let mut all = fetch(members, Reach::All, job, span, FETCH_TIMEOUT)
-                .await
-                .lines;
-            all.extend(lines.into_iter().map(|line| (line.seq, line)));
-            lines = all.into_values().collect();
-        }
-        let now_s = wall_ms() as f64 / 1000.0;
-        Ok((gaps::with_notices(lines, from, num_lines, now_s), live))
+        let (reader, live) = self.read_local(job, from).await?;
+        Ok((reader.filling_gaps(members.clone(), num_lines), live))
     }
 
     /// Returns a lower bound for the number of a job's next line, so that a new leader does not
@@ -260,6 +250,16 @@ async fn committed_count(members: &OtherMembers, job: &str) -> u64 {
     let count = (members.driver).read_local(move |state, _| state.num_output_lines(&key));
     // The read fails only while the coordinator shuts down.
     count.await.unwrap_or_default()
+}
+
+/// Returns the lines in a range that any other member has, by number.
+pub(super) async fn fetch_gap(
+    members: &OtherMembers,
+    job: &str,
+    gap: Range<u64>,
+) -> BTreeMap<u64, v1::LogRecord> {
+    let fetched = fetch(members, Reach::All, job, gap, FETCH_TIMEOUT).await;
+    fetched.lines
 }
 
 /// Asks the other members at once for a range of a job's lines.

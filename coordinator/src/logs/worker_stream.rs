@@ -122,7 +122,8 @@ impl WorkerOutput {
             is_same_process && (1..=first.worker_line).contains(&line.worker_line)
         };
         // If the files cannot be read, a repeated line is better than a lost one.
-        let read = move || stored::read_back_to(&paths, &is_early).unwrap_or_default();
+        let is_enough = move |lines: &[v1::LogRecord]| lines.iter().any(&is_early);
+        let read = move || stored::read_tail(&paths, &is_enough).unwrap_or_default();
         let lines = task::spawn_blocking(read).await.unwrap_or_default();
         self.stored
             .insert(job.to_owned(), lines.iter().map(line_id).collect());
@@ -183,7 +184,8 @@ mod tests {
         after_restart[0].time += 1.0;
         logs.append(&after_restart).await;
 
-        let (stored, _) = logs.read("digits", 0).await.unwrap();
+        let (reader, _) = logs.read("digits", 0).await.unwrap();
+        let stored = reader.read_all().await;
         let numbers = stored.iter().map(|line| line.worker_line);
         assert!(numbers.eq((1..20).chain([1])));
     }
@@ -203,7 +205,8 @@ mod tests {
         output.append(&lines(0, 1100..1200, false)).await;
         assert_eq!(acks.next().await.unwrap().output_line, 1199);
 
-        let (stored, _) = restarted.read("digits", 0).await.unwrap();
+        let (reader, _) = restarted.read("digits", 0).await.unwrap();
+        let stored = reader.read_all().await;
         let of_first_rank = stored.iter().filter(|line| line.rank == 0);
         assert!(of_first_rank.map(|line| line.worker_line).eq(1..1200));
     }

@@ -106,6 +106,7 @@ pub(super) async fn open(
         data,
         snapshots: snapshot_folder.clone(),
         syncs: store.syncs(),
+        events_size: Arc::default(),
     };
     let metrics_store = LazyMetricsStore::open(storage.data.join("history"));
     let peers = Peers::new(

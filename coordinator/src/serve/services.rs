@@ -87,6 +87,11 @@ impl Services<'_> {
                 self.founding.clone(),
             )));
         }
+        tasks.spawn(task::boxed(crate::curve_builder::run(
+            self.event_files.clone(),
+            self.metrics_store.clone(),
+            self.driver.disk.clone(),
+        )));
         let metrics_store = self.metrics_store.clone();
         let delivered = self.delivered.clone();
         tasks.spawn(task::boxed(machines::sample(
@@ -142,6 +147,7 @@ impl Services<'_> {
             resolve_job: Arc::clone(&options.resolve_job),
             metrics_store: self.metrics_store,
             delivered: self.delivered,
+            instance: format!("{:x}-{:x}", std::process::id(), crate::system::wall_ms()),
             gate,
         };
         let operators = OperatorsService {

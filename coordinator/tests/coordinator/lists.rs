@@ -42,6 +42,7 @@ async fn list_all(cluster: &Cluster, leader: u64, with_details: bool) -> (Vec<v1
             limit: 500,
             behind: jobs.last().map(|job| job.job.clone()).unwrap_or_default(),
             whole: with_details,
+            ..v1::ListJobsRequest::default()
         };
         // By default, a client accepts messages of up to 4 MiB.
         let reply = cluster.client(leader).list_jobs(request).await;

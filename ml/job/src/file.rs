@@ -86,7 +86,7 @@ impl JobFile {
 /// Reads the text of a job file, in any encoding that data files may have.
 ///
 /// # Errors
-/// Returns an error if the file cannot be read or is not text.
+/// Returns an error if the file cannot be read, is too large, or is not text.
 pub fn read_text(path: &Path) -> Result<String, Error> {
     let read_error = |error: std::io::Error| {
         Error(format!(
@@ -95,10 +95,24 @@ pub fn read_text(path: &Path) -> Result<String, Error> {
         ))
     };
     let file = std::fs::File::open(path).map_err(read_error)?;
+    let too_large = |size: &str| {
+        Error(format!(
+            "{}: the job file is too large ({size} bytes); expected at most {}",
+            path.display(),
+            JobDraft::MAX_BYTES
+        ))
+    };
+    let max_bytes = JobDraft::MAX_BYTES as u64;
+    let num_bytes = file.metadata().map_err(read_error)?.len();
+    if num_bytes > max_bytes {
+        return Err(too_large(&num_bytes.to_string()));
+    }
+    // A pipe or a device has no size.
     let mut bytes = Vec::new();
-    file.take(JobDraft::MAX_BYTES as u64 + 1)
-        .read_to_end(&mut bytes)
-        .map_err(read_error)?;
+    let read = file.take(max_bytes + 1).read_to_end(&mut bytes);
+    if read.map_err(read_error)? > JobDraft::MAX_BYTES {
+        return Err(too_large(&format!("over {max_bytes}")));
+    }
     let text = muster_data::decode_text(&bytes);
     text.map_err(|problem| Error(format!("{}: {problem}; expected TOML", path.display())))
 }

@@ -108,6 +108,8 @@ impl From<&StoredOutputs> for v1::StoredOutputs {
             parts: stored.parts.iter().map(Into::into).collect(),
             last_world: stored.last_world.map(|it| it.0),
             superseded: stored.superseded.map(|it| it.0),
+            num_files: stored.num_files,
+            largest_files: stored.largest_files.clone(),
         }
     }
 }
@@ -125,6 +127,8 @@ impl From<v1::StoredOutputs> for StoredOutputs {
             parts: message.parts.into_iter().map(Into::into).collect(),
             last_world: message.last_world.map(Generation),
             superseded: message.superseded.map(Generation),
+            num_files: message.num_files,
+            largest_files: message.largest_files,
         }
     }
 }

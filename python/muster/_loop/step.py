@@ -35,6 +35,8 @@ from muster._types import Batch, JsonObject
 
 # The maximum serialized size of the values of `add` and `gather` for all shards of a step.
 MAX_EXCHANGED_BYTES = 32 << 20
+# The number of metrics that a rank accepts for one step.
+_MAX_METRICS = 1000
 
 # The type of `Backend.next_action`.
 NextAction = Callable[[ShardResult | None], Action]
@@ -362,6 +364,11 @@ class Step:
                 self._context.reads.add(value, partial(add_to, name))
             else:
                 add_to(name, [float(value.detach() if isinstance(value, Tensor) else value)])
+        if len(metrics) > _MAX_METRICS and self._context.identity is not None:
+            raise ValueError(
+                f"run.log got {len(metrics):,} metrics in one step, but the limit is {_MAX_METRICS:,}; "
+                "log some of them in other steps, or combine them"
+            )
 
     def _current_factor(self) -> float:
         """Return the factor of the current micro-batch's gradient, if its weight does not change any more."""

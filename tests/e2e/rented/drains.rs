@@ -41,7 +41,13 @@ fn drained_workers_can_be_destroyed_together() {
     train_on_two(&mut fleet, &[]);
     submit(&fleet, "first", &[]);
     assert_eq!(wait(&fleet), "");
-    assert_eq!(show(&fleet)["outputs"][0]["holders"], json!(["w1", "w2"]));
+    let outputs = &show(&fleet)["outputs"][0];
+    assert_eq!(outputs["holders"], json!(["w1", "w2"]));
+    let files = outputs["largest_files"].as_object().unwrap();
+    assert!(
+        !files.is_empty() && outputs["num_files"] == files.len(),
+        "{outputs}"
+    );
     drain(&fleet, "w1");
     drain(&fleet, "w2");
     destroy_all(&mut fleet, &["w1", "w2"]);

@@ -13,7 +13,7 @@ use muster_proto::{convert, v1};
 
 use super::resume::unlisted_checkpoints;
 use crate::failure::Failure;
-use crate::name_use::login_name;
+use crate::name_use::{filter_for, login_name};
 use crate::project::{ALIAS, Project, Relation};
 use crate::stored_run::StoredRun;
 
@@ -21,6 +21,8 @@ use crate::stored_run::StoredRun;
 #[derive(Debug)]
 pub struct ClusterListing {
     owner: String,
+    /// The start of the names for which `jobs` is complete.
+    prefix: String,
     /// The jobs that the user can continue.
     jobs: Vec<v1::JobView>,
     /// The bucket for checkpoints, or empty.
@@ -28,16 +30,25 @@ pub struct ClusterListing {
 }
 
 impl ClusterListing {
-    /// Asks the cluster.
+    /// Whether the listing has every job that a job with this name could continue.
+    #[must_use]
+    pub fn covers(&self, name: &str) -> bool {
+        name.starts_with(&self.prefix)
+    }
+
+    /// Asks the cluster about a name, and about all that an `earlier` listing covers.
     ///
     /// # Errors
     /// Returns an error if the coordinator does not answer, or refuses the request.
-    pub async fn fetch(client: &Client) -> Result<Self, Error> {
+    pub async fn fetch(client: &Client, name: &str, earlier: Option<&Self>) -> Result<Self, Error> {
         let login = login_name(client).await?;
-        let mut jobs = client.jobs().await?;
+        let filter = filter_for(earlier.map(|it| &*it.prefix).into_iter().chain([name]));
+        let prefix = filter.prefix.clone();
+        let mut jobs = client.jobs_matching(filter).await?;
         jobs.retain(|job| login.as_ref().is_none_or(|user| job.owner == *user));
         Ok(Self {
             owner: login.unwrap_or_else(muster_client::user_name),
+            prefix,
             jobs,
             bucket: client.nodes().await?.checkpoint_bucket,
         })

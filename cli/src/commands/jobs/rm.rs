@@ -15,6 +15,7 @@ use muster_cluster::state::JobFiles;
 use muster_job::checkpoint;
 use muster_proto::v1;
 use muster_runs::input_record::RecordStore;
+use muster_runs::name_use::filter_for;
 use muster_runs::notice::warning;
 use muster_runs::stored_run::StoredRun;
 
@@ -134,7 +135,12 @@ impl Rm {
         let Some(client) = self.lookup.persistent_client()? else {
             return Ok(false);
         };
-        Ok(!client.nodes().await?.nodes.is_empty() || !Box::pin(client.jobs()).await?.is_empty())
+        let mut pages = client.job_pages(v1::ListJobsRequest {
+            limit: 1,
+            ..v1::ListJobsRequest::default()
+        });
+        let has_workers = !client.nodes().await?.nodes.is_empty();
+        Ok(has_workers || (Box::pin(pages.next()).await?).is_some_and(|it| !it.jobs.is_empty()))
     }
 
     async fn remove_from_cluster(mut self, jobs: &[JobHandle]) -> Outcome {
@@ -167,7 +173,8 @@ impl Rm {
             includes_newer: self.include_newer,
         };
         let keys = BTreeSet::from_iter(request.retried.iter().chain(request.jobs.keys()).cloned());
-        let mut views = Box::pin(client.jobs()).await?;
+        let filter = filter_for(plan.jobs.iter().map(|it| it.job.as_str()));
+        let mut views = Box::pin(client.jobs_matching(filter)).await?;
         let names = BTreeSet::from_iter(plan.jobs.iter().map(|it| (&it.job, &it.owner)));
         views.retain(|view| names.contains(&(&view.job, &view.owner)));
         // A long list takes several log entries, so exit code 2 would promise too much.

@@ -86,6 +86,9 @@ pub(crate) struct Submit {
     /// Print the response as JSON, one line per job
     #[arg(long)]
     json: bool,
+    /// Read the job file's text from standard input (for the dashboard)
+    #[arg(long, hide = true, conflicts_with = "command")]
+    text_from_stdin: bool,
     /// A program and its arguments, to run in the current directory without a job file
     #[arg(index = 2, last = true, conflicts_with = "file")]
     command: Vec<String>,
@@ -124,6 +127,9 @@ enum Attempt {
 
 impl Submit {
     pub(crate) async fn run(mut self) -> Outcome {
+        if self.text_from_stdin {
+            self.job.edited = Some(std::io::read_to_string(std::io::stdin())?);
+        }
         self.job.lookup.cluster = self.cluster.clone().into();
         self.job.destination = Some(Destination::new(
             self.cluster.clone(),

@@ -1,8 +1,9 @@
 //! Starts the web dashboard. Each coordinator serves a read-only dashboard. `muster dashboard`
 //! serves a dashboard that can also control the cluster.
 
+mod job_form;
+
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
-use std::path::Path;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,17 +11,16 @@ use std::time::Duration;
 use clap::Args;
 use muster_client::{Client, Connector, Options};
 use muster_coordinator::{AllowedUsers, bind_when_free, local_address};
-use muster_dashboard::{ParsedJob, WriteAccess, metrics};
+use muster_dashboard::{WriteAccess, metrics};
 use muster_local::identity::secret;
 use muster_local::signals::Signals;
 use muster_security::Keyring;
 use rustix::process::{Resource, getrlimit};
 
+use self::job_form::Form;
 use crate::commands::access::exposure::{Exposure, resolves_to_loopback};
 use crate::connect::ClusterArguments;
 use crate::failure::{Failure, Outcome};
-use crate::jobfile::destination::Destination;
-use crate::jobfile::{JobArguments, prepare_text};
 use crate::render::output::print_lines;
 use crate::startup::resolve_listen_address;
 
@@ -72,11 +72,9 @@ impl DashboardCommand {
         let address = listener.local_addr()?;
         let key = secret()?;
         print_lines([format!("http://{address}/#key={key}")]);
-        let cluster = self.cluster.clone();
-        let parser_client = client.clone();
         let write_access = WriteAccess {
             key,
-            parse_job: Arc::new(move |text: &str| resolve_job(text, &cluster, &parser_client)),
+            job_form: Arc::new(Form(self.cluster.clone())),
         };
         let connection_filter = Arc::new(|stream: &_| {
             muster_coordinator::check_user(AllowedUsers::CurrentUser, stream)
@@ -88,41 +86,6 @@ impl DashboardCommand {
         }
         Ok(ExitCode::SUCCESS)
     }
-}
-
-/// Resolves a job file entered in the dashboard. Paths in the file are relative to this command's
-/// working directory. Runs on one of the runtime's blocking threads.
-fn resolve_job(
-    text: &str,
-    cluster: &ClusterArguments,
-    client: &Client,
-) -> Result<ParsedJob, String> {
-    let arguments = JobArguments {
-        file: "job.toml".into(),
-        destination: Some(Destination::new(cluster.clone(), ClusterArguments::client)),
-        ..JobArguments::default()
-    };
-    let request = prepare_text(text, &arguments, Path::new(""), |_| Ok(None));
-    let request = request.map_err(|failure| failure.text)?;
-    let spec = &request.job.spec;
-    let workers = match (spec.workers.min, spec.workers.max) {
-        (1, 1) => "1 rank".to_owned(),
-        (min, max) if min == max => format!("{max} ranks"),
-        (min, max) => format!("{min} to {max} ranks"),
-    };
-    let settings = spec.table().settings().with_masked_secrets();
-    let settings = settings.iter().filter(|(key, _)| *key != "data.digest");
-    let settings = settings.map(|(key, entry)| format!("{key} = {}", entry.text));
-    let submit = tokio::runtime::Handle::current().block_on(request.to_proto_for(client, None));
-    Ok(ParsedJob {
-        job: spec.name.to_string(),
-        summary_lines: [workers]
-            .into_iter()
-            .chain(request.job.notices.clone())
-            .chain(settings)
-            .collect(),
-        submit: submit.map_err(|failure| failure.text)?,
-    })
 }
 
 /// Returns the host of a `--dashboard` address, which the coordinator's certificate must name.

@@ -72,7 +72,12 @@ impl Logs {
         let job = self.lookup.resolve(&self.job, intent).await?;
         if let Location::Stored(run) = &job.location {
             let mut position = Position::default();
-            merged_log::read_stored(run, contents, &mut position, self.tail, &mut print)?;
+            if let Some(count) = self.tail {
+                let lines = merged_log::stored_tail(run, contents, &mut position, count)?;
+                lines.into_iter().all(print);
+            } else {
+                merged_log::read_stored(run, contents, &mut position, &mut print)?;
+            }
             if self.until_end {
                 return finish_local_run(run, contents, position).await;
             }
@@ -124,7 +129,7 @@ async fn follow_until_end(mut log: MergedLog<'_>, client: &Client, job: &str) ->
 /// Like [`follow_until_end`], from the files of a local run.
 async fn finish_local_run(run: &StoredRun, contents: Contents, mut position: Position) -> Outcome {
     until_exit(run).await;
-    merged_log::read_stored(run, contents, &mut position, None, &mut print)?;
+    merged_log::read_stored(run, contents, &mut position, &mut print)?;
     let view = past_runs::summarize(&run.folder).unwrap_or_default();
     Ok(exit_code_for_state(&view.state))
 }

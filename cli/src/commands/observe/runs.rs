@@ -6,9 +6,10 @@ use std::process::ExitCode;
 use clap::Args;
 use muster_inference::Score;
 use muster_proto::v1;
+use muster_runs::name_use::filter_for;
 use muster_runs::notice::warning;
 use muster_runs::past_runs;
-use muster_runs::settings::{Settings, fetch_settings, local_settings};
+use muster_runs::settings::{Settings, local_settings};
 use muster_runs::stored_run::StoredRun;
 
 use crate::connect::ReadArguments;
@@ -80,18 +81,18 @@ impl Runs {
 
     async fn cluster_runs(&self) -> Result<Vec<(u64, RunSummary)>, Failure> {
         let mut runs = Vec::new();
-        if let Some(client) = self.cluster.persistent_client()? {
-            for view in client
-                .jobs_with_details()
-                .await?
-                .into_iter()
-                .filter(|view| self.matches_prefix(view))
-            {
-                runs.push(summarize(
-                    "cluster",
-                    fetch_settings(&client, &view.job).await,
-                    view,
-                ));
+        let Some(client) = self.cluster.persistent_client()? else {
+            return Ok(runs);
+        };
+        let mut pages = client.job_pages(v1::ListJobsRequest {
+            filter: Some(filter_for(self.prefix.as_deref())),
+            with_settings: true,
+            ..v1::ListJobsRequest::default()
+        });
+        while let Some(page) = pages.next().await? {
+            for mut view in page.jobs.into_iter().filter(|it| self.matches_prefix(it)) {
+                let settings = std::mem::take(&mut view.settings);
+                runs.push(summarize("cluster", Some(settings), view));
             }
         }
         Ok(runs)

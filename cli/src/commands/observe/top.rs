@@ -2,12 +2,14 @@
 
 mod job_table;
 
+use std::collections::BTreeSet;
 use std::io::IsTerminal as _;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
 use muster_client::Client;
+use muster_dashboard::feed::{EndedJobs, Feed, Update};
 use muster_dashboard::overview::Overview;
 use muster_proto::JobState;
 use ratatui::Frame;
@@ -28,10 +30,14 @@ use crate::failure::{Failure, Outcome};
 use crate::render::output::escape_control_chars;
 use crate::render::queue;
 
+/// The number of ended jobs that are listed, newest first.
+const MAX_ENDED_JOBS: u32 = 200;
+
 /// Monitor a cluster live in the terminal
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Arrow keys select a job, Enter shows its curves, Esc goes back, and q quits. In scripts, \
+    after_help = "Arrow keys select a job, Enter shows its curves, Esc goes back, and q quits. Of the jobs \
+     that have ended, the newest 200 are listed. In scripts, \
      use `muster ps` and `muster nodes`."
 )]
 pub(crate) struct Top {
@@ -70,7 +76,14 @@ fn spawn_event_reader() -> mpsc::Receiver<Event> {
 
 async fn run_event_loop(terminal: &mut ratatui::DefaultTerminal, client: &Client) -> Outcome {
     let overview = Overview::start(client.clone());
-    let mut updates = overview.subscribe();
+    let mut feed = Feed::new(&overview, EndedJobs::Newest(MAX_ENDED_JOBS));
+    let (sender, mut updates) = mpsc::channel(1);
+    // A key press must not cancel an update.
+    tokio::spawn(async move {
+        while let Some(update) = feed.next().await
+            && sender.send(update).await.is_ok()
+        {}
+    });
     let mut keys = spawn_event_reader();
     let mut screen = Screen::default();
     let mut ticks = tokio::time::interval(Duration::from_millis(500));
@@ -87,10 +100,7 @@ async fn run_event_loop(terminal: &mut ratatui::DefaultTerminal, client: &Client
                 Some(_) => {}
                 None => return Ok(ExitCode::SUCCESS),
             },
-            Ok(()) = updates.changed() => {
-                let snapshot = serde_json::from_str(&updates.borrow_and_update().full).unwrap_or_default();
-                screen.update(snapshot);
-            }
+            Some(update) = updates.recv() => screen.apply(update),
             // Redraw to update the curves.
             _ = ticks.tick() => {}
         }
@@ -135,8 +145,38 @@ fn state_cell(state: &str) -> Cell<'static> {
     Cell::from(state.to_owned()).style(Style::new().fg(color))
 }
 
+/// Applies the changed and the removed rows of one table, whose rows have their names in `key`.
+fn merge_rows(rows: &mut Vec<Value>, changes: &Value, table: &str, key: &str) {
+    let changed = json_array(changes, table);
+    let gone = json_array(&changes["gone"], table).iter();
+    let names = changed.iter().map(|row| &row[key]).chain(gone);
+    let names = BTreeSet::from_iter(names.map(Value::as_str));
+    rows.retain(|row| !names.contains(&row[key].as_str()));
+    rows.extend_from_slice(changed);
+}
+
 impl Screen {
-    fn update(&mut self, cluster: Value) {
+    fn apply(&mut self, update: Update) {
+        let parse = |text: &str| serde_json::from_str::<Value>(text).unwrap_or_default();
+        match update {
+            Update::Cluster(text) => self.update(parse(&text)),
+            Update::Changes(text) => {
+                let mut cluster = parse(&text);
+                if cluster["jobs"].is_array() {
+                    let mut jobs = std::mem::take(&mut self.jobs);
+                    merge_rows(&mut jobs, &cluster, "jobs", "job");
+                    let mut workers = json_array(&self.cluster, "workers").to_vec();
+                    merge_rows(&mut workers, &cluster, "workers", "worker");
+                    workers.sort_by_cached_key(|worker| json_string(&worker["worker"]));
+                    cluster["jobs"] = jobs.into();
+                    cluster["workers"] = workers.into();
+                }
+                self.update(cluster);
+            }
+        }
+    }
+
+    fn update(&mut self, mut cluster: Value) {
         if cluster["error"].is_string() {
             // While there is no leader, keep showing the last known jobs and workers.
             self.cluster["error"] = cluster["error"].clone();
@@ -145,8 +185,15 @@ impl Screen {
             }
             return;
         }
-        self.jobs = json_array(&cluster, "jobs").to_vec();
+        if let Some(jobs) = cluster.get_mut("jobs").and_then(Value::as_array_mut) {
+            self.jobs = std::mem::take(jobs);
+        }
         self.jobs.sort_by_cached_key(queue::sort_key);
+        let is_open = |job: &Value| {
+            !JobState::parse(&json_string(&job["state"])).is_some_and(JobState::has_ended)
+        };
+        let num_open = self.jobs.partition_point(is_open);
+        self.jobs.truncate(num_open + MAX_ENDED_JOBS as usize);
         self.cluster = cluster;
         if self.selection.selected().is_none() && !self.jobs.is_empty() {
             self.selection.select(Some(0));

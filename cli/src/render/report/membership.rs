@@ -28,6 +28,14 @@ impl Membership {
         }
     }
 
+    /// Returns ranks that may be several, so that messages keep their numbers.
+    pub(super) fn of_unknown_size() -> Self {
+        Self {
+            max_ranks: u32::MAX,
+            ..Self::default()
+        }
+    }
+
     pub(super) fn record_loss(&mut self, rank: u32, worker: &str, reason: &str) {
         let clause = format!("rank {rank} on {worker} failed ({reason}); ");
         self.losses.push(clause);

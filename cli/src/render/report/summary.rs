@@ -114,6 +114,7 @@ impl EventFormatter {
         }
         let lost = match self.num_lost {
             0 => String::new(),
+            _ if self.has_started_late => String::new(),
             num_lost => format!(", {} lost", format_count(num_lost, "rank")),
         };
         let has_details = self.is_built_in;

@@ -35,14 +35,16 @@ pub(super) fn explain_cause(cause: Cause<'_>) -> String {
     }
 }
 
-/// Explains why a job gets fewer ranks than `workers.max`.
+/// Explains why a job gets fewer ranks than `workers.max`. Returns `None` if the queue is not the
+/// cause, because the job has all the devices that there are.
 pub(super) fn explain_limit(
     allocation: &Allocation<'_>,
     job: &Claimant<'_>,
     allotment: &Allotment,
-) -> String {
+) -> Option<String> {
     let account = &allocation.accounts[job.account];
-    if !allotment.cause.is_empty() {
+    let competes = |other: &Claimant<'_>| other.decision != job.decision;
+    Some(if !allotment.cause.is_empty() {
         format!("limited {}", allotment.cause)
     } else if job.num_processes(job.num_held) > allotment.limit {
         "waiting for other jobs to release devices".to_owned()
@@ -55,9 +57,11 @@ pub(super) fn explain_limit(
             "there is no room for more ranks{}",
             footprint::describe(&job.job.spec)
         )
-    } else {
+    } else if allocation.jobs.iter().any(competes) {
         "the other devices are in use or reserved".to_owned()
-    }
+    } else {
+        return None;
+    })
 }
 
 /// Explains why a queued job was assigned no devices.

@@ -34,8 +34,8 @@ pub(super) fn record(allocation: &Allocation<'_>, queue: Queue, decisions: &mut 
         // Tell the user if the queue holds the job below `workers.max`.
         if let Action::Allot(allotment) = &decision.action
             && allotment.limit < job.num_processes(job.max)
+            && let Some(reason) = explain_limit(allocation, job, allotment)
         {
-            let reason = explain_limit(allocation, job, allotment);
             decision.status.limit = Some((allotment.limit, reason));
         }
     }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use muster_cluster::access::{Actor, Role};
 use muster_cluster::apply::Refusal;
 use muster_cluster::command::{Command, Outcome, OutcomeKind, StampedCommand, StopReason};
-use muster_cluster::ids::{Incarnation, Step, WorkerName};
+use muster_cluster::ids::{Incarnation, RankId, Step, WorkerName};
 use muster_cluster::job::source;
 use muster_cluster::state::{Job, Manifest, Phase, ProgramFailure, World};
 use muster_proto::convert::LogEntry;
@@ -241,6 +241,12 @@ impl Coordinator {
         let tracked = self.leader.worlds.iter().filter(|(name, _)| is_open(*name));
         let tracked = tracked.map(|(job, world)| (job.clone(), world.observed.clone()));
         self.leader.observed.worlds = tracked.collect();
+        let stopped = self.progress.iter().filter(|it| !it.1.stopped.is_empty());
+        let stopped = stopped.map(|(job, progress)| {
+            let ranks = progress.stopped.iter().copied().map(RankId);
+            (job.clone(), ranks.collect())
+        });
+        self.leader.observed.stopped_ranks = stopped.collect();
     }
 
     fn register_workers(&mut self, outputs: &mut Vec<Output>) {

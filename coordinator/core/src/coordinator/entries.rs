@@ -94,6 +94,7 @@ impl Coordinator {
     /// Moves a job that a command refers to from the archive back into the state.
     fn unarchive(&mut self, name: &JobName) -> Result<(), BadMessage> {
         if let Some((job, progress)) = self.archive.remove(name, &self.options.resolve_job)? {
+            self.changes.record(name, &job.spec.owner);
             self.state
                 .restore_job(name.clone(), Arc::unwrap_or_clone(job));
             self.progress.insert(name.clone(), progress);
@@ -105,6 +106,7 @@ impl Coordinator {
     fn archive_if_ended(&mut self, name: JobName) {
         if let Some(job) = self.state.remove_ended(&name) {
             let progress = self.progress.remove(&name).unwrap_or_default();
+            self.changes.record(&name, &job.spec.owner);
             self.archive.insert(name, &job, &progress);
         }
     }
@@ -146,12 +148,17 @@ impl Coordinator {
         match (&command, &response) {
             (_, Ok(Effect::Queued { job, .. })) => {
                 self.assign_removal_round(job);
+                self.changes.record(job, &self.state.jobs[job].spec.owner);
                 (self.archive.removed_failures).on_submitted(&self.state.jobs[job].spec);
             }
             // Some of the previous run's workers may never return to report the loss of their ranks.
             (_, Ok(Effect::AlreadyRunning { job })) if has_no_processes && self.is_leader => {
                 let reason = "the previous run was killed".to_owned();
                 self.tracker_mut(job).observed.unrecoverable_reason = Some(reason);
+            }
+            // The views of ended jobs have their teams and times.
+            (Some(Command::Queue(QueueCommand::SetPolicy(_)) | Command::SetClock(_)), Ok(_)) => {
+                self.changes.record_all();
             }
             (Some(Command::Queue(QueueCommand::Forget { jobs })), Ok(_)) => self.remove_jobs(jobs),
             (Some(Command::Queue(QueueCommand::Remove(removal))), Ok(_)) => {

@@ -17,6 +17,14 @@ impl Coordinator {
             .map_or(0, |(_, progress)| progress.num_output_lines)
     }
 
+    /// Returns the number of a job's events, and their size in bytes.
+    #[must_use]
+    pub fn events_end(&self, key: &JobKey) -> (u64, u64) {
+        let job = self.job_and_progress(&key.name);
+        job.filter(|(_, progress)| progress.removal_round == key.removal_round)
+            .map_or_default(|(_, progress)| (progress.num_events, progress.num_bytes))
+    }
+
     pub(super) fn apply_output_count(&mut self, count: v1::OutputCount, outputs: &mut Vec<Output>) {
         let key = JobKey::parse(&count.job);
         let Some(key) = key.filter(|key| self.job_key(&key.name).as_ref() == Some(key)) else {
@@ -30,6 +38,7 @@ impl Coordinator {
         {
             // A job's last lines usually arrive after its end.
             Arc::make_mut(&mut progress).num_output_lines = num_lines;
+            self.changes.record(&key.name, &job.spec.owner);
             self.archive.insert(key.name, &job, &progress);
         }
         outputs.push(Output::Printed(count));

@@ -21,6 +21,22 @@ use super::reconciler::rank_key;
 use super::{Coordinator, Output, wall_seconds};
 use crate::spikes;
 
+/// The cause of a rank's end.
+pub(super) enum Loss {
+    /// The rank has left in good order, because its worker was shut down.
+    Shutdown,
+    Failure(String),
+}
+
+impl Loss {
+    pub(super) fn reason(&self) -> &str {
+        match self {
+            Self::Shutdown => "its worker was shut down",
+            Self::Failure(reason) => reason,
+        }
+    }
+}
+
 impl Coordinator {
     /// Proposes the next batch of observations, unless a batch is still in flight.
     pub(super) fn propose_observations(&mut self, outputs: &mut Vec<Output>) {
@@ -54,12 +70,13 @@ impl Coordinator {
         self.leader.observations.push(Observed::Running(running));
     }
 
-    pub(super) fn observe_loss(&mut self, key: v1::RankKey, worker: String, reason: String) {
+    pub(super) fn observe_loss(&mut self, key: v1::RankKey, worker: String, loss: &Loss) {
         let lost = v1::RankLost {
             time: wall_seconds(self.now),
             key: Some(key),
             worker,
-            reason,
+            reason: loss.reason().to_owned(),
+            is_planned: matches!(loss, Loss::Shutdown),
         };
         self.leader.observations.push(Observed::Lost(lost));
     }
@@ -141,7 +158,7 @@ impl Coordinator {
             })
             .collect();
         for (key, worker, reason) in missing {
-            self.observe_loss(key, worker, reason);
+            self.observe_loss(key, worker, &Loss::Failure(reason));
         }
     }
 
@@ -301,6 +318,7 @@ fn observed_event(observed: Observed) -> Option<(v1::RankKey, Event)> {
                 rank: key.rank,
                 worker: lost.worker,
                 reason: lost.reason,
+                planned: lost.is_planned,
             };
             (key, lost.time, payload)
         }

@@ -45,6 +45,9 @@ impl Coordinator {
     /// Removes finished jobs, unless retention has been turned off since the leader chose them.
     pub(super) fn remove_jobs(&mut self, jobs: &BTreeMap<JobName, u64>) {
         if self.state.policy.retention != Retention::default() {
+            for job in jobs.keys().filter_map(|name| self.archive.listed(name)) {
+                self.changes.record(job.name, &job.summary.owner);
+            }
             self.snapshots.has_removals |= self.archive.forget(jobs, &open_arrays(&self.state));
             self.forget_removed_arrays();
         }

@@ -17,6 +17,7 @@ use v1::to_worker::Message as ToWorker;
 use super::io::refusal_message;
 use super::process_role::ProcessRole;
 use super::reconciler::terminate_directive;
+use super::records::Loss;
 use super::{Coordinator, Now, Output};
 use crate::links::{Link, Session};
 use crate::ranks::WorldTracker;
@@ -279,6 +280,8 @@ impl Coordinator {
             .lines()
             .rev()
             .find(|line| !line.trim().is_empty());
+        let is_leaving = (self.leader.links.get(session)).is_some_and(|link| link.is_leaving);
+        let is_planned = is_leaving && exited.exit_code == 0 && exited.signal == 0;
         let reason = match last_line.filter(|_| exited.signal == 0) {
             Some(line) => format!("{}; last log line: {line}", exited.reason),
             None => exited.reason,
@@ -310,13 +313,18 @@ impl Coordinator {
                     // losing it.
                     observed.program_failure = ProgramFailure::new(rank, exit_code.unwrap_or(0));
                 }
-                self.on_rank_lost(&job, &worker, rank, key, reason);
+                let loss = if is_planned {
+                    Loss::Shutdown
+                } else {
+                    Loss::Failure(reason)
+                };
+                self.on_rank_ended(&job, &worker, rank, key, &loss);
             }
             ProcessRole::Standby => self.on_standby_lost(&job, ProcessId(key.process), reason, now),
         }
     }
 
-    /// Records that a rank of a job's latest world is gone.
+    /// Records that a rank of a job's latest world has failed.
     pub(super) fn on_rank_lost(
         &mut self,
         job: &JobName,
@@ -325,17 +333,31 @@ impl Coordinator {
         key: v1::RankKey,
         reason: String,
     ) {
+        self.on_rank_ended(job, worker, rank, key, &Loss::Failure(reason));
+    }
+
+    fn on_rank_ended(
+        &mut self,
+        job: &JobName,
+        worker: &WorkerName,
+        rank: RankId,
+        key: v1::RankKey,
+        loss: &Loss,
+    ) {
         let observed = &mut self.tracker_mut(job).observed;
         // Any gradients that the rank reported were lost when it exited.
         observed.close_reports.remove(&rank);
-        let is_new = observed.exits.insert(rank, reason.clone()).is_none();
+        let is_new = observed
+            .exits
+            .insert(rank, loss.reason().to_owned())
+            .is_none();
         if is_new && let Some(job) = self.state.jobs.get(job) {
             let key = v1::RankKey {
                 rank: rank.0,
                 generation: job.generation.0,
                 ..key
             };
-            self.observe_loss(key, worker.to_string(), reason);
+            self.observe_loss(key, worker.to_string(), loss);
         }
     }
 

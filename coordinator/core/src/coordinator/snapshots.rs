@@ -140,6 +140,7 @@ impl Coordinator {
         self.state = state;
         self.demands.take();
         self.archive = archive;
+        self.changes.record_all();
         self.progress = progress;
         self.members = members;
         self.snapshots.snapshot_meta = snapshot_meta.clone();

@@ -16,6 +16,7 @@ mod exits;
 mod harness;
 mod host_failures;
 mod idle_gpus;
+mod job_list;
 mod joining;
 mod late_reports;
 mod pacing;
@@ -240,6 +241,7 @@ fn failed_rank_is_replaced_in_the_same_history() {
             rank,
             worker,
             reason,
+            planned: false,
         } => Some((*rank, worker.clone(), reason.clone())),
         _ => None,
     });

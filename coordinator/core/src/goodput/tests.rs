@@ -59,6 +59,7 @@ fn step_event(generation: u64, step: u64, rendezvous_s: f64, waits_ms: (f64, f64
 
 fn lost_event() -> EventKind {
     EventKind::Lost {
+        planned: false,
         rank: 1,
         worker: "w".to_owned(),
         reason: "signal 9".to_owned(),

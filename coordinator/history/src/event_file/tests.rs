@@ -119,3 +119,19 @@ fn damaged_block_is_reported_by_name() {
         }
     }
 }
+
+#[test]
+fn seek_finds_any_line_and_starts_close_to_the_last_ones() {
+    let (_folder, path, text) = stream();
+    let end = (count_newlines(&text), text.len() as u64);
+    for num_compressed in 0..2 {
+        let file = EventFile::open(&path).unwrap();
+        for line in [1, 2000, 3000, 5990, 5999, 6000, 7000] {
+            let (offset, index) = file.seek(line, end).unwrap();
+            assert_eq!(index, count_newlines(&text[..offset as usize]));
+            assert!(index < line || offset == 0 || offset == end.1, "{line}");
+            assert!(line < 5990 || end.1 - offset < 20_000, "{line}");
+        }
+        compress(&path, num_compressed);
+    }
+}

@@ -174,3 +174,34 @@ fn deleting_jobs_keeps_the_curves_of_similar_names() {
     let has_keys = |name| metrics.db.scan_prefix(KeyPrefix::job(name).0).count() > 0;
     assert_eq!(names.map(has_keys), [false, true, true, false]);
 }
+
+#[test]
+fn every_metric_has_a_curve_or_is_named_and_validation_has_its_own_limit() {
+    let mut job = Job::new();
+    let metrics = MetricsStore::open(&job.folder.path().join("history")).unwrap();
+    job.append(&world(1, 0));
+    for number in 1..=3 {
+        let first = (number - 1) * 700;
+        let layers = (first..first + 700).map(|layer| format!(r#""layer{layer:04}":{layer}"#));
+        let layers = Vec::from_iter(layers).join(",");
+        job.append(&step(1, number, 1.0).replace(r#""accuracy":0.5"#, &layers));
+    }
+    job.append(
+        r#"{"time":1,"job":"a","history":1,"event":"evaluated","step":3,"metrics":{"f1":0.5}}"#,
+    );
+    let all = job.query(&metrics, &CurvesRequest::default());
+    for layer in [0u16, 256, 512, 1999] {
+        let expected = [(1 + u64::from(layer) / 700, f32::from(layer))];
+        assert_eq!(points(&all, &format!("layer{layer:04}")), expected);
+    }
+    assert_eq!(all.unstored.first().unwrap(), "layer2000");
+    let mut request = CurvesRequest {
+        max_curves: 10,
+        ..CurvesRequest::default()
+    };
+    let limited = job.query(&metrics, &request);
+    assert_eq!(points(&limited, "held-out f1"), [(3, 0.5)]);
+    assert_eq!(limited.omitted.len(), 1990);
+    request.search = "LAYER199".to_owned();
+    assert_eq!(job.query(&metrics, &request).curves.len(), 10);
+}

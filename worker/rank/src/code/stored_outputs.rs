@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
 
 use muster_cluster::partition::format_bytes;
+use muster_cluster::state::StoredOutputs;
 use muster_program::snapshot::name_some;
 use muster_proto::v1;
 use muster_storage::archive;
@@ -117,6 +118,10 @@ impl OutputsRequest<'_> {
         destination.delete_retired();
         reply.problem = self.describe_omissions(&summary);
         reply.file = Some(file);
+        let files = outputs.files.iter().filter(|(_, it)| it.is_file());
+        let files = files.map(|(name, it)| (name.display().to_string(), it.len()));
+        reply.num_files = files.clone().count() as u64;
+        reply.largest_files = StoredOutputs::largest(files);
         reply.reused = Vec::from_iter(reused);
         reply.absorbed = summary.absorbed;
         // Workers may share the directory itself.

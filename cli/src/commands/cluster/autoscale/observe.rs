@@ -96,8 +96,11 @@ impl Cluster {
 
     /// Returns the demand of the open jobs, in queue order.
     pub(super) async fn demands(&self) -> Result<Vec<Demand>, Failure> {
-        let mut jobs = self.client.jobs().await?;
-
+        let open = v1::JobFilter {
+            max_ended: Some(0),
+            ..v1::JobFilter::default()
+        };
+        let mut jobs = self.client.jobs_matching(open).await?;
         jobs.sort_by_key(|job| {
             let priority = job.queue.as_ref().map(|queue| queue.priority);
             let position = job.queue.as_ref().and_then(|queue| queue.position);

@@ -68,7 +68,11 @@ impl Selection {
 
 /// Returns the jobs of a user, including those that have ended. There is at least one.
 async fn jobs_of(client: &Client, user: &str) -> Result<Vec<v1::JobView>, Failure> {
-    let mut jobs = client.jobs().await?;
+    let filter = v1::JobFilter {
+        owner: user.to_owned(),
+        ..v1::JobFilter::default()
+    };
+    let mut jobs = client.jobs_matching(filter).await?;
     jobs.retain(|job| job.owner == user);
     if !jobs.is_empty() {
         return Ok(jobs);

@@ -11,7 +11,7 @@ use muster_cluster::job::source::Source;
 use muster_cluster::job::{JobSpec, Override};
 use muster_program::jobs::quoted;
 use muster_proto::{JobState, v1};
-use muster_runs::name_use::{NameUse, login_name};
+use muster_runs::name_use::{NameUse, filter_for, login_name};
 use muster_runs::project::{ALIAS, Project, Relation};
 use muster_runs::request::JobRequest;
 
@@ -83,7 +83,12 @@ impl Submission<'_> {
             }
             _ => {
                 let user = unless_refused(login_name(client).await)?.flatten();
-                let mut jobs = unless_refused(client.jobs().await)?.unwrap_or_default();
+                // A numbered name may be shortened, but keeps this many characters.
+                let stem = format!("{:.46}", self.name);
+                let names = requests.iter().map(|it| it.job.spec.name.as_str());
+                let filter = filter_for(names.chain([stem.as_str()]));
+                let jobs = unless_refused(client.jobs_matching(filter).await)?;
+                let mut jobs = jobs.unwrap_or_default();
                 jobs.retain(|job| user.as_ref().is_none_or(|user| job.owner == *user));
                 jobs
             }

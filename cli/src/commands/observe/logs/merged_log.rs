@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 
 use muster_client::{Client, Error, Events, Logs, json};
 use muster_proto::v1;
+use muster_runs::lock::is_in_use;
 use muster_runs::stored_run::StoredRun;
 use tokio::sync::mpsc;
 
@@ -16,6 +17,9 @@ use crate::render::show;
 /// The maximum number of records buffered for printing. A full buffer applies backpressure to the
 /// streams.
 const MAX_BUFFERED: usize = 256;
+
+/// The number of events that a tail reads for each of its lines. Most steps print nothing.
+const EVENTS_PER_LINE: usize = 400;
 
 enum Record {
     Event(v1::EventRecord),
@@ -55,14 +59,56 @@ pub(super) struct Position {
     next_line: u64,
 }
 
+/// The last lines of a log.
+struct Tail {
+    count: usize,
+    lines: VecDeque<Line>,
+    /// Whether there are earlier events that would have had lines.
+    skips_events: bool,
+}
+
+impl Tail {
+    fn new(count: usize, contents: Contents, has_earlier_events: bool) -> Self {
+        Self {
+            count,
+            lines: VecDeque::new(),
+            skips_events: has_earlier_events && contents == Contents::Merged,
+        }
+    }
+
+    fn start(&self) -> Position {
+        let formatter = self.skips_events.then(EventFormatter::starting_late);
+        Position {
+            formatter: formatter.unwrap_or_default(),
+            ..Position::default()
+        }
+    }
+
+    fn push(&mut self, line: Line) -> bool {
+        self.lines.push_back(line);
+        if self.lines.len() > self.count {
+            self.lines.pop_front();
+        }
+        true
+    }
+
+    fn finish(mut self) -> VecDeque<Line> {
+        if self.skips_events && self.lines.len() < self.count {
+            self.lines.push_front(Line::Notice(format!(
+                "note: only the last {} events were read; raise --tail for earlier ones",
+                self.count.saturating_mul(EVENTS_PER_LINE)
+            )));
+        }
+        self.lines
+    }
+}
+
 /// Reads a job's log from a cluster. The `print` callbacks return false once the output is closed.
 pub(super) struct MergedLog<'a> {
     client: &'a Client,
     job: &'a str,
     contents: Contents,
     pub(super) position: Position,
-    /// The number of lines of rank output that were shown.
-    num_output_lines: usize,
 }
 
 impl<'a> MergedLog<'a> {
@@ -72,39 +118,29 @@ impl<'a> MergedLog<'a> {
             job,
             contents,
             position: Position::default(),
-            num_output_lines: 0,
         }
     }
 
-    /// Returns the last `count` lines. One rank's lines may be far from the end of the output, so
-    /// this reads ever more of it until it has enough.
+    /// Returns the last `count` lines.
     pub(super) async fn tail(&mut self, count: usize) -> Result<VecDeque<Line>, Error> {
         let job = self.client.job(self.job).await?;
-        let mut window = count as u64;
-        loop {
-            *self = Self::new(self.client, self.job, self.contents);
-            // Progress lines and the summary depend on all earlier events.
-            match self.contents {
-                Contents::Events => {
-                    self.position.next_event = job.num_events.saturating_sub(window);
-                }
-                _ => self.position.next_line = job.num_output_lines.saturating_sub(window),
-            }
-            let has_all_output = self.position.next_line == 0;
-            let mut lines = VecDeque::new();
-            let mut keep = |line: Line| {
-                lines.push_back(line);
-                if lines.len() > count {
-                    lines.pop_front();
-                }
-                true
-            };
-            self.read_existing(&mut keep).await?;
-            if has_all_output || self.num_output_lines >= count {
-                return Ok(lines);
-            }
-            window = window.saturating_mul(8);
+        let contents = self.contents;
+        let num_events = contents.num_tail_events(count) as u64;
+        let next_event = job.num_events.saturating_sub(num_events);
+        let mut tail = Tail::new(count, contents, next_event > 0);
+        self.position = Position {
+            next_event,
+            ..tail.start()
+        };
+        if let Some(rank) = contents.output_of() {
+            let is_shown = |line: &v1::LogRecord| contents.shows(line);
+            let (lines, end) = self.client.log_tail(&job, rank, count, is_shown).await?;
+            let first = lines.front();
+            self.position.next_line =
+                first.map_or(end, |it| it.seq - it.num_missing.saturating_sub(1));
         }
+        self.read_existing(&mut |line| tail.push(line)).await?;
+        Ok(tail.finish())
     }
 
     /// Prints the existing records in time order. Returns false if the output is closed.
@@ -137,7 +173,12 @@ impl<'a> MergedLog<'a> {
             else {
                 return Ok(true);
             };
-            if !self.format(record).into_iter().all(&mut *print) {
+            if !self
+                .position
+                .advance(record, self.contents)
+                .into_iter()
+                .all(&mut *print)
+            {
                 return Ok(false);
             }
         }
@@ -150,7 +191,12 @@ impl<'a> MergedLog<'a> {
     ) -> Result<(), Error> {
         let mut records = self.subscribe();
         while let Some(record) = records.recv().await {
-            if !self.format(record?).into_iter().all(&mut *print) {
+            if !self
+                .position
+                .advance(record?, self.contents)
+                .into_iter()
+                .all(&mut *print)
+            {
                 break;
             }
         }
@@ -166,14 +212,9 @@ impl<'a> MergedLog<'a> {
     }
 
     fn output(&self, follow: bool) -> Option<Logs> {
-        let rank = match self.contents {
-            Contents::Events => return None,
-            Contents::Merged => None,
-            Contents::Output { rank, .. } => rank,
-        };
         Some(self.client.logs(v1::LogsRequest {
             job: self.job.to_owned(),
-            rank,
+            rank: self.contents.output_of()?,
             follow,
             from: self.position.next_line,
         }))
@@ -208,16 +249,6 @@ impl<'a> MergedLog<'a> {
         }
         receiver
     }
-
-    /// Advances past a record, and returns its lines.
-    fn format(&mut self, record: Record) -> Vec<Line> {
-        let is_output = matches!(record, Record::Line(_));
-        let lines = self.position.advance(record, self.contents);
-        if is_output {
-            self.num_output_lines += lines.len();
-        }
-        lines
-    }
 }
 
 impl Position {
@@ -232,6 +263,39 @@ impl Position {
 }
 
 impl Contents {
+    /// Returns `None` if no output is shown, and otherwise the only rank whose output is, if any.
+    #[expect(clippy::option_option, reason = "the inner value is a request's field")]
+    fn output_of(self) -> Option<Option<u32>> {
+        match self {
+            Self::Events => None,
+            Self::Merged => Some(None),
+            Self::Output { rank, .. } => Some(rank),
+        }
+    }
+
+    fn includes(self, line: &v1::LogRecord) -> bool {
+        let is_of =
+            |rank: Option<u32>| rank.is_none_or(|it| it == line.rank || line.num_missing > 0);
+        self.output_of().is_some_and(is_of)
+    }
+
+    fn shows(self, line: &v1::LogRecord) -> bool {
+        let record = Record::Line(line.clone());
+        self.includes(line)
+            && !self
+                .format(record, &mut EventFormatter::default())
+                .is_empty()
+    }
+
+    /// Returns the number of events that a tail of `count` lines reads.
+    fn num_tail_events(self, count: usize) -> usize {
+        match self {
+            Self::Merged => count.saturating_mul(EVENTS_PER_LINE),
+            Self::Events => count,
+            Self::Output { .. } => 0,
+        }
+    }
+
     fn format(self, record: Record, formatter: &mut EventFormatter) -> Vec<Line> {
         match record {
             Record::Line(line) => Vec::from_iter(match self {
@@ -256,43 +320,78 @@ impl Contents {
     }
 }
 
-/// Prints the log of a local run from its files, from `position` on, or only its last `tail` lines.
+/// Returns the last `count` lines of a local run's log. Only a run that has exited is read from the
+/// end, because `position` then lacks the number of its events.
+pub(super) fn stored_tail(
+    run: &StoredRun,
+    contents: Contents,
+    position: &mut Position,
+    count: usize,
+) -> Result<VecDeque<Line>, Failure> {
+    let offset = if is_in_use(&run.folder) {
+        0
+    } else {
+        run.offset_of_last_events(contents.num_tail_events(count))?
+    };
+    let mut tail = Tail::new(count, contents, offset > 0);
+    *position = tail.start();
+    let is_enough = |lines: &[v1::LogRecord]| {
+        contents == Contents::Events
+            || lines.iter().filter(|it| contents.shows(it)).count() >= count
+    };
+    let output = run.output(&is_enough)?;
+    let push = &mut |line| tail.push(line);
+    merge_stored(run.events_at(offset)?, output, contents, position, push)?;
+    if offset > 0 {
+        position.next_event = u64::MAX;
+    }
+    Ok(tail.finish())
+}
+
+/// Prints the log of a local run from its files, from `position` on.
 pub(super) fn read_stored(
     run: &StoredRun,
     contents: Contents,
     position: &mut Position,
-    tail: Option<usize>,
     print: &mut impl FnMut(Line) -> bool,
 ) -> Result<(), Failure> {
-    let mut output = VecDeque::from(run.output()?);
-    output.retain(|line| match contents {
-        Contents::Merged => true,
-        Contents::Events => false,
-        Contents::Output { rank, .. } => rank.is_none_or(|rank| rank == line.rank),
-    });
-    output.retain(|line| line.seq >= position.next_line);
-    let has_events = !matches!(contents, Contents::Output { .. });
+    let output = run.output(&|_| contents == Contents::Events)?;
+    merge_stored(run.events()?, output, contents, position, print)
+}
+
+fn merge_stored(
+    events: impl Iterator<Item = Result<v1::EventRecord, Failure>>,
+    mut output: Vec<v1::LogRecord>,
+    contents: Contents,
+    position: &mut Position,
+    print: &mut impl FnMut(Line) -> bool,
+) -> Result<(), Failure> {
+    output.retain(|line| line.seq >= position.next_line && contents.includes(line));
+    let mut output = VecDeque::from(output);
     let first_event = position.next_event;
-    let events = run.events()?.take_while(|_| has_events);
+    let has_events = !matches!(contents, Contents::Output { .. }) && first_event < u64::MAX;
+    let events = events.take_while(|_| has_events);
     let events = events.skip_while(|it| it.as_ref().is_ok_and(|it| it.seq < first_event));
     let mut events = events.peekable();
-    let mut lines = VecDeque::new();
     loop {
-        let line_time = output.front().map_or(f64::INFINITY, |line| line.time);
-        let event = events.next_if(|it| !it.as_ref().is_ok_and(|it| line_time < event_time(it)));
+        let is_later = |it: &v1::EventRecord| {
+            output
+                .front()
+                .is_some_and(|line| line.time < event_time(it))
+        };
+        let event = events.next_if(|it| !it.as_ref().is_ok_and(is_later));
         let event = event.transpose()?.map(Record::Event);
         let Some(record) = event.or_else(|| output.pop_front().map(Record::Line)) else {
-            break;
+            return Ok(());
         };
-        lines.extend(position.advance(record, contents));
-        if let Some(count) = tail {
-            lines.drain(..lines.len().saturating_sub(count));
-        } else if !lines.drain(..).all(&mut *print) {
-            break;
+        if !position
+            .advance(record, contents)
+            .into_iter()
+            .all(&mut *print)
+        {
+            return Ok(());
         }
     }
-    lines.into_iter().all(print);
-    Ok(())
 }
 
 /// Returns an event's time in seconds since the epoch. Returns 0 for an unknown event from a newer

@@ -115,3 +115,25 @@ fn close_reason_names_the_rank_unless_it_paused() {
         assert_eq!(world.observed.close_reports[&rank].reason, expected);
     }
 }
+
+#[test]
+fn only_a_clean_exit_on_a_leaving_worker_is_planned() {
+    for (is_leaving, exit_code, expected) in [(true, 0, true), (true, 1, false), (false, 0, false)]
+    {
+        let (mut harness, [_, (b, rank_b)]) = start_running_job();
+        if is_leaving {
+            harness.send(b, FromWorker::ShuttingDown(v1::ShuttingDown {}));
+        }
+        let exited = v1::RankExited {
+            key: Some(rank_b),
+            exit_code,
+            ..v1::RankExited::default()
+        };
+        harness.send(b, FromWorker::Exited(exited));
+        let planned = harness.events.iter().find_map(|event| match event.what {
+            EventKind::Lost { planned, .. } => Some(planned),
+            _ => None,
+        });
+        assert_eq!(planned, Some(expected));
+    }
+}

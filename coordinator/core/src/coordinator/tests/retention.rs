@@ -59,8 +59,17 @@ fn removal_keeps_usage_and_triggers_a_snapshot_without_the_job() {
     let forget = decide(&mut harness, &[ranks[0].0, ranks[1].0]);
     let usage = format!("{:?}", harness.coordinator.state.usage);
     assert!(harness.snapshots.is_empty());
+    let revision = harness.coordinator.changes.revision();
     harness.request(101, forget);
     assert!(harness.coordinator.job_names().is_empty());
+    let selection = harness.coordinator.select_jobs(&crate::JobQuery {
+        caller: None,
+        filter: &v1::JobFilter::default(),
+        since: Some(revision),
+        after: "",
+        limit: 1,
+    });
+    assert_eq!(selection.removed, Some(vec![JOB.to_owned()]));
     assert_eq!(format!("{:?}", harness.coordinator.state.usage), usage);
     let snapshot = decode(&harness.snapshots.pop().unwrap().encode());
     assert!(snapshot.removed_jobs().contains(JOB));
