@@ -10,6 +10,8 @@ import { launchBrowser, start } from "./cluster.js";
 
 const TIMEOUT_MS = 60_000;
 const OPTIONS = { timeout: 3 * TIMEOUT_MS };
+// The cluster restarts on this port, so it is below the range from which connections take theirs.
+const PORT = 10_000 + (process.pid % 5000);
 const DIGITS = join(import.meta.dirname, "../../examples/digits");
 
 const state = mkdtempSync(join(tmpdir(), "muster-page-"));
@@ -21,8 +23,8 @@ let url;
 let context;
 let page;
 
-async function startCluster(port = "0") {
-  const [child, ready] = await start(["up", "--workers=2", `--port=${port}`, "--detect-ms=10000", "--json"], state);
+async function startCluster() {
+  const [child, ready] = await start(["up", "--workers=2", `--port=${PORT}`, "--detect-ms=10000", "--json"], state);
   up = child;
   coordinator = JSON.parse(ready).coordinators[0].addr;
 }
@@ -92,16 +94,16 @@ test("the form works in any folder, and never shows old results as new ones", OP
 
 test("a buried traceback is shown and found, and a new job with the name has its own logs", OPTIONS, async () => {
   const script = `if [ $RANK = 1 ]; then echo 'KeyError: x'; touch raised; until [ -e printed ]; do sleep 0.1; done; exit 3; fi
-    until [ -e raised ]; do sleep 0.1; done; sleep 1; seq 3000; touch printed; exec sleep 600`;
+    until [ -e raised ]; do sleep 0.1; done; seq 3000; touch printed; exec sleep 600`;
   submitScript("buried", script, "--nproc=2", "--max-restarts=0");
   assert.throws(() => muster("wait", "buried"));
   await page.goto(`${url}#job/buried`);
   const log = page.getByRole("log");
-  await log.getByText("KeyError: x").waitFor();
+  await log.getByText("KeyError: x").first().waitFor();
   const rank = page.getByLabel("Rank", { exact: true });
   await rank.selectOption("0");
   await page.getByRole("link", { name: "Logs" }).click();
-  await log.getByText("3000", { exact: true }).waitFor();
+  await log.getByText("3000", { exact: true }).first().waitFor();
   assert.equal(await rank.inputValue(), "0");
   await rank.selectOption("");
   await page.getByLabel("Search the logs").fill("keyerror");
@@ -164,7 +166,7 @@ test("an outage is unmistakable, and a planned stop is no failure", OPTIONS, asy
   await page.reload();
   await page.locator("#outage", { hasText: "not responding" }).waitFor();
 
-  await startCluster(coordinator.split(":")[1]);
+  await startCluster();
   await page.locator("#outage").waitFor({ state: "hidden" });
   await page.goto(`${url}#job/long`);
   await page.locator(".marks", { hasText: /worker-\d was shut down; / }).waitFor();
