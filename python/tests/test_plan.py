@@ -13,7 +13,17 @@ PLAN_FILES = {"boot/_muster_startup/plan.py", "muster/_plan.py"}
 # The variables that users set, which docs/reference/environment.md lists.
 PUBLIC = {"ALLOW", "CACHE", "COORDINATOR", "FORCE_RESUME", "GLOBAL_BATCH_SIZE", "INTERFACE", "MEASURE_SPLIT", "STATE"}
 # The marks that a program's process leaves for its own children.
-MARK_NAMES = ("CHILD", "GPUS_NOTED", "HIDDEN_", "HINTED", "PHASE", "PYTHON_PID", "SEEDED", "TRAINING_PID")
+MARK_NAMES = (
+    "CHILD",
+    "GPUS_NOTED",
+    "HAS_LAUNCHER",
+    "HIDDEN_",
+    "HINTED",
+    "PHASE",
+    "PYTHON_PID",
+    "SEEDED",
+    "TRAINING_PID",
+)
 MARKS = {f"PROGRAM_{name}" for name in MARK_NAMES}
 
 # Like the packages of 0.5.0 and earlier, this one has no `_plan` module.
