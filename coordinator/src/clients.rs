@@ -299,8 +299,12 @@ impl Clients for ClientsService {
         let caller = Principal::of(&request)?;
         let consistency = Consistency::of(&request);
         let request = request.into_inner();
+        let list = lists::JobList {
+            driver: &self.driver,
+            instance: &self.instance,
+        };
         Ok(Response::new(
-            self.list_page(&caller, consistency, request).await?,
+            list.page(&caller, consistency, request).await?,
         ))
     }
 

@@ -261,7 +261,10 @@ impl Driver {
     /// Whether a leader must keep running to serve workers that are also shutting down. `elapsed`
     /// is the time since shutdown was requested.
     fn must_keep_serving(&self, elapsed: Duration) -> bool {
-        let in_grace_period = !self.sessions.is_empty() && elapsed < WORKER_SHUTDOWN_GRACE;
+        // Without the events of the last exits, the next leader would take them for failures.
+        let has_work =
+            !self.sessions.is_empty() || self.components.coordinator.has_uncommitted_observations();
+        let in_grace_period = has_work && elapsed < WORKER_SHUTDOWN_GRACE;
         let has_leaving_workers =
             self.components.coordinator.has_leaving_workers() && elapsed < WORKER_SHUTDOWN_TIMEOUT;
         self.components.coordinator.is_leader() && (in_grace_period || has_leaving_workers)

@@ -6,6 +6,7 @@
 //! that no member has. `worker_stream` acknowledges a worker's lines, and `open_logs` knows whether
 //! more are still to come. `reader` passes the stored lines to a client, a few at a time.
 
+mod fetch;
 mod gaps;
 mod open_logs;
 mod reader;
@@ -24,9 +25,9 @@ use tokio::fs::{self, File, OpenOptions};
 use tokio::io::{AsyncWriteExt as _, BufWriter};
 use tokio::sync::{Mutex, broadcast};
 
+pub(crate) use self::fetch::member_request_key;
 use self::open_logs::{LogId, OpenLogs};
 use self::reader::Reader;
-pub(crate) use self::replication::member_request_key;
 use self::replication::{LineNumbers, Replication};
 use self::stored::ROTATED_SUFFIX;
 pub use self::stored::read_stored_output;

@@ -129,6 +129,7 @@ impl EventFormatter {
     pub(crate) fn starting_late() -> Self {
         Self {
             has_started_late: true,
+            progress: Progress::starting_late(),
             membership: Membership::of_unknown_size(),
             ..Self::default()
         }

@@ -150,7 +150,9 @@ function resultTiles(about) {
   const { best_step: bestStep, ...results } = about?.results ?? {};
   const tiles = (/** @type {string} */ prefix, /** @type {string[]} */ names) =>
     facts(names.map((name) => [resultTitle(name), number(results[prefix + name], 4) || "not finite"]));
-  const names = Object.keys(results);
+  // Per-class metrics must not bury the usual ones.
+  const isUsual = (/** @type {string} */ name) => Number(RANKING_METRICS.includes(name));
+  const names = Object.keys(results).toSorted((a, b) => isUsual(b) - isUsual(a));
   if (!bestStep) return names.length ? [tiles("", names)] : [];
   const best = names.filter((name) => name.startsWith("best_")).map((name) => name.slice("best_".length));
   const metric = resultTitle(about?.settings["train.best"] ?? "loss");

@@ -192,7 +192,7 @@ class Logs { // oxlint-disable-line no-unused-vars -- job.js uses it.
     this.isScrollPending = false;
 
     const controls = el("p", { class: "option" }, this.search, this.rank, el("label", {}, this.follow, " follow"));
-    const hint = el("p", { class: "legend" }, "For earlier lines, run ", el("code", {}, shellCommand(["muster", "logs", job])), ".");
+    const hint = el("p", { class: "legend" }, "The last 1,000 matching lines are loaded. For all, run ", el("code", {}, shellCommand(["muster", "logs", job])), ".");
     this.place = el("section", {}, el("h2", {}, "Logs"), controls, this.output, hint);
   }
 

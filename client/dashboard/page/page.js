@@ -16,7 +16,7 @@ const overviewRows = { jobs: new Map(), workers: new Map(), revision: "" };
 function showOutage(cause) {
   status.textContent = "";
   const age = lastUpdate ? ` The page shows what was known at ${clock(lastUpdate / 1000)}.` : "";
-  outageBanner.textContent = cause && `${cause} Running jobs continue without a coordinator, but nothing new can start.${age}`;
+  outageBanner.textContent = cause && `${cause} Jobs continue if their workers still run, but nothing new can start.${age}`;
   outageBanner.hidden = !cause;
   document.body.classList.toggle("outage", Boolean(cause));
   view?.outage?.(Boolean(cause));

@@ -255,7 +255,7 @@ class Worker {
 }
 
 const EXAMPLE = `# The program runs in the directory in which muster dashboard was started.
-# muster job-reference lists all keys.
+# For a program with muster.Run, add train.auto_shards = true. muster job-reference lists all keys.
 name = "hello"
 program.command = ["sh", "-c", "echo hello from rank $RANK"]
 workers = { min = 1, max = 1 }

@@ -77,6 +77,8 @@ impl Overview {
         loop {
             if latest.is_closed() {
                 has_subscriber.notified().await;
+                // Nobody needs the changes during the pause, which may be many.
+                previous = Arc::new(json!({}));
             }
             let since = previous["revision"].as_str().unwrap_or_default();
             let state = with_jobs(&client, changed_jobs(&client, since)).await;

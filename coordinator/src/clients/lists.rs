@@ -10,9 +10,8 @@ use muster_proto::v1;
 use prost::Message as _;
 use tonic::Status;
 
-use super::ClientsService;
 use crate::access::Principal;
-use crate::driver_handle::Consistency;
+use crate::driver_handle::{Consistency, Handle};
 
 /// Maximum number of jobs read at a time, so that a long list does not delay the state machine's
 /// timer ticks.
@@ -24,9 +23,16 @@ const MAX_PAGE_BYTES: usize = 3 << 20;
 /// The size limit of the reply to a request without a limit.
 const MAX_UNPAGED_BYTES: usize = 60 << 20;
 
-impl ClientsService {
+/// The job list of one coordinator process.
+pub(super) struct JobList<'a> {
+    pub(super) driver: &'a Handle,
+    /// The start of the list's revisions.
+    pub(super) instance: &'a str,
+}
+
+impl JobList<'_> {
     /// Returns one page of the jobs that `caller` may access, or all of them if there is no limit.
-    pub(super) async fn list_page(
+    pub(super) async fn page(
         &self,
         caller: &Principal,
         consistency: Consistency,

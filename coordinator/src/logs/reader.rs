@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use muster_proto::v1;
 
-use super::{gaps, replication, stored};
+use super::{fetch, gaps, stored};
 use crate::other_members::OtherMembers;
 use crate::system::wall_ms;
 use crate::task;
@@ -48,7 +48,7 @@ impl Reader {
         if let Some((members, num_lines)) = &self.others {
             // A file is only appended to, so lines that fill its gaps are fetched for each reader.
             if let Some(span) = gaps::span(&lines, from) {
-                let mut all = replication::fetch_gap(members, &self.job, span).await;
+                let mut all = fetch::fetch_gap(members, &self.job, span).await;
                 all.extend(lines.into_iter().map(|line| (line.seq, line)));
                 lines = all.into_values().collect();
             }

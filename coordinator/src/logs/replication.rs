@@ -6,24 +6,19 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::ops::Range;
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use muster_coordinator_core::{JobKey, RemovedJobs};
 use muster_proto::v1;
 use tokio::sync::Notify;
-use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout};
-use tonic::{Request, Status};
+use tokio::time::{Instant, sleep};
+use tonic::Status;
 
+use super::fetch::{FETCH_TIMEOUT, fetch};
 use super::{Lines, Logs};
 use crate::driver_handle::Call;
-use crate::other_members::{OtherMembers, Reach, stale_request};
-
-/// The request metadata with which a member asks another for its own lines. The value is the job's
-/// key, because a member that lags may still have a removed job of the same name.
-const MEMBER_REQUEST_KEY: &str = "muster-log-of";
+use crate::other_members::{OtherMembers, Reach};
 
 /// The minimum time between two log entries with counts.
 const COUNT_INTERVAL: Duration = Duration::from_millis(250);
@@ -31,8 +26,6 @@ const COUNT_INTERVAL: Duration = Duration::from_millis(250);
 /// The pause between two background passes, and before a fetch that failed is repeated.
 const PASS_INTERVAL: Duration = Duration::from_millis(500);
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
-
-const FETCH_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The time limit of the fetch that precedes numbering. A worker's step records wait behind it.
 const NUMBERING_TIMEOUT: Duration = Duration::from_secs(1);
@@ -58,13 +51,6 @@ struct Jobs {
     /// The first line that this member may number in the leadership epoch `epoch`.
     first_free: LineNumbers,
     epoch: u64,
-}
-
-/// Lines from other members.
-struct Fetched {
-    lines: BTreeMap<u64, v1::LogRecord>,
-    /// Whether every member that was asked has sent all of its lines.
-    is_complete: bool,
 }
 
 impl Replication {
@@ -232,12 +218,6 @@ impl Logs {
     }
 }
 
-/// Returns the key of the job whose lines another member requests, or `None` for a client's request.
-pub(crate) fn member_request_key<T>(request: &Request<T>) -> Option<String> {
-    let key = request.metadata().get(MEMBER_REQUEST_KEY)?;
-    Some(key.to_str().unwrap_or_default().to_owned())
-}
-
 fn raise(numbers: &mut LineNumbers, job: &str, seq: u64) {
     let number = numbers.entry(job.to_owned()).or_default();
     *number = seq.max(*number);
@@ -250,75 +230,4 @@ async fn committed_count(members: &OtherMembers, job: &str) -> u64 {
     let count = (members.driver).read_local(move |state, _| state.num_output_lines(&key));
     // The read fails only while the coordinator shuts down.
     count.await.unwrap_or_default()
-}
-
-/// Returns the lines in a range that any other member has, by number.
-pub(super) async fn fetch_gap(
-    members: &OtherMembers,
-    job: &str,
-    gap: Range<u64>,
-) -> BTreeMap<u64, v1::LogRecord> {
-    let fetched = fetch(members, Reach::All, job, gap, FETCH_TIMEOUT).await;
-    fetched.lines
-}
-
-/// Asks the other members at once for a range of a job's lines.
-async fn fetch(
-    members: &OtherMembers,
-    reach: Reach,
-    job: &str,
-    wanted: Range<u64>,
-    time_limit: Duration,
-) -> Fetched {
-    let mut replies = JoinSet::new();
-    for address in members.addresses(reach).await {
-        let members = members.clone();
-        let job = job.to_owned();
-        let wanted = wanted.clone();
-        replies.spawn(async move {
-            let mut lines = Vec::new();
-            let reply = fetch_from(&members, &address, &job, wanted, &mut lines);
-            let is_complete = matches!(timeout(time_limit, reply).await, Ok(Ok(())));
-            (lines, is_complete)
-        });
-    }
-    let mut fetched = Fetched {
-        lines: BTreeMap::new(),
-        is_complete: true,
-    };
-    while let Some(reply) = replies.join_next().await {
-        let (lines, is_complete) = reply.unwrap_or_default();
-        fetched.is_complete &= is_complete;
-        let numbered = lines.into_iter().map(|line| (line.seq, line));
-        fetched.lines.extend(numbered);
-    }
-    fetched
-}
-
-async fn fetch_from(
-    members: &OtherMembers,
-    address: &str,
-    job: &str,
-    wanted: Range<u64>,
-    lines: &mut Vec<v1::LogRecord>,
-) -> Result<(), Status> {
-    let (Some(key), Ok(value)) = (JobKey::parse(job), job.parse()) else {
-        return Ok(());
-    };
-    let mut request = stale_request(v1::LogsRequest {
-        job: key.name.to_string(),
-        from: wanted.start,
-        ..v1::LogsRequest::default()
-    });
-    request.metadata_mut().insert(MEMBER_REQUEST_KEY, value);
-    let mut stream = match members.connect(address).await?.logs(request).await {
-        Err(status) if status.code() == tonic::Code::NotFound => return Ok(()),
-        reply => reply?.into_inner(),
-    };
-    while let Some(line) = stream.message().await?
-        && wanted.contains(&line.seq)
-    {
-        lines.push(line);
-    }
-    Ok(())
 }

@@ -24,6 +24,14 @@ pub(super) struct Progress {
 }
 
 impl Progress {
+    /// Returns the progress of a run whose first steps are not recorded.
+    pub(super) fn starting_late() -> Self {
+        Self {
+            last_line: (u64::MAX, 0.0),
+            ..Self::default()
+        }
+    }
+
     /// Records an event and returns whether a progress line is due.
     pub(super) fn record(&mut self, event: &Event) -> bool {
         let EventKind::Step {
@@ -52,7 +60,7 @@ impl Progress {
         };
         let tenth = (step * 10).checked_div(*total_steps).unwrap_or(0);
         if self.last_line.1 == 0.0 {
-            self.last_line.1 = event.time;
+            self.last_line = (self.last_line.0.min(tenth), event.time);
         }
         let is_due =
             tenth > self.last_line.0 || event.time - self.last_line.1 >= MAX_LINE_INTERVAL_S;
@@ -149,6 +157,13 @@ mod tests {
             "step 10001/100000  loss 0.2500  12346 samples/s  2 d 1 h left"
         );
         assert!(progress.line().len() < 80);
+    }
+
+    #[test]
+    fn late_start_adds_no_progress_line() {
+        let mut progress = Progress::starting_late();
+        let due = [33_000, 39_999, 40_000].map(|number| progress.record(&step(number, 1.0)));
+        assert_eq!(due, [false, false, true]);
     }
 
     #[test]

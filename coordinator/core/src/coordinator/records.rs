@@ -59,6 +59,12 @@ impl Coordinator {
         !self.leader.observations.queue.is_empty()
     }
 
+    /// Whether any observation has yet to be committed.
+    #[must_use]
+    pub fn has_uncommitted_observations(&self) -> bool {
+        self.has_queued_observations() || self.leader.observations.proposed.is_some()
+    }
+
     /// Records that a process has become a rank.
     pub(super) fn observe_rank(&mut self, key: v1::RankKey, worker: String, pid: u32) {
         let running = v1::RankRunning {

@@ -57,12 +57,16 @@ pub(super) struct Position {
     next_event: u64,
     /// The sequence number of the next line of rank output to print.
     next_line: u64,
+    /// The notice that precedes the first event, if earlier ones were skipped.
+    skip_notice: Option<String>,
 }
 
 /// The last lines of a log.
 struct Tail {
     count: usize,
     lines: VecDeque<Line>,
+    /// The number of `lines` that are not notices.
+    num_lines: usize,
     /// Whether there are earlier events that would have had lines.
     skips_events: bool,
 }
@@ -72,34 +76,35 @@ impl Tail {
         Self {
             count,
             lines: VecDeque::new(),
+            num_lines: 0,
             skips_events: has_earlier_events && contents == Contents::Merged,
         }
     }
 
     fn start(&self) -> Position {
-        let formatter = self.skips_events.then(EventFormatter::starting_late);
+        if !self.skips_events {
+            return Position::default();
+        }
         Position {
-            formatter: formatter.unwrap_or_default(),
+            formatter: EventFormatter::starting_late(),
+            skip_notice: Some(format!(
+                "note: only the last {} events were read; raise --tail for earlier ones",
+                self.count.saturating_mul(EVENTS_PER_LINE)
+            )),
             ..Position::default()
         }
     }
 
     fn push(&mut self, line: Line) -> bool {
+        let weight = |line: &Line| usize::from(!matches!(line, Line::Notice(_)));
+        self.num_lines += weight(&line);
         self.lines.push_back(line);
-        if self.lines.len() > self.count {
-            self.lines.pop_front();
+        while self.num_lines > self.count
+            && let Some(first) = self.lines.pop_front()
+        {
+            self.num_lines -= weight(&first);
         }
         true
-    }
-
-    fn finish(mut self) -> VecDeque<Line> {
-        if self.skips_events && self.lines.len() < self.count {
-            self.lines.push_front(Line::Notice(format!(
-                "note: only the last {} events were read; raise --tail for earlier ones",
-                self.count.saturating_mul(EVENTS_PER_LINE)
-            )));
-        }
-        self.lines
     }
 }
 
@@ -140,7 +145,7 @@ impl<'a> MergedLog<'a> {
                 first.map_or(end, |it| it.seq - it.num_missing.saturating_sub(1));
         }
         self.read_existing(&mut |line| tail.push(line)).await?;
-        Ok(tail.finish())
+        Ok(tail.lines)
     }
 
     /// Prints the existing records in time order. Returns false if the output is closed.
@@ -258,7 +263,10 @@ impl Position {
             Record::Line(ref line) => self.next_line = line.seq + 1,
             Record::Event(ref record) => self.next_event = record.seq + 1,
         }
-        contents.format(record, &mut self.formatter)
+        let notice = (self.skip_notice).take_if(|_| matches!(record, Record::Event(_)));
+        let mut lines = Vec::from_iter(notice.map(Line::Notice));
+        lines.extend(contents.format(record, &mut self.formatter));
+        lines
     }
 }
 
@@ -345,7 +353,7 @@ pub(super) fn stored_tail(
     if offset > 0 {
         position.next_event = u64::MAX;
     }
-    Ok(tail.finish())
+    Ok(tail.lines)
 }
 
 /// Prints the log of a local run from its files, from `position` on.
