@@ -104,7 +104,7 @@ class Cluster:
             self.run("submit", f"--name=array{first}", f"--array=1-{count}", "--hold", "--", "true")
             self.run("cancel", f"array{first}")
 
-    def cpu_ms(self, work: Callable[["Cluster"], None]) -> float:
+    def cpu_ms(self, work: Callable[["Cluster"], object]) -> float:
         def total_s() -> float:
             usage = resource.getrusage(resource.RUSAGE_CHILDREN)
             return usage.ru_utime + usage.ru_stime + time.clock_gettime(cpu_clock(self._pid))
@@ -204,6 +204,19 @@ WORK: dict[str, Callable[[Cluster], None]] = {
 }
 
 
+def print_export(cluster: Cluster) -> None:
+    """Time the export of a large model, beside a copy of the exported file."""
+    settings = ["name=large", "train.steps=1", "model.hidden=[8192,8192]"]
+    cluster.run("submit", "job.toml", *(f"--set={setting}" for setting in settings))
+    cluster.run("wait", "large")
+    with tempfile.TemporaryDirectory() as folder:
+        model = Path(folder) / "model.safetensors"
+        export_ms = cluster.cpu_ms(lambda it: it.run("export", "large", str(model)))
+        copy_ms = cluster.cpu_ms(lambda _: subprocess.run(["cp", model, f"{model}.copy"], check=True))
+        size_mb = model.stat().st_size / 1e6
+    print(f"Exporting a model of {size_mb:.0f} MB takes {export_ms:.0f} ms, and copying its file {copy_ms:.0f} ms.")
+
+
 def print_row(name: str, small: float, large: float) -> None:
     print(format_row(name, f"{small:.0f}", f"{large:.0f}", f"{large / small:.2f}"), flush=True)
 
@@ -228,6 +241,7 @@ def main(muster: str, num_jobs: int = 10_000, num_steps: int = 300_000, num_roun
         small.run("wait", "chatty")
         print(f"\nTen dashboards add {dashboards[1].added_mb:.0f} MB to the coordinator with the long history.")
         print(f"Forty pages of a job with a full log add {small.load(forty_job_pages).added_mb:.0f} MB.")
+        print_export(small)
 
 
 if __name__ == "__main__":

@@ -5,7 +5,6 @@ pub(crate) mod notices;
 pub(crate) mod output;
 pub(crate) mod plot;
 pub(crate) mod queue;
-pub(crate) mod reasons;
 pub(crate) mod report;
 pub(crate) mod resources;
 mod revisions;

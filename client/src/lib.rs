@@ -5,6 +5,7 @@
 //! 1. [`Client`]: RPCs, which go to the leader and are retried until a coordinator responds.
 //!    [`Events`] and [`Logs`]: streams that resume after a coordinator failure.
 //! 2. [`json`]: events and views, as printed by `muster show --json` and similar commands.
+//!    [`reasons`]: their explanations, worded for people.
 //! 3. [`local_clusters`]: discovery of clusters on this machine. [`user_name`] and
 //!    [`state_folder`]: the current user's name and state directory.
 //! 4. [`ledger`]: which ranks ran which steps, and which steps were rolled back. [`group`]: the
@@ -36,6 +37,7 @@ pub mod group;
 pub mod json;
 pub mod ledger;
 pub mod local_clusters;
+pub mod reasons;
 mod streams;
 mod user;
 

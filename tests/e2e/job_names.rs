@@ -133,4 +133,6 @@ fn every_command_means_the_clusters_job_unless_it_gets_local() {
     let text = run_ok("export twin local.safetensors");
     assert!(text.contains("at step 4"), "{text}");
     assert!(text.contains("using the local run"), "{text}");
+    let text = run("wait twin");
+    assert!(text.contains("`muster show twin --local`"), "{text}");
 }

@@ -151,11 +151,15 @@ test("a new tab can scale a job, and only to a valid number", OPTIONS, async () 
   await page.getByRole("button", { name: "Cancel" }).waitFor();
   assert.ok(await page.getByRole("button", { name: "Scale" }).isHidden());
   muster("cancel", "fixed");
+  await tile("State").getByText("cancelled").waitFor();
+  assert.doesNotMatch(await page.locator("main").textContent(), /world/);
 });
 
 test("an outage is unmistakable, and a planned stop is no failure", OPTIONS, async () => {
   await page.goto(`${url}#job/long`);
   await tile("Time left").waitFor();
+  const timeLeft = (job) => page.evaluate(`timeLeft(${JSON.stringify({ status: "running", total_steps: 1100, step: 100, ...job })})`);
+  assert.equal(await timeLeft({ mean_step_us: 90_000, step_us: 10_000 }), `about ${await page.evaluate("duration(90)")}`);
   assert.equal(await page.locator("h1 + div .notice").count(), 0, "a job that has all devices needs no reason");
   await page.goto(`${url}#`);
   await tile("Workers online").getByText("2 of 2").waitFor();
@@ -195,4 +199,18 @@ test("the page names the curves that it omits, and a search selects others", OPT
   await page.locator("details", { hasText: /Not drawn: 2 more metrics.*layer78, layer79/ }).waitFor();
   await page.getByLabel("Search the metrics").fill("validation acc");
   await page.waitForFunction(() => document.querySelectorAll("figure").length === 1);
+});
+
+test("a page lists output files, and only a curve of one point has a circle", OPTIONS, async () => {
+  await page.goto(`${url}#job/buried`);
+  await tile("State").getByText("completed").waitFor();
+  // Workers that share the project's folder store no outputs.
+  const stored = { worker: "far", file: "outputs", bytes: 3000, holders: ["far"], num_files: 3, largest_files: { "out/<model>.pt": 2000 } };
+  const listed = await page.evaluate(`view.show({ ...view.job, outputs: [${JSON.stringify(stored)}] }); main.textContent`);
+  assert.match(listed, /outputs from far.*out\/<model>\.pt.*and 2 other files/);
+
+  const hasCircles = (points) => page.evaluate(`view.news({ curves: { loss: { from: 0, points: ${JSON.stringify(points)} } }, marks: [] });
+    view.charts.charts.get("loss").chart.series[1].points.show()`);
+  assert.equal(await hasCircles([[1, 2]]), true);
+  assert.equal(await hasCircles([[1, 2], [2, 1]]), false);
 });

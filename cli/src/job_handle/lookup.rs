@@ -183,6 +183,12 @@ impl Resolver<'_> {
             }
             // The command's own request reports that there is no such job.
             Ok(None) if !can_stand_in => {
+                if !local.is_running {
+                    eprint_once(&format!(
+                        "{name}: the local run of that name is not running; `muster show {name} \
+                         --local` shows how it ended"
+                    ));
+                }
                 return self.cluster_handle(client, ClusterMatch::unseen(self.query));
             }
             Ok(None) => {}

@@ -1,13 +1,14 @@
 //! The queue's part of `ps`, `top` and `show`: the order of jobs, their scheduling details, and
 //! their use of GPUs. Jobs are given as JSON summaries, the form in which `top` receives them.
 
+use muster_client::reasons;
 use muster_cluster::policy::DEFAULT_TEAM;
 use muster_cluster::quantity::format_duration_ms;
 use muster_cluster::text::format_count;
 use muster_proto::{JobState, v1};
 use serde_json::Value;
 
-use super::{gpu_use, reasons};
+use super::gpu_use;
 
 /// A column of the job list.
 #[derive(Debug)]

@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 use std::io::IsTerminal as _;
 use std::os::unix::fs::FileTypeExt as _;
 
+use muster_client::reasons;
 use muster_proto::JobState;
 use muster_proto::event::{Event, EventKind};
 use muster_runs::notice::warning;
@@ -23,7 +24,6 @@ use self::progress::Progress;
 use self::spikes::ReportedSpikes;
 use self::stalls::FirstStep;
 use crate::render::output::{eprint_line, escape_control_chars, has_cursor_control, print_lines};
-use crate::render::reasons;
 use crate::render::status_bar::StatusBar;
 
 /// The format in which events are reported.

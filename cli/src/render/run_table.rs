@@ -146,9 +146,8 @@ pub(crate) fn table(runs: &[RunSummary]) -> String {
     for run in &mut runs {
         arguments::split_command(&mut run.settings);
     }
-    let mut keys: Vec<&str> = differing_keys(runs.iter().map(|run| &run.settings))
-        .into_iter()
-        .collect();
+    let keys = differing_keys(runs.iter().map(|run| &run.settings));
+    let mut keys = Vec::from_iter(keys.into_iter().map(str::to_owned));
     // List a program's arguments first, and `data.*` keys last, because many of those are derived.
     // Within each group, list first the keys that the most runs have.
     keys.sort_by_cached_key(|key| {
@@ -156,14 +155,13 @@ pub(crate) fn table(runs: &[RunSummary]) -> String {
             !arguments::is_argument(key),
             key.starts_with("data."),
             runs.iter()
-                .filter(|run| !run.settings.contains_key(*key))
+                .filter(|run| !run.settings.contains_key(key))
                 .count(),
         )
     });
     let hidden_keys = keys.split_off(keys.len().min(MAX_COLUMNS));
-    let mut trimmed = runs.clone();
     for key in &keys {
-        trim_common_prefix(&mut trimmed, key);
+        trim_common_prefix(&mut runs, key);
     }
     let is_mixed = runs.iter().any(|run| run.location != runs[0].location);
     let results: Vec<_> = RESULT_COLUMNS
@@ -185,8 +183,8 @@ pub(crate) fn table(runs: &[RunSummary]) -> String {
     };
     let mut header = vec!["JOB", "STATE", "STEPS"];
     header.extend(results.iter().map(|(_, title)| *title));
-    header.extend(&keys);
-    let text = show::table(&header, &trimmed.iter().map(row).collect::<Vec<_>>());
+    header.extend(keys.iter().map(String::as_str));
+    let text = show::table(&header, &runs.iter().map(row).collect::<Vec<_>>());
     match hidden_keys.len() {
         0 => text,
         number => format!("{text}\nother settings that differ: {number}; see `muster compare A B`"),

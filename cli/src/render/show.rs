@@ -4,7 +4,7 @@ mod workers;
 
 use std::sync::LazyLock;
 
-use muster_client::json;
+use muster_client::{json, reasons};
 use muster_cluster::partition::format_bytes;
 use muster_local::rank_log;
 use muster_proto::event::RankTime;
@@ -13,7 +13,7 @@ use muster_runs::changes::split_reason;
 use muster_runs::notice::warning;
 
 use crate::render::output::escape_control_chars;
-use crate::render::{queue, reasons, resources, revisions};
+use crate::render::{queue, resources, revisions};
 pub(crate) use workers::nodes;
 
 /// Formats rows as a table whose columns are as wide as their widest cell. Control characters are

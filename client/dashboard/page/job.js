@@ -76,7 +76,7 @@ class Job {
   }
 
   get query() {
-    return new URLSearchParams({ job: this.name, metric: this.metric.value.replace(/^validation /, "held-out "), ...this.logs.filter });
+    return new URLSearchParams({ job: this.name, metric: this.metric.value.replace(/^validation /, "held-out "), limit: MAX_CURVES, ...this.logs.filter });
   }
 
   // Returns the body of a request to scale the job, or nothing if the user gives up.

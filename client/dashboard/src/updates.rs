@@ -25,9 +25,6 @@ const UPDATE_INTERVAL: Duration = Duration::from_millis(500);
 /// The maximum number of existing log lines that a new subscriber receives.
 const MAX_LINES: usize = 1000;
 
-/// The number of validation metrics, and of other metrics, whose curves a job's page draws at once.
-const MAX_CURVES: u32 = 40;
-
 /// The delay before reopening the log stream.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -43,6 +40,9 @@ pub(crate) struct Subscription {
     /// Limits the job's curves to those with this text in their names.
     #[serde(default)]
     metric: String,
+    /// Limits the number of the job's validation curves, and of its other curves. 0 means no limit.
+    #[serde(default)]
+    limit: u32,
     worker: Option<String>,
     /// The revision of the job list that the browser has.
     #[serde(default)]
@@ -81,7 +81,7 @@ pub(crate) async fn updates(
         let browser = sender.clone();
         let job_name = job.clone();
         tasks.spawn(async move { send_job(&client, &job_name, &browser).await });
-        let curves = Curves::limited(subscription.metric, MAX_CURVES);
+        let curves = Curves::limited(subscription.metric, subscription.limit);
         source = Some((CurveSource::Job(job), curves));
     }
     if let Some((source, curves)) = source {

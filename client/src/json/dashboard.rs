@@ -8,6 +8,7 @@ use muster_proto::{convert, v1};
 use serde_json::{Value, json};
 
 use super::{job, job_summary, seconds};
+use crate::reasons::plain;
 
 const COMMAND_KEY: &str = "program.command";
 const MS_PER_HOUR: f64 = 3_600_000.0;
@@ -21,6 +22,7 @@ pub fn job_row(view: &v1::JobView) -> Value {
 }
 
 fn add_row_fields(row: &mut Value, view: &v1::JobView) {
+    row["reason"] = json!(plain(&view.reason));
     row["sweep"] = json!(view.source.get(source::SWEEP));
     let queue = view.queue.as_ref();
     let total_ms = queue.map(|queue| queue.run_ms.saturating_add(queue.resumed_run_ms));
@@ -38,7 +40,7 @@ pub fn job_page(view: &v1::JobView) -> Value {
     }
     view.untrained_changes.iter_mut().for_each(mask);
     for world in &mut view.ledger {
-        mask(&mut world.reason);
+        world.reason = plain(&mask_text(&world.reason));
     }
     let mut page = job(&view);
     add_row_fields(&mut page, &view);
@@ -55,9 +57,9 @@ pub fn job_page(view: &v1::JobView) -> Value {
 #[must_use]
 pub fn mark_text(mark: &v1::Mark) -> String {
     if mark.kind == "world" {
-        mask_text(&mark.text)
+        plain(&mask_text(&mark.text))
     } else {
-        mark.text.clone()
+        plain(&mark.text)
     }
 }
 

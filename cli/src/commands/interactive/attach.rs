@@ -205,7 +205,7 @@ pub(super) fn describe_state(view: &v1::JobView) -> String {
         Some(JobState::Cancelled | JobState::Interrupted) => "was",
         _ => "is",
     };
-    match crate::render::reasons::plain(&view.reason).as_str() {
+    match muster_client::reasons::plain(&view.reason).as_str() {
         reason if view.state == JobState::Running && view.is_storing_outputs => {
             format!("the job's program has ended ({reason})")
         }

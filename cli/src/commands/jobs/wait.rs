@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use muster_client::{Client, Error, JobEnd};
+use muster_client::{Client, Error, JobEnd, reasons};
 use muster_proto::{JobState, v1};
 use muster_runs::notice::warning;
 use muster_runs::review::warn_if_untrained;
@@ -12,7 +12,6 @@ use crate::connect::ClusterArguments;
 use crate::failure::{Failure, Outcome, exit_code_for_state};
 use crate::job_handle::{JobLookup, removed_failure};
 use crate::render::output::{eprint_line, print_lines};
-use crate::render::reasons;
 use crate::render::stored_outputs;
 
 /// Wait for a job to finish

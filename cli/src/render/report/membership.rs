@@ -1,9 +1,8 @@
 //! Describes the changes to a job's ranks, without repeating what earlier lines have said.
 
+use muster_client::reasons;
 use muster_cluster::text::format_count;
 use muster_runs::changes::split_reason;
-
-use crate::render::reasons;
 
 /// The ranks of one submission, as far as they have been reported.
 #[derive(Clone, Debug, Default)]

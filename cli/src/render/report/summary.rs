@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use muster_client::reasons;
 use muster_cluster::job::program_settings::NO_TRAINING_REASON;
 use muster_cluster::text::format_count;
 use muster_data::BASELINES;
@@ -15,7 +16,6 @@ use muster_proto::event::{Event, EventKind};
 use muster_runs::notice::WarningKind;
 
 use super::{EventFormatter, format_metrics};
-use crate::render::reasons;
 use crate::render::resources::peak_memory;
 use crate::render::show::{self, short_hash};
 

@@ -17,13 +17,15 @@ const PHRASES: [(&str, &str); 8] = [
 const PROGRAM_SETTINGS: &str = "the program uses shards=";
 
 /// Returns a reason without internal terms.
-pub(crate) fn plain(reason: &str) -> String {
+#[must_use]
+pub fn plain(reason: &str) -> String {
     let replace = |text: String, (phrase, plain): &(&str, &str)| text.replace(phrase, plain);
     PHRASES.iter().fold(reason.to_owned(), replace)
 }
 
 /// Like [`plain`], but does not name the rank of a local run that has only one.
-pub(crate) fn plain_for_ranks(reason: &str, num_ranks: u32) -> String {
+#[must_use]
+pub fn plain_for_ranks(reason: &str, num_ranks: u32) -> String {
     match num_ranks {
         1 => plain(reason).replace("rank 0 on worker-0: its program", "the program"),
         _ => plain(reason),
@@ -31,7 +33,8 @@ pub(crate) fn plain_for_ranks(reason: &str, num_ranks: u32) -> String {
 }
 
 /// Returns the cause of a world, or `None` if it only applies the program's own settings.
-pub(crate) fn without_program_settings(cause: &str) -> Option<&str> {
+#[must_use]
+pub fn without_program_settings(cause: &str) -> Option<&str> {
     if cause.starts_with(PROGRAM_SETTINGS) {
         cause.split_once("; ").map(|(_, rest)| rest)
     } else {
