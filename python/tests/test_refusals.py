@@ -28,6 +28,10 @@ class RefusalTest(EverydayCase):
         self.assertIn("run.log got 1,001 metrics in one step, but the limit is 1,000", self.start(code=1))
         self.assertEqual(len(self.events("step")[0]["metrics"]), 1000)
 
+    def test_metric_with_a_long_name(self):
+        self.write(inner='run.log(**{"é" * 128: 1.0})')
+        self.assertIn("ValueError: run.log got a name of more than 255 bytes", self.start(code=1))
+
     def test_scheduler_that_steps_late(self):
         self.write(
             before_loop="late = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)",

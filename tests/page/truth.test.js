@@ -214,3 +214,23 @@ test("a page lists output files, and only a curve of one point has a circle", OP
   assert.equal(await hasCircles([[1, 2]]), true);
   assert.equal(await hasCircles([[1, 2], [2, 1]]), false);
 });
+
+test("a curve says if it is not finite or has stopped, and a search if it finds nothing", OPTIONS, async () => {
+  const curves = { loss: [[1, 2], [2, 1]], kl: [[1, 0.5], [2, null], [9, null]], never: [[9, null]] };
+  const news = Object.fromEntries(Object.entries(curves).map(([name, points]) => [name, { from: 0, points }]));
+  await page.evaluate(`view.news({ curves: ${JSON.stringify(news)}, marks: [] })`);
+  assert.deepEqual(await page.locator("figcaption").allTextContents(), ["loss 1 at step 2", "kl not finite", "never not finite"]);
+  await page.waitForFunction("view.charts.charts.get('loss').chart.scales.x.max === 9");
+  await page.getByLabel("Search the metrics").fill("absent");
+  await page.getByText("No metric matches the search.").waitFor();
+  await page.getByLabel("Search the logs").fill("absent");
+  await page.getByText("No line matches the search.").waitFor();
+});
+
+test("a job that starts over shows none of its old progress", OPTIONS, async () => {
+  submitDigits("name=again", "train.epochs=1", "workers.min=1", "workers.max=1");
+  muster("wait", "again");
+  muster("submit", join(DIGITS, "job.toml"), "--set=name=again", "--fresh", "--hold");
+  const { step, total_steps: total, loss } = await fetch(`${url}api/jobs/again`).then((reply) => reply.json());
+  assert.deepEqual([step, total, loss], [0, 0, null]);
+});

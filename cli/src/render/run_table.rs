@@ -141,8 +141,7 @@ fn trim_common_prefix(runs: &mut [RunSummary], key: &str) {
     }
 }
 
-pub(crate) fn table(runs: &[RunSummary]) -> String {
-    let mut runs = runs.to_vec();
+pub(crate) fn table(mut runs: Vec<RunSummary>) -> String {
     for run in &mut runs {
         arguments::split_command(&mut run.settings);
     }
@@ -201,7 +200,7 @@ mod tests {
             metrics: [("loss".to_owned(), 0.5)].into(),
             ..RunSummary::default()
         };
-        assert!(table(&[run]).starts_with("JOB  STATE  STEPS  VALIDATION LOSS\n"));
+        assert!(table(vec![run]).starts_with("JOB  STATE  STEPS  VALIDATION LOSS\n"));
     }
 
     #[test]
@@ -215,7 +214,7 @@ mod tests {
             settings: [("data.source".to_owned(), path.to_owned())].into(),
             ..RunSummary::default()
         });
-        let text = table(&runs);
+        let text = table(runs.into());
         let rows = text.lines().skip(1);
         let cells: Vec<_> = rows.filter_map(|row| row.split(' ').next_back()).collect();
         assert_eq!(

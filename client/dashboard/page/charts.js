@@ -14,6 +14,7 @@ function smoothed(points) {
   const keep = 0.95;
   let [sum, weight] = [0, 0];
   return points.map(([step, value]) => {
+    if (value === null) return [step, null];
     sum = sum * keep + value;
     weight = weight * keep + 1;
     return [step, sum / weight];
@@ -31,8 +32,9 @@ function grow(curves, news) {
 
 class Chart {
   // `isTime`: over seconds since the epoch. `marks`: where lines are drawn. `detail`: brings the points between two places.
-  constructor(name, { isTime = false, hasTitle = isTime, marks = () => [], detail }) {
-    Object.assign(this, { name, isTime, hasTitle, marks, detail });
+  // `lastStep`: the end of the job's longest curve.
+  constructor(name, { isTime = false, hasTitle = isTime, marks = () => [], detail, lastStep = () => 0 }) {
+    Object.assign(this, { name, isTime, hasTitle, marks, detail, lastStep });
     this.caption = el("figcaption");
     this.plot = el("div", { role: "img" });
     this.isLogarithmic = false;
@@ -62,7 +64,11 @@ class Chart {
   // Draws curves, each [name, points].
   draw(curves) {
     this.curves = curves;
-    const latest = curves.map(([name, points]) => `${name} ${number(points.at(-1)?.[1], 4)}`);
+    const latest = curves.map(([name, points]) => {
+      const [step, value] = points.at(-1) ?? [];
+      const age = step < this.lastStep() ? ` at step ${number(step)}` : "";
+      return `${name} ${value === null ? "not finite" : number(value, 4)}${age}`;
+    });
     this.plot.setAttribute("aria-label", `${this.name} over ${this.isTime ? "time" : "steps"}: ${latest.join(", ")}`);
     this.caption.replaceChildren(...(this.hasTitle ? [el("b", {}, this.name)] : []), ...latest.map((text, at) => el("span", { style: `--color: var(${COLORS[at % COLORS.length]})` }, text)));
     if (this.isZoomed) return;
@@ -77,6 +83,7 @@ class Chart {
 
   data(curves) {
     const shown = (value) => (this.isLogarithmic && value <= 0 ? null : value);
+    this.notFinite = curves.flatMap(([, points]) => points.filter(([, value]) => value === null).map(([at]) => at));
     return uPlot.join(curves.map(([, points]) => [points.map(([at]) => at), points.map(([, value]) => shown(value))]));
   }
 
@@ -86,7 +93,7 @@ class Chart {
     const isSteps = this.name === "ranks";
     this.chart = new uPlot({
       width: this.width(), height: HEIGHT,
-      scales: { x: { time: this.isTime }, y: isSteps ? { range: (_, _min, max) => [0, max + 1] } : { distr: this.isLogarithmic ? 3 : 1 } },
+      scales: { x: { time: this.isTime, range: this.isTime ? undefined : (_, min, max) => this.stepRange(min, max) }, y: isSteps ? { range: (_, _min, max) => [0, max + 1] } : { distr: this.isLogarithmic ? 3 : 1 } },
       axes: [{ ...axis, size: this.isTime ? 40 : 26 }, { ...axis, size: 56, values: (_, ticks) => ticks.map(tickLabel) }],
       cursor: { y: false },
       series: [{}, ...curves.map(([name], at) => ({
@@ -99,6 +106,11 @@ class Chart {
       this.isZoomed = false;
       this.draw(this.curves);
     });
+  }
+
+  // A curve that has stopped does not fill its chart.
+  stepRange(min, max) {
+    return this.isZoomed ? [min, max] : [min, Math.max(max, min + 1, this.lastStep())];
   }
 
   async zoom(plot) {
@@ -115,10 +127,12 @@ class Chart {
     }
   }
 
-  // Where ranks were lost, and dashed where the loss spiked.
+  // Where ranks were lost, dashed where the loss spiked, and along the top where values are not finite.
   drawMarks(plot) {
     const { ctx, bbox } = plot;
     ctx.save();
+    ctx.fillStyle = css("--bad");
+    for (const at of this.notFinite) ctx.fillRect(plot.valToPos(at, "x", true) - devicePixelRatio, bbox.top, 2 * devicePixelRatio, 6 * devicePixelRatio);
     for (const { kind, step: at } of this.marks()) {
       const isSpike = kind === "spike";
       ctx.strokeStyle = ctx.fillStyle = css(isSpike ? "--wait" : "--bad");
@@ -160,7 +174,7 @@ class Charts {
       chart.figure.remove();
       this.charts.delete(name);
     }
-    for (const [name, curves] of [...groups].sort(([a], [b]) => this.rank(a) - this.rank(b) || a.localeCompare(b))) {
+    for (const [name, curves] of [...groups].sort(([a], [b]) => this.rank(a) - this.rank(b) || naturalOrder.compare(a, b))) {
       if (!this.charts.has(name)) {
         const chart = new Chart(name, this.options(name));
         const behind = [...this.charts.values()].find((other) => this.rank(other.name) > this.rank(name));

@@ -6,6 +6,7 @@ const MAX_MARKS = 500;
 const OTHERS_MS = 5000;
 // The number of validation metrics, and of other metrics, that a page draws at once.
 const MAX_CURVES = 40;
+const CHART_LEGEND = "In a long job, a point is the mean of several steps; muster metrics exports every value. Red ticks at the top mark values that are not finite.";
 const TABS = { "": "Overview", logs: "Logs", settings: "Settings" };
 
 // Which curves share a chart, and its name.
@@ -43,6 +44,7 @@ class Job {
     this.charts = new Charts(["loss", "accuracy", "rmse", "mae", "r2", "samples/s", "ranks"], () => ({
       marks: () => this.marks.filter((mark) => mark.kind === "lost" || mark.kind === "spike"),
       detail: (from, to) => this.detail(from, to),
+      lastStep: () => this.lastStep,
     }));
     this.events = el("div");
     this.rest = el("div");
@@ -53,6 +55,7 @@ class Job {
     this.compare.addEventListener("change", () => this.addOther(this.compare.value.trim()));
     this.compare.addEventListener("focus", () => this.offerJobs());
     this.metric = searchBox("search the metrics", () => listen());
+    this.chartLegend = el("p", { class: "legend" });
     this.omitted = el("div");
     this.compared = el("span", { class: "actions" });
     this.timer = setInterval(() => document.hidden || this.refresh(), OTHERS_MS);
@@ -65,7 +68,7 @@ class Job {
       action("Cancel", `Save a checkpoint and cancel ${name}?`, `api/${path("jobs", name, "cancel")}`, {}));
     this.metrics = el("section", { hidden: true }, el("h2", {}, "Metrics"),
       el("p", { class: "option" }, el("label", { for: "smooth" }, this.smooth, " smooth curves"), this.metric, this.compare, this.names, this.compared),
-      this.charts.place, this.omitted);
+      this.charts.place, this.chartLegend, this.omitted);
     const tabs = Object.entries(TABS).map(([part, title]) =>
       el("a", { href: `#${path("job", name, ...(part ? [part] : []))}`, "aria-current": part === this.tab && "page" }, title));
     const content = { "": [this.results, this.logs.place, this.metrics, this.rest, this.events], logs: [this.logs.place], settings: [this.settings] };
@@ -266,7 +269,9 @@ class Job {
     for (const [job, curves] of this.others) {
       for (const name of names) if (curves.has(name)) add(name, `${job}: ${labelOf(name)}`, curves.get(name));
     }
+    this.lastStep = Math.max(0, ...this.curves.values().map((points) => points.at(-1)?.[0] ?? 0));
     this.metrics.hidden = !groups.size && !this.metric.value;
+    this.chartLegend.textContent = groups.size ? CHART_LEGEND : "No metric matches the search.";
     if (!this.tab) this.charts.draw(groups);
   }
 

@@ -17,6 +17,9 @@
 
 const MAX_LOG_LINES = 2000;
 
+/** The number of existing lines that the server sends at most. */
+const NUM_LOADED_LINES = 1000;
+
 /** The distance from the end, in pixels, within which the log follows new lines. */
 const FOLLOW_MARGIN = 30;
 
@@ -192,8 +195,10 @@ class Logs { // oxlint-disable-line no-unused-vars -- job.js uses it.
     this.isScrollPending = false;
 
     const controls = el("p", { class: "option" }, this.search, this.rank, el("label", {}, this.follow, " follow"));
-    const hint = el("p", { class: "legend" }, "The last 1,000 matching lines are loaded. For all, run ", el("code", {}, shellCommand(["muster", "logs", job])), ".");
-    this.place = el("section", {}, el("h2", {}, "Logs"), controls, this.output, hint);
+    this.command = el("code", {}, shellCommand(["muster", "logs", job]));
+    this.status = el("p", { class: "legend" });
+    this.numReceived = 0;
+    this.place = el("section", {}, el("h2", {}, "Logs"), controls, this.output, this.status);
   }
 
   /** @returns {{ text: string, rank?: string }} The parameters with which the server selects the lines. */
@@ -206,6 +211,8 @@ class Logs { // oxlint-disable-line no-unused-vars -- job.js uses it.
     this.lines = [];
     this.styles.clear();
     this.output.replaceChildren();
+    this.numReceived = 0;
+    this.status.textContent = this.search.value ? "Searching" : "Loading";
   }
 
   /**
@@ -235,6 +242,10 @@ class Logs { // oxlint-disable-line no-unused-vars -- job.js uses it.
     for (const line of lines) this.appendLine(this.render(line));
     const excess = this.lines.splice(0, Math.max(0, this.lines.length - MAX_LOG_LINES));
     for (const { element } of excess) element.remove();
+    this.numReceived += lines.length;
+    if (this.numReceived >= NUM_LOADED_LINES) this.status.replaceChildren("Earlier lines may not be loaded. For all, run ", this.command, ".");
+    else if (this.numReceived) this.status.textContent = "";
+    else this.status.textContent = this.search.value ? "No line matches the search." : "No output.";
     this.scrollIfFollowing();
   }
 

@@ -69,6 +69,7 @@ function resultColumns(trials) {
   return new Map([...ordered].map((name) => [name, {
     title: resultTitle(name),
     value: (trial) => resultOf(trial, name),
+    cell: (trial) => number(resultOf(trial, name), 4) || (trial.about?.results?.[name] === null ? "not finite" : ""),
     isNumber: true,
     isHigherBetter: HIGHER_IS_BETTER.includes(name),
   }]));

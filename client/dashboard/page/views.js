@@ -312,6 +312,7 @@ class Submit {
     // A pending check would replace the result.
     clearTimeout(this.timer);
     this.button.disabled = true;
+    replace(this.answer, [el("p", {}, "Submitting")]);
     try {
       const { job, status, step, messages } = await ask("api/jobs", { text: this.text.value, fresh: this.fresh.checked });
       if (status in NOT_STARTED) {

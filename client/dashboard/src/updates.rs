@@ -37,7 +37,7 @@ pub(crate) struct Subscription {
     /// Limits the job's output to the lines with this text.
     #[serde(default)]
     text: String,
-    /// Limits the job's curves to those with this text in their names.
+    /// Limits the job's curves to those with these words in their names.
     #[serde(default)]
     metric: String,
     /// Limits the number of the job's validation curves, and of its other curves. 0 means no limit.

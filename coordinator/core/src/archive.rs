@@ -4,6 +4,7 @@
 //! the memory. A job moves back into the cluster state when a log entry refers to it. A job that a
 //! client only views is decoded on demand.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -23,6 +24,8 @@ use crate::retention::FinishedJob;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Archive {
     jobs: BTreeMap<JobName, ArchivedJob>,
+    /// The number of `jobs` by owner and outcome. It has no zeros.
+    counts: BTreeMap<(String, v1::OutcomeKind), u64>,
     /// The jobs whose outputs are being stored.
     pub(crate) storing_outputs: BTreeSet<JobName>,
     /// The cluster's removal round; see [`JobKey`]. No removed job had a higher process id.
@@ -76,7 +79,29 @@ impl Archive {
         if job.is_storing_outputs() {
             self.storing_outputs.insert(name.clone());
         }
-        self.jobs.insert(name, archived);
+        self.put(name, archived);
+    }
+
+    fn put(&mut self, name: JobName, job: ArchivedJob) {
+        self.discard(&name);
+        *self.counts.entry(job.count_key()).or_default() += 1;
+        self.jobs.insert(name, job);
+    }
+
+    fn discard(&mut self, name: &JobName) {
+        if let Some(job) = self.jobs.remove(name)
+            && let Entry::Occupied(mut count) = self.counts.entry(job.count_key())
+        {
+            *count.get_mut() -= 1;
+            if *count.get() == 0 {
+                count.remove();
+            }
+        }
+    }
+
+    /// Returns the number of jobs by owner and outcome.
+    pub(crate) fn counts(&self) -> &BTreeMap<(String, v1::OutcomeKind), u64> {
+        &self.counts
     }
 
     /// Decodes an archived job, or returns `None` if it is not in the archive. The first release
@@ -104,7 +129,7 @@ impl Archive {
         resolve_job: &ResolveJob,
     ) -> Result<Option<JobAndProgress>, BadMessage> {
         let job = self.get(name, resolve_job)?;
-        self.jobs.remove(name);
+        self.discard(name);
         self.storing_outputs.remove(name);
         Ok(job)
     }
@@ -139,7 +164,7 @@ impl Archive {
             return false;
         };
         for name in expired.into_keys() {
-            self.jobs.remove(name);
+            self.discard(name);
         }
         self.removal_round = newest_process.max(self.removal_round + 1);
         true
@@ -230,12 +255,16 @@ impl Archive {
             is_resumable: job.is_resumable,
             array: job.array.as_deref().map(convert::job_name).transpose()?,
         };
-        self.jobs.insert(convert::job_name(&job.name)?, archived);
+        self.put(convert::job_name(&job.name)?, archived);
         Ok(())
     }
 }
 
 impl ArchivedJob {
+    fn count_key(&self) -> (String, v1::OutcomeKind) {
+        (self.summary.owner.clone(), self.summary.outcome())
+    }
+
     fn listed<'a>(&'a self, name: &'a JobName) -> Listed<'a> {
         Listed {
             name,

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use muster_cluster::state::Job;
 use muster_proto::event::{Event, EventKind};
 use muster_proto::v1;
 
@@ -78,6 +79,21 @@ impl JobProgress {
         }
     }
 
+    /// Like [`Self::latest_step`], without the steps that the job has discarded since, for example
+    /// by starting over.
+    pub(crate) fn latest_kept_step(&self, job: &Job) -> LatestStep {
+        let mut latest = self.latest_step();
+        let committed = job.committed_step().0;
+        if self.history < job.history.0 && committed < latest.step {
+            latest.step = committed;
+            latest.loss = f64::NAN;
+        }
+        if latest.step == 0 && self.steps_run == 0 {
+            latest.total_steps = 0;
+        }
+        latest
+    }
+
     /// Returns the seconds elapsed since the submission.
     pub(crate) fn wall_s(&self, now_s: f64) -> f64 {
         (now_s - self.submitted_s).max(0.0)
@@ -133,6 +149,9 @@ impl JobProgress {
                 self.spikes.discard_after(*from_step);
                 self.ranks.clear();
                 self.history = event.history;
+                if *from_step < self.step {
+                    self.loss = f64::NAN;
+                }
                 self.step = *from_step;
             }
             EventKind::Step {

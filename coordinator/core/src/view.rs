@@ -231,7 +231,7 @@ impl Coordinator {
     }
 
     fn build_job_view(&self, name: &JobName, job: &Job, progress: &JobProgress) -> v1::JobView {
-        let latest = progress.latest_step();
+        let latest = progress.latest_kept_step(job);
         let reason = match &job.phase {
             Phase::Ended(outcome) => outcome.reason.clone(),
             Phase::Storing(outcome) if outcome.reason.is_empty() => STORING_OUTPUTS.to_owned(),
@@ -440,7 +440,10 @@ fn gpu_view(gpu: &Gpu, job: Option<&JobName>) -> v1::GpuView {
 fn applied_steps(job: &Job, progress: &JobProgress) -> u64 {
     match job.outcome() {
         Some(outcome) => outcome.step.0,
-        None => progress.latest_step().step.max(job.committed_step().0),
+        None => progress
+            .latest_kept_step(job)
+            .step
+            .max(job.committed_step().0),
     }
 }
 

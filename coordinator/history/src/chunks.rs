@@ -11,8 +11,9 @@ use crate::error::Error;
 pub(crate) struct Point {
     /// The position of the first value: a step or a time.
     pub(crate) position: u64,
+    /// NaN if none of the values is finite.
     pub(crate) mean: f32,
-    /// The number of values averaged.
+    /// The number of finite values.
     pub(crate) count: u32,
 }
 

@@ -83,8 +83,8 @@ impl Curve {
             .unwrap_or_default()
     }
 
-    /// Appends a value. Ignores a non-finite value, or a position that is not after the last
-    /// position. `curve_index` is the curve's index within its job or worker.
+    /// Appends a value, unless its position is not after the last one. `curve_index` is the curve's
+    /// index within its job or worker.
     pub(crate) fn add(
         &mut self,
         chunks: &mut Chunks<'_>,
@@ -92,7 +92,7 @@ impl Curve {
         position: u64,
         value: f64,
     ) -> Result<(), Error> {
-        if !value.is_finite() || self.last().is_some_and(|last| position <= last) {
+        if self.last().is_some_and(|last| position <= last) {
             return Ok(());
         }
         if self.extent.is_none() {
@@ -129,10 +129,11 @@ impl Curve {
             self.retained_from
                 .push(self.retained_start(finer) / stride(level) * stride(level));
         }
+        let mean = Some(value as f32).filter(|mean| mean.is_finite());
         let point = Point {
             position,
-            mean: value as f32,
-            count: 1,
+            mean: mean.unwrap_or(f32::NAN),
+            count: mean.is_some().into(),
         };
         chunks.get_mut(key(curve_index, 0, position))?.push(point);
         if self.extent.is_some() {
@@ -273,7 +274,15 @@ fn downsample(points: Vec<Point>, stride: u64) -> Vec<Point> {
     groups
 }
 
+/// Averages the finite values, because rare overflows would otherwise erase a long curve.
 fn merge(left: Point, right: Point) -> Point {
+    if right.count == 0 {
+        return left;
+    }
+    if left.count == 0 {
+        let position = left.position;
+        return Point { position, ..right };
+    }
     let count = left.count.saturating_add(right.count);
     let share = f64::from(right.count) / f64::from(count);
     let mean = f64::from(left.mean);
@@ -409,9 +418,23 @@ mod tests {
     }
 
     #[test]
-    fn non_finite_and_out_of_order_values_are_ignored() {
+    fn point_is_not_finite_only_if_none_of_its_values_is() {
         let mut curve = InMemory::new();
-        for (position, value) in [(5, 1.0), (4, 2.0), (5, 2.0), (6, f64::NAN), (900_000, 3.0)] {
+        for step in 0..4096 {
+            let is_finite = step % 2 == 1 && step < 2048;
+            curve.add(step, if is_finite { 3.0 } else { f64::INFINITY });
+        }
+        let points = curve.read(0, u64::MAX, 1500);
+        let (before, after) = points.split_at(points.len() / 2);
+        assert!(before.iter().all(|point| point.mean == 3.0));
+        assert_eq!(after[0].position, 2048);
+        assert!(after.iter().all(|point| point.mean.is_nan()));
+    }
+
+    #[test]
+    fn out_of_order_values_are_ignored() {
+        let mut curve = InMemory::new();
+        for (position, value) in [(5, 1.0), (4, 2.0), (5, 2.0), (900_000, 3.0)] {
             curve.add(position, value);
         }
         let points = curve.read(0, u64::MAX, 1500);

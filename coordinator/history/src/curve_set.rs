@@ -133,7 +133,6 @@ impl<'a> CurveSet<'a> {
         }
         let index = match self.indices.get(name) {
             Some(index) => *index,
-            None if !value.is_finite() => return Ok(()),
             None if self.counts.admit(name, MAX_CURVES) => {
                 self.indices.insert(name.to_owned(), curves.len());
                 curves.push(Curve::new(name));
@@ -220,7 +219,8 @@ impl<'a> CurveSet<'a> {
         };
         let mut counts = Counts::default();
         for (index, curve) in self.metadata.curves.iter().enumerate() {
-            if !curve.name.to_lowercase().contains(&search) {
+            let name = curve.name.to_lowercase();
+            if !search.split_whitespace().all(|word| name.contains(word)) {
                 continue;
             }
             if !counts.admit(&curve.name, max_curves) {

@@ -79,9 +79,18 @@ fn add_step(curve_set: &mut CurveSet<'_>, step: &Step<'_>) -> Result<(), Error> 
         step.reduce_ms,
         step.update_ms,
     ];
-    let builtin = BUILT_IN_CURVES.into_iter().zip(values);
-    let custom = step.metrics.iter().map(|(name, value)| (&**name, *value));
-    for (name, value) in builtin.chain(custom) {
+    for (name, value) in BUILT_IN_CURVES.into_iter().zip(values) {
+        // These are also null if the program does not report them.
+        if let Some(value) = value {
+            curve_set.append(name, step.step, value)?;
+        }
+    }
+    for (name, value) in &step.metrics {
+        let name = if BUILT_IN_CURVES.contains(&&**name) {
+            &format!("{name} (logged)")
+        } else {
+            &**name
+        };
         // Non-finite numbers are written as JSON null.
         curve_set.append(name, step.step, value.unwrap_or(f64::NAN))?;
     }

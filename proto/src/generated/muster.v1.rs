@@ -3968,7 +3968,7 @@ pub struct CurvesRequest {
     /// The data that the client already has, so that the reply can be incremental.
     #[prost(message, optional, tag = "6")]
     pub known: ::core::option::Option<CurvesKnown>,
-    /// Only the curves whose names contain this text, ignoring case.
+    /// Only the curves whose names contain all words of this text, ignoring case.
     #[prost(string, tag = "7")]
     pub search: ::prost::alloc::string::String,
     /// The maximum number of curves for validation metrics, and of those for the job's other metrics;

@@ -35,8 +35,9 @@ from muster._types import Batch, JsonObject
 
 # The maximum serialized size of the values of `add` and `gather` for all shards of a step.
 MAX_EXCHANGED_BYTES = 32 << 20
-# The number of metrics that a rank accepts for one step.
+# The number of metrics that a rank accepts for one step, and the size of their names.
 _MAX_METRICS = 1000
+_MAX_NAME_BYTES = 255
 
 # The type of `Backend.next_action`.
 NextAction = Callable[[ShardResult | None], Action]
@@ -358,13 +359,16 @@ class Step:
         def add_to(name: str, numbers: list[float]) -> None:
             metrics[name] += numbers[0]
 
+        is_limited = self._context.identity is not None
         for name, value in values.items():
+            if is_limited and len(name.encode()) > _MAX_NAME_BYTES:
+                raise ValueError(f"run.log got a name of more than {_MAX_NAME_BYTES} bytes; shorten {name!r}")
             metrics.setdefault(name, 0.0)
             if isinstance(value, Tensor) and is_on_device(value.device) and value.numel() == 1:
                 self._context.reads.add(value, partial(add_to, name))
             else:
                 add_to(name, [float(value.detach() if isinstance(value, Tensor) else value)])
-        if len(metrics) > _MAX_METRICS and self._context.identity is not None:
+        if is_limited and len(metrics) > _MAX_METRICS:
             raise ValueError(
                 f"run.log got {len(metrics):,} metrics in one step, but the limit is {_MAX_METRICS:,}; "
                 "log some of them in other steps, or combine them"

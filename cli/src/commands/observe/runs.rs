@@ -69,7 +69,7 @@ impl Runs {
         if runs.is_empty() {
             eprint_line("no matching runs; start one with `muster run train.py`");
         } else {
-            print(&runs, self.json);
+            print(runs, self.json);
         }
         Ok(ExitCode::SUCCESS)
     }
@@ -130,7 +130,7 @@ fn summarize(
     )
 }
 
-pub(crate) fn print(runs: &[RunSummary], is_json: bool) {
+pub(crate) fn print(runs: Vec<RunSummary>, is_json: bool) {
     if is_json {
         print_lines(runs.iter().map(|run| serde_json::json!(run).to_string()))
     } else {

@@ -343,6 +343,7 @@ impl Screen {
         let points = |name: &str| -> Vec<(f64, f64)> {
             let points = curves.points(name).iter();
             points
+                .filter(|(_, value)| value.is_finite())
                 .map(|(step, value)| (*step as f64, f64::from(*value)))
                 .collect()
         };

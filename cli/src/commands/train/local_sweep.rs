@@ -193,7 +193,7 @@ impl Train {
         let first = metrics.next().flatten();
         let shared_metric = first.filter(|_| metrics.all(|metric| metric == first));
         summaries.sort_by(|a, b| a.compare_quality(b, shared_metric.unwrap_or("loss")));
-        runs::print(&summaries, self.local.is_json());
+        runs::print(summaries.clone(), self.local.is_json());
         if summaries
             .iter()
             .any(|summary| summary.state == NOT_STARTED || summary.state == JobState::Interrupted)

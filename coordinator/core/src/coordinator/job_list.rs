@@ -119,9 +119,9 @@ impl Coordinator {
     #[must_use]
     pub fn count_ended_jobs(&self, caller: Option<&Actor>) -> BTreeMap<String, u64> {
         let mut counts = BTreeMap::new();
-        for Listed { summary, .. } in self.archive.list() {
-            if caller.is_none_or(|it| it.can_access_job_of(&summary.owner)) {
-                *counts.entry(summary.outcome()).or_default() += 1;
+        for ((owner, outcome), count) in self.archive.counts() {
+            if caller.is_none_or(|it| it.can_access_job_of(owner)) {
+                *counts.entry(*outcome).or_default() += count;
             }
         }
         let named = counts.into_iter().filter_map(|(outcome, count)| {

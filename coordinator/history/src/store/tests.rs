@@ -205,3 +205,20 @@ fn every_metric_has_a_curve_or_is_named_and_validation_has_its_own_limit() {
     request.search = "LAYER199".to_owned();
     assert_eq!(job.query(&metrics, &request).curves.len(), 10);
 }
+
+#[test]
+fn every_logged_metric_has_a_curve_that_several_words_can_find() {
+    let mut job = Job::new();
+    let metrics = MetricsStore::open(&job.folder.path().join("history")).unwrap();
+    let logged = r#""kl":null,"learning rate":11"#;
+    job.append(&step(1, 1, 2.0).replace(r#""accuracy":0.5"#, logged));
+    let mut request = CurvesRequest::default();
+    let reply = job.query(&metrics, &request);
+    assert!(points(&reply, "kl")[0].1.is_nan());
+    assert_eq!(points(&reply, "learning rate"), [(1, 0.1)]);
+
+    request.search = "LOGGED rate".to_owned();
+    let reply = job.query(&metrics, &request);
+    assert_eq!(reply.curves.len(), 1);
+    assert_eq!(points(&reply, "learning rate (logged)"), [(1, 11.0)]);
+}

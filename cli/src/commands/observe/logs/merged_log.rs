@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 
-use muster_client::{Client, Error, Events, Logs, json};
+use muster_client::{Client, Error, Events, JobEnd, Logs, json};
 use muster_proto::v1;
 use muster_runs::lock::is_in_use;
 use muster_runs::stored_run::StoredRun;
@@ -104,7 +104,33 @@ impl Tail {
         {
             self.num_lines -= weight(&first);
         }
+        if self.skips_events && self.num_lines == self.count {
+            // Nothing is missing from a full tail that starts after the skipped events.
+            self.lines.pop_front_if(|first| weight(first) == 0);
+        }
         true
+    }
+}
+
+/// The events that have been read but not printed. A job's last output may have a later time than
+/// its end, so an end waits for the lines that precede the next event.
+#[derive(Default)]
+struct NextEvents(VecDeque<v1::EventRecord>);
+
+impl NextEvents {
+    fn needs_more(&self) -> bool {
+        // Searching is much faster than parsing.
+        let is_end =
+            |it: &v1::EventRecord| it.json.contains("finished") && JobEnd::from_event(it).is_some();
+        self.0.back().is_none_or(is_end)
+    }
+
+    fn come_after(&self, line: &v1::LogRecord) -> bool {
+        self.needs_more() || self.0.back().is_some_and(|it| line.time < event_time(it))
+    }
+
+    fn pop(&mut self) -> Option<Record> {
+        self.0.pop_front().map(Record::Event)
     }
 }
 
@@ -155,14 +181,15 @@ impl<'a> MergedLog<'a> {
     ) -> Result<bool, Error> {
         let mut events = self.events(false);
         let mut output = self.output(false);
-        let mut event: Option<v1::EventRecord> = None;
+        let mut next_events = NextEvents::default();
         let mut line: Option<v1::LogRecord> = None;
         loop {
-            if event.is_none()
+            while next_events.needs_more()
                 && let Some(stream) = &mut events
             {
-                event = stream.next().await?;
+                let event = stream.next().await?;
                 events.take_if(|_| event.is_none());
+                next_events.0.extend(event);
             }
             if line.is_none()
                 && let Some(stream) = &mut output
@@ -170,12 +197,8 @@ impl<'a> MergedLog<'a> {
                 line = stream.next().await?;
                 output.take_if(|_| line.is_none());
             }
-            let first =
-                line.take_if(|line| event.as_ref().is_none_or(|it| line.time < event_time(it)));
-            let Some(record) = first
-                .map(Record::Line)
-                .or_else(|| event.take().map(Record::Event))
-            else {
+            let first = line.take_if(|line| next_events.come_after(line));
+            let Some(record) = first.map(Record::Line).or_else(|| next_events.pop()) else {
                 return Ok(true);
             };
             if !self
@@ -380,16 +403,16 @@ fn merge_stored(
     let has_events = !matches!(contents, Contents::Output { .. }) && first_event < u64::MAX;
     let events = events.take_while(|_| has_events);
     let events = events.skip_while(|it| it.as_ref().is_ok_and(|it| it.seq < first_event));
-    let mut events = events.peekable();
+    let mut events = events.fuse();
+    let mut next_events = NextEvents::default();
     loop {
-        let is_later = |it: &v1::EventRecord| {
-            output
-                .front()
-                .is_some_and(|line| line.time < event_time(it))
-        };
-        let event = events.next_if(|it| !it.as_ref().is_ok_and(is_later));
-        let event = event.transpose()?.map(Record::Event);
-        let Some(record) = event.or_else(|| output.pop_front().map(Record::Line)) else {
+        while next_events.needs_more()
+            && let Some(event) = events.next()
+        {
+            next_events.0.push_back(event?);
+        }
+        let first = output.pop_front_if(|line| next_events.come_after(line));
+        let Some(record) = first.map(Record::Line).or_else(|| next_events.pop()) else {
             return Ok(());
         };
         if !position
@@ -406,4 +429,40 @@ fn merge_stored(
 /// build. Such events are not printed.
 fn event_time(record: &v1::EventRecord) -> f64 {
     json::event(record).map_or(0.0, |event| event.time)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn end_follows_the_output_of_its_own_submission() {
+        let end = |time| {
+            format!(
+                r#"{{"time":{time},"job":"a","history":1,"event":"finished","state":"completed","step":0,
+                "steps_run":0,"arena_hash":"","optimizer_hash":"","trace":"","metrics":{{}},"goodput":0,"wall_s":1,"reason":"","path":""}}"#
+            )
+        };
+        let start = r#"{"time":5,"job":"a","history":2,"event":"submitted","from_step":0}"#;
+        let events = (0..).zip([end(1), start.to_owned(), end(6)]);
+        let events = events.map(|(seq, json)| Ok(v1::EventRecord { seq, json }));
+        let line = |seq, time: f64| v1::LogRecord {
+            seq,
+            time,
+            text: format!("printed at {time}"),
+            ..v1::LogRecord::default()
+        };
+        let mut order = String::new();
+        let print = &mut |line| {
+            if let Line::Text(text) = line {
+                order.extend(text.contains("printed at").then_some('p'));
+                order.extend(text.contains("completed").then_some('c'));
+            }
+            true
+        };
+        let output = vec![line(1, 2.0), line(2, 7.0)];
+        let position = &mut Position::default();
+        merge_stored(events, output, Contents::Merged, position, print).unwrap();
+        assert_eq!(order, "pcpc");
+    }
 }

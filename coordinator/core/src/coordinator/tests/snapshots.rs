@@ -230,7 +230,7 @@ fn restoring_a_snapshot_matches_replaying_the_log() {
             view.step,
             view.manifests,
             view.ledger,
-            view.loss,
+            view.loss.to_bits(),
             view.history,
         )
     };
