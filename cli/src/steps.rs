@@ -184,7 +184,7 @@ impl Steps {
                 for (name, value) in builtin {
                     self.insert(*step, event.time, name, value);
                 }
-                for (name, value) in metrics {
+                for (name, value) in metrics.iter().filter(|(name, _)| *name != "loss") {
                     let is_reserved = FIXED_COLUMNS.contains(&name.as_str())
                         || builtin.iter().any(|(key, _)| key == name);
                     let column = if is_reserved {

@@ -28,6 +28,11 @@ class RefusalTest(EverydayCase):
         self.assertIn("run.log got 1,001 metrics in one step, but the limit is 1,000", self.start(code=1))
         self.assertEqual(len(self.events("step")[0]["metrics"]), 1000)
 
+    def test_loss_that_is_not_finite_is_shown_and_not_refused(self):
+        self.write(inner='run.log(loss=float("nan") if run.step else 1.0)')
+        self.assertIn("loss NaN", self.start())
+        self.assertEqual([event["metrics"] for event in self.events("step")[:2]], [{}, {"loss": None}])
+
     def test_metric_with_a_long_name(self):
         self.write(inner='run.log(**{"é" * 128: 1.0})')
         self.assertIn("ValueError: run.log got a name of more than 255 bytes", self.start(code=1))

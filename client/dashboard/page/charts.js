@@ -17,7 +17,8 @@ function smoothed(points) {
     if (value === null) return [step, null];
     sum = sum * keep + value;
     weight = weight * keep + 1;
-    return [step, sum / weight];
+    // Rounding noise on a constant curve would leave a logarithmic axis without a range.
+    return [step, Number((sum / weight).toPrecision(7))];
   });
 }
 
@@ -83,7 +84,7 @@ class Chart {
 
   data(curves) {
     const shown = (value) => (this.isLogarithmic && value <= 0 ? null : value);
-    this.notFinite = curves.flatMap(([, points]) => points.filter(([, value]) => value === null).map(([at]) => at));
+    this.notFinite = curves.map(([, points]) => points.filter(([, value]) => value === null).map(([at]) => at));
     return uPlot.join(curves.map(([, points]) => [points.map(([at]) => at), points.map(([, value]) => shown(value))]));
   }
 
@@ -131,8 +132,11 @@ class Chart {
   drawMarks(plot) {
     const { ctx, bbox } = plot;
     ctx.save();
-    ctx.fillStyle = css("--bad");
-    for (const at of this.notFinite) ctx.fillRect(plot.valToPos(at, "x", true) - devicePixelRatio, bbox.top, 2 * devicePixelRatio, 6 * devicePixelRatio);
+    const tick = 5 * devicePixelRatio;
+    for (const [row, steps] of this.notFinite.entries()) {
+      ctx.fillStyle = css(COLORS[row % COLORS.length]);
+      for (const at of steps) ctx.fillRect(plot.valToPos(at, "x", true) - devicePixelRatio, bbox.top + row * tick, 2 * devicePixelRatio, tick);
+    }
     for (const { kind, step: at } of this.marks()) {
       const isSpike = kind === "spike";
       ctx.strokeStyle = ctx.fillStyle = css(isSpike ? "--wait" : "--bad");

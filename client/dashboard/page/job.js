@@ -6,7 +6,7 @@ const MAX_MARKS = 500;
 const OTHERS_MS = 5000;
 // The number of validation metrics, and of other metrics, that a page draws at once.
 const MAX_CURVES = 40;
-const CHART_LEGEND = "In a long job, a point is the mean of several steps; muster metrics exports every value. Red ticks at the top mark values that are not finite.";
+const CHART_LEGEND = "In a long job, a point is the mean of several steps; muster metrics exports every value. Ticks at the top mark points without a finite value.";
 const TABS = { "": "Overview", logs: "Logs", settings: "Settings" };
 
 // Which curves share a chart, and its name.
@@ -79,7 +79,7 @@ class Job {
   }
 
   get query() {
-    return new URLSearchParams({ job: this.name, metric: this.metric.value.replace(/^validation /, "held-out "), limit: MAX_CURVES, ...this.logs.filter });
+    return new URLSearchParams({ job: this.name, metric: this.metric.value.replace(/^validation( |$)/i, "held-out "), limit: MAX_CURVES, ...this.logs.filter });
   }
 
   // Returns the body of a request to scale the job, or nothing if the user gives up.
@@ -271,7 +271,7 @@ class Job {
     }
     this.lastStep = Math.max(0, ...this.curves.values().map((points) => points.at(-1)?.[0] ?? 0));
     this.metrics.hidden = !groups.size && !this.metric.value;
-    this.chartLegend.textContent = groups.size ? CHART_LEGEND : "No metric matches the search.";
+    this.chartLegend.textContent = groups.size ? `${this.smooth.checked ? "The curves and their last values are smoothed. " : ""}${CHART_LEGEND}` : "No metric matches the search.";
     if (!this.tab) this.charts.draw(groups);
   }
 

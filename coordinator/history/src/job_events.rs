@@ -86,7 +86,8 @@ fn add_step(curve_set: &mut CurveSet<'_>, step: &Step<'_>) -> Result<(), Error> 
         }
     }
     for (name, value) in &step.metrics {
-        let name = if BUILT_IN_CURVES.contains(&&**name) {
+        // The loss is among the metrics if it is not finite.
+        let name = if name != "loss" && BUILT_IN_CURVES.contains(&&**name) {
             &format!("{name} (logged)")
         } else {
             &**name

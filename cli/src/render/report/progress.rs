@@ -13,7 +13,8 @@ pub(super) struct Progress {
     pub(super) step: u64,
     /// The number of steps, or 0 if it is unknown.
     pub(super) total: u64,
-    loss: f64,
+    /// `None` if the program has logged none.
+    loss: Option<f64>,
     samples_per_s: f64,
     /// The smoothed step time in seconds. It leaves out the first step, which includes the warm-up.
     step_s: Option<f64>,
@@ -38,6 +39,7 @@ impl Progress {
             step,
             total_steps,
             loss,
+            metrics,
             samples_per_s,
             wall_ms,
             ..
@@ -52,7 +54,7 @@ impl Progress {
         *self = Self {
             step: *step,
             total: *total_steps,
-            loss: *loss,
+            loss: (!loss.is_nan() || metrics.contains_key("loss")).then_some(*loss),
             samples_per_s: *samples_per_s,
             step_s: (self.num_recorded > 0).then_some(mean + weight * (latest_s - mean)),
             num_recorded: self.num_recorded.saturating_add(1),
@@ -80,11 +82,10 @@ impl Progress {
 
     /// Formats the message next to the progress bar.
     pub(super) fn text(&self) -> String {
-        let loss = self.loss;
         let rate = self.samples_per_s;
         let decimals = if rate < 10.0 { 2 } else { 0 };
         let mut text = format!("{rate:.decimals$} samples/s");
-        if !loss.is_nan() {
+        if let Some(loss) = self.loss {
             text = format!("loss {loss:.4}  {text}");
         }
         match self.remaining_s() {

@@ -212,10 +212,15 @@ fn every_logged_metric_has_a_curve_that_several_words_can_find() {
     let metrics = MetricsStore::open(&job.folder.path().join("history")).unwrap();
     let logged = r#""kl":null,"learning rate":11"#;
     job.append(&step(1, 1, 2.0).replace(r#""accuracy":0.5"#, logged));
+    let without_loss = |number| step(1, number, 2.0).replace(r#""loss":2"#, r#""loss":null"#);
+    let last = without_loss(3).replace(r#""accuracy":0.5"#, r#""loss":null"#);
+    job.append(&format!("{}\n{last}", without_loss(2)));
     let mut request = CurvesRequest::default();
     let reply = job.query(&metrics, &request);
     assert!(points(&reply, "kl")[0].1.is_nan());
-    assert_eq!(points(&reply, "learning rate"), [(1, 0.1)]);
+    assert_eq!(points(&reply, "learning rate")[0], (1, 0.1));
+    let losses = points(&reply, "loss");
+    assert!(matches!(losses[..], [(1, 2.0), (3, last)] if last.is_nan()));
 
     request.search = "LOGGED rate".to_owned();
     let reply = job.query(&metrics, &request);

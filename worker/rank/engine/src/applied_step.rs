@@ -2,6 +2,8 @@
 //! ranks that are one step behind after a failure, and to followers (standby processes that
 //! replicate the state).
 
+use std::collections::BTreeMap;
+
 use muster_proto::v1;
 use muster_trainer::{ShardMetadata, Training};
 use v1::step_record::Record;
@@ -45,4 +47,14 @@ impl StepContext {
             _ => Ok(()),
         }
     }
+}
+
+/// Takes the loss out of a step's metrics. One that is not finite also stays among them, because an
+/// event has the same `null` for it as for a loss that was not logged.
+pub(crate) fn take_loss(metrics: &mut BTreeMap<String, f64>) -> f64 {
+    let loss = metrics.get("loss").copied().unwrap_or(f64::NAN);
+    if loss.is_finite() {
+        metrics.remove("loss");
+    }
+    loss
 }

@@ -12,6 +12,7 @@ use v1::step_record::Record;
 use super::action::Action;
 use super::status::Summary;
 use super::survey::Group;
+use crate::applied_step::take_loss;
 use crate::wire::spike_message;
 
 /// A part of a step's time.
@@ -89,7 +90,7 @@ impl Recorder {
         let verdict = report.verdict.clone();
         Some(Record::Applied(v1::StepApplied {
             step,
-            loss: metrics.remove("loss").unwrap_or(f64::NAN),
+            loss: take_loss(&mut metrics),
             metrics,
             samples_per_s: report.num_samples as f64 / wall.max(1e-6),
             learning_rate: report.learning_rate.unwrap_or(f64::NAN),

@@ -7,6 +7,7 @@ use muster_trainer::StepReport;
 use v1::step_record::Record;
 
 use super::step::Computed;
+use crate::applied_step::take_loss;
 use crate::metadata::RankTimings;
 use crate::process::Process;
 use crate::training_loop::{TimeSpent, TrainingLoop};
@@ -98,7 +99,7 @@ impl<P: Process> TrainingLoop<P> {
         let checkpoint_us = rank_timings().map(|timings| timings.checkpoint).max();
         let applied = Record::Applied(v1::StepApplied {
             step: report.step.0,
-            loss: metrics.remove("loss").unwrap_or(f64::NAN),
+            loss: take_loss(&mut metrics),
             metrics,
             samples_per_s: throughput(batch, wall),
             learning_rate: report.learning_rate,
