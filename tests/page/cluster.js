@@ -74,7 +74,7 @@ export function launchBrowser() {
 
 export async function cluster() {
   const state = mkdtempSync(join(tmpdir(), "muster-page-"));
-  const [up, ready] = await start(["up", "--workers", "3", "--coordinators", "3", LONG_DETECT, "--json"], state);
+  const [up, ready] = await start(["up", "--workers", "3", "--coordinators", "3", "--port=0", LONG_DETECT, "--json"], state);
   const { coordinators, dashboard } = JSON.parse(ready);
   const to = ["--coordinator", coordinators.map(({ addr }) => addr).join(",")];
   const [served, address] = await start(["dashboard", ...to], state);

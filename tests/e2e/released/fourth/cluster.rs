@@ -57,7 +57,9 @@ fn stored_outputs_are_downloaded_without_their_worker() {
 fn held_rewind_and_fork_continue_from_their_steps() {
     let _unpacked = unpack();
     let mut cluster = open();
-    let recorded = recorded_json(FOURTH_RELEASE, "cluster.json");
+    let mut recorded = recorded_json(FOURTH_RELEASE, "cluster.json");
+    // That release listed the step from before the rewind.
+    recorded["jobs"]["rewound"]["step"] = 40.into();
     let jobs = json_lines(&cluster.run_ok(&["ps", "--json"]));
     assert_eq!(jobs.len(), recorded["jobs"].as_object().unwrap().len());
     for job in &jobs {
