@@ -38,6 +38,14 @@ def wait_for_steps(site, *hosts):
     site.wait_until(lambda: all(len(records(site, host)) >= targets[host] for host in hosts))
 
 
+def wait_for_ranks(site, hosts, count):
+    """Wait until `count` of the hosts have trained several steps, check that no other has, and return them."""
+    site.wait_until(lambda: sum(len(records(site, host)) >= 4 for host in hosts) >= count)
+    training = [host for host in hosts if records(site, host)]
+    assert len(training) == count, site.logs()
+    return training
+
+
 def model_hash(folder):
     return hashlib.sha256((folder / "model.safetensors").read_bytes()).hexdigest()
 

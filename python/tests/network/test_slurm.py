@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from hosts import run
 from launcher import MUSTER, LauncherTest
-from paced_job import PROGRAM, PacedJobTest, wait_for_steps
+from paced_job import PROGRAM, PacedJobTest, wait_for_ranks, wait_for_steps
 from slurm_site import IS_AVAILABLE, Slurm
 
 GUIDE = Path(__file__).resolve().parents[3] / "docs/guides/slurm.md"
@@ -44,10 +44,25 @@ class RequeueOptionTest(LauncherTest):
 @pytest.mark.full
 @unittest.skipUnless(IS_AVAILABLE, "needs root and Slurm")
 class GuideTest(PacedJobTest):
-    def submit(self, *options, num_nodes):
+    def submit(self, *options, num_nodes, run_options=""):
         slurm = Slurm(self.site(num_nodes + 1, train=PROGRAM))
-        slurm.submit(GUIDE.read_text().split("```")[1].removeprefix("sh\n"), *options)
+        script = GUIDE.read_text().split("```")[1].removeprefix("sh\n")
+        slurm.submit(script.replace("muster run", f"muster run {run_options}"), *options)
         return slurm
+
+    def test_spare_node_restores_the_full_size(self):
+        slurm = self.submit("--nodes=3", num_nodes=3, run_options="--spares 1 --state-location device")
+        site = slurm.site
+        first, *others = site.hosts[1:]
+        ranks = wait_for_ranks(site, site.hosts[1:], 2)
+        lost = next(node for node in others if node in ranks)
+        slurm.fail(lost)
+        wait_for_steps(site, first, *(node for node in others if node is not lost))
+        (site.folder / "hurry").touch()
+        slurm.wait_for("JobState", "COMPLETED")
+        self.assertEqual(slurm.field("Restarts"), "0")
+        self.assert_model_is_undisturbed(site)
+        self.assert_no_step_was_lost(site)
 
     def test_job_survives_killed_tasks_lost_nodes_and_the_time_limit(self):
         slurm = self.submit("--nodes=3", num_nodes=5)

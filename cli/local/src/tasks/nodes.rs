@@ -122,6 +122,7 @@ pub async fn run_on_nodes(
         num_ranks: local.num_ranks,
         has_gpus: local.has_gpus,
         shards: local.shards,
+        num_spares: local.num_spares,
         command: local.node.command.clone(),
     };
     let mut signals = Signals::new()?;

@@ -25,6 +25,8 @@ pub struct ProgramRequest {
     pub min_ranks: Option<u32>,
     /// The largest number of ranks.
     pub max_ranks: u32,
+    /// The number of further processes, which wait to replace failed ranks.
+    pub num_spares: u32,
     /// Whether each rank is the only one of its machine, and starts its own processes.
     pub is_per_node: bool,
     /// Whether a script's job ends with its first rank.
@@ -127,6 +129,9 @@ impl ProgramRequest {
         self.kind.add_keys(&mut keys);
         keys.set("workers.min", i64::from(self.resolve_min_ranks()));
         keys.set("workers.max", i64::from(self.max_ranks));
+        if self.num_spares > 0 {
+            keys.set("workers.spares", i64::from(self.num_spares));
+        }
         let device = self.device.map(|device| device.to_string());
         keys.set_optional("workers.device", device);
         if self.hides_gpus {

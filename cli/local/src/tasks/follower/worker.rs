@@ -33,6 +33,8 @@ pub struct LocalNode {
     pub gpus: Result<Vec<u32>, String>,
     /// The value of `--shards`.
     pub shards: Option<u32>,
+    /// The value of `--spares`.
+    pub num_spares: u32,
     /// The ranks whose output is printed; `None` prints no output.
     pub filter: Option<RankFilter>,
     /// The address at which the other nodes reach this one, if the user chose it.

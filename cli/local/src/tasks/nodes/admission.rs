@@ -26,6 +26,7 @@ pub(super) struct Hello {
     pub(super) num_ranks: u32,
     pub(super) has_gpus: bool,
     pub(super) shards: Option<u32>,
+    pub(super) num_spares: u32,
     pub(super) command: Vec<String>,
 }
 
@@ -42,7 +43,7 @@ pub(super) enum Reply {
 
 impl Hello {
     /// Returns the options that must be the same on all nodes.
-    fn shared_options(&self) -> [(&'static str, String); 5] {
+    fn shared_options(&self) -> [(&'static str, String); 6] {
         let (min, max) = self.num_nodes;
         let choose = |is_true, yes: &str, no: &str| if is_true { yes } else { no }.to_owned();
         let or_unset = |value: Option<String>| value.unwrap_or_else(|| "not set".to_owned());
@@ -63,6 +64,7 @@ impl Hello {
                 "--shards",
                 or_unset(self.shards.map(|shards| shards.to_string())),
             ),
+            ("--spares", self.num_spares.to_string()),
             (
                 "the device of --nproc-per-node",
                 choose(self.has_gpus, "gpu", "cpu"),

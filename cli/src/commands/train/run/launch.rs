@@ -46,14 +46,32 @@ pub(super) struct JobOptions {
     pub(super) command_line: Vec<String>,
 }
 
+impl JobOptions {
+    fn request(&self, torchrun: &Torchrun) -> NumRanks {
+        let request = self.nproc.or(torchrun.nproc_per_node);
+        request.unwrap_or(NumRanks::Exact(1))
+    }
+
+    /// Like [`Self::request`], with the spares if it counts only the ranks of the whole job.
+    fn processes(&self, torchrun: &Torchrun) -> NumRanks {
+        let with_spares = |ranks: u32| ranks.saturating_add(self.program.spares);
+        match (&torchrun.launchers, self.nproc) {
+            (Launchers::Nodes(_), _) => self.request(torchrun),
+            (_, Some(NumRanks::Exact(ranks))) => NumRanks::Exact(with_spares(ranks)),
+            (_, Some(NumRanks::Range(min, max))) => NumRanks::Range(min, with_spares(max)),
+            _ => self.request(torchrun),
+        }
+    }
+}
+
 /// A validated command line.
 pub(super) struct Launch<'a> {
     options: &'a JobOptions,
     torchrun: &'a Torchrun,
     node: Node,
-    /// The number of ranks in the whole job.
+    /// The number of ranks in the whole job, without spares.
     ranks: Ranks,
-    /// The number of ranks on this node.
+    /// The number of ranks and spares on this node.
     num_local_ranks: u32,
     request: NumRanks,
     demand: GpuDemand,
@@ -77,14 +95,13 @@ impl<'a> Launch<'a> {
             &folder,
             options.program.environment(),
         )?;
-        let request = options.nproc.or(torchrun.nproc_per_node);
-        let request = request.unwrap_or(NumRanks::Exact(1));
+        let request = options.request(torchrun);
         if (options.device, request) == (DeviceChoice::Cpu, NumRanks::Gpus) {
             return Err(Failure::bad_input(
                 "--nproc gpu conflicts with --device cpu; specify a number of ranks",
             ));
         }
-        let pool = find_gpus(options.device, request, tasks).await;
+        let pool = find_gpus(options.device, options.processes(torchrun), tasks).await;
         let demand = GpuDemand::new(options.device, request, pool.num_visible);
         let num_gpus = match (request, demand) {
             (NumRanks::Gpus | NumRanks::Auto, GpuDemand::Required) => pool.size(),
@@ -95,12 +112,12 @@ impl<'a> Launch<'a> {
         if let Some(nodes) = options.program.nodes {
             check_nodes(nodes, &torchrun.launchers, num_tasks)?;
         }
-        let ranks = request.resolve(num_gpus);
-        let ranks = match options.nproc {
-            Some(NumRanks::Exact(_) | NumRanks::Range(..)) => ranks,
+        let processes = options.processes(torchrun).resolve(num_gpus);
+        let processes = match options.nproc {
+            Some(NumRanks::Exact(_) | NumRanks::Range(..)) => processes,
             // The pool has the GPUs of all tasks.
-            _ if num_gpus > 0 => ranks,
-            _ => ranks.on_identical_nodes(num_tasks),
+            _ if num_gpus > 0 => processes,
+            _ => processes.on_identical_nodes(num_tasks),
         };
         let is_required = demand == GpuDemand::Required;
         if num_gpus == 0 && (request == NumRanks::Gpus || is_required && request == NumRanks::Auto)
@@ -110,6 +127,12 @@ impl<'a> Launch<'a> {
                 "--nproc gpu: {reason}; specify a number of ranks"
             )));
         }
+        let ranks = match torchrun.launchers {
+            // The other nodes are not known yet.
+            Launchers::Nodes(_) => Ok(processes),
+            _ => processes.without_spares(options.program.spares),
+        };
+        let ranks = ranks.map_err(Failure::bad_input)?;
         if is_required && pool.size() < ranks.max {
             return Err(Failure::bad_input(format!(
                 "--device cuda needs a GPU for each rank ({}), but {}",
@@ -117,10 +140,17 @@ impl<'a> Launch<'a> {
                 pool.describe()
             )));
         }
+        if demand != GpuDemand::None && (ranks.max..processes.max).contains(&pool.size()) {
+            return Err(Failure::bad_input(format!(
+                "--spares needs a GPU for each rank and each spare ({}), but {}",
+                processes.max,
+                pool.describe()
+            )));
+        }
         if (1..pool.num_visible).contains(&num_gpus) {
             eprint_line(&format!("note: not using every GPU: {}", pool.describe()));
         }
-        let num_local_ranks = ranks.max.div_ceil(num_tasks);
+        let num_local_ranks = processes.max.div_ceil(num_tasks);
         let env_threads = std::env::var("OMP_NUM_THREADS").ok();
         let env_threads = env_threads.and_then(|threads| threads.parse().ok());
         let threads = options.program.threads.or(env_threads).map(NonZero::get);
@@ -171,6 +201,7 @@ impl<'a> Launch<'a> {
                 .filter(|_| has_enough)
                 .ok_or_else(|| self.pool.describe()),
             shards: self.options.program.shards,
+            num_spares: self.options.program.spares,
             filter: (!self.options.local.is_json()).then(|| self.filter()),
             address: None,
             state: self.options.local.state().map(Path::to_owned),
@@ -179,7 +210,9 @@ impl<'a> Launch<'a> {
         };
         run_on_nodes(nodes, local, async |rendezvous, ranks_per_node| {
             self.node.index = Some(0);
-            self.ranks = self.ranks.on_nodes(ranks_per_node, (nodes.min, nodes.max));
+            let processes = self.ranks.on_nodes(ranks_per_node, (nodes.min, nodes.max));
+            let ranks = processes.without_spares(self.options.program.spares);
+            self.ranks = ranks.map_err(Failure::bad_input)?;
             Box::pin(self.run(Some(rendezvous))).await
         })
         .await
@@ -234,7 +267,7 @@ impl<'a> Launch<'a> {
             options: options.local.run_options(),
             name_option: "--name",
             workers: match gpus.len() {
-                0 => self.num_local_ranks.min(ranks.max),
+                0 => self.num_local_ranks.min(self.num_processes(ranks)),
                 num_gpus => u32::try_from(num_gpus).unwrap_or(u32::MAX),
             },
             gpus,
@@ -247,6 +280,10 @@ impl<'a> Launch<'a> {
             warnings: warning.into_iter().collect(),
             rendezvous,
         })
+    }
+
+    fn num_processes(&self, ranks: Ranks) -> u32 {
+        ranks.max.saturating_add(self.options.program.spares)
     }
 
     fn program_request(&self, ranks: Ranks, kind: RequestedKind) -> ProgramRequest {
@@ -277,9 +314,9 @@ impl<'a> Launch<'a> {
     ) -> (GpusByTask, Option<String>) {
         let has_own_launcher = self.node.index.is_some();
         let num_ranks = if has_own_launcher {
-            self.num_local_ranks.min(ranks.max)
+            self.num_local_ranks.min(self.num_processes(ranks))
         } else {
-            ranks.max
+            self.num_processes(ranks)
         };
         let is_tensorflow = self.options.program.env.as_deref() == Some("tensorflow");
         let selection = if has_shards || is_tensorflow && self.num_local_ranks > 1 {

@@ -31,6 +31,16 @@ pub(super) struct ProgramOptions {
     /// of the job's first launch]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub(super) shards: Option<u32>,
+    /// For a program that trains with muster.Run or --adapt: keep this many processes ready, each
+    /// on its own device, to replace failed ranks. They are added to a total that --nproc gives as a
+    /// number. Otherwise they are among the processes of the nodes, tasks or GPUs
+    #[arg(
+        long,
+        value_name = "N",
+        default_value = "0",
+        conflicts_with_all = ["torchrun", "nodes", "until_rank_0_exits", "env"]
+    )]
+    pub(super) spares: u32,
     /// Make the program's trainer fault tolerant without changing its code: Transformers, TRL,
     /// Sentence Transformers, Lightning, LLaMA-Factory or Axolotl. The global batch is that of
     /// --shards processes
@@ -175,6 +185,7 @@ impl ProgramOptions {
     pub(super) fn to_request(&self, command: &[String]) -> ProgramRequest {
         ProgramRequest {
             command: command.to_vec(),
+            num_spares: self.spares,
             is_per_node: self.nodes.is_some(),
             ends_with_first_rank: self.until_rank_0_exits,
             is_encrypted: self.encrypt,

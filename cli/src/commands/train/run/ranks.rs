@@ -63,6 +63,24 @@ impl NumRanks {
 }
 
 impl Ranks {
+    /// Returns the ranks that remain if `num_spares` of these processes are spares.
+    pub(super) fn without_spares(self, num_spares: u32) -> Result<Self, String> {
+        match self.max.saturating_sub(num_spares) {
+            0 => Err(format!(
+                "--spares {num_spares} leaves no rank, because the run has only {}; keep fewer \
+                 spares, or give the number of ranks with --nproc",
+                match self.max {
+                    1 => "one process".to_owned(),
+                    count => format!("{count} processes"),
+                }
+            )),
+            max => Ok(Self {
+                min: self.min.min(max),
+                max,
+            }),
+        }
+    }
+
     /// Returns the total number of ranks for `num_nodes` nodes that each have these ranks.
     pub(super) fn on_identical_nodes(self, num_nodes: u32) -> Self {
         Self {
@@ -99,6 +117,14 @@ impl Ranks {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn spares_lower_the_minimum_only_as_far_as_they_must() {
+        let remaining = |min, max| Ranks { min, max }.without_spares(8);
+        assert_eq!(remaining(40, 40), Ok(Ranks { min: 32, max: 32 }));
+        assert_eq!(remaining(16, 40), Ok(Ranks { min: 16, max: 32 }));
+        assert!(remaining(8, 8).unwrap_err().contains("leaves no rank"));
+    }
 
     #[test]
     fn nodes_may_have_different_numbers_of_ranks() {

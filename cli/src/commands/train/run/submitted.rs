@@ -139,7 +139,9 @@ impl CommandOptions {
         if KIND_KEYS.iter().any(|key| setting(set, key).is_some()) {
             return Ok(Some(RequestedKind::FromSettings));
         }
-        let needs_run = run.need_run() || set.iter().any(|setting| is_only_for_run(setting));
+        let needs_run = run.need_run()
+            || program.spares > 0
+            || set.iter().any(|setting| is_only_for_run(setting));
         match (program.requests_script(), needs_run) {
             (true, false) => Ok(Some(RequestedKind::Script)),
             // The job's validation names the option that a script cannot have.
