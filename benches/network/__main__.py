@@ -24,6 +24,7 @@ from benches.report import ReportError
 from benches.report.tables import MIN_PAIRS, Spread, format_header, format_row
 
 from .cases import MANY_SHARDS, ROWS, Launch, Row, Workload
+from .hosts import enter_private_namespaces
 from .job import Job, Step
 from .traffic import busiest_machine, cover_all
 
@@ -60,17 +61,6 @@ def main() -> None:
                 arguments = list(launches), os.path.abspath(muster), Path(folder), options.rounds
                 results[row.workload] = measure(row.workload, *arguments)
         print(format_row(row.title, row.baseline_title, *compare(row, results[row.workload])), flush=True)
-
-
-def enter_private_namespaces() -> None:
-    """Run this program again as the first process of new namespaces. All that it creates ends with it."""
-    if os.getpid() == 1:
-        subprocess.run(["mount", "-t", "tmpfs", "tmpfs", "/run"], check=True)
-        return
-    if os.geteuid() != 0:
-        raise ReportError("emulating machines needs root")
-    isolation = ["unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
-    os.execvp("unshare", [*isolation, *sys.orig_argv])
 
 
 def measure(workload: Workload, launches: list[Launch], muster: str, folder: Path, num_rounds: int) -> Results:

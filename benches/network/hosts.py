@@ -1,10 +1,13 @@
 """Emulated machines on a switch. Each is a network namespace with a host name of its own."""
 
 import itertools
+import os
 import subprocess
 import sys
 from contextlib import ExitStack
 from pathlib import Path
+
+from benches.report import ReportError
 
 _site_numbers = itertools.count()
 
@@ -46,11 +49,26 @@ class Site:
             _run(f"tc qdisc replace dev {host} {queue}")
             _run(f"tc -n {host} qdisc replace dev eth0 {queue}")
 
+    def set_link(self, number: int, is_up: bool) -> None:
+        """Connect or disconnect a machine. Its peers get no notice."""
+        _run(f"ip link set {self._hosts[number]} {'up' if is_up else 'down'}")
+
     def bytes_sent(self) -> list[int]:
         """Return the bytes that each machine has sent, which its port on the switch has received."""
         lines = Path("/proc/net/dev").read_text().splitlines()
         counters = {name.strip(): values for name, _, values in (line.partition(":") for line in lines)}
         return [int(counters[host].split()[0]) for host in self._hosts]
+
+
+def enter_private_namespaces() -> None:
+    """Run this program again as the first process of new namespaces. All that it creates ends with it."""
+    if os.getpid() == 1:
+        subprocess.run(["mount", "-t", "tmpfs", "tmpfs", "/run"], check=True)
+        return
+    if os.geteuid() != 0:
+        raise ReportError("emulating machines needs root")
+    isolation = ["unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
+    os.execvp("unshare", [*isolation, *sys.orig_argv])
 
 
 def address(number: int) -> str:

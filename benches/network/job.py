@@ -47,7 +47,7 @@ class Job:
             command = self.site.command_on(number, _command(workload, launch, muster, number))
             home = folder / f"node{number}"
             home.mkdir()
-            variables = _variables(workload, launch, home) | {"STEP_SOCKET": str(folder / "steps")}
+            variables = variables_for(workload, launch, home) | {"STEP_SOCKET": str(folder / "steps")}
             launcher = subprocess.Popen(
                 command, cwd=home, env=variables, stdin=subprocess.DEVNULL, stdout=log, stderr=log
             )
@@ -96,7 +96,8 @@ def _command(workload: Workload, launch: Launch, muster: str, number: int) -> li
     return [muster, "run", *nodes, "--detect-ms=5000", *launch.options, "--", sys.executable, str(PROGRAMS / script)]
 
 
-def _variables(workload: Workload, launch: Launch, home: Path) -> dict[str, str]:
+def variables_for(workload: Workload, launch: Launch, home: Path) -> dict[str, str]:
+    """Return the environment of a launcher whose files are in ``home``."""
     micro_batch_size = workload.batch_size // workload.num_ranks // launch.num_micro_batches
     settings = asdict(workload) | {
         "num_ranks": workload.num_ranks,

@@ -108,3 +108,10 @@ def end_step() -> None:
     with socket.socket(socket.AF_UNIX) as connection:
         connection.connect(os.environ["STEP_SOCKET"])
         connection.recv(1)
+
+
+def report_step(step: int, num_samples: int) -> None:
+    """Report an update and the size of its global batch, without waiting."""
+    with socket.socket(socket.AF_UNIX) as connection:
+        connection.connect(os.environ["STEP_SOCKET"])
+        connection.sendall(json.dumps([socket.gethostname(), step, num_samples]).encode())
