@@ -65,6 +65,13 @@ class AssignmentTest(GpuCase):
         gpus, _ = self.used_gpus(TORCHRUN_SCRIPT, selecting("'0,1'"), "--torchrun", "--device=cpu")
         self.assertEqual(gpus, [-1, -1])
 
+    @pytest.mark.full
+    def test_spare_needs_a_gpu_of_its_own(self):
+        outcome = self.run_script(LOOP, 2, "--spares=1", SELECTION="", CUDA_VISIBLE_DEVICES="5,6,7")
+        self.assertEqual(len({line["gpu"] for line in lines(outcome, "used")} & {5, 6, 7}), 2)
+        outcome = self.run_script(LOOP, 2, "--spares=1", code=2, SELECTION="", CUDA_VISIBLE_DEVICES="5,6")
+        self.assertIn("--spares needs a GPU for each rank and each spare (3)", outcome.output)
+
     def test_model_on_another_gpu_is_refused(self):
         selection = "os.putenv('CUDA_VISIBLE_DEVICES', '0')"
         outcome = self.run_script(LOOP, 1, code=1, SELECTION=selection, CUDA_VISIBLE_DEVICES="5")
