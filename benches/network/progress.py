@@ -5,6 +5,8 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from benches.report import ReportError
+
 from .failing_job import WORKLOAD, Update
 
 
@@ -42,6 +44,8 @@ class Progress:
         """Return the work from the last step before one time to the last step before another."""
         times = [update.time_s for update in self.useful]
         first, *steps = self.useful[bisect_right(times, start_s) - 1 : bisect_right(times, end_s)]
+        if not steps:
+            raise ReportError(f"a job made no progress in {end_s - start_s:.0f} s")
         last = steps[-1]
         num_skipped = sum(WORKLOAD.batch_size - update.num_samples for update in steps)
         num_useful = (last.step - first.step) * WORKLOAD.batch_size - num_skipped

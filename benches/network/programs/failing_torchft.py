@@ -24,6 +24,16 @@ def load_state(state: dict[str, Any]) -> None:
     optimizer.load_state_dict(state["optimizer"])
 
 
+def start_all_reduce(manager: Any, bucket: torch.distributed.GradBucket) -> torch.futures.Future[torch.Tensor]:
+    """Replaces torchft's hook, which over gloo blocks the backward pass, and raises an error if a peer is silent."""
+    all_reduces.append(manager.allreduce(bucket.buffer()))
+    started: torch.futures.Future[torch.Tensor] = torch.futures.Future()
+    started.set_result(bucket.buffer())
+    return started
+
+
+all_reduces: list[Any] = []
+torchft.DistributedDataParallel._comm_hook = staticmethod(start_all_reduce)
 store = torch.distributed.TCPStore(socket.gethostname(), 0, is_master=True, wait_for_workers=False)
 manager = torchft.Manager(
     pg=torchft.ProcessGroupGloo(timeout=TIMEOUT),
@@ -39,13 +49,16 @@ manager = torchft.Manager(
     replica_id=socket.gethostname(),
     init_sync=False,
 )
-model = torchft.DistributedDataParallel(manager, module, bucket_cap_mb=workload.BUCKET_MB)
+model = torchft.DistributedDataParallel(manager, module, bucket_cap_mb=workload.BUCKET_MB, gradient_as_bucket_view=True)
 while manager.current_step() < workload.NUM_STEPS:
     manager.start_quorum()
     optimizer.zero_grad()
     for number in range(settings.num_micro_batches):
         with nullcontext() if number + 1 == settings.num_micro_batches else model.no_sync():
             model(1 + torch.rand(settings.micro_batch_size, 1))["loss"].backward()
+    # After an error, torchft discards the step, and replaces the process group.
+    all(all_reduce.wait() for all_reduce in all_reduces)
+    all_reduces.clear()
     if manager.should_commit():
         optimizer.step()
         num_samples = manager.num_participants() * settings.batch_size // settings.num_ranks
