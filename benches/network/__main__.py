@@ -12,7 +12,6 @@ import itertools
 import os
 import shutil
 import statistics
-import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
@@ -20,7 +19,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 
-from benches.report import ReportError
+from benches.report import run_main
 from benches.report.tables import MIN_PAIRS, Spread, format_header, format_row
 
 from .cases import MANY_SHARDS, ROWS, Launch, Row, Workload
@@ -115,9 +114,4 @@ def best_step(workload: Workload, link: float) -> Step:
 
 
 if __name__ == "__main__":
-    try:
-        main()
-    except (ReportError, OSError, subprocess.CalledProcessError) as problem:
-        sys.exit(f"error: {problem}")
-    except KeyboardInterrupt:
-        sys.exit(130)
+    run_main(main)

@@ -115,7 +115,8 @@ class FailingJob:
             self.run_until(time.monotonic() + 0.05)
 
     def _victim(self) -> Update:
-        """Return the update of the lowest machine but the first in the newest step, which torchft's spare is not."""
+        """Return the latest update of the machine that is to fail: the lowest one that trains, except the first."""
+        # torchft's spare reports steps too, but it is the highest machine.
         # The newest step may not have been reported by all machines yet.
         newest = self.updates[-1].step
         recent = [it for it in self.updates[-2 * self._num_hosts :] if it.host and it.step >= newest - 1]
@@ -162,7 +163,7 @@ class FailingJob:
             *(self._muster, "run", f"--nnodes={self._num_hosts}", f"--node-rank={host}", f"--master-addr={address(0)}"),
             *(f"--detect-ms={1000 * TIMEOUT_S}", f"--shards={setup.num_shards}", f"--spares={int(setup.has_spare)}"),
             DEVICE if setup.system is System.DEVICE_STATE else "--group-size=1",
-            *("--", sys.executable, str(PROGRAMS / "failing_muster.py")),
+            *("--", sys.executable, str(PROGRAMS / "with_muster.py")),
         ]
 
     def _variables(self, home: Path) -> dict[str, str]:
@@ -171,6 +172,7 @@ class FailingJob:
         variables = variables_for(workload, Launch(num_micro_batches=setup.num_shards // workload.num_ranks), home)
         return {name: value for name, value in variables.items() if not name.lower().endswith("_proxy")} | {
             "STEP_SOCKET": str(self._folder / "steps"),
+            "RUNS_FREELY": "1",
             "TIMEOUT_S": str(TIMEOUT_S),
             "CHECKPOINT": str(self._folder / "checkpoint.pt"),
             "TRANSFER_S": str(STATE_BYTES / LINK_BYTES_PER_S),

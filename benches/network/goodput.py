@@ -13,8 +13,6 @@ import argparse
 import itertools
 import os
 import shutil
-import subprocess
-import sys
 import tempfile
 import time
 from collections.abc import Iterator
@@ -22,7 +20,7 @@ from contextlib import ExitStack
 from enum import Enum
 from pathlib import Path
 
-from benches.report import ReportError
+from benches.report import run_main
 from benches.report.tables import Spread, format_header, format_row
 
 from .failing_job import WORKLOAD, FailingJob, Setup, System
@@ -131,9 +129,4 @@ def describe(windows: dict[Scenario, list[Window]], has_spare: bool) -> Iterator
 
 
 if __name__ == "__main__":
-    try:
-        main()
-    except (ReportError, OSError, subprocess.CalledProcessError) as problem:
-        sys.exit(f"error: {problem}")
-    except KeyboardInterrupt:
-        sys.exit(130)
+    run_main(main)

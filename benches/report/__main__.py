@@ -10,10 +10,9 @@ Run it from the repository's root, on an idle machine.
 import argparse
 import os
 import subprocess
-import sys
 from pathlib import Path
 
-from . import ROOT, ReportError, page, results
+from . import ROOT, ReportError, page, results, run_main
 from .sections import SECTIONS, Section
 
 TARGET = ROOT / os.environ.get("CARGO_TARGET_DIR", "target")
@@ -67,9 +66,4 @@ def measure_all(sections: list[Section], binaries: Path, folder: Path) -> None:
 
 
 if __name__ == "__main__":
-    try:
-        main()
-    except (ReportError, OSError, subprocess.CalledProcessError) as problem:
-        sys.exit(f"error: {problem}")
-    except KeyboardInterrupt:
-        sys.exit(130)
+    run_main(main)

@@ -25,7 +25,7 @@ def load_state(state: dict[str, Any]) -> None:
 
 
 def start_all_reduce(manager: Any, bucket: torch.distributed.GradBucket) -> torch.futures.Future[torch.Tensor]:
-    """Replaces torchft's hook, which over gloo blocks the backward pass, and raises an error if a peer is silent."""
+    """Start a bucket's all-reduce. Over gloo, torchft's own hook waits for it, and crashes if it times out."""
     all_reduces.append(manager.allreduce(bucket.buffer()))
     started: torch.futures.Future[torch.Tensor] = torch.futures.Future()
     started.set_result(bucket.buffer())

@@ -13,4 +13,7 @@ for step in run.steps(workload.Samples(), settings.batch_size, epochs=1, micro_b
     for batch in step:
         model(**batch)["loss"].backward()
     optimizer.step()
-    workload.end_step()
+    if workload.RUNS_FREELY:
+        workload.report_step(run.step, settings.batch_size)
+    else:
+        workload.end_step()

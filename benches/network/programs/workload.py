@@ -19,6 +19,8 @@ QUEUE_S = 0.01
 
 settings = SimpleNamespace(**json.loads(os.environ["WORKLOAD"]))
 LAYER_BACKWARD_S = settings.backward_s * settings.num_ranks / settings.batch_size / NUM_LAYERS
+# Whether the job runs alone, instead of taking turns with others.
+RUNS_FREELY = "RUNS_FREELY" in os.environ
 BUCKET_MB = 25 / settings.bucket_divisor
 
 

@@ -52,7 +52,7 @@ impl JobOptions {
         request.unwrap_or(NumRanks::Exact(1))
     }
 
-    /// Like [`Self::request`], with the spares if it counts only the ranks of the whole job.
+    /// Like [`Self::request`], plus the spares if `--nproc` is the job's number of ranks.
     fn processes(&self, torchrun: &Torchrun) -> NumRanks {
         let with_spares = |ranks: u32| ranks.saturating_add(self.program.spares);
         match (&torchrun.launchers, self.nproc) {
@@ -72,7 +72,7 @@ pub(super) struct Launch<'a> {
     /// The number of ranks in the whole job, without spares.
     ranks: Ranks,
     /// The number of ranks and spares on this node.
-    num_local_ranks: u32,
+    num_local_processes: u32,
     request: NumRanks,
     demand: GpuDemand,
     /// The GPUs of the whole job, or of this node if each node has its own launcher.
@@ -101,7 +101,8 @@ impl<'a> Launch<'a> {
                 "--nproc gpu conflicts with --device cpu; specify a number of ranks",
             ));
         }
-        let pool = find_gpus(options.device, options.processes(torchrun), tasks).await;
+        let processes = options.processes(torchrun);
+        let pool = find_gpus(options.device, processes, tasks).await;
         let demand = GpuDemand::new(options.device, request, pool.num_visible);
         let num_gpus = match (request, demand) {
             (NumRanks::Gpus | NumRanks::Auto, GpuDemand::Required) => pool.size(),
@@ -112,7 +113,7 @@ impl<'a> Launch<'a> {
         if let Some(nodes) = options.program.nodes {
             check_nodes(nodes, &torchrun.launchers, num_tasks)?;
         }
-        let processes = options.processes(torchrun).resolve(num_gpus);
+        let processes = processes.resolve(num_gpus);
         let processes = match options.nproc {
             Some(NumRanks::Exact(_) | NumRanks::Range(..)) => processes,
             // The pool has the GPUs of all tasks.
@@ -150,7 +151,7 @@ impl<'a> Launch<'a> {
         if (1..pool.num_visible).contains(&num_gpus) {
             eprint_line(&format!("note: not using every GPU: {}", pool.describe()));
         }
-        let num_local_ranks = processes.max.div_ceil(num_tasks);
+        let num_local_processes = processes.max.div_ceil(num_tasks);
         let env_threads = std::env::var("OMP_NUM_THREADS").ok();
         let env_threads = env_threads.and_then(|threads| threads.parse().ok());
         let threads = options.program.threads.or(env_threads).map(NonZero::get);
@@ -158,7 +159,7 @@ impl<'a> Launch<'a> {
             index: None,
             command,
             folder,
-            threads: threads.or((num_local_ranks > 1).then_some(1)),
+            threads: threads.or((num_local_processes > 1).then_some(1)),
             run_id: torchrun.run_id.clone(),
             role: torchrun.role.clone(),
             log_files: torchrun.create_log_files()?,
@@ -181,7 +182,7 @@ impl<'a> Launch<'a> {
             torchrun,
             node,
             ranks,
-            num_local_ranks,
+            num_local_processes,
             request,
             demand,
             pool,
@@ -191,11 +192,12 @@ impl<'a> Launch<'a> {
 
     /// Joins the other nodes' launchers, and runs the job if this is node 0.
     pub(super) async fn run_on_nodes(mut self, nodes: &NodeOptions, requeues: bool) -> Outcome {
-        let gpus = self.pool.assign(self.num_local_ranks).remove(&0);
-        let has_enough = self.demand != GpuDemand::None && self.pool.size() >= self.num_local_ranks;
+        let gpus = self.pool.assign(self.num_local_processes).remove(&0);
+        let has_enough =
+            self.demand != GpuDemand::None && self.pool.size() >= self.num_local_processes;
         let local = LocalNode {
             node: self.node.clone(),
-            num_ranks: self.num_local_ranks,
+            num_ranks: self.num_local_processes,
             has_gpus: self.demand == GpuDemand::Required,
             gpus: gpus
                 .filter(|_| has_enough)
@@ -267,7 +269,7 @@ impl<'a> Launch<'a> {
             options: options.local.run_options(),
             name_option: "--name",
             workers: match gpus.len() {
-                0 => self.num_local_ranks.min(self.num_processes(ranks)),
+                0 => self.num_local_processes.min(self.num_processes(ranks)),
                 num_gpus => u32::try_from(num_gpus).unwrap_or(u32::MAX),
             },
             gpus,
@@ -314,12 +316,12 @@ impl<'a> Launch<'a> {
     ) -> (GpusByTask, Option<String>) {
         let has_own_launcher = self.node.index.is_some();
         let num_ranks = if has_own_launcher {
-            self.num_local_ranks.min(self.num_processes(ranks))
+            self.num_local_processes.min(self.num_processes(ranks))
         } else {
             self.num_processes(ranks)
         };
         let is_tensorflow = self.options.program.env.as_deref() == Some("tensorflow");
-        let selection = if has_shards || is_tensorflow && self.num_local_ranks > 1 {
+        let selection = if has_shards || is_tensorflow && self.num_local_processes > 1 {
             GpuSelection::Implicit
         } else {
             GpuSelection::ByLocalRank {
