@@ -69,6 +69,8 @@ class AssignmentTest(GpuCase):
     def test_spare_needs_a_gpu_of_its_own(self):
         outcome = self.run_script(LOOP, 2, "--spares=1", SELECTION="", CUDA_VISIBLE_DEVICES="5,6,7")
         self.assertEqual(len({line["gpu"] for line in lines(outcome, "used")} & {5, 6, 7}), 2)
+        outcome = self.run_script(LOOP, "gpu", "--spares=1", SELECTION="", CUDA_VISIBLE_DEVICES="5,6,7")
+        self.assertIn("running on 2 ranks", outcome.output)
         outcome = self.run_script(LOOP, 2, "--spares=1", code=2, SELECTION="", CUDA_VISIBLE_DEVICES="5,6")
         self.assertIn("--spares needs a GPU for each rank and each spare (3)", outcome.output)
 

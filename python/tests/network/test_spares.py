@@ -1,8 +1,13 @@
 """`muster run --spares` on one machine, and with one launcher per node."""
 
+import os
+import subprocess
+import sys
+
 import pytest
-from launcher import LauncherTest
+from launcher import MUSTER, LauncherTest
 from paced_job import PROGRAM, PacedJobTest, records, wait_for_ranks, wait_for_steps
+from test_launcher_outages import SSH
 
 GROUPS = PROGRAM.replace(
     "optimizer = ",
@@ -29,6 +34,9 @@ class OptionTest(LauncherTest):
         self.assertEqual(launcher.wait(), 2)
         self.assertIn("--spares does not apply to a torchrun script", launcher.read())
         self.assertFalse((folder / "ran").exists())
+        command = [MUSTER, "submit", "--coordinator=127.0.0.1:1", "--spares=1", "--", sys.executable, "main.py"]
+        submitted = subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
+        self.assertIn("--spares does not apply to a torchrun script", submitted.stderr)
 
     def test_spares_must_leave_a_rank(self):
         launcher = self.launch(self.folder(), "--nproc-per-node=2", "--spares=2")
@@ -55,6 +63,19 @@ class SpareNodeTest(PacedJobTest):
         site = self.site(3, main=PROGRAM)
         self.lose_a_node(site, "--spares=1", "--state-location=device")
         self.assert_model_is_undisturbed(site)
+
+    def test_run_over_ssh_keeps_a_spare(self):
+        site = self.site(2, main=PROGRAM)
+        first, second = site.hosts
+        ssh = site.folder / "ssh"
+        ssh.write_text(SSH.format(address=first.address(), namespace=second.namespace))
+        ssh.chmod(0o700)
+        options = ("--hosts=node1", "--nproc=3", "--spares=1", "--detect-ms=5000", "--name=job")
+        path = f"{site.folder}:{os.environ['PATH']}"
+        first.start(MUSTER, "run", *options, "--", sys.executable, "main.py", PATH=path)
+        site.wait_until(lambda: "[2] trained" in first.log())
+        site.wait_until(lambda: "STANDBY" in first.call(MUSTER, "show", "job"))
+        self.assertIn("running on 3 ranks", first.log())
 
     def test_spare_node_replaces_a_replica_group(self):
         site = self.site(3, main=GROUPS)

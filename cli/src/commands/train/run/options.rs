@@ -146,6 +146,18 @@ impl ProgramOptions {
         self.torchrun || self.nodes.is_some() || self.until_rank_0_exits
     }
 
+    /// Refuses spares for a torchrun script. They would move its ranks to other nodes, away from the
+    /// checkpoints on their disks.
+    pub(super) fn check_for_script(&self) -> Result<(), Failure> {
+        if self.spares > 0 {
+            return Err(Failure::bad_input(
+                "--spares does not apply to a torchrun script, whose ranks all restart; remove it, \
+                 add --adapt, or pass --shards if the program trains with muster.Run",
+            ));
+        }
+        Ok(())
+    }
+
     /// Predicts whether a command without `--shards` trains with `muster.Run`.
     pub(super) fn predict(&self, command: &[String], folder: &Path) -> Prediction {
         if self.requests_script() {

@@ -112,9 +112,15 @@ impl CommandOptions {
             request.min_ranks = Some(ranks.min);
         }
         request.kind = chosen.unwrap_or_else(|| self.predict_kind(&command));
+        if request.kind == RequestedKind::Script {
+            self.program.check_for_script()?;
+        }
+        // A job with spares must not turn into a script later.
         let source = match chosen {
-            Some(_) => Source::new(),
-            None => guess_with_settings(request.to_guess(), &job.set).to_source(),
+            None if request.num_spares == 0 => {
+                guess_with_settings(request.to_guess(), &job.set).to_source()
+            }
+            _ => Source::new(),
         };
         job.use_generated(request.to_draft());
         job.flags.extend(self.overrides());
@@ -139,9 +145,7 @@ impl CommandOptions {
         if KIND_KEYS.iter().any(|key| setting(set, key).is_some()) {
             return Ok(Some(RequestedKind::FromSettings));
         }
-        let needs_run = run.need_run()
-            || program.spares > 0
-            || set.iter().any(|setting| is_only_for_run(setting));
+        let needs_run = run.need_run() || set.iter().any(|setting| is_only_for_run(setting));
         match (program.requests_script(), needs_run) {
             (true, false) => Ok(Some(RequestedKind::Script)),
             // The job's validation names the option that a script cannot have.

@@ -111,13 +111,7 @@ impl Launch<'_> {
         &mut self,
         rendezvous: Option<&Rendezvous>,
     ) -> Result<Attempt, Failure> {
-        if self.options.program.spares > 0 {
-            // A spare would move ranks to other nodes, away from the checkpoints on their disks.
-            return Err(Failure::bad_input(
-                "--spares does not apply to a torchrun script, whose ranks all restart; remove it, \
-                 add --adapt, or pass --shards if the program trains with muster.Run",
-            ));
-        }
+        self.options.program.check_for_script()?;
         if self.options.checkpoint_every.is_some() {
             eprint_line(&warning!(
                 Unknowable,
