@@ -25,6 +25,13 @@ def pytest_collection():
         gc.enable()
 
 
+@pytest.fixture(autouse=True, scope="module")
+def frozen_heap():
+    """Do the same with what the previous test files have imported or left behind."""
+    gc.collect()
+    gc.freeze()
+
+
 @pytest.fixture(autouse=True)
 def default_seed():
     """Start each test with the seed of a new process, because a run's sample order follows the last one."""

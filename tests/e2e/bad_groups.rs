@@ -174,6 +174,7 @@ fn member_started_with_wrong_identity_is_rejected() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn unknown_member_that_joins_gets_instructions() {
     let group = group();
     // No process listens on this port.

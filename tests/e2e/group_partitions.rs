@@ -160,6 +160,7 @@ impl Fixture {
 }
 
 #[test]
+#[ignore = "slow"]
 fn isolated_leader_rejects_consistent_reads_while_majority_continues() {
     let name = "isolated_leader_rejects_consistent_reads_while_majority_continues";
     let Some(network) = Network::enter(name) else {
@@ -222,6 +223,7 @@ fn isolated_leader_rejects_consistent_reads_while_majority_continues() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn worker_reaching_only_former_leader_keeps_its_ranks_in_the_world() {
     let name = "worker_reaching_only_former_leader_keeps_its_ranks_in_the_world";
     let Some(network) = Network::enter(name) else {

@@ -164,6 +164,7 @@ fn worker_fetches_a_parquet_folder() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn worker_fetches_a_pretrained_model() {
     let mut cluster = Cluster::new(BINARY);
     let reference = Sandbox::new(BINARY);

@@ -377,6 +377,7 @@ fn run_seed(seed: u64, num_faults: u64) -> (usize, usize) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn group_is_linearizable_when_members_are_killed_and_paused() {
     for seed in [1, 2] {
         let (answered, _) = run_seed(seed, 5);

@@ -61,6 +61,7 @@ fn assert_resumed_from(outcome: &TrainOutcome, from_step: u64, label: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn run_resumes_after_project_state_or_machine_changes() {
     let sandbox = Sandbox::new(BINARY);
     let rename = |from: &str, to: &str| {

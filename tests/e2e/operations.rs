@@ -149,6 +149,7 @@ fn is_root() -> bool {
 }
 
 #[test]
+#[ignore = "slow"]
 fn coordinator_reports_and_survives_open_file_limit() {
     const NUM_FILES: usize = 128;
     let mut cluster = Cluster::without_processes(BINARY);

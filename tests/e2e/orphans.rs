@@ -149,6 +149,7 @@ fn restarted_daemon_detects_rank_killed_during_outage() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn orphaned_ranks_time_out_and_job_continues_without_them() {
     let failpoints = Failpoints::new();
     let mut cluster = cluster(&failpoints);

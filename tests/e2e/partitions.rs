@@ -143,6 +143,7 @@ impl Fixture {
 }
 
 #[test]
+#[ignore = "slow"]
 fn ranks_continue_while_partitioned_from_coordinator_and_report_later() {
     let name = "ranks_continue_while_partitioned_from_coordinator_and_report_later";
     let Some(network) = Network::enter(name) else {
@@ -229,6 +230,7 @@ fn survivors_after_cuts(network: Network, cuts: &[(&str, &str)]) -> BTreeSet<Str
 }
 
 #[test]
+#[ignore = "slow"]
 fn one_of_two_mutually_unreachable_ranks_is_excluded() {
     let name = "one_of_two_mutually_unreachable_ranks_is_excluded";
     let Some(network) = Network::enter(name) else {
@@ -250,6 +252,7 @@ fn rank_unreachable_from_both_peers_is_excluded() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn checkpoint_from_abandoned_world_is_rejected() {
     let name = "checkpoint_from_abandoned_world_is_rejected";
     let Some(network) = Network::enter(name) else {

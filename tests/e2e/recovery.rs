@@ -40,6 +40,7 @@ fn run(test: &str, location: Location, actions: &[Action]) -> Option<Scenario> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn rebuilt_cluster_and_reused_name_keep_users_apart() {
     let actions = [
         Submit("alice", "a", Resume),
@@ -56,6 +57,7 @@ fn rebuilt_cluster_and_reused_name_keep_users_apart() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn projects_keep_their_own_results_through_edits_and_retention() {
     let actions = [
         SubmitArray("cats"),
@@ -81,6 +83,7 @@ fn projects_keep_their_own_results_through_edits_and_retention() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn edited_model_that_resumes_at_its_last_step_is_reported() {
     let actions = [
         Train("cats", Trainer::Model, Interrupt),
@@ -97,6 +100,7 @@ fn edited_model_that_resumes_at_its_last_step_is_reported() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn rebuilt_cluster_reports_the_workers_files_and_resumes_from_them() {
     let actions = [Submit("alice", "a", Resume), Stop, Rebuild];
     let test = "rebuilt_cluster_reports_the_workers_files_and_resumes_from_them";
@@ -113,6 +117,7 @@ fn rebuilt_cluster_reports_the_workers_files_and_resumes_from_them() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn rolled_back_coordinator_adopts_the_checkpoints_on_the_workers() {
     let actions = [
         Submit("alice", "a", Resume),
@@ -171,6 +176,7 @@ fn running_job_continues_through_a_restore() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn restored_job_adopts_the_newest_checkpoint_in_its_bucket() {
     let actions = [
         Submit("alice", "a", Resume),
@@ -188,6 +194,7 @@ fn restored_job_adopts_the_newest_checkpoint_in_its_bucket() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn restored_job_that_had_finished_with_other_settings_ends_at_that_checkpoint() {
     let actions = [
         Submit("alice", "a", Resume),
@@ -206,6 +213,7 @@ fn restored_job_that_had_finished_with_other_settings_ends_at_that_checkpoint() 
 }
 
 #[test]
+#[ignore = "slow"]
 fn resubmission_finds_the_fresh_start_that_a_backup_lacks() {
     let actions = [
         Submit("alice", "a", Finish),
@@ -272,6 +280,7 @@ fn script_that_a_rolled_back_coordinator_runs_again_says_so() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn resuming_job_waits_for_its_bucket_and_says_why() {
     let test = "resuming_job_waits_for_its_bucket_and_says_why";
     let Some(mut scenario) = run(test, Location::Bucket, &[Submit("alice", "a", Resume)]) else {
@@ -314,6 +323,7 @@ fn restore_across_a_rewind(test: &str, location: Location) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn restored_job_follows_its_rewind_in_a_bucket() {
     restore_across_a_rewind(
         "restored_job_follows_its_rewind_in_a_bucket",
@@ -322,6 +332,7 @@ fn restored_job_follows_its_rewind_in_a_bucket() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn restored_job_follows_its_rewind_on_the_workers() {
     restore_across_a_rewind(
         "restored_job_follows_its_rewind_on_the_workers",

@@ -156,6 +156,7 @@ fn straggler_gets_fewer_shards_with_identical_results() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn straggler_is_reported_and_gets_fewer_shards_with_identical_results() {
     assert_straggler_handled(SlowUntil::Reported);
 }

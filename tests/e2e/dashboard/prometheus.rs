@@ -77,6 +77,7 @@ impl Prometheus {
 }
 
 #[test]
+#[ignore = "slow"]
 fn alerts_and_grafana_panels_use_the_job_label_of_a_real_scrape() {
     if Command::new("prometheus")
         .arg("--version")

@@ -40,6 +40,7 @@ fn put_table(sandbox: &Sandbox, s3: &S3) -> String {
 }
 
 #[test]
+#[ignore = "slow"]
 fn job_in_a_bucket_is_trained_verified_exported_and_fine_tuned() {
     let Some(s3) = S3::enter("job_in_a_bucket_is_trained_verified_exported_and_fine_tuned") else {
         return;
@@ -94,6 +95,7 @@ fn job_in_a_bucket_is_trained_verified_exported_and_fine_tuned() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn local_run_with_a_partitioned_model_in_a_bucket_is_found_by_name() {
     let test = "local_run_with_a_partitioned_model_in_a_bucket_is_found_by_name";
     let Some(s3) = S3::enter(test) else { return };

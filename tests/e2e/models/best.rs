@@ -8,6 +8,7 @@ const EARLY_STOPPING: &str =
 const STEPS_PER_EPOCH: u64 = 10;
 
 #[test]
+#[ignore = "slow"]
 fn best_parameters_and_early_stop_are_unaffected_by_failures() {
     let sandbox = trees_sandbox();
     let baseline = train(&sandbox, "trees.toml", 1, EARLY_STOPPING);

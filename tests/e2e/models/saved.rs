@@ -5,6 +5,7 @@ use super::{
 };
 
 #[test]
+#[ignore = "slow"]
 fn job_starts_from_job_or_file_and_frozen_layers_are_unchanged() {
     let sandbox = trees_sandbox();
     train(

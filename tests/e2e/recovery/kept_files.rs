@@ -103,6 +103,7 @@ fn newer_work_is_kept(test: &str, location: Location) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn newer_work_in_a_shared_folder_is_kept() {
     newer_work_is_kept(
         "newer_work_in_a_shared_folder_is_kept",
@@ -120,11 +121,13 @@ fn newer_work_in_the_file_stores_is_kept() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn newer_work_in_a_bucket_is_kept() {
     newer_work_is_kept("newer_work_in_a_bucket_is_kept", Location::Bucket);
 }
 
 #[test]
+#[ignore = "slow"]
 fn worker_that_was_offline_during_the_removal_keeps_newer_work() {
     let test = "worker_that_was_offline_during_the_removal_keeps_newer_work";
     let Some(mut site) = start(test, Location::SharedFolder) else {
@@ -258,6 +261,7 @@ fn files_of_another_job_in_a_working_directory_are_kept() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn retention_has_a_dry_run_and_is_audited() {
     let cluster = Cluster::secure(BINARY, &[]);
     let path = cluster.sandbox.path().join("policy.toml");

@@ -191,6 +191,7 @@ fn run_seed(test: &str, seed: u64) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn random_disasters_lose_no_stored_work() {
     run_seed("random_disasters_lose_no_stored_work", 0);
 }

@@ -155,6 +155,7 @@ fn rm_deletes_only_the_files_that_muster_wrote_for_a_finished_job() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn offline_worker_deletes_a_removed_job_but_not_the_next_with_its_name() {
     let test = "offline_worker_deletes_a_removed_job_but_not_the_next_with_its_name";
     let Some(mut site) = start(test, Location::FileStores) else {

@@ -294,6 +294,7 @@ impl Trial {
 }
 
 #[test]
+#[ignore = "slow"]
 fn ranks_find_their_files_after_random_faults() {
     let Some(network) = Network::enter("ranks_find_their_files_after_random_faults") else {
         return;

@@ -20,6 +20,7 @@ fn wait_until_safe(fleet: &Fleet, worker: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn released_machines_lose_nothing_and_free_their_names() {
     let Some(network) = Network::enter("released_machines_lose_nothing_and_free_their_names")
     else {

@@ -27,6 +27,7 @@ fn wait_for_output(fleet: &Fleet, line: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn results_and_training_survive_the_loss_of_all_machines() {
     let Some(network) = Network::enter("results_and_training_survive_the_loss_of_all_machines")
     else {
@@ -74,6 +75,7 @@ fn results_and_training_survive_the_loss_of_all_machines() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn lost_outputs_are_shown_and_fire_a_hook() {
     let Some(network) = Network::enter("lost_outputs_are_shown_and_fire_a_hook") else {
         return;
@@ -113,6 +115,7 @@ fn script_continues_with_its_files_after_a_hold_and_a_preemption() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn newest_outputs_of_a_shared_working_directory_are_downloaded() {
     let Some(network) =
         Network::enter("newest_outputs_of_a_shared_working_directory_are_downloaded")

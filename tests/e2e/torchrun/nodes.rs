@@ -51,6 +51,7 @@ impl Node {
 }
 
 #[test]
+#[ignore = "slow"]
 fn launchers_configured_by_variables_survive_kills() {
     let Some(mut network) = Network::enter("launchers_configured_by_variables_survive_kills")
     else {

@@ -104,10 +104,11 @@ fn check_detected(bugs: &[(PlantedBug, &str)]) {
         // Few seeds trigger these bugs. The search starts at a known one, to save time. If a change
         // to the simulation makes this test slow, update them from its output.
         let first = match bug {
-            PlantedBug::IgnoreGeneration => 304,
+            PlantedBug::ApplyWhenClosed => 317,
+            PlantedBug::IgnoreGeneration => 334,
             PlantedBug::IgnoreHistory => 70,
             PlantedBug::DiscardPartialSums => 77,
-            PlantedBug::ReleaseSegmentsEarly => 29,
+            PlantedBug::ReleaseSegmentsEarly => 36,
             _ => 0,
         };
         let found = (first..400).chain(0..first).find_map(|seed| {
