@@ -47,6 +47,7 @@ class BenchTest(LauncherTest):
         # The model is smaller than a bucket.
         self.assertEqual(report["traffic"]["late_bytes"], report["traffic"]["gradient_bytes"])
 
+    @pytest.mark.full
     @pytest.mark.skipif(not HAS_GRADIENT_HOOK, reason="no hook after the accumulation of a gradient")
     def test_traffic_that_is_not_hidden_is_reported_with_its_remedy(self):
         (script := self.folder() / "main.py").write_text(LAYERS)
@@ -62,6 +63,7 @@ class BenchTest(LauncherTest):
         self.assertLess(report["parts_ms"]["update"], 250)
         self.assertEqual(list(self.directory.iterdir()), [])
 
+    @pytest.mark.full
     def test_determinism_is_compared(self):
         text = self.bench("--compare-determinism", LOOP)
         self.assertRegex(text, r"(?s)algorithms off.*compute.*algorithms on.*compute.*\d times as long")

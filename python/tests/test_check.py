@@ -83,9 +83,11 @@ class CheckTest(LauncherTest):
         scenarios = self.assert_found("unsaved-counter", "in-batch-negatives")
         self.assertEqual((scenarios["ranks"]["result"], scenarios["resume"]["step"]), ("passed", 11))
 
+    @pytest.mark.full
     def test_unseeded_generator_is_found(self):
         self.assert_found("unseeded-generator")
 
+    @pytest.mark.full
     def test_batch_norm_dropout_and_timings_are_explained(self):
         stdout, stderr = self.finish(self.start("--steps=6", LOOP, "batch-norm", "timing"), code=0)
         self.assertIn("changes to files are discarded", stderr)

@@ -125,6 +125,7 @@ def package(monkeypatch):
     monkeypatch.setenv("PYTHONPATH", str(Path(__file__).resolve().parents[1]))
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("seed", range(4))
 def test_program_ends_as_under_python(tmp_path, seed):
     check_seed(tmp_path, seed)

@@ -10,6 +10,7 @@ import unittest
 from unittest import mock
 
 import muster
+import pytest
 import torch
 from launch_plans import plan_variables
 from loops import DATA, classify, start, train, two_layers
@@ -49,6 +50,7 @@ def glibc_version():
 
 
 class CopiesTest(unittest.TestCase):
+    @pytest.mark.full
     @unittest.skipUnless(glibc_version() >= (2, 33), "mallinfo2 needs glibc 2.33")
     def test_large_gradients_come_from_the_heap_only_with_the_default_settings(self):
         def is_mapped(**variables):

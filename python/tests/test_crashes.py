@@ -77,6 +77,7 @@ class CrashTest(LauncherTest):
     def steps(self, launcher, kind):
         return [event["step"] for event in self.events(launcher, kind)]
 
+    @pytest.mark.full
     def test_process_that_remembers_its_rank_starts_again_before_it_becomes_the_first(self):
         program = PROGRAM.replace("for step in", "is_main = run.is_first\nfor step in")
         program = program.replace("if run.is_first:\n    print", "if is_main:\n    print")
@@ -98,6 +99,7 @@ class CrashTest(LauncherTest):
         self.assertEqual([event["rank"] for event in self.events(launcher, "lost")], lost_ranks, launcher.read())
         self.assert_has_undisturbed_weights(launcher)
 
+    @pytest.mark.full
     def test_one_crash_prints_the_stack_and_loses_no_step(self):
         launcher = self.run_with_fault("SIGSEGV", count=1)
         self.assertRegex(launcher.read(), r'main\.py", line \d+ in crash')
@@ -107,6 +109,7 @@ class CrashTest(LauncherTest):
         launcher = self.run_with_fault("SIGFPE", count=2, code=128 + signal.SIGFPE)
         self.assertEqual(self.steps(launcher, "checkpoint"), [4])
 
+    @pytest.mark.full
     def test_second_abort_costs_only_its_rank(self):
         self.assert_lost_no_step(self.run_with_fault("SIGABRT", count=2), lost_ranks=[1])
 
@@ -116,6 +119,7 @@ class CrashTest(LauncherTest):
             with self.subTest(name):
                 self.assert_lost_no_step(self.run_with_fault(name, count=2), lost_ranks=[1])
 
+    @pytest.mark.full
     def test_exception_in_the_update_of_the_second_rank_costs_only_that_rank(self):
         self.assert_lost_no_step(self.run_with_fault("RAISE", count=1), lost_ranks=[1])
 

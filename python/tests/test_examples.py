@@ -8,6 +8,7 @@ from pathlib import Path
 from unittest import mock
 
 import numpy
+import pytest
 from launcher import MUSTER, TIMEOUT_S, LauncherTest
 from warm_python import warm_python
 
@@ -73,6 +74,7 @@ class ProgramsTest(LauncherTest):
     def test_capsule_network_survives_a_kill(self):
         self.assert_kill_changes_nothing("examples/pytorch/capsules.py --steps 10")
 
+    @pytest.mark.full
     def test_neural_turing_machine_survives_a_kill(self):
         self.assert_kill_changes_nothing("examples/pytorch/ntm.py --steps 10")
 
@@ -106,6 +108,7 @@ class TableTest(unittest.TestCase):
 
 
 class GuideTest(LauncherTest):
+    @pytest.mark.full
     def test_recommender_learns_its_ratings(self):
         page = Path(__file__).resolve().parents[2] / "docs/guides/model-types.md"
         script = page.read_text().split("```python\n")[1].split("```")[0]
@@ -115,6 +118,7 @@ class GuideTest(LauncherTest):
         self.assertNotIn("warning", launcher.read())
         self.assertTrue((folder / "recommender.safetensors").exists())
 
+    @pytest.mark.full
     def test_pretraining_reads_each_token_once_and_survives_a_kill(self):
         page = Path(__file__).resolve().parents[2] / "docs/guides/pretraining.md"
         script = page.read_text().split("```python\n")[1].split("```")[0]

@@ -62,6 +62,7 @@ def train(folder, *arguments, is_killed=False):
     return next(line for line in result.stdout.splitlines() if line.startswith("result")), result.stdout
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("variation", ["plain", "average"])
 def test_kill_changes_nothing(tmp_path, variation):
     if variation == "average":

@@ -87,6 +87,7 @@ def without_copies(listing):
     return [entry for entry in eval(listing.splitlines()[0]) if not entry[0].startswith("muster-replaced")]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("policy", ["restart", "join", "missing outputs", "sandbox"])
 def test_operations_are_seen_by_the_program_and_change_no_trained_file(tmp_path, policy):
     for number, operation in enumerate(OPERATIONS + ([] if policy == "sandbox" else COMMANDS)):
@@ -106,6 +107,7 @@ def test_operations_are_seen_by_the_program_and_change_no_trained_file(tmp_path,
         assert TRAINED.items() <= texts(site.project).items(), operation
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("rerun", ["requested", "missing_outputs", "fork"])
 def test_code_after_the_loop_loses_no_earlier_result(tmp_path, rerun):
     for number, operation in enumerate(OPERATIONS):

@@ -6,6 +6,7 @@ from unittest import mock
 
 import muster
 import numpy as np
+import pytest
 import torch
 from launcher import LauncherTest
 from loops import captured_warnings, loading, resuming
@@ -224,6 +225,7 @@ class RanksTest(LauncherTest):
         launcher = self.launch(folder, "--shards", "2", *options, command=(warm_python(), "main.py"), **variables)
         return launcher.wait(), launcher.read()
 
+    @pytest.mark.full
     def test_refused_commands_leave_the_finished_job_intact(self):
         folder = self.folder(main=PROGRAM)
         code, output = self.run_program(folder)

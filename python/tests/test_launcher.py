@@ -7,6 +7,7 @@ import tempfile
 import unittest
 from pathlib import Path
 
+import pytest
 from launcher import LONG_DETECT, MUSTER
 from warm_python import warm_python
 
@@ -56,6 +57,7 @@ class LauncherTest(unittest.TestCase):
         _, stderr = self.finish(self.start(self.node(), [warm_python(), "train.py"], WORLD_SIZE="2", RANK="0"), 1)
         self.assertIn("`muster run` instead of torchrun", stderr)
 
+    @pytest.mark.full
     def test_nodes_train_together_with_the_shards_of_the_run(self):
         with socket.create_server(("127.0.0.1", 0)) as free:
             port = free.getsockname()[1]

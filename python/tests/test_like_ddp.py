@@ -4,6 +4,7 @@ import os
 import subprocess
 
 import many_losses
+import pytest
 import sparse_models
 import torch
 from launcher import TIMEOUT_S, LauncherTest
@@ -54,12 +55,14 @@ class LikeDdpTest(ComparisonCase):
         self.assert_close(undisturbed, expected)
         self.assert_identical(self.train_with_muster(num_ranks, KILL_AT="5"), undisturbed)
 
+    @pytest.mark.full
     def test_one_rank_trains_what_the_plain_loop_does(self):
         self.check(num_ranks=1)
 
     def test_two_ranks_train_what_ddp_does(self):
         self.check(num_ranks=2)
 
+    @pytest.mark.full
     def test_four_ranks_train_what_ddp_does(self):
         self.check(num_ranks=4)
 
@@ -75,6 +78,7 @@ class SparseModelsTest(ComparisonCase):
         del expected["momentum"]
         self.assert_identical(found, expected)
 
+    @pytest.mark.full
     def test_two_ranks_train_what_ddp_does_wherever_the_shards_and_the_state_are(self):
         expected = self.train_with_pytorch(num_ranks=2)
         undisturbed = self.train_with_muster(2)
@@ -84,6 +88,7 @@ class SparseModelsTest(ComparisonCase):
         self.assert_identical(self.train_with_muster(1, "--shards=2", KILL_AT="5"), undisturbed)
         self.assert_identical(self.train_with_muster(2, "--state-location=device", KILL_AT="5"), undisturbed)
 
+    @pytest.mark.full
     def test_update_that_cannot_be_undone_is_repeated_from_a_checkpoint(self):
         undisturbed = self.train_with_muster(1, STRAY_WRITE_AT="5")
         self.assert_identical(self.train_with_muster(1, STRAY_WRITE_AT="5", KILL_UPDATE_AT="5"), undisturbed)

@@ -48,6 +48,7 @@ class Terminal:
 
 
 class InputTest(EverydayCase):
+    @pytest.mark.full
     def test_breakpoint_stops_the_first_rank_on_a_terminal(self):
         self.write(outer="if run.step == 2: breakpoint()", inner="run.log(loss=1.5)")
         terminal = Terminal(self, ["run", "--detect-ms=20000", "--nproc=2", "--", sys.executable, "train.py"])
@@ -62,6 +63,7 @@ class InputTest(EverydayCase):
         self.assertRegex(terminal.output, r"█ 4/4  loss 1.5000  [\d.]+ samples/s")
         self.assertNotIn("(Pdb) [1]", terminal.output)
 
+    @pytest.mark.full
     def test_other_ranks_say_that_they_skip_a_breakpoint(self):
         self.write(outer="if not run.is_first: breakpoint()")
         output = self.muster("run", "--detect-ms=20000", "--nproc=2", "--", sys.executable, "train.py", typed="")

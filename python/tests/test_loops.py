@@ -10,6 +10,7 @@ from typing import Any
 from unittest import mock
 
 import muster
+import pytest
 import torch
 from launch_plans import planned
 from muster._data.samples import Samples
@@ -245,6 +246,7 @@ class TrainingLoopTest(unittest.TestCase):
             train(job, host=ahead)
             self.assert_same(weights(job), expected, kind)
 
+    @pytest.mark.full
     def test_tensors_copied_as_on_a_gpu_give_identical_results(self) -> None:
         self.addCleanup(torch.use_deterministic_algorithms, False)
         for kind in self.kinds:

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import pytest
 import torch
 from launcher import MUSTER
 from torch import Tensor, nn
@@ -67,6 +68,7 @@ class ModelExchangeTest(unittest.TestCase):
         theirs = model(tokens[:-1], {}).softmax(1)[2:].gather(1, tokens[3:, None])[:, 0]
         torch.testing.assert_close(torch.tensor([row["probability"] for row in rows]), theirs, rtol=0, atol=1e-5)
 
+    @pytest.mark.full
     def test_classifier_predictions_match_pytorch(self) -> None:
         for family in ["mlp model.hidden=[64,64]", "cnn", "lstm", "resnet model.width=4"]:
             with self.subTest(family):

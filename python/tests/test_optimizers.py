@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import custom_optimizer
 import loops
 import muster
+import pytest
 import torch
 from custom_optimizer import PATTERNS, LowBitSgd, digest, train
 from launcher import LauncherTest
@@ -156,6 +157,7 @@ class OptimizersTest(unittest.TestCase):
 
 
 class RanksTest(LauncherTest):
+    @pytest.mark.full
     def test_state_survives_a_kill_and_a_checkpoint(self):
         folder = self.folder()
         command = [warm_python(), custom_optimizer.__file__]

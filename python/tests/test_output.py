@@ -2,6 +2,7 @@
 
 import subprocess
 
+import pytest
 from launcher import MUSTER, Launcher, LauncherTest
 from warm_python import warm_python
 
@@ -51,6 +52,7 @@ class OutputTest(LauncherTest):
         self.assertEqual(launcher.wait(), 0, launcher.read())
         return launcher.read()
 
+    @pytest.mark.full
     def test_recovered_kill_is_one_line_of_its_own_and_no_error(self):
         for num_ranks in (1, 2):
             output = self.output(num_ranks, bar="none")
@@ -64,6 +66,7 @@ class OutputTest(LauncherTest):
         self.assertNotIn("samples/s", output)
         self.assertIn("\nwarning: example\n", output)
 
+    @pytest.mark.full
     def test_run_with_a_kill_and_a_resume_has_no_internal_terms(self) -> None:
         folder = self.folder(main=SCRIPT)
         outputs = []
@@ -80,6 +83,7 @@ class OutputTest(LauncherTest):
             self.assertEqual(output.count("resuming"), 1, output)
             self.assertEqual(output.count("the command changed from `8` to `12`"), 1, output)
 
+    @pytest.mark.full
     def test_slow_first_step_is_one_line_without_stacks(self) -> None:
         folder = self.folder(main=SCRIPT)
         (folder / "compiling").touch()

@@ -156,6 +156,7 @@ RIGHT = {
 }
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("name", WRONG)
 @pytest.mark.parametrize("dropout", [0.0, 0.5])
 def test_ranks_that_read_the_same_data_are_refused(name, dropout):
@@ -188,6 +189,7 @@ def test_second_iterator_beside_a_dataset_is_refused_unless_it_is_allowed():
     assert "MUSTER_ALLOW=equal-shards" in warning
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("name", RIGHT)
 def test_loops_with_different_or_constant_data_run(name):
     for layout in LAYOUTS[:3]:

@@ -100,6 +100,7 @@ class OwnIterationTest(unittest.TestCase):
         # The shards' gradients are scaled and added in another order.
         torch.testing.assert_close(found[0], expected[0], rtol=0, atol=1e-5)
 
+    @pytest.mark.full
     def test_training_gets_the_batches_of_a_plain_loop_through_restarts(self):
         for name, create in DIFFERING.items():
             for accumulate in 1, 4:
@@ -117,6 +118,7 @@ class OwnIterationTest(unittest.TestCase):
                     replays = any("read the earlier epochs again" in text for text in found[2])
                     self.assertEqual(replays, name in ("endless", "started"))
 
+    @pytest.mark.full
     def test_validation_gets_the_batches_of_a_plain_loop(self):
         def measure(batch):
             return {"input": batch[0].mean()}
@@ -365,6 +367,7 @@ class RanksTest(LauncherTest):
         self.assertNotIn("warning", launcher.read())
         return launcher.read("result")
 
+    @pytest.mark.full
     def test_killed_ranks_change_nothing(self):
         self.assertEqual(self.result(2, num_workers=0, kills=[3, 8, 19]), self.result(1, num_workers=0))
 

@@ -6,6 +6,7 @@ import re
 import subprocess
 from pathlib import Path
 
+import pytest
 from launcher import LONG_DETECT, MUSTER, TIMEOUT_S, LauncherTest
 from warm_python import warm_python
 
@@ -22,6 +23,7 @@ class PipelinesOnRanksTest(LauncherTest):
         subprocess.run(self.command, cwd=folder, env={**os.environ, "PYTHONPATH": PACKAGE, **variables}, check=True)
         return json.loads((folder / "result").read_text())
 
+    @pytest.mark.full
     def test_one_rank_resumes_every_phase_and_extends_a_stream(self):
         folder = self.folder()
         for variables in {"KILLS": "finish-3 update-5 forward-9 evaluate-16"}, {"EPOCHS": "3"}:

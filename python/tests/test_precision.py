@@ -5,6 +5,7 @@ import unittest
 from unittest import mock
 
 import muster
+import pytest
 import torch
 from loops import DATA, INPUTS, LABELS
 from restart_simulation import flat_weights, run_program
@@ -99,6 +100,7 @@ class PrecisionTest(unittest.TestCase):
         torch.testing.assert_close(found[0].state_dict(), expected[0].state_dict(), rtol=0, atol=0)
         torch.testing.assert_close(found[1].state_dict()["state"], expected[1].state_dict()["state"], rtol=0, atol=0)
 
+    @pytest.mark.full
     def test_one_shard_is_bitwise_identical_to_explicit_master_weights(self):
         for dtype in (torch.bfloat16, torch.float16):
             for make in OPTIMIZERS:

@@ -11,6 +11,7 @@ from functools import cache
 from pathlib import Path
 
 import muster
+import pytest
 from launcher import MUSTER
 from warm_python import warm_python
 
@@ -127,6 +128,7 @@ class RanksTest(unittest.TestCase):
             [record["learning_rate"] for record in second.named("step")], [0.04 / 2**n for n in range(6, 12)]
         )
 
+    @pytest.mark.full
     def test_stop_on_one_rank_needs_equal_states_and_a_rerun_continues(self):
         refused = self.run_job("stop-on-one diverge", code=1)
         self.assertIn("only rank 1 of 2 stopped training after step 7", refused.named("finished")[0]["reason"])
@@ -137,6 +139,7 @@ class RanksTest(unittest.TestCase):
         corrected = self.run_job(nproc="1")
         self.assertEqual((corrected.steps(), corrected.end()), (list(range(8, 13)), single_process()[0]))
 
+    @pytest.mark.full
     def test_stop_on_all_ranks_completes_the_job_until_it_gets_more_steps(self):
         first = self.run_job("stop")
         self.assertEqual((first.steps("checkpoint"), first.end()["evaluation"]), ([7], {"classes": 3, "step": 7}))
@@ -145,6 +148,7 @@ class RanksTest(unittest.TestCase):
         extended = self.run_job("stop-in-evaluation", epochs=4)
         self.assertEqual((extended.steps(), extended.end()["step"]), ([8, 9, 10], 10))
 
+    @pytest.mark.full
     def test_break_after_the_update_completes_the_job_and_a_rerun_continues(self):
         outcome = self.run_job("break kill-after-loop", nproc="2")
         self.assertTrue((self.folder / "kill-after-loop").exists(), "no process was killed")

@@ -17,6 +17,7 @@ class RefusalTest(EverydayCase):
         self.assertNotIn("0", self.take("steps"))
         self.assertEqual(self.take("weights"), expected)
 
+    @pytest.mark.full
     def test_clipping_in_the_inner_loop(self):
         clip = "torch.nn.utils.clip_grad_norm_(model.parameters(), 0.01 if run.step >= 5 else 1e6)"
         # The script's own backward pass follows the inner part.

@@ -41,6 +41,7 @@ class LocalTest(RepetitionCase):
         self.assertNotIn("program.command", output)
         self.assertNotRegex(self.start(epochs=2), "warning|note")
 
+    @pytest.mark.full
     def test_code_after_the_loop_runs_again_only_for_a_reason_and_loses_nothing(self):
         self.start()
         (self.directory / "model.safetensors").unlink()
@@ -86,6 +87,7 @@ class LocalTest(RepetitionCase):
         self.assertIn("resuming from step 2", output)
         self.assertNotRegex(output, "changed|note:")
 
+    @pytest.mark.full
     def test_break_finishes_a_job_until_an_input_changes(self):
         self.edit("train.py", "# end of the step", "if len(curve) == 1: break")
         self.start()
@@ -98,6 +100,7 @@ class LocalTest(RepetitionCase):
         self.assertIn("continues past the `break`", self.start(PENALTY="0.1"))
         self.assertEqual(((self.directory / "curve.txt").read_text(), self.copies("curve.txt")), ("[1]\n", ["[0]\n"]))
 
+    @pytest.mark.full
     def test_comment_is_no_change_and_an_edit_is_located(self):
         self.start()
         self.edit("train.py", "# end of the step", "# another remark")
@@ -135,6 +138,7 @@ class LocalTest(RepetitionCase):
         self.edit("sft.json", "}", ', "late": 1}')
         self.assertIn("sft.json changed", self.start(code=2))
 
+    @pytest.mark.full
     def test_lost_variable_stops_a_rerun_that_was_not_asked_for(self):
         self.edit("train.py", 'muster_local = ["curve"]', "open('arguments', 'w').write(str(os.getpid()))")
         self.edit("train.py", "curve.append(run.step)", "curve.extend([run.step] * 5000)")
@@ -262,6 +266,7 @@ class AdviceTest(RepetitionCase):
         self.edit("sft.json", "1e15", "0.05")
         self.assertRegex(self.start(code=1), "sft.json changed. It keeps the weights with which it failed")
 
+    @pytest.mark.full
     def test_extended_combination_of_schedulers_gets_a_remedy_without_a_traceback(self):
         schedulers = "[lr.LinearLR(optimizer, total_iters=2), lr.CosineAnnealingLR(optimizer, 4 * int(sys.argv[1]))]"
         setup = f"lr = torch.optim.lr_scheduler\nschedule = lr.SequentialLR(optimizer, {schedulers}, [2])"
@@ -307,6 +312,7 @@ class ClusterTest(ClusterRepetitionCase):
         self.muster("wait", "train")
         self.assertEqual(self.files()["model.safetensors"][0], expected)
 
+    @pytest.mark.full
     def test_queued_job_reads_the_submitted_file_and_a_failed_fresh_start_keeps_its_checkpoints(self):
         self.start(arguments=["sft.json"])
         expected = self.files()["model.safetensors"][0]

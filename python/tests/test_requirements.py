@@ -8,6 +8,7 @@ import sys
 import time
 from pathlib import Path
 
+import pytest
 from launcher import LONG_DETECT, MUSTER, TIMEOUT_S, LauncherTest, with_default_detect
 
 TESTS = Path(__file__).resolve().parent
@@ -149,6 +150,7 @@ class RequirementsTest(LauncherTest):
         write_wheel(self.project / "wheels", "tiny", "2", {"tiny.py": "VALUE = 2"})
         self.assertIn("values 1 a ['mine', 'tiny']", self.muster("run", "--requirements=pyproject.toml", "main.py"))
 
+    @pytest.mark.full
     def test_muster_run_trains_with_the_embedded_package(self):
         import torch
 

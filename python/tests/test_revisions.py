@@ -7,6 +7,7 @@ import json
 import shutil
 import sys
 
+import pytest
 from replay_case import contents
 from revision_case import PROGRAM, ClusterCase, LocalCase
 
@@ -44,6 +45,7 @@ class BothPlaces:
 
 
 class LocalTest(BothPlaces, LocalCase):
+    @pytest.mark.full
     def test_rewind_with_edited_code_keeps_the_steps_of_earlier_revisions(self):
         self.python = sys.executable
         self.start("1")
@@ -65,6 +67,7 @@ class LocalTest(BothPlaces, LocalCase):
         self.assertIn("is at step 4", self.start("2"))
         self.assertEqual(self.revisions(), [(1, 4), (5, 8)])
 
+    @pytest.mark.full
     def test_program_that_restarts_after_an_edit_runs_the_code_of_its_run(self):
         self.python = sys.executable
         self.start("2", "--name=undisturbed")

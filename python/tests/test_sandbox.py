@@ -8,6 +8,7 @@ import sys
 import unittest
 from pathlib import Path
 
+import pytest
 from launcher import LONG_DETECT, MUSTER, TIMEOUT_S, LauncherTest
 from replay_case import contents
 from warm_python import warm_python
@@ -119,11 +120,13 @@ class SandboxTest(LauncherTest):
     def test_writable_must_be_a_folder(self):
         self.assertIn("--writable a/b: ", self.trial("check", "--writable=a/b", "true", code=2))
 
+    @pytest.mark.full
     def test_ranks_and_restarts_share_files_and_each_run_starts_from_the_real_ones(self):
         # This interpreter is not a descendant of the command, so no overlay protects the files.
         command = [warm_python(), TESTS / "sandboxed_loop.py", "../outputs"]
         self.assertNotIn("skipped", self.trial("check", "--steps=4", *command))
 
+    @pytest.mark.full
     def test_finished_run_is_unchanged_by_trials(self):
         command = ["--", sys.executable, TESTS / "sandboxed_loop.py", self.root / "outputs"]
         self.trial("bench", "--warmup=2", "--steps=1", "--shards=2", *command)

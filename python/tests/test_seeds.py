@@ -45,6 +45,7 @@ class SeedTest(EverydayCase):
         self.start(folder, "--state=other", SEED="2", EPOCHS="2")
         self.assertEqual(self.take("weights")[-1], expected)
 
+    @pytest.mark.full
     def test_all_processes_use_the_first_ranks_first_seed(self):
         for seed in (0, 5):
             self.write(options=f"seed={seed}, shards=8")
@@ -56,6 +57,7 @@ class SeedTest(EverydayCase):
             expected, actual = self.take("weights")
             self.assertEqual(actual, expected)
 
+    @pytest.mark.full
     def test_other_generators_are_seeded_unless_the_script_has_done_so(self):
         draw = 'note("draws", (random.random(), numpy.random.rand()))'
         self.write(before_import=f"import random, numpy; {draw}")
@@ -71,6 +73,7 @@ class SeedTest(EverydayCase):
         self.assertEqual(self.take("draws"), ["(0.13436424411240122, 0.417022004702574)"])
         self.assertRegex(output, "train.py, line 13 uses a set.*PYTHONHASHSEED=0")
 
+    @pytest.mark.full
     def test_drawn_seed_is_refused_for_a_new_job_but_not_on_resuming(self):
         self.write(before_import="import random", setup=DRAW)
         self.assertRegex(self.start("--nproc=2", code=1), "the seed 6312 was drawn from random.*--allow drawn-seed")
@@ -90,6 +93,7 @@ class SeedTest(EverydayCase):
         self.write(before_import="import random; random.seed(0)", setup=DRAW)
         self.assertEqual(self.run_alone(), BATCH)
 
+    @pytest.mark.full
     def test_first_step_of_an_extended_run_has_the_new_rate(self):
         for schedule in (
             "OneCycleLR(optimizer, 0.1, total_steps=4 * epochs)",

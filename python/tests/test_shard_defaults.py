@@ -4,6 +4,7 @@ import json
 import re
 import subprocess
 
+import pytest
 from everyday_case import KILL_IN_STEP_3, EverydayCase
 from launcher import LONG_DETECT, MUSTER
 from warm_python import warm_python
@@ -29,6 +30,7 @@ class LocalRunTest(ShardsCase):
         subprocess.run([warm_python(), "train.py"], cwd=self.directory, env=self.environment, check=True)
         self.assertEqual(self.shards(), 1)
 
+    @pytest.mark.full
     def test_job_keeps_the_maximum_of_its_range_on_fewer_and_more_ranks(self):
         self.write()
         self.start("--nproc=1:2", "--name=whole", EPOCHS="3")
@@ -61,6 +63,7 @@ class LocalRunTest(ShardsCase):
         self.start("--nproc=1", EPOCHS="2")
         self.assertEqual(self.shards(), 2)
 
+    @pytest.mark.full
     def test_check_has_a_shard_for_each_of_its_ranks(self):
         self.write()
         for flags, expected in [([], 2), (["--nproc=3"], 3)]:

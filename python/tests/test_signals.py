@@ -12,6 +12,7 @@ import signal
 import subprocess
 import sys
 
+import pytest
 import torch
 from launcher import MUSTER, LauncherTest
 from warm_python import warm_python
@@ -83,6 +84,7 @@ class SignalTest(LauncherTest):
         length = len(launcher.read(phase)) + (1 if phase == "end" else rng.randint(1, 12))
         launcher.wait_until(lambda: len(launcher.read(phase)) >= length or launcher.read("end"))
 
+    @pytest.mark.full
     def test_signals_to_all_processes_lose_no_step(self):
         rng = random.Random(int(os.environ.get("SIGNAL_SEED", 0)))
         num_rounds = int(os.environ.get("SIGNAL_ROUNDS", 3))
@@ -126,6 +128,7 @@ class SignalTest(LauncherTest):
     def last_checkpoint(self, launcher):
         return max((event["step"] for event in self.events(launcher, "checkpoint")), default=0)
 
+    @pytest.mark.full
     def test_wrapped_program_survives_sigterm_and_can_terminate_its_children(self):
         command = ("sh", "-c", '"$0" main.py; true', sys.executable)
         launcher = self.launch(self.folder(main=PROGRAM), *OPTIONS, command=command, CHILDREN="20", HANG="update")

@@ -4,12 +4,14 @@ import json
 import subprocess
 import sys
 
+import pytest
 from everyday_case import KILL_IN_STEP_3, EverydayCase
 from launcher import LONG_DETECT, MUSTER
 from warm_python import warm_python
 
 
 class StartTest(EverydayCase):
+    @pytest.mark.full
     def test_program_chooses_its_shards_in_one_start_and_keeps_them(self):
         self.write(options="shards=4", before_loop='if run.is_first: note("first")')
         self.start("--nproc=2")
@@ -64,6 +66,7 @@ class WrapperTest(EverydayCase):
         (self.directory / "launch.sh").write_text(line.format(f"{python or warm_python()} train.py"))
         return self.muster("run", "--fresh", "--", "bash", "launch.sh", **options)
 
+    @pytest.mark.full
     def test_kill_is_recovered_whatever_the_shell_makes_of_it(self):
         self.write(inner=KILL_IN_STEP_3)
         for line in ("{}; exit", "{} | tee log", "PYTHONPATH=${{PYTHONPATH#*:}} {} || exit 1", "until {}; do :; done"):
@@ -73,6 +76,7 @@ class WrapperTest(EverydayCase):
         weights = self.take("weights")
         self.assertEqual(weights, weights[:1] * 4)
 
+    @pytest.mark.full
     def test_failure_is_not_hidden_by_a_pipe_or_by_a_child(self):
         child = "if not os.fork(): os._exit(0)"
         self.write(before_loop=child, inner="if run.step == 2: raise SystemExit(7)")

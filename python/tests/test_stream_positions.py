@@ -327,6 +327,7 @@ def failing(errors):
     return lambda: muster.Stream(open_shard)
 
 
+@pytest.mark.full
 def test_io_error_reopens_the_stream_at_its_position():
     wrapped = ValueError("no shard")
     wrapped.__cause__ = TimeoutError()

@@ -5,6 +5,7 @@ import random
 import unittest
 
 import muster
+import pytest
 import torch
 from loops import INPUTS, LABELS, classify, start
 from restart_simulation import flat_weights, run_program
@@ -87,6 +88,7 @@ class StreamTest(unittest.TestCase):
         expected, _ = train(DataLoader(range(16), batch_sampler=batches), epochs=2)
         torch.testing.assert_close(weights, expected, rtol=0, atol=1e-6)
 
+    @pytest.mark.full
     def test_restarts_change_nothing(self):
         for kind in Rows, Shuffled, Resumable, Buffered:
             for make in (lambda kind=kind: DataLoader(kind(range(16)), 3), lambda kind=kind: per_shard(kind)):

@@ -156,10 +156,12 @@ class RanksTest(AccelerateTest):
         edits = {"accelerator.completed_steps": "accelerator.completed_steps // 2"}
         self.assert_fails("global_step is 4 after step 7", edits, ranks=1, kills=[kill("forward", 6)])
 
+    @pytest.mark.full
     def test_data_that_is_divided_by_process_index_is_refused(self):
         edits = {"rows[:39]": "rows[accelerator.process_index : 39 : 3]"}
         self.assert_fails("does not support training data that is divided by rank", edits, ranks=1)
 
+    @pytest.mark.full
     def test_work_that_is_divided_by_process_index_is_refused(self):
         edits = {
             "# Before training.": "index = accelerator.process_index",
@@ -170,6 +172,7 @@ class RanksTest(AccelerateTest):
         edits = {"rows[:39]": "rows[accelerator.process_index :: accelerator.num_processes]"}
         self.assert_fails("divides work by rank", edits)
 
+    @pytest.mark.full
     def test_trial_changes_nothing_in_a_script_that_prints_its_index(self):
         lines = [
             "with accelerator.main_process_first(): print(accelerator.process_index)",
@@ -179,6 +182,7 @@ class RanksTest(AccelerateTest):
         self.assertIn("starts once more as rank 1", actual.output)
         self.assert_identical(actual, self.train())
 
+    @pytest.mark.full
     def test_ranks_with_different_seeds_are_refused(self):
         edits = {"Average()": "Average()\ntorch.manual_seed(accelerator.process_index)"}
         self.assert_fails("torch.manual_seed", edits, ranks=2)

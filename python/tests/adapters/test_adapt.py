@@ -56,6 +56,7 @@ class StockTest(AdaptTest):
     def test_subclass_matches_two_processes(self):
         self.assert_matches_stock()
 
+    @pytest.mark.full
     def test_labels_are_counted_per_process_if_the_script_asks_for_it(self):
         self.assert_matches_stock(average_tokens_across_devices=False, dataloader_drop_last=True)
 
@@ -107,6 +108,7 @@ class RanksTest(AdaptTest):
         self.assertIn("using only 2 of the 3 ranks", self.output)
         torch.testing.assert_close(actual, expected, atol=0, rtol=0)
 
+    @pytest.mark.full
     def test_submitted_job_keeps_the_batch_of_its_first_submission(self):
         expected = self.train("--adapt", "--shards=2", lr_scheduler_type="constant")
         folder = self.folder()

@@ -46,6 +46,7 @@ def assert_survives_a_kill(folder, expected, processes=2, **settings):
     torch.testing.assert_close(killed, expected, atol=0, rtol=0)
 
 
+@pytest.mark.full
 def test_boxes_are_counted_over_all_shards_through_a_kill(tmp_path):
     adapted, output = compare_with_torchrun(tmp_path, task="detection")
     assert output.count("warning:") == output.count("sums over all processes") == 1

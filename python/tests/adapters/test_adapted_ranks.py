@@ -33,6 +33,7 @@ def test_script_matches_two_processes_and_survives_a_kill(tmp_path, variation):
     torch.testing.assert_close(killed, adapted, atol=0, rtol=0)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("variation", "data"),
     [
@@ -48,6 +49,7 @@ def test_data_that_is_divided_by_rank_is_refused(tmp_path, variation, data):
     assert "ranks_script.py:" in output
 
 
+@pytest.mark.full
 def test_failed_trial_is_refused_unless_it_is_allowed(tmp_path):
     _, output = train(tmp_path, "needs_first", code=1)
     assert re.search("a trial run as rank 1 failed .*only rank 0 can start.*--allow failed-trial", output)
@@ -56,6 +58,7 @@ def test_failed_trial_is_refused_unless_it_is_allowed(tmp_path):
     assert re.search("warning: .*a trial run as rank 1 failed", output)
 
 
+@pytest.mark.full
 def test_job_of_an_earlier_release_is_told_about_its_processes_and_has_its_data_compared(tmp_path):
     train(tmp_path, "sliced", options=["--adapt", "--shards=2", "--allow=divided-data"])
     _, output = train(tmp_path, "sliced", "earlier", code=1, MUSTER_FORCE_RESUME="1")
@@ -63,6 +66,7 @@ def test_job_of_an_earlier_release_is_told_about_its_processes_and_has_its_data_
     assert "training data that is divided by rank" in output
 
 
+@pytest.mark.full
 def test_work_that_is_divided_after_training_is_refused_and_the_state_is_kept(tmp_path):
     _, output = train(tmp_path, "predicts", code=1)
     line = SCRIPT.read_text().partition("rows[position::count]")[0].count("\n") + 1
@@ -76,6 +80,7 @@ def test_work_that_is_divided_after_training_is_refused_and_the_state_is_kept(tm
     assert (tmp_path / "predictions").exists()
 
 
+@pytest.mark.full
 def test_gathered_values_may_be_logged_but_not_enter_the_loss(tmp_path):
     _, output = train(tmp_path / "logged", "logs_gathered")
     assert output.count("warning: accelerator.gather_for_metrics at ") == 1

@@ -69,6 +69,7 @@ class StockCheckTest(unittest.TestCase):
 
 
 class DifferenceTest(StockCheckTest):
+    @pytest.mark.full
     def test_negatives_that_stay_local_are_found(self):
         command = self.planted("lightning", "gathered-negatives")
         self.assert_fails(command, step=1, message="the gradient of", cause="gathers negatives")
@@ -98,6 +99,7 @@ class DifferenceTest(StockCheckTest):
 
 
 class OrdinaryTest(StockCheckTest):
+    @pytest.mark.full
     def test_unseeded_script_with_noise_and_augmentation_passes(self):
         note = "draws random numbers, which come from Muster's seeds; the update was compared"
         self.assert_passes(self.planted("transformers", "augmentation"), note=note)

@@ -231,6 +231,7 @@ class DeepSpeedTest(TransformersTest):
 
 
 class TrainingTest(DeepSpeedTest):
+    @pytest.mark.full
     def test_sections_match_deepspeed_and_survive_a_kill(self):
         expected = self.train(zero(2, **SECTIONS), ranks=2)
         self.assert_matches(expected, WITH_SECTIONS)
@@ -245,6 +246,7 @@ class TrainingTest(DeepSpeedTest):
         self.assertIn("clipping at 1.0 (DeepSpeed's default", self.output)
         self.assertNotIn("warning: ZeRO", self.output)
 
+    @pytest.mark.full
     @needs_groups
     def test_stage_3_in_a_group_matches_deepspeed(self):
         self.assert_matches(self.train(zero(3, **SECTIONS), layout=GROUP), WITH_SECTIONS)

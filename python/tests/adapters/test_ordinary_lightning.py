@@ -2,6 +2,7 @@
 
 from pathlib import Path
 
+import pytest
 import torch
 from script_runner import ScriptRunner
 
@@ -16,6 +17,7 @@ def train(folder, *options, variations=(), ranks=1, kills=(), code=0):
     return outcome.output
 
 
+@pytest.mark.full
 def test_script_matches_ddp_and_survives_a_kill(tmp_path):
     train(tmp_path / "stock", "--torchrun", "--max-restarts=0", ranks=2)
     output = train(tmp_path / "adapted", "--adapt", "--shards=2", "--allow=divided-work", variations=["twice"], code=1)

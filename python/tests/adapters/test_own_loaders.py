@@ -9,6 +9,7 @@ import muster.accelerate
 import muster.lightning
 import muster.transformers
 import own_loaders as own
+import pytest
 import torch
 import transformers
 from lightning_case import LightningTest
@@ -54,6 +55,7 @@ class Classifier(L.LightningModule):
 
 
 class LightningLoaderTest(LightningTest):
+    @pytest.mark.full
     def test_fit_matches_the_stock_trainer_through_restarts(self):
         for create in (
             lambda: own.Scaling(rows(), 3),

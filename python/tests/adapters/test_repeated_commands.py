@@ -129,6 +129,7 @@ class SequenceTest(RepetitionCase):
         result = self.try_muster("run", "--detect-ms=20000", *self.command(epochs, ()), **self.variables())
         return result.returncode, result.stdout + result.stderr
 
+    @pytest.mark.full
     def test_short_sequence(self):
         self.check_sequence(seed=5, length=4)
 

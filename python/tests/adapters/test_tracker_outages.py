@@ -93,6 +93,7 @@ class TrackerOutageTest(ReplayCase):
         shutil.copy(Path(__file__).with_name("tracker_server.py"), self.directory)
         self.start(MLFLOW_SCRIPT)
 
+    @pytest.mark.full
     def test_deleted_wandb_run_is_replaced_once(self):
         deleted = self.wandb_id_after(1)
         self.server.deleted[deleted] = 410

@@ -144,6 +144,7 @@ class HostMemoryTest(GpuCase):
         precision = [option for option in options if option == NO_MASTER_WEIGHTS]
         self.assertEqual(self.state_hashes(outcomes[1]), self.state_hashes(self.train(1, *precision, steps=2)))
 
+    @pytest.mark.full
     def test_start_and_resume_take_no_host_copy(self):
         self.check_resume()
 

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import gpu_standin
 import muster
+import pytest
 import sparse_models
 import torch
 from device_case import GPU, RUNNER
@@ -23,6 +24,7 @@ class SparseModelsTest(unittest.TestCase):
             self.assertEqual(Path(folder, "killed").exists(), len(variables) > 1)
             return torch.load(Path(folder, "changes.pt"))
 
+    @pytest.mark.full
     def test_results_are_those_of_the_cpu_through_kills_with_the_state_on_the_host_or_the_device(self):
         on_host = self.train(1, DEVICE="cuda", KILL_UPDATE_AT="5")
         torch.testing.assert_close(on_host, self.train(1, DEVICE="cpu"))

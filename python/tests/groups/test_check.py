@@ -45,6 +45,7 @@ class CheckTest(GroupTest):
     def assert_all_pass(self, scenarios):
         self.assertEqual([scenario["result"] for scenario in scenarios.values()], ["passed"] * 5, scenarios)
 
+    @pytest.mark.full
     def test_correct_program_passes(self):
         scenarios = self.check()
         self.assert_all_pass(scenarios)

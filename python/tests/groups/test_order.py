@@ -59,6 +59,7 @@ class OrderTest(GroupTest):
         self.assertEqual((len(faults.victims()), faults.recomputed_steps()), (2, set()))
         self.assertEqual(reordered_steps(folder), list(range(4, 12)))
 
+    @pytest.mark.full
     def test_group_stays_idle_while_an_intact_one_trains(self):
         # After the kill, the idle group must not take over from the one that is restarting.
         folder = self.prepare("other-when-late")

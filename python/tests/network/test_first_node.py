@@ -113,6 +113,7 @@ class FirstNodeCase(SiteTest):
 
 
 class SurvivorTest(FirstNodeCase):
+    @pytest.mark.full
     def test_edited_program_resumes_and_a_later_commit_deletes_the_saved_files(self):
         site = self.lose_all_nodes(self.train(LOOP, num_hosts=3))
         (site.folder / "main.py").write_text(LOOP + "print('edited')")
@@ -172,6 +173,7 @@ class SurvivorTest(FirstNodeCase):
         # The copies of a state are sent while the next step is computed.
         self.assert_resumes(site, "--group-size=2", "--nproc=2", steps=(STEP - 1, STEP))
 
+    @pytest.mark.full
     def test_built_in_model(self):
         self.check_built_in_model()
 

@@ -117,6 +117,7 @@ class LauncherCase(SiteTest):
 
 
 class OneRankTest(LauncherCase):
+    @pytest.mark.full
     def test_script_has_a_process_group_on_its_own_port(self):
         worlds, output = self.run_on_hosts(1, [], COMMANDS["spawn"])
         self.assertEqual(worlds, ["world of 2"], output)
@@ -133,6 +134,7 @@ class OneRankTest(LauncherCase):
         worlds, output = self.run_on_hosts(2, ["--nnodes=2"], ["sh", "-c", script])
         self.assertEqual(worlds, ["world of 2"], output)
 
+    @pytest.mark.full
     def test_lightning_names_the_option_for_its_own_launcher(self):
         _, output = self.run_on_hosts(1, [], [PYTHON, "lit.py", "1"], code=1)
         self.assertRegex(output, "does not match the world size.*--nodes")

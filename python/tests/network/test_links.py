@@ -34,6 +34,7 @@ class DeadLinkTest(JobTest):
         job.assert_no_step_was_lost()
         return job
 
+    @pytest.mark.full
     def test_wrong_mtu_on_the_first_host(self):
         job = self.break_link(DEVICE, Host.drop_jumbo_frames, 0, PATIENT)
         self.assertRegex(job.hosts[0].log(), r"has a dead link: no data arrives .*10\.41\.0\.10")

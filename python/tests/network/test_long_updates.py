@@ -21,6 +21,7 @@ class LongSaveTest(JobTest):
         self.assertEqual({entry.pid for entry in job.entries() if entry.host == save.host}, {save.pid})
         job.assert_no_step_was_lost()
 
+    @pytest.mark.full
     def test_save_outlasts_the_loss_of_another_rank(self):
         self.assert_save_completes(DEVICE, 20, "--detect-ms=4000")
 

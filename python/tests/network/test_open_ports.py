@@ -5,6 +5,7 @@ import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 
+import pytest
 from hosts import SiteTest, run
 from launcher import MUSTER
 
@@ -104,6 +105,7 @@ class OpenPortsTest(SiteTest):
         self.assertEqual(nodes.count('"capacity"'), 2, nodes)
         self.assertFalse((self.project / "intruded").exists())
 
+    @pytest.mark.full
     def test_cluster_follows_its_own_instructions(self):
         owner = self.account("owner")
         address = f"{self.first.address()}:4600"
@@ -118,16 +120,19 @@ class OpenPortsTest(SiteTest):
         self.first.call(MUSTER, "submit", "--name=job", "--nproc=2:2", *PROGRAM, **owner)
         self.assert_closed()
 
+    @pytest.mark.full
     def test_nodes_find_their_key_in_a_shared_home(self):
         self.start_node(self.first)
         self.start_node(self.second)
         self.assert_closed()
 
+    @pytest.mark.full
     def test_slurm_tasks_find_their_key_in_a_shared_home(self):
         self.start_task(self.first)
         self.start_task(self.second)
         self.assert_closed()
 
+    @pytest.mark.full
     def test_hosts_get_their_key_over_ssh(self):
         home = self.account("remote")["HOME"]
         addresses = {"client": self.first.address(), "server": self.second.address()}
@@ -143,6 +148,7 @@ class OpenPortsTest(SiteTest):
         self.start_node(self.second, "--insecure", account="other")
         self.assert_closed(may_join=True)
 
+    @pytest.mark.full
     def test_launcher_without_a_shared_folder_is_told_to_set_a_token(self):
         for start in (self.start_node, self.start_task):
             with self.subTest(start.__name__):

@@ -92,6 +92,7 @@ class RandomFaultCase(JobTest):
 
 
 class OneSeedTest(RandomFaultCase):
+    @pytest.mark.full
     def test_killed_program(self):
         # This seed strikes early, so it lands in a transfer even on a slow machine.
         self.check(DEVICE, seed=140)

@@ -2,6 +2,7 @@
 
 import sys
 
+import pytest
 from hosts import SiteTest
 from launcher import MUSTER
 
@@ -77,6 +78,7 @@ class PortRangeTest(SiteTest):
         for host in site.hosts:
             self.assertIn("counter packets 0 ", host.call("nft", "list", "ruleset"))
 
+    @pytest.mark.full
     def test_job_survives_a_kill_behind_a_firewall(self):
         site = self.firewalled_site(LOOP)
         for host in site.hosts:

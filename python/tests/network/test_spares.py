@@ -19,6 +19,7 @@ optimizer = """,
 
 
 class OptionTest(LauncherTest):
+    @pytest.mark.full
     def test_spares_are_added_to_a_total_and_taken_from_a_node(self):
         for option in ("--nproc=2", "--nproc-per-node=3"):
             folder = self.folder(main=PROGRAM.replace("epochs=160", "epochs=1"))
