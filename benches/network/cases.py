@@ -31,6 +31,11 @@ class Workload:
         return self.num_hosts * self.ranks_per_host
 
     @property
+    def state_bytes(self) -> int:
+        """The size of the float32 parameters, and of AdamW's two moments."""
+        return 3 * 4 * self.num_parameters
+
+    @property
     def ring_bytes(self) -> float:
         """The bytes that each machine sends in a ring all-reduce of float32 gradients."""
         return 2 * (self.num_hosts - 1) / self.num_hosts * 4 * self.num_parameters

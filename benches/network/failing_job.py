@@ -25,8 +25,6 @@ from .job import PROGRAMS, STEP_TIMEOUT_S, variables_for
 WORKLOAD = Workload(num_hosts=4, backward_s=0.6)
 # A ring all-reduce takes half of the backward passes.
 LINK_BYTES_PER_S = WORKLOAD.ring_bytes / (0.5 * WORKLOAD.backward_s)
-# The parameters, and AdamW's two moments.
-STATE_BYTES = 3 * 4 * WORKLOAD.num_parameters
 # All systems give up on a silent machine after this time.
 TIMEOUT_S = 3
 
@@ -43,6 +41,8 @@ class Setup:
     system: System
     num_shards: int
     has_spare: bool
+    workload: Workload = WORKLOAD
+    link_bytes_per_s: float = LINK_BYTES_PER_S
 
 
 class Update(NamedTuple):
@@ -55,18 +55,27 @@ class Update(NamedTuple):
     num_samples: int
 
 
+class Mark(NamedTuple):
+    """A point that a program of Muster has reached: "loop" or "forward"."""
+
+    time_s: float
+    host: int
+    name: str
+
+
 class FailingJob:
     """The launchers of all machines. They end with ``stack``. The first machine never fails."""
 
     def __init__(self, setup: Setup, muster: str, folder: Path, stack: ExitStack) -> None:
         self.updates: list[Update] = []
+        self.marks: list[Mark] = []
         self._setup = setup
         self._muster = muster
         self._folder = folder
         self._stack = stack
-        self._num_hosts = WORKLOAD.num_hosts + setup.has_spare
-        self._site = Site(self._num_hosts, 0, folder, stack)
-        self._site.limit_links(LINK_BYTES_PER_S)
+        self._num_hosts = setup.workload.num_hosts + setup.has_spare
+        self.site = Site(self._num_hosts, 0, folder, stack)
+        self.site.limit_links(setup.link_bytes_per_s)
         self._listener = stack.enter_context(socket.socket(socket.AF_UNIX))
         self._listener.bind(str(folder / "steps"))
         self._listener.listen()
@@ -77,8 +86,8 @@ class FailingJob:
     def start_host(self, host: int) -> None:
         home = self._folder / f"node{host}-{time.monotonic_ns()}"
         home.mkdir()
-        self._site.set_link(host, is_up=True)
-        command = self._site.command_on(host, self._command(host))
+        self.site.set_link(host, is_up=True)
+        command = self.site.command_on(host, self._command(host))
         with (self._folder / "log").open("a") as log:
             launcher = subprocess.Popen(
                 command, cwd=home, env=self._variables(home), stdin=subprocess.DEVNULL, stdout=log, stderr=log
@@ -89,7 +98,7 @@ class FailingJob:
     def lose_host(self) -> int:
         """Power off a machine that trains, and return its number."""
         host = self._victim().host
-        self._site.set_link(host, is_up=False)
+        self.site.set_link(host, is_up=False)
         self._launchers[host].kill()
         return host
 
@@ -108,10 +117,10 @@ class FailingJob:
         first = len(self.updates)
         while True:
             hosts = [update.host for update in self.updates[first:]]
-            if sum(hosts.count(host) >= count for host in set(hosts)) >= WORKLOAD.num_hosts:
+            if sum(hosts.count(host) >= count for host in set(hosts)) >= self._setup.workload.num_hosts:
                 return
             if time.monotonic() > deadline_s or self._launchers[0].poll() is not None:
-                raise self._stopped()
+                raise self.stopped()
             self.run_until(time.monotonic() + 0.05)
 
     def _victim(self) -> Update:
@@ -121,10 +130,11 @@ class FailingJob:
         newest = self.updates[-1].step
         recent = [it for it in self.updates[-2 * self._num_hosts :] if it.host and it.step >= newest - 1]
         if not recent or time.monotonic() - recent[-1].time_s > 2 * TIMEOUT_S:
-            raise self._stopped()
+            raise self.stopped()
         return min(reversed(recent), key=lambda update: update.host)
 
-    def _stopped(self) -> ReportError:
+    def stopped(self) -> ReportError:
+        """Return the error for a job that makes no progress."""
         log = (self._folder / "log").read_text()
         return ReportError(f"{self._setup.system.value} does not train:\n{log[-6000:]}")
 
@@ -133,13 +143,15 @@ class FailingJob:
         with connection:
             # The kernel translates the process id from the machine's namespace.
             pid, _, _ = struct.unpack("3i", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
-            if message := connection.recv(1024):
-                name, step, num_samples = json.loads(message)
-                self.updates.append(Update(time.monotonic(), int(name.removeprefix("node")), pid, step, num_samples))
+            match json.loads(connection.recv(1024) or "null"):
+                case [host, step, num_samples]:
+                    self.updates.append(Update(time.monotonic(), host, pid, step, num_samples))
+                case [host, name]:
+                    self.marks.append(Mark(time.monotonic(), host, name))
 
     def _command(self, host: int) -> list[str]:
         setup = self._setup
-        size = WORKLOAD.num_hosts
+        size = setup.workload.num_hosts
         if setup.system is System.TORCHRUN:
             rendezvous = f"is_host={int(host == 0)},last_call_timeout=1,keep_alive_interval=1"
             return [
@@ -168,14 +180,14 @@ class FailingJob:
 
     def _variables(self, home: Path) -> dict[str, str]:
         setup = self._setup
-        workload = replace(WORKLOAD, group_size=int(setup.system is System.GROUPS))
+        workload = replace(setup.workload, group_size=int(setup.system is System.GROUPS))
         variables = variables_for(workload, Launch(num_micro_batches=setup.num_shards // workload.num_ranks), home)
         return {name: value for name, value in variables.items() if not name.lower().endswith("_proxy")} | {
             "STEP_SOCKET": str(self._folder / "steps"),
             "RUNS_FREELY": "1",
             "TIMEOUT_S": str(TIMEOUT_S),
             "CHECKPOINT": str(self._folder / "checkpoint.pt"),
-            "TRANSFER_S": str(STATE_BYTES / LINK_BYTES_PER_S),
+            "TRANSFER_S": str(workload.state_bytes / setup.link_bytes_per_s),
             "HAS_SPARE": "1" if setup.has_spare else "",
             "TORCHFT_LIGHTHOUSE": f"http://{address(0)}:29510",
             # Restarts otherwise find the keys of the previous attempt.

@@ -53,6 +53,15 @@ class Site:
         """Connect or disconnect a machine. Its peers get no notice."""
         _run(f"ip link set {self._hosts[number]} {'up' if is_up else 'down'}")
 
+    def time_stream(self, num_bytes: int) -> float:
+        """Return the seconds that one TCP connection takes to send this much from the first machine to the second."""
+        stream = [sys.executable, str(Path(__file__).with_name("programs") / "stream.py")]
+        with subprocess.Popen(self.command_on(1, stream), stdout=subprocess.PIPE, text=True) as receiver:
+            assert receiver.stdout is not None
+            port = receiver.stdout.readline()
+            subprocess.run(self.command_on(0, [*stream, address(1), port, str(num_bytes)]), check=True)
+            return float(receiver.stdout.read())
+
     def bytes_sent(self) -> list[int]:
         """Return the bytes that each machine has sent, which its port on the switch has received."""
         lines = Path("/proc/net/dev").read_text().splitlines()

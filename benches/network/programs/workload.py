@@ -114,6 +114,16 @@ def end_step() -> None:
 
 def report_step(step: int, num_samples: int) -> None:
     """Report an update and the size of its global batch, without waiting."""
+    _report(step, num_samples)
+
+
+def mark(name: str) -> None:
+    """Report that a job that runs freely has reached a point."""
+    if RUNS_FREELY:
+        _report(name)
+
+
+def _report(*values: object) -> None:
     with socket.socket(socket.AF_UNIX) as connection:
         connection.connect(os.environ["STEP_SOCKET"])
-        connection.sendall(json.dumps([socket.gethostname(), step, num_samples]).encode())
+        connection.sendall(json.dumps([int(socket.gethostname().removeprefix("node")), *values]).encode())
