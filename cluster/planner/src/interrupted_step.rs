@@ -30,8 +30,10 @@ pub(super) fn plan_recovery_step(
     parts.resize(size, RankRecovery::default());
     assign_missing(&mut parts, num_shards);
     // With a sharded optimizer state, the transfer holds little more than the step number, so one
-    // source suffices.
-    let max_sources = if is_sharded { 1 } else { MAX_SOURCES };
+    // source suffices. A state for a device is loaded as it arrives, and the parts of further
+    // sources would pile up in host memory meanwhile.
+    let has_one_source = is_sharded || spec.has_resident_state();
+    let max_sources = if has_one_source { 1 } else { MAX_SOURCES };
     plan_catch_up(&mut parts, survivors, step, max_sources);
     let is_evaluated = |report: &&CloseReport| report.step == Some(step) && report.evaluated;
     RecoveryPlan {

@@ -74,6 +74,7 @@ scenarios! {
     isolated_machine_below_min
     isolated_machine_with_sharded_state
     contiguous_shards
+    device_state_source
     recoveries_without_progress
     all_ranks_gone
     abandoned_state

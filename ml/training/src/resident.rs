@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use muster_cluster::tree::IndexRange;
 
+use crate::Progress;
 use crate::error::Error;
 
 /// The nodes of the reduction tree whose sums each rank contributes to a step, indexed by rank.
@@ -90,8 +91,14 @@ pub trait ResidentState {
 
     /// Copies the state to the host, where [`TrainingState`](crate::TrainingState) reads it.
     fn copy_to_host(&mut self) -> Result<(), Error>;
-    /// Returns a range of the state. A large state is not copied to the host whole for that.
-    fn read_values(&mut self, range: Range<usize>) -> Result<Vec<f32>, Error>;
+    /// Returns the first values of a range of the state, in chunks. A large state is never copied to
+    /// the host whole.
+    fn read_values(&mut self, range: Range<usize>) -> Result<Vec<Vec<f32>>, Error>;
+    /// Overwrites the next values of a state that is not sharded, starting over at offset 0. The state
+    /// is invalid until all of it has been written, and [`Self::load_written_state`] has followed.
+    fn write_values(&mut self, offset: usize, values: &[f32]) -> Result<(), Error>;
+    /// Makes the program continue from the written state.
+    fn load_written_state(&mut self, progress: Progress) -> Result<(), Error>;
     /// Makes the program keep a host copy of its state and pass its gradients through the rank from
     /// now on.
     fn use_host_copy(&mut self) -> Result<(), Error>;

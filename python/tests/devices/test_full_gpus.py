@@ -81,6 +81,33 @@ LARGE_LOOP = """
             report("step", step=run.step + 1, peak_mib=peak_bytes >> 20)
 """
 
+# The sender of the state stops before its second piece, until the joining rank has moved one to its GPU.
+STALLED_TRANSFER = """
+    import pathlib, time
+    from muster._state.state import State
+    sending = pathlib.Path("sending")
+    uploaded = pathlib.Path("uploaded")
+    num_pieces = 0
+
+    def take_snapshot(state, path, plan, original=State.take_snapshot):
+        global num_pieces
+        if run.step > 0 and not plan["summed"]:
+            sending.touch()
+            num_pieces += 1
+            while num_pieces == 2 and not uploaded.exists():
+                time.sleep(0.01)
+            kill_point("piece", num_pieces)
+        original(state, path, plan)
+
+    def upload(state, ranges, original=State.upload):
+        original(state, ranges)
+        if sending.exists():
+            uploaded.touch()
+
+    State.take_snapshot = take_snapshot
+    State.upload = upload
+"""
+
 
 class SurvivorTest(GpuCase):
     def check(self, ranks, *options, micro_batch_size=1, **variables):
@@ -156,6 +183,13 @@ class HostMemoryTest(GpuCase):
     def test_replacement_receives_the_state_in_pieces(self):
         killed = self.train("3:3", steps=3, kills=[kill("forward", 2)])
         self.assertLess(max(line["peak_mib"] for line in lines(killed, "step")), 45, killed.output)
+        self.assertEqual(self.state_hashes(killed), self.state_hashes(self.train(1, steps=3)))
+
+    @pytest.mark.full
+    def test_half_received_state_is_replaced_if_its_sender_is_killed(self):
+        kills = [kill("forward", 2), kill("piece", 2)]
+        killed = self.run_script(STALLED_TRANSFER + LARGE_LOOP, "3:3", "--shards=3", STEPS="3", kills=kills)
+        self.assertNotIn("falling back", killed.output)
         self.assertEqual(self.state_hashes(killed), self.state_hashes(self.train(1, steps=3)))
 
     @pytest.mark.full

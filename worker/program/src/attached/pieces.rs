@@ -13,6 +13,10 @@ use super::{Position, ProgramTrainer, unavailable};
 /// The number of values in a piece. A state that is no larger moves whole.
 pub(super) const PIECE_LEN: usize = (32 << 20) / size_of::<f32>();
 
+/// The number of values that are sent to a joining rank at a time. The allocator reuses buffers of
+/// this size, but would map new pages for each piece.
+pub(super) const CHUNK_LEN: usize = (4 << 20) / size_of::<f32>();
+
 /// The ranges that have been written to the shared memory, and not yet moved to the device.
 #[derive(Debug, Default)]
 pub(super) struct Upload {

@@ -10,13 +10,13 @@ use std::time::Duration;
 
 use muster_cluster::job::JobSpec;
 use muster_training::resident::{AllGather, GroupOperation, GroupOutcome, Holdings, ResidentState};
-use muster_training::{Error, SharedValues, log_warning};
+use muster_training::{Error, Progress, SharedValues, log_warning};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::abort::AbortPipe;
 use super::commands::{Command, ResidentSettings, split_payloads, to_pairs};
 use super::memory::Memory;
-use super::pieces::PIECE_LEN;
+use super::pieces::{CHUNK_LEN, PIECE_LEN, Upload};
 use super::segments::Segments;
 use super::snapshot_plan::{SnapshotPlan, allocation_error};
 use super::wire::{Hello, Reply, Request};
@@ -45,6 +45,8 @@ pub(super) struct Resident {
     pub(super) is_on_host: bool,
     /// The target of snapshots. It is reused, because allocating and pinning it is slow.
     snapshot_memory: Option<Memory>,
+    /// The received values that have not been moved to the device yet.
+    upload: Upload,
     device_time_per_shard: Option<Duration>,
     /// `None` unless the optimizer state is sharded.
     pub(super) segments: Option<Segments>,
@@ -86,6 +88,7 @@ impl Resident {
             moves_in_pieces,
             is_on_host: !moves_in_pieces,
             snapshot_memory: None,
+            upload: Upload::default(),
             device_time_per_shard: None,
             segments: is_sharded.then(Segments::default),
         }))
@@ -340,10 +343,30 @@ impl ResidentState for ProgramTrainer {
         Ok(())
     }
 
-    fn read_values(&mut self, range: Range<usize>) -> Result<Vec<f32>, Error> {
-        let mut values = Vec::with_capacity(range.len());
-        self.read_in_pieces(&[range], |piece| values.extend_from_slice(piece))?;
-        Ok(values)
+    fn read_values(&mut self, range: Range<usize>) -> Result<Vec<Vec<f32>>, Error> {
+        let piece = range.start..range.end.min(range.start + PIECE_LEN);
+        let mut chunks = Vec::new();
+        self.read_in_pieces(&[piece], |values| {
+            chunks.extend(values.chunks(CHUNK_LEN).map(<[f32]>::to_vec));
+        })?;
+        Ok(chunks)
+    }
+
+    fn write_values(&mut self, offset: usize, values: &[f32]) -> Result<(), Error> {
+        let mut upload = std::mem::take(&mut self.resident_mut().upload);
+        if offset == 0 {
+            self.begin_load();
+            upload = Upload::default();
+        }
+        self.upload(&mut upload, offset, values)?;
+        self.resident_mut().upload = upload;
+        Ok(())
+    }
+
+    fn load_written_state(&mut self, progress: Progress) -> Result<(), Error> {
+        let upload = std::mem::take(&mut self.resident_mut().upload);
+        self.finish_upload(upload)?;
+        self.adopt_state(progress)
     }
 
     fn use_host_copy(&mut self) -> Result<(), Error> {

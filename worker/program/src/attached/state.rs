@@ -153,7 +153,7 @@ impl ProgramTrainer {
     }
 
     /// Records that the shared memory is about to get a whole state, unless that is uploaded.
-    fn begin_load(&mut self) {
+    pub(super) fn begin_load(&mut self) {
         if let Some(resident) = &mut self.resident {
             resident.is_on_host = true;
         }

@@ -6,7 +6,7 @@
 //!
 //! ```text
 //! reduced = StepHeader, then the all-reduced gradient
-//! state   = BLAKE3 of the values (32 bytes) and PartHeader, then the values of the sender's part
+//! piece   = BLAKE3 of the values (32 bytes) and PartHeader, then the values
 //! records = the step results that the coordinator has not acknowledged
 //! ```
 //!
@@ -17,7 +17,7 @@
 //! - One step behind: only the first sender is asked. It replies with 1, `reduced` and `records`,
 //!   or with 0 if it does not have that step's gradient. After a 0, the joining rank requests the
 //!   full state.
-//! - Otherwise: each sender sends one part of the state.
+//! - Otherwise: each sender sends its part of the state, in one or more pieces.
 
 mod exchange;
 
@@ -88,6 +88,9 @@ impl<P: Process> TrainingLoop<P> {
             } else {
                 self.trainer.num_state_values()
             },
+            passes_on_pieces: mode == StepMode::Resident
+                && !is_optimizer_sharded
+                && local_step.is_none(),
         };
         let parts = plan.map(|plan| plan.parts).unwrap_or_default();
         for (rank, part) in (0u32..).map(RankId).zip(parts) {
@@ -151,6 +154,12 @@ impl<P: Process> Rendezvous<P> {
         }
     }
 
+    /// Whether a joining rank may ask this one for its state.
+    pub(crate) fn serves_state(&self) -> bool {
+        let mut outgoing = self.outgoing.iter();
+        outgoing.any(|(_, transfer)| matches!(transfer, OutgoingTransfer::OnRequest { .. }))
+    }
+
     pub(crate) async fn run(self, process: &P) {
         let generation = self.generation;
         let outcome = self.run_rendezvous(process).await;
@@ -177,6 +186,7 @@ impl<P: Process> Rendezvous<P> {
             records: &self.records,
             num_elements: self.num_elements,
             num_state_values: self.num_state_values,
+            passes_on_pieces: self.passes_on_pieces,
         };
         let result = exchange
             .run(

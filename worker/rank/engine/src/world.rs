@@ -113,7 +113,11 @@ impl<P: Process> TrainingLoop<P> {
                 && !program.is_evaluation_requested()
                 && self.machine(|machine| machine.next()) == NextAction::Step
         });
-        let may_compute = !rendezvous.needs_transfer() && !lacks_parameters && is_step_next;
+        // A program cannot be read during a shard. Its own can wait, because the joining rank will
+        // need as long for its shards.
+        let is_awaited = world.mode == StepMode::Resident && rendezvous.serves_state();
+        let may_compute =
+            !rendezvous.needs_transfer() && !lacks_parameters && is_step_next && !is_awaited;
         self.process
             .update(|control| control.begin_rendezvous(assignment.generation));
         self.process.start(Task::Rendezvous(rendezvous))?;
@@ -129,10 +133,17 @@ impl<P: Process> TrainingLoop<P> {
                 StepMode::Partitioned => {}
             }
         }
+        if is_awaited {
+            self.cancel_overlap()?;
+        }
         self.begin(ActivityKind::Connecting);
         loop {
             match self.process.wait(Control::next_rendezvous_event).await {
-                RendezvousEvent::StateRequest(range) => self.provide_state(range)?,
+                RendezvousEvent::StateRequest(range) => self.provide_state(range).await?,
+                RendezvousEvent::StatePiece(offset, values) => {
+                    let written = self.resident().write_values(offset, &values);
+                    written.map_err(|error| rank_error(&error))?;
+                }
                 RendezvousEvent::Finished(outcome) => return outcome,
             }
         }

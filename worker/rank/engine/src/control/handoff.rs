@@ -1,6 +1,7 @@
 //! The handoff between a rank's main task and its rendezvous task, which connects to the other
 //! ranks of a new process group. The rendezvous task asks the main task for the parts of the
-//! training state that other ranks need. When it finishes, it hands over the connections.
+//! training state that other ranks need, and passes on the pieces that this rank receives. When it
+//! finishes, it hands over the connections.
 
 use std::ops::Range;
 
@@ -20,10 +21,11 @@ pub(crate) enum Received {
         /// The records up to that step that are not known to be durable.
         records: Vec<v1::StepRecord>,
     },
-    /// A complete state, in one part per sender.
+    /// A complete state.
     State {
         progress: Progress,
-        parts: Vec<Vec<f32>>,
+        /// Its values, unless they were passed on as [`RendezvousEvent::StatePiece`].
+        parts: Option<Vec<Vec<f32>>>,
         records: Vec<v1::StepRecord>,
     },
     /// Only step records. The rank replicated the state as a standby and is already up to date.
@@ -38,6 +40,8 @@ pub(crate) type RendezvousResult<L> = Result<(L, Option<Received>), RankError>;
 pub(crate) enum RendezvousEvent<L> {
     /// A request for this range of the state.
     StateRequest(Range<usize>),
+    /// Values of the state that have arrived, and their offset.
+    StatePiece(usize, Vec<f32>),
     Finished(RendezvousResult<L>),
 }
 
@@ -46,7 +50,8 @@ pub(super) struct Handoff<L> {
     /// The generation of the process group being connected, or 0 if there is none.
     generation: u64,
     requested_range: Option<Range<usize>>,
-    provided_part: Option<(Progress, Vec<SharedValues>)>,
+    provided_piece: Option<(Progress, Vec<SharedValues>)>,
+    received_piece: Option<(usize, Vec<f32>)>,
     outcome: Option<RendezvousResult<L>>,
 }
 
@@ -55,7 +60,8 @@ impl<L> Default for Handoff<L> {
         Self {
             generation: 0,
             requested_range: None,
-            provided_part: None,
+            provided_piece: None,
+            received_piece: None,
             outcome: None,
         }
     }
@@ -77,16 +83,36 @@ impl<L> Control<L> {
         }
     }
 
-    /// Takes the requested part once it is ready. Returns `Some(None)` if it will never be
-    /// provided.
-    pub(crate) fn poll_state_part(
+    /// Takes the next piece of the requested range once it is ready. Returns `Some(None)` if it will
+    /// never be provided.
+    pub(crate) fn poll_state_piece(
         &mut self,
         generation: u64,
     ) -> Option<Option<(Progress, Vec<SharedValues>)>> {
-        if self.handoff.generation != generation || self.check().is_err() {
+        if !self.is_in_rendezvous(generation) {
             return Some(None);
         }
-        self.handoff.provided_part.take().map(Some)
+        self.handoff.provided_piece.take().map(Some)
+    }
+
+    /// Passes `piece` to the main task once that has taken the previous one. Returns `Some(false)`
+    /// if it never will.
+    pub(crate) fn poll_pass_on(
+        &mut self,
+        generation: u64,
+        piece: &mut Option<(usize, Vec<f32>)>,
+    ) -> Option<bool> {
+        if !self.is_in_rendezvous(generation) {
+            return Some(false);
+        }
+        self.handoff.received_piece.is_none().then(|| {
+            self.handoff.received_piece = piece.take();
+            true
+        })
+    }
+
+    fn is_in_rendezvous(&self, generation: u64) -> bool {
+        self.handoff.generation == generation && self.check().is_ok()
     }
 
     /// Takes the rendezvous task's pending request, if any.
@@ -94,9 +120,18 @@ impl<L> Control<L> {
         self.handoff.requested_range.take()
     }
 
-    /// Provides the requested part to the rendezvous task.
-    pub(crate) fn provide_state_part(&mut self, progress: Progress, values: Vec<SharedValues>) {
-        self.handoff.provided_part = Some((progress, values));
+    /// Provides the next piece of the requested range to the rendezvous task.
+    pub(crate) fn provide_state_piece(&mut self, progress: Progress, values: Vec<SharedValues>) {
+        self.handoff.provided_piece = Some((progress, values));
+    }
+
+    /// Returns `Some(true)` once the rendezvous task has taken the provided piece, and `Some(false)`
+    /// if it needs no more.
+    pub(crate) fn poll_piece_taken(&mut self) -> Option<bool> {
+        if self.handoff.outcome.is_some() || self.check().is_err() {
+            return Some(false);
+        }
+        self.handoff.provided_piece.is_none().then_some(true)
     }
 
     /// Stores the result of a rendezvous, or returns it if the main task has stopped waiting.
@@ -114,6 +149,9 @@ impl<L> Control<L> {
 
     /// Takes the next message for the main task.
     pub(crate) fn next_rendezvous_event(&mut self) -> Option<RendezvousEvent<L>> {
+        if let Some((offset, values)) = self.handoff.received_piece.take() {
+            return Some(RendezvousEvent::StatePiece(offset, values));
+        }
         if let Some(outcome) = self.handoff.outcome.take() {
             self.handoff.generation = 0;
             return Some(RendezvousEvent::Finished(outcome));

@@ -48,6 +48,8 @@ pub struct Rendezvous<P: Process> {
     pub(crate) request: TransferRequest,
     pub(crate) num_elements: usize,
     pub(crate) num_state_values: usize,
+    /// Whether the main task loads a state while it arrives. A broken transfer then leaves none.
+    pub(crate) passes_on_pieces: bool,
 }
 
 impl<P: Process> fmt::Debug for Rendezvous<P> {

@@ -1,11 +1,13 @@
 //! The state transfer that brings joining ranks up to date when a new process group connects. See
 //! [`super`] for the message format.
 
+use std::ops::Range;
+
 use muster_cluster::ids::RankId;
 use muster_cluster::state::CatchUp;
 use muster_collective::Error;
 use muster_proto::v1;
-use muster_trainer::{Progress, SharedValues};
+use muster_trainer::SharedValues;
 
 use crate::applied_step::AppliedStep;
 use crate::control::Received;
@@ -23,6 +25,7 @@ pub(super) struct Exchange<'a, P> {
     pub(super) records: &'a [v1::StepRecord],
     pub(super) num_elements: usize,
     pub(super) num_state_values: usize,
+    pub(super) passes_on_pieces: bool,
 }
 
 impl<P: Process> Exchange<'_, P> {
@@ -163,17 +166,8 @@ impl<P: Process> Exchange<'_, P> {
                     }
                 },
                 Some(TransferRequest::State) => {
-                    let (progress, values) = self.fetch_state_part(index, count).await?;
-                    let header = PartHeader {
-                        attempt: 0,
-                        progress,
-                        num_values: values.len() as u64,
-                        acked: (0, false),
-                        records: self.records.to_vec(),
-                    };
-                    let message = [&hash(&values)[..], &header.encode()].concat();
-                    self.send(links, to, message).await?;
-                    return self.send_vector(links, to, &values).await;
+                    let range = part_range(self.num_state_values, index, count);
+                    return self.send_state_part(links, to, range).await;
                 }
                 None => {
                     return Err(self
@@ -183,20 +177,38 @@ impl<P: Process> Exchange<'_, P> {
         }
     }
 
-    /// Requests a part of the state from the main task, which owns the state.
-    async fn fetch_state_part(
+    /// Sends a range of the state in the pieces that the main task, which owns the state, provides.
+    async fn send_state_part(
         &self,
-        index: usize,
-        count: usize,
-    ) -> Result<(Progress, SharedValues), RankError> {
-        let range = part_range(self.num_state_values, index, count);
+        links: &mut P::Links,
+        to: RankId,
+        range: Range<usize>,
+    ) -> Result<(), RankError> {
+        let mut num_left = range.len();
+        let mut records = self.records.to_vec();
         self.process
             .update(|control| control.request_state_part(self.generation, range));
-        let part = self
-            .process
-            .wait(|control| control.poll_state_part(self.generation));
-        let (progress, slices) = part.await.ok_or(RankError::Closed)?;
-        Ok((progress, concatenate(slices)))
+        loop {
+            let piece = self
+                .process
+                .wait(|control| control.poll_state_piece(self.generation));
+            let (progress, slices) = piece.await.ok_or(RankError::Closed)?;
+            let values = concatenate(slices);
+            let header = PartHeader {
+                attempt: 0,
+                progress,
+                num_values: values.len() as u64,
+                acked: (0, false),
+                records: std::mem::take(&mut records),
+            };
+            let message = [&hash(&values)[..], &header.encode()].concat();
+            self.send(links, to, message).await?;
+            self.send_vector(links, to, &values).await?;
+            num_left -= values.len();
+            if num_left == 0 {
+                return Ok(());
+            }
+        }
     }
 
     async fn request_missing(
@@ -250,30 +262,29 @@ impl<P: Process> Exchange<'_, P> {
     ) -> Result<Received, RankError> {
         let mut state_progress = None;
         let mut records = Vec::new();
-        let mut parts = Vec::new();
+        let mut parts = (!self.passes_on_pieces).then(Vec::new);
         for (index, sender) in from.iter().enumerate() {
-            let message = self.recv(links, *sender).await?;
-            let range = part_range(self.num_state_values, index, from.len());
-            let values = self.recv_vector(links, *sender, range.len()).await?;
-            // The message starts with the hash of the values, which detects corruption.
-            let header = message
-                .strip_prefix(&hash(&values))
-                .and_then(PartHeader::decode);
-            let sent = header.filter(|header| {
+            let mut missing = part_range(self.num_state_values, index, from.len());
+            loop {
+                let (header, values) = self.receive_piece(links, *sender, missing.len()).await?;
                 // All senders must be at the same step and must have read the same samples.
-                state_progress.is_none_or(|state_progress| state_progress == header.progress)
-            });
-            let header = sent.ok_or_else(|| {
-                self.close_with_reason(format!(
-                    "the state sent by rank {sender} is corrupt or inconsistent"
-                ))
-            })?;
-            state_progress = Some(header.progress);
-            // The senders' lists differ only in records that were acknowledged in the meantime.
-            if header.records.len() > records.len() {
-                records = header.records;
+                if *state_progress.get_or_insert(header.progress) != header.progress {
+                    return Err(self.close_on_bad_state(*sender));
+                }
+                // The senders' lists differ only in records that were acknowledged in the meantime.
+                if header.records.len() > records.len() {
+                    records = header.records;
+                }
+                let offset = missing.start;
+                missing.start += values.len();
+                match &mut parts {
+                    Some(parts) => parts.push(values),
+                    None => self.pass_on(offset, values).await?,
+                }
+                if missing.is_empty() {
+                    break;
+                }
             }
-            parts.push(values);
         }
         let progress = state_progress.ok_or_else(|| {
             self.close_with_reason("no rank is assigned to send the state".to_owned())
@@ -283,6 +294,42 @@ impl<P: Process> Exchange<'_, P> {
             parts,
             records,
         })
+    }
+
+    /// Receives the next piece of a sender's part, of which `num_missing` values are left.
+    async fn receive_piece(
+        &self,
+        links: &mut P::Links,
+        sender: RankId,
+        num_missing: usize,
+    ) -> Result<(PartHeader, Vec<f32>), RankError> {
+        let message = self.recv(links, sender).await?;
+        let bad_state = || self.close_on_bad_state(sender);
+        let (expected_hash, header) = message.split_first_chunk().ok_or_else(bad_state)?;
+        let header = PartHeader::decode(header)
+            .filter(|header| header.num_values <= num_missing as u64)
+            .ok_or_else(bad_state)?;
+        let len = header.num_values as usize;
+        let values = self.recv_vector(links, sender, len).await?;
+        if hash(&values) != *expected_hash {
+            return Err(bad_state());
+        }
+        Ok((header, values))
+    }
+
+    /// Gives a piece of the state to the main task, which loads it while the next one arrives.
+    async fn pass_on(&self, offset: usize, values: Vec<f32>) -> Result<(), RankError> {
+        let mut piece = Some((offset, values));
+        let is_passed = self
+            .process
+            .wait(|control| control.poll_pass_on(self.generation, &mut piece));
+        is_passed.await.ok_or(RankError::Closed)
+    }
+
+    fn close_on_bad_state(&self, sender: RankId) -> RankError {
+        self.close_with_reason(format!(
+            "the state sent by rank {sender} is corrupt or inconsistent"
+        ))
     }
 }
 

@@ -9,12 +9,11 @@
 //! means that the rank has already reacted to the stop by itself, as a framework's trainer does,
 //! and the job fails.
 
-use muster_trainer::resident::ResidentState;
 use muster_trainer::{EarlyEnd, StopVote};
 
 use super::assignment::WorldPlan;
 use crate::control::ActivityKind;
-use crate::error::{RankError, rank_error};
+use crate::error::RankError;
 use crate::feed::Feed;
 use crate::machine::RankMachine;
 use crate::process::{Links as _, Process, wait_for};
@@ -182,8 +181,7 @@ impl<P: Process> TrainingLoop<P> {
             _ => self.end_early(EarlyEnd::LoopExited),
         }
         // A device must not keep waiting for an all-reduce that some program will never join.
-        let canceled = self.as_resident().map(ResidentState::cancel_overlap);
-        canceled.transpose().map_err(|error| rank_error(&error))?;
+        self.cancel_overlap()?;
         Ok(false)
     }
 

@@ -8,7 +8,7 @@ use muster_cluster::tree::{self, IndexRange};
 use muster_trainer::{ShardMetadata, SharedValues, Vector};
 
 use crate::audit;
-use crate::control::ActivityKind;
+use crate::control::{ActivityKind, Control};
 use crate::error::{RankError, fatal, rank_error};
 use crate::machine::RankMachine;
 use crate::process::{FaultSite, LifecyclePoint, Links as _, Process};
@@ -41,7 +41,7 @@ impl<P: Process> TrainingLoop<P> {
             return Err(RankError::Closed);
         }
         if let Some(range) = requested_range {
-            self.provide_state(range)?;
+            self.provide_state(range).await?;
         }
         self.process.reach(LifecyclePoint::Compute(shard)).await;
         Ok(())
@@ -122,20 +122,28 @@ impl<P: Process> TrainingLoop<P> {
         self.machine(RankMachine::drop_contributions);
     }
 
-    /// Provides the requested part of the state to the rendezvous task.
-    pub(super) fn provide_state(&mut self, range: Range<usize>) -> Result<(), RankError> {
-        let values = match self.as_resident() {
-            Some(program) if !range.is_empty() => {
-                let values = program.read_values(range);
-                vec![SharedValues::new(
-                    values.map_err(|error| rank_error(&error))?,
-                )]
-            }
-            _ => self.trainer.values(range).map_err(|error| fatal(&error))?,
-        };
+    /// Provides the requested part of the state to the rendezvous task. A program's resident state is
+    /// read bit by bit, while the earlier values are being sent.
+    pub(super) async fn provide_state(&mut self, mut range: Range<usize>) -> Result<(), RankError> {
         let progress = self.trainer.progress();
-        self.process
-            .update(|control| control.provide_state_part(progress, values));
+        if range.is_empty() || self.as_resident().is_none() {
+            let values = self.trainer.values(range).map_err(|error| fatal(&error))?;
+            self.process
+                .update(|control| control.provide_state_piece(progress, values));
+            return Ok(());
+        }
+        while !range.is_empty() {
+            let chunks = self.resident().read_values(range.clone());
+            for chunk in chunks.map_err(|error| rank_error(&error))? {
+                if !self.process.wait(Control::poll_piece_taken).await {
+                    return Ok(());
+                }
+                range.start += chunk.len();
+                let values = vec![SharedValues::new(chunk)];
+                self.process
+                    .update(|control| control.provide_state_piece(progress, values));
+            }
+        }
         Ok(())
     }
 }

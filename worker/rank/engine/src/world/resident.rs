@@ -50,8 +50,11 @@ impl<P: Process> TrainingLoop<P> {
         &mut self,
         world: &WorldPlan,
     ) -> Result<Computed, RankError> {
-        let assigned = world.local_shards(self.trainer.step());
-        self.contribute_resident(assigned, Some(self.holdings(world)))
+        let step = self.trainer.step();
+        // In a world's first step, some ranks have their shards already. They would join an overlap
+        // only after the others have reported, which a program that waits for its GPU never does.
+        let overlap = (step.0 > world.plan.first_step).then(|| self.holdings(world));
+        self.contribute_resident(world.local_shards(step), overlap)
             .await?;
         Ok(Computed {
             audit_hashes: AuditHashes::default(),
@@ -107,8 +110,7 @@ impl<P: Process> TrainingLoop<P> {
         assigned: &[IndexRange],
         mut overlap: Option<Holdings>,
     ) -> Result<(), RankError> {
-        let canceled = self.resident().cancel_overlap();
-        canceled.map_err(|error| rank_error(&error))?;
+        self.cancel_overlap()?;
         if !self.resident().has_partial_sums() {
             self.drop_contributions();
         }
@@ -123,6 +125,14 @@ impl<P: Process> TrainingLoop<P> {
         }
         self.time_spent.contributing += self.process.now() - start;
         Ok(())
+    }
+
+    /// Ends a reduction that a program has started during a backward pass, if there is one.
+    pub(super) fn cancel_overlap(&mut self) -> Result<(), RankError> {
+        let canceled = self.as_resident().map(ResidentState::cancel_overlap);
+        canceled
+            .unwrap_or(Ok(()))
+            .map_err(|error| rank_error(&error))
     }
 
     /// Makes the state readable, if a program keeps it on its device.

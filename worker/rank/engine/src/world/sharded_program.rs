@@ -125,7 +125,7 @@ impl<P: Process> TrainingLoop<P> {
             {
                 let len = self.resident().num_replicated_values();
                 let values = links.recv_vector(*from, len).await;
-                *parts = vec![values.map_err(|error| self.close_on_error(&error))?];
+                *parts = Some(vec![values.map_err(|error| self.close_on_error(&error))?]);
             }
         }
         self.receive(state, world).await

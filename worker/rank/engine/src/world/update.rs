@@ -44,9 +44,11 @@ impl<P: Process> TrainingLoop<P> {
                 if world.segments.is_some() && world.mode != StepMode::Resident {
                     self.model_mut()?.set_progress(progress);
                 } else {
-                    self.trainer
-                        .load_state(progress, parts)
-                        .map_err(|error| rank_error(&error))?;
+                    let loaded = match parts {
+                        Some(parts) => self.trainer.load_state(progress, parts),
+                        None => self.resident().load_written_state(progress),
+                    };
+                    loaded.map_err(|error| rank_error(&error))?;
                 }
                 self.process.feed(|feed| feed.reset_to(progress.step.0));
                 self.machine(|machine| {
