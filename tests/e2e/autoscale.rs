@@ -163,7 +163,7 @@ fn budget_stops_the_queue_and_an_edit_of_the_file_lifts_it() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn kept_machine_is_reported_and_one_command_releases_it() {
     let keys = format!("max = 1\nboot_timeout = '20s'\nenv.MUSTER = '{BINARY}'");
     let mut cluster = cluster_with_pool(&format!("{PROVIDERS}/local.sh"), &keys);

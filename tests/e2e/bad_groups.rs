@@ -174,7 +174,7 @@ fn member_started_with_wrong_identity_is_rejected() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn unknown_member_that_joins_gets_instructions() {
     let group = group();
     // No process listens on this port.

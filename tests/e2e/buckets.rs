@@ -111,7 +111,7 @@ fn assert_undisturbed(outcome: &TrainOutcome, sandbox: &Sandbox) {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn checkpoint_urls_name_buckets_and_not_local_folders() {
     let Some(s3) = S3::enter("checkpoint_urls_name_buckets_and_not_local_folders") else {
         return;
@@ -138,7 +138,7 @@ fn checkpoint_urls_name_buckets_and_not_local_folders() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn new_cluster_resumes_from_the_bucket_alone() {
     let Some(s3) = S3::enter("new_cluster_resumes_from_the_bucket_alone") else {
         return;
@@ -292,7 +292,7 @@ fn corrupt_object_falls_back_to_an_earlier_checkpoint() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn large_checkpoint_is_streamed_and_verified() {
     let Some(s3) = S3::enter("large_checkpoint_is_streamed_and_verified") else {
         return;

@@ -75,7 +75,7 @@ pub(crate) fn start_dashboard(cluster: &mut Cluster) -> String {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn failing_folder_is_reported_everywhere_across_a_failover_until_it_works() {
     let mut group = Group::without_processes(BINARY, 3);
     let path = |name| group.cluster.sandbox.path().join(name);

@@ -293,7 +293,7 @@ fn stopped_job_resumes_from_previous_checkpoint_if_final_write_fails() {
 
 /// The run retries its final checkpoint for 15 s, then exits without a second Ctrl-C.
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn stopped_run_exits_if_disk_fails_permanently() {
     let sandbox = Sandbox::new(BINARY);
     let disk = Disk::new(&sandbox);

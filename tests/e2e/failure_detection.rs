@@ -133,7 +133,7 @@ fn last_heartbeat_s(cluster: &Cluster, worker: &str) -> f64 {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn frozen_machine_is_excluded_and_rejoins_when_resumed() {
     let fixture = start_job(["a", "b", "c"]);
     let cluster = fixture.cluster;
@@ -253,7 +253,7 @@ fn hung_rank_is_killed_and_replaced() {
 /// report its state, the leader and the rank's daemon are paused too. All three then resume
 /// together. The leader must not count its own pause against the rank's response time.
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn leader_paused_while_waiting_for_a_rank_readmits_it() {
     for machine_first in [true, false] {
         let fixture = start_job(["a", "b", "c"]);

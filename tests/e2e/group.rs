@@ -201,7 +201,7 @@ fn member_is_replaced_while_a_job_runs() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn backup_of_running_group_restores_into_new_groups() {
     let mut group = group();
     group.cluster.start_worker("a", 2);
@@ -321,7 +321,7 @@ impl Drop for LineReader {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn log_followers_miss_nothing_during_failover() {
     let mut group = group();
     let failpoints = Failpoints::new();
@@ -407,7 +407,7 @@ fn log_followers_miss_nothing_during_failover() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn resumed_former_leader_serves_no_stale_reads() {
     let mut group = group();
     let first = group.leader();

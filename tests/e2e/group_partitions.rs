@@ -160,7 +160,7 @@ impl Fixture {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn isolated_leader_rejects_consistent_reads_while_majority_continues() {
     let name = "isolated_leader_rejects_consistent_reads_while_majority_continues";
     let Some(network) = Network::enter(name) else {
@@ -223,7 +223,7 @@ fn isolated_leader_rejects_consistent_reads_while_majority_continues() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn worker_reaching_only_former_leader_keeps_its_ranks_in_the_world() {
     let name = "worker_reaching_only_former_leader_keeps_its_ranks_in_the_world";
     let Some(network) = Network::enter(name) else {

@@ -75,7 +75,7 @@ fn page_that_returns_gets_only_the_changes_among_ended_jobs() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn tail_is_the_end_of_the_log_on_a_cluster_and_in_a_stored_run() {
     let sandbox = Sandbox::new(BINARY);
     let cluster = start(&sandbox);

@@ -164,7 +164,7 @@ fn worker_fetches_a_parquet_folder() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn worker_fetches_a_pretrained_model() {
     let mut cluster = Cluster::new(BINARY);
     let reference = Sandbox::new(BINARY);

@@ -145,7 +145,7 @@ fn shell_releases_its_job_however_it_ends() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn shell_survives_leader_changes_without_losing_or_repeating_a_byte() {
     let mut group = Group::new(BINARY, 3);
     fs::create_dir(group.cluster.sandbox.path().join("project")).unwrap();
@@ -182,7 +182,7 @@ fn shell_survives_leader_changes_without_losing_or_repeating_a_byte() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn shell_whose_client_was_killed_in_the_queue_frees_its_device() {
     let mut cluster = cluster();
     let mut queued = spawn(&cluster, "shell");

@@ -377,7 +377,7 @@ fn run_seed(seed: u64, num_faults: u64) -> (usize, usize) {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn group_is_linearizable_when_members_are_killed_and_paused() {
     for seed in [1, 2] {
         let (answered, _) = run_seed(seed, 5);

@@ -72,7 +72,7 @@ fn wait_for_copy(group: &Group, id: u64, number: u64) {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn member_that_was_down_serves_and_continues_the_whole_output() {
     let mut group = Group::secure(BINARY, 3, &[]);
     group.cluster.start_secure_worker("a", &["--devices=1"]);

@@ -61,7 +61,7 @@ fn assert_resumed_from(outcome: &TrainOutcome, from_step: u64, label: &str) {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn run_resumes_after_project_state_or_machine_changes() {
     let sandbox = Sandbox::new(BINARY);
     let rename = |from: &str, to: &str| {

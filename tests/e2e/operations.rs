@@ -149,7 +149,7 @@ fn is_root() -> bool {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn coordinator_reports_and_survives_open_file_limit() {
     const NUM_FILES: usize = 128;
     let mut cluster = Cluster::without_processes(BINARY);

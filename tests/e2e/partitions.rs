@@ -143,7 +143,7 @@ impl Fixture {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn ranks_continue_while_partitioned_from_coordinator_and_report_later() {
     let name = "ranks_continue_while_partitioned_from_coordinator_and_report_later";
     let Some(network) = Network::enter(name) else {
@@ -230,7 +230,7 @@ fn survivors_after_cuts(network: Network, cuts: &[(&str, &str)]) -> BTreeSet<Str
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn one_of_two_mutually_unreachable_ranks_is_excluded() {
     let name = "one_of_two_mutually_unreachable_ranks_is_excluded";
     let Some(network) = Network::enter(name) else {
@@ -252,7 +252,7 @@ fn rank_unreachable_from_both_peers_is_excluded() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn checkpoint_from_abandoned_world_is_rejected() {
     let name = "checkpoint_from_abandoned_world_is_rejected";
     let Some(network) = Network::enter(name) else {

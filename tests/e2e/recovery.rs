@@ -40,7 +40,7 @@ fn run(test: &str, location: Location, actions: &[Action]) -> Option<Scenario> {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn rebuilt_cluster_and_reused_name_keep_users_apart() {
     let actions = [
         Submit("alice", "a", Resume),
@@ -57,7 +57,7 @@ fn rebuilt_cluster_and_reused_name_keep_users_apart() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn projects_keep_their_own_results_through_edits_and_retention() {
     let actions = [
         SubmitArray("cats"),
@@ -83,7 +83,7 @@ fn projects_keep_their_own_results_through_edits_and_retention() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn edited_model_that_resumes_at_its_last_step_is_reported() {
     let actions = [
         Train("cats", Trainer::Model, Interrupt),
@@ -100,7 +100,7 @@ fn edited_model_that_resumes_at_its_last_step_is_reported() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn rebuilt_cluster_reports_the_workers_files_and_resumes_from_them() {
     let actions = [Submit("alice", "a", Resume), Stop, Rebuild];
     let test = "rebuilt_cluster_reports_the_workers_files_and_resumes_from_them";
@@ -117,7 +117,7 @@ fn rebuilt_cluster_reports_the_workers_files_and_resumes_from_them() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn rolled_back_coordinator_adopts_the_checkpoints_on_the_workers() {
     let actions = [
         Submit("alice", "a", Resume),
@@ -176,7 +176,7 @@ fn running_job_continues_through_a_restore() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn restored_job_adopts_the_newest_checkpoint_in_its_bucket() {
     let actions = [
         Submit("alice", "a", Resume),
@@ -194,7 +194,7 @@ fn restored_job_adopts_the_newest_checkpoint_in_its_bucket() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn restored_job_that_had_finished_with_other_settings_ends_at_that_checkpoint() {
     let actions = [
         Submit("alice", "a", Resume),
@@ -213,7 +213,7 @@ fn restored_job_that_had_finished_with_other_settings_ends_at_that_checkpoint() 
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn resubmission_finds_the_fresh_start_that_a_backup_lacks() {
     let actions = [
         Submit("alice", "a", Finish),
@@ -280,7 +280,7 @@ fn script_that_a_rolled_back_coordinator_runs_again_says_so() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn resuming_job_waits_for_its_bucket_and_says_why() {
     let test = "resuming_job_waits_for_its_bucket_and_says_why";
     let Some(mut scenario) = run(test, Location::Bucket, &[Submit("alice", "a", Resume)]) else {
@@ -323,7 +323,7 @@ fn restore_across_a_rewind(test: &str, location: Location) {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn restored_job_follows_its_rewind_in_a_bucket() {
     restore_across_a_rewind(
         "restored_job_follows_its_rewind_in_a_bucket",
@@ -332,7 +332,7 @@ fn restored_job_follows_its_rewind_in_a_bucket() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn restored_job_follows_its_rewind_on_the_workers() {
     restore_across_a_rewind(
         "restored_job_follows_its_rewind_on_the_workers",

@@ -78,7 +78,7 @@ fn results_are_identical_for_any_redundancy_and_world_size() {
 /// After each interruption, the job resumes with a different model partitioning and number of
 /// ranks.
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn checkpoint_of_any_partition_loads_into_any_other() {
     let sandbox = Sandbox::new(BINARY);
     let partitioned_job = |redundancy: &str, partition: &str, num_workers| {
@@ -147,7 +147,7 @@ fn kill_two_ranks(sandbox: &Sandbox, ranks: [u64; 2], step: u64) -> TrainOutcome
 /// Ranks 0 and 1 hold the even segments, and ranks 2 and 3 the odd ones. One survivor of each pair
 /// is enough.
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn with_shadows_double_failure_loses_no_step_if_each_segment_survives() {
     for (ranks, step) in [([0, 2], 30), ([2, 1], 98)] {
         let sandbox = Sandbox::new(BINARY);
@@ -221,7 +221,7 @@ fn without_redundancy_failure_rolls_back_with_identical_results() {
 
 /// Ranks that hold all the state can read a sharded checkpoint, and vice versa.
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn redundancy_can_change_on_resume() {
     for (first, second) in [("none", "full"), ("full", "shadow")] {
         let sandbox = Sandbox::new(BINARY);

@@ -44,7 +44,7 @@ fn extend(fleet: &Fleet) {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn checkpoints_on_private_disks_are_usable_from_every_machine() {
     let test = "checkpoints_on_private_disks_are_usable_from_every_machine";
     let Some(network) = Network::enter(test) else {
@@ -91,7 +91,7 @@ fn checkpoints_on_private_disks_are_usable_from_every_machine() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn corrupt_copy_is_skipped_and_a_lost_file_falls_back_to_an_earlier_checkpoint() {
     let test = "corrupt_copy_is_skipped_and_a_lost_file_falls_back_to_an_earlier_checkpoint";
     let Some(network) = Network::enter(test) else {
@@ -116,7 +116,7 @@ fn corrupt_copy_is_skipped_and_a_lost_file_falls_back_to_an_earlier_checkpoint()
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn workers_that_shut_down_together_hand_their_checkpoints_to_the_coordinators() {
     let test = "workers_that_shut_down_together_hand_their_checkpoints_to_the_coordinators";
     let Some(network) = Network::enter(test) else {
@@ -170,7 +170,7 @@ fn shared_checkpoint_folder_gets_no_copies() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn only_machine_keeps_its_folder_and_the_coordinators_keep_a_copy() {
     let test = "only_machine_keeps_its_folder_and_the_coordinators_keep_a_copy";
     let Some(network) = Network::enter(test) else {

@@ -217,7 +217,7 @@ fn sigterm_to_whole_cluster_loses_no_step() {
 
 /// One of two workers gets SIGTERM, and its rank hands the job over to the other.
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn terminated_worker_hands_over_its_work() {
     const STEPS: u64 = 400;
     let failpoints = Failpoints::new();

@@ -186,7 +186,7 @@ fn remove_first_rank(cluster: &Cluster, job: &Value) {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn too_few_ranks_for_the_model_keep_their_state_and_wait() {
     let groups: Option<Vec<_>> = (0..4).map(|_| ControlGroup::new(245_000_000)).collect();
     let Some(groups) = groups else { return };

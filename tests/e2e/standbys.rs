@@ -96,7 +96,7 @@ fn spare_replaces_failed_rank_in_one_new_world() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn worker_joins_mid_epoch_at_a_step_boundary() {
     let failpoints = Failpoints::new();
     let pause = failpoints.pause_at(0, 30);

@@ -156,7 +156,7 @@ fn straggler_gets_fewer_shards_with_identical_results() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn straggler_is_reported_and_gets_fewer_shards_with_identical_results() {
     assert_straggler_handled(SlowUntil::Reported);
 }

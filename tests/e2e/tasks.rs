@@ -111,7 +111,7 @@ fn slurm_tasks_form_one_run_that_survives_a_task_failure() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn task_without_the_state_directory_stores_checkpoints_on_the_first_node() {
     let test = "task_without_the_state_directory_stores_checkpoints_on_the_first_node";
     let Some(_namespaces) = Network::enter(test) else {
@@ -150,7 +150,7 @@ fn task_without_the_state_directory_stores_checkpoints_on_the_first_node() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn state_resumes_from_open_to_secure_and_on_one_machine_again() {
     let test = "state_resumes_from_open_to_secure_and_on_one_machine_again";
     let Some(_namespaces) = Network::enter(test) else {

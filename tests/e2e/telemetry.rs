@@ -56,7 +56,7 @@ fn start_collector() -> (String, Receiver<(String, Vec<u8>)>) {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn coordinator_workers_and_ranks_export_traces() {
     let (address, requests) = start_collector();
     let sandbox = Sandbox::new(BINARY);

@@ -171,7 +171,7 @@ impl Drop for LocalCluster<'_> {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn local_cluster_reports_its_processes_and_restarts_with_its_jobs_on_new_ports() {
     let sandbox = Sandbox::new(BINARY);
     let failpoints = Failpoints::new();

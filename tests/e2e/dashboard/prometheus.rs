@@ -77,7 +77,7 @@ impl Prometheus {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn alerts_and_grafana_panels_use_the_job_label_of_a_real_scrape() {
     if Command::new("prometheus")
         .arg("--version")

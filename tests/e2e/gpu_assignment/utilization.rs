@@ -101,7 +101,7 @@ fn jobs_on_one_worker_get_their_own_figures() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn idle_limit_suspends_or_stops_only_jobs_that_are_known_to_be_idle() {
     let unlimited = start_cluster(&["0"]);
     let suspending = start_cluster(&["0", "90", "1 0 0", "unsupported", "0"]);

@@ -40,7 +40,7 @@ fn put_table(sandbox: &Sandbox, s3: &S3) -> String {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn job_in_a_bucket_is_trained_verified_exported_and_fine_tuned() {
     let Some(s3) = S3::enter("job_in_a_bucket_is_trained_verified_exported_and_fine_tuned") else {
         return;
@@ -95,7 +95,7 @@ fn job_in_a_bucket_is_trained_verified_exported_and_fine_tuned() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn local_run_with_a_partitioned_model_in_a_bucket_is_found_by_name() {
     let test = "local_run_with_a_partitioned_model_in_a_bucket_is_found_by_name";
     let Some(s3) = S3::enter(test) else { return };

@@ -8,7 +8,7 @@ const EARLY_STOPPING: &str =
 const STEPS_PER_EPOCH: u64 = 10;
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn best_parameters_and_early_stop_are_unaffected_by_failures() {
     let sandbox = trees_sandbox();
     let baseline = train(&sandbox, "trees.toml", 1, EARLY_STOPPING);

@@ -88,7 +88,7 @@ fn embedded_ids_are_learned_evaluated_and_exported() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn embeddings_do_not_depend_on_workers_partitions_or_resuming() {
     let sandbox = ratings_sandbox();
     train(&sandbox, "ratings.toml", 1, "name=one train.epochs=4");

@@ -5,7 +5,7 @@ use super::{
 };
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn job_starts_from_job_or_file_and_frozen_layers_are_unchanged() {
     let sandbox = trees_sandbox();
     train(

@@ -10,7 +10,7 @@ use super::{assert_rejected, run, run_json, run_ok, trees_sandbox};
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn killed_and_interrupted_sweep_resumes_to_the_same_results() {
     let rates: Vec<String> = (1..=6).map(|rate| format!("{rate}e-3")).collect();
     let line = format!(

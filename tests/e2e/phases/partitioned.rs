@@ -43,7 +43,7 @@ fn kill_at(
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn rank_killed_at_any_point_of_a_sharded_step_loses_nothing() {
     // Kill the rank before it gathers parameters, between parameter and gradient frames, and around
     // the update.
@@ -55,7 +55,7 @@ fn rank_killed_at_any_point_of_a_sharded_step_loses_nothing() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn pipeline_stage_killed_at_any_point_of_a_step_loses_nothing() {
     for (rank, point_name) in [
         (2, "gather"),

@@ -12,7 +12,7 @@ use super::{
 };
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn with_shadows_rank_killed_at_any_point_of_a_step_loses_nothing() {
     assert_eq!(kill_with_redundancy("shadow", "compute", no_wait), 1);
     assert_eq!(kill_with_redundancy("shadow", "sent 6 ", no_wait), 2);
@@ -33,7 +33,7 @@ fn with_shadows_rank_killed_at_any_point_of_a_step_loses_nothing() {
 
 /// The rank has sent its updated parameters to some or none of the other ranks.
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn with_shadows_rank_killed_while_sending_parameters_loses_nothing() {
     for frames in [0, 1, 2] {
         let point_name = match frames {
@@ -63,7 +63,7 @@ fn with_shadows_rank_killed_while_sending_parameters_loses_nothing() {
 /// others. A second rank is killed just before the transfer. Nothing is lost if all of its segments
 /// have another copy. Otherwise the job rolls back and reports why.
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn with_shadows_second_failure_during_transfer_rolls_back_only_if_last_copy_is_lost() {
     for (rank, is_last_holder) in [(0, false), (1, false), (2, true)] {
         let (sandbox, failpoints) = sandbox_and_failpoints();

@@ -32,7 +32,7 @@ fn script_with_one_rank_moves_off_a_drained_worker() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn worker_that_fails_an_array_is_drained_until_an_operator_returns_it() {
     let mut cluster = cluster_with_slots(1);
     cluster.environment = vec![("MUSTER_TEST_NO_MOUNT".to_owned(), "1".to_owned())];

@@ -32,7 +32,7 @@ fn log_is_complete_once_the_job_has_ended() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn lines_in_transit_to_a_failed_leader_reach_the_next_one() {
     let mut group = Group::new(BINARY, 3);
     group.cluster.start_worker("a", 1);
@@ -76,7 +76,7 @@ fn until_end_prints_each_line_once_and_exits_with_the_job() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn output_that_a_lost_worker_has_not_sent_is_reported() {
     let mut cluster = Cluster::new(BINARY);
     let worker = cluster.start_worker("a", 1);

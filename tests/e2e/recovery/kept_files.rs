@@ -103,7 +103,7 @@ fn newer_work_is_kept(test: &str, location: Location) {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn newer_work_in_a_shared_folder_is_kept() {
     newer_work_is_kept(
         "newer_work_in_a_shared_folder_is_kept",
@@ -121,13 +121,13 @@ fn newer_work_in_the_file_stores_is_kept() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn newer_work_in_a_bucket_is_kept() {
     newer_work_is_kept("newer_work_in_a_bucket_is_kept", Location::Bucket);
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn worker_that_was_offline_during_the_removal_keeps_newer_work() {
     let test = "worker_that_was_offline_during_the_removal_keeps_newer_work";
     let Some(mut site) = start(test, Location::SharedFolder) else {
@@ -261,7 +261,7 @@ fn files_of_another_job_in_a_working_directory_are_kept() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn retention_has_a_dry_run_and_is_audited() {
     let cluster = Cluster::secure(BINARY, &[]);
     let path = cluster.sandbox.path().join("policy.toml");

@@ -191,7 +191,7 @@ fn run_seed(test: &str, seed: u64) {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn random_disasters_lose_no_stored_work() {
     run_seed("random_disasters_lose_no_stored_work", 0);
 }

@@ -155,7 +155,7 @@ fn rm_deletes_only_the_files_that_muster_wrote_for_a_finished_job() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn offline_worker_deletes_a_removed_job_but_not_the_next_with_its_name() {
     let test = "offline_worker_deletes_a_removed_job_but_not_the_next_with_its_name";
     let Some(mut site) = start(test, Location::FileStores) else {

@@ -33,7 +33,7 @@ fn destroy_all(fleet: &mut Fleet, workers: &[&str]) {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn drained_workers_can_be_destroyed_together() {
     let Some(network) = Network::enter("drained_workers_can_be_destroyed_together") else {
         return;
@@ -98,7 +98,7 @@ fn drain_stores_the_outputs_of_a_job_that_continues_elsewhere() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn drain_and_removal_name_the_outputs_that_are_not_stored() {
     let test = "drain_and_removal_name_the_outputs_that_are_not_stored";
     let Some(network) = Network::enter(test) else {
@@ -140,7 +140,7 @@ fn drain_and_removal_name_the_outputs_that_are_not_stored() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn removal_names_the_checkpoints_that_no_other_machine_has() {
     let test = "removal_names_the_checkpoints_that_no_other_machine_has";
     let Some(network) = Network::enter(test) else {
@@ -157,7 +157,7 @@ fn removal_names_the_checkpoints_that_no_other_machine_has() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn drain_of_a_silent_worker_fails_because_its_files_are_unknown() {
     let test = "drain_of_a_silent_worker_fails_because_its_files_are_unknown";
     let Some(network) = Network::enter(test) else {

@@ -139,7 +139,7 @@ fn rotate_checkpoints(
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn each_move_sends_only_the_new_checkpoint() {
     let Some(network) = Network::enter("each_move_sends_only_the_new_checkpoint") else {
         return;
@@ -153,7 +153,7 @@ fn each_move_sends_only_the_new_checkpoint() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn bucket_gets_only_the_new_checkpoint() {
     let Some(network) = Network::enter("bucket_gets_only_the_new_checkpoint") else {
         return;
@@ -190,7 +190,7 @@ fn survivor_of_a_shrinking_script_gets_the_files_of_rank_zero() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn ranks_that_join_part_and_meet_again_find_the_newest_files() {
     let test = "ranks_that_join_part_and_meet_again_find_the_newest_files";
     let Some(network) = Network::enter(test) else {
@@ -315,7 +315,7 @@ fn failed_store_of_a_suspended_script_is_repeated() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn outputs_that_would_fill_the_coordinators_disk_stay_on_their_worker() {
     let test = "outputs_that_would_fill_the_coordinators_disk_stay_on_their_worker";
     let Some(network) = Network::enter(test) else {

@@ -42,7 +42,7 @@ pub(super) fn show(fleet: &Fleet) -> Value {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn outputs_download_after_their_worker_is_destroyed() {
     let Some(network) = Network::enter("outputs_download_after_their_worker_is_destroyed") else {
         return;
@@ -193,7 +193,7 @@ fn resubmission_waits_for_the_outputs_and_runs_again() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn outputs_reach_the_bucket_despite_a_new_leader() {
     let Some(network) = Network::enter("outputs_reach_the_bucket_despite_a_new_leader") else {
         return;

@@ -294,7 +294,7 @@ impl Trial {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn ranks_find_their_files_after_random_faults() {
     let Some(network) = Network::enter("ranks_find_their_files_after_random_faults") else {
         return;

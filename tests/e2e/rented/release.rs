@@ -20,7 +20,7 @@ fn wait_until_safe(fleet: &Fleet, worker: &str) {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn released_machines_lose_nothing_and_free_their_names() {
     let Some(network) = Network::enter("released_machines_lose_nothing_and_free_their_names")
     else {

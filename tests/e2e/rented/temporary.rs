@@ -27,7 +27,7 @@ fn wait_for_output(fleet: &Fleet, line: &str) {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn results_and_training_survive_the_loss_of_all_machines() {
     let Some(network) = Network::enter("results_and_training_survive_the_loss_of_all_machines")
     else {
@@ -75,7 +75,7 @@ fn results_and_training_survive_the_loss_of_all_machines() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn lost_outputs_are_shown_and_fire_a_hook() {
     let Some(network) = Network::enter("lost_outputs_are_shown_and_fire_a_hook") else {
         return;
@@ -115,7 +115,7 @@ fn script_continues_with_its_files_after_a_hold_and_a_preemption() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn newest_outputs_of_a_shared_working_directory_are_downloaded() {
     let Some(network) =
         Network::enter("newest_outputs_of_a_shared_working_directory_are_downloaded")

@@ -73,7 +73,7 @@ fn is_running(cluster: &Cluster, pid: u32) -> bool {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn job_trains_through_renewals_a_leader_kill_a_rotation_and_a_revocation() {
     let mut group = Group::secure(BINARY, 3, &["--certificate-lifetime", "3s"]);
     let failpoints = Failpoints::new();
@@ -153,7 +153,7 @@ fn job_trains_through_renewals_a_leader_kill_a_rotation_and_a_revocation() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn open_group_is_secured_while_a_job_trains() {
     let mut group = Group::new(BINARY, 3);
     let failpoints = Failpoints::new();

@@ -63,7 +63,7 @@ fn start_on_full_disk(cluster: &mut Cluster, full_folder: &str) -> Option<PathBu
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn job_starts_once_the_disk_has_room() {
     for folder in ["MUSTER_WORK", "MUSTER_CACHE", "state-a"] {
         let mut cluster = cluster();

@@ -51,7 +51,7 @@ impl Node {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn launchers_configured_by_variables_survive_kills() {
     let Some(mut network) = Network::enter("launchers_configured_by_variables_survive_kills")
     else {
