@@ -140,6 +140,50 @@ class AllReduceTest(unittest.TestCase):
                 with self.subTest(seed=seed, machines=machines, holdings=holdings):
                     self.assert_mean(attempts, terms, tree_sum(shards) / torch.tensor(float(num_shards)))
 
+    @mock.patch.object(all_reduce, "_BUCKET_SIZE", BUCKET_SIZE)
+    def test_first_sums_travel_ahead_only_if_all_ranks_are_ready(self):
+        workers = [Worker(CPU) for _ in range(MAX_RANKS)]
+        num_sent_ahead = 0
+        for seed in range(NUM_SEEDS):
+            rng = random.Random(seed)
+            torch.manual_seed(seed)
+            size = rng.randint(2, MAX_RANKS)
+            machines = rng.choice([["a"] * size, list(map(str, range(size))), rng.choices("ab", k=size)])
+            queues = [[SimpleQueue() for _ in machines] for _ in machines]
+            groups = [QueueGroup(rank, machines, queues) for rank in range(size)]
+            num_shards = rng.randint(size, 33)
+            holdings = random_holdings(rng, num_shards, size)
+            traffic = []
+            for unready_rank in (None, rng.randrange(size)):
+                shards = torch.randn(num_shards, LENGTH) * torch.randn(num_shards, LENGTH).exp()
+                terms = [[random_term(rng, shards, node) for node in nodes] for nodes in holdings]
+                attempts = []
+                for group, worker, nodes, own in zip(groups, workers, holdings, terms, strict=False):
+                    if len(own) > 1:
+                        own[0] = Term(area(tree_sum(shards[slice(*nodes[0])])))
+                    summary = create_summary(NUM_GRADIENTS, CPU)
+                    attempts.append(AllReduce(group, worker, holdings, own, area(torch.empty(LENGTH)), summary))
+                    group.bytes_sent = 0
+                # The last sums are not computed yet.
+                unfinished = [own[-1].vector.flat for own in terms if own]
+                for values in unfinished:
+                    values.neg_()
+                for attempt in attempts:
+                    attempt.send_ahead(is_ready=attempt.group.rank != unready_rank)
+                for worker in workers:
+                    worker.join()
+                for values in unfinished:
+                    values.neg_()
+                early_bytes = sum(group.bytes_sent for group in groups)
+                with self.subTest(seed=seed, machines=machines, holdings=holdings, unready_rank=unready_rank):
+                    self.assert_mean(attempts, terms, tree_sum(shards) / torch.tensor(float(num_shards)))
+                traffic.append((early_bytes, sum(group.bytes_sent for group in groups)))
+            (early_bytes, total_bytes), (vote_bytes, usual_bytes) = traffic
+            self.assertEqual(total_bytes, usual_bytes)
+            self.assertLessEqual(vote_bytes, 4 * size * size)
+            num_sent_ahead += early_bytes > vote_bytes
+        self.assertGreater(num_sent_ahead, NUM_SEEDS // 3)
+
     def assert_mean(self, attempts, terms, mean):
         inputs = [held.flat for own in terms for term in own for held in [term.vector, *term.addends]]
         before = torch.cat(inputs)

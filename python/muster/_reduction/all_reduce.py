@@ -138,8 +138,22 @@ class AllReduce:
         # CUDA divides by a Python number through its reciprocal, which rounds differently than the host copy does.
         self._divisor = torch.full((), divisor, dtype=torch.float32, device=result.device)
         self.num_started = 0
+        # The buckets of the result that hold sums which were sent ahead.
+        self._sent_ahead: set[Bucket] = set()
         if summary:
             worker.submit(summary.checksum.clear)
+
+    def send_ahead(self, is_ready: bool) -> None:
+        """Queue the first sum of each rank that holds several, which then waits in the memory of the result.
+
+        All ranks must call this before their first bucket, or none. It has no effect unless each of them ``is_ready``:
+        no term is in the result, and the first of several is a final area on the result's device.
+        """
+        if self.group.is_fast or not isinstance(self.result, GradientArea):
+            return
+        buckets = [it for it in self.buckets if it.has_gradients and self._reducer.can_send_ahead(it.end - it.start)]
+        if buckets:
+            self._worker.submit(partial(self._send_ahead, buckets, self.result, is_ready))
 
     def start_next(self) -> None:
         """Queue the next bucket, with the terms as they are now. Its values must not change until :meth:`join`."""
@@ -186,6 +200,21 @@ class AllReduce:
     def _agree_on_format(self, layout: DtypeLayout, factor: float) -> None:
         self._format = agree_on_format(self.group, layout, factor, self.result.layout, self.result.device)
 
+    def _send_ahead(self, buckets: Sequence[Bucket], result: GradientArea, is_ready: bool) -> None:
+        votes = self.group.all_gather(torch.full((1,), is_ready, dtype=torch.float32, device=result.device))
+        are_all_ready = all(votes.flatten().tolist())
+        self.group.check()
+        if not are_all_ready:
+            return
+        for start, end, _ in buckets:
+            first_sum = None
+            if len(self._terms) > 1:
+                first = self._terms[0]
+                assert isinstance(first.vector, GradientArea) and first.factor == 1 and not first.addends
+                first_sum = self._reducer.views(first.vector, start, end)
+            self._reducer.send_ahead(first_sum, storage=self._reducer.views(result, start, end).whole)
+        self._sent_ahead.update(buckets)
+
     def _reduce(self, bucket: Bucket, terms: Sequence[Term]) -> None:
         start, end, has_gradients = bucket
         summary = self._summary if has_gradients else None
@@ -217,7 +246,8 @@ class AllReduce:
         if dtype == torch.float32:
             # Each sum is sent before the next is read, and all before the mean is written.
             scratch = mean if mean.whole.dtype == dtype else self._reducer.scratch(length, dtype)
-            total = self._reducer.reduce_scatter((term.read(bucket, self._reducer, scratch) for term in terms), length)
+            sums = (term.read(bucket, self._reducer, scratch) for term in terms)
+            total = self._reducer.reduce_scatter(sums, length, mean.whole if bucket in self._sent_ahead else None)
         else:
             (term,) = terms
             assert self._format.factors is not None

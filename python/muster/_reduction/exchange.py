@@ -232,7 +232,7 @@ class GroupExchange:
         area.staging = None
         area.apply_pending_factor()
         node, term = self._leaf_term()
-        self._running = self._all_reduce(self._planned_holdings, {node: term})
+        self._running = self._all_reduce(self._planned_holdings, {node: term}, is_result_free=is_first)
         overlap_type = Overlap if is_first else AccumulatingOverlap
         self._overlap = overlap_type(self._running, term, area, current_factor, self._used)
         area.on_gradient = self._overlap.on_gradient
@@ -318,17 +318,25 @@ class GroupExchange:
         self._pool.clear()
         self._worker.reducer = None
 
-    def _all_reduce(self, holdings: Sequence[Sequence[Sequence[int]]], terms: dict[Node, Term]) -> AllReduce:
-        """Prepare an all-reduce of ``terms`` and of this rank's other sums."""
+    def _all_reduce(
+        self, holdings: Sequence[Sequence[Sequence[int]]], terms: dict[Node, Term], is_result_free: bool = False
+    ) -> AllReduce:
+        """Prepare an all-reduce of ``terms`` and of this rank's other sums.
+
+        With ``is_result_free``, ``terms`` are still being computed, and do not need the memory of the result.
+        """
         assert self.group is not None
         nodes = [[(start, end) for start, end in pairs] for pairs in holdings]
+        may_send_ahead = is_result_free and nodes[self.group.rank][-1] in terms
         if not terms and self._leaf is not None:
             terms = dict([self._leaf_term()])
         terms = {node: Term(area, area.pending_factor) for node, area in self._sums.items()} | terms
         own = [terms[node] for node in nodes[self.group.rank]]
         self._release_result()
         self._result = self._pool.take_for_mean()
-        return AllReduce(self.group, self._worker, nodes, own, self._result, self._summary)
+        all_reduce = AllReduce(self.group, self._worker, nodes, own, self._result, self._summary)
+        all_reduce.send_ahead(may_send_ahead)
+        return all_reduce
 
     def _leaf_term(self) -> tuple[Node, Term]:
         """Return the node that the newest shard completes, and its sum."""

@@ -1,7 +1,8 @@
 """Carries out a ``schedule`` on buckets. Buffers and views are created once, and reused in later steps."""
 
+import math
 from collections.abc import Callable, Iterable, Sequence
-from functools import partial
+from functools import cached_property, partial
 from itertools import pairwise
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
@@ -55,10 +56,27 @@ class Reducer:
             self._scratch[length, dtype] = self._views_of(self._take("scratch", length, dtype))
         return self._scratch[length, dtype]
 
-    def reduce_scatter(self, sums: Iterable[Views], length: int) -> Tensor:
-        """Return this rank's slice of the total of all ranks' ``sums``. Each is sent before the next is requested."""
+    def can_send_ahead(self, length: int) -> bool:
+        """Return whether some ranks hold several sums, and a bucket has room for each rank's slices of the first ones.
+
+        All ranks get the same answer. With two stages, a machine's sums are complete only at the end.
+        """
+        size = self.group.size
+        has_room = self._alignment == 1 and (size - 1) * math.ceil(length / size) <= length
+        return size > 1 and len(self._stages) == 1 and self._stages[0].num_rounds > 1 and has_room
+
+    def send_ahead(self, first_sum: Views | None, storage: Tensor) -> None:
+        """Send the first of this rank's sums if it holds several, and receive those of the others into a bucket."""
+        (buffer,) = self._buffers_for(len(storage), torch.float32)
+        buffer.send_ahead(first_sum.targets[0] if first_sum else (), storage)
+
+    def reduce_scatter(self, sums: Iterable[Views], length: int, storage: Tensor | None = None) -> Tensor:
+        """Return this rank's slice of the total of all ranks' ``sums``. Each is sent before the next is requested.
+
+        ``storage`` is that of :meth:`send_ahead`. It is read before any sum is requested.
+        """
         buffers = self._buffers_for(length, torch.float32)
-        buffers[0].reduce_scatter(views.targets[0] for views in sums)
+        buffers[0].reduce_scatter((views.targets[0] for views in sums), storage)
         return _run_later_stages(buffers)
 
     def reduce_scatter_unscaled(self, gradient: Views, factors: Tensor) -> Tensor:
@@ -141,6 +159,10 @@ class _StageBuffer:
         for peer, held in stage.sources.items():
             for outputs, (start, _) in zip(self._rounds, held, strict=False):
                 outputs[peer] = arriving_rows[start]
+        self._nodes = nodes
+        # The first node of each rank that holds several.
+        self._nodes_ahead = {peer: held[0] for peer, held in stage.sources.items() if len(held) > 1}
+        self._sends_ahead = self._nodes_ahead.pop(group.rank, None) is not None
         self._additions = [(matrix[left], matrix[right]) for left, right in plan_additions(nodes, stage.results)]
         self.results = [rows[start] for start, _ in stage.results]
         self._pair: list[Tensor] | None = None
@@ -152,13 +174,24 @@ class _StageBuffer:
             self.results = [row for row in self._pair if row is not own_row]
         self.next_inputs = [slicing.split(row, next_targets, first=stage.own.start) for row in self.results]
 
-    def reduce_scatter(self, sums: Iterable[_ByRank]) -> None:
+    def send_ahead(self, inputs: Sequence[Tensor | None], storage: Tensor) -> None:
+        """Run the first round for the ranks that hold several sums, with the rows in ``storage``."""
+        rows = dict(zip(self._nodes_ahead, self._stored_rows(storage).unbind(), strict=True))
+        self._group.exchange(by_rank(rows, self._group.size), inputs)
+
+    def reduce_scatter(self, sums: Iterable[_ByRank], storage: Tensor | None = None) -> None:
         """Send this rank's ``sums``, and add those that it receives into ``results``."""
+        if storage is not None:
+            self._matrix.index_copy_(0, self._rows_ahead, self._stored_rows(storage))
         remaining = iter(sums)
         rank = self._group.rank
-        for outputs in self._rounds:
+        for number, outputs in enumerate(self._rounds):
             inputs: Sequence[Tensor | None] = next(remaining, ())
-            self._group.exchange(outputs, inputs)
+            if number == 0 and storage is not None:
+                missing = [None if peer in self._nodes_ahead else row for peer, row in enumerate(outputs)]
+                self._group.exchange(missing, () if self._sends_ahead else inputs)
+            else:
+                self._group.exchange(outputs, inputs)
             if (own_row := outputs[rank]) is None:
                 continue
             own = inputs[rank]
@@ -182,6 +215,17 @@ class _StageBuffer:
         torch.mul(self._unscaled, factors[self._senders], out=self._matrix)
         for left, right in self._additions:
             left.add_(right)
+
+    @cached_property
+    def _rows_ahead(self) -> Tensor:
+        rows = {node: row for row, node in enumerate(self._nodes)}
+        indices = [rows[node] for node in self._nodes_ahead.values()]
+        return torch.tensor(indices, dtype=torch.int64, device=self._matrix.device)
+
+    def _stored_rows(self, storage: Tensor) -> Tensor:
+        num_rows = len(self._nodes_ahead)
+        width = self._matrix.size(1)
+        return storage[: num_rows * width].view(num_rows, width)
 
 
 class _Slicing(NamedTuple):

@@ -101,12 +101,12 @@ def install_kill_points():
     reduce_scatter = reducer._StageBuffer.reduce_scatter
     is_reducing = False
 
-    def reduce_scatter_with_point(buffer, sums):
+    def reduce_scatter_with_point(buffer, *arguments):
         global num_second_stages
         if any(buffer in buffers[1:] for buffers in current_resident().exchange._worker.reducer._buffers.values()):
             point("between stages")
             num_second_stages += 1
-        reduce_scatter(buffer, sums)
+        reduce_scatter(buffer, *arguments)
 
     def exchange_with_points(group, outputs, inputs):
         global num_exchanges
@@ -202,6 +202,8 @@ def backward(step, x, y):
     (loss * float("nan") if is_poisoned else loss).backward(retain_graph=late == "backward")
     if current_resident() and current_resident().exchange._running:
         measurements["early_buckets"] = current_resident().exchange._running.num_started
+        # The all-reduce's thread fills this set before the step ends.
+        measurements["buckets_ahead"] = current_resident().exchange._running._sent_ahead
     if not current_resident():
         traffic = step._exchange.traffic()
         measurements["early_bytes"] = traffic.gradient_bytes - traffic.late_bytes
@@ -276,6 +278,7 @@ for step in run.steps(data, 36, count=settings.steps, micro_batch_size=settings.
         pickle.dumps(optimizer.state_dict()["state"][1])
     if settings.event == "break" and run.step == 6:
         break
+    measurements["buckets_ahead"] = len(measurements.get("buckets_ahead", ()))
     shared_bytes = 512 * os.fstat(run._loop.backend.host.memory_file).st_blocks
     measurements.update(optimizer_bytes=optimizer_bytes(), shared_bytes=shared_bytes, total=totals())
     if current_resident() and current_resident().exchange.group:

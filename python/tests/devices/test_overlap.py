@@ -24,6 +24,16 @@ class OverlapTest(DeviceCase):
     def test_accumulation_on_the_device(self):
         self.check(DEVICE, "early_buckets", micro_batch_size=4)
 
+    def test_first_of_two_sums_is_sent_ahead(self):
+        # The ranks hold the sums of shards 0 to 1 and 2, and of shards 3 and 4 to 5.
+        self.check(DEVICE, "buckets_ahead")
+
+    @pytest.mark.full
+    def test_first_of_two_sums_is_sent_ahead_on_gpus(self):
+        for settings in [{}, {"half": True}]:
+            with self.subTest(**settings):
+                self.check(DEVICE, "buckets_ahead", device="cuda", **settings)
+
     def test_accumulation_with_host_state(self):
         self.check(HOST, "early_bytes", micro_batch_size=4)
 
