@@ -9,6 +9,9 @@ use super::python::{self, Statement, module_files};
 /// Words that indicate a change to the environment.
 const ENVIRONMENT_WORDS: [&str; 4] = ["environ", "putenv", "unsetenv", "load_dotenv"];
 
+/// Packages that fail if `torch` has been imported before them.
+const EARLY_PACKAGES: [&str; 1] = ["isaacgym"];
+
 /// Prefixes of the environment variables that configure `torch.compile`. Preloading also imports
 /// the compiler. A script normally imports it later, so the script may set these variables even
 /// after `import torch`.
@@ -23,34 +26,55 @@ const COMPILER_VARIABLES: [&str; 5] = [
 /// The most modules of the project that a search reads.
 const MAX_FILES: usize = 200;
 
-/// Whether a script imports `torch`, and does not configure it through the environment first.
-/// `script` is the part of a command after the interpreter, and starts in `folder`.
+/// Whether a script imports `torch`, and does nothing first that could affect that import. `script`
+/// is the part of a command after the interpreter, and starts in `folder`.
 pub(crate) fn can_preload_torch(script: &[String], folder: &Path) -> bool {
     match script {
         [option, module, ..] if option == "-m" => {
-            can_preload_for(&module_sources(folder, module).join("\n"), folder)
+            let files = module_files(folder, &format!("{module}.__main__"));
+            let modules = files.iter().filter_map(|file| Module::read(file));
+            can_preload_for(&Vec::from_iter(modules), folder)
         }
         [script, ..] => {
             let file = folder.join(script).canonicalize().unwrap_or_default();
-            let source = std::fs::read_to_string(&file).unwrap_or_default();
-            can_preload_for(&source, file.parent().unwrap_or(folder))
+            let root = file.parent().unwrap_or(folder);
+            can_preload_for(Module::read(&file).as_slice(), root)
         }
         [] => false,
     }
 }
 
-/// `root` is the directory of the modules that `source` can import by name.
-fn can_preload_for(source: &str, root: &Path) -> bool {
-    let statements = python::statements(source);
+/// `entries` are the modules that the command runs, in order. `root` is the directory of those that
+/// they can import by name.
+fn can_preload_for(entries: &[Module], root: &Path) -> bool {
+    let has_import = |module: &Module| module.statements.iter().any(imports_torch);
+    let Some(first) = entries.iter().position(has_import) else {
+        return false;
+    };
     let mut modules = Modules {
         root,
         visited: BTreeSet::new(),
     };
-    if !statements.iter().any(imports_torch) || modules.use_environment_first(&statements) {
+    if (entries[..=first].iter()).any(|module| modules.prepare_import(module)) {
         return false;
     }
     modules.visited.clear();
-    !modules.configure_compiler(&statements)
+    !(entries.iter()).any(|module| modules.configure_compiler(module))
+}
+
+struct Module {
+    file: PathBuf,
+    statements: Vec<Statement>,
+}
+
+impl Module {
+    fn read(file: &Path) -> Option<Self> {
+        let source = std::fs::read_to_string(file).ok()?;
+        Some(Self {
+            file: file.to_owned(),
+            statements: python::statements(&source),
+        })
+    }
 }
 
 /// The project's own modules, each of which a search reads once.
@@ -60,39 +84,42 @@ struct Modules<'a> {
 }
 
 impl Modules<'_> {
-    /// Whether the statements, or a module that they import, use the environment before the first
-    /// top-level import of `torch`. An indented import may run at any later time.
-    fn use_environment_first(&mut self, statements: &[Statement]) -> bool {
+    /// Whether a module, or one that it imports, may affect the import of `torch` before its first
+    /// top-level one. An indented import may run at any later time.
+    fn prepare_import(&mut self, module: &Module) -> bool {
         let is_first_import = |it: &Statement| it.is_top_level && imports_torch(it);
-        let mut before = statements.iter().take_while(|it| !is_first_import(it));
+        let mut before = (module.statements.iter()).take_while(|it| !is_first_import(it));
         before.any(|statement| {
-            let imported = self.read_imported(statement);
-            statement.mentions(&ENVIRONMENT_WORDS)
-                || imported.iter().any(|it| self.use_environment_first(it))
+            let imported = self.read_imported(module, statement);
+            may_affect_import(statement) || imported.iter().any(|it| self.prepare_import(it))
         })
     }
 
-    /// Whether the statements, or a module that they import, name a variable of the compiler.
-    fn configure_compiler(&mut self, statements: &[Statement]) -> bool {
+    /// Whether a module, or one that it imports, names a variable of the compiler.
+    fn configure_compiler(&mut self, module: &Module) -> bool {
         let is_variable = |word: &str| COMPILER_VARIABLES.iter().any(|it| word.starts_with(it));
-        statements.iter().any(|statement| {
-            let imported = self.read_imported(statement);
+        module.statements.iter().any(|statement| {
+            let imported = self.read_imported(module, statement);
             statement.words().any(is_variable)
                 || imported.iter().any(|it| self.configure_compiler(it))
         })
     }
 
-    /// Returns the statements of each new file that an import runs.
-    fn read_imported(&mut self, statement: &Statement) -> Vec<Vec<Statement>> {
+    /// Returns each new module that a statement of `importer` runs.
+    fn read_imported(&mut self, importer: &Module, statement: &Statement) -> Vec<Module> {
         let mut modules = Vec::new();
         for name in statement.imports() {
-            for file in module_files(self.root, &name) {
+            let folder = match name.len() - name.trim_start_matches('.').len() {
+                0 => self.root,
+                level => importer.file.ancestors().nth(level).unwrap_or(self.root),
+            };
+            for file in module_files(folder, &name) {
                 if self.visited.len() < MAX_FILES
                     && !self.visited.contains(&file)
-                    && let Ok(source) = std::fs::read_to_string(&file)
+                    && let Some(module) = Module::read(&file)
                 {
                     self.visited.insert(file);
-                    modules.push(python::statements(&source));
+                    modules.push(module);
                 }
             }
         }
@@ -100,10 +127,15 @@ impl Modules<'_> {
     }
 }
 
-/// Returns the sources that importing `module` runs.
-fn module_sources(root: &Path, module: &str) -> Vec<String> {
-    let files = module_files(root, module);
-    files.iter().flat_map(std::fs::read_to_string).collect()
+/// Whether a statement may change the environment, or which package an import finds.
+fn may_affect_import(statement: &Statement) -> bool {
+    // A folder at the end of `sys.path` cannot hide an installed package.
+    let redirects_imports = statement.mentions(&["sys"])
+        && statement.mentions(&["path", "modules"])
+        && !statement.mentions(&["append", "extend"]);
+    statement.mentions(&ENVIRONMENT_WORDS)
+        || statement.mentions(&EARLY_PACKAGES)
+        || redirects_imports
 }
 
 fn imports_torch(statement: &Statement) -> bool {
@@ -123,7 +155,18 @@ mod tests {
         write("indirect.py", "import settings, indirect");
         write("model.py", "import torch\nrank = os.environ['RANK']");
         write("compiler.py", "os.environ['TORCHDYNAMO_DISABLE'] = '1'");
+        std::fs::create_dir(root.path().join("lib")).unwrap();
+        write("lib/flags.py", "os.environ['TORCH_COMPILE_DISABLE'] = '1'");
+        write("lib/trainer.py", "import torch\nfrom . import flags");
+        let can_preload = |script: &[&str]| {
+            let script = Vec::from_iter(script.iter().map(|word| (*word).to_owned()));
+            can_preload_torch(&script, root.path())
+        };
         for (source, expected) in [
+            ("import torch\nfrom lib.trainer import main", false),
+            ("sys.path.insert(0, 'vendor')\nimport torch", false),
+            ("sys.path.append('..')\nimport torch", true),
+            ("from isaacgym import gymapi\nimport torch", false),
             ("import os, torch\nos.environ['A'] = '1'", true),
             ("# os.environ\nfrom torch.nn import Linear", true),
             ("import model\nimport torch\nimport settings", true),
@@ -146,7 +189,12 @@ mod tests {
                 false,
             ),
         ] {
-            assert_eq!(can_preload_for(source, root.path()), expected, "{source}");
+            write("train.py", source);
+            assert_eq!(can_preload(&["train.py"]), expected, "{source}");
         }
+        write("lib/__init__.py", "import torch");
+        assert!(can_preload(&["-m", "lib"]));
+        write("lib/__main__.py", "from . import flags");
+        assert!(!can_preload(&["-m", "lib"]));
     }
 }
