@@ -19,6 +19,8 @@ from collections.abc import Iterator
 from contextlib import ExitStack
 from enum import Enum
 from pathlib import Path
+from statistics import median
+from typing import NamedTuple
 
 from benches.report import run_main
 from benches.report.tables import Spread, format_header, format_row
@@ -26,13 +28,16 @@ from benches.report.tables import Spread, format_header, format_row
 from .failing_job import WORKLOAD, FailingJob, Setup, System
 from .hosts import enter_private_namespaces
 from .job import WARM_UP_STEPS
-from .progress import Progress, Window
+from .progress import Curve, Progress
 
 # The time of a step's passes. The schedule is in these units, so that it is the same for all systems.
 STEP_S = 1.5 * WORKLOAD.backward_s
-UNDISTURBED_STEPS = 15
+STEADY_STEPS = 6
+KILL_INTERVAL_STEPS = 30
 OUTAGE_STEPS = 20
-RECOVERY_STEPS = 30
+RETURN_STEPS = 20
+# The steps after a machine is lost for good, in which Muster may divide the shards again.
+SETTLING_STEPS = 30
 
 
 class Scenario(Enum):
@@ -41,6 +46,14 @@ class Scenario(Enum):
     REPLACED = "a host is replaced"
     SPARE = "the same, with a spare host"
     LOST = "a host is lost for good"
+
+
+class Span(NamedTuple):
+    """The time that counts for one round of a scenario."""
+
+    scenario: Scenario
+    start_s: float
+    end_s: float
 
 
 def main() -> None:
@@ -54,6 +67,7 @@ def main() -> None:
     parser.add_argument("names", nargs="*", metavar="SYSTEM", help=", ".join(systems))
     parser.add_argument("--shards", type=int, nargs="+", choices=[4, 12], default=[4, 12])
     parser.add_argument("--rounds", type=int, default=5, help="the failures of each kind")
+    parser.add_argument("--curves", type=Path, metavar="FILE", help="append the input of benches.network.chart")
     options = parser.parse_args()
     if unknown := [name for name in options.names if name not in systems]:
         parser.error(f"unknown system {unknown[0]}; expected one of: {', '.join(systems)}")
@@ -69,54 +83,56 @@ def main() -> None:
         setup = Setup(systems[name], num_shards, has_spare)
         with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
             job = FailingJob(setup, os.path.abspath(muster), Path(folder), stack)
-            for cells in describe(measure(job, has_spare, options.rounds), has_spare):
-                print(format_row(num_shards, setup.system.value, *cells), flush=True)
+            spans = list(run_schedule(job, has_spare, options.rounds))
+        progress = Progress(job.updates)
+        for cells in describe(progress, spans, has_spare):
+            print(format_row(num_shards, setup.system.value, *cells), flush=True)
+        if options.curves and not has_spare:
+            to_curve(setup, progress, spans).append_to(options.curves)
 
 
-def measure(job: FailingJob, has_spare: bool, num_rounds: int) -> dict[Scenario, list[Window]]:
-    """Run the schedule of failures, and return a window for each."""
-    job.run_steps(2 * WARM_UP_STEPS)
-    scenarios = [Scenario.SPARE] if has_spare else [Scenario.KILLED, Scenario.REPLACED]
-    schedule = [Scenario.UNDISTURBED, *(scenario for scenario in scenarios for _ in range(num_rounds))]
-    if not has_spare:
-        schedule.append(Scenario.LOST)
-    spans = [(scenario, *play(job, scenario)) for scenario in schedule]
-    progress = Progress(job.updates)
-    windows: dict[Scenario, list[Window]] = {}
-    for scenario, start_s, end_s in spans:
-        windows.setdefault(scenario, []).append(progress.window(start_s, end_s))
-    return windows
-
-
-def play(job: FailingJob, scenario: Scenario) -> tuple[float, float]:
-    """Cause one failure, and return the start and the end of the time that counts for it."""
+def run_schedule(job: FailingJob, has_spare: bool, num_rounds: int) -> Iterator[Span]:
+    """Cause the failures, and yield a span for each round."""
 
     def run(num_steps: int) -> float:
         job.run_until(time.monotonic() + num_steps * STEP_S)
         return time.monotonic()
 
-    start_s = time.monotonic()
-    match scenario:
-        case Scenario.UNDISTURBED:
-            return start_s, run(UNDISTURBED_STEPS)
-        case Scenario.KILLED:
-            job.kill_program()
-        case Scenario.REPLACED | Scenario.SPARE:
-            host = job.lose_host()
-            run(OUTAGE_STEPS)
-            job.start_host(host)
-        case Scenario.LOST:
-            job.lose_host()
-            return run(RECOVERY_STEPS), run(UNDISTURBED_STEPS)
-    run(RECOVERY_STEPS)
-    # A system that needs longer to recover gets the time, and pays for it.
-    job.run_steps(1)
-    return start_s, time.monotonic()
+    def recover(num_steps: int) -> float:
+        run(num_steps - STEADY_STEPS)
+        end_s = time.monotonic() + STEADY_STEPS * STEP_S
+        # A system that needs longer to recover gets the time, and pays for it.
+        job.run_steps(2)
+        job.run_until(end_s)
+        return time.monotonic()
+
+    job.run_steps(2 * WARM_UP_STEPS)
+    for _ in range(num_rounds):
+        yield Span(Scenario.UNDISTURBED, time.monotonic(), run(STEADY_STEPS))
+    for _ in range(0 if has_spare else num_rounds):
+        start_s = time.monotonic()
+        job.kill_program()
+        yield Span(Scenario.KILLED, start_s, recover(KILL_INTERVAL_STEPS))
+    for _ in range(num_rounds):
+        start_s = time.monotonic()
+        host = job.lose_host()
+        run(OUTAGE_STEPS)
+        job.start_host(host)
+        yield Span(Scenario.SPARE if has_spare else Scenario.REPLACED, start_s, recover(RETURN_STEPS))
+    if not has_spare:
+        job.lose_host()
+        run(SETTLING_STEPS)
+        for _ in range(num_rounds):
+            yield Span(Scenario.LOST, time.monotonic(), run(STEADY_STEPS))
 
 
-def describe(windows: dict[Scenario, list[Window]], has_spare: bool) -> Iterator[list[object]]:
+def describe(progress: Progress, spans: list[Span], has_spare: bool) -> Iterator[list[object]]:
     """Yield the cells of each scenario. A figure is the median and the range of its rounds."""
-    full_speed = windows[Scenario.UNDISTURBED][0].samples_per_s
+    windows = {
+        scenario: [progress.window(span.start_s, span.end_s) for span in rounds]
+        for scenario, rounds in itertools.groupby(spans, key=lambda span: span.scenario)
+    }
+    full_speed = median(window.samples_per_s for window in windows[Scenario.UNDISTURBED])
     for scenario, rounds in windows.items():
         is_steady = scenario in {Scenario.UNDISTURBED, Scenario.LOST}
         yield [
@@ -126,6 +142,26 @@ def describe(windows: dict[Scenario, list[Window]], has_spare: bool) -> Iterator
             sum(window.num_skipped for window in rounds),
             sum(window.num_repeated for window in rounds),
         ]
+
+
+def to_curve(setup: Setup, progress: Progress, spans: list[Span]) -> Curve:
+    """Return a job's progress until it loses a machine for good."""
+    spans = [span for span in spans if span.scenario is not Scenario.LOST]
+    start_s = spans[0].start_s
+    end_s = spans[-1].end_s
+    updates = [update for update in progress.useful if start_s < update.time_s <= end_s]
+
+    def times_of(scenario: Scenario) -> list[float]:
+        return [span.start_s - start_s for span in spans if span.scenario is scenario]
+
+    return Curve(
+        system=setup.system.value,
+        num_shards=setup.num_shards,
+        times_s=[update.time_s - start_s for update in updates],
+        num_samples=[update.num_samples for update in updates],
+        kills_s=times_of(Scenario.KILLED),
+        outages_s=times_of(Scenario.REPLACED),
+    )
 
 
 if __name__ == "__main__":

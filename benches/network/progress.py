@@ -1,8 +1,10 @@
 """The useful samples of a job over time."""
 
+import json
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Iterable
+from pathlib import Path
 from typing import NamedTuple
 
 from benches.report import ReportError
@@ -23,6 +25,25 @@ class Window(NamedTuple):
     @property
     def samples_per_s(self) -> float:
         return self.num_useful / self.seconds
+
+
+class Curve(NamedTuple):
+    """A job's useful steps and its failures, with times from the start of the measurement."""
+
+    system: str
+    num_shards: int
+    times_s: list[float]
+    num_samples: list[int]
+    kills_s: list[float]
+    outages_s: list[float]
+
+    @classmethod
+    def read_all(cls, path: Path) -> list["Curve"]:
+        return [cls(**json.loads(line)) for line in path.read_text().splitlines()]
+
+    def append_to(self, path: Path) -> None:
+        with path.open("a") as file:
+            print(json.dumps(self._asdict()), file=file)
 
 
 class Progress:

@@ -1,10 +1,12 @@
 """The workload as a ``muster.Run`` loop."""
 
 import muster
+import torch
 import workload
 from workload import settings
 
 workload.shrink_muster_buckets()
+torch.manual_seed(0)
 model = workload.Model()
 mesh = workload.shard(model, num_replicas=1) if settings.group_size else None
 optimizer = workload.create_optimizer(model)
