@@ -28,6 +28,17 @@ class PreloadTest(LauncherTest):
         self.assertIn("sets SETTING before it imports torch", launcher.read())
         self.assertIn("setting on", launcher.read())
 
+    def test_folder_that_a_package_puts_first_restarts_only_if_it_hides_a_preloaded_module(self):
+        script = "print('first line', flush=True)\n__import__('config' + 'ure')\nimport torch\nprint(torch.helper.kind)"
+        for vendored, kind, num_starts in [("helper", "vendored", 2), ("unrelated", "installed", 1)]:
+            vendor = self.folder(**{vendored: "kind = 'vendored copy'"})
+            configure = f"import sys\nsys.path.insert(0, {str(vendor)!r})"
+            installed = self.folder(configure=configure, helper="kind = 'installed copy'")
+            launcher = self.launch(self.folder(main=script, torch="import helper"), PYTHONPATH=str(installed))
+            self.assertEqual(launcher.wait(), 0, launcher.read())
+            self.assertIn(f"{kind} copy", launcher.read())
+            self.assertEqual(launcher.read().count("first line"), num_starts, launcher.read())
+
     def test_variable_that_lightning_sets_on_import_causes_no_second_start(self):
         installed = self.folder(configure="import os\nos.environ['PYTORCH_NVML_BASED_CUDA_CHECK'] = '1'")
         script = "print('first line', flush=True)\n__import__('config' + 'ure')\nimport torch"
