@@ -53,15 +53,20 @@ impl GroupFlags {
 pub(super) fn check_ranks(
     groups: GroupSpec,
     ranks: Ranks,
+    num_spares: u32,
     requested: Option<u32>,
 ) -> Result<(), Failure> {
     let size = groups.size;
     let max = ranks.max;
     let num_groups = max.div_ceil(size);
     if groups.num_members(max) != max {
+        let spares = match num_spares {
+            0 => String::new(),
+            _ => format!(", not counting --spares {num_spares}"),
+        };
         return Err(Failure::bad_input(format!(
-            "the number of ranks ({max}) is not a multiple of --group-size {size}; start {} ranks \
-             with --nproc, or change --group-size",
+            "the number of ranks ({max}{spares}) is not a multiple of --group-size {size}; start {} \
+             ranks with --nproc, or change --group-size",
             num_groups.saturating_mul(size)
         )));
     }

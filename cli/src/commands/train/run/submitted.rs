@@ -137,7 +137,7 @@ impl CommandOptions {
         let program = &self.program;
         let groups = program.resolve_groups()?;
         if let Some(groups) = groups {
-            groups::check_ranks(groups, ranks, program.shards)?;
+            groups::check_ranks(groups, ranks, program.spares, program.shards)?;
         }
         if program.adapt || groups.is_some() || program.shards.is_some() {
             return Ok(Some(program.kind_with_shards(groups, program.shards)));

@@ -42,7 +42,7 @@ impl Launch<'_> {
         let runs_dir = options.local.runs_dir(true)?;
         let shards = options.program.shards;
         if let Some(spec) = options.groups {
-            groups::check_ranks(spec, self.ranks, shards)?;
+            groups::check_ranks(spec, self.ranks, options.program.spares, shards)?;
         }
         if options.program.adapt || options.groups.is_some() || shards.is_some() {
             let name = self.name(true)?;
