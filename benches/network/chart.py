@@ -12,14 +12,14 @@ from typing import Any
 
 import matplotlib.pyplot as plt
 
-from .failing_job import WORKLOAD, System
+from .failing_job import System
 from .goodput import OUTAGE_STEPS, STEP_S
 from .progress import Curve
 
 # The name and the colour of each line.
 LINES = {
     System.DEVICE_STATE.value: ("Muster", "#12355b"),
-    System.TORCHFT.value: ("torchft", "#ee8133"),
+    System.TORCHFT.value: ("torchft, which skips the samples of a missing machine", "#ee8133"),
     System.TORCHRUN.value: ("torchrun", "#8c959f"),
 }
 FAILURE_COLOUR = "#c8372d"
@@ -36,6 +36,7 @@ def main(curves_path: str, image_path: str) -> None:
     for panel, num_shards in zip(panels, shard_counts, strict=True):
         draw(panel, [curve for curve in curves if curve.num_shards == num_shards], end_s)
     panels[0].set(ylabel="samples trained")
+    figure.legend(handles=panels[0].lines[: len(LINES)], loc="outside lower center", ncols=len(LINES), frameon=False)
     figure.suptitle("Four emulated machines. Dotted: a program is killed. Shaded: a machine is down.", fontsize=12)
     figure.savefig(image_path, metadata={"Date": None})
 
@@ -44,16 +45,13 @@ def draw(panel: Any, curves: list[Curve], end_s: float) -> None:
     """Draw the jobs of one number of shards."""
     for curve in curves:
         name, colour = LINES[curve.system]
-        num_skipped = sum(WORKLOAD.batch_size - count for count in curve.num_samples)
-        label = f"{name}: skips {num_skipped:,} samples" if num_skipped else name
-        panel.step([0, *curve.times_s], [0, *accumulate(curve.num_samples)], where="post", color=colour, label=label)
+        panel.step([0, *curve.times_s], [0, *accumulate(curve.num_samples)], where="post", color=colour, label=name)
     first = curves[0]
     for time_s in first.kills_s:
         panel.axvline(time_s, color=FAILURE_COLOUR, linestyle=":", linewidth=1)
     for time_s in first.outages_s:
         panel.axvspan(time_s, time_s + OUTAGE_STEPS * STEP_S, color=FAILURE_COLOUR, alpha=0.1, linewidth=0)
     panel.set(title=f"{first.num_shards} shards", xlabel="seconds", xlim=(0, end_s))
-    panel.legend(loc="upper left", framealpha=1, edgecolor="white")
 
 
 if __name__ == "__main__":

@@ -81,7 +81,8 @@ def main() -> None:
     print(format_header("shards", "system", "scenario", "samples/s", "seconds lost per failure", "skipped", "repeated"))
     for num_shards, name, has_spare in itertools.product(options.shards, options.names or systems, [False, True]):
         setup = Setup(systems[name], num_shards, has_spare)
-        with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
+        # The processes of a killed launcher may still write a checkpoint.
+        with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder, ExitStack() as stack:
             job = FailingJob(setup, os.path.abspath(muster), Path(folder), stack)
             spans = list(run_schedule(job, has_spare, options.rounds))
         progress = Progress(job.updates)
