@@ -141,7 +141,8 @@ class AllReduceTest(unittest.TestCase):
                     self.assert_mean(attempts, terms, tree_sum(shards) / torch.tensor(float(num_shards)))
 
     @mock.patch.object(all_reduce, "_BUCKET_SIZE", BUCKET_SIZE)
-    def test_first_sums_travel_ahead_only_if_all_ranks_are_ready(self):
+    @mock.patch.object(all_reduce, "_VOTE_INTERVAL", 2)
+    def test_first_sums_travel_ahead_until_a_rank_objects_in_a_vote(self):
         workers = [Worker(CPU) for _ in range(MAX_RANKS)]
         num_sent_ahead = 0
         for seed in range(NUM_SEEDS):
@@ -154,13 +155,12 @@ class AllReduceTest(unittest.TestCase):
             num_shards = rng.randint(size, 33)
             holdings = random_holdings(rng, num_shards, size)
             traffic = []
-            for unready_rank in (None, rng.randrange(size)):
+            # The second all-reduce has no vote.
+            for objector in (None, 0, rng.randrange(size)):
                 shards = torch.randn(num_shards, LENGTH) * torch.randn(num_shards, LENGTH).exp()
                 terms = [[random_term(rng, shards, node) for node in nodes] for nodes in holdings]
                 attempts = []
-                for group, worker, nodes, own in zip(groups, workers, holdings, terms, strict=False):
-                    if len(own) > 1:
-                        own[0] = Term(area(tree_sum(shards[slice(*nodes[0])])))
+                for group, worker, own in zip(groups, workers, terms, strict=False):
                     summary = create_summary(NUM_GRADIENTS, CPU)
                     attempts.append(AllReduce(group, worker, holdings, own, area(torch.empty(LENGTH)), summary))
                     group.bytes_sent = 0
@@ -169,16 +169,17 @@ class AllReduceTest(unittest.TestCase):
                 for values in unfinished:
                     values.neg_()
                 for attempt in attempts:
-                    attempt.send_ahead(is_ready=attempt.group.rank != unready_rank)
+                    attempt.send_ahead(is_in_favor=attempt.group.rank != objector)
                 for worker in workers:
                     worker.join()
                 for values in unfinished:
                     values.neg_()
                 early_bytes = sum(group.bytes_sent for group in groups)
-                with self.subTest(seed=seed, machines=machines, holdings=holdings, unready_rank=unready_rank):
+                with self.subTest(seed=seed, machines=machines, holdings=holdings, objector=objector):
                     self.assert_mean(attempts, terms, tree_sum(shards) / torch.tensor(float(num_shards)))
                 traffic.append((early_bytes, sum(group.bytes_sent for group in groups)))
-            (early_bytes, total_bytes), (vote_bytes, usual_bytes) = traffic
+            (early_bytes, total_bytes), (bytes_without_vote, _), (vote_bytes, usual_bytes) = traffic
+            self.assertEqual(bytes_without_vote, early_bytes - vote_bytes)
             self.assertEqual(total_bytes, usual_bytes)
             self.assertLessEqual(vote_bytes, 4 * size * size)
             num_sent_ahead += early_bytes > vote_bytes

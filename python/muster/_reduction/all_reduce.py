@@ -31,6 +31,8 @@ _BUCKET_SIZE = (16 << 20) // 4
 # take two or three buckets of memory. So a bucket grows with the model, up to 256 MiB.
 _PREFERRED_NUM_BUCKETS = 32
 _MAX_PARTS_PER_BUCKET = 16
+# The all-reduces for which a vote on sending ahead holds. Reading the votes waits for the device.
+_VOTE_INTERVAL = 64
 
 
 class Bucket(NamedTuple):
@@ -143,17 +145,21 @@ class AllReduce:
         if summary:
             worker.submit(summary.checksum.clear)
 
-    def send_ahead(self, is_ready: bool) -> None:
+    def send_ahead(self, is_in_favor: bool) -> None:
         """Queue the first sum of each rank that holds several, which then waits in the memory of the result.
 
-        All ranks must call this before their first bucket, or none. It has no effect unless each of them ``is_ready``:
-        no term is in the result, and the first of several is a final area on the result's device.
+        All ranks must call this before their first bucket, or none. It has an effect only if all were in favor at the
+        reducer's last vote. No term may then be in the result, and the first of several must be final.
         """
         if self.group.is_fast or not isinstance(self.result, GradientArea):
             return
         buckets = [it for it in self.buckets if it.has_gradients and self._reducer.can_send_ahead(it.end - it.start)]
-        if buckets:
-            self._worker.submit(partial(self._send_ahead, buckets, self.result, is_ready))
+        if not buckets:
+            return
+        if self._reducer.num_uses % _VOTE_INTERVAL == 0:
+            self._worker.submit(partial(self._vote, is_in_favor))
+        self._reducer.num_uses += 1
+        self._worker.submit(partial(self._send_ahead, buckets, self.result))
 
     def start_next(self) -> None:
         """Queue the next bucket, with the terms as they are now. Its values must not change until :meth:`join`."""
@@ -200,20 +206,26 @@ class AllReduce:
     def _agree_on_format(self, layout: DtypeLayout, factor: float) -> None:
         self._format = agree_on_format(self.group, layout, factor, self.result.layout, self.result.device)
 
-    def _send_ahead(self, buckets: Sequence[Bucket], result: GradientArea, is_ready: bool) -> None:
-        votes = self.group.all_gather(torch.full((1,), is_ready, dtype=torch.float32, device=result.device))
-        are_all_ready = all(votes.flatten().tolist())
+    def _vote(self, is_in_favor: bool) -> None:
+        votes = self.group.all_gather(torch.full((1,), is_in_favor, dtype=torch.float32, device=self.result.device))
+        self._reducer.sends_ahead = all(votes.flatten().tolist())
         self.group.check()
-        if not are_all_ready:
+
+    def _send_ahead(self, buckets: Sequence[Bucket], result: GradientArea) -> None:
+        if not self._reducer.sends_ahead:
             return
-        for start, end, _ in buckets:
-            first_sum = None
-            if len(self._terms) > 1:
-                first = self._terms[0]
-                assert isinstance(first.vector, GradientArea) and first.factor == 1 and not first.addends
-                first_sum = self._reducer.views(first.vector, start, end)
-            self._reducer.send_ahead(first_sum, storage=self._reducer.views(result, start, end).whole)
+        for bucket in buckets:
+            first_sum = self._read_first_sum(bucket) if len(self._terms) > 1 else None
+            self._reducer.send_ahead(first_sum, storage=self._reducer.views(result, bucket.start, bucket.end).whole)
         self._sent_ahead.update(buckets)
+
+    def _read_first_sum(self, bucket: Bucket) -> Views:
+        """The result cannot be the scratch here, and usually none is needed."""
+        first = self._terms[0]
+        is_complete = first.factor == 1 and not first.addends
+        if is_complete and isinstance(first.vector, GradientArea) and first.vector.device == self.result.device:
+            return self._reducer.views(first.vector, bucket.start, bucket.end)
+        return first.read(bucket, self._reducer, self._reducer.scratch(bucket.end - bucket.start, torch.float32))
 
     def _reduce(self, bucket: Bucket, terms: Sequence[Term]) -> None:
         start, end, has_gradients = bucket

@@ -184,6 +184,8 @@ class GroupExchange:
         self._encoders: dict[int, Encode] = {}
         # The newest shard, until it has been added to the sums.
         self._leaf: tuple[int, Area] | None = None
+        # Whether an overlap of that shard would leave the memory of the result to sums that are sent ahead.
+        self._may_send_ahead = True
         self._running: AllReduce | None = None
         self._overlap: Overlap | None = None
         # The tree nodes of each rank, if the all-reduce may start during the current shard.
@@ -217,6 +219,11 @@ class GroupExchange:
         # A rank without shards joins the all-reduce only once all others have reported theirs.
         is_planned = plan["overlap"] and all(plan["overlap"]) and has_peers and not plan.get("audit")
         self._planned_holdings = plan["overlap"] if is_planned else None
+        self._may_send_ahead = is_one_micro_batch and not self._is_offloading()
+        if self.group is not None and self._planned_holdings:
+            # Only this rank's last sum may be unfinished.
+            start, end = self._planned_holdings[self.group.rank][-1]
+            self._may_send_ahead &= start <= shard < end
         return area
 
     def overlapping(self, is_first: bool, current_factor: Callable[[], float]) -> AbstractContextManager[None]:
@@ -225,6 +232,9 @@ class GroupExchange:
         may_overlap = HAS_GRADIENT_HOOK and self._used and not self._is_offloading() and not self._backoff.is_active
         if not self._planned_holdings or not may_overlap:
             return nullcontext()
+        if not self._may_send_ahead and self._worker.reducer is not None and self._worker.reducer.sends_ahead:
+            # The other ranks rely on the last vote.
+            return nullcontext()
         # Without an overlap, half-precision `.grad` and the mean take turns in the same memory.
         self._lacks_memory = area.parameter_layout.has_half_precision and not (is_first or self._has_room_for_overlap())
         if self._lacks_memory:
@@ -232,7 +242,7 @@ class GroupExchange:
         area.staging = None
         area.apply_pending_factor()
         node, term = self._leaf_term()
-        self._running = self._all_reduce(self._planned_holdings, {node: term}, is_result_free=is_first)
+        self._running = self._all_reduce(self._planned_holdings, {node: term})
         overlap_type = Overlap if is_first else AccumulatingOverlap
         self._overlap = overlap_type(self._running, term, area, current_factor, self._used)
         area.on_gradient = self._overlap.on_gradient
@@ -318,16 +328,10 @@ class GroupExchange:
         self._pool.clear()
         self._worker.reducer = None
 
-    def _all_reduce(
-        self, holdings: Sequence[Sequence[Sequence[int]]], terms: dict[Node, Term], is_result_free: bool = False
-    ) -> AllReduce:
-        """Prepare an all-reduce of ``terms`` and of this rank's other sums.
-
-        With ``is_result_free``, ``terms`` are still being computed, and do not need the memory of the result.
-        """
+    def _all_reduce(self, holdings: Sequence[Sequence[Sequence[int]]], terms: dict[Node, Term]) -> AllReduce:
+        """Prepare an all-reduce of ``terms`` and of this rank's other sums."""
         assert self.group is not None
         nodes = [[(start, end) for start, end in pairs] for pairs in holdings]
-        may_send_ahead = is_result_free and nodes[self.group.rank][-1] in terms
         if not terms and self._leaf is not None:
             terms = dict([self._leaf_term()])
         terms = {node: Term(area, area.pending_factor) for node, area in self._sums.items()} | terms
@@ -335,7 +339,7 @@ class GroupExchange:
         self._release_result()
         self._result = self._pool.take_for_mean()
         all_reduce = AllReduce(self.group, self._worker, nodes, own, self._result, self._summary)
-        all_reduce.send_ahead(may_send_ahead)
+        all_reduce.send_ahead(is_in_favor=self._may_send_ahead)
         return all_reduce
 
     def _leaf_term(self) -> tuple[Node, Term]:

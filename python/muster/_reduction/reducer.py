@@ -33,6 +33,9 @@ class Reducer:
         """Each rank's slice of a bucket starts at a multiple of ``alignment``."""
         self.group = group
         self.holdings = holdings
+        # The ranks' last vote on `send_ahead`, and the number of all-reduces that could have used it.
+        self.sends_ahead = False
+        self.num_uses = 0
         self._device = device
         self._alignment = alignment
         self._stages = plan_stages(holdings, group.machines, group.rank)

@@ -23,7 +23,7 @@ from muster._reduction.group import Group
 from muster._reduction.resident import Resident
 from muster._tensors import memory
 from torch import nn
-from torch.utils.data import TensorDataset
+from torch.utils.data import DataLoader, TensorDataset
 
 DEFAULTS = {
     # "cuda", "cpu", or "unshared": CPU tensors that Muster treats as on a device, which is faster than "cuda".
@@ -35,6 +35,8 @@ DEFAULTS = {
     "channels_last": False,
     "optimizer": "adamw",
     "micro_batch_size": None,
+    # Whether every third step has the remaining half of a batch.
+    "has_short_batches": False,
     # What the inner loop does after its backward pass: "weigh", "backward", "data", "negate" or "nan". With "cycle",
     # each step does another of these or nothing, and none suspends the overlap.
     "late": None,
@@ -252,7 +254,8 @@ run = muster.Run(model, average, optimizer, head_optimizer, schedule, shards=6, 
 run.evaluate(data, measure, 4, batch_size=30)
 install_kill_points()
 exchange.HAS_GRADIENT_HOOK &= settings.overlaps_on_first or not run.is_first
-for step in run.steps(data, 36, count=settings.steps, micro_batch_size=settings.micro_batch_size):
+batches = [DataLoader(data, 36)] if settings.has_short_batches else [data, 36]
+for step in run.steps(*batches, count=settings.steps, micro_batch_size=settings.micro_batch_size):
     measurements = {"early_buckets": 0}
     if run.step + 1 == settings.network_error_at:
         break_link(current_resident().exchange.group)

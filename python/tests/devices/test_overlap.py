@@ -34,6 +34,16 @@ class OverlapTest(DeviceCase):
             with self.subTest(**settings):
                 self.check(DEVICE, "buckets_ahead", device="cuda", **settings)
 
+    @pytest.mark.full
+    def test_shards_may_get_more_micro_batches_after_the_vote_to_send_ahead(self):
+        # The job resumes at the short third step, whose shards have one micro-batch. Those of the next have two.
+        folder = self.folder()
+        settings = {"micro_batch_size": 4, "has_short_batches": True}
+        self.train("2:2", DEVICE, folder=folder, device="cpu", steps=2, **settings)
+        outcome = self.train("2:2", DEVICE, folder=folder, device="cpu", **settings)
+        self.assert_result(outcome, **settings)
+        self.assertEqual({step["step"] for step in lines(outcome, "step") if step["buckets_ahead"]}, {6, 9, 12})
+
     def test_accumulation_with_host_state(self):
         self.check(HOST, "early_bytes", micro_batch_size=4)
 
