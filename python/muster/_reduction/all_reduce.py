@@ -220,7 +220,7 @@ class AllReduce:
         self._sent_ahead.update(buckets)
 
     def _read_first_sum(self, bucket: Bucket) -> Views:
-        """The result cannot be the scratch here, and usually none is needed."""
+        """Return a bucket of the first term, without writing to the result or allocating a needless scratch."""
         first = self._terms[0]
         is_complete = first.factor == 1 and not first.addends
         if is_complete and isinstance(first.vector, GradientArea) and first.vector.device == self.result.device:
