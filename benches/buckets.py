@@ -95,7 +95,7 @@ def train(muster: str, megabytes: int, prefix: str, is_restore: bool) -> Sample:
     first, last = ("read", "ready") if is_restore else ("write params", "written optimizer")
     failpoints = Failpoints()
     with tempfile.TemporaryDirectory() as state:
-        command = [muster, "train", str(JOB), "--json", "--workers", "1", "--detect-ms", "20000"]
+        command = [muster, "train", str(JOB), "--json", "--nproc", "1", "--detect-ms", "20000"]
         command += [word for setting in settings for word in ("--set", setting)]
         variables = {"MUSTER_RANK_HALT": failpoints.address, "MUSTER_CACHE": f"{state}/cache"}
         variables |= {"MUSTER_STATE": state, "XDG_CONFIG_HOME": state}

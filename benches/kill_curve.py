@@ -29,7 +29,7 @@ def train(muster: str, num_ranks: int, kill_steps: range) -> list[Event]:
     pids: dict[int, int] = {}
     world_size = num_ranks
     with tempfile.TemporaryDirectory() as state:
-        options = ["--json", "--state", state, "--workers", str(num_ranks), "--threads", "1"]
+        options = ["--json", "--state", state, "--nproc", str(num_ranks), "--threads", "1"]
         with subprocess.Popen([muster, "train", str(JOB), *options], stdout=subprocess.PIPE) as run:
             for line in run.stdout or ():
                 event = json.loads(line)

@@ -16,7 +16,7 @@ ROOT = Path(__file__).resolve().parents[1]
 
 def seconds(muster: str, job: str, ranks: int) -> tuple[float, float]:
     with tempfile.TemporaryDirectory() as state:
-        options = ["--json", "--state", state, "--workers", str(ranks), "--threads", "1"]
+        options = ["--json", "--state", state, "--nproc", str(ranks), "--threads", "1"]
         command = [muster, "train", str(ROOT / "examples" / job), *options]
         started_at = time.monotonic()
         with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as run:

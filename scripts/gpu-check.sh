@@ -125,7 +125,7 @@ train() { # NAME DEVICE RANKS SECONDS ARGUMENTS...
     name=$1 where=$2 ranks=$3 limit=$4
     shift 4
     part "$name" "$limit" env MUSTER_STATE="$work/state/$name" "$muster" train "$work/digits/job.toml" --fresh \
-        --workers "$ranks" --ranks-per-gpu "$ranks" --set "workers.device=$where" --set model.dropout=0.0 \
+        --nproc "$ranks" --ranks-per-gpu "$ranks" --set "workers.device=$where" --set model.dropout=0.0 \
         --set workers.min=1 --set "workers.max=$ranks" --set train.steps=400 "$@"
 }
 bits() { grep -h '^hashes' "$out/$1.log" | tail -n 1; }
@@ -164,7 +164,7 @@ way digits-two
 # One of two ranks is killed behind the first checkpoint, and the job goes on.
 cat >"$work/killed.sh" <<'SH'
 muster=$1 job=$2 device=$4 partition=${5:-whole}
-"$muster" train "$job" --fresh --workers 2 --ranks-per-gpu 2 --set "workers.device=$device" \
+"$muster" train "$job" --fresh --nproc 2 --ranks-per-gpu 2 --set "workers.device=$device" \
     --set workers.min=1 --set workers.max=2 --set model.dropout=0.0 --set "workers.partition=$partition" \
     --set train.steps=400 --set checkpoint.every_steps=20 >"$3" 2>&1 &
 job_process=$!
@@ -229,7 +229,7 @@ gpt2() { # NAME RANKS SECONDS ARGUMENTS...
     name=$1 ranks=$2 limit=$3
     shift 3
     part "$name" "$limit" env MUSTER_STATE="$work/state/$name" "$muster" train "$root/examples/gpt2/gpt2-124m.toml" --fresh \
-        --workers "$ranks" --ranks-per-gpu "$ranks" --set "data.source=$work/tokens" --set workers.device=cuda \
+        --nproc "$ranks" --ranks-per-gpu "$ranks" --set "data.source=$work/tokens" --set workers.device=cuda \
         --set workers.min=1 --set "workers.max=$ranks" --set train.global_batch_size=16 \
         --set "train.logical_shards=$ranks" --set train.steps=30 --set schedule.warmup_steps=2 "$@"
 }

@@ -62,7 +62,7 @@ def score(program: str, table: pd.DataFrame) -> tuple[float, float, float]:
         muster = partial(run_in, folder, program)
         table[position < 0].to_csv(f"{folder}/data.csv", index=False)
         muster("init", "data.csv")
-        muster("train", "data.toml", "--workers", "1")
+        muster("train", "data.toml", "--nproc", "1")
         window = tomllib.loads(Path(folder, "data.toml").read_text())["data"]["window"]
         test = table[position >= -window]
         test.to_csv(f"{folder}/test.csv", index=False)

@@ -62,7 +62,7 @@ def gpt(layers: int, heads: int, width: int, context: int, batch: int, shards: i
 
 def train(muster: Sequence[str], arguments: list[str], ranks: int, threads: int = 1, log: str = "") -> Run:
     with tempfile.TemporaryDirectory() as state:
-        options = ["--json", "--state", state, "--workers", str(ranks), "--threads", str(threads)]
+        options = ["--json", "--state", state, "--nproc", str(ranks), "--threads", str(threads)]
         done = subprocess.run(
             [*muster, "train", *arguments, *options],
             env={**os.environ, "MUSTER_LOG": log},

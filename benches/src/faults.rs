@@ -41,7 +41,7 @@ pub(crate) const WORKLOADS: [Workload; 2] = [
 ];
 
 fn arguments(workload: &Workload, steps: u64) -> Vec<String> {
-    let mut arguments = vec!["--workers".to_owned(), "4".to_owned()];
+    let mut arguments = vec!["--nproc".to_owned(), "4".to_owned()];
     let settings = [
         format!("train.steps={steps}"),
         format!("train.global_batch_size={}", workload.batch),
@@ -199,7 +199,7 @@ fn outcome(events: &[Value], num_kills: u32) -> Result<Outcome, String> {
 /// Measures how long the surviving ranks stall after a failure. Repeatedly kills one of four ranks
 /// in a job whose steps take milliseconds, so that recomputing the missing shards is negligible.
 pub(crate) fn pause(muster: &Path, num_kills: usize) -> Result<String, String> {
-    let mut arguments = vec!["--workers".to_owned(), "4".to_owned()];
+    let mut arguments = vec!["--nproc".to_owned(), "4".to_owned()];
     for setting in ["train.steps=1000000", "workers.min=1", "workers.spares=1"] {
         arguments.extend(["--set".to_owned(), setting.to_owned()]);
     }

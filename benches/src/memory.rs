@@ -65,7 +65,7 @@ fn measure_peaks(
     redundancy: &str,
     partition: &str,
 ) -> Result<(Vec<f64>, Value), String> {
-    let mut arguments = vec!["--workers".to_owned(), "4".to_owned()];
+    let mut arguments = vec!["--nproc".to_owned(), "4".to_owned()];
     let redundancy = format!("workers.redundancy={redundancy}");
     let partition = format!("workers.partition={partition}");
     for setting in SETTINGS.iter().copied().chain([&*redundancy, &*partition]) {

@@ -76,7 +76,7 @@ pub(crate) fn run(muster: &Path, rounds: usize) -> Result<String, String> {
 
 /// Trains once and returns the steps after the warm-up.
 fn train(muster: &Path, variant: &Variant) -> Result<Vec<Step>, String> {
-    let arguments = ["--workers", variant.workers].map(str::to_owned);
+    let arguments = ["--nproc", variant.workers].map(str::to_owned);
     let mut steps = Vec::new();
     for event in Run::start(muster, "job.toml", &arguments)?.finish()? {
         if event["event"] != "step" {

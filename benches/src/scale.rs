@@ -28,7 +28,7 @@ fn start(
          schedule.kind=constant"
     );
     let settings = settings.split(' ').flat_map(|setting| ["--set", setting]);
-    let mut arguments = vec!["--workers".to_owned(), num_ranks.to_string()];
+    let mut arguments = vec!["--nproc".to_owned(), num_ranks.to_string()];
     arguments.extend(settings.map(str::to_owned));
     let mut command = Command::new(muster);
     command.env("MUSTER_SHARED_MEMORY", "off");

@@ -15,7 +15,7 @@ const NUM_ROUNDS: usize = 3;
 /// in seconds.
 fn measure(muster: &Path, megabytes: u64, rng: &mut Rng) -> Result<[f64; 2], String> {
     let mut arguments = large_state::arguments(megabytes);
-    arguments.extend(["--workers", "2", "--set", "workers.min=2"].map(str::to_owned));
+    arguments.extend(["--nproc", "2", "--set", "workers.min=2"].map(str::to_owned));
     let mut run = Run::start(muster, "mlp.toml", &arguments)?;
     let mut steps_s = Vec::new();
     while steps_s.len() < NUM_STEPS {

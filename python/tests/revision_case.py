@@ -70,7 +70,7 @@ class LocalCase(RevisionCase):
         return self.muster("run", "--detect-ms=20000", *flags, *self.command(epochs), **options)
 
     def finish(self, _job, command, *arguments):
-        self.muster(command, "--detect-ms=20000", "--workers=1", *arguments)
+        self.muster(command, "--detect-ms=20000", "--nproc=1", *arguments)
 
 
 class ClusterCase(RevisionCase):

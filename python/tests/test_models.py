@@ -45,7 +45,7 @@ class ModelExchangeTest(unittest.TestCase):
         return [json.loads(record) for record in self.command(MUSTER, *line.split(), "--json").splitlines()]
 
     def train(self, settings: str) -> None:
-        self.muster("train job.toml --workers 1 --fresh --set name=a --set " + " --set ".join(settings.split()))
+        self.muster("train job.toml --nproc 1 --fresh --set name=a --set " + " --set ".join(settings.split()))
 
     def exported(self) -> Any:
         self.command(MUSTER, "export", "a", "model.safetensors", "--pytorch")

@@ -21,7 +21,7 @@ class VariablesTest(LauncherTest):
             f"program.variables = ['HF_TOKEN={token}']\ntrain.logical_shards = 4\ncheckpoint.folder = 'saved'\n"
         )
         environment = {**os.environ, "MUSTER_STATE": str(folder / "state"), "PYTHONPATH": str(LOOP.parents[1])}
-        command = [Path(MUSTER).resolve(), "train", "job.toml", "--workers", "1", "--json"]
+        command = [Path(MUSTER).resolve(), "train", "job.toml", "--nproc", "1", "--json"]
         run = subprocess.run(
             command, cwd=folder, env=environment, capture_output=True, text=True, timeout=TIMEOUT_S, check=False
         )

@@ -85,7 +85,7 @@ fn job_file_errors_report_their_line() {
 #[test]
 fn command_line_errors_are_reported() {
     assert_train_rejected(&["--set", "train.sede=7"], &["train.sede", "seed"]);
-    assert_train_rejected(&["--workers", "9"], &["workers.max", "8"]);
+    assert_train_rejected(&["--nproc", "9"], &["workers.max", "8"]);
     for option in ["--threads", "--ranks-per-gpu"] {
         assert_train_rejected(&[option, "0"], &[option, "at least 1"]);
     }

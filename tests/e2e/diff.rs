@@ -17,7 +17,7 @@ fn ended_local_runs_are_verified_and_compared() {
         assert_eq!(output.status.code(), Some(code), "{text}");
         assert!(text.contains(expected), "{text}");
     };
-    let train = "train small.toml --workers=1 --set=train.steps=6 --set=schedule.warmup_steps=0";
+    let train = "train small.toml --nproc=1 --set=train.steps=6 --set=schedule.warmup_steps=0";
     for settings in [
         "name=a",
         "name=decay --set=optimizer.weight_decay=0.5",

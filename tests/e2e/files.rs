@@ -150,7 +150,7 @@ fn detected_data_format_is_printed_before_training() {
         "train",
         "own.toml",
         LONG_DETECT,
-        "--workers",
+        "--nproc",
         "1",
         "--set",
         "train.global_batch_size=64",

@@ -69,7 +69,7 @@ fn rerunning_finished_job_reports_nothing_to_do() {
         .finish()
         .assert_completed(&sandbox, "the first run");
     let mut rerun = sandbox.muster();
-    rerun.args(["train", "small.toml", LONG_DETECT, "--workers", "2"]);
+    rerun.args(["train", "small.toml", LONG_DETECT, "--nproc", "2"]);
     rerun.args([
         "--set",
         "train.steps=60",

@@ -312,7 +312,7 @@ fn failed_allocation_is_reported_once_as_lack_of_memory() {
     for backtrace in ["0", "1"] {
         let sandbox = Sandbox::new(BINARY);
         let mut train = sandbox.muster();
-        train.args(["train", "mlp.toml", LONG_DETECT, "--workers", "1"]);
+        train.args(["train", "mlp.toml", LONG_DETECT, "--nproc", "1"]);
         train.args(["--set", "model.hidden=[26000,26000]"]);
         let limit = format!("export RUST_BACKTRACE={backtrace} && ulimit -v 2500000");
         let output = with_shell_prelude(&train, &limit).output().unwrap();
@@ -335,7 +335,7 @@ fn job_over_memory_limit_fails_quickly_with_the_cause() {
         "train",
         "mlp.toml",
         LONG_DETECT,
-        "--workers",
+        "--nproc",
         "2",
         "--set",
         "model.hidden=[6000,6000]",

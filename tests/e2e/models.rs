@@ -156,12 +156,12 @@ fn init_train_and_predict_agree_with_evaluation() {
         );
     }
     assert_eq!(
-        run_json(&sandbox, "evaluate model.safetensors trees.csv --held-out"),
+        run_json(&sandbox, "evaluate model.safetensors trees.csv --validation"),
         validation
     );
     let full_result = run_json(&sandbox, "evaluate trees trees.csv");
     assert_eq!(
-        run_json(&sandbox, "evaluate trees trees.csv --workers 3"),
+        run_json(&sandbox, "evaluate trees trees.csv --nproc 3"),
         full_result
     );
     let table = fs::read_to_string(sandbox.path().join("trees.csv")).unwrap();
@@ -191,7 +191,7 @@ fn minimal_job_file_prints_and_records_its_defaults() {
         "two.toml",
         "model.family = 'cnn'\ndata.source = 'dots.csv'\n",
     );
-    let [stdout, stderr] = run(&sandbox, "train two.toml --workers 1", 0);
+    let [stdout, stderr] = run(&sandbox, "train two.toml --nproc 1", 0);
     assert!(
         stdout.contains("stopped early")
             && stderr.contains("global_batch_size = 32, logical_shards = 4, patience = 10"),
@@ -252,11 +252,11 @@ fn unusable_data_and_model_files_are_reported() {
             "unseen.csv:2: the class is \"yew\"",
         ),
         (
-            "evaluate trees unseen.csv --workers 2",
+            "evaluate trees unseen.csv --nproc 2",
             "unseen.csv:2: the class is \"yew\"",
         ),
         (
-            "evaluate trees unseen.csv --held-out",
+            "evaluate trees unseen.csv --validation",
             "not the file that the model was trained on",
         ),
         ("sample trees", "does not generate text"),

@@ -291,17 +291,17 @@ fn plan_shows_placement_or_suggests_a_configuration_that_fits() {
     };
     for (options, code, expected) in [
         (
-            "--workers 2 --memory 4GB --link 1Mbit --set workers.redundancy=none",
+            "--nproc 2 --memory 4GB --link 1Mbit --set workers.redundancy=none",
             0,
             "ranks for 2 stages:",
         ),
         (
-            "--workers 3 --memory 237MB --json",
+            "--nproc 3 --memory 237MB --json",
             0,
             "\"fits\":true,\"name\":\"segments\"",
         ),
         (
-            "--workers 2 --memory 237MB",
+            "--nproc 2 --memory 237MB",
             1,
             "it would fit on 3 ranks with this much memory each",
         ),
@@ -331,7 +331,7 @@ fn plan_shows_placement_or_suggests_a_configuration_that_fits() {
     }
     // Planning for 77 GB of state must not allocate it.
     let huge_model =
-        "--set model.layers=32 --set model.width=4096 --workers 4 --memory 128GB --gpu-memory 80GB";
+        "--set model.layers=32 --set model.width=4096 --nproc 4 --memory 128GB --gpu-memory 80GB";
     let output = sandbox
         .muster()
         .args(["plan", GPT_JOB])

@@ -161,7 +161,7 @@ fn state_resumes_from_open_to_secure_and_on_one_machine_again() {
         let setting = format!("train.steps={steps}");
         let tasks = (0..num_tasks).map(|number| {
             let mut command = task(&sandbox, number, num_tasks, &setting);
-            command.args(["--coordinators", "3", "--workers", "2"]);
+            command.args(["--coordinators", "3", "--nproc", "2"]);
             command.env("MUSTER_TOKEN", "a secret of the batch script");
             command.spawn().unwrap()
         });
@@ -245,7 +245,7 @@ fn listed_hosts_join_over_ssh() {
         .set("train.steps=25")
         .start()
         .finish();
-    let [local, distributed] = ["", "--workers 3 --hosts a,b"].map(|options| {
+    let [local, distributed] = ["", "--nproc 3 --hosts a,b"].map(|options| {
         let mut command = sandbox.muster();
         command
             .args(["evaluate", "mlp.toml", "--json"])

@@ -61,7 +61,7 @@ fn coordinator_workers_and_ranks_export_traces() {
     let (address, requests) = start_collector();
     let sandbox = Sandbox::new(BINARY);
     let mut muster = sandbox.muster();
-    muster.args(["train", "small.toml", LONG_DETECT, "--workers", "2"]);
+    muster.args(["train", "small.toml", LONG_DETECT, "--nproc", "2"]);
     muster.env("OTEL_EXPORTER_OTLP_ENDPOINT", address);
     muster.env("OTEL_METRICS_EXPORTER", "none");
     let output = muster.output().unwrap();
@@ -95,7 +95,7 @@ fn processes_are_separate_instances_of_the_configured_service() {
     let (address, requests) = start_collector();
     let sandbox = Sandbox::new(BINARY);
     let mut muster = sandbox.muster();
-    muster.args(["train", "small.toml", LONG_DETECT, "--workers", "2"]);
+    muster.args(["train", "small.toml", LONG_DETECT, "--nproc", "2"]);
     muster.env("OTEL_EXPORTER_OTLP_ENDPOINT", address);
     muster.env("OTEL_RESOURCE_ATTRIBUTES", "service.name=my-service");
     let output = muster.output().unwrap();

@@ -54,10 +54,10 @@ impl<'a> TrainCommand<'a> {
         self
     }
 
-    /// Adds `--workers`.
+    /// Adds `--nproc`.
     #[must_use]
     pub fn workers(self, num_workers: u32) -> Self {
-        self.arg("--workers").arg(&num_workers.to_string())
+        self.arg("--nproc").arg(&num_workers.to_string())
     }
 
     /// Adds `--set key=value`.

@@ -62,7 +62,7 @@ pub(super) fn run(
             let arguments: Vec<String> = settings
                 .split(' ')
                 .map(|setting| format!("--set={setting}"))
-                .chain([format!("--workers={ranks}")])
+                .chain([format!("--nproc={ranks}")])
                 .collect();
             let mut ours = Vec::new();
             let mut theirs = Vec::new();

@@ -31,7 +31,7 @@ PROGRAMS = [
 
 
 class PlantedTest(SpikeCase):
-    def train_table(self, bad, *settings, flags=("--fresh", "--workers=1")):
+    def train_table(self, bad, *settings, flags=("--fresh", "--nproc=1")):
         """Train on a table that has one bad target."""
         generator = random.Random(bad)
         rows = [[generator.gauss(0, 1) for _ in range(4)] for _ in range(480)]
@@ -62,12 +62,12 @@ class PlantedTest(SpikeCase):
         common = 17, "train.on_spike=skip", "train.skip_steps=2..3"
         expected = self.train_table(*common)
         for layout in ("redundancy=shadow", "partition=segments", "partition=stages"):
-            events = self.train_table(*common, "workers.min=2", f"workers.{layout}", flags=("--fresh", "--workers=2"))
+            events = self.train_table(*common, "workers.min=2", f"workers.{layout}", flags=("--fresh", "--nproc=2"))
             self.assertEqual(hashes(events), hashes(expected))
             self.assertEqual(self.assert_found(events, 17)["shards"], self.assert_found(expected, 17)["shards"])
         last = skipped_steps(expected)[-1]
         self.train_table(*common, f"train.steps={last - 1}")
-        events = self.train_table(*common, flags=("--workers=2",))
+        events = self.train_table(*common, flags=("--nproc=2",))
         self.assertEqual((skipped_steps(events), hashes(events)), ([last], hashes(expected)))
         self.assert_exact(90)
 
@@ -115,7 +115,7 @@ class HealthyTest(SpikeCase):
         self.assertTrue(jobs)
         for job in jobs:
             with self.subTest(job.name):
-                self.assertEqual(of_kind("spike", self.events("train", job, "--fresh", "--workers=1")), [])
+                self.assertEqual(of_kind("spike", self.events("train", job, "--fresh", "--nproc=1")), [])
 
     def test_example_programs_have_no_spike(self):
         python, *_ = self.command()

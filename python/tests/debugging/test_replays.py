@@ -94,7 +94,7 @@ class ReplaysTest(ReplayCase):
         for layout in ("redundancy=full", "redundancy=shadow", "partition=segments"):
             with self.subTest(layout):
                 settings = [f"--set={setting}" for setting in (*common, f"workers.{layout}")]
-                self.muster("train", "mlp.toml", "--fresh", "--workers=2", *settings)
+                self.muster("train", "mlp.toml", "--fresh", "--nproc=2", *settings)
                 self.assertEqual([self.assert_exact(step)["from_step"] for step in (7, 15)], [0, 10])
         self.assertIn("remove --pdb", self.replay(7, "--pdb", code=2))
         (self.directory / "digits.csv.gz").write_bytes(b"other")

@@ -101,7 +101,7 @@ fn local_run_with_a_partitioned_model_in_a_bucket_is_found_by_name() {
     let Some(s3) = S3::enter(test) else { return };
     let sandbox = Sandbox::new(BINARY);
     let muster = |line: &str| run(&sandbox, &s3, &line.split(' ').collect::<Vec<_>>(), 0);
-    let train = format!("train small.toml {LONG_DETECT} --workers=2 --set={SHORT}");
+    let train = format!("train small.toml {LONG_DETECT} --nproc=2 --set={SHORT}");
     muster(&format!("{train} --set=name=plain"));
     let folder = s3.url("runs");
     muster(&format!(

@@ -84,7 +84,7 @@ fn regression_evaluation_matches_training_and_predictions() {
     }
     let line = "evaluate rows rows.csv --by z --importance --noise";
     let report = run_json(&sandbox, &format!("{line} --threads 1"));
-    assert_eq!(run_json(&sandbox, &format!("{line} --workers 2")), report);
+    assert_eq!(run_json(&sandbox, &format!("{line} --nproc 2")), report);
     let table = fs::read_to_string(sandbox.path().join("rows.csv")).unwrap();
     let predictions = run_ok(&sandbox, "predict rows rows.csv");
     let last = |line: &str| line.rsplit(',').next().unwrap().parse::<f64>().unwrap();

@@ -47,7 +47,7 @@ fn job_starts_from_job_or_file_and_frozen_layers_are_unchanged() {
 
     for classes in [&["yew", "ash"][..], &["yew", "ash", "box"]] {
         write_trees(&sandbox, "other.csv", classes);
-        let line = "train more.toml --workers 1 --fresh --set name=c --set data.source=other.csv --set model.freeze=fc2";
+        let line = "train more.toml --nproc 1 --fresh --set name=c --set data.source=other.csv --set model.freeze=fc2";
         assert!(run(&sandbox, line, 0)[1].contains("the last layer is reinitialized"));
         assert!(tensors(&sandbox, "c", "fc2") == tensors(&sandbox, "trees", "fc2"));
     }

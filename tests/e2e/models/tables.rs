@@ -111,7 +111,7 @@ fn guessed_label_and_dropped_rows_are_reported_by_every_command() {
     );
     let [_, training] = run(
         &sandbox,
-        "train rows.toml --workers 1 --set train.steps=2",
+        "train rows.toml --nproc 1 --set train.steps=2",
         0,
     );
     for output in [&init, &data, &training] {
@@ -136,7 +136,7 @@ fn guessed_label_and_dropped_rows_are_reported_by_every_command() {
     );
     let [_, training] = run(
         &sandbox,
-        "train bare.toml --workers 1 --set train.steps=2",
+        "train bare.toml --nproc 1 --set train.steps=2",
         0,
     );
     assert_contains(&training, guess);
@@ -173,7 +173,7 @@ fn series_with_two_targets_resumes_forecasts_and_is_fine_tuned() {
     );
     let [_, training] = run(
         &sandbox,
-        "train tuned.toml --workers 1 --set train.steps=2",
+        "train tuned.toml --nproc 1 --set train.steps=2",
         0,
     );
     assert_contains(

@@ -66,9 +66,13 @@ fn interrupted_runs_resume_without_repeating_a_step(release: &str) {
         let arguments: Vec<&str> = strings(&case["args"]).collect();
         let train = sandbox.train(&format!("{RECORDED_DIR}/job/{}", arguments[1]));
         let train = train.arg("--state").arg(&format!("{RECORDED_DIR}/state"));
-        let options = arguments[2..].iter().filter(|option| **option != "--json");
+        // The recordings before 0.5.0 have the former name of `--nproc`.
+        let options = arguments[2..]
+            .iter()
+            .filter(|option| **option != "--json")
+            .map(|option| option.replace("--workers", "--nproc"));
         let outcome = options
-            .fold(train, |train, option| train.arg(option))
+            .fold(train, |train, option| train.arg(&option))
             .start()
             .finish();
         outcome.assert_completed(&sandbox, arguments[1]);

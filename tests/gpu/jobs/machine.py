@@ -90,7 +90,7 @@ class Machine(contextlib.AbstractContextManager):
         return output
 
     def train(self, job, num_ranks, *settings, detect_ms=5000):
-        options = [f"--workers={num_ranks}", f"--detect-ms={detect_ms}", *(f"--set={s}" for s in settings)]
+        options = [f"--nproc={num_ranks}", f"--detect-ms={detect_ms}", *(f"--set={s}" for s in settings)]
         return Run(self.start("train", JOBS / f"{job}.toml", "--json", *options))
 
     def inject(self, gpu, fault):

@@ -43,7 +43,7 @@ fn events_stderr_and_exit_status_are_captured() {
     assert_eq!(outcome.status.code(), Some(3));
     assert_eq!(
         outcome.events[0],
-        json!({"args": "job.toml --json --workers 2 --set train.steps=5 --detect-ms 10000"})
+        json!({"args": "job.toml --json --nproc 2 --set train.steps=5 --detect-ms 10000"})
     );
     assert_eq!(outcome.events.len(), 2);
     assert_eq!(outcome.stderr, "a diagnostic\n");
