@@ -293,12 +293,6 @@ impl Client {
         Ok(reply.await?.message)
     }
 
-    /// An alias of [`Client::transfer_leadership`].
-    #[deprecated(note = "use `transfer_leadership`")]
-    pub async fn transfer(&self, to: u64) -> Result<String, Error> {
-        self.transfer_leadership(to).await
-    }
-
     /// Sends a test event to every notification hook. Returns each hook's error message, which is
     /// empty on success.
     pub async fn test_hooks(&self) -> Result<BTreeMap<String, String>, Error> {
@@ -343,12 +337,6 @@ impl Client {
                 async move { Ok(rpc.tell_stacks(request).await?.into_inner()) }
             })
             .await
-    }
-
-    /// An alias of [`Client::dump_stacks`].
-    #[deprecated(note = "use `dump_stacks`")]
-    pub async fn tell_stacks(&self, job: &str) -> Result<v1::DumpStacksReply, Error> {
-        self.dump_stacks(job).await
     }
 
     /// Fetches the metric curves of a job or a machine. [`Curves`](crate::curves::Curves) uses this

@@ -38,14 +38,6 @@ pub struct Curves {
     unstored: Vec<String>,
 }
 
-/// Deprecated name of [`CurveSource`].
-#[deprecated(note = "renamed to `CurveSource`")]
-pub type Of = CurveSource;
-
-/// Deprecated name of [`CurveChanges`].
-#[deprecated(note = "renamed to `CurveChanges`")]
-pub type News = CurveChanges;
-
 /// The changes from one update.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct CurveChanges {
@@ -175,12 +167,5 @@ impl Curves {
             json!({ "time": mark.time, "kind": mark.kind, "step": mark.step, "text": text })
         });
         json!({ "curves": curves, "marks": marks.collect::<Vec<_>>() })
-    }
-
-    /// Deprecated name of [`Self::changes_to_json`].
-    #[deprecated(note = "renamed to `changes_to_json`")]
-    #[must_use]
-    pub fn news(&self, changes: &CurveChanges) -> Value {
-        self.changes_to_json(changes)
     }
 }

@@ -100,13 +100,6 @@ pub enum Purpose<'a> {
     LongRunning,
 }
 
-impl Purpose<'_> {
-    /// Deprecated name of [`Purpose::LongRunning`].
-    #[deprecated(note = "renamed to `LongRunning`")]
-    #[expect(non_upper_case_globals, reason = "stands in for a variant")]
-    pub const Lasting: Self = Self::LongRunning;
-}
-
 /// A guard that keeps a cluster discoverable until it is dropped.
 #[derive(Debug)]
 pub struct Announcement {

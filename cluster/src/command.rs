@@ -474,7 +474,3 @@ pub struct Submission {
 /// any.
 pub type ResolveJob =
     Arc<dyn Fn(&Submission, Option<&JobSpec>) -> Result<JobSpec, Error> + Send + Sync>;
-
-/// Deprecated name of [`ResolveJob`].
-#[deprecated(note = "renamed to `ResolveJob`")]
-pub type Understand = ResolveJob;

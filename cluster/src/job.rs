@@ -42,8 +42,6 @@ pub use draft::{JobDraft, Override, is_url};
 pub use error::Error;
 pub use groups::GroupSpec;
 pub use key::{Affects, Key, Kind};
-#[expect(deprecated, reason = "keeps the former name available")]
-pub use key::{Decides, Work};
 pub use kind::JobKind;
 pub use kind_guess::KindGuess;
 pub use program_settings::ProgramSettings;

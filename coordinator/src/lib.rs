@@ -85,7 +85,3 @@ pub use options::{DiskOptions, Group, Options};
 pub use permissions::allow_traversal;
 pub use serve::{serve, serve_users, serve_with, serve_with_disk};
 pub use snapshots::SnapshotError;
-
-/// Deprecated name of [`Trigger`].
-#[deprecated(note = "renamed to `Trigger`")]
-pub type When = Trigger;

@@ -8,10 +8,6 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::v1;
 
-/// The former name of [`EventKind`].
-#[doc(hidden)]
-pub use EventKind as What;
-
 /// A job event and its timestamp.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Event {

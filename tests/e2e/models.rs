@@ -156,7 +156,10 @@ fn init_train_and_predict_agree_with_evaluation() {
         );
     }
     assert_eq!(
-        run_json(&sandbox, "evaluate model.safetensors trees.csv --validation"),
+        run_json(
+            &sandbox,
+            "evaluate model.safetensors trees.csv --validation"
+        ),
         validation
     );
     let full_result = run_json(&sandbox, "evaluate trees trees.csv");

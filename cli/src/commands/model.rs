@@ -117,7 +117,7 @@ pub(crate) struct Export {
     #[arg(value_name = "OUT.safetensors")]
     out: PathBuf,
     /// Use PyTorch's parameter names and shapes, for load_state_dict
-    #[arg(long, alias = "torch")]
+    #[arg(long)]
     pytorch: bool,
     /// For a job with --group-size: write a new directory with the weights and the optimizer state,
     /// for torch.distributed.checkpoint

@@ -50,7 +50,7 @@ pub(crate) struct Train {
     /// Number of ranks (training processes), not counting spares. After a failure the job continues
     /// with as few as workers.min [default: one per core, or per GPU for a GPU job, within the
     /// job's range]
-    #[arg(long = "nproc", alias = "workers", value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long = "nproc", value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     workers: Option<u32>,
     /// Ranks per GPU in a GPU job. For testing only, because sharing a GPU gives no speedup
     #[arg(long, value_name = "N", default_value = "1", value_parser = parse_nonzero::<std::num::NonZero<u32>>)]

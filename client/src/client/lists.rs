@@ -75,12 +75,6 @@ impl Client {
         Ok(self.job_pages(request).merge().await?.jobs)
     }
 
-    /// An alias of [`Client::jobs_with_details`].
-    #[deprecated(note = "use `jobs_with_details`")]
-    pub async fn whole_jobs(&self) -> Result<Vec<v1::JobView>, Error> {
-        self.jobs_with_details().await
-    }
-
     /// Lists jobs page by page, with one call for each page.
     #[must_use]
     pub fn job_pages(&self, mut request: v1::ListJobsRequest) -> JobPages<'_> {

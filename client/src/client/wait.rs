@@ -92,12 +92,6 @@ impl Client {
         }
     }
 
-    /// An alias of [`Client::wait_for_job`].
-    #[deprecated(note = "use `wait_for_job`")]
-    pub async fn wait_for_end(&self, job: &str) -> Result<JobEnd, Error> {
-        self.wait_for_job(job).await
-    }
-
     /// Waits, in one request, until each job has ended, has stored its outputs and has its whole log.
     #[must_use]
     pub fn wait_for_jobs(&self, jobs: Vec<String>) -> JobResults {

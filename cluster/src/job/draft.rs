@@ -212,13 +212,6 @@ impl JobDraft {
             .clone()
     }
 
-    /// Deprecated name of [`Self::location`].
-    #[deprecated(note = "renamed to `location`")]
-    #[must_use]
-    pub fn place(&self, path: &str) -> String {
-        self.location(path)
-    }
-
     /// Returns the message for a missing required key. `line` is an example that sets the key.
     #[must_use]
     pub fn missing(&self, path: &str, line: &str) -> String {

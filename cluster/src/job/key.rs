@@ -2,12 +2,7 @@
 //! Muster lists the keys that it uses. Parsing, validation, documentation, storage and comparison
 //! all derive from those lists ([`super::schema`]).
 
-mod deprecated;
-
 use std::ops::Bound::{self, Excluded, Included};
-
-#[expect(deprecated, reason = "keeps the former name available")]
-pub use deprecated::{Decides, Work};
 
 /// The type and range of a key's value.
 #[derive(Clone, Copy, Debug, PartialEq)]

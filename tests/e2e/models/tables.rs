@@ -109,11 +109,7 @@ fn guessed_label_and_dropped_rows_are_reported_by_every_command() {
         &sandbox,
         "data rows.csv --set data.missing=drop --set data.columns=edges",
     );
-    let [_, training] = run(
-        &sandbox,
-        "train rows.toml --nproc 1 --set train.steps=2",
-        0,
-    );
+    let [_, training] = run(&sandbox, "train rows.toml --nproc 1 --set train.steps=2", 0);
     for output in [&init, &data, &training] {
         assert_contains(output, "rows.csv: 45 rows, 1 feature, 3 classes");
         assert_contains(output, dropped);
@@ -134,11 +130,7 @@ fn guessed_label_and_dropped_rows_are_reported_by_every_command() {
         "bare.toml",
         "model.family = 'mlp'\ndata = { source = 'rows.csv', columns = ['edges'], missing = 'drop' }\n",
     );
-    let [_, training] = run(
-        &sandbox,
-        "train bare.toml --nproc 1 --set train.steps=2",
-        0,
-    );
+    let [_, training] = run(&sandbox, "train bare.toml --nproc 1 --set train.steps=2", 0);
     assert_contains(&training, guess);
 }
 

@@ -88,12 +88,3 @@ pub use prepare::Build;
 pub use process::rank_main;
 pub use resources::{FreeMemory, Heap};
 pub use verify::{Verified, verify};
-
-/// Deprecated name of [`exit_with_tree_root`].
-///
-/// # Errors
-/// Returns an error if a thread cannot be spawned.
-#[deprecated(note = "renamed to `exit_with_tree_root`")]
-pub fn end_with_the_tree() -> std::io::Result<()> {
-    exit_with_tree_root()
-}

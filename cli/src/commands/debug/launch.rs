@@ -45,7 +45,7 @@ pub(crate) struct Options {
     #[arg(long)]
     from_start: bool,
     /// Maximum number of ranks [default: the job's, and for a local run one per core or GPU]
-    #[arg(long = "nproc", alias = "workers", value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long = "nproc", value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     workers: Option<u32>,
     /// For a local run: the heartbeat timeout, as in `muster train`
     #[arg(long, value_name = "MS", value_parser = clap::value_parser!(u64).range(200..=MAX_DETECT_MS))]

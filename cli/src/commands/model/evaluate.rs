@@ -48,7 +48,7 @@ pub(crate) struct Evaluate {
     #[arg(long, value_name = "NAME", requires = "data", conflicts_with_all = ["held_out", "workers"])]
     sheet: Option<String>,
     /// Treat DATA as the training file and evaluate only its validation split
-    #[arg(long = "validation", alias = "held-out")]
+    #[arg(long = "validation")]
     held_out: bool,
     /// Number of rows to show with the largest errors or the highest scores
     #[arg(long, value_name = "N", default_value_t = 10)]
@@ -57,7 +57,7 @@ pub(crate) struct Evaluate {
     analyses: Analyses,
     /// Distribute the samples over this many ranks; results are identical [default: use threads in
     /// this process]
-    #[arg(long = "nproc", alias = "workers", value_name = "N", value_parser = parse_nonzero::<NonZero<u16>>)]
+    #[arg(long = "nproc", value_name = "N", value_parser = parse_nonzero::<NonZero<u16>>)]
     workers: Option<NonZero<u16>>,
     /// Additional machines for the ranks, as in `muster train`
     #[arg(long, value_name = "HOST", value_delimiter = ',', requires = "workers")]

@@ -46,7 +46,7 @@ pub(crate) struct Plan {
     #[arg(long)]
     local: bool,
     /// Number of ranks [default: one per core, within the job's range]
-    #[arg(long = "nproc", alias = "workers", value_name = "N", value_parser = parse_nonzero::<NonZero<u32>>)]
+    #[arg(long = "nproc", value_name = "N", value_parser = parse_nonzero::<NonZero<u32>>)]
     workers: Option<NonZero<u32>>,
     /// Memory of each rank's machine, such as 16GB
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
