@@ -4,7 +4,7 @@
 //! atomic, every request to a bucket has a time limit, and no error contains a secret. A process
 //! that opens no URL starts no threads and loads no certificates. Other local files are made
 //! durable with [`durable`]. Every folder is deleted by [`deletion`]. [`registry`] looks up container
-//! images.
+//! images, and [`ProcessStat`] reads the state of a process.
 
 pub mod archive;
 mod bucket;
@@ -18,6 +18,7 @@ mod folder;
 pub mod local_copy;
 mod location;
 mod open;
+mod process_stat;
 pub mod registry;
 mod store;
 mod temporary;
@@ -28,5 +29,6 @@ pub use error::{Error, is_out_of_space};
 pub use file_system::is_network_file_system;
 pub use folder::Folder;
 pub use open::{check_location, open, open_parent, open_with};
+pub use process_stat::ProcessStat;
 pub use store::{Children, Object, Store};
 pub use temporary::TemporaryFolder;

@@ -7,6 +7,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::time::Duration;
 
+use muster_storage::ProcessStat;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open, pidfd_send_signal};
@@ -33,9 +34,9 @@ impl ProcessIdentity {
     /// Returns the running process that currently has this pid, if any.
     pub(crate) fn from_pid(pid: u32) -> Option<Self> {
         // Under qemu-user, a process reads an emulated start time from its own /proc/PID/stat.
-        let stat = fs::read(format!("/proc/{pid}/task/{pid}/stat")).ok()?;
-        let start_time = parse_start_time(&stat)?;
-        Some(Self { pid, start_time })
+        let stat = ProcessStat::read(format!("/proc/{pid}/task/{pid}")).ok()?;
+        let start_time = stat.start_time;
+        (!stat.is_dead()).then_some(Self { pid, start_time })
     }
 
     /// Finds the process that was started with this variable in its environment.
@@ -56,8 +57,8 @@ impl ProcessIdentity {
 
     /// Returns the pid of the process's parent, unless the process has exited.
     pub(crate) fn parent(self) -> Option<u32> {
-        let stat = fs::read(format!("/proc/{}/stat", self.pid)).ok()?;
-        fields_after_name(&stat)?.nth(1)?.parse().ok()
+        let stat = ProcessStat::read(format!("/proc/{}", self.pid)).ok()?;
+        Some(stat.parent)
     }
 
     /// Whether the process was started with this variable in its environment.
@@ -95,16 +96,10 @@ impl ProcessIdentity {
 
     /// Whether any thread of the process is still running.
     fn has_threads(self) -> bool {
-        let stat = fs::read(format!("/proc/{}/stat", self.pid)).unwrap_or_default();
-        let fields: Vec<&str> = fields_after_name(&stat).into_iter().flatten().collect();
-        // The state is field 3, the number of threads field 20, and the start time field 22.
-        let (Some(state), Some(num_threads), Some(start_time)) =
-            (fields.first(), fields.get(17), fields.get(19))
-        else {
-            return false;
-        };
-        let is_last_thread_dead = matches!(*state, "Z" | "X" | "x") && *num_threads == "1";
-        start_time.parse() == Ok(self.start_time) && !is_last_thread_dead
+        ProcessStat::read(format!("/proc/{}", self.pid)).is_ok_and(|stat| {
+            let is_last_thread_dead = stat.is_dead() && stat.num_threads == 1;
+            stat.start_time == self.start_time && !is_last_thread_dead
+        })
     }
 }
 
@@ -189,46 +184,10 @@ fn all_pids() -> impl Iterator<Item = u32> {
     entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
 }
 
-/// Splits `/proc/PID/stat`, from the third field on. The second field is the process name in
-/// parentheses. It may contain any bytes, even a partial UTF-8 character, because the kernel
-/// truncates it to 15 bytes; see proc(5).
-fn fields_after_name(stat: &[u8]) -> Option<std::str::SplitAsciiWhitespace<'_>> {
-    let name_end = stat.iter().rposition(|byte| *byte == b')')?;
-    let fields = std::str::from_utf8(&stat[name_end + 1..]).ok()?;
-    Some(fields.split_ascii_whitespace())
-}
-
-/// Parses a process's start time from `/proc/PID/stat`. Returns `None` for a zombie.
-fn parse_start_time(stat: &[u8]) -> Option<u64> {
-    let mut fields = fields_after_name(stat)?;
-    let state = fields.next()?;
-    let has_exited = matches!(state, "Z" | "X" | "x");
-    // The state, which follows the name, is field 3, and the start time is field 22.
-    let start_time = fields.nth(18)?.parse().ok()?;
-    (!has_exited).then_some(start_time)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use std::process::Command;
-
-    #[test]
-    fn start_time_is_parsed_after_any_process_name() {
-        let rest = "1 7 7 0 -1 4194304 110 0 0 0 0 0 0 0 20 0 1 0 4711 5 6";
-        let time = |name: &[u8], state: &str| {
-            let suffix = format!(") {state} {rest}");
-            parse_start_time(&[b"7 (", name, suffix.as_bytes()].concat())
-        };
-        // The kernel keeps 15 bytes of a name, which splits the eighth character of this one.
-        let cyrillic = &"обучение".as_bytes()[..15];
-        for name in [&b"sleep"[..], b"a) R 1 (b", b"", cyrillic] {
-            assert_eq!(time(name, "S"), Some(4711), "{name:?}");
-        }
-        assert_eq!(time(b"sleep", "Z"), None, "a zombie");
-        assert_eq!(parse_start_time(b"7 (sleep) S 1 2"), None);
-        assert_eq!(parse_start_time(b""), None);
-    }
 
     #[tokio::test]
     async fn process_is_found_opened_and_killed_without_matching_a_reused_pid() {

@@ -276,10 +276,7 @@ fn threads(pid: u32) -> Vec<String> {
         .flatten();
     let thread = |task: fs::DirEntry| {
         let read = |file: &str| fs::read_to_string(task.path().join(file)).unwrap_or_default();
-        let stat = read("stat");
-        // The name, in parentheses, may contain any characters.
-        let (_, fields) = stat.rsplit_once(") ")?;
-        let state = match fields.chars().next()? {
+        let state = match muster_storage::ProcessStat::read(task.path()).ok()?.state {
             'R' => "running",
             'D' => "waiting for a disk or device",
             'T' | 't' => "stopped",

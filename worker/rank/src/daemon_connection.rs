@@ -9,6 +9,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use muster_proto::{frame, v1};
+use muster_storage::ProcessStat;
 
 /// The interval between attempts to reach a daemon.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -116,13 +117,13 @@ impl DaemonEndpoint {
                 "invalid daemon address file: {text:?}"
             )));
         };
-        let stat = fs::read(format!("/proc/{pid}/stat"))?;
-        if start_time(&stat) != Some(started) {
+        let stat = ProcessStat::read(format!("/proc/{pid}"))?;
+        if stat.start_time != started {
             return Err(io::Error::other(format!(
                 "pid {pid} now belongs to a different process"
             )));
         }
-        if is_exiting(&stat) {
+        if stat.is_exiting {
             return Err(io::Error::other(format!("pid {pid} has exited")));
         }
         Ok((address, pid))
@@ -178,32 +179,11 @@ impl Connections<'_> {
 }
 
 /// Parses `<address> <process id> <process start time>`.
-fn parse(text: &str) -> Option<(SocketAddr, u32, &str)> {
+fn parse(text: &str) -> Option<(SocketAddr, u32, u64)> {
     let mut words = text.split_ascii_whitespace();
     let address = words.next()?.parse().ok()?;
     let pid = words.next()?.parse().ok()?;
-    Some((address, pid, words.next()?))
-}
-
-/// Returns the process start time from `/proc/PID/stat`.
-fn start_time(stat: &[u8]) -> Option<&str> {
-    stat_field(stat, 22)
-}
-
-/// Whether a process is exiting or is a zombie. The kernel sets this flag before it closes the
-/// process's sockets.
-fn is_exiting(stat: &[u8]) -> bool {
-    const PF_EXITING: u64 = 4;
-    let flags = stat_field(stat, 9).and_then(|flags| flags.parse::<u64>().ok());
-    flags.is_some_and(|flags| flags & PF_EXITING != 0)
-}
-
-/// Returns a field of `/proc/PID/stat` by its number in proc(5), from 3. The process name in field
-/// 2 may contain any bytes, including a truncated UTF-8 character.
-fn stat_field(stat: &[u8], number: usize) -> Option<&str> {
-    let after_name = stat.rsplit(|byte| *byte == b')').next()?;
-    let fields = std::str::from_utf8(after_name).ok()?;
-    fields.split_ascii_whitespace().nth(number - 3)
+    Some((address, pid, words.next()?.parse().ok()?))
 }
 
 #[cfg(test)]
@@ -220,9 +200,8 @@ mod tests {
         }
     }
 
-    fn own_start_time() -> String {
-        let stat = fs::read("/proc/self/stat").unwrap();
-        start_time(&stat).unwrap().to_owned()
+    fn own_start_time() -> u64 {
+        ProcessStat::read("/proc/self").unwrap().start_time
     }
 
     /// Creates a fake daemon's listener and address file.
@@ -310,13 +289,13 @@ mod tests {
         let pid = child.id();
         let address = listener.local_addr().unwrap();
         let stat = loop {
-            let stat = fs::read(format!("/proc/{pid}/stat")).unwrap();
-            if stat_field(&stat, 3) == Some("Z") {
+            let stat = ProcessStat::read(format!("/proc/{pid}")).unwrap();
+            if stat.is_dead() {
                 break stat;
             }
             thread::yield_now();
         };
-        let started = start_time(&stat).unwrap();
+        let started = stat.start_time;
         fs::write(&file, format!("{address} {pid} {started}\n")).unwrap();
         let connected =
             endpoint(&file, Duration::ZERO).connect(&v1::RankKey::default(), Channel::Bulk);

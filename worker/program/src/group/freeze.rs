@@ -41,13 +41,9 @@ impl FreezeDetector {
             return false;
         }
         self.last_check += elapsed;
-        let stat = std::fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_nonzero()));
-        let stat = stat.unwrap_or_default();
-        // The state follows the name in parentheses. A debugger's stop is a lowercase t.
-        match stat.rsplit_once(") ") {
-            Some((_, fields)) if fields.starts_with('T') => {
-                self.stopped_for += elapsed.min(MAX_GAP);
-            }
+        match muster_storage::ProcessStat::read(format!("/proc/{}", pid.as_raw_nonzero())) {
+            // A debugger's stop is a lowercase t.
+            Ok(stat) if stat.state == 'T' => self.stopped_for += elapsed.min(MAX_GAP),
             _ => self.reset(),
         }
         self.is_frozen()

@@ -127,10 +127,8 @@ impl Observer {
 
     fn on_silence(&mut self, elapsed_ms: u64) {
         let pid = self.sample.pid;
-        let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-        // The state follows the name in parentheses.
-        let fields = stat.rsplit_once(") ").unwrap_or_default().1;
-        let activity = match fields.chars().next() {
+        let stat = muster_storage::ProcessStat::read(format!("/proc/{pid}")).ok();
+        let activity = match stat.map(|stat| stat.state) {
             None | Some('Z' | 'X') => Activity::Exited,
             Some('T') => Activity::Stopped { pid },
             // Time in a debugger does not count.
