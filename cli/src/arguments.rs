@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use muster_cluster::job::spec::CheckpointInterval;
+use muster_cluster::quantity::parse_duration_ms;
 
 use crate::failure::Failure;
 
@@ -17,26 +18,12 @@ pub(crate) fn parse_nonzero<T: std::str::FromStr>(text: &str) -> Result<T, Strin
     number.ok_or_else(|| "expected an integer of at least 1".to_owned())
 }
 
-/// Parses a time such as `500ms`, `2s`, `1m`, `1h` or `30d`.
+/// Parses a positive duration, as in a job file.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
-    let expected = || "expected a positive duration, such as 500ms, 2s or 1m".to_owned();
-    let unit_start = text
-        .find(|c: char| c.is_ascii_alphabetic())
-        .unwrap_or(text.len());
-    let (number, unit) = text.split_at(unit_start);
-    let factor = match unit {
-        "ms" => 0.001,
-        "s" => 1.0,
-        "m" => 60.0,
-        "h" => 3600.0,
-        "d" => 86_400.0,
-        _ => return Err(expected()),
-    };
-    let number: f64 = number.parse().map_err(|_| expected())?;
-    Duration::try_from_secs_f64(number * factor)
-        .ok()
-        .filter(|duration| *duration >= Duration::from_millis(1))
-        .ok_or_else(expected)
+    match parse_duration_ms(text) {
+        Ok(ms @ 1..) => Ok(Duration::from_millis(ms)),
+        _ => Err("expected a positive duration, such as 500ms, 2s or 1h30m".to_owned()),
+    }
 }
 
 /// Validates a value for the job key `checkpoint.every`.

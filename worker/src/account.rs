@@ -9,6 +9,8 @@ use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt as _;
 use std::ptr;
 
+use nix::errno::Errno;
+use nix::unistd::{Gid, User, geteuid, getgrouplist};
 use rustix::fs::Mode;
 use rustix::io::{FdFlags, fcntl_setfd};
 use tokio::process::Command;
@@ -56,12 +58,6 @@ const WITHHELD: &[&str] = &[
     "OTEL_EXPORTER_OTLP_LOGS_HEADERS",
 ];
 
-/// The room for the strings of one password entry.
-const ENTRY_BYTES: usize = 64 << 10;
-
-/// Linux's limit on supplementary groups.
-const MAX_GROUPS: c_int = 65_536;
-
 /// A Unix account.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Account {
@@ -70,13 +66,6 @@ pub(crate) struct Account {
     gid: u32,
     groups: Vec<u32>,
     home: OsString,
-}
-
-/// The key of a password entry.
-#[derive(Clone, Copy)]
-enum Query<'a> {
-    Name(&'a CStr),
-    Uid(u32),
 }
 
 impl Account {
@@ -89,19 +78,17 @@ impl Account {
             return Ok(None);
         };
         // Some directories ignore case, which would give two of the cluster's users one account.
-        let account = look_up(Query::Name(&c_name))?;
-        let Some(mut account) = account.filter(|account| account.name == name) else {
+        let Some(user) = found(User::from_name(name))?.filter(|user| user.name == name) else {
             return Ok(None);
         };
-        let mut groups = vec![0; MAX_GROUPS as usize];
-        let mut len = MAX_GROUPS;
-        // SAFETY: the name is NUL-terminated, and `groups` has room for `len` entries.
-        let result = unsafe {
-            libc::getgrouplist(c_name.as_ptr(), account.gid, groups.as_mut_ptr(), &mut len)
-        };
-        let len = usize::try_from(result.min(len));
-        account.groups = groups[..len.map_err(|_| io::Error::other("too many groups"))?].to_vec();
-        Ok(Some(account))
+        let groups = getgrouplist(&c_name, user.gid)?;
+        Ok(Some(Self {
+            name: user.name,
+            uid: user.uid.as_raw(),
+            gid: user.gid.as_raw(),
+            groups: Vec::from_iter(groups.into_iter().map(Gid::as_raw)),
+            home: user.dir.into_os_string(),
+        }))
     }
 
     /// Returns the name of this process's account, if it has one.
@@ -109,8 +96,7 @@ impl Account {
     /// # Errors
     /// Returns an error if the user database cannot be read.
     pub(crate) fn current_name() -> io::Result<Option<String>> {
-        let account = look_up(Query::Uid(rustix::process::geteuid().as_raw()))?;
-        Ok(account.map(|account| account.name))
+        Ok(found(User::from_uid(geteuid()))?.map(|user| user.name))
     }
 
     /// Returns the ids of a running process, without a name or supplementary groups.
@@ -269,43 +255,12 @@ pub(crate) fn is_inherited(name: &str) -> bool {
     INHERITED.iter().any(matches) && !WITHHELD.iter().any(matches)
 }
 
-/// Returns an account without its supplementary groups.
-fn look_up(query: Query<'_>) -> io::Result<Option<Account>> {
-    let mut entry = std::mem::MaybeUninit::<libc::passwd>::uninit();
-    let mut strings: Vec<c_char> = vec![0; ENTRY_BYTES];
-    let entry = entry.as_mut_ptr();
-    let buffer = strings.as_mut_ptr();
-    let mut found = ptr::null_mut();
-    let code = match query {
-        // SAFETY: the name is NUL-terminated, and the other pointers are valid for writing.
-        Query::Name(name) => unsafe {
-            libc::getpwnam_r(name.as_ptr(), entry, buffer, ENTRY_BYTES, &mut found)
-        },
-        // SAFETY: the pointers are valid for writing.
-        Query::Uid(uid) => unsafe { libc::getpwuid_r(uid, entry, buffer, ENTRY_BYTES, &mut found) },
-    };
-    // SAFETY: `found` is null, or points to `entry`, which the call has initialized.
-    let Some(found) = (unsafe { found.as_ref() }) else {
-        return match code {
-            0 | libc::ENOENT | libc::ESRCH => Ok(None),
-            code => Err(io::Error::from_raw_os_error(code)),
-        };
-    };
-    let text = |field: *const c_char| {
-        if field.is_null() {
-            OsString::new()
-        } else {
-            // SAFETY: the entry's fields are NUL-terminated strings in `strings`.
-            OsStr::from_bytes(unsafe { CStr::from_ptr(field) }.to_bytes()).to_owned()
-        }
-    };
-    Ok(Some(Account {
-        name: text(found.pw_name).to_string_lossy().into_owned(),
-        uid: found.pw_uid,
-        gid: found.pw_gid,
-        groups: Vec::new(),
-        home: text(found.pw_dir),
-    }))
+/// Returns the result of a lookup. Some directory services report an unknown user as an error.
+fn found(result: nix::Result<Option<User>>) -> io::Result<Option<User>> {
+    match result {
+        Err(Errno::ENOENT | Errno::ESRCH) => Ok(None),
+        result => Ok(result?),
+    }
 }
 
 #[cfg(test)]

@@ -41,7 +41,8 @@ pub(super) fn peer_owner(peer_address: SocketAddr, local_address: SocketAddr) ->
         .or_else(|| read_proc_table(peer_address, local_address))
 }
 
-/// Returns a user's name from `/etc/passwd`, or the uid if there is no entry.
+/// Returns a user's name from `/etc/passwd`, or the uid if there is no entry. A lookup through NSS
+/// could wait for a directory service, and hold up new connections.
 pub(super) fn user_name(user: u32) -> String {
     let passwd = std::fs::read("/etc/passwd").unwrap_or_default();
     let passwd = String::from_utf8_lossy(&passwd);
