@@ -28,6 +28,10 @@ def program() -> None:
         "batch_size": 8,
         "num_with_gradient": 1,
         "num_samples": 8,
+        "numerics": "",
+        "is_on_device": False,
+        "has_explicit_shards": False,
+        "collective_timeout_s": 0,
     }
     rank = create_host(hello, num_shards=1, num_elements=16, length=48)
     reply = rank.request(0, Status())

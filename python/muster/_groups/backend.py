@@ -247,7 +247,7 @@ class GroupBackend(Backend):
 
     def leave_loop(self, point: ExitPoint) -> None:
         """Name the samples of a failed micro-batch. The rank learns of a completed step with the next status."""
-        if self._settings.accepts_failed_batch and (batch := self._step._current_batch()):
+        if batch := self._step._current_batch():
             self._connection.report_failed_batch(batch)
 
     def close(self) -> None:
@@ -416,8 +416,6 @@ class GroupBackend(Backend):
         context.is_stopping = False
         self._schedule.check_position(context.step)
         self._identity.check_origin(origin, context.step, command["is_checkpoint"])
-        if self._settings.has_old_rank:
-            self._identity.require_accepted_order(command["is_checkpoint"])
         self._step.mean = loader.mean()
         self._loader = None
         self._has_state = True

@@ -41,7 +41,6 @@ class Column:
         has_ddp: bool,
     ) -> None:
         self._host = settings.host
-        self._has_old_rank = settings.has_old_rank
         # A pipeline runs several backward passes, and an elastic group does not use FSDP's gradients. DDP writes its
         # mean only at the end of the backward pass.
         self._supports_overlap = not (state.has_stages or settings.is_elastic or has_ddp)
@@ -169,7 +168,7 @@ class Column:
 
     def _begin_late(self, holdings: Holdings, keeps_sums: bool) -> AllReduce:
         assert self._group is not None
-        if keeps_sums or self._has_old_rank:
+        if keeps_sums:
             return self._all_reduce(holdings, self._sums.empty_vector(), {})
         self._sums.is_overwritten = True
         mean = self._sums.vector_of(self._own_sum(holdings[self._group.rank]))

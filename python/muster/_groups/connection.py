@@ -33,23 +33,12 @@ class Settings:
     audit_every: int | None
     skip_policy: JsonObject | None
     is_elastic: bool
-    protocol_version: int | None
     in_first_group: bool
     # This machine's address.
     host: str
     # The arguments of `AbortListener`.
     abort_pipe: str
     aborted: int
-
-    @property
-    def has_old_rank(self) -> bool:
-        """Whether the rank is that of Muster 0.4.0, which repeats reductions, and does not compare their orders."""
-        return self.protocol_version is None
-
-    @property
-    def accepts_failed_batch(self) -> bool:
-        """Whether the rank is newer than that of Muster 0.5.0."""
-        return (self.protocol_version or 0) >= 3
 
     @staticmethod
     def from_plan() -> "Settings":

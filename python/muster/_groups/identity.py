@@ -102,13 +102,6 @@ class GroupIdentity(Identity):
             )
         self.check_loaded(step)
 
-    def require_accepted_order(self, is_checkpoint: bool) -> None:
-        """Allow a new order only on a resume. This takes the place of a rank that cannot decide."""
-        if is_checkpoint:
-            self.accepted_orders = {self.order}
-        elif self.order not in self.accepted_orders:
-            raise SystemExit("this replica group sums in another order than its run; upgrade the muster command")
-
     def _check_peer(self, origin: Mapping[str, Any]) -> None:
         saved = self._saved()
         if origin["libraries"] != self.origin["libraries"]:

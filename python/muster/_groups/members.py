@@ -120,8 +120,8 @@ def _connect(position: int, positions: Sequence[int], host: str) -> Group:
         _wait_for_all(position, positions, f"muster/arrived/{next(_connection_numbers)}")
         group.timeout = distributed.default_store().timeout  # type: ignore[attr-defined]
     store = f"{os.environ['MASTER_ADDR']}:{os.environ['MASTER_PORT']}"
-    # The groups of one stage differ in their first position. A lone one keeps the prefix of earlier versions, so that
-    # a member with such a version is found and named.
+    # The groups of one stage differ in their first position. A lone one has the prefix that the package of 0.6.0 uses,
+    # so that a member with that package is found and named.
     suffix = f"-{positions[0]}" if positions[0] else ""
     with _reporting_lost_members():
         group.connect(store, host, prefix=f"muster/members/{next(_connection_numbers)}{suffix}")

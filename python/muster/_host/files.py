@@ -44,7 +44,7 @@ def _receive(path: str) -> int | None:
         try:
             connection.connect(f"\0{address}-files")
         except ConnectionRefusedError:
-            # The ranks of Muster 0.4.0 do not pass files.
+            # The rank has exited, so the caller finds no file.
             return None
         connection.sendall(struct.pack("<i", int(parts[1])))
         _, descriptors, _, _ = socket.recv_fds(connection, bufsize=1, maxfds=1)

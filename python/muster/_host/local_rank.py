@@ -25,7 +25,7 @@ def hide_local_rank_from_accelerate() -> None:
     if startup.is_loaded():
         startup.when_imported(_MODULE, _patch)
     elif "LOCAL_RANK" in os.environ and find_spec("accelerate"):
-        # The ranks of Muster 0.4.0 cannot delay the patch.
+        # Only the startup package can delay the patch.
         _patch(import_module(_MODULE))
 
 

@@ -150,16 +150,15 @@ class Rank:
         self.sockets = [self._connection]
         self._send_lock = threading.RLock()
         self._connection.connect("\0" + address)
-        encoded = json.dumps({**hello, "version": _VERSION, "can_skip": True}).encode()
+        encoded = json.dumps({**hello, "version": _VERSION}).encode()
         self._connection.sendall(struct.pack("<I", len(encoded)) + encoded)
         (welcome_length,) = struct.unpack("<I", _receive_exactly(self._connection, 4))
         welcome = json.loads(_receive_exactly(self._connection, welcome_length))
-        if welcome.get("version", 0) < _VERSION:
+        if welcome["version"] < _VERSION:
             raise SystemExit("the muster command is older than this Python package; install the same version of both")
         self.not_finite: str | None = welcome["not_finite"]
-        self.skip_policy: JsonObject | None = welcome.get("skip_policy")
-        self.resident: JsonObject | None = welcome.get("resident")
-        self._can_gather: bool = welcome.get("can_gather", False)
+        self.skip_policy: JsonObject | None = welcome["skip_policy"]
+        self.resident: JsonObject | None = welcome["resident"]
         self._pid = os.getpid()
         progress.connect(lambda report: self._send(0, Status(fields={"skipping": report})))
         # The payload of each shard that this program has computed. The rank need not send it back.
@@ -199,8 +198,6 @@ class Rank:
         return Reply(action, shard, step, bool(is_first), payloads)
 
     def all_gather(self, message: bytes) -> list[bytes]:
-        if not self._can_gather:
-            return [message]
         return self.request(step=0, result=ShardResult(_ALL_GATHER, payload=message)).payloads
 
     def send_gradient(self, start: int, values: Tensor) -> None:

@@ -153,7 +153,7 @@ def when_imported(name: str, callback: Callable[[ModuleType], None]) -> None:
 
 
 def input_recorder() -> InputRecorder | None:
-    """Return the recorder of a program on a rank. A trial has none, nor has the command of an earlier release."""
+    """Return the recorder of a program on a rank. A trial has none."""
     module = sys.modules.get(f"{_PACKAGE}.inputs")
     return module.recorder if module and launch_plan().is_on_rank else None
 
@@ -171,6 +171,6 @@ def second_rank() -> SecondRank | None:
 
 
 def process_view() -> ProcessView | None:
-    """Return the view of an adapted program. A lone replica group has none, nor has an earlier release's command."""
+    """Return the view of an adapted program. A lone replica group has none."""
     module = sys.modules.get(f"{_PACKAGE}.process_view")
     return module.view if module else None

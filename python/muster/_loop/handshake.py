@@ -37,7 +37,6 @@ def negotiate_backend(context: RunContext) -> HostBackend:
         "evaluation": context.evaluation and context.evaluation.hello(),
         "is_on_device": is_on_device(state.device),
         "resident_problem": resident_problem(state),
-        "can_upload": True,
         "keeps_rank": kept_rank.end_set_up(),
         "num_shards": settings.num_shards,
         "has_explicit_shards": settings.has_explicit_shards,

@@ -66,7 +66,7 @@ class Profiler:
 
     def begin_overlap(self) -> None:
         """Record that the backward pass has sent its first gradient."""
-        if self._timeline and self._timeline.measures_overlap:
+        if self._timeline:
             self.enter(_OVERLAP)
 
     def count_shard(self, num_micro_batches: int) -> None:
@@ -103,8 +103,6 @@ class _Timeline:
     def __init__(self, plan: JsonObject, state: State, num_shards: int) -> None:
         self.records = Records(plan["folder"])
         self.last_step = plan["last_step"]
-        # The command of version 0.5.0 does not know that part.
-        self.measures_overlap = plan.get("measures_overlap", False)
         self.traffic: JsonObject = {"shards": 0, "micro_batches": 0}
         self._state = state
         self._device = state.device

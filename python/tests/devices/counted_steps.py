@@ -107,7 +107,7 @@ class Member(Rank):
         super().__init__(sizes, torch.float32, list(map(str, range(num_groups))))
         reader, self._writer = os.pipe()
         pipe = f"/proc/self/fd/{reader}"
-        settings = SimpleNamespace(host="0", has_old_rank=False, is_elastic=False, abort_pipe=pipe, aborted=0)
+        settings = SimpleNamespace(host="0", is_elastic=False, abort_pipe=pipe, aborted=0)
         state = SimpleNamespace(device=GPU, has_stages=False, parameters=self.named)
         members = SimpleNamespace(gather=lambda purpose, value: [value])
         self._sums = PartialSums(num_groups, [parameter.shape for _, parameter in self.named], GPU)

@@ -36,7 +36,6 @@ pub(crate) mod run_launch;
 mod segments;
 mod slices;
 mod snapshot_plan;
-mod spikes;
 mod start;
 mod state;
 mod training;
@@ -248,7 +247,7 @@ impl ProgramTrainer {
             }
         }
         let stream = self.process.stream();
-        reply.write(self.hello.version, self.is_rank_zero, body, stream)
+        reply.write(self.is_rank_zero, body, stream)
     }
 
     /// Replies to the program and waits for its next request.
@@ -330,13 +329,12 @@ impl ProgramTrainer {
 
     /// Reads the program's next request. Handles the other messages that precede it.
     fn read_request(&mut self, mut parts: Option<&mut EarlyParts<'_>>) -> io::Result<Request> {
-        let version = self.hello.version;
         loop {
             let stream = self.process.stream();
             if let Some(parts) = &mut parts {
                 parts.advance_until_readable(stream);
             }
-            let mut request = Request::read(stream, version)?;
+            let mut request = Request::read(stream)?;
             if let Some(part) = &request.gradient_part {
                 if let Some(parts) = &mut parts {
                     parts.receive(part)?;
@@ -345,13 +343,13 @@ impl ProgramTrainer {
                 self.save_rows(rows)?;
                 if request.step == 1 {
                     let stream = self.process.stream();
-                    Reply::Continue.write(version, self.is_rank_zero, Vec::new(), stream)?;
+                    Reply::Continue.write(self.is_rank_zero, Vec::new(), stream)?;
                 }
             } else if let Some(skipping) = request.status.skipping {
                 crate::skipping::record_own(skipping);
             } else if let Some(query) = &request.status.query {
                 let answer = serde_json::to_vec(&self.skip_policy.answer(query))?;
-                Reply::Continue.write(version, self.is_rank_zero, answer, stream)?;
+                Reply::Continue.write(self.is_rank_zero, answer, stream)?;
             } else {
                 return Ok(request);
             }

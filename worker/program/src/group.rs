@@ -35,8 +35,7 @@ use buffer::MemoryFile;
 use connection::Message;
 use freeze::FreezeDetector;
 
-/// Version 2 adds [`Command::Discard`] and [`Command::AcceptOrder`]. Version 3 accepts a
-/// [`FailedBatch`].
+/// The package of 0.6.0 reads this to learn which messages the rank accepts.
 const PROTOCOL_VERSION: u32 = 3;
 
 /// The time after which an idle program that does not read its command is killed.

@@ -110,7 +110,7 @@ impl InputRecord {
     }
 
     /// Whether the program has recorded its inputs. It has not if it failed before its loop, ran on
-    /// machines that cannot reach the record, or has the Python package of an earlier release.
+    /// machines that cannot reach the record.
     #[must_use]
     pub fn is_filled(&self) -> bool {
         self.has_trained || self.has_left_loop

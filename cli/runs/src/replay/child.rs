@@ -65,8 +65,6 @@ pub(super) fn spawn(
     if job.spec.is_program() {
         let settings = json!({
             "folder": serde_json::to_value(folder)?,
-            // This turns off the redirection of writes in the `muster` package of version 0.4.0.
-            "writable": ["/"],
             "step": plan.step,
             "num_shards": job.spec.num_shards,
             "breakpoint": request.breakpoint,

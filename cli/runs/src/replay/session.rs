@@ -133,8 +133,7 @@ impl<'a> Session<'a> {
                 Report::Done if self.terminal.is_some() && debugger.is_none() => {
                     notice::warn(
                         WarningKind::Service,
-                        "pdb did not stop: the shard has no samples there, or the \
-                         program imports an older muster package",
+                        "pdb did not stop: the shard has no samples there",
                     );
                     return Ok(End::Done);
                 }

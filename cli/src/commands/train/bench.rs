@@ -174,9 +174,8 @@ impl Bench {
         let plan = json!({
             "last_step": last_step,
             "deterministic": deterministic,
+            // Only the package of 0.6.0 reads this.
             "measures_overlap": true,
-            // The `muster` package of version 0.4.0 writes its exports and checkpoints there.
-            "outputs": ".",
         });
         let mut command = trials.command()?;
         command.args(self.options.arguments());

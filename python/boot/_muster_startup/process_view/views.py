@@ -115,7 +115,7 @@ class View:
         raise SystemExit(f"error: --adapt does not support {name} at {line}: {reason}; {TORCHRUN_ADVICE}")
 
     def warn(self, topic: str, message: str) -> None:
-        """Prints a warning for the previous release's ``muster`` package, which a job may still import."""
+        """Prints a warning for the ``muster`` package of 0.6.0, which a job may still import."""
         self._warn_on_first_rank(topic, message, kind="unknowable")
 
     def _warn_on_first_rank(self, topic: str, message: str, *, kind: "Kind") -> None:

@@ -1,9 +1,12 @@
 //! Collects the checksums of the shards that a program computes in an audited step.
 
+use std::io;
+
 use muster_cluster::job::JobSpec;
 use muster_training::{Error, Step};
 use serde::Serialize;
 
+use super::invalid_message;
 use super::wire::Request;
 use crate::jobs::audit_interval;
 
@@ -55,11 +58,8 @@ impl Audit {
     ) -> Result<(), Error> {
         let halves = ["checksum_high", "checksum_low"].map(|name| result.metrics.remove(name));
         let [Some(high), Some(low)] = halves else {
-            return Err(Error::Incompatible(
-                "the Python package is too old for train.audit_every; install the same version as \
-                 the muster command"
-                    .to_owned(),
-            ));
+            let error = io::Error::other("an audited shard has no checksum");
+            return Err(invalid_message(&error));
         };
         if std::mem::replace(&mut self.step, step) != step {
             self.checksums.clear();

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use muster_cluster::job::{JobSpec, source};
 use muster_training::resident::ResidentState as _;
+use muster_training::spike::SkipPolicy;
 use muster_training::{Error, Progress, Step, log_warning};
 
 use super::audit::Audit;
@@ -35,7 +36,7 @@ impl ProgramTrainer {
             .tensors
             .last()
             .map_or(0, |(_, shape)| shape.iter().product());
-        if hello.version > 0 && extra_len < extra::END_OFFSET + extra::END_LEN {
+        if extra_len < extra::END_OFFSET + extra::END_LEN {
             return Err(invalid_message(&io::Error::other(
                 "its state has no header",
             )));
@@ -54,7 +55,8 @@ impl ProgramTrainer {
             process,
             memory,
             resident: Resident::new(spec, &hello, host)?,
-            skip_policy: Self::read_skip_policy(spec, &hello)?,
+            skip_policy: SkipPolicy::from_table(spec.table())
+                .map_err(|error| Error::Incompatible(error.to_string()))?,
             layout,
             num_reduced_values: hello.num_elements(),
             undo: UndoCopy::new(hello.table_ranges()),

@@ -73,7 +73,7 @@ impl Resident {
             return Ok(None);
         }
         let is_large = hello.layout().len() > PIECE_LEN;
-        let moves_in_pieces = hello.is_on_device && hello.can_upload && is_large;
+        let moves_in_pieces = hello.is_on_device && is_large;
         Ok(Some(Self {
             host,
             is_fast: setting("train.reduction") == Some("fast"),

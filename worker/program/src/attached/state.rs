@@ -72,8 +72,7 @@ impl ProgramTrainer {
     /// That part must include the last tensor.
     pub(super) fn hash_scope(&self, start: usize) -> HashScope {
         let len = self.layout.len();
-        let last = self.layout.entries().last();
-        let Some(extra) = last.filter(|_| self.hello.version > 0) else {
+        let Some(extra) = self.layout.entries().last() else {
             return HashScope {
                 len: len - start,
                 blank: 0..0,
@@ -174,13 +173,9 @@ impl ProgramTrainer {
             Err(CallError::Killed | CallError::Left(_)) => self.restart()?,
             Err(CallError::Other(error)) => return Err(error),
         }
-        let recorded = (self.hello.version > 0)
-            .then(|| {
-                let start = self.end_record_start();
-                let record = self.memory.read_range(start..start + extra::END_LEN);
-                extra::recorded_end(&record, progress.step.0, self.hello.total_steps)
-            })
-            .flatten();
+        let start = self.end_record_start();
+        let record = self.memory.read_range(start..start + extra::END_LEN);
+        let recorded = extra::recorded_end(&record, progress.step.0, self.hello.total_steps);
         let left = self.has_left_loop.then_some(EarlyEnd::LoopExited);
         self.requested_end = self.requested_end.max(recorded.or(left));
         Ok(())

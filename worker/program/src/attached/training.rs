@@ -228,8 +228,8 @@ impl Evaluation for ProgramTrainer {
         &mut self,
         metadata: &[ShardMetadata],
     ) -> Result<BTreeMap<String, f64>, Error> {
-        if self.hello.version == 0 || metadata.is_empty() {
-            return Ok(ShardMetadata::means(metadata));
+        if metadata.is_empty() {
+            return Ok(BTreeMap::new());
         }
         let request = self.compute(0, Reply::Combine(metadata), None)?;
         Ok(request.ok_or_else(left_during_evaluation)?.metrics)
@@ -342,7 +342,7 @@ impl Program for ProgramTrainer {
         }
         self.own_payloads.remove(&shard);
         if let Some(request) = &request
-            && self.hello.version >= 3
+            && self.hello.keeps_payloads()
             && request.payload.len() >= MIN_KEPT_PAYLOAD_BYTES
         {
             self.own_payloads.insert(shard, request.payload.clone());

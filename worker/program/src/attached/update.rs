@@ -60,10 +60,7 @@ impl ProgramTrainer {
             step: self.progress.step,
             skipped: status.skipped.map(Into::into),
             verdict: status.verdict,
-            means: match self.hello.version {
-                0 => ShardMetadata::means(metadata),
-                _ => request.metrics,
-            },
+            means: request.metrics,
             grad_norm: dense_norm.hypot(sparse_norm.unwrap_or(f64::NAN)),
             grad_digest: digest::of_gradient(checksum),
             sample_digest: digest::of_samples(metadata),

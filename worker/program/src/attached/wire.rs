@@ -36,10 +36,6 @@
 //! there is none, and the program may write the rows after the reply to its next request.
 //!
 //! In an update, an empty payload stands for the one that this program has last sent for the shard.
-//!
-//! The Python package of release 2 uses version 0, in which a request ends after the metrics. It
-//! reports metric sums for each shard, and receives their means as the body of an update. Version 1
-//! supports neither requested evaluations nor an unknown number of steps.
 
 mod hello;
 
@@ -84,8 +80,8 @@ pub(super) struct Request {
     pub(super) computed_shard: Option<u32>,
     pub(super) num_samples: u32,
     pub(super) digest: [u8; 32],
-    /// The metrics of the update or evaluation that the program has just combined. In version 0,
-    /// the sums over a shard's samples. After a reduction on a GPU, its time per shard.
+    /// The metrics of the update or evaluation that the program has just combined. After a
+    /// reduction on a GPU, its time per shard.
     pub(super) metrics: BTreeMap<String, f64>,
     pub(super) payload: Vec<u8>,
     /// The message for the other programs, if this is a request for an all-gather.
@@ -154,7 +150,7 @@ pub(super) struct Status {
     /// Whether an abort has failed to end an NCCL call. The program has copied its state to the
     /// host, and must be restarted.
     pub(super) is_stuck: bool,
-    /// Whether the program has taken the requested snapshot. Older versions ignore the command.
+    /// Whether the program has taken the requested snapshot.
     pub(super) has_snapshot: bool,
     /// The ranges of the state that each segment of a sharded optimizer covers.
     pub(super) segments: Vec<Vec<(usize, usize)>>,
@@ -271,7 +267,7 @@ impl Request {
         }
     }
 
-    pub(super) fn read(stream: &mut impl Read, version: u32) -> io::Result<Self> {
+    pub(super) fn read(stream: &mut impl Read) -> io::Result<Self> {
         // Read the header in one call, because the program is waiting for the reply.
         let mut header = &read_array::<52>(stream)?[..];
         let header = &mut header;
@@ -294,23 +290,21 @@ impl Request {
             rows: None,
             status: Status::default(),
         };
-        if version > 0 {
-            match read_sized(stream, MAX_PAYLOAD_BYTES)? {
-                message if request.computed_shard == Some(ALL_GATHER - 1) => {
-                    request.message = Some(message);
-                }
-                bytes if request.computed_shard == Some(GRADIENT_PART - 1) => {
-                    request.gradient_part = Some(GradientPart {
-                        start: usize::try_from(request.step).unwrap_or(usize::MAX),
-                        values: bytemuck::pod_collect_to_vec(&bytes),
-                    });
-                }
-                bytes if request.computed_shard == Some(TABLE_ROWS - 1) => {
-                    request.rows = Some(parse_rows(&bytemuck::pod_collect_to_vec(&bytes))?);
-                }
-                payload if request.computed_shard.is_some() => request.payload = payload,
-                json => request.status = parse_json(&json)?,
+        match read_sized(stream, MAX_PAYLOAD_BYTES)? {
+            message if request.computed_shard == Some(ALL_GATHER - 1) => {
+                request.message = Some(message);
             }
+            bytes if request.computed_shard == Some(GRADIENT_PART - 1) => {
+                request.gradient_part = Some(GradientPart {
+                    start: usize::try_from(request.step).unwrap_or(usize::MAX),
+                    values: bytemuck::pod_collect_to_vec(&bytes),
+                });
+            }
+            bytes if request.computed_shard == Some(TABLE_ROWS - 1) => {
+                request.rows = Some(parse_rows(&bytemuck::pod_collect_to_vec(&bytes))?);
+            }
+            payload if request.computed_shard.is_some() => request.payload = payload,
+            json => request.status = parse_json(&json)?,
         }
         Ok(request)
     }
@@ -383,7 +377,6 @@ impl Reply<'_> {
     /// Sends the reply. `body` is used if the reply has none of its own.
     pub(super) fn write(
         self,
-        version: u32,
         is_rank_zero: bool,
         mut body: Vec<u8>,
         stream: &mut impl Write,
@@ -410,9 +403,6 @@ impl Reply<'_> {
         bytes.extend(step.to_le_bytes());
         bytes.extend(u32::from(is_rank_zero).to_le_bytes());
         match self {
-            Reply::Update { metadata, .. } if version == 0 => {
-                body = format_means(&ShardMetadata::means(metadata))?;
-            }
             Reply::Update {
                 metadata,
                 own_payloads,

@@ -54,16 +54,6 @@ fn read_statuses(
     }
     post(Message::Connected(peer.pid, stream.try_clone()?));
     let mut reader = BufReader::new(stream);
-    // A package without replica groups sends a length first, and then waits for an answer.
-    if reader
-        .fill_buf()?
-        .get(..2)
-        .is_some_and(|start| start != b"{\"")
-    {
-        let advice =
-            "the Python package is older than the muster command; install the same version";
-        post(Message::Event(peer.pid, Err(io::Error::other(advice))));
-    }
     loop {
         let mut line = Vec::new();
         let len = (&mut reader)

@@ -204,7 +204,6 @@ impl RequestedKind {
         keys.set("program.group_size", i64::from(groups.size));
         keys.set("program.shadows", groups.has_shadows);
         keys.set("program.elastic_group", groups.is_elastic);
-        // Older coordinators refuse this key.
         if groups.has_strict_order {
             keys.set("program.strict_reduction_order", true);
         }

@@ -47,9 +47,7 @@ pub(super) fn group(dumps: &BTreeMap<u32, Vec<String>>) -> Vec<String> {
 /// Splits a dump into blocks, and omits the thread of the hang watchdog.
 fn blocks(dump: &[String]) -> Vec<Block<'_>> {
     let blocks = dump.chunk_by(|_, next| !is_process(next) && !is_thread(next));
-    // The second file is that of a worker of Muster 0.5.0.
-    let files = ["_muster_startup/watchdog.py", "_muster_probe.py"];
-    let is_in_watchdog = |line: &String| files.iter().any(|file| line.contains(file));
+    let is_in_watchdog = |line: &String| line.contains("_muster_startup/watchdog.py");
     let is_watchdog = |block: Block<'_>| block.iter().any(is_in_watchdog);
     blocks.filter(|block| !is_watchdog(block)).collect()
 }

@@ -24,7 +24,7 @@ pub(super) struct Profile {
     pub(super) max_parts_ms: BTreeMap<Part, f64>,
     /// The number of steps that paused for a checkpoint.
     pub(super) checkpoints: usize,
-    /// `None` with one rank, or with a Python package of version 0.5.0 or earlier.
+    /// `None` with one rank.
     pub(super) traffic: Option<TrafficReport>,
     pub(super) warnings: BTreeSet<String>,
 }

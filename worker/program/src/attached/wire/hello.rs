@@ -13,11 +13,10 @@ use crate::attached::commands::ResidentSettings;
 /// This limit is large because a hello lists every parameter of the model.
 const MAX_HELLO_BYTES: u32 = 64 << 20;
 
-/// The first message from a program.
+/// The first message from a program. The package of 0.6.0 omits the fields that have a default.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 pub(in crate::attached) struct Hello {
-    #[serde(default)]
-    pub(in crate::attached) version: u32,
+    version: u32,
     /// The name and shape of each state tensor, in order; parameters and buffers come first.
     pub(in crate::attached) tensors: Vec<(String, Vec<usize>)>,
     /// The number of tensors that are parameters or buffers. Each shard produces a gradient or a
@@ -28,52 +27,32 @@ pub(in crate::attached) struct Hello {
     /// The number of samples in a typical step.
     pub(in crate::attached) batch_size: u32,
     /// The number of model tensors that have a gradient; these come first.
-    #[serde(default)]
     pub(in crate::attached) num_with_gradient: usize,
     /// The positions in `tensors` of the tables, in ascending order. The program announces its
     /// writes to them, and their gradients or new values are in the shards' payloads.
     #[serde(default)]
     pub(in crate::attached) tables: Vec<usize>,
     /// The number of training samples.
-    #[serde(default)]
     pub(in crate::attached) num_samples: u64,
     /// The compute library, with a fingerprint of its results.
-    #[serde(default)]
     pub(in crate::attached) numerics: String,
     /// The validation settings, or `None` if the program has no validation set.
-    #[serde(default)]
     pub(in crate::attached) evaluation: Option<Evaluation>,
     /// Whether the model is on a GPU.
-    #[serde(default)]
     pub(in crate::attached) is_on_device: bool,
     /// The reason why the program cannot keep its state on its device, if there is one.
-    #[serde(default = "outdated_package")]
     pub(in crate::attached) resident_problem: Option<String>,
-    /// Whether the package carries out a [`SkipPolicy`].
-    #[serde(default)]
-    pub(in crate::attached) can_skip: bool,
-    /// The number of shards that the program would use on its own. Absent before 0.5.0.
-    #[serde(default)]
+    /// The number of shards that the program would use on its own.
     pub(in crate::attached) num_shards: Option<u32>,
     /// Whether the user's code specifies that number.
-    #[serde(default)]
     pub(in crate::attached) has_explicit_shards: bool,
     /// The seed of the run, unless it has a `seed` argument.
-    #[serde(default)]
     pub(in crate::attached) seed: Option<u32>,
     /// The timeout that the script has chosen for collectives, such as `ddp_timeout`; otherwise 0.
-    #[serde(default)]
     pub(in crate::attached) collective_timeout_s: u32,
-    /// Whether the package carries out the command `Upload`.
-    #[serde(default)]
-    pub(in crate::attached) can_upload: bool,
     /// Whether the program may remember that it has not started as the first rank.
     #[serde(default)]
     pub(in crate::attached) keeps_rank: bool,
-}
-
-fn outdated_package() -> Option<String> {
-    Some("the Python package is older than the muster command; install the same version".into())
 }
 
 /// A program's validation set and schedule.
@@ -83,7 +62,6 @@ pub(in crate::attached) struct Evaluation {
     /// run only when the program requests them.
     pub(in crate::attached) every: u64,
     pub(in crate::attached) num_chunks: u32,
-    #[serde(default)]
     pub(in crate::attached) num_samples: u64,
 }
 
@@ -91,7 +69,7 @@ pub(in crate::attached) struct Evaluation {
 #[derive(Debug, Serialize)]
 pub(in crate::attached) struct Welcome {
     pub(in crate::attached) version: u32,
-    /// Whether the rank serves [`ALL_GATHER`]. Absent before 0.5.0.
+    /// Always true. Without it, the package of 0.6.0 would skip its all-gathers.
     pub(in crate::attached) can_gather: bool,
     /// The job's `train.not_finite`, if it is set.
     pub(in crate::attached) not_finite: Option<String>,
@@ -109,6 +87,11 @@ pub(in crate::attached) struct Welcome {
 impl Hello {
     pub(in crate::attached) fn read(stream: &mut impl Read) -> io::Result<Self> {
         parse_json(&read_sized(stream, MAX_HELLO_BYTES)?)
+    }
+
+    /// Whether the program remembers the payloads that it has sent, unlike the package of 0.6.0.
+    pub(in crate::attached) fn keeps_payloads(&self) -> bool {
+        self.version >= 3
     }
 
     /// Describes the program's data. The description must be the same on every rank.

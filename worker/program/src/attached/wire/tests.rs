@@ -8,7 +8,8 @@ fn parse_request(metrics: &str) -> io::Result<Request> {
     bytes.extend([9; 32]);
     bytes.extend(u32::try_from(metrics.len()).unwrap().to_le_bytes());
     bytes.extend(metrics.as_bytes());
-    Request::read(&mut &bytes[..], 0)
+    bytes.extend(0u32.to_le_bytes());
+    Request::read(&mut &bytes[..])
 }
 
 #[test]
@@ -29,7 +30,7 @@ fn means_round_trip_exactly() {
     let means = means.map(|(name, mean)| (name.to_owned(), mean)).into();
     let mut bytes = Vec::new();
     Reply::Evaluated(&means)
-        .write(VERSION, true, Vec::new(), &mut bytes)
+        .write(true, Vec::new(), &mut bytes)
         .unwrap();
     let read = parse_sums(&bytes[24..]).unwrap();
     assert_eq!((read["a"], read["c"]), (0.1 + 0.2, -1e300));
@@ -37,7 +38,7 @@ fn means_round_trip_exactly() {
 }
 
 #[test]
-fn update_carries_payloads_or_the_means_that_version_0_expects() {
+fn update_carries_the_payloads() {
     let metadata = [("1", vec![7]), ("63", vec![])].map(|(sum, payload)| {
         let request = parse_request(&format!(r#"{{"loss": "{sum}"}}"#)).unwrap();
         ShardMetadata {
@@ -45,21 +46,17 @@ fn update_carries_payloads_or_the_means_that_version_0_expects() {
             ..request.into_metadata(ShardId(0))
         }
     });
-    let body = |version| {
-        let mut bytes = Vec::new();
-        let reply = Reply::Update {
-            metadata: &metadata,
-            own_payloads: &OwnPayloads::default(),
-            precedes_checkpoint: true,
-            gradient_norm: 1.5,
-        };
-        reply.write(version, true, Vec::new(), &mut bytes).unwrap();
-        assert_eq!(bytes[..8], [2, 0, 0, 0, 1, 0, 0, 0]);
-        assert_eq!(bytes[8..16], 1.5_f64.to_le_bytes());
-        bytes.split_off(24)
+    let mut bytes = Vec::new();
+    let reply = Reply::Update {
+        metadata: &metadata,
+        own_payloads: &OwnPayloads::default(),
+        precedes_checkpoint: true,
+        gradient_norm: 1.5,
     };
-    assert_eq!(body(0), br#"{"loss":"2.0"}"#);
-    assert_eq!(body(VERSION), [1, 0, 0, 0, 7, 0, 0, 0, 0]);
+    reply.write(true, Vec::new(), &mut bytes).unwrap();
+    assert_eq!(bytes[..8], [2, 0, 0, 0, 1, 0, 0, 0]);
+    assert_eq!(bytes[8..16], 1.5_f64.to_le_bytes());
+    assert_eq!(bytes[24..], [1, 0, 0, 0, 7, 0, 0, 0, 0]);
 }
 
 #[test]
@@ -90,7 +87,7 @@ fn update_leaves_out_only_the_payloads_that_the_program_has_sent_itself() {
         gradient_norm: 0.0,
     };
     let mut bytes = Vec::new();
-    reply.write(VERSION, true, Vec::new(), &mut bytes).unwrap();
+    reply.write(true, Vec::new(), &mut bytes).unwrap();
     assert_eq!(bytes[24..], [0, 0, 0, 0, 1, 0, 0, 0, 7]);
 }
 
