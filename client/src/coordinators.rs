@@ -288,19 +288,13 @@ pub(crate) fn is_retryable(status: &Status) -> bool {
     )
 }
 
-/// Returns the message for a non-retryable error. For errors caused by a version mismatch, the
-/// message depends only on the status code.
+/// Returns the message for a non-retryable error. An unknown call has no message of its own.
 fn rejection_message(address: &str, status: &Status) -> String {
     match status.code() {
         Code::Unimplemented => format!(
             "the coordinator at {address} is an older build that does not support this \
              request: use the same build of muster as the coordinator, or restart it with \
              this one"
-        ),
-        // The response exceeds the message size limit.
-        Code::OutOfRange => format!(
-            "the response from the coordinator at {address} exceeds the message size limit: \
-             if it is an older build, restart it with this one, which paginates lists"
         ),
         _ => status.message().to_owned(),
     }

@@ -39,7 +39,7 @@ pub enum Error {
 }
 
 impl Error {
-    /// Whether the coordinator is an older build that does not have the RPC.
+    /// Whether the coordinator does not have the RPC, because it runs an older release.
     #[must_use]
     pub fn is_unsupported(&self) -> bool {
         matches!(self, Self::Refused { code, .. } if *code == Code::Unimplemented)

@@ -151,7 +151,8 @@ pub struct Node {
     pub only_owner: Option<String>,
     /// The labels by which jobs select the worker.
     pub labels: Labels,
-    /// The CPUs and memory that the worker offers; `None` if its build would ignore requests.
+    /// The CPUs and memory that the worker offers; `None` in the logs of early releases, until it
+    /// registers again.
     pub capacity: Option<Capacity>,
 }
 
@@ -298,16 +299,7 @@ impl Job {
             let request = resources.per_process();
             request.millicpus <= capacity.millicpus && request.memory_bytes <= capacity.memory_bytes
         };
-        self.is_allowed_on(worker, node)
-            && node
-                .capacity
-                .map_or_else(|| self.runs_on_older_workers(), is_enough)
-    }
-
-    /// Whether the job can use a worker that registers no capacity. Such a build would ignore
-    /// requests, and reject a name that includes a user.
-    pub fn runs_on_older_workers(&self) -> bool {
-        !self.spec.resources().has_requests() && self.spec.name.user().is_none()
+        self.is_allowed_on(worker, node) && node.capacity.is_none_or(is_enough)
     }
 
     /// Whether a worker accepts the job's owner and has its labels, and the job has not excluded it.

@@ -171,7 +171,7 @@ async fn handshake(link: &mut WorkerLink, request: &v1::ExecRequest) -> Result<(
     let callback = timeout(OPEN_TIMEOUT, link.next_output()).await;
     let Ok(Ok(Output::Ticket(_))) = callback else {
         return Err(Status::failed_precondition(format!(
-            "worker {} did not respond; if it runs an older version of Muster, upgrade it",
+            "worker {} did not respond; try again, or check it with `muster nodes`",
             link.worker
         )));
     };

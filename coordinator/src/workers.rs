@@ -161,6 +161,7 @@ impl Workers for WorkersService {
         };
         let worker = hello.worker.clone().unwrap_or_default();
         caller.check_name(&worker.worker)?;
+        registration::check_version(&worker.worker, hello.version.as_ref())?;
         if let Ok(name) = WorkerName::new(&worker.worker) {
             self.driver.call(Call::WorkerCalled(name)).await?;
         }

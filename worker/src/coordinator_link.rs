@@ -66,7 +66,12 @@ pub(crate) async fn maintain_connection(
     loop {
         let address = resolver.current().to_owned();
         let start = Instant::now();
-        let on_welcome = |welcome: &v1::Welcome| members.learn(welcome, &origin, &address);
+        let on_welcome = |welcome: &v1::Welcome| {
+            if !welcome.reads_health {
+                return Err("it is older than 0.6.0; upgrade the coordinators first".to_owned());
+            }
+            members.learn(welcome, &origin, &address)
+        };
         let outcome = tokio::select! {
             () = cancel.cancelled() => return,
             outcome = connect(&resolver, &connector, &host, &events, &on_welcome, &mut output) => outcome,
@@ -255,11 +260,7 @@ async fn run_streams(
     let (items, lines) = mpsc::channel(MAX_QUEUED_LINES);
     let lines = ReceiverStream::new(lines).map(|item| v1::BulkItem { item: Some(item) });
     let acks = wait_for_accept(clients.bulk.bulk(records.merge(lines)), timeout).await?;
-    // With a coordinator of an earlier release, a line counts as acknowledged once it is sent.
-    let has_acks = acks
-        .metadata()
-        .contains_key(leader::ACKNOWLEDGES_OUTPUT_KEY);
-    let (last_acked, acked) = watch::channel(if has_acks { 0 } else { u64::MAX });
+    let (last_acked, acked) = watch::channel(0);
     // Until a stream is accepted, the lines wait in their files.
     let (sender, mut queue) = mpsc::channel(MAX_QUEUED_LINES);
     let accepts_logs = TaskEvent::AcceptsLogs(LogSender(sender));

@@ -94,8 +94,6 @@ impl Members {
         }
         known.leader = Some(leader.to_owned());
         let learned = match welcome.coordinators.len() {
-            // An older release lists no members.
-            0 if cluster_id == known.cluster_id => return Ok(()),
             // The only member may know itself by another name, which is no alternative.
             1 if self.is_configured(leader) => Vec::new(),
             _ => usable(
@@ -191,7 +189,6 @@ mod tests {
 
         let moved = welcome(1, &["c:1", "d:1"]);
         members.learn(&moved, "c:1", "d:1").unwrap();
-        members.learn(&welcome(1, &[]), "c:1", "d:1").unwrap();
         assert_eq!(members.candidates(), ["a:1", "c:1", "d:1"]);
         assert_eq!(members.verified(), ["a:1", "d:1"]);
 

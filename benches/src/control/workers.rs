@@ -289,7 +289,10 @@ impl Worker {
             reads_job_spec: true,
             open_logs: Vec::new(),
             health: None,
-            version: None,
+            version: Some(v1::Version {
+                number: env!("CARGO_PKG_VERSION").to_owned(),
+                commit: String::new(),
+            }),
             worker: Some(v1::RegisterWorker {
                 worker: self.name.clone(),
                 incarnation: 1,

@@ -44,11 +44,7 @@ impl NameUse {
 /// # Errors
 /// Returns an error if the coordinator does not answer, or refuses the request.
 pub async fn login_name(client: &Client) -> Result<Option<String>, Error> {
-    match client.who_am_i().await {
-        // A coordinator of release 2 has no logins.
-        Err(error) if error.is_unsupported() => Ok(None),
-        reply => Ok(reply?.actor.map(|actor| actor.name)),
-    }
+    Ok(client.who_am_i().await?.actor.map(|actor| actor.name))
 }
 
 /// Returns a filter that passes the jobs with any of these names, and few others.

@@ -127,8 +127,7 @@ pub(crate) async fn prometheus(Extension(caller): Extension<Caller>) -> Result<R
         client.usage(),
         GroupStatus::ask(client)
     );
-    // Ignore these errors, so that the coordinator metrics are still served without a leader. An
-    // older coordinator does not report usage.
+    // Ignore these errors, so that the coordinator metrics are still served without a leader.
     let jobs = jobs.ok();
     let nodes = nodes.ok();
     let usage = usage.ok();

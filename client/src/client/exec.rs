@@ -104,7 +104,6 @@ impl Client {
             // On a shared connection, one stalled call would block the others.
             let mut rpc = ExecClient::new(self.coordinators.dedicated_channel()?);
             let (input, receiver) = mpsc::channel(INPUT_CAPACITY);
-            // An earlier release refuses `resume`. Given `open`, it would run the command again.
             let first = match request.num_outputs {
                 Some(_) => Input::Resume(request.clone()),
                 None => Input::Open(request.clone()),

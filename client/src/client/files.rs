@@ -35,14 +35,6 @@ pub struct Upload {
 }
 
 impl Client {
-    /// Whether the cluster stores the files of jobs. Older coordinators do not.
-    pub async fn accepts_uploads(&self) -> Result<bool, Error> {
-        match self.has_input(&blake3::hash(&[]).to_hex()).await {
-            Err(error) if error.is_unsupported() => Ok(false),
-            result => result.map(|_| true),
-        }
-    }
-
     async fn has_input(&self, digest: &str) -> Result<bool, Error> {
         let call = self.coordinators.call_files(|mut rpc| {
             let request = request("", digest);
@@ -172,7 +164,7 @@ impl Client {
         let mut retries = 1..MAX_ATTEMPTS;
         loop {
             // This finds the leader, and renews the certificate if necessary.
-            self.accepts_uploads().await?;
+            self.has_input(&blake3::hash(&[]).to_hex()).await?;
             match transfer(self.coordinators.transfer_client()?).await {
                 Ok(()) => return Ok(()),
                 Err(status) if is_retryable(&status) && retries.next().is_some() => {}

@@ -45,13 +45,11 @@ impl JobEnd {
 /// The results of the jobs that were passed to [`Client::wait_for_jobs`].
 #[derive(Debug)]
 pub struct JobResults {
-    client: Client,
     records: Records<v1::WaitJobsRequest>,
 }
 
 impl JobResults {
-    /// Waits for the next job. Returns `None` after the last one. The result has no `finished`
-    /// event if the coordinator runs an earlier release; [`Client::wait_for_job`] then returns it.
+    /// Waits for the next job. Returns `None` after the last one.
     ///
     /// # Errors
     /// Returns an error if no coordinator responds, or the job does not exist.
@@ -59,17 +57,7 @@ impl JobResults {
         if self.records.request.jobs.is_empty() {
             return Ok(None);
         }
-        match self.records.next().await {
-            Err(error) if error.is_unsupported() => {
-                let job = self.records.request.jobs.remove(0);
-                self.client.wait_for_job(&job).await?;
-                Ok(Some(v1::JobResult {
-                    job: Some(self.client.wait_for_outputs(&job).await?),
-                    ..v1::JobResult::default()
-                }))
-            }
-            result => result,
-        }
+        self.records.next().await
     }
 }
 
@@ -100,7 +88,6 @@ impl Client {
             logs_only: false,
         };
         JobResults {
-            client: self.clone(),
             records: Records::new(self.coordinators.clone(), request),
         }
     }
@@ -112,13 +99,8 @@ impl Client {
             jobs: vec![job.to_owned()],
             logs_only: true,
         };
-        match Records::new(self.coordinators.clone(), request)
-            .next()
-            .await
-        {
-            Ok(result) => Ok(result.unwrap_or_default().workers_with_missing_output),
-            Err(error) if error.is_unsupported() => Ok(Vec::new()),
-            Err(error) => Err(error),
-        }
+        let mut results = Records::new(self.coordinators.clone(), request);
+        let result = results.next().await?.unwrap_or_default();
+        Ok(result.workers_with_missing_output)
     }
 }

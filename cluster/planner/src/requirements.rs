@@ -18,7 +18,6 @@ pub(super) struct Requirements<'a> {
     kind: Kind<'a>,
     /// The job's owner, if some worker accepts only that user.
     owner: Option<&'a str>,
-    avoids_older_builds: bool,
     // These are `None` if empty, which is faster to compare.
     labels: Option<&'a Labels>,
     resources: Option<&'a Resources>,
@@ -39,7 +38,6 @@ impl<'a> Requirements<'a> {
         Self {
             kind,
             owner: workers.only_owners.get(job.spec.owner.as_str()).copied(),
-            avoids_older_builds: workers.has_older_builds && !job.runs_on_older_workers(),
             labels: Some(&job.spec.queue.labels).filter(|labels| !labels.is_empty()),
             resources: Some(job.spec.resources()).filter(|resources| !resources.is_empty()),
             excluded_workers: Some(&job.excluded_workers).filter(|workers| !workers.is_empty()),

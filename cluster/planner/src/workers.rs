@@ -30,8 +30,6 @@ pub(super) struct Workers<'a> {
     resources: Vec<Resource<'a>>,
     /// The users who have a worker that accepts only their jobs.
     pub(super) only_owners: BTreeSet<&'a str>,
-    /// Whether some worker's build registers no capacity.
-    pub(super) has_older_builds: bool,
 }
 
 /// A registered worker.
@@ -107,7 +105,6 @@ impl<'a> Workers<'a> {
             all: Vec::with_capacity(state.nodes.len()),
             resources: Vec::with_capacity(state.nodes.len()),
             only_owners: BTreeSet::new(),
-            has_older_builds: false,
         };
         let mut classes: BTreeSet<&NumericsClass> = BTreeSet::new();
         let mut connections = observed.connected.iter().peekable();
@@ -142,7 +139,6 @@ impl<'a> Workers<'a> {
                 });
             }
             table.only_owners.extend(node.only_owner.as_deref());
-            table.has_older_builds |= node.capacity.is_none();
             table.names.push(name.clone());
             table.all.push(Worker {
                 id: table.all.len(),

@@ -196,7 +196,7 @@ impl Deletions {
         let results = results.unwrap_or_else(|status| {
             let result = v1::JobFilesResult {
                 error: status.message().to_owned(),
-                is_postponed: [Code::Unavailable, Code::Unimplemented].contains(&status.code()),
+                is_postponed: status.code() == Code::Unavailable,
                 ..v1::JobFilesResult::default()
             };
             vec![result; jobs.len()]
@@ -328,12 +328,7 @@ impl Deletions {
 pub(super) fn any_of<'a>(directory: &Directory, online: &'a BTreeSet<String>) -> &'a str {
     let state = directory.lock();
     let mut able = Vec::from_iter(online);
-    able.retain(|name| {
-        state
-            .workers
-            .get(*name)
-            .is_some_and(|it| it.handles_job_files)
-    });
+    able.retain(|name| state.workers.contains_key(*name));
     let number = muster_security::random().map_or(0, usize::from_le_bytes);
     let worker = able.get(number % able.len().max(1)).copied();
     worker.or(online.first()).map_or("", String::as_str)

@@ -94,17 +94,9 @@ pub(super) struct Worker {
     /// The time at which it last failed to fetch one.
     pub(super) failed_at: Option<Instant>,
     pub(super) is_leaving: bool,
-    /// Whether its build can store the outputs of jobs.
-    pub(super) stores_outputs: bool,
-    /// Whether its build can name them without storing them.
-    pub(super) lists_outputs: bool,
-    /// Whether its build keeps a record of the working directories that it has not stored.
-    pub(super) lists_work_folders: bool,
     name: String,
     address: String,
     secret: peer::Secret,
-    /// Whether its build can measure and delete the files of jobs.
-    pub(super) handles_job_files: bool,
     /// The receivers of its answers to `JobFilesOrder`, by id.
     waiting: BTreeMap<u64, oneshot::Sender<Vec<v1::JobFilesResult>>>,
     next_order: u64,
@@ -125,11 +117,6 @@ impl Worker {
             token: peer::token(&self.secret).to_vec(),
             ticket: peer::ticket(&self.secret, folder).as_bytes().to_vec(),
         }
-    }
-
-    /// Whether its build can store the files of a job. Older builds reject `NAME@USER`.
-    pub(super) fn accepts_name(&self, job: &JobName) -> bool {
-        self.handles_job_files || job.user().is_none()
     }
 
     pub(super) fn has(&self, key: &v1::FileKey) -> bool {
@@ -237,6 +224,11 @@ impl Directory {
         hello: v1::HolderHello,
         orders: mpsc::UnboundedSender<Order>,
     ) -> Result<Registration, Status> {
+        if !hello.lists_work_folders {
+            return Err(Status::failed_precondition(
+                "the worker is older than 0.6.0",
+            ));
+        }
         let secret = hello.secret.try_into();
         let secret =
             secret.map_err(|_| Status::invalid_argument("the secret has a wrong length"))?;
@@ -251,12 +243,8 @@ impl Directory {
             fetching: BTreeSet::new(),
             failed_at: None,
             is_leaving: false,
-            stores_outputs: hello.stores_outputs,
-            lists_outputs: hello.lists_outputs,
-            lists_work_folders: hello.lists_work_folders,
             name: hello.worker.clone(),
             address: hello.address,
-            handles_job_files: hello.handles_job_files,
             waiting: BTreeMap::new(),
             next_order: 0,
             secret,
@@ -339,10 +327,6 @@ impl Directory {
         {
             let mut state = self.lock();
             let known = state.workers.get_mut(worker).ok_or_else(offline)?;
-            if !known.handles_job_files {
-                let message = format!("worker {worker} runs an older build; upgrade it");
-                return Err(Status::unimplemented(message));
-            }
             let id = known.next_order;
             let action = i32::from(action);
             known.next_order += 1;

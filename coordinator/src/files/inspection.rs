@@ -85,8 +85,6 @@ async fn ask_worker(
         let order = directory.order_job_files(&worker, action, files, Vec::new());
         let results = match tokio::time::timeout(TIMEOUT, order).await {
             Ok(Ok(results)) => results,
-            // A worker of such an old build deletes nothing either.
-            Ok(Err(status)) if status.code() == Code::Unimplemented => break,
             Ok(Err(_)) | Err(_) => {
                 inspection.is_incomplete = true;
                 break;

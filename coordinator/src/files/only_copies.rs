@@ -281,8 +281,8 @@ impl Survey {
                 }
                 state => state,
             };
-            let can_list = (self.directory.lock().workers.get(worker.as_str()))
-                .is_some_and(|it| it.lists_outputs && *presence == Presence::Online);
+            let can_list = *presence == Presence::Online
+                && self.directory.lock().workers.contains_key(worker.as_str());
             let (files, problem) = match (state, presence) {
                 // The caller waits for a worker's processes itself.
                 (WorkFolderState::Safe, _) | (WorkFolderState::InUse, Presence::Online) => continue,

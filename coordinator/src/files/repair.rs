@@ -277,9 +277,7 @@ impl Repair {
                 name: name.clone(),
                 machine: worker.machine.clone(),
                 files: files.remove(name).unwrap_or_default(),
-                accepts_copies: cluster.may_hold(name, job)
-                    && worker.accepts_name(&job.spec.name)
-                    && !has_failed_recently(worker),
+                accepts_copies: cluster.may_hold(name, job) && !has_failed_recently(worker),
                 is_leaving: worker.is_leaving || self.drained.contains(name),
                 is_temporary: cluster.temporary.contains(name),
                 is_failing: false,

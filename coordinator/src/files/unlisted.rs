@@ -27,16 +27,13 @@ pub(super) fn removed_folders(coordinator: &Coordinator) -> BTreeSet<String> {
     folders.map(|it| folder_name(it).to_owned()).collect()
 }
 
-/// Asks a worker for the working directories whose outputs it has not stored. Earlier builds keep no
-/// such record. Returns `NotFound` if the worker has no stream.
+/// Asks a worker for the working directories whose outputs it has not stored. Returns `NotFound` if the worker has no stream.
 pub(super) async fn unstored_work_folders(
     directory: &Directory,
     worker: &str,
 ) -> Result<BTreeSet<String>, Status> {
-    let has_record = (directory.lock().workers.get(worker)).map(|it| it.lists_work_folders);
-    let has_record = has_record.ok_or_else(|| Status::not_found("the worker is not connected"))?;
-    if !has_record {
-        return Ok(BTreeSet::new());
+    if !directory.lock().workers.contains_key(worker) {
+        return Err(Status::not_found("the worker is not connected"));
     }
     let order = v1::SendFile {
         lists_work_folders: true,

@@ -349,11 +349,6 @@ impl Task {
         let state = self.directory.lock();
         let source = state.workers.get(worker);
         let source = source.ok_or_else(|| Status::not_found("the worker is not connected"))?;
-        if !source.stores_outputs {
-            return Err(Status::unimplemented(
-                "the worker runs an earlier release; upgrade it",
-            ));
-        }
         let holder = |name: &str, machine: &str| Holder {
             name: name.to_owned(),
             machine: machine.to_owned(),
@@ -365,7 +360,7 @@ impl Task {
         let mut holders = vec![holder(COORDINATORS, &machine)];
         for name in available {
             let other = state.workers.get(name);
-            let other = other.filter(|it| it.stores_outputs && !it.is_leaving);
+            let other = other.filter(|it| !it.is_leaving);
             holders.extend(other.map(|it| holder(name, &it.machine)));
         }
         let own = holder(worker, &source.machine);

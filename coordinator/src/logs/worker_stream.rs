@@ -45,7 +45,7 @@ pub(super) struct NewestLines(BTreeMap<(u64, u32), (u64, f64)>);
 impl NewestLines {
     /// Records a line. Returns false if another stream has already delivered it.
     pub(super) fn advance(&mut self, line: &v1::LogRecord) -> bool {
-        // Standbys cannot be told apart, and workers of earlier builds do not number their lines.
+        // Standbys cannot be told apart, and a line without a number cannot be compared.
         if line.generation == 0 || line.worker_line == 0 {
             return true;
         }

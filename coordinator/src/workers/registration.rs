@@ -1,17 +1,32 @@
-//! Validates a registering worker's name and address. A worker is refused if its address is
-//! unreachable from other machines, or if a live worker already has its name. A new worker never
-//! replaces a live one.
+//! Validates a registering worker's version, name and address. A worker is refused if it is too old,
+//! if its address is unreachable from other machines, or if a live worker already has its name. A
+//! new worker never replaces a live one.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use muster_coordinator_core::NameConflict;
 use muster_proto::v1;
+use semver::Version;
+use tonic::Status;
 
 use crate::driver_handle::Handle;
 
 /// Interval between checks of whether the existing worker with the same name is still alive.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The oldest release whose workers may join.
+const OLDEST_WORKER: Version = Version::new(0, 6, 0);
+
+/// Refuses a worker that is too old. Unlike a `Refused` message, an error lets its ranks run on.
+pub(super) fn check_version(worker: &str, version: Option<&v1::Version>) -> Result<(), Status> {
+    match version.map(|version| Version::parse(&version.number)) {
+        Some(Ok(version)) if version >= OLDEST_WORKER => Ok(()),
+        _ => Err(Status::failed_precondition(format!(
+            "worker {worker} is older than {OLDEST_WORKER}; upgrade it to the coordinator's release"
+        ))),
+    }
+}
 
 /// Returns the reason to refuse a remote worker that advertises a loopback address, which other
 /// machines cannot reach. Returns `None` for any other worker.
@@ -92,6 +107,24 @@ pub(super) async fn wait_for_conflict(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_workers_before_the_oldest_release_are_refused() {
+        let check = |number: &str| {
+            let version = v1::Version {
+                number: number.to_owned(),
+                commit: String::new(),
+            };
+            check_version("a", Some(&version))
+        };
+        for number in ["0.6.0", "0.10.0", muster_telemetry::version::NUMBER] {
+            check(number).unwrap();
+        }
+        for refusal in [check("0.5.0"), check("?"), check_version("a", None)] {
+            let refusal = refusal.unwrap_err();
+            assert!(refusal.message().contains("a is older than 0.6.0; upgrade"));
+        }
+    }
 
     #[test]
     fn address_mismatch_warning_names_both_addresses() {

@@ -57,12 +57,8 @@ pub(crate) fn parse_job(
     class: &NumericsClass,
 ) -> Result<(JobSpec, Job), RankError> {
     check_class(assignment, class)?;
-    let Some(job) = assignment.job_spec.clone() else {
-        // The job can continue on workers that run the coordinator's build.
-        let message = "the coordinator runs an older build of muster than this worker; restart it with \
-             the worker's build";
-        return Err(RankError::Fault(message.to_owned()));
-    };
+    let job = assignment.job_spec.clone();
+    let job = job.ok_or_else(|| fatal("the assignment has no job".to_owned()))?;
     let spec = convert::job_from_proto(job).map_err(|error| fatal(error.to_string()))?;
     let program =
         ProgramSpec::from_table(&spec.work.table).map_err(|error| fatal(error.to_string()))?;

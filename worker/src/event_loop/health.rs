@@ -120,11 +120,6 @@ impl EventLoop {
             health.is_due = true;
             self.report_health();
             self.poll_health();
-        } else if let TaskEvent::FromCoordinator(FromCoordinator::Welcome(welcome)) = event
-            && !welcome.reads_health
-        {
-            let reason = "it is too old for --health-check; upgrade it, or remove that option";
-            self.rejection_reason = Some(reason.to_owned());
         }
     }
 

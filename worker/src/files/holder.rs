@@ -55,8 +55,6 @@ struct State {
     reports: Option<ReportSender>,
     probes: BTreeMap<String, v1::FolderProbe>,
     plans: BTreeMap<String, v1::CheckpointPlan>,
-    /// Whether the coordinators run a build that stores no files.
-    is_unsupported: bool,
     trusts_folders: bool,
     is_leaving: bool,
     is_released: bool,
@@ -99,9 +97,9 @@ impl Status {
                 state.report(Report::Probe(probe.clone()));
             }
         });
-        let sharing = |state: &State| match state.plans.get(&probe.job) {
-            Some(plan) if plan.probe_id == probe.id => Some(plan.sharing()),
-            _ => state.is_unsupported.then_some(v1::FolderSharing::Shared),
+        let sharing = |state: &State| {
+            let plan = state.plans.get(&probe.job)?;
+            (plan.probe_id == probe.id).then(|| plan.sharing())
         };
         let mut state = self.0.subscribe();
         let planned = state.wait_for(|state| !waits || sharing(state).is_some());
@@ -152,6 +150,7 @@ pub(super) async fn run(
                 worker: transfers.worker.clone(),
                 address: listener.local_addr()?.to_string(),
                 secret: Vec::from(secret),
+                // The coordinators of 0.6.0 read these four.
                 handles_job_files: true,
                 machine: peer::machine_id(),
                 stores_outputs: true,
@@ -184,12 +183,7 @@ async fn reconnect(
     let mut backoff = MIN_BACKOFF;
     while host::is_local(host) {
         let result = hold(transfers, status, launch, hello).await;
-        status.0.send_modify(|state| {
-            state.reports = None;
-            state.is_unsupported = result
-                .as_ref()
-                .is_err_and(|it| it.code() == Code::Unimplemented);
-        });
+        status.0.send_modify(|state| state.reports = None);
         backoff = result.map_or((backoff * 2).min(MAX_BACKOFF), |()| MIN_BACKOFF);
         tokio::time::sleep(backoff).await;
     }
@@ -215,7 +209,6 @@ async fn hold(
     let (reports, mut orders) = transfers.leader.call(MAX_BACKOFF, open).await?;
     status.0.send_modify(|state| {
         state.reports = Some(reports.clone());
-        state.is_unsupported = false;
         let probes = state.probes.values().map(|probe| {
             let plan = state.plans.get(&probe.job);
             Report::Probe(v1::FolderProbe {

@@ -68,8 +68,9 @@ impl Source {
                  or a framework adapter",
             );
         }
-        if !job.ledger.accepts_branches {
-            return refuse("is on a cluster that runs an older release; upgrade its coordinators");
+        // Such coordinators would ignore parts of the request.
+        if !job.ledger.records_revisions {
+            return refuse("is on a cluster that is older than 0.6.0; upgrade its coordinators");
         }
         if let (Place::Cluster(client), false) = (&job.place, is_local) {
             let login = client.who_am_i().await?.actor;

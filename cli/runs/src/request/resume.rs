@@ -60,7 +60,7 @@ impl JobRequest {
         if folder.is_none() || self.is_fresh {
             return Ok(self.with_checkpoints(None));
         }
-        // A coordinator of release 2 does not know this call, and has no logins.
+        // The submission reports an error.
         let login = client.who_am_i().await.ok().and_then(|reply| reply.actor);
         let owner = login.map_or_else(muster_client::user_name, |actor| actor.name);
         let name_use = Box::pin(NameUse::find(client, self.job.spec.name.as_str())).await;

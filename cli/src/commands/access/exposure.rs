@@ -30,11 +30,6 @@ impl Exposure {
                 return Ok(Self::AllowsPlaintext);
             }
             Ok(reply) => reply.is_secure,
-            // An older coordinator.
-            Err(Error::Refused {
-                code: Code::Unimplemented,
-                ..
-            }) => false,
             // With `--allow-plaintext`, only the RPCs about identities require a login.
             Err(Error::Refused {
                 code: Code::Unauthenticated,

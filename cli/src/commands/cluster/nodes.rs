@@ -84,16 +84,7 @@ impl Nodes {
             workers: offline.map(|node| node.worker).collect(),
             is_drain: false,
         };
-        match client.only_copies(request).await {
-            Err(error) if error.is_unsupported() => {
-                eprint_line(&warning!(
-                    Service,
-                    "the coordinator is too old to name the files that would be lost; upgrade it"
-                ));
-                Ok(Vec::new())
-            }
-            result => Ok(result?),
-        }
+        Ok(client.only_copies(request).await?)
     }
 }
 

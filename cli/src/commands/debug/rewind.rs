@@ -73,12 +73,6 @@ impl Rewind {
             Box::pin(source.check_repeatable(from_step)).await?;
             return Box::pin(self.options.launch(&source, job, gpus, from_step, None)).await;
         }
-        if !source.job.ledger.records_revisions {
-            return Err(Failure::bad_input(format!(
-                "job {name} is on a cluster that would train the steps after {from_step} again with \
-                 the changes; upgrade its coordinators, or pass --to {from_step}"
-            )));
-        }
         let copy = Box::pin(copy::prepare(&source, &source.job.spec, Original::Replayed)).await?;
         Box::pin(self.options.launch(&source, job, gpus, self.to, Some(copy))).await
     }

@@ -31,7 +31,7 @@ use muster_runs::sources::Sources;
 
 use self::array::Array;
 use self::naming::{Existing, Naming, Submission};
-use self::queue_flags::{QueueFlags, check_support, expand_dependencies};
+use self::queue_flags::{QueueFlags, expand_dependencies};
 use self::resource_flags::ResourceFlags;
 use self::send::Sender;
 use crate::commands::train::run::submitted::CommandOptions;
@@ -146,7 +146,6 @@ impl Submit {
         }
         if let Some(first) = requests.first() {
             recommend_secrets(first);
-            check_support(&client, &first.job.spec.queue).await?;
         }
         let mut names = Dependencies::new(&client);
         for request in &mut requests {

@@ -31,14 +31,10 @@ struct Session {
 }
 
 impl Client {
-    /// Like [`Client::exec`], but the command survives a change of leader. It does not if its
-    /// worker or the leader runs an earlier release.
+    /// Like [`Client::exec`], but the command survives a change of leader.
     pub async fn exec_resumable(&self, mut request: v1::ExecRequest) -> Result<ExecCall, Error> {
         request.session = random_id()?;
-        let (call, started) = Box::pin(self.open_exec(Method::Run, request.clone())).await?;
-        if started.num_inputs.is_none() {
-            return Ok(call);
-        }
+        let (call, _) = Box::pin(self.open_exec(Method::Run, request.clone())).await?;
         let (input, inputs) = mpsc::channel(INPUT_CAPACITY);
         let (outputs, output) = mpsc::channel(1);
         let session = Session {

@@ -99,10 +99,8 @@ impl<'a> Inventory<'a> {
             let labels = labels.filter(|label| distinctions.labels.contains(label));
             let is_distinct =
                 distinctions.is_per_worker || distinctions.excluded_workers.contains(worker.name);
-            let is_outdated = worker.node.capacity.is_none();
             let key = (
                 is_distinct.then_some(worker.id),
-                is_outdated,
                 Vec::from_iter(labels),
                 &worker.node.only_owner,
             );

@@ -9,7 +9,7 @@ use crate::footprint;
 use crate::workers::Workers;
 
 /// Returns the reason why a job waits, if the cluster has room for only `num_ranks` of its ranks.
-/// Returns `None` if neither its requests nor the workers' versions are the cause.
+/// Returns `None` if its requests are not the cause.
 pub(super) fn explain(
     workers: &Workers<'_>,
     job: &Job,
@@ -17,11 +17,10 @@ pub(super) fn explain(
     num_ranks: u32,
 ) -> Option<String> {
     let wanted = job.spec.resources();
-    if job.runs_on_older_workers() && !wanted.single_machine {
+    if !footprint::needs_counts_per_worker(&job.spec) {
         return None;
     }
     let mut offers = Vec::new();
-    let mut outdated = None;
     for worker in workers.all() {
         let devices = workers.resources_of(worker).iter();
         let num_usable = devices
@@ -34,7 +33,6 @@ pub(super) fn explain(
             continue;
         }
         let Some(capacity) = worker.node.capacity else {
-            outdated = outdated.or(Some(worker.name));
             continue;
         };
         let offer = Resources {
@@ -45,20 +43,12 @@ pub(super) fn explain(
         };
         offers.push((worker.name, offer));
     }
-    let upgrade = outdated
-        .filter(|_| !job.runs_on_older_workers())
-        .map(|worker| {
-            format!("{worker} runs an older version, which cannot run this job; upgrade it")
-        });
-    if upgrade.is_none() && !footprint::needs_counts_per_worker(&job.spec) {
-        return None;
-    }
     let largest = offers
         .iter()
         .rev()
         .max_by_key(|(_, offer)| coverage(offer, wanted));
     let shortage = match (num_ranks, largest) {
-        (0, None) => return Some(format!("waiting for {}: {}", kind.noun(), upgrade?)),
+        (0, None) => return None,
         (0, Some((worker, offer))) => format!(
             "waiting for a larger worker: the largest, {worker}, has {}",
             offer.describe_requests()
@@ -69,8 +59,7 @@ pub(super) fn explain(
             format_count(job.spec.workers.min.into(), "rank")
         ),
     };
-    let upgrade = upgrade.map(|text| format!("; {text}")).unwrap_or_default();
-    Some(shortage + &footprint::describe(&job.spec) + &upgrade)
+    Some(shortage + &footprint::describe(&job.spec))
 }
 
 /// Returns the smallest part of any request that a worker meets, in millionths.

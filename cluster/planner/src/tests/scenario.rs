@@ -10,7 +10,7 @@
 //! worker w1 devices=2 build=b2        w1 registers with a new incarnation and connects
 //!     [gpus=4] [gpu=a]                it also has GPUs of this model
 //!     [programs-only] [faulty=1]      its build has no CUDA support; this GPU is faulty
-//!     [cpus=8] [memory=8GiB]          its capacity; with [older-build], it registers none
+//!     [cpus=8] [memory=8GiB]          its capacity
 //!     [again]                         it keeps its incarnation
 //!     [host=10.0.0.2]                 its address; the default is loopback
 //! silent w1 | back w1                 its stream breaks | reconnects in the same incarnation

@@ -99,7 +99,7 @@ pub struct OutputsSummary {
 /// The finding at the path of the submitter's folder.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub enum ProgramFolder {
-    /// The path was not examined, because the worker or the coordinator runs an older release.
+    /// The path was not examined.
     #[default]
     Unknown,
     /// The job's account cannot read a folder there.

@@ -138,9 +138,7 @@ impl OutputsRequest<'_> {
         destination: &mut Destination<'_, impl Write + Send>,
     ) -> io::Result<Division> {
         if !self.order.takes_parts {
-            return Err(io::Error::other(
-                "the coordinators run an earlier release; upgrade them",
-            ));
+            return Err(io::Error::other("the coordinators run 0.6.0; upgrade them"));
         }
         let stored = self.order.stored_parts.iter();
         let stored = BTreeMap::from_iter(stored.map(|it| (&*it.name, it.bytes)));

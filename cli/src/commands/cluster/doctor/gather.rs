@@ -186,9 +186,6 @@ async fn measure_clock_offset(client: &Client) -> Result<ClockOffset, String> {
     let sent_at = SystemTime::now();
     let reply = client.nodes().await.map_err(to_message)?;
     let half_round_trip = start.elapsed() / 2;
-    if reply.now_ms == 0 {
-        return Err("the coordinator is an older build that does not report its time".to_owned());
-    }
     let midpoint = sent_at + half_round_trip;
     let midpoint = midpoint.duration_since(SystemTime::UNIX_EPOCH);
     let midpoint_ms = midpoint.unwrap_or_default().as_millis();

@@ -77,23 +77,6 @@ impl QueueFlags {
     }
 }
 
-/// Refuses a job with queue settings if the coordinator predates them.
-pub(super) async fn check_support(client: &Client, queue: &QueueSpec) -> Result<(), Failure> {
-    if *queue == QueueSpec::default() {
-        return Ok(());
-    }
-    match client.policy().await {
-        Err(error) if error.is_unsupported() => Err(Failure::bad_input(
-            "the coordinator runs an older release, which has no priorities, teams, time limits, \
-             dependencies, labels, holds or arrays; upgrade it, or submit the job without queue \
-             options and without a [queue] section",
-        )),
-        // The submission reports a missing permission in its own terms.
-        Ok(_) | Err(Error::Refused { .. }) => Ok(()),
-        Err(error) => Err(error.into()),
-    }
-}
-
 /// Replaces each array or sweep among a job's dependencies with its jobs, and each name with
 /// that of this project's job.
 pub(crate) async fn expand_dependencies(

@@ -106,7 +106,7 @@ impl<'a> Sender<'a> {
         }
         if submits.len() > 1 {
             match self.client.submit_many(submits.clone(), self.secrets).await {
-                // The coordinator runs an earlier release, or the request is too large.
+                // The coordinator is of 0.6.0, or the request is too large.
                 Err(Error::Refused {
                     code: Code::Unimplemented | Code::OutOfRange,
                     ..

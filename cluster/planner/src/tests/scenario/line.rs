@@ -67,7 +67,7 @@ impl<'a> Line<'a> {
         if let Some(host) = self.find("host") {
             host.clone_into(&mut node.host);
         }
-        node.capacity = (!self.has("older-build")).then(|| Capacity {
+        node.capacity = Some(Capacity {
             millicpus: parse_millicpus(self.find("cpus").unwrap_or("8")).unwrap(),
             memory_bytes: parse_memory_bytes(self.find("memory").unwrap_or("8GiB")).unwrap(),
         });
