@@ -278,7 +278,7 @@ impl Coordinator {
         self.keep_time(outputs);
         for input in inputs {
             is_tick |= matches!(input, Input::Tick);
-            self.pacing.observe(&input);
+            self.pacing.note_input(&input);
             // Step records and heartbeats do not affect decisions. Deciding after each one would
             // overload the leader of a busy cluster.
             must_decide |= self.handle_one(input, outputs);
@@ -352,7 +352,7 @@ impl Coordinator {
             Input::WorkerGone { session } => return self.leader.links.remove(session).is_some(),
             Input::WorkerCalled { worker, member } => self.on_worker_call(worker, member),
             Input::Record(record) if self.is_leader => self.handle_record(record, outputs),
-            Input::Printed(count) if self.is_leader => self.leader.observe_output(count),
+            Input::Printed(count) if self.is_leader => self.leader.queue_output_count(count),
             Input::Pools(report) if self.is_leader => {
                 self.leader.pools = Some((report, now.monotonic_ms));
                 return true;

@@ -58,7 +58,7 @@ impl Coordinator {
         // in the log.
         for command in &plan.commands {
             if let Command::StartWorld { job, world, .. } = command {
-                self.observe_missing_ranks(job, world);
+                self.queue_missing_rank_events(job, world);
             }
         }
         let mut deferred = self.leader.jobs_with_pending_events();

@@ -226,7 +226,7 @@ impl Coordinator {
             Arc::make_mut(progress).goodput.merges_steps = merges_steps;
         }
         if let Some((job, world)) = &new_world {
-            self.observe_ranks(job, world);
+            self.queue_rank_events(job, world);
         }
         self.finish_proposal(request, response, outputs);
     }

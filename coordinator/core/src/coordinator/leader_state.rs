@@ -182,7 +182,7 @@ impl LeaderState {
         }
     }
 
-    pub(super) fn observe_output(&mut self, count: v1::OutputCount) {
+    pub(super) fn queue_output_count(&mut self, count: v1::OutputCount) {
         self.observations.push(v1::observation::Kind::Output(count));
     }
 

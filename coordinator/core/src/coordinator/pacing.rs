@@ -34,7 +34,7 @@ pub(super) struct Pacing {
 
 impl Pacing {
     /// Counts a tick, or notes an input that may change the next decision.
-    pub(super) fn observe(&mut self, input: &Input) {
+    pub(super) fn note_input(&mut self, input: &Input) {
         match input {
             Input::Tick => {
                 self.num_ticks += 1;

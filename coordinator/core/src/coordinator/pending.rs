@@ -8,7 +8,7 @@ use muster_cluster::command::StampedCommand;
 use muster_cluster::ids::JobName;
 use muster_consensus::ReplicaId;
 use muster_proto::v1;
-use v1::observation::Kind as Observed;
+use v1::observation::Kind as ObservationKind;
 
 use super::io::ReplyTo;
 use crate::links::Session;
@@ -101,13 +101,15 @@ impl PendingObservations {
         let observations = self.queue.iter().chain(proposed);
         observations
             .filter_map(|observation| match observation.kind.as_ref()? {
-                Observed::Record(record) if with_steps => job_name(record.key.as_ref()),
-                Observed::Record(_) | Observed::Output(_) => None,
-                Observed::Running(running) => job_name(running.key.as_ref()),
-                Observed::Lost(lost) => job_name(lost.key.as_ref()),
-                Observed::Arrangement(arrangement) => job_name(arrangement.key.as_ref()),
-                Observed::Stalled(stalled) => job_name(stalled.key.as_ref()),
-                Observed::WriteFailure(write_failure) => job_name(write_failure.key.as_ref()),
+                ObservationKind::Record(record) if with_steps => job_name(record.key.as_ref()),
+                ObservationKind::Record(_) | ObservationKind::Output(_) => None,
+                ObservationKind::Running(running) => job_name(running.key.as_ref()),
+                ObservationKind::Lost(lost) => job_name(lost.key.as_ref()),
+                ObservationKind::Arrangement(arrangement) => job_name(arrangement.key.as_ref()),
+                ObservationKind::Stalled(stalled) => job_name(stalled.key.as_ref()),
+                ObservationKind::WriteFailure(write_failure) => {
+                    job_name(write_failure.key.as_ref())
+                }
             })
             .collect()
     }
@@ -124,7 +126,7 @@ impl PendingObservations {
         self.queue.drain(..count).collect()
     }
 
-    pub(super) fn push(&mut self, payload: Observed) {
+    pub(super) fn push(&mut self, payload: ObservationKind) {
         let observation = v1::Observation {
             kind: Some(payload),
         };

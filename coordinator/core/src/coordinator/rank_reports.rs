@@ -33,7 +33,7 @@ impl Coordinator {
                 rank: rank.0,
                 ..key
             };
-            return self.observe_write_failure(key, worker.to_string(), write_failure.clone());
+            return self.queue_write_failure_event(key, worker.to_string(), write_failure.clone());
         }
         let process = ProcessId(key.process);
         let is_current = Generation(key.generation) == self.state.jobs[&job].generation;
@@ -115,7 +115,7 @@ impl Coordinator {
             }
             Report::Arrangement(arrangement) => {
                 if tracker.record_arrangement(&arrangement) {
-                    self.observe_arrangement(key, arrangement);
+                    self.queue_arrangement_event(key, arrangement);
                 }
             }
             Report::ActiveGroups(active) => {

@@ -15,7 +15,7 @@ use muster_cluster::state::World;
 use muster_proto::convert::LogEntry;
 use muster_proto::event::{Event, EventKind};
 use muster_proto::{convert, v1};
-use v1::observation::Kind as Observed;
+use v1::observation::Kind as ObservationKind;
 
 use super::reconciler::rank_key;
 use super::{Coordinator, Output, wall_seconds};
@@ -66,17 +66,19 @@ impl Coordinator {
     }
 
     /// Records that a process has become a rank.
-    pub(super) fn observe_rank(&mut self, key: v1::RankKey, worker: String, pid: u32) {
+    pub(super) fn queue_rank_event(&mut self, key: v1::RankKey, worker: String, pid: u32) {
         let running = v1::RankRunning {
             time: wall_seconds(self.now),
             key: Some(key),
             worker,
             pid,
         };
-        self.leader.observations.push(Observed::Running(running));
+        self.leader
+            .observations
+            .push(ObservationKind::Running(running));
     }
 
-    pub(super) fn observe_loss(&mut self, key: v1::RankKey, worker: String, loss: &Loss) {
+    pub(super) fn queue_loss_event(&mut self, key: v1::RankKey, worker: String, loss: &Loss) {
         let lost = v1::RankLost {
             time: wall_seconds(self.now),
             key: Some(key),
@@ -84,21 +86,25 @@ impl Coordinator {
             reason: loss.reason().to_owned(),
             is_planned: matches!(loss, Loss::Shutdown),
         };
-        self.leader.observations.push(Observed::Lost(lost));
+        self.leader.observations.push(ObservationKind::Lost(lost));
     }
 
     /// Records the parallel layout that the ranks of a partitioned model chose.
-    pub(super) fn observe_arrangement(&mut self, key: v1::RankKey, arrangement: v1::Arrangement) {
+    pub(super) fn queue_arrangement_event(
+        &mut self,
+        key: v1::RankKey,
+        arrangement: v1::Arrangement,
+    ) {
         self.leader
             .observations
-            .push(Observed::Arrangement(v1::ArrangementChosen {
+            .push(ObservationKind::Arrangement(v1::ArrangementChosen {
                 time: wall_seconds(self.now),
                 key: Some(key),
                 arrangement: Some(arrangement),
             }));
     }
 
-    pub(super) fn observe_write_failure(
+    pub(super) fn queue_write_failure_event(
         &mut self,
         key: v1::RankKey,
         worker: String,
@@ -114,12 +120,12 @@ impl Coordinator {
         };
         self.leader
             .observations
-            .push(Observed::WriteFailure(write_failure));
+            .push(ObservationKind::WriteFailure(write_failure));
     }
 
     /// Records the ranks of a new world whose processes are already running. This happens when the
     /// new world reuses processes from the previous one.
-    pub(super) fn observe_ranks(&mut self, job: &JobName, world: &World) {
+    pub(super) fn queue_rank_events(&mut self, job: &JobName, world: &World) {
         let pids = self
             .leader
             .worlds
@@ -129,7 +135,7 @@ impl Coordinator {
         for (rank, placement) in (0u32..).zip(&world.ranks) {
             if let Some(pid) = pids.get(&placement.process) {
                 let key = rank_key(job, world, rank, placement.process);
-                self.observe_rank(key, placement.location.worker.to_string(), *pid);
+                self.queue_rank_event(key, placement.location.worker.to_string(), *pid);
             }
         }
     }
@@ -137,7 +143,7 @@ impl Coordinator {
     /// Records a `Lost` event for each current rank that is missing from the `next` world, unless
     /// the rank already has one. Call this before `next` starts, because a later exit of such a
     /// process produces no event.
-    pub(super) fn observe_missing_ranks(&mut self, job: &JobName, next: &World) {
+    pub(super) fn queue_missing_rank_events(&mut self, job: &JobName, next: &World) {
         let world = self.state.jobs.get(job).and_then(|job| job.world.clone());
         let observed = self.leader.worlds.get(job).map(|world| &world.observed);
         let (Some(previous), Some(observed)) = (world, observed) else {
@@ -164,7 +170,7 @@ impl Coordinator {
             })
             .collect();
         for (key, worker, reason) in missing {
-            self.observe_loss(key, worker, &Loss::Failure(reason));
+            self.queue_loss_event(key, worker, &Loss::Failure(reason));
         }
     }
 
@@ -183,17 +189,17 @@ impl Coordinator {
             let is_routine = |observation: &v1::Observation| {
                 matches!(
                     observation.kind,
-                    Some(Observed::Record(_) | Observed::Output(_))
+                    Some(ObservationKind::Record(_) | ObservationKind::Output(_))
                 )
             };
             self.needs_decision |= !records.observed.iter().all(is_routine) || self.is_deferred;
         }
         for observation in records.observed {
             match observation.kind {
-                Some(Observed::Record(record)) => self.apply_record(&record, outputs),
-                Some(Observed::Output(count)) => self.apply_output_count(count, outputs),
-                Some(observed) => {
-                    if let Some((key, event)) = observed_event(observed)
+                Some(ObservationKind::Record(record)) => self.apply_record(&record, outputs),
+                Some(ObservationKind::Output(count)) => self.apply_output_count(count, outputs),
+                Some(kind) => {
+                    if let Some((key, event)) = observation_event(kind)
                         && self.is_current(&key, &event.what)
                     {
                         self.publish(event, outputs);
@@ -242,7 +248,9 @@ impl Coordinator {
         if let Some(v1::step_record::Record::Applied(applied)) = &mut record.record {
             applied.rank_timings.clear();
         }
-        self.leader.observations.push(Observed::Record(record));
+        self.leader
+            .observations
+            .push(ObservationKind::Record(record));
     }
 
     fn apply_record(&mut self, record: &v1::StepRecord, outputs: &mut Vec<Output>) {
@@ -305,10 +313,10 @@ fn record_ack(record: &v1::StepRecord) -> Option<v1::RecordAck> {
 
 /// Returns the event for an observation of a rank, with the rank's key. Returns `None` for step
 /// records, output counts and incomplete messages.
-fn observed_event(observed: Observed) -> Option<(v1::RankKey, Event)> {
-    let (key, time, payload) = match observed {
-        Observed::Record(_) | Observed::Output(_) => return None,
-        Observed::Running(running) => {
+fn observation_event(kind: ObservationKind) -> Option<(v1::RankKey, Event)> {
+    let (key, time, payload) = match kind {
+        ObservationKind::Record(_) | ObservationKind::Output(_) => return None,
+        ObservationKind::Running(running) => {
             let key = running.key?;
             let payload = EventKind::Rank {
                 rank: key.rank,
@@ -318,7 +326,7 @@ fn observed_event(observed: Observed) -> Option<(v1::RankKey, Event)> {
             };
             (key, running.time, payload)
         }
-        Observed::Lost(lost) => {
+        ObservationKind::Lost(lost) => {
             let key = lost.key?;
             let payload = EventKind::Lost {
                 rank: key.rank,
@@ -328,7 +336,7 @@ fn observed_event(observed: Observed) -> Option<(v1::RankKey, Event)> {
             };
             (key, lost.time, payload)
         }
-        Observed::Arrangement(chosen) => {
+        ObservationKind::Arrangement(chosen) => {
             let key = chosen.key?;
             let arrangement = chosen.arrangement?;
             let workloads = arrangement.fields.iter();
@@ -341,7 +349,7 @@ fn observed_event(observed: Observed) -> Option<(v1::RankKey, Event)> {
             };
             (key, chosen.time, payload)
         }
-        Observed::Stalled(stalled) => {
+        ObservationKind::Stalled(stalled) => {
             let payload = EventKind::Stalled {
                 step: stalled.step,
                 stalled_s: stalled.duration_ms / 1000,
@@ -349,7 +357,7 @@ fn observed_event(observed: Observed) -> Option<(v1::RankKey, Event)> {
             };
             (stalled.key?, stalled.time, payload)
         }
-        Observed::WriteFailure(failure) => {
+        ObservationKind::WriteFailure(failure) => {
             let key = failure.key?;
             let payload = EventKind::Unwritten {
                 step: failure.step,

@@ -212,7 +212,7 @@ impl Coordinator {
                 rank: rank.0,
                 ..key
             };
-            self.observe_rank(key, worker.to_string(), running.pid);
+            self.queue_rank_event(key, worker.to_string(), running.pid);
         }
     }
 
@@ -357,7 +357,7 @@ impl Coordinator {
                 generation: job.generation.0,
                 ..key
             };
-            self.observe_loss(key, worker.to_string(), loss);
+            self.queue_loss_event(key, worker.to_string(), loss);
         }
     }
 

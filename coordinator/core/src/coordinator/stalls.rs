@@ -5,7 +5,7 @@
 
 use muster_cluster::ids::{JobName, ProcessId};
 use muster_proto::v1;
-use v1::observation::Kind as Observed;
+use v1::observation::Kind as ObservationKind;
 use v1::rank_directive::Directive;
 use v1::to_worker::Message as ToWorker;
 
@@ -39,7 +39,7 @@ impl Coordinator {
         if hang.should_publish {
             self.leader
                 .observations
-                .push(Observed::Stalled(v1::StepStalled {
+                .push(ObservationKind::Stalled(v1::StepStalled {
                     key: Some(key),
                     time: wall_seconds(self.now),
                     step: 0,
@@ -102,7 +102,7 @@ impl Coordinator {
         self.tracker_mut(name).published_stall_ms = duration_ms;
         self.leader
             .observations
-            .push(Observed::Stalled(v1::StepStalled {
+            .push(ObservationKind::Stalled(v1::StepStalled {
                 key: Some(key),
                 time: wall_seconds(self.now),
                 step,
