@@ -47,9 +47,6 @@ pub(crate) struct Link {
     pub last_seen_ms: u64,
     /// Whether the worker is shutting down and waiting for its ranks to leave.
     pub is_leaving: bool,
-    /// Whether the worker's ranks can read the job specs that this build assigns. A worker running
-    /// an older build keeps its current ranks, but gets no new ones until it is restarted.
-    pub supports_job_spec: bool,
     pub version: Option<v1::Version>,
     /// The machine utilization that the worker last reported.
     pub machine: Option<v1::MachineUse>,
@@ -63,7 +60,6 @@ impl Link {
     pub(crate) fn new(
         worker: WorkerName,
         node: Node,
-        supports_job_spec: bool,
         version: Option<v1::Version>,
         now_ms: u64,
     ) -> Self {
@@ -72,7 +68,6 @@ impl Link {
             node,
             last_seen_ms: now_ms,
             is_leaving: false,
-            supports_job_spec,
             version,
             machine: None,
             gpus: GpuSamples::default(),

@@ -109,8 +109,9 @@ impl Coordinator {
             outcome,
             committed: committed.collect(),
             branches: self.current_branches(&job),
-            accepts_branches: true,
             revisions: revision_view::masked(&job, arguments),
+            // A client of 0.6.0 requires these two flags.
+            accepts_branches: true,
             records_revisions: true,
         })
     }

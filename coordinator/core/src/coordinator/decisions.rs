@@ -220,8 +220,7 @@ impl Coordinator {
         // state shows.
         let is_registered = |link: &Link| self.state.nodes.get(&link.worker) == Some(&link.node);
         let links = self.leader.links.iter().map(|(_, link)| link);
-        let is_unavailable =
-            |link: &&Link| link.is_leaving || !link.supports_job_spec || !is_registered(link);
+        let is_unavailable = |link: &&Link| link.is_leaving || !is_registered(link);
         let leaving = links.filter(is_unavailable);
         self.leader.observed.leaving = leaving.map(|link| link.worker.clone()).collect();
         let shutting_down = self.leader.links.iter().filter(|(_, link)| link.is_leaving);

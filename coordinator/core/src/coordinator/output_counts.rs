@@ -9,7 +9,7 @@ use super::{Coordinator, Output};
 use crate::job_key::JobKey;
 
 impl Coordinator {
-    /// Returns the number of lines that a job is known to have printed. Earlier builds counted none.
+    /// Returns the number of lines that a job is known to have printed.
     #[must_use]
     pub fn num_output_lines(&self, key: &JobKey) -> u64 {
         let job = self.job_and_progress(&key.name);

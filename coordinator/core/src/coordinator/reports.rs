@@ -103,13 +103,7 @@ impl Coordinator {
                 world.clear_host_failures(&node.host);
             }
         }
-        let mut link = Link::new(
-            worker,
-            node,
-            hello.reads_job_spec,
-            hello.version,
-            now.monotonic_ms,
-        );
+        let mut link = Link::new(worker, node, hello.version, now.monotonic_ms);
         link.health = hello.health;
         self.leader.links.insert(session, link);
         // The worker stores the cluster's ID, so its welcome waits until that ID is committed.
@@ -129,6 +123,7 @@ impl Coordinator {
         let message = ToWorker::Welcome(v1::Welcome {
             cluster_id: self.cluster_id().to_vec(),
             heartbeat_ms: self.timeouts.heartbeat_ms(),
+            // A worker of 0.6.0 relies on this flag.
             reads_health: true,
             coordinators: (self.members.iter().map(|(_, it)| it.address.clone())).collect(),
         });
