@@ -1,7 +1,7 @@
 //! `muster check`: runs the first steps of a program under several conditions, and compares each
 //! run with an undisturbed one. The package `muster._probe` records the steps inside the program.
 //!
-//! 1. `runner` and `recording`: one run, and the values that it recorded.
+//! 1. `runner`, `recording` and `observation`: one run, and the values that it recorded.
 //! 2. `interruptions`: the steps at which to kill and stop the program.
 //! 3. `difference` and `split`: the bitwise comparison, and the one between numbers of shards.
 //! 4. `stock`: the comparison of an adapted program with the stock command.
@@ -9,6 +9,7 @@
 
 mod difference;
 mod interruptions;
+mod observation;
 mod recording;
 mod report;
 mod runner;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use serde::Deserialize;
 
-use super::stock::Observation;
+use super::observation::Observation;
 use crate::commands::train::trial::Trial;
 use crate::step_values::{Stage, StepValues};
 

@@ -16,7 +16,6 @@ use muster_cluster::text::format_count;
 use super::report::{Report, Scenario, Verdict};
 use super::runner::{ObserverPlan, Plan, Runner};
 use crate::commands::train::trial::Abort;
-pub(super) use observed::Observation;
 use observed::Observed;
 use steps::Finding;
 

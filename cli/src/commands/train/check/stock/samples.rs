@@ -2,7 +2,8 @@
 
 use muster_cluster::text::format_count;
 
-use super::observed::{Observed, ObservedStep, Sample, Variation};
+use super::observed::{Observed, ObservedStep};
+use crate::commands::train::check::observation::{Sample, Variation};
 use crate::commands::train::check::report::Problem;
 use crate::step_values::{Stage, Value};
 

@@ -1,8 +1,9 @@
 //! Finds the first step in which an adapted run differs from the stock one.
 
-use super::observed::{Observed, ObservedStep, Variation};
+use super::observed::{Observed, ObservedStep};
 use super::samples::{self, Samples};
 use super::updates::{self, Update};
+use crate::commands::train::check::observation::Variation;
 use crate::commands::train::check::report::Problem;
 use crate::step_values::Stage;
 

@@ -1,7 +1,8 @@
 //! Tests of the comparison. `python/tests/adapters/test_check_stock.py` checks real programs.
 
-use super::observed::{Data, Observed, ObservedStep, Sample, TensorUpdate, Variation};
+use super::observed::{Observed, ObservedStep};
 use super::steps::{Finding, compare, has_other_update};
+use crate::commands::train::check::observation::{Data, Sample, TensorUpdate, Variation};
 use crate::commands::train::check::report::{Problem, Report, Scenario, Verdict};
 
 fn sample(number: u32) -> Sample {

@@ -1,6 +1,7 @@
 //! Compares the updates of two steps that have trained on the same samples.
 
-use super::observed::{ObservedStep, TensorUpdate};
+use super::observed::ObservedStep;
+use crate::commands::train::check::observation::TensorUpdate;
 use crate::commands::train::check::report::Problem;
 use crate::commands::train::check::split::{distance, norm};
 use crate::step_values::{Stage, Value};
