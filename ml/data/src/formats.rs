@@ -124,8 +124,8 @@ pub struct DataHints {
     /// The objectives that the inspection chooses from. Empty means classification.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub objectives: Vec<Objective>,
-    /// Whether any label that looks like a quantity selects regression. Otherwise a table that
-    /// earlier releases classified is still classified, unless its label's values rarely repeat.
+    /// Whether any label that looks like a quantity selects regression. Otherwise a label that
+    /// can be read as classes is classified, unless its values rarely repeat.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub prefers_regression: bool,
     /// The regression targets, by name or number. Empty means the label column.

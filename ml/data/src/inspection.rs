@@ -19,10 +19,6 @@ use crate::source::Source;
 
 pub use crate::findings::{Column, Inspection, Role};
 
-/// Deprecated name of [`Inspection`].
-#[deprecated(note = "renamed to `Inspection`")]
-pub type Found = Inspection;
-
 /// A version string that is hashed into cache entry names. Change it whenever the inspection
 /// results change, so that results from an older build are not reused.
 const CACHE_VERSION: &str = "muster 15: data file inspection";

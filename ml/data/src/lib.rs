@@ -76,10 +76,3 @@ pub use samples::{Samples, check_file};
 pub use series::{MAX_WINDOW, Series};
 pub use source::{Keep, Layout};
 pub use spec::DataSpec;
-
-/// The former path of [`inspection`].
-#[doc(hidden)]
-pub mod look {
-    pub use crate::inspection::inspect_file as look;
-    pub use crate::inspection::*;
-}

@@ -13,7 +13,7 @@
 //! | 8 | `weights\x01` |
 //! | 32 | the sample order |
 //!
-//! In checkpoints written by Muster release 2, the sample order is the only one of these fields.
+//! In checkpoints written by Muster 0.2.0, the sample order is the only one of these fields.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};

@@ -109,7 +109,6 @@ pub(crate) fn inspect(
     let family = objective::family(draft);
     let with_detection = |hints| DataHints {
         detects_series: saved.is_none() && family.is_some_and(Family::is_recurrent),
-        // No job of an earlier release has such a family, so none depends on the old guesses.
         prefers_regression: family.is_some_and(Family::scales_inputs_by_default),
         ..hints
     };

@@ -184,7 +184,7 @@ pub(crate) fn infer(
         inferred.notices.push(warning!(
             Unknowable,
             "the label is a quantity, so the objective is regression; set data.objective = \
-             \"classification\" to read its values as classes, as earlier releases did"
+             \"classification\" to read its values as classes"
         ));
     }
     inferred.inspection = inferred.overrides.is_empty().then_some(survey);

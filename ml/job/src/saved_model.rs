@@ -153,7 +153,7 @@ fn inherit_settings(
         .collect();
     let keeps_objective = keeps_objective(draft, saved_objective);
     if keeps_objective {
-        // The cards of earlier releases do not record their objective.
+        // A classifier's card may not record its objective.
         if draft.value("data.objective").is_none() {
             overrides.push(Override::inherited(
                 "data.objective",

@@ -24,22 +24,6 @@ pub use crate::family::{
     PytorchMapping, SampleShape,
 };
 
-/// Deprecated alias of [`ConfigError`].
-#[deprecated(note = "renamed to `ConfigError`")]
-pub type Unfit = ConfigError;
-
-/// Deprecated name of [`InputKind`].
-#[deprecated(note = "renamed to `InputKind`")]
-pub type Takes = InputKind;
-
-/// Deprecated name of [`ComputeOptions`].
-#[deprecated(note = "renamed to `ComputeOptions`")]
-pub type Computing = ComputeOptions;
-
-/// Deprecated name of [`PytorchMapping`].
-#[deprecated(note = "renamed to `PytorchMapping`")]
-pub type InPytorch = PytorchMapping;
-
 /// All families that a job file can select, in alphabetical order.
 pub static FAMILIES: &[&dyn Family] = &[
     &autoencoder::Family,

@@ -77,15 +77,6 @@ pub fn resolve_draft(
     Ok(spec)
 }
 
-/// Deprecated alias of [`resolve_job`].
-///
-/// # Errors
-/// Returns the same errors as [`resolve_job`].
-#[deprecated(note = "renamed to `resolve_job`")]
-pub fn understand(submission: &Submission, existing: Option<&JobSpec>) -> Result<JobSpec, Error> {
-    resolve_job(submission, existing)
-}
-
 /// Validates a parsed job file and resolves it into a spec.
 ///
 /// Relative paths are resolved against `base_dir`, the absolute path of the file's directory.
@@ -314,13 +305,6 @@ impl SampleShape {
                 .collect(),
             num_classes: recipe.data.num_classes as usize,
         }
-    }
-
-    /// Deprecated name of [`Self::from_recipe`].
-    #[deprecated(note = "renamed to `from_recipe`")]
-    #[must_use]
-    pub fn of(recipe: &Recipe) -> Self {
-        Self::from_recipe(recipe)
     }
 }
 

@@ -51,15 +51,8 @@ mod token_sums;
 pub use build::{build, build_model, tensors};
 pub use canary::{canary, canary_hex};
 pub use embedding::is_indexed_by_ids;
-#[expect(deprecated, reason = "keeps the former names available")]
-pub use families::{Computing, Takes};
 pub use families::{FAMILIES, options};
 pub use family::{ComputeOptions, Family, InputKind, SampleShape};
-#[expect(
-    deprecated,
-    reason = "keeps the former name of `resolve_job` available"
-)]
-pub use jobs::understand;
 pub use jobs::{check, estimate_rank_memory, resolve_draft, resolve_job, schema};
 pub use output::{Output, OutputKind};
 pub use smoke::{KernelCheck, OperationCheck, check_kernels, smoke};

@@ -64,13 +64,6 @@ impl Tensor<2> {
         let tensor = |values| Self(Storage::Host(Array::new(values, shape)));
         (tensor(outputs), tensor(values))
     }
-
-    /// Returns the input gradient of GELU, where `self` is the gradient of `argument * gate`.
-    #[deprecated(note = "multiply by the derivative from `gelu_with_derivative`")]
-    #[must_use]
-    pub fn gelu_gradient(self, argument: Self, gate: Self) -> Self {
-        self * derivative_unfused(argument, gate)
-    }
 }
 
 #[inline(always)]

@@ -48,15 +48,3 @@ pub use simd::{CpuFeatures, CpuFeaturesError, vectorized};
 pub use tensor::{Indices, Read, Tensor, read_at_once};
 pub use threads::{num_threads, use_threads};
 pub use var::{Convolution, Gradients, Tape, Var};
-
-/// Deprecated name of [`Indices`].
-#[deprecated(note = "renamed to `Indices`")]
-pub type Places = Indices;
-
-/// Deprecated name of [`KvCache`].
-#[deprecated(note = "renamed to `KvCache`")]
-pub type Attended = KvCache;
-
-/// Deprecated name of [`HostCopyError`].
-#[deprecated(note = "renamed to `HostCopyError`")]
-pub type Unreadable = HostCopyError;

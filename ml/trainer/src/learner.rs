@@ -28,13 +28,6 @@ pub trait Learner: Send + Sync {
 
     /// Returns the model as a sequence of layer groups, or `None` if it cannot be partitioned.
     fn as_sequential(&self) -> Option<&dyn SequentialModel> {
-        #[expect(deprecated, reason = "a learner may implement the former name")]
-        self.chain()
-    }
-
-    /// Deprecated name of [`Self::as_sequential`].
-    #[deprecated(note = "renamed to `as_sequential`")]
-    fn chain(&self) -> Option<&dyn SequentialModel> {
         None
     }
 

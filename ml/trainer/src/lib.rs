@@ -33,8 +33,6 @@
 //! - A gradient with NaN or infinite values never changes the parameters or the optimizer state.
 //!   Every rank learns from the metadata which shard produced it (`finite`).
 
-#[doc(hidden)]
-pub mod chain;
 pub mod checkpoint;
 pub mod data;
 #[cfg(feature = "cube")]
@@ -46,8 +44,6 @@ pub mod optimizers;
 pub mod parameter_hash;
 pub mod recipe;
 pub mod regression;
-#[cfg(test)]
-mod released_api;
 pub mod rng;
 pub mod schedule;
 pub mod sequential;
@@ -80,15 +76,3 @@ pub use training::{
     Evaluation, Partitionable, Program, ProgramFingerprint, ShardedState, Training, TrainingState,
 };
 pub use vector::{DeviceError, Vector, View};
-
-/// Deprecated name of [`FlatParams`].
-#[deprecated(note = "renamed to `FlatParams`")]
-pub type Arena = FlatParams;
-
-/// The former path of [`flat_params`].
-#[doc(hidden)]
-pub mod arena {
-    #[expect(deprecated, reason = "keeps the former name available")]
-    pub use crate::Arena;
-    pub use crate::flat_params::*;
-}

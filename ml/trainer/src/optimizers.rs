@@ -17,20 +17,6 @@ use muster_cluster::job::{Alternative, Choice, Section, Table, TableError};
 pub use self::rule::{DeviceUpdate, UpdatedTensors};
 pub use self::rule::{OptimizerDefinition, OptimizerSpec, Rule, Update, weight_decay};
 
-/// Deprecated name of [`OptimizerDefinition`].
-#[deprecated(note = "renamed to `OptimizerDefinition`")]
-pub type Listed = OptimizerDefinition;
-
-/// Deprecated name of [`DeviceUpdate`].
-#[deprecated(note = "renamed to `DeviceUpdate`")]
-#[cfg(feature = "cube")]
-pub type OnDevice<'a> = DeviceUpdate<'a>;
-
-/// Deprecated name of [`UpdatedTensors`].
-#[deprecated(note = "renamed to `UpdatedTensors`")]
-#[cfg(feature = "cube")]
-pub type Moved = UpdatedTensors;
-
 /// All optimizers that a job file can select, in alphabetical order.
 #[rustfmt::skip] // One entry per line.
 pub const ALL: &[&OptimizerDefinition] = &[

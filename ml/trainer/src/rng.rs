@@ -117,23 +117,12 @@ impl ShardRng {
         ];
         RngStream(PhiloxStream::new("muster 1: shard of a step", &parts))
     }
-
-    /// Deprecated name of [`Self::stream`].
-    #[deprecated(note = "renamed to `stream`")]
-    #[must_use]
-    pub fn site(&self, name: &str) -> RngStream {
-        self.stream(name)
-    }
 }
 
 /// The random stream for one location in a model, such as a dropout layer, for one shard in one
 /// step.
 #[derive(Clone, Debug)]
 pub struct RngStream(PhiloxStream);
-
-/// Deprecated name of [`RngStream`].
-#[deprecated(note = "renamed to `RngStream`")]
-pub type Site = RngStream;
 
 impl RngStream {
     /// Fills `out` with an inverted dropout mask: `1 / keep_prob` with probability `keep_prob`,

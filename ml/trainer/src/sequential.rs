@@ -380,10 +380,6 @@ impl<C: SequentialModel> Learner for C {
         Some(self)
     }
 
-    fn chain(&self) -> Option<&dyn SequentialModel> {
-        Some(self)
-    }
-
     fn contribute(
         &mut self,
         flat_params: &FlatParams,

@@ -219,7 +219,7 @@ pub(super) fn inspect(head: &FileHead<'_>, options: &Options<'_>) -> Result<Insp
 
 /// Rejects a file that has only a header.
 fn check_has_rows(path: &Path, dialect: &Dialect, options: &Options<'_>) -> Result<(), DataError> {
-    // Earlier versions read such a line as the only sample of an unsupervised job.
+    // Parser versions 1 to 4 read such a line as the only sample of an unsupervised job.
     let is_sample = options.version < ParserVersion::V5 && options.allows(Objective::Unsupervised);
     let problem = "the table has a header, but no rows below it; add the rows, or check the query \
                    or filter that exported it";

@@ -1,4 +1,4 @@
-//! The job keys that parser version 4 adds.
+//! The job keys for a table's layout, column types and missing labels.
 
 use muster_cluster::job::JobDraft;
 use muster_cluster::job::draft::Value;

@@ -110,7 +110,7 @@ pub(super) fn select(
         if options.version >= ParserVersion::V4 && options.num_features != Some(columns.len()) {
             warnings.extend(remove_identifiers(evidence, &mut columns));
         }
-        // Classification jobs must list their columns, as in earlier releases.
+        // A classification job leaves out only the columns that `data.columns` omits.
         if task.objective != Objective::Classification
             && options.num_features != Some(columns.len())
         {

@@ -141,7 +141,7 @@ fn detect_header(rows: &[Row], dialect: &mut Dialect) -> Range<usize> {
     };
     let first_row = rows.partition_point(|(line, _)| *line < dialect.first_line);
     let main = (0..rows.len().min(MAX_TITLE_ROWS)).rfind(is_header);
-    // The earlier rules know better whether the first row is a header.
+    // Dialect detection knows better whether the first row is a header.
     let Some(main) =
         main.filter(|main| *main + 1 >= first_row && (*main > 0 || dialect.names.is_some()))
     else {

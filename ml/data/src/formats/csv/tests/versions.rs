@@ -26,7 +26,7 @@ fn timestamps() -> String {
     })
 }
 
-/// The expected settings are those that Muster release 2 stores for the same files. A job cannot
+/// The expected settings are those that Muster 0.2.0 stores for the same files. A job cannot
 /// resume if they change.
 #[test]
 fn version_1_keeps_the_settings_of_release_2_and_warns() {
