@@ -153,7 +153,7 @@ impl CheckedJob {
         self.inspect(file, &hints)
     }
 
-    /// Adds no parser version, so a job without one gets the default of earlier releases.
+    /// Adds no parser version, so a job without one is read like a stored job without one.
     pub(crate) fn inspect_as_written(&self) -> Result<PreparedJob, Error> {
         let hints = muster_data::spec::hints(&self.file.draft)?;
         self.inspect(self.file.clone(), &hints)
@@ -175,7 +175,7 @@ impl CheckedJob {
         let draft = &job.file.draft;
         let spec = &job.spec;
         let notices = &mut job.notices;
-        notices.extend(self.parser.note(spec.table()));
+        notices.extend(self.parser.notice(spec.table()));
         let recipe = validate::local_recipe(spec)?;
         notices.extend(validate::validate(spec, &recipe)?);
         notices.extend(muster_models::fine_tuning::notices(&recipe).map_err(Error::with_causes)?);

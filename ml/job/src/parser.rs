@@ -7,11 +7,15 @@ use muster_cluster::job::{JobDraft, Table};
 use muster_data::DataHints;
 use muster_data::formats::csv::ParserVersion;
 use muster_inference::ModelCard;
+use muster_trainer::warning;
 
 pub(crate) const KEY: &str = "data.parser_version";
 
 /// The version that a new job gets.
 pub(crate) const CURRENT: u8 = ParserVersion::LATEST as u8;
+
+/// A job that sets a lower version gets a warning.
+const OLDEST_RECOMMENDED: u8 = ParserVersion::V5 as u8;
 
 /// The origin of a job's parser version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,15 +46,24 @@ impl Parser {
         }
     }
 
-    /// Returns a note for a job with these settings, if it has inherited an earlier version.
-    pub(crate) fn note(self, table: &Table) -> Option<String> {
-        (self == Self::Inherited && !is_current(table)).then(|| {
-            format!(
-                "note: the data is read with parser version {}, like that of the model in \
-                 model.from; for the later corrections, set {KEY} = {CURRENT}",
-                version(table)
-            )
-        })
+    /// Returns a notice for a job with these settings, if it sets or inherits an earlier version.
+    pub(crate) fn notice(self, table: &Table) -> Option<String> {
+        let version = version(table);
+        match self {
+            Self::Inherited if version < CURRENT => Some(format!(
+                "note: the data is read with parser version {version}, like that of the model in \
+                 model.from; for the later corrections, set {KEY} = {CURRENT}"
+            )),
+            Self::Fixed if table.get(KEY).is_some() && version < OLDEST_RECOMMENDED => {
+                Some(warning!(
+                    Accepted,
+                    "{KEY} = {version} misreads some data, and is meant only for continuing a job \
+                     or a model that has it; otherwise set it to {CURRENT}, and pass --fresh if \
+                     the job has started"
+                ))
+            }
+            _ => None,
+        }
     }
 }
 

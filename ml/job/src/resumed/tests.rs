@@ -65,6 +65,17 @@ fn new_job_leaves_out_totals_and_reads_years_as_a_header() {
 }
 
 #[test]
+fn version_below_5_is_accepted_with_a_warning() {
+    let project = Project::new(&with_years());
+    for version in 1..=6 {
+        let setting = format!("data.parser_version={version}");
+        let job = project.check(&[&setting]).prepare().unwrap();
+        let warning = format!("warning: data.parser_version = {version} misreads");
+        assert_eq!(job.notices.join("\n").contains(&warning), version < 5);
+    }
+}
+
+#[test]
 fn default_is_in_the_submission_and_not_in_the_schema() {
     let project = Project::new(&with_years());
     let submitted = |job: PreparedJob| job.submission(String::new(), true).draft;

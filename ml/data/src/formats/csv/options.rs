@@ -82,6 +82,10 @@ pub(super) enum RegressionRule {
 /// The version of the heuristics that detect a table's parse settings. A job may inspect its file
 /// again when it resumes, so a released version must keep producing the same settings for every
 /// file that it accepts. A fix that changes the settings or rejects more files needs a new version.
+///
+/// Stored data needs every version in two cases. A job that fine-tunes a model must derive the same
+/// kind of samples from a new file. A checkpoint records no hints, so only an inspection shows
+/// whether it belongs to a job file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub enum ParserVersion {
     /// The version of stored jobs and models that have no `data.parser_version`.
