@@ -2,12 +2,10 @@
 
 #![allow(unsafe_code, reason = "calls into the C library")]
 
-use std::ffi::{CStr, CString, OsStr, OsString, c_char, c_int};
+use std::ffi::{CString, OsString, c_int};
 use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
-use std::os::unix::ffi::OsStrExt as _;
-use std::ptr;
 
 use nix::errno::Errno;
 use nix::unistd::{Gid, User, geteuid, getgrouplist};

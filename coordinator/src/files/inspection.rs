@@ -9,7 +9,6 @@ use muster_cluster::job::is_url;
 use muster_coordinator_core::catalog::CatalogEntry;
 use muster_proto::v1::{self, JobFilesAction};
 use tokio::task::JoinSet;
-use tonic::Code;
 
 use super::deletions::{MAX_ORDER_LEN, any_of};
 use super::directory::Directory;
@@ -83,12 +82,9 @@ async fn ask_worker(
     for chunk in jobs.chunks(MAX_ORDER_LEN) {
         let files = chunk.iter().map(|(_, files)| files.clone()).collect();
         let order = directory.order_job_files(&worker, action, files, Vec::new());
-        let results = match tokio::time::timeout(TIMEOUT, order).await {
-            Ok(Ok(results)) => results,
-            Ok(Err(_)) | Err(_) => {
-                inspection.is_incomplete = true;
-                break;
-            }
+        let Ok(Ok(results)) = tokio::time::timeout(TIMEOUT, order).await else {
+            inspection.is_incomplete = true;
+            break;
         };
         for ((job, _), result) in chunk.iter().zip(results) {
             if let Some(folder) = result

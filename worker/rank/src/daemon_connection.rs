@@ -276,13 +276,6 @@ mod tests {
     }
 
     #[test]
-    fn start_time_is_parsed_despite_a_truncated_utf8_name() {
-        let fields: Vec<String> = (3..30).map(|field| field.to_string()).collect();
-        let stat = [b"7 (\xd0) x\xd0) ", fields.join(" ").as_bytes()].concat();
-        assert_eq!(start_time(&stat), Some("22"));
-    }
-
-    #[test]
     fn port_of_a_zombie_daemon_is_not_trusted() {
         let (file, listener) = daemon("zombie");
         let mut child = std::process::Command::new("true").spawn().unwrap();

@@ -16,7 +16,6 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::UnboundedReceiverStream;
-use tonic::Code;
 use v1::holder_order::Order;
 use v1::holder_report::Report;
 

@@ -1,9 +1,8 @@
 //! The options of `muster submit` that set the keys of a job's `[queue]` section.
 
 use clap::Args;
-use muster_client::{Client, Error};
 use muster_cluster::job::Override;
-use muster_cluster::job::queue::{Condition, QueueSpec, parse_priority, parse_time_limit_ms};
+use muster_cluster::job::queue::{Condition, parse_priority, parse_time_limit_ms};
 use muster_cluster::quantity::format_duration_ms;
 use muster_job::PreparedJob;
 use muster_program::jobs::quoted;
