@@ -15,9 +15,11 @@ pub mod event;
 pub mod frame;
 mod job_state;
 pub mod leader;
+mod rank_start;
 pub mod replay_buffer;
 
 pub use job_state::JobState;
+pub use rank_start::RankStart;
 
 /// The descriptor set of the .proto files, for gRPC server reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!("generated/muster.v1.bin");

@@ -5,6 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use muster_client::Client;
+use muster_cluster::job::JobKind;
 use muster_cluster::job::source::{CODE, Source};
 use muster_runs::failure::Failure;
 use muster_runs::input_record::RecordStore;
@@ -85,7 +86,7 @@ impl Revision {
             sources,
             ..Self::default()
         };
-        let is_recorded = spec.is_program() && !spec.is_script();
+        let is_recorded = matches!(spec.kind(), JobKind::Run | JobKind::Groups);
         let store = is_recorded.then(|| RecordStore::of_local_run(folder));
         if let Some(branch) = &request.branch {
             revision.source = branch.source_with_record(store.as_ref(), spec);

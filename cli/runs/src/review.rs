@@ -198,16 +198,17 @@ impl Reviewer {
         if step == 0 || !job.spec.table().can_resume_with(spec.table()) {
             return Ok(changes);
         }
-        if !finished::is_finished(job) {
-            // The events of a built-in model report its changes.
-            if spec.is_program() {
-                note_limits(&job.name, &trained.inputs.limits);
-                changes.note_resume(job);
+        let is_finished = finished::is_finished(job);
+        if !spec.is_program() {
+            // The events of a built-in model that trains on report its changes.
+            if is_finished {
+                finished::check_built_in(job, spec, &changes, is_rerun_requested)?;
             }
             return Ok(changes);
         }
-        if !spec.is_program() {
-            finished::check_built_in(job, spec, &changes, is_rerun_requested)?;
+        if !is_finished {
+            note_limits(&job.name, &trained.inputs.limits);
+            changes.note_resume(job);
             return Ok(changes);
         }
         let latest = (&job.spec, u64::MAX);

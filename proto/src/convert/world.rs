@@ -14,7 +14,7 @@ use prost::Message as _;
 
 use super::error::BadMessage;
 use super::values::worker_name;
-use crate::v1;
+use crate::{RankStart, v1};
 
 /// Converts shard ranges to messages.
 #[must_use]
@@ -187,6 +187,18 @@ impl v1::Assignment {
             generation: self.generation,
             rank: self.rank,
             process: self.process,
+        }
+    }
+
+    /// Returns the way in which the process starts.
+    #[must_use]
+    pub fn start(&self) -> RankStart {
+        if self.generation == 0 {
+            RankStart::Standby
+        } else if self.recovery.is_some() {
+            RankStart::Recovery
+        } else {
+            RankStart::FirstWorld
         }
     }
 

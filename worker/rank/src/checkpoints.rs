@@ -27,7 +27,7 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
 
-use muster_proto::v1;
+use muster_proto::{RankStart, v1};
 use muster_trainer::checkpoint;
 use muster_trainer::log_warning;
 use v1::rank_report::Report;
@@ -100,7 +100,7 @@ pub(crate) fn report_newer(
     store: &dyn CheckpointStore,
     assignment: &v1::Assignment,
 ) {
-    if assignment.generation == 0 || assignment.recovery.is_some() {
+    if assignment.start() != RankStart::FirstWorld {
         return;
     }
     match store.newer_than(assignment) {

@@ -22,11 +22,11 @@ use muster_collective::tcp::Token;
 use muster_proto::v1;
 use muster_rank_engine::{RankError, fatal};
 use muster_trainer::Training;
-use muster_trainer::recipe::Reduction;
+use muster_trainer::recipe::{Recipe, Reduction};
 
 use self::kernels::KernelSelection;
 use self::links::Connect;
-use crate::prepare::{self, Build, Job};
+use crate::prepare::{self, Build};
 use crate::shared::Shared;
 
 pub(crate) use self::links::Links;
@@ -44,7 +44,7 @@ pub(crate) struct PreparedDevice {
 }
 
 impl PreparedDevice {
-    /// Selects the job's kernels if the rank computes on a device.
+    /// Selects the job's kernels if the rank computes on a device. A program has no recipe.
     ///
     /// # Errors
     /// Returns an error if the job's warm-up steps fail.
@@ -53,21 +53,18 @@ impl PreparedDevice {
         build: Build,
         class: &NumericsClass,
         host: IpAddr,
-        (spec, job): (&JobSpec, &Job),
+        (spec, recipe): (&JobSpec, Option<&Recipe>),
     ) -> Result<Self, RankError> {
         // A test build can treat the CPU as a device.
         let is_test = cfg!(feature = "cube-cpu") && std::env::var_os("MUSTER_TEST_CUBE").is_some();
-        let selection = match job {
-            Job::Model(recipe) if assignment.cuda.is_some() || is_test => {
+        let selection = match recipe {
+            Some(recipe) if assignment.cuda.is_some() || is_test => {
                 Some(kernels::select(assignment, build, class, spec, recipe)?)
             }
             // A program chooses its own kernels.
-            Job::Model(_) | Job::Program(_) => None,
+            _ => None,
         };
-        let reduction = match job {
-            Job::Model(recipe) => recipe.train.reduction,
-            Job::Program(_) => Reduction::Canonical,
-        };
+        let reduction = recipe.map_or(Reduction::Canonical, |recipe| recipe.train.reduction);
         Ok(Self {
             host,
             selection,

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use muster_cluster::error_chain;
 use muster_cluster::job::{JobSpec, is_url};
-use muster_proto::v1;
+use muster_proto::{RankStart, v1};
 use muster_rank_engine::{RankError, starts_from_initial_values};
 use muster_storage::cache::Cache;
 use muster_storage::{archive, local_copy};
@@ -107,7 +107,7 @@ fn download(
     assignment: &v1::Assignment,
     attempt: impl FnMut() -> io::Result<PathBuf>,
 ) -> io::Result<PathBuf> {
-    let may_wait = assignment.generation > 0 && assignment.recovery.is_none();
+    let may_wait = assignment.start() == RankStart::FirstWorld;
     let outage =
         |error: &io::Error| (may_wait && is_outage(error.kind())).then(|| error_chain(error));
     wait_out(shared, assignment.first_step, attempt, outage)

@@ -5,12 +5,15 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use muster_cluster::device::NumericsClass;
+use muster_cluster::job::{JobKind, JobSpec};
 use muster_collective::tcp::{Credentials, Token};
+use muster_program::jobs::ProgramSpec;
 use muster_proto::v1;
-use muster_rank_engine::{RankError, groups};
+use muster_rank_engine::{Job as EngineJob, RankError, groups};
+use muster_trainer::recipe::Recipe;
 
 use crate::checkpoints::{self, CheckpointStore};
-use crate::code;
+use crate::code::{self, PrivateFolder};
 use crate::devices::PreparedDevice;
 use crate::environment;
 use crate::fast_network::{self, FastNetwork};
@@ -41,50 +44,186 @@ pub(crate) fn run_lifecycle(
     host: IpAddr,
 ) -> Result<(), RankError> {
     telemetry::begin(assignment);
-    let (mut spec, mut job) = parse_job(assignment, class)?;
+    let (spec, job) = parse_job(assignment, class)?;
+    let rank = Rank {
+        shared,
+        store,
+        build,
+        heap,
+        class,
+        host,
+    };
+    let mut program = match job {
+        Job::Model(recipe) => return rank.run_built_in(assignment, spec, recipe),
+        Job::Program(program) => program,
+    };
     // The submitted files stay in the cache while this value exists.
-    let code = match &mut job {
-        Job::Program(program) => {
-            let code = code::prepare(shared, assignment, &spec, program)?;
-            environment::activate(program, &code.source_dir, assignment)?;
-            image::activate(Some(shared), program, assignment)?;
-            Some(code)
-        }
-        Job::Model(_) => None,
-    };
-    let private_folder = code.as_ref().and_then(|code| code.private_folder.as_ref());
-    let mut job = match job {
-        Job::Program(mut program) if spec.is_script() => {
+    let code = code::prepare(shared, assignment, &spec, &mut program)?;
+    environment::activate(&mut program, &code.source_dir, assignment)?;
+    image::activate(Some(shared), &mut program, assignment)?;
+    let folder = code.private_folder.as_ref();
+    match spec.kind() {
+        JobKind::Script => {
             let _watcher = KindWatcher::start(shared, assignment, &mut program);
-            return program::run_lifecycle(shared, assignment, spec, program, private_folder, host);
+            program::run_lifecycle(shared, assignment, spec, program, folder, host)
         }
-        job => job,
-    };
-    if let Some(private_folder) = private_folder {
-        private_folder.begin_world(shared, assignment)?;
+        JobKind::Groups => rank.run_group_member(assignment, spec, program, folder),
+        JobKind::Run | JobKind::BuiltIn => rank.run_program(assignment, spec, program, folder),
     }
-    store.prepare(assignment).map_err(RankError::HostUnusable)?;
-    checkpoints::report_newer(shared, &*store, assignment);
-    let _samples = match &mut job {
-        Job::Model(recipe) => Some(inputs::locate(shared, assignment, &spec, recipe)?),
-        Job::Program(_) => None,
-    };
-    if assignment.cuda.is_some() && spec.workers.partition.is_partitioned() {
-        // The first measurement must precede this process's own allocations on the GPU.
-        (heap.free_memory)(true);
+}
+
+/// The resources of a rank that holds training state, unlike that of a script.
+struct Rank<'a> {
+    shared: &'a Arc<Shared>,
+    store: Arc<dyn CheckpointStore>,
+    build: Build,
+    heap: Heap,
+    class: &'a NumericsClass,
+    host: IpAddr,
+}
+
+/// The resources that differ between a built-in model and a program.
+struct Equipment {
+    device: PreparedDevice,
+    /// Whether the rank's own process computes on a GPU.
+    is_on_gpu: bool,
+    link_monitor: Option<LinkMonitor>,
+    /// This machine's address on the network that the program has chosen for its own traffic.
+    fast_host: Option<IpAddr>,
+}
+
+impl Rank<'_> {
+    fn run_built_in(
+        self,
+        assignment: &v1::Assignment,
+        spec: JobSpec,
+        mut recipe: Recipe,
+    ) -> Result<(), RankError> {
+        self.prepare_checkpoints(assignment)?;
+        let _samples = inputs::locate(self.shared, assignment, &spec, &mut recipe)?;
+        if assignment.cuda.is_some() && spec.workers.partition.is_partitioned() {
+            // The first measurement must precede this process's own allocations on the GPU.
+            (self.heap.free_memory)(true);
+        }
+        let job = (&spec, Some(&recipe));
+        let equipment = Equipment {
+            device: PreparedDevice::new(assignment, self.build, self.class, self.host, job)?,
+            is_on_gpu: assignment.cuda.is_some(),
+            link_monitor: None,
+            fast_host: None,
+        };
+        let (train, trainer) = build_model(assignment, self.build, &spec, &recipe)?;
+        let job = EngineJob {
+            spec,
+            train,
+            trainer,
+        };
+        self.run_engine(assignment, job, equipment)
     }
-    let device = PreparedDevice::new(assignment, build, class, host, (&spec, &job))?;
-    let is_encrypted = spec.is_encrypted();
-    let is_on_gpu = assignment.cuda.is_some() && !spec.is_program();
-    let link_monitor = spec.is_program().then(|| LinkMonitor::new(shared));
-    let fast_host = match &job {
-        Job::Program(program) => fast_network::find_address(host, |name| {
-            let of_job = program.variable(name).map(str::to_owned);
-            of_job.or_else(|| std::env::var(name).ok())
-        }),
-        Job::Model(_) => None,
-    };
-    let open_process = |num_elements| {
+
+    fn run_program(
+        self,
+        assignment: &v1::Assignment,
+        mut spec: JobSpec,
+        mut program: ProgramSpec,
+        folder: Option<&PrivateFolder>,
+    ) -> Result<(), RankError> {
+        let shared = self.shared;
+        let equipment = self.prepare_program(assignment, &spec, &program, folder)?;
+        let mut hang_limit = program.hang_policy.hang_limit();
+        let watcher = KindWatcher::start(shared, assignment, &mut program);
+        let started = start_program(assignment, &spec, program)?;
+        drop(watcher);
+        if let Some(started) = &started {
+            hang_limit = hang_limit.max(started.collective_timeout());
+        }
+        shared.update(|control| control.set_min_hang_limit(hang_limit));
+        let configured = settings_request::negotiate(shared, assignment, &spec, started.as_ref())?;
+        if let Some(assignment) = &configured {
+            (spec, _) = parse_job(assignment, self.class)?;
+        }
+        let (train, trainer) = attach_program(started, &spec, self.host)?;
+        let job = EngineJob {
+            spec,
+            train,
+            trainer,
+        };
+        self.run_engine(configured.as_ref().unwrap_or(assignment), job, equipment)
+    }
+
+    fn run_group_member(
+        self,
+        assignment: &v1::Assignment,
+        spec: JobSpec,
+        program: ProgramSpec,
+        folder: Option<&PrivateFolder>,
+    ) -> Result<(), RankError> {
+        let equipment = self.prepare_program(assignment, &spec, &program, folder)?;
+        let hang_limit = program.hang_policy.hang_limit();
+        let shared = Arc::clone(self.shared);
+        shared.update(|control| control.set_min_hang_limit(hang_limit));
+        let wake = move || shared.wake_all();
+        let member = Box::new(build_member(assignment, &spec, program, self.host, wake)?);
+        let (process, ready) = self.open_process(assignment, &spec, equipment, 0)?;
+        block_on(groups::run_lifecycle(
+            process, spec, member, assignment, ready,
+        ))
+    }
+
+    fn prepare_checkpoints(&self, assignment: &v1::Assignment) -> Result<(), RankError> {
+        let prepared = self.store.prepare(assignment);
+        prepared.map_err(RankError::HostUnusable)?;
+        checkpoints::report_newer(self.shared, &*self.store, assignment);
+        Ok(())
+    }
+
+    fn prepare_program(
+        &self,
+        assignment: &v1::Assignment,
+        spec: &JobSpec,
+        program: &ProgramSpec,
+        folder: Option<&PrivateFolder>,
+    ) -> Result<Equipment, RankError> {
+        if let Some(folder) = folder {
+            folder.begin_world(self.shared, assignment)?;
+        }
+        self.prepare_checkpoints(assignment)?;
+        let job = (spec, None);
+        Ok(Equipment {
+            device: PreparedDevice::new(assignment, self.build, self.class, self.host, job)?,
+            is_on_gpu: false,
+            link_monitor: Some(LinkMonitor::new(self.shared)),
+            fast_host: fast_network::find_address(self.host, |name| {
+                let of_job = program.variable(name).map(str::to_owned);
+                of_job.or_else(|| std::env::var(name).ok())
+            }),
+        })
+    }
+
+    fn run_engine(
+        self,
+        assignment: &v1::Assignment,
+        job: EngineJob,
+        equipment: Equipment,
+    ) -> Result<(), RankError> {
+        let num_elements = job.trainer.num_elements();
+        let (process, ready) = self.open_process(assignment, &job.spec, equipment, num_elements)?;
+        block_on(muster_rank_engine::run_lifecycle(
+            process, job, assignment, ready,
+        ))
+    }
+
+    /// Starts to listen for other ranks and for standbys. Returns the report with those addresses.
+    fn open_process(
+        self,
+        assignment: &v1::Assignment,
+        spec: &JobSpec,
+        equipment: Equipment,
+        num_elements: usize,
+    ) -> Result<(RankProcess, v1::Ready), RankError> {
+        let Self { shared, host, .. } = self;
+        let fast_host = equipment.fast_host;
+        let is_encrypted = spec.is_encrypted();
         let listener = listen(host, is_encrypted)?;
         let fast_listener = fast_host.and_then(|host| listen(host, is_encrypted).ok());
         let identity = identity(assignment, is_encrypted)?;
@@ -104,60 +243,19 @@ pub(crate) fn run_lifecycle(
             listener: Arc::new(listener),
             fast_network: Arc::new(FastNetwork::new(fast_listener)),
             source: (assignment.source.as_ref()).map(|it| checkpoints::open_source(shared, it)),
-            store,
-            device,
-            heap,
-            is_on_gpu,
+            store: self.store,
+            device: equipment.device,
+            heap: self.heap,
+            is_on_gpu: equipment.is_on_gpu,
             feed,
             identity,
-            link_monitor,
+            link_monitor: equipment.link_monitor,
             feed_clients: Mutex::default(),
             fault_injector: Mutex::new(FaultInjector::for_process(assignment.process)),
         });
-        Ok::<_, RankError>((process, ready))
-    };
-    let mut configured = None;
-    let (train, trainer) = match job {
-        Job::Program(program) if spec.groups().is_some() => {
-            shared.update(|control| control.set_min_hang_limit(program.hang_policy.hang_limit()));
-            let waiting = Arc::clone(shared);
-            let member =
-                build_member(assignment, &spec, program, host, move || waiting.wake_all())?;
-            let (process, ready) = open_process(0)?;
-            checkpoints::watch_first_node(shared, assignment, &spec)?;
-            let member = Box::new(member);
-            return block_on(groups::run_lifecycle(
-                process, spec, member, assignment, ready,
-            ));
-        }
-        Job::Program(mut program) => {
-            let mut hang_limit = program.hang_policy.hang_limit();
-            let watcher = KindWatcher::start(shared, assignment, &mut program);
-            let started = start_program(assignment, &spec, program)?;
-            drop(watcher);
-            if let Some(started) = &started {
-                hang_limit = hang_limit.max(started.collective_timeout());
-            }
-            shared.update(|control| control.set_min_hang_limit(hang_limit));
-            configured = settings_request::negotiate(shared, assignment, &spec, started.as_ref())?;
-            if let Some(assignment) = &configured {
-                (spec, _) = parse_job(assignment, class)?;
-            }
-            attach_program(started, &spec, host)?
-        }
-        Job::Model(recipe) => build_model(assignment, build, &spec, &recipe)?,
-    };
-    let assignment = configured.as_ref().unwrap_or(assignment);
-    let (process, ready) = open_process(trainer.num_elements())?;
-    checkpoints::watch_first_node(shared, assignment, &spec)?;
-    let job = muster_rank_engine::Job {
-        spec,
-        train,
-        trainer,
-    };
-    block_on(muster_rank_engine::run_lifecycle(
-        process, job, assignment, ready,
-    ))
+        checkpoints::watch_first_node(shared, assignment, spec)?;
+        Ok((process, ready))
+    }
 }
 
 /// Returns the credentials for the connections that replicate training state to standby processes.

@@ -15,7 +15,7 @@ use muster_program::group::{GroupMember, MemberOptions};
 use muster_program::jobs::ProgramSpec;
 use muster_program::launch::plan::SubmissionPlan;
 use muster_program::node::Node;
-use muster_proto::{convert, v1};
+use muster_proto::{RankStart, convert, v1};
 use muster_rank_engine::{RankError, rank_error, starts_from_initial_values};
 use muster_trainer::recipe::{NotFinitePolicy, Precision, Recipe, Recompute, Reduction, TrainSpec};
 use muster_trainer::{Dataset, Learner, LearnerError, Trainer, Training};
@@ -125,8 +125,7 @@ pub(crate) fn start_program(
             .variables
             .insert(0, ("LOCAL_RANK".to_owned(), "0".to_owned()));
     }
-    // A standby process, which has not joined the job yet, has generation 0.
-    let is_standby = assignment.generation == 0;
+    let is_standby = assignment.start() == RankStart::Standby;
     if is_standby {
         muster_program::idle::wait_for_idle_cpu();
     }

@@ -135,7 +135,11 @@ fn replay(plan: &Plan, build: Build, report: &mut dyn FnMut(Report)) -> Result<(
         }
     };
     let class = assignment.class.clone().unwrap_or_default().into();
-    let _device = PreparedDevice::new(&assignment, build, &class, HOST, (&spec, &job))?;
+    let recipe = match &job {
+        Job::Model(recipe) => Some(recipe),
+        Job::Program(_) => None,
+    };
+    let _device = PreparedDevice::new(&assignment, build, &class, HOST, (&spec, recipe))?;
     let (train, mut trainer) = match job {
         Job::Model(recipe) => build_model(&assignment, build, &spec, &recipe)?,
         Job::Program(program) => {

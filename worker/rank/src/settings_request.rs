@@ -2,7 +2,7 @@
 
 use muster_cluster::job::JobSpec;
 use muster_program::attached::StartedProgram;
-use muster_proto::v1;
+use muster_proto::{RankStart, v1};
 use muster_rank_engine::RankError;
 use muster_trainer::log_warning;
 use v1::rank_report::Report;
@@ -17,7 +17,7 @@ pub(crate) fn negotiate(
     spec: &JobSpec,
     started: Option<&StartedProgram>,
 ) -> Result<Option<v1::Assignment>, RankError> {
-    let is_first_world = assignment.generation > 0 && assignment.recovery.is_none();
+    let is_first_world = assignment.start() == RankStart::FirstWorld;
     match started {
         None if spec.has_auto_shards() && is_first_world => {
             if assignment.rank == 0 && assignment.num_ranks() > 1 {

@@ -14,7 +14,7 @@ use std::fmt;
 use std::time::Duration;
 
 use muster_collective::Error;
-use muster_proto::v1;
+use muster_proto::{RankStart, v1};
 use v1::rank_directive::Directive;
 use v1::rank_report::Report;
 
@@ -123,7 +123,7 @@ impl<L> Control<L> {
             collective: Collective::Outside,
             hang_limit: Duration::from_millis(assignment.collective_timeout_ms),
             min_hang_limit: Duration::ZERO,
-            assignment: (assignment.generation > 0).then_some(assignment),
+            assignment: (assignment.start() != RankStart::Standby).then_some(assignment),
             peers: None,
             follow: None,
             mailbox: Mailbox::default(),

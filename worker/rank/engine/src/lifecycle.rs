@@ -8,7 +8,7 @@ use muster_cluster::job::JobSpec;
 use muster_cluster::job::spec::CheckpointInterval;
 use muster_cluster::segments;
 use muster_collective::Pool;
-use muster_proto::v1;
+use muster_proto::{RankStart, v1};
 use muster_trainer::Training;
 use muster_trainer::checkpoint::{FileKind, Meta};
 use muster_trainer::recipe::TrainSpec;
@@ -53,7 +53,8 @@ pub async fn run_lifecycle<P: Process>(
     let process = training.process.clone();
     process.reach(LifecyclePoint::Ready).await;
     process.update(|control| control.report(Report::Ready(ready)));
-    let should_follow = assignment.generation == 0 && training.spec.standbys_replicate_steps();
+    let should_follow =
+        assignment.start() == RankStart::Standby && training.spec.standbys_replicate_steps();
     let mut next = if should_follow {
         follow(&mut training, ProcessId(assignment.process)).await?
     } else {

@@ -7,7 +7,7 @@ use muster_cluster::job::spec::WorkersSpec;
 use muster_cluster::partition::{WorldResources, explain_memory_shortage};
 use muster_cluster::segments::NUM_SEGMENTS;
 use muster_cluster::state::FileRef;
-use muster_proto::v1;
+use muster_proto::{RankStart, v1};
 use muster_trainer::Training;
 use muster_trainer::checkpoint::{CheckpointError, Content, FileKind, Files};
 
@@ -24,7 +24,7 @@ pub(crate) async fn restore<P: Process>(
     workers: &WorkersSpec,
     trainer: &mut dyn Training,
 ) -> Result<bool, RankError> {
-    let has_state = !joins_running_job(assignment);
+    let has_state = assignment.start() == RankStart::FirstWorld;
     let is_partitioned = workers.partition.is_partitioned();
     if workers.redundancy.shards_optimizer_state()
         && let Some(state) = trainer.as_sharded_mut()
@@ -112,16 +112,11 @@ async fn load_checkpoint<P: Process>(
     })
 }
 
-/// Whether the process receives its state from the other ranks.
-pub(crate) fn joins_running_job(assignment: &v1::Assignment) -> bool {
-    assignment.generation == 0 || assignment.recovery.is_some()
-}
-
 /// Whether the process trains from the model's initial values. Otherwise a checkpoint or another
 /// rank's state replaces those values, so they need not be computed.
 #[must_use]
 pub fn starts_from_initial_values(assignment: &v1::Assignment) -> bool {
-    assignment.source.is_none() && !joins_running_job(assignment)
+    assignment.source.is_none() && assignment.start() == RankStart::FirstWorld
 }
 
 /// Rejects a state that is too large for the available memory. Otherwise the process would be
@@ -136,8 +131,7 @@ fn check_memory<P: Process>(
     let model = model.sizes().map_err(|error| fatal(&error))?;
     let limit = process.resources().memory_limit();
     // For a standby, assume the maximum number of ranks, which needs the least memory per rank.
-    let is_standby = assignment.generation == 0;
-    let size = if is_standby {
+    let size = if assignment.start() == RankStart::Standby {
         workers.max
     } else {
         assignment.num_ranks()
@@ -157,7 +151,7 @@ fn check_memory<P: Process>(
     };
     Err(match model.required_ranks(workers, |_| limit) {
         // Other ranks hold the state and can continue without this process.
-        _ if is_standby || assignment.recovery.is_some() => RankError::Fault(reason),
+        _ if assignment.start() != RankStart::FirstWorld => RankError::Fault(reason),
         Some(min_ranks) if min_ranks <= workers.max => {
             report_arrangement(process, assignment.generation, min_ranks_report(min_ranks));
             RankError::Fault(reason)

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use muster_cluster::ids::{Generation, History};
 use muster_program::snapshot::Index;
-use muster_proto::v1;
+use muster_proto::{RankStart, v1};
 use muster_rank_engine::RankError;
 
 use super::earlier_outputs::Restore;
@@ -35,8 +35,10 @@ impl PrivateFolder {
         let _lock = work
             .create_and_lock()
             .map_err(|error| work_folder_error(&error))?;
-        // A standby has no generation. Its outputs are stored only if it becomes a rank.
-        if let Some(folder_id) = self.folder_id.clone().filter(|_| assignment.generation > 0) {
+        // A standby's outputs are stored only if it becomes a rank.
+        if let Some(folder_id) = self.folder_id.clone()
+            && assignment.start() != RankStart::Standby
+        {
             let usage = v1::WorkFolderUse {
                 folder_suffix: folder_id,
                 generation: assignment.generation,

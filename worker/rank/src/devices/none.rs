@@ -12,8 +12,9 @@ use muster_proto::v1;
 use muster_rank_engine::RankError;
 use muster_rank_engine::process::{ReducedStep, StepSum};
 use muster_trainer::Training;
+use muster_trainer::recipe::Recipe;
 
-use crate::prepare::{Build, Job};
+use crate::prepare::Build;
 use crate::shared::Shared;
 
 #[derive(Debug)]
@@ -25,7 +26,7 @@ impl PreparedDevice {
         _: Build,
         _: &NumericsClass,
         _: IpAddr,
-        _: (&JobSpec, &Job),
+        _: (&JobSpec, Option<&Recipe>),
     ) -> Result<Self, RankError> {
         Ok(Self)
     }

@@ -20,7 +20,8 @@ pub(super) struct Records {
 
 impl Records {
     pub(super) async fn load(job: &JobRecord) -> Result<Self, Failure> {
-        if job.spec.is_script() {
+        let kind = job.spec.kind();
+        if kind == JobKind::Script {
             return Err(Failure::bad_input(format!(
                 "job {} is a torchrun script, whose steps are not recorded; train with muster.Run \
                  or an adapter to compare runs",
@@ -32,7 +33,7 @@ impl Records {
         // The hash of a program's checkpoint also covers its settings and a description of its data.
         // A failed run reports that hash as its own.
         let covers_more = |hash: &str| {
-            job.spec.kind() == JobKind::Run
+            kind == JobKind::Run
                 && job.ledger.manifests.iter().any(|it| it.arena_hash == hash)
         };
         let hashes = saved
@@ -41,7 +42,7 @@ impl Records {
         Ok(Self {
             hashes: hashes.collect(),
             steps: Box::pin(job.steps()).await?,
-            has_groups: job.spec.groups().is_some(),
+            has_groups: kind == JobKind::Groups,
         })
     }
 

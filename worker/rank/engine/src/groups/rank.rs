@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use muster_cluster::job::spec::CheckpointInterval;
 use muster_cluster::job::{GroupSpec, JobSpec};
-use muster_proto::v1;
+use muster_proto::{RankStart, v1};
 use muster_trainer::checkpoint::FileKind;
 use muster_trainer::group::GroupProgram;
 use muster_trainer::log_warning;
@@ -21,7 +21,6 @@ use crate::lifecycle::schedule_first_checkpoint;
 use crate::machine::{Cause, JobSettings, NextAction, RankMachine};
 use crate::missing_replicas::MissingReplicas;
 use crate::process::Process;
-use crate::restore::joins_running_job;
 
 pub(super) struct GroupRank<P> {
     pub(super) process: P,
@@ -92,7 +91,8 @@ impl<P: Process> GroupRank<P> {
             is_optimizer_sharded: false,
             is_partitioned: false,
         };
-        let start_step = (!joins_running_job(assignment)).then_some(assignment.first_step);
+        let start_step =
+            (assignment.start() == RankStart::FirstWorld).then_some(assignment.first_step);
         let rank = Self {
             process,
             spec: groups,
