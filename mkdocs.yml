@@ -43,31 +43,31 @@ plugins:
         guides/retention.md: guides/maintenance.md
         guides/runs.md: guides/sweeps.md
         guides/scaling.md: guides/maintenance.md
-        guides/sentence-transformers.md: guides/transformers.md
+        guides/sentence-transformers.md: guides/trl.md
         guides/storage.md: guides/spot-instances.md
         guides/systemd.md: guides/cluster.md
-        guides/trl.md: guides/transformers.md
         guides/upgrading.md: guides/maintenance.md
         guides/webhooks.md: guides/prometheus.md
         reference/README.md: README.md
         reference/attributes.md: reference/pytorch.md
         reference/code.md: reference/cluster-jobs.md
         reference/coordinator-disk.md: reference/cluster.md
+        reference/deepspeed.md: reference/adapt.md
         reference/families.md: reference/models.md
         reference/gpus.md: reference/replica-groups.md
         reference/group-checkpoints.md: reference/replica-groups.md
         reference/large-jobs.md: reference/performance.md
-        reference/lightning.md: reference/frameworks.md
+        reference/lightning.md: guides/lightning.md
         reference/monitoring.md: reference/cluster-jobs.md
         reference/optimizers.md: reference/pytorch.md
-        reference/projects.md: reference/checkpoints.md
+        reference/projects.md: reference/names.md
         reference/pytorch-data.md: reference/pytorch.md
         reference/queue.md: reference/cluster-jobs.md
         reference/security.md: concepts/security.md
         reference/split-batches.md: reference/frameworks.md
         reference/torchrun.md: guides/torchrun.md
         reference/training.md: reference/models.md
-        reference/transformers.md: reference/frameworks.md
+        reference/transformers.md: guides/transformers.md
 # Adds the files outside docs/ that pages link to, as repository/PATH.
 hooks: [scripts/docs/repository_files.py]
 
@@ -96,56 +96,64 @@ nav:
       - Installation: getting-started/installation.md
       - Quickstart: getting-started/quickstart.md
       - Choose a mode: getting-started/modes.md
-  - Guides:
-      - Convert your code:
+  - PyTorch:
+      - Your own loop:
           - PyTorch loops: guides/pytorch.md
           - Data loading: guides/pytorch-data.md
-          - Pre-training: guides/pretraining.md
+          - GPUs: guides/gpus.md
           - Recommenders, graphs, vision and speech: guides/model-types.md
-          - Recipes and unchanged scripts: guides/adapt.md
-          - Hugging Face trainers: guides/transformers.md
-          - Accelerate: guides/accelerate.md
-          - Lightning: guides/lightning.md
-          - torchrun scripts: guides/torchrun.md
-          - Launchers: guides/launchers.md
-          - Ray: guides/ray.md
+          - Examples: repository/examples/README.md
+      - Pre-training:
+          - Streams: guides/pretraining.md
           - Sharded models: guides/sharded-models.md
           - torchtitan: guides/torchtitan.md
           - Your own trainer: guides/own-trainer.md
-          - GPUs: guides/gpus.md
-          - Examples: repository/examples/README.md
+          - Shards and spares: guides/sizing.md
+          - Slurm and SSH: guides/slurm.md
+      - Fine-tuning:
+          - Recipes and unchanged scripts: guides/adapt.md
+          - Transformers: guides/transformers.md
+          - TRL and Sentence Transformers: guides/trl.md
+          - Accelerate: guides/accelerate.md
+          - Lightning: guides/lightning.md
+      - Other scripts:
+          - torchrun scripts: guides/torchrun.md
+          - Launchers: guides/launchers.md
+          - Ray: guides/ray.md
       - Daily work:
-          - Runs and resuming: guides/resume.md
+          - Stop and resume: guides/resume.md
+          - What happens if I run it again?: reference/inputs.md
           - Project layout and Hydra: guides/projects.md
           - Seeds and sweeps: guides/sweeps.md
           - Trackers: guides/trackers.md
           - Check and profile: guides/check.md
           - Debug a run: guides/debugging.md
           - Troubleshooting: getting-started/troubleshooting.md
-      - Several machines:
-          - Slurm and SSH: guides/slurm.md
-          - Cluster tutorial: getting-started/tutorial.md
+  - Clusters:
+      - Use a cluster:
           - Submit jobs: guides/submit.md
-          - Shards and spares: guides/sizing.md
           - Monitor jobs: guides/monitoring.md
           - Container images: guides/containers.md
           - Shells and notebooks: guides/interactive.md
           - Spot instances and buckets: guides/spot-instances.md
-      - Built-in models:
-          - Train a model: guides/jobs.md
-          - Prepare data: guides/data.md
-          - Use a model: guides/models.md
-          - Model parallelism: guides/partitions.md
-  - Administration:
-      - Set up a cluster: guides/cluster.md
-      - Networks and firewalls: guides/networks.md
-      - Access and secrets: guides/security.md
-      - Teams and quotas: guides/teams.md
-      - Kubernetes: guides/kubernetes.md
-      - Autoscaling: guides/autoscaling.md
-      - Metrics and alerts: guides/prometheus.md
-      - Maintenance: guides/maintenance.md
-      - Disaster recovery: guides/disaster-recovery.md
+      - Administration:
+          - Set up a cluster: guides/cluster.md
+          - Networks and firewalls: guides/networks.md
+          - Access and secrets: guides/security.md
+          - Teams and quotas: guides/teams.md
+          - Kubernetes: guides/kubernetes.md
+          - Autoscaling: guides/autoscaling.md
+          - Metrics and alerts: guides/prometheus.md
+          - Maintenance: guides/maintenance.md
+          - Disaster recovery: guides/disaster-recovery.md
+  - Built-in models:
+      - Train a model: guides/jobs.md
+      - Prepare data: guides/data.md
+      - Use a model: guides/models.md
+      - Model parallelism: guides/partitions.md
+      - Cluster tutorial: getting-started/tutorial.md
+      - Model families: reference/models.md
+      - Data formats: reference/data.md
   - Concepts:
       - Recovery and guarantees: concepts/recovery.md
       - Reproducibility: concepts/reproducibility.md
@@ -161,17 +169,16 @@ nav:
       - Training:
           - muster.Run: reference/pytorch.md
           - Frameworks: reference/frameworks.md
-          - DeepSpeed configurations: reference/deepspeed.md
+          - "--adapt and DeepSpeed": reference/adapt.md
           - GPUs and sharded models: reference/replica-groups.md
           - Traffic between machines: reference/traffic.md
           - Large jobs: reference/scale.md
           - Checkpoints: reference/checkpoints.md
-          - Inputs and repeated commands: reference/inputs.md
+          - Job names and projects: reference/names.md
+          - Files after a restart: reference/files.md
           - Failures: reference/failures.md
           - Refusals and warnings: reference/refusals.md
           - Debugging tools: reference/debugging.md
-          - Built-in models: reference/models.md
-          - Data formats: reference/data.md
       - Clusters:
           - Cluster jobs: reference/cluster-jobs.md
           - Cluster administration: reference/cluster.md
