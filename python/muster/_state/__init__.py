@@ -3,6 +3,8 @@
 - ``state``: the whole state. Start here.
 - ``weights``, ``buffers`` and ``optimizers``: its tensors. ``optimizer_slots`` finds those of an optimizer, by
   stepping an ``optimizer_copy``, and ``sharding`` divides them among ranks.
+- ``optimizer_restart``: refuses an optimizer whose updates a restart would change.
+- ``optimizer_modes`` and ``moving_average``: support for code that swaps other values into the weights.
 - ``tables``: the tensors of which a step writes only some rows. ``large_buffers`` notices changes to buffers.
 - ``bitsandbytes``: adjustments for that library's layers and paged optimizers.
 - ``object_area`` and ``journal``: its Python objects.

@@ -39,7 +39,7 @@ class Appendix:
         has_attributes: bool = False,
         is_blank: bool = False,
     ) -> None:
-        self._mark = _BLANK_MARK if is_blank else b""
+        self._blank_mark = _BLANK_MARK if is_blank else b""
         self.has_attributes = has_attributes
         self._collect = collect
         self.reserve_bytes = reserve_bytes
@@ -48,10 +48,10 @@ class Appendix:
 
     def encode(self, free_bytes: int) -> bytes:
         """Collect and serialize the records."""
-        records = self._collect(free_bytes - _HEADER.size - len(self._mark))
-        if self._mark and not records:
+        records = self._collect(free_bytes - _HEADER.size - len(self._blank_mark))
+        if self._blank_mark and not records:
             return b""
-        parts = [self._mark]
+        parts = [self._blank_mark]
         for record in records:
             parts += [_RECORD_HEADER.pack(len(record), zlib.crc32(record)), record]
         return b"".join([_HEADER.pack(_MAGIC, sum(map(len, parts))), *parts])
@@ -61,7 +61,8 @@ class Appendix:
         self.records = []
         if data[: len(_MAGIC)] != _MAGIC:
             return
-        data = data[_HEADER.size : _HEADER.size + _HEADER.unpack_from(data)[1]]
+        _, total_length = _HEADER.unpack_from(data)
+        data = data[_HEADER.size : _HEADER.size + total_length]
         if data[: len(_BLANK_MARK)] == _BLANK_MARK:
             data = data[len(_BLANK_MARK) :]
         while len(data) > _RECORD_HEADER.size:

@@ -4,7 +4,6 @@ A buffer may require a gradient, so no operation here is recorded by autograd.
 """
 
 from collections.abc import Callable, Iterable, Sequence
-from itertools import accumulate
 
 import torch
 from torch import Tensor, nn
@@ -36,6 +35,7 @@ class Buffers:
             for key, buffer in pytorch.own_buffers(module).items()
             if id(buffer) in indices
         ]
+        """Each module that has a buffer, with the buffer's key in that module and its index in ``named``."""
         self._large = watch_large(named)
         self.reduced = _choose_reduced(self._tensors, max(_MIN_REDUCED_SIZE, num_gradients))
         """The indices of the buffers that have a place in a gradient area."""
@@ -46,7 +46,7 @@ class Buffers:
         }
         self.reserve_bytes = sum(num_bytes(tensor) for tensor in self._tensors if _may_outgrow_float32(tensor))
         """The space to reserve for the result of :meth:`save`."""
-        # The copy of each large buffer that its view has, and whether the view is enough to restore it.
+        # For each large buffer, the copy that `save` last wrote to its view, and whether the view alone restores it.
         self._written: dict[int, tuple[Tensor, bool]] = {}
         self.replaced_caches: list[str] = []
 
@@ -141,9 +141,11 @@ def _may_outgrow_float32(buffer: Tensor) -> bool:
 
 def _choose_reduced(buffers: Sequence[Tensor], limit: int) -> list[int]:
     """Return the small buffers, and the smallest of the large ones that float32 can hold, up to ``limit`` elements."""
-    small = [index for index, buffer in enumerate(buffers) if not is_large(buffer)]
-    large = sorted(
-        (each.numel(), i) for i, each in enumerate(buffers) if is_large(each) and each.dtype in NARROW_FLOATS
-    )
-    totals = accumulate(size for size, _ in large)
-    return sorted(small + [index for (_, index), total in zip(large, totals, strict=True) if total <= limit])
+    chosen = [index for index, buffer in enumerate(buffers) if not is_large(buffer)]
+    large = [index for index, buffer in enumerate(buffers) if is_large(buffer) and buffer.dtype in NARROW_FLOATS]
+    total = 0
+    for index in sorted(large, key=lambda index: buffers[index].numel()):
+        total += buffers[index].numel()
+        if total <= limit:
+            chosen.append(index)
+    return sorted(chosen)

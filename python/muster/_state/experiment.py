@@ -35,7 +35,7 @@ CONTENTS = "some training samples"
 
 @dataclass(frozen=True)
 class Experiment:
-    """Two records are compared only in the keys that both have."""
+    """The seeds, data, weights and settings that identify a run. Dicts are compared only in the keys that both have."""
 
     # The seed of the run, and the one that the model was initialized with.
     seed: int
@@ -189,13 +189,13 @@ def _sorted_integers(indices: Any) -> Any:
 
 
 def _frozen_groups(frozen: Sequence[tuple[str, Tensor]]) -> dict[str, Fingerprint]:
+    """Return a fingerprint for each group of consecutive frozen parameters, and one for all their shapes."""
     size = math.ceil(len(frozen) / _MAX_FROZEN_GROUPS) or 1
     fingerprints = {}
     for start in range(0, len(frozen), size):
         names, tensors = zip(*frozen[start : start + size], strict=True)
-        fingerprints[names[0] if len(names) == 1 else f"{names[0]} to {names[-1]}"] = fingerprint(
-            [*map(local, tensors)]
-        )
+        label = names[0] if len(names) == 1 else f"{names[0]} to {names[-1]}"
+        fingerprints[label] = fingerprint([local(tensor) for tensor in tensors])
     if frozen:
         fingerprints["their shapes"] = fingerprint([list(tensor.shape) for _, tensor in frozen])
     return fingerprints

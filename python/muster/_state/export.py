@@ -6,7 +6,7 @@ See https://github.com/huggingface/safetensors#format for the format.
 import json
 import os
 import struct
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Hashable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from muster._state.buffers import fits_float32
+from muster._tensors.memory import num_bytes
 from muster._tensors.subclasses import flatten, is_wrapper
 
 # Safetensors names of PyTorch dtypes. The keys are strings, because older PyTorch versions do not
@@ -56,7 +57,7 @@ def describe_weights(stored: Sequence[tuple[str, Tensor]], state_dict: Mapping[s
     }
 
 
-def _identity_key(value: Any) -> Any:
+def _identity_key(value: Any) -> Hashable:
     """Return a key that is equal for tied tensors."""
     is_dense = isinstance(value, Tensor) and value.layout == torch.strided and not is_wrapper(value)
     return (value.data_ptr(), value.shape, value.stride()) if is_dense else id(value)
@@ -88,7 +89,7 @@ def encode_header(tensors: Mapping[str, Any], metadata: Mapping[str, str]) -> tu
     end = 0
     for name in names:
         start = end
-        end = end + tensors[name].numel() * tensors[name].element_size()
+        end += num_bytes(tensors[name])
         header[name] = {"dtype": types[name], "shape": list(tensors[name].shape), "data_offsets": [start, end]}
     encoded = json.dumps(header, separators=(",", ":")).encode()
     encoded += b" " * (-len(encoded) % 8)

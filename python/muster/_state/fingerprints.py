@@ -27,6 +27,7 @@ _MAX_DEPTH = 6
 _MIN_ARRAY_BYTES = 16
 
 # A checksum of the exact parts of a value, and a random projection and the rough norm of its floating-point parts.
+# Checkpoints hold it, so it is a plain tuple.
 Fingerprint = tuple[int, float, float]
 
 
@@ -75,8 +76,10 @@ def fingerprint(value: object) -> Fingerprint:
 
 def matches(left: Fingerprint, right: Fingerprint) -> bool:
     """Return whether two fingerprints are those of equal values, up to rounding."""
-    limit = _TOLERANCE * max(left[2], right[2])
-    return left[0] == right[0] and math.dist(left[1:], right[1:]) <= limit
+    left_checksum, left_projection, left_norm = left
+    right_checksum, right_projection, right_norm = right
+    distance = math.dist((left_projection, left_norm), (right_projection, right_norm))
+    return left_checksum == right_checksum and distance <= _TOLERANCE * max(left_norm, right_norm)
 
 
 @cache

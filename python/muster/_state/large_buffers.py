@@ -38,6 +38,7 @@ class LargeBuffer:
         self._has_changed = False
         # The mark belongs to the storage, so setting it for one buffer would hide a write to another.
         self._uses_mark = has_own_storage
+        # The recent steps in which the mark was lost without a change.
         self._false_alarms: set[int] = set()
         # The buffer's own memory, while it uses a clone.
         self._original: Tensor | None = None
@@ -47,7 +48,7 @@ class LargeBuffer:
     def copy(self) -> Tensor:
         """Return the current values. The result is never modified, and is the same object until they change."""
         previous = self._copy
-        has_new_version = self._signature() != self._expected
+        has_new_version = self._signature() != self._last_signature
         if has_new_version and self._has_changed:
             # On a device, a comparison would wait.
             self._copy = self._buffer.detach().clone()
@@ -57,7 +58,9 @@ class LargeBuffer:
             if not self._take_change():
                 self._count_false_alarm()
         elif self._step <= _NUM_MEASURED_STEPS or (self._has_changed and not self._uses_mark):
-            self._uses_mark &= not self._take_change()
+            # There is no sign of a change, so the mark cannot be trusted if the values differ.
+            if self._take_change():
+                self._uses_mark = False
         else:
             return self._copy
         if self._has_changed and self._original is not None:
@@ -112,10 +115,10 @@ class LargeBuffer:
 
     def _watch(self) -> None:
         self._uses_mark = self._uses_mark and pytorch.mark_unwritten(self._buffer)
-        self._expected = self._signature()
+        self._last_signature = self._signature()
 
     def _signature(self) -> tuple[int, int]:
-        # Reading the address counts as a write access.
+        """Return the version counter and the address. With the mark, the address is 0: reading it counts as a write."""
         return pytorch.tensor_version(self._buffer), 0 if self._uses_mark else self._buffer.data_ptr()
 
 

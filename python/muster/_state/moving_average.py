@@ -14,6 +14,7 @@ from torch import nn
 from muster._internals import others
 from muster._state.weights import Weight
 from muster._tensors import traversal
+from muster._tensors.memory import num_bytes
 
 _weights: WeakSet[Weight] = WeakSet()
 
@@ -27,8 +28,9 @@ def protect_from_swaps(weights: Iterable[Weight]) -> None:
 
 def space_for_averages(objects: Iterable[object]) -> int:
     """Return the bytes for the moving averages among ``objects``, and for the weights that they store during a swap."""
-    averages = [each for each in objects if isinstance(each, _average_class() or ())]
-    return 2 * sum(tensor.numel() * tensor.element_size() for each in averages for tensor in each.shadow_params)
+    average = _average_class()
+    averages: list[Any] = [each for each in objects if average and isinstance(each, average)]
+    return 2 * sum(num_bytes(tensor) for each in averages for tensor in each.shadow_params)
 
 
 def averaged_models(models: Iterable[nn.Module]) -> list[nn.Module]:
@@ -43,7 +45,7 @@ def _is_from_ema_pytorch(cls: type) -> bool:
     return str(cls.__module__).startswith("ema_pytorch.")
 
 
-def _average_class() -> Any:
+def _average_class() -> type | None:
     return getattr(sys.modules.get("torch_ema"), "ExponentialMovingAverage", None)
 
 

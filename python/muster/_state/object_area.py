@@ -29,6 +29,10 @@ _ORDER_BYTES = 32
 _SPARE_BYTES = 1 << 18
 _GROWTH_FACTOR = 4
 
+# The names of the items in the pickle of version 1, which is a sequence. The earliest ones end after `has_state`.
+_VERSION_1_ITEMS = ("groups", "optimizer_state", "others", "has_state", "order", "means", "evaluation")
+
+# The metrics of the last step, and those of the last evaluation.
 Metrics = tuple[dict[str, float], dict[str, float]]
 
 
@@ -54,8 +58,9 @@ class ObjectArea:
         self._bytes = memory.view(torch.uint8).numpy().data
 
     def reset(self) -> None:
-        """Discard the contents, except for the rank's part of a version 2 header."""
-        start = 0 if _HEADER.unpack_from(self._bytes)[0] else _HEADER.size
+        """Discard the contents, except for the rank's part of the header. Version 1 has no such part."""
+        version_1_length, _ = _HEADER.unpack_from(self._bytes)
+        start = 0 if version_1_length else _HEADER.size
         self._bytes[start:] = self._trailers.rjust(len(self._bytes) - start, b"\0")
         struct.pack_into("<I", self._bytes, 4, 0)
 
@@ -65,7 +70,8 @@ class ObjectArea:
 
     def after_pickles(self) -> memoryview:
         """Return the bytes from the position of the appendix."""
-        return self._bytes[_HEADER.size + _aligned(_HEADER.unpack_from(self._bytes)[1]) :]
+        _, length = _HEADER.unpack_from(self._bytes)
+        return self._bytes[_HEADER.size + _aligned(length) :]
 
     def write(self, pickles: bytes, order: bytes, appendix: bytes) -> None:
         """Replace the pickles, the description of the sample order and the appendix."""
@@ -84,16 +90,19 @@ class ObjectArea:
         self._bytes[-_ORDER_BYTES:] = order.ljust(_ORDER_BYTES, b"\0")
 
     def read(self) -> tuple[dict[str, Any], Metrics]:
-        """Return the fields and the metrics, from either version."""
-        old_length, length = _HEADER.unpack_from(self._bytes)
-        if not old_length:
-            stream = io.BytesIO(self._bytes[_HEADER.size : _HEADER.size + length])
-            return load(stream), load(stream)
-        # The earliest states of version 1 end after `has_state`.
-        values: list[Any] = [*loads(bytes(self._bytes[4 : 4 + old_length])), {}, {}, {}]
-        fields = dict(zip(("groups", "optimizer_state", "others", "has_state", "order"), values, strict=False))
-        fields.update(buffers={}, toggled=[], values={}, deleted_keys=[], settings=None)
-        return fields, (values[5], values[6])
+        """Return the fields and the metrics, from any version."""
+        version_1_length, length = _HEADER.unpack_from(self._bytes)
+        if version_1_length:
+            return _read_version_1(bytes(self._bytes[4 : 4 + version_1_length]))
+        stream = io.BytesIO(self._bytes[_HEADER.size : _HEADER.size + length])
+        return load(stream), load(stream)
+
+
+def _read_version_1(data: bytes) -> tuple[dict[str, Any], Metrics]:
+    fields: dict[str, Any] = dict(order={}, buffers={}, toggled=[], values={}, deleted_keys=[], settings=None)
+    fields.update(zip(_VERSION_1_ITEMS, loads(data), strict=False))
+    metrics = fields.pop("means", {}), fields.pop("evaluation", {})
+    return fields, metrics
 
 
 def _aligned(length: int) -> int:

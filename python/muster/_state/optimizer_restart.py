@@ -32,10 +32,11 @@ def changing_attributes(trial: Optimizer, names: Sequence[str]) -> list[str]:
     with suppress(RuntimeError):
         type(trial).step(trial)
     changed = set()
-    for attribute in scanner.scan(is_full=True):
-        while parent := scanner.owners[attribute[0]].parent:
-            attribute = parent
-        changed.add(attribute[1])
+    for owner, key in scanner.scan(is_full=True):
+        # A nested change counts for the optimizer's attribute that leads to it.
+        while parent := scanner.owners[owner].parent:
+            owner, key = parent
+        changed.add(key)
     return [name for name in names if name in changed]
 
 

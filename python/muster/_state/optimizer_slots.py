@@ -75,7 +75,7 @@ def find_layout(
     proxies = _create_proxies(optimizer, parameters, trained, sparse, is_tiny)
     # Adagrad creates state for frozen parameters too, which never changes.
     parameters = [parameter for parameter in parameters if id(parameter) in trained]
-    attributes: list[str] = []
+    fetched: list[str] = []
     num_states = len(optimizer.state)
     with ExitStack() as stack:
         # This breaks a reference cycle, so that the memory of the trial is freed at once.
@@ -85,8 +85,8 @@ def find_layout(
             for parameter in dict.fromkeys(parameters):
                 proxies[id(parameter)] = stack.enter_context(_using_values(parameter, proxies[id(parameter)]))
         stand_ins = dict(proxies)
-        trial = copy_optimizer(optimizer, proxies, attributes)
-        copied = vars(trial).keys() - set(attributes)
+        trial = copy_optimizer(optimizer, proxies, fetched)
+        copied = vars(trial).keys() - set(fetched)
         try:
             if added:
                 trial.add_param_group({"params": [proxies[id(parameter)] for parameter in added]})
@@ -109,20 +109,10 @@ def find_layout(
         layout = _read_layout(trial, parameters, proxies, is_tiny)
         if is_tiny:
             return layout
-        used = {name: value for name, value in vars(trial).items() if name not in copied}
-        initial = vars(optimizer)
-        scalars = {name: value for name, value in used.items() if type(value) in SCALARS}
-        changed = [name for name, value in scalars.items() if name not in initial or repr(initial[name]) != repr(value)]
-        # A number that is never read, such as a duration, may differ between ranks.
-        flags = [name for name in changed if name in attributes or type(scalars[name]) is bool]
-        unsaved = changing_attributes(trial, attributes) if attributes else []
-        # A flag may stand for a cache in another attribute, which a restart has to fill again.
-        if len(scalars) < len(used):
-            unsaved += [name for name in flags if name in initial and name not in unsaved]
-            flags = []
+        flags, unsaved = _classify_attributes(optimizer, trial, copied, fetched)
         if unsaved:
             require_restartable(optimizer, stand_ins, unsaved)
-    return layout._replace(flags=[name for name in flags if name not in unsaved])
+    return layout._replace(flags=flags)
 
 
 def global_state(optimizer: optim.Optimizer) -> dict[Any, Any]:
@@ -134,6 +124,28 @@ def global_state(optimizer: optim.Optimizer) -> dict[Any, Any]:
 def parameters_of(optimizer: optim.Optimizer) -> list[Tensor]:
     """Return the parameters of all groups."""
     return [parameter for group in optimizer.param_groups for parameter in group["params"]]
+
+
+def _classify_attributes(
+    optimizer: optim.Optimizer, trial: optim.Optimizer, copied: Collection[str], fetched: Sequence[str]
+) -> tuple[list[str], list[str]]:
+    """Return the attributes that the state saves as flags, and those that steps change although they are not saved.
+
+    ``trial`` has stepped once. ``copied`` are the attributes that ``deepcopy`` gave it, and ``fetched`` are the other
+    ones that it has read.
+    """
+    used = {name: value for name, value in vars(trial).items() if name not in copied}
+    initial = vars(optimizer)
+    scalars = {name: value for name, value in used.items() if type(value) in SCALARS}
+    changed = [name for name, value in scalars.items() if name not in initial or repr(initial[name]) != repr(value)]
+    # A number that is never read, such as a duration, may differ between ranks.
+    flags = [name for name in changed if name in fetched or type(scalars[name]) is bool]
+    unsaved = changing_attributes(trial, fetched) if fetched else []
+    flags = [name for name in flags if name not in unsaved]
+    if len(scalars) < len(used):
+        # A flag may stand for a cache in another attribute, which a restart has to fill again.
+        return [], unsaved + [name for name in flags if name in initial]
+    return flags, unsaved
 
 
 def _read_layout(
@@ -186,7 +198,10 @@ def _create_proxies(
     sparse: Collection[int],
     is_tiny: bool,
 ) -> dict[int, Any]:
-    """Return the stand-ins for the parameters and their state in the copy, keyed by the ``id`` of the original."""
+    """Return the stand-ins for the parameters and their state in the copy, keyed by the ``id`` of the original.
+
+    With ``is_tiny``, each has at most two elements.
+    """
     proxies: dict[int, Any] = {}
     # Device memory is scarce, so parameters there share a stand-in if they have the same group and shape and no state.
     shared: dict[tuple[Any, ...], Tensor] = {}

@@ -18,7 +18,7 @@ from muster._scan.exclusions import LOCAL_DECLARATION, declare_local
 from muster._serialize import dumps
 from muster._state.bitsandbytes import disable_paging
 from muster._state.optimizer_modes import NUM_SWITCHES, find_modes, switching
-from muster._state.optimizer_slots import StateLayout, find_layout, global_state, parameters_of
+from muster._state.optimizer_slots import Slot, StateLayout, find_layout, global_state, parameters_of
 from muster._state.sharding import SHARDED, OptimizerShards
 from muster._state.upload import Read, Target, read_in_place
 from muster._state.weights import HalfWeight, Weight, set_gradient
@@ -93,20 +93,23 @@ class OptimizerState:
             with suppress(TypeError):
                 layout = find_layout(optimizer, self._indices, declared, self.sparse)
                 self._addable = {id(parameter) for parameter in declared}
-        self.slots, self._wrappers, self.other_bytes, self._flags = layout
+        self.slots = layout.slots
+        self.other_bytes = layout.other_bytes
+        self._wrappers = layout.wrappers
+        self._flags = layout.flags
         if self._flags:
             declare_local(optimizer, *self._flags, LOCAL_DECLARATION)
-        # The index and the shared-memory view of each slot, by the `id` of its parameter and by its key.
+        # The position in `slots` and the shared-memory view of each slot, by the `id` of its parameter and by its key.
         self._slots_by_parameter: dict[int, dict[str, tuple[int, Tensor]]] = {}
         self._is_attached = False
         self.is_present = bytes(len(self.slots))
         """Whether each slot had a value at the last save."""
         if type(optimizer) in _ADAMS or any(isinstance(weight, HalfWeight) for weight in weights):
-            _wrap(optimizer, "step", self._step_context)
-            _wrap(optimizer, "load_state_dict", self._using_master_weights)
+            _wrap_method(optimizer, "step", self._step_context)
+            _wrap_method(optimizer, "load_state_dict", self._using_master_weights)
         self._modes = find_modes(optimizer)
         for name, flags in self._modes.items():
-            _wrap(optimizer, name, partial(switching, optimizer, weights, flags))
+            _wrap_method(optimizer, name, partial(switching, optimizer, weights, flags))
 
     def _find_layout(self) -> StateLayout:
         """Measure which gradients the optimizer accepts: the expected ones, only dense ones, or only sparse ones."""
@@ -118,7 +121,7 @@ class OptimizerState:
             for sparse in (set(), own):
                 with suppress(TypeError):
                     layout = find_layout(self.optimizer, self._indices, sparse=sparse)
-                    self.sparse = self.sparse - own | sparse
+                    self.sparse = (self.sparse - own) | sparse
                     self.dense_only = dict.fromkeys(expected - sparse, str(error.__cause__ or error))
                     return layout
             raise
@@ -156,7 +159,7 @@ class OptimizerState:
     def shard(self, shards: OptimizerShards) -> None:
         """Keep the large tensors in ``shards``. Call this before :meth:`attach`."""
         self.shards = shards
-        _replace(self.optimizer, "step", partial(shards.step, self.optimizer.step, self._using_master_weights))
+        _replace_method(self.optimizer, "step", partial(shards.step, self.optimizer.step, self._using_master_weights))
 
     def parameter_indices(self) -> list[int]:
         """Return the indices of the stored parameters that are currently in the optimizer."""
@@ -263,10 +266,12 @@ class OptimizerState:
         in_place = sorted(
             (number, key) for (number, key), value in settings.items() if groups[number].get(key) is value
         )
-        extras = {"state": self._global_state, "in_place": in_place} if self._global_state or in_place else {}
+        extras: dict[str, Any] = {}
+        if self._global_state or in_place:
+            extras = {"state": self._global_state, "in_place": in_place}
         if self._flags:
             attributes = vars(self.optimizer)
-            return {**extras, "flags": {name: attributes[name] for name in self._flags if name in attributes}}
+            extras["flags"] = {name: attributes[name] for name in self._flags if name in attributes}
         return extras
 
     def load_extras(self, extras: dict[str, Any]) -> None:
@@ -297,9 +302,9 @@ class OptimizerState:
 
     def release_host_copy(self) -> None:
         """Free the shared memory of the tensors on a device."""
-        for parameter, key, device, *_ in self.slots:
-            if is_on_device(device):
-                release_pages(self._view_of(parameter, key))
+        for slot in self.slots:
+            if is_on_device(slot.device):
+                release_pages(self._view_of(slot.parameter, slot.key))
         if self.shards:
             self.shards.release_host_copy()
 
@@ -307,9 +312,9 @@ class OptimizerState:
         """Free the tensors that :meth:`load` is about to replace, and return the slots that belong on a device."""
         self.optimizer.state.clear()
         targets = self.shards.begin_upload() if self.shards else []
-        for parameter, key, device, _, _, shared in self.slots:
-            if is_on_device(device) and not shared and not self._is_sharded(parameter, key):
-                targets.append(Target(self._view_of(parameter, key), device))
+        for slot in self.slots:
+            if is_on_device(slot.device) and not slot.shared and not self._is_sharded(slot):
+                targets.append(Target(self._view_of(slot.parameter, slot.key), slot.device))
         return targets
 
     def load(
@@ -340,18 +345,18 @@ class OptimizerState:
     def _read_slots(self, is_present: Sequence[int], read: Read) -> dict[Tensor, dict[str, Any]]:
         states: dict[Tensor, dict[str, Any]] = {}
         copies: dict[tuple[int, bytes], Tensor] = {}
-        for (parameter, key, device, _, _, shared), has_value in zip(self.slots, is_present, strict=True):
+        for slot, has_value in zip(self.slots, is_present, strict=True):
             if not has_value:
                 continue
-            state = states.setdefault(parameter, {})
-            view = self._view_of(parameter, key)
-            if self._is_sharded(parameter, key):
-                state[key] = SHARDED
-            elif shared:
+            state = states.setdefault(slot.parameter, {})
+            view = self._view_of(slot.parameter, slot.key)
+            if self._is_sharded(slot):
+                state[slot.key] = SHARDED
+            elif slot.shared:
                 # The optimizer may have given some of these parameters their own tensors since the first step.
-                state[key] = copies.setdefault((shared, dumps(view)), view.to(device, copy=True))
+                state[slot.key] = copies.setdefault((slot.shared, dumps(view)), view.to(slot.device, copy=True))
             else:
-                state[key] = _place(read(view), parameter, device)
+                state[slot.key] = _place(read(view), slot.parameter, slot.device)
         return states
 
     def _load_groups(self, groups: Sequence[dict[str, Any]]) -> None:
@@ -366,9 +371,9 @@ class OptimizerState:
     def detach(self, private: Sequence[Tensor]) -> None:
         """Use ``private``, which holds private copies of the slots, until the next :meth:`save` or :meth:`load`."""
         self._is_attached = False
-        for (parameter, key, *_), copy in zip(self.slots, private, strict=True):
-            if self._flat_state(parameter).get(key) is self._view_of(parameter, key):
-                self._set_slots(parameter, {key: copy})
+        for slot, copy in zip(self.slots, private, strict=True):
+            if self._flat_state(slot.parameter).get(slot.key) is self._view_of(slot.parameter, slot.key):
+                self._set_slots(slot.parameter, {slot.key: copy})
 
     def _flat_state(self, parameter: Tensor) -> dict[str, Any]:
         """Return a parameter's state, with the keys of its slots."""
@@ -389,11 +394,12 @@ class OptimizerState:
             " it cannot be saved; configure the optimizer and load its state before muster.Run is created"
         )
 
-    def _is_sharded(self, parameter: Tensor, key: str) -> bool:
-        return self.shards is not None and key in self.shards.keys.get(parameter, ())
+    def _is_sharded(self, slot: Slot) -> bool:
+        return self.shards is not None and slot.key in self.shards.keys.get(slot.parameter, ())
 
     def _view_of(self, parameter: Tensor, key: str) -> Tensor:
-        return self._slots_by_parameter[id(parameter)][key][1]
+        _, view = self._slots_by_parameter[id(parameter)][key]
+        return view
 
     def _group_ids(self) -> list[list[int]]:
         return [list(map(id, group["params"])) for group in self.optimizer.param_groups]
@@ -433,8 +439,8 @@ def reject_wrappers(parts: Sequence[object]) -> None:
     """Raise an error for a part that stands in for an optimizer, and whose state could not be restored."""
     has_optimizer = any(isinstance(part, Optimizer) for part in parts)
     for part in parts:
-        is_wrapper = hasattr(part, "param_groups") and not isinstance(part, Optimizer | torch.nn.Module)
-        wraps_optimizer = is_wrapper and any(isinstance(value, Optimizer) for value in vars(part).values())
+        is_stand_in = hasattr(part, "param_groups") and not isinstance(part, Optimizer | torch.nn.Module)
+        wraps_optimizer = is_stand_in and any(isinstance(value, Optimizer) for value in vars(part).values())
         if wraps_optimizer and (not has_optimizer or hasattr(part, "eval")):
             raise TypeError(
                 f"{type(part).__name__} wraps an optimizer, but is not a torch.optim.Optimizer, so a crash would lose"
@@ -479,7 +485,7 @@ def _place(view: Tensor, parameter: Tensor, device: torch.device) -> Tensor:
     return view.to(device, copy=True)
 
 
-def _wrap(optimizer: Optimizer, name: str, context: Callable[[], AbstractContextManager[None]]) -> None:
+def _wrap_method(optimizer: Optimizer, name: str, context: Callable[[], AbstractContextManager[None]]) -> None:
     """Run each call of an optimizer's method in ``context``, which replaces the context of any earlier run."""
     contexts = vars(optimizer).setdefault("_muster_contexts", {})
     is_wrapped = name in contexts
@@ -492,10 +498,10 @@ def _wrap(optimizer: Optimizer, name: str, context: Callable[[], AbstractContext
         with contexts[name]():
             return original(*args, **kwargs)
 
-    _replace(optimizer, name, function)
+    _replace_method(optimizer, name, function)
 
 
-def _replace(optimizer: Optimizer, name: str, function: Callable[..., Any]) -> None:
+def _replace_method(optimizer: Optimizer, name: str, function: Callable[..., Any]) -> None:
     """Make a method of one optimizer call ``function``, which is not given the optimizer."""
 
     def method(_: Optimizer, *args: Any, **kwargs: Any) -> Any:

@@ -45,11 +45,15 @@ class _FrozenCheck:
 
 @dataclass
 class Baseline:
-    """Work that consecutive uses of :func:`discarding_changes` share. No parameter may change between them."""
+    """The backups and checksums that consecutive uses of :func:`discarding_changes` share.
+
+    No parameter may change between those uses.
+    """
 
     # Unused memory on the device, for a backup of each weight. Without it, the shared memory must have the weights.
     backups: Sequence[Tensor] | None = None
     is_backed_up: bool = False
+    # Those of the parameters outside the shared memory, unless the last use has changed one.
     fingerprints: list[tuple[int, int]] | None = None
     frozen_check: _FrozenCheck | None = None
 
@@ -96,8 +100,8 @@ def discarding_changes(
     finally:
         for parameter, original in zip(parameters, originals, strict=True):
             parameter.data = original
-        pairs = zip(external, before, tensor_fingerprints(external), strict=True)
-        changed = {id(tensor) for tensor, old, new in pairs if old != new}
+        after = tensor_fingerprints(external)
+        changed = {id(tensor) for tensor, old, new in zip(external, before, after, strict=True) if old != new}
         baseline.fingerprints = None if changed else before
         for weight in weights:
             if weight.is_in_shared_memory() or weight.is_provisional or id(weight.parameter) in changed:

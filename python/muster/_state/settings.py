@@ -14,8 +14,11 @@ from torch.optim import Optimizer
 from muster._internals import pytorch
 from muster._serialize import dumps, loads, state_dict_of
 
-# Settings by their path in the `state_dict` of a scheduler, or in the parameter groups of an optimizer.
-Settings = dict[tuple[str | int, ...], Any]
+# The keys that lead to a setting in the `state_dict` of a scheduler, or in the parameter groups of an optimizer.
+_Path = tuple[str | int, ...]
+Settings = dict[_Path, Any]
+# The class name and the settings of an optimizer or scheduler. Checkpoints hold it, so it is a plain tuple.
+Record = tuple[str, Settings]
 
 # Values that schedulers derive from the base learning rate.
 _RATES = ("lr", pytorch.last_rates.name)
@@ -29,7 +32,7 @@ class InitialSettings:
 
     def __init__(self, optimizers: Sequence[Optimizer], others: Sequence[Any]) -> None:
         self._others = others
-        self._schedulers = [part for part in others if hasattr(part, "optimizer")]
+        self._schedulers = [part for part in others if _is_scheduler(part)]
         self._parts = [*optimizers, *self._schedulers]
         self._records = [settings_of(part) for part in self._parts]
         self.serialized = dumps(self._records)
@@ -44,9 +47,7 @@ class InitialSettings:
             advice = "the checkpoint is from an older version of Muster, so its value applies; use --fresh to change it"
             pairs = zip(saved["groups"], self._records, strict=False)
             return [f"{change}: {advice}" for groups, now in pairs for change in ignored_changes(groups, now)]
-        schedulers = [
-            state for state, part in zip(saved["others"], self._others, strict=True) if hasattr(part, "optimizer")
-        ]
+        schedulers = [state for state, part in zip(saved["others"], self._others, strict=True) if _is_scheduler(part)]
         states = [*saved["groups"], *schedulers]
         records = loads(saved["settings"])
         if step_counts(records) != step_counts(self._records):
@@ -74,7 +75,7 @@ def groups_of(optimizer: Optimizer) -> list[dict[str, Any]]:
     return [{key: value for key, value in group.items() if key != "params"} for group in optimizer.param_groups]
 
 
-def settings_of(part: Any) -> tuple[str, Settings]:
+def settings_of(part: Any) -> Record:
     """Return the class name and the current settings of an optimizer or scheduler."""
     values = groups_of(part) if isinstance(part, Optimizer) else state_dict_of(part)
     settings = {path: parent[path[-1]] for path, parent in _leaves(loads(dumps(values)))}
@@ -85,7 +86,7 @@ def settings_of(part: Any) -> tuple[str, Settings]:
     return type(part).__name__, settings
 
 
-def step_counts(records: Sequence[tuple[str, Settings]]) -> list[Any]:
+def step_counts(records: Sequence[Record]) -> list[Any]:
     """Return how far each optimizer and scheduler had stepped when its settings were recorded."""
     return [settings.get(_STEP_COUNT_PATH) for _, settings in records]
 
@@ -108,10 +109,14 @@ def recompute_rates(scheduler: Any, num_schedulers: int) -> None:
 
 def refresh_rates(parts: Sequence[Any]) -> None:
     """Ask each scheduler that is alone on its optimizer for the rates of the current step."""
-    schedulers = [part for part in parts if hasattr(part, "optimizer")]
+    schedulers = [part for part in parts if _is_scheduler(part)]
     for scheduler in schedulers:
         if sum(other.optimizer is scheduler.optimizer for other in schedulers) == 1:
             _refresh_rates_of(scheduler)
+
+
+def _is_scheduler(part: object) -> bool:
+    return hasattr(part, "optimizer")
 
 
 def _refresh_rates_of(scheduler: Any) -> None:
@@ -122,6 +127,7 @@ def _refresh_rates_of(scheduler: Any) -> None:
         return
     results = []
     try:
+        # The rates are independent of the previous ones if two very different values give the same result.
         for previous in (0.0, 1e6):
             for group in groups:
                 group["lr"] = previous
@@ -147,7 +153,7 @@ def _set_rates(scheduler: Any, rates: list[float]) -> None:
             group["lr"] = rate
 
 
-def apply_changes(saved: Any, before: tuple[str, Settings], now: tuple[str, Settings]) -> list[str]:
+def apply_changes(saved: Any, before: Record, now: Record) -> list[str]:
     """Update saved groups or scheduler state in place with the changed settings, and describe each change."""
     old_name, old = before
     name, new = now
@@ -173,7 +179,7 @@ def apply_changes(saved: Any, before: tuple[str, Settings], now: tuple[str, Sett
     return changes
 
 
-def ignored_changes(saved: Sequence[dict[str, Any]], now: tuple[str, Settings]) -> list[str]:
+def ignored_changes(saved: Sequence[dict[str, Any]], now: Record) -> list[str]:
     """Describe how an optimizer differs from saved groups that have no record of their initial settings."""
     name, new = now
     return [
@@ -184,15 +190,14 @@ def ignored_changes(saved: Sequence[dict[str, Any]], now: tuple[str, Settings]) 
     ]
 
 
-def _rescale(rate: Any, path: tuple[str | int, ...], old: Settings, new: Settings) -> Any:
+def _rescale(rate: Any, path: _Path, old: Settings, new: Settings) -> Any:
     """Return a scheduled learning rate, or a list of them, for the new base rate. Returns None if that is undefined."""
     candidates = [(*path[:-1], key) for key in _BASE_RATES]
     base_path = next((candidate for candidate in candidates if candidate in old and candidate in new), path)
-    before = old[base_path]
-    after = new[base_path]
     is_list = isinstance(rate, list)
-    columns = [item if is_list else [item] for item in (rate, before, after)]
-    if any(not isinstance(column, list) or len(column) != len(columns[0]) for column in columns) or 0 in columns[1]:
+    columns = [item if is_list else [item] for item in (rate, old[base_path], new[base_path])]
+    old_rates, old_bases, _ = columns
+    if any(not isinstance(column, list) or len(column) != len(old_rates) for column in columns) or 0 in old_bases:
         return None
     if not all(isinstance(value, int | float | Tensor) for column in columns for value in column):
         return None
@@ -200,7 +205,7 @@ def _rescale(rate: Any, path: tuple[str | int, ...], old: Settings, new: Setting
     return rates if is_list else rates[0]
 
 
-def _leaves(values: Any, path: tuple[str | int, ...] = ()) -> Iterator[tuple[tuple[str | int, ...], Any]]:
+def _leaves(values: Any, path: _Path = ()) -> Iterator[tuple[_Path, Any]]:
     """Yield the path and the container of each value in nested dicts and lists of dicts."""
     items = values.items() if isinstance(values, dict) else enumerate(values)
     for key, value in list(items):

@@ -101,6 +101,7 @@ class OptimizerShards:
         self._pieces = pieces
         self._gather = gather
         self.held = (1 << NUM_SEGMENTS) - 1
+        # The optimizer's tensors for each held piece of a parameter, by their key in its state.
         self._tensors: dict[tuple[Tensor, Piece], dict[str, Tensor]] = {}
         # The location of every piece's tensors in the shared memory.
         self.views: dict[tuple[Tensor, Piece], dict[str, Tensor]] = {}
@@ -153,7 +154,9 @@ class OptimizerShards:
     def hold(self, segments: int, read: Read = read_in_place) -> None:
         """Keep only the pieces of ``segments``. The missing ones are loaded from the shared memory."""
         self.held = segments
-        self._tensors = {location: tensors for location, tensors in self._tensors.items() if self._holds(location[1])}
+        self._tensors = {
+            (parameter, piece): tensors for (parameter, piece), tensors in self._tensors.items() if self._holds(piece)
+        }
         for (parameter, piece), views in self.views.items():
             if self._holds(piece) and (parameter, piece) not in self._tensors:
                 state = self._optimizer.state.get(parameter, {})

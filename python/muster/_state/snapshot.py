@@ -8,17 +8,27 @@ import os
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
 from muster._host.files import accessible_path, is_same_file
-from muster._tensors.memory import map_file, pin
+from muster._tensors.memory import map_file, num_bytes, pin
 
+# The "summed" and the "copied" ranges of the state. Each has a "start" and an "end", which count float32 values.
 Plan = dict[str, list[dict[str, int]]]
-_Piece = tuple[int, Tensor, Tensor]
 
+# The number of values that one checksum covers.
 _BLOCK_LEN = 1023
+
+
+class _Piece(NamedTuple):
+    """A view of the state's memory, and its current values, which may be on a device."""
+
+    offset_bytes: int
+    view: Tensor
+    values: Tensor
 
 
 class SnapshotBuffer:
@@ -57,7 +67,7 @@ def _read(pieces: Sequence[_Piece], start: int, end: int) -> Iterator[Tensor]:
     start = 4 * start
     end = 4 * end
     while start < end:
-        offset, view, values = pieces[bisect_right(pieces, start, key=lambda piece: piece[0]) - 1]
+        offset, view, values = pieces[bisect_right(pieces, start, key=lambda piece: piece.offset_bytes) - 1]
         # Only the elements of the range are converted, because a device may have no room for all.
         size = view.element_size()
         first = (start - offset) // size
@@ -75,18 +85,19 @@ def _checksums(parts: Sequence[Tensor]) -> Tensor:
         data = torch.cat([part.to(data.device) for part in parts])
     words = data.view(torch.int32)
     num_blocks = (len(words) - 1) // _BLOCK_LEN
-    blocks = words[: num_blocks * _BLOCK_LEN].view(num_blocks, _BLOCK_LEN), words[num_blocks * _BLOCK_LEN :].view(1, -1)
-    return torch.cat([rows.sum(1, dtype=torch.int32) for rows in blocks]).view(torch.uint8)
+    full_blocks = words[: num_blocks * _BLOCK_LEN].view(num_blocks, _BLOCK_LEN)
+    last_block = words[num_blocks * _BLOCK_LEN :].view(1, -1)
+    return torch.cat([rows.sum(1, dtype=torch.int32) for rows in (full_blocks, last_block)]).view(torch.uint8)
 
 
 def _pieces(memory: Tensor, on_device: Iterable[tuple[Tensor, Tensor]]) -> Iterator[_Piece]:
-    """Divide all of ``memory`` into views. Yield each one in order, with its offset in bytes and its current values."""
+    """Yield pieces that cover all of ``memory``, in order."""
     data = memory.view(torch.uint8)
     end = 0
     by_offset = {view.data_ptr() - memory.data_ptr(): (view, values) for view, values in on_device if view.numel()}
     for start, (view, values) in sorted(by_offset.items()):
         if end < start:
-            yield end, data[end:start], data[end:start]
-        yield start, view, values
-        end = start + view.numel() * view.element_size()
-    yield end, data[end:], data[end:]
+            yield _Piece(end, data[end:start], data[end:start])
+        yield _Piece(start, view, values)
+        end = start + num_bytes(view)
+    yield _Piece(end, data[end:], data[end:])

@@ -12,10 +12,10 @@ The parts are the objects that were passed to ``muster.Run``: models, optimizers
 
 import math
 import zlib
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from itertools import islice
-from typing import Any, Protocol, TypeAlias, runtime_checkable
+from typing import Any, Protocol, TypeAlias, TypeVar, runtime_checkable
 
 import torch
 from torch import Tensor, nn
@@ -49,6 +49,7 @@ from muster._tensors.placement import device_bytes, place_like
 from muster._types import StateDict
 
 Unfreezable: TypeAlias = nn.Module | Tensor
+_Tensor = TypeVar("_Tensor", bound=Tensor)
 
 
 @runtime_checkable
@@ -82,7 +83,7 @@ class State:
             raise TypeError("muster.Run needs a model and its optimizer: muster.Run(model, optimizer)")
         journals = (getattr(part, "journal", None) for part in self.others)
         self._journal = next((journal for journal in journals if isinstance(journal, Journal)), None)
-        of_adapter: Appendix | None = next((part.appendix for part in self.others if _is_adapter(part)), None)
+        adapter_appendix: Appendix | None = next((part.appendix for part in self.others if _is_adapter(part)), None)
         device = next(
             (parameter.device for module in self.modules for parameter in traversal.parameters(module)),
             torch.device("cpu"),
@@ -93,16 +94,19 @@ class State:
             # The scale is created lazily, but a rank may run an update before it sees a loss.
             scaler.scale(torch.zeros((), device=device))
         self._find_tensors(_parameters_in(unfreeze) | _parameters_in(averaged_models(self.modules)))
-        self.extra_states = ExtraStates([] if of_adapter else self.submodules)
+        self.extra_states = ExtraStates([] if adapter_appendix else self.submodules)
         # The variables of a plain loop. Under an adapter, the loop is not the program's own.
-        self.variables = None if of_adapter else SavedVariables()
-        self._appendix = of_adapter or Appendix(self._collect, reserve_bytes=0, is_blank=not self.extra_states.is_used)
+        self.variables = None if adapter_appendix else SavedVariables()
+        is_blank = not self.extra_states.is_used
+        self._appendix = adapter_appendix or Appendix(self._collect_records, reserve_bytes=0, is_blank=is_blank)
         devices = {tensor.device for _, tensor in self.parameters or self.buffers.named}
         # The device on which gradients are summed.
         self.device = devices.pop() if len(devices) == 1 else torch.device("cpu")
         self.is_resident = self.is_sharded = False
-        # Whether the memory has the tensors of a resident state, or at least its weights.
-        self._has_host_copy = self._has_weights_on_host = False
+        # Whether the tensors of a resident state occupy pages of the memory, although those may be outdated.
+        self._has_host_pages = False
+        # Whether the memory has the weights of the last `save`.
+        self._has_weights_on_host = False
         # Whether the rank reads a resident state in pieces, so that it needs no initial copy.
         self.moves_in_pieces = False
         self._upload: Upload | None = None
@@ -134,7 +138,7 @@ class State:
         per_model = [[*traversal.named_parameters(part), *traversal.named_buffers(part)] for part in self.modules]
         for name, tensor in self._named(per_model):
             unique.setdefault(id(tensor), (name, tensor))
-        named = {key: pair for key, pair in unique.items() if isinstance(pair[1], nn.Parameter)}
+        named = {key: (name, tensor) for key, (name, tensor) in unique.items() if isinstance(tensor, nn.Parameter)}
         if declared.keys() - named.keys():
             raise ValueError("unfreeze has a tensor that is not a parameter of any model passed to muster.Run")
         self._names = {key: name for key, (name, _) in named.items()}
@@ -147,9 +151,11 @@ class State:
         buffers = [pair for key, pair in unique.items() if key not in named]
         self._members = ModuleMembers(self.submodules)
         converted = prepare_layers(self.submodules)
-        self._constant = [pair for pair in self.frozen if id(pair[1]) not in converted]
-        self._constant += [pair for pair in buffers if pair[1].layout != torch.strided]
+        sparse_buffers = [(name, buffer) for name, buffer in buffers if buffer.layout != torch.strided]
+        # The tensors that are not stored, and therefore must not change.
+        self._constant = _without(self.frozen, converted) + sparse_buffers
         optimized = {id(parameter): parameter for part in self.optimizers for parameter in parameters_of(part)}
+        # The frozen parameters of the optimizers, which must stay frozen.
         self._undeclared = [parameter for key, parameter in optimized.items() if key not in stored]
         addable = [parameter for key, (_, parameter) in named.items() if key in declared and key not in optimized]
         sparse = expecting_sparse_gradients(layers)
@@ -158,9 +164,10 @@ class State:
         sparse.difference_update(*(state.dense_only for state in self.optimizer_states))
         # The parameters that have no place in a gradient area, by index, and those that have one.
         self.table_indices = {index for index, (_, each) in enumerate(self.parameters) if id(each) in sparse}
-        self.dense_parameters = [pair for pair in self.parameters if id(pair[1]) not in sparse]
+        self.dense_parameters = _without(self.parameters, sparse)
         num_gradients = sum(parameter.numel() for _, parameter in self.dense_parameters)
-        self.buffers = Buffers([pair for pair in buffers if pair[1].layout == torch.strided], layers, num_gradients)
+        dense_buffers = [(name, buffer) for name, buffer in buffers if buffer.layout == torch.strided]
+        self.buffers = Buffers(dense_buffers, layers, num_gradients)
         # The length of a gradient area.
         self.num_elements = num_gradients + sum(shape.numel() for shape in self.buffers.reduced_shapes)
 
@@ -171,7 +178,7 @@ class State:
             id(getattr(layer, "bias", None)) for layer in traversal.modules(model) if is_from_bitsandbytes(layer)
         }
         self.frozen += parameters
-        self._constant += [pair for pair in parameters if id(pair[1]) not in converted]
+        self._constant += _without(parameters, converted)
 
     @contextmanager
     def keeping_frozen(self) -> Iterator[None]:
@@ -192,21 +199,20 @@ class State:
         self._plan_memory()
 
     def _plan_memory(self) -> None:
-        description = describe_weights([*self.parameters, *self.buffers.named], self.weights())
+        model: list[tuple[str, Tensor]] = [*self.parameters, *self.buffers.named]
+        description = describe_weights(model, self.weights())
         # A journal takes all of the reserved space.
         reserve_bytes = 0 if self._journal else self._reserve_bytes
         reserve_bytes += self._appendix.reserve_bytes + self.buffers.reserve_bytes
         optimizer_bytes = sum(state.other_bytes for state in self.optimizer_states)
         self._object_area = ObjectArea(len(self._serialize()), description, reserve_bytes, optimizer_bytes)
-        model = [(name, tensor.shape, torch.float32) for name, tensor in [*self.parameters, *self.buffers.named]]
-        slots = [
-            (f"optimizer.{number}.{self._name_of(id(slot.parameter))}.{slot.key}", slot.shape, slot.dtype)
-            for number, state in enumerate(self.optimizer_states)
-            for slot in state.slots
-        ]
-        self._layout = [(shape, dtype) for _, shape, dtype in [*model, *slots]]
-        self.tensors = [(name, list(shape)) for name, shape, _ in model]
-        self.tensors += [(name, [num_values(shape, dtype)]) for name, shape, dtype in slots]
+        self._layout = [(tensor.shape, torch.float32) for _, tensor in model]
+        self.tensors = [(name, list(tensor.shape)) for name, tensor in model]
+        for number, state in enumerate(self.optimizer_states):
+            for slot in state.slots:
+                name = f"optimizer.{number}.{self._name_of(id(slot.parameter))}.{slot.key}"
+                self._layout.append((slot.shape, slot.dtype))
+                self.tensors.append((name, [num_values(slot.shape, slot.dtype)]))
         if self._journal:
             self.tensors.append(("journal", [self._reserve_bytes // 4]))
         self.tensors.append(("rest", [self._object_area.num_values]))
@@ -215,11 +221,11 @@ class State:
         self.table_positions = self._find_tables()
 
     def _find_tables(self) -> dict[int, int | None]:
-        """Return the position in ``tensors`` of each table, and the index of its parameter."""
+        """Map the position in ``tensors`` of each table to the index of its parameter. A buffer has none."""
         found: dict[int, int | None] = {index: index for index in sorted(self.table_indices)}
         unreduced = set(range(len(self.buffers.named))).difference(self.buffers.reduced)
         found.update((len(self.parameters) + index, None) for index in sorted(unreduced))
-        indices = {id(self.parameters[index][1]): index for index in self.table_indices}
+        indices = {id(self._weights[index].parameter): index for index in self.table_indices}
         slots = [slot for state in self.optimizer_states for slot in state.slots]
         for position, slot in enumerate(slots, start=self.num_model_tensors):
             if id(slot.parameter) in indices and has_rows_of(slot.parameter, slot.shape, slot.dtype):
@@ -273,7 +279,7 @@ class State:
             shards.held = segments
             if loads_missing:
                 shards.hold(segments)
-        self._has_host_copy = True
+        self._has_host_pages = True
 
     def segment_ranges(self, segment: int) -> list[tuple[int, int]]:
         """Return the ranges of the state that a segment covers."""
@@ -349,23 +355,23 @@ class State:
         self._write_buffers_and_objects(self._buffer_snapshot)
         self._snapshot_buffer.fill(plan, self._memory, self._device_tensors())
         # Reading the slots that have no value yet has allocated their pages.
-        self._has_host_copy = True
+        self._has_host_pages = True
         if self.moves_in_pieces:
             self.release_host_copy()
 
     def release_host_copy(self) -> None:
         """Free the shared memory's copy of a resident state, which the next update makes obsolete."""
-        if self.is_resident and self._has_host_copy:
+        if self.is_resident and self._has_host_pages:
             for part in self._tensor_holders():
                 part.release_host_copy()
-            self._has_host_copy = self._has_weights_on_host = False
+            self._has_host_pages = self._has_weights_on_host = False
 
     def _write_to_host(self, buffers: Sequence[Tensor] | None) -> None:
         # The copy of a resident state is several updates old, or has been freed.
         write = Tensor.copy_ if self.is_resident else self.tables.download
         for view, values in self._device_tensors():
             write(view, values)
-        self._has_host_copy = self._has_weights_on_host = True
+        self._has_host_pages = self._has_weights_on_host = True
         self._write_buffers_and_objects(buffers)
 
     def _write_buffers_and_objects(self, buffers: Sequence[Tensor] | None) -> None:
@@ -449,7 +455,7 @@ class State:
             # A changed weight is restored from the shared memory.
             for weight in self._weights:
                 weight.copy_to_host()
-            self._has_host_copy = self._has_weights_on_host = True
+            self._has_host_pages = self._has_weights_on_host = True
         private = split(map_file(memory_file, is_shared=False)[self._offset :], self._layout[: len(self._weights)])
         return discarding_changes(self._weights, private, self.frozen, self.optimizers, baseline)
 
@@ -458,12 +464,12 @@ class State:
         counters = [pytorch.tensor_version(parameter) for _, parameter in self.parameters]
         counters += [getattr(part, "last_epoch", 0) for part in self.others]
         try:
-            return [*counters, self.values and dumps(self.values)]
+            return [*counters, dumps(self.values) if self.values else b""]
         except Exception:
             self._require_serializable()
             raise
 
-    def _collect(self, free_bytes: int) -> list[bytes]:
+    def _collect_records(self, free_bytes: int) -> list[bytes]:
         """Return the records of a plain loop's appendix. Each is a pair of a key and a value."""
         assert self.variables is not None
         records = self.extra_states.collect(free_bytes)
@@ -588,7 +594,7 @@ class State:
             name = type(state.optimizer).__name__
             require_serializable(f"{name}.param_groups", groups_of(state.optimizer))
             for index, scalars in state.scalars.items():
-                require_serializable(f"{name}.state[{self.parameters[index][0]}]", scalars)
+                require_serializable(f"{name}.state[{self._weights[index].name}]", scalars)
 
 
 def _parameters_in(unfreeze: Unfreezable | Iterable[Unfreezable]) -> dict[int, Tensor]:
@@ -600,6 +606,10 @@ def _parameters_in(unfreeze: Unfreezable | Iterable[Unfreezable]) -> dict[int, T
             raise TypeError(f"unfreeze takes modules and parameters, got {type(item).__name__}")
         parameters += traversal.parameters(item) if isinstance(item, nn.Module) else [item]
     return {id(parameter): parameter for parameter in parameters}
+
+
+def _without(named: Iterable[tuple[str, _Tensor]], identities: Container[int]) -> list[tuple[str, _Tensor]]:
+    return [(name, tensor) for name, tensor in named if id(tensor) not in identities]
 
 
 def _is_adapter(part: object) -> bool:

@@ -34,7 +34,8 @@ class ModuleMembers:
             return
         if changed := self._identities() ^ self._expected:
             index, key, _ = min(changed)
-            name = f"{self._modules[index][0]}.{key}".lstrip(".")
+            module_name, _ = self._modules[index]
+            name = f"{module_name}.{key}".lstrip(".")
             raise RuntimeError(
                 f"{name} was added, replaced or removed after muster.Run was created, so a crash would lose the change;"
                 " build the whole model first, and change parameters in place"
@@ -50,6 +51,7 @@ class ModuleMembers:
         return values
 
     def _identities(self) -> set[tuple[int, str, int]]:
+        """Return each member's module index, key and ``id``. A dense buffer has 0, because it may be reassigned."""
         return {
             (index, key, 0 if members is pytorch.own_buffers(module) and _is_dense(value) else id(value))
             for index, (_, module) in enumerate(self._modules)
@@ -74,7 +76,7 @@ class FrozenParameters:
         signatures = self._read_signatures()
         suspects: Sequence[int] = range(len(self._named))
         # A full comparison skips the samples, which would cost another wait for the device.
-        if not is_full and all(map(torch.equal, self._read_batches(), self._expected_batches)):
+        if not is_full and all(map(torch.equal, self._read_samples(), self._expected_samples)):
             if signatures == self._signatures:
                 return
             suspects = [index for index in suspects if signatures[index] != self._signatures[index]]
@@ -87,26 +89,27 @@ class FrozenParameters:
 
     def _in_initial_placement(self, index: int) -> Tensor:
         """Return a parameter's values. The program may offload or convert it, as long as they stay the same."""
-        part = local(self._named[index][1])
+        _, parameter = self._named[index]
+        part = local(parameter)
         placement = self._placements[index]
         return part if (part.device, part.dtype) == placement else part.data.to(*placement)
 
     def _take_samples(self) -> None:
         """Create views of the sampled elements, grouped by device and dtype so that one operation reads each group."""
         self._signatures = self._read_signatures()
-        self._batches: dict[tuple[torch.device, torch.dtype], list[Tensor]] = {}
+        self._sample_views: dict[tuple[torch.device, torch.dtype], list[Tensor]] = {}
         for _, parameter in self._named:
             view = last_elements(stored_values(parameter))
-            self._batches.setdefault((view.device, view.dtype), []).append(view)
-        self._expected_batches = self._read_batches()
+            self._sample_views.setdefault((view.device, view.dtype), []).append(view)
+        self._expected_samples = self._read_samples()
 
     def _read_signatures(self) -> list[tuple[int, int]]:
         """Return the address and the version counter of each parameter. Only a change through ``.data`` keeps both."""
         parts = [stored_values(largest_part(local(parameter))) for _, parameter in self._named]
         return [(part.data_ptr(), 0 if part.is_inference() else pytorch.tensor_version(part)) for part in parts]
 
-    def _read_batches(self) -> list[Tensor]:
-        return [as_integers(torch.cat(views)) for views in self._batches.values()]
+    def _read_samples(self) -> list[Tensor]:
+        return [as_integers(torch.cat(views)) for views in self._sample_views.values()]
 
 
 def _changed_error(name: str, tensor: Tensor) -> RuntimeError:

@@ -95,12 +95,13 @@ def expecting_sparse_gradients(modules: Sequence[nn.Module]) -> set[int]:
 
     This guess decides the layout. Whether a gradient travels as a sparse one depends only on the gradient itself.
     """
-    found: dict[bool, set[int]] = {True: set(), False: set()}
+    sparse: set[int] = set()
+    dense: set[int] = set()
     for module in modules:
+        found = sparse if vars(module).get("sparse") is True else dense
         parameters = pytorch.own_parameters(module).values()
-        members = [id(each) for each in parameters if each is not None and each.dim() and each.numel()]
-        found[vars(module).get("sparse") is True].update(members)
-    return found[True] - found[False]
+        found.update(id(each) for each in parameters if each is not None and each.dim() and each.numel())
+    return sparse - dense
 
 
 def has_rows_of(parameter: Tensor, shape: torch.Size, dtype: torch.dtype) -> bool:
@@ -109,9 +110,10 @@ def has_rows_of(parameter: Tensor, shape: torch.Size, dtype: torch.dtype) -> boo
 
 
 def _describe(table: _Table, rows: Tensor | None) -> list[bytes]:
-    """Return a table's part of an announcement. A whole table counts as one long row."""
+    """Return a table's part of an announcement: its number, the length of a row, the number of rows, and those rows."""
     length = num_values(table.view.shape, table.view.dtype)
     if rows is None:
+        # A whole table counts as one long row.
         return [_to_bytes(table.number, length, 1, 0)]
     return [_to_bytes(table.number, length // len(table.view), len(rows)), rows.numpy().tobytes()]
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from muster._tensors.memory import release_pages
+from muster._tensors.memory import num_bytes, release_pages
 
 # Returns the stored values of a view of the shared memory.
 Read = Callable[[Tensor], Tensor]
@@ -32,11 +32,11 @@ class Target:
 
 
 class Upload:
-    """The tensors that have been moved so far."""
+    """An upload in progress. It has the tensors that have been moved so far."""
 
     def __init__(self, memory: Tensor, targets: Iterable[Target]) -> None:
         self._address = memory.data_ptr()
-        self._targets = {target.view.data_ptr(): target for target in targets if _num_bytes(target.view) >= _MIN_BYTES}
+        self._targets = {target.view.data_ptr(): target for target in targets if num_bytes(target.view) >= _MIN_BYTES}
         self._starts = sorted(self._targets)
 
     def move(self, start: int, end: int) -> None:
@@ -45,7 +45,7 @@ class Upload:
         last = self._address + 4 * end
         for address in self._starts[max(0, bisect_right(self._starts, first) - 1) : bisect_right(self._starts, last)]:
             target = self._targets[address]
-            _move_bytes(target, start=max(0, first - address), end=min(_num_bytes(target.view), last - address))
+            _move_bytes(target, start=max(0, first - address), end=min(num_bytes(target.view), last - address))
 
     def take(self, view: Tensor) -> Tensor:
         """Return the values of a view. This is a :data:`Read` that forgets them, so that they can be freed."""
@@ -65,7 +65,3 @@ def _move_bytes(target: Target, start: int, end: int) -> None:
         # The memory holds a half-precision parameter as float32.
         target.values.view(-1)[start // 4 : end // 4].copy_(source.view(torch.float32))
     release_pages(source)
-
-
-def _num_bytes(tensor: Tensor) -> int:
-    return tensor.numel() * tensor.element_size()

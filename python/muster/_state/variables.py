@@ -6,7 +6,7 @@ A process saves its own variables, and those that the first rank has announced, 
 import pickle
 from collections import deque
 from collections.abc import Callable, Mapping
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import torch
 from torch import Tensor
@@ -33,6 +33,19 @@ _MARGIN_BYTES = 32 << 10
 # The key of the record. Those of the other records are strings.
 _KEY = ("variables", 1)
 
+Kind = Literal[
+    "integer",
+    "real",
+    "label",  # A boolean, a string or None.
+    "temporary",  # A variable that a loop assigns first, and that the code after the loop does not read.
+    "collection",  # A container that changes in place.
+    "weights",  # A copy of the weights that the program may need after the loop.
+    "generator",  # The saved value is its state.
+    "items",  # A container whose tensors or arrays change in place.
+    "module",  # The saved value is a dict of its tensors.
+    "object",
+]
+
 
 class Entry(NamedTuple):
     """The last change of a variable. Checkpoints hold the fields in this order."""
@@ -40,11 +53,8 @@ class Entry(NamedTuple):
     # The prefix of the variable's namespace, and its key there.
     prefix: str
     key: str | int
-    # "integer", "real", "label" (a boolean or string), "temporary", "collection" (a container that changes in place),
-    # "weights" (a copy that the program may need after the loop), "generator" (its value is a state),
-    # "items" (a container whose tensors or arrays change in place), "module" (its value is a dict of its tensors), or
-    # "object".
-    kind: str
+    kind: Kind
+    # The encoded value before the loop, or `UNASSIGNED` or `SOME_OBJECT`.
     initial: bytes
     # Empty if the value cannot be saved.
     value: bytes
@@ -79,6 +89,7 @@ class SavedVariables:
     def __init__(self) -> None:
         # The number of completed steps. It stays 0 in a state that has no variables.
         self.step = 0
+        # The entries of this process, and those that the first rank has announced.
         self.own: dict[str, bytes] = {}
         self.of_first: dict[str, bytes] = {}
         # Runs when the entries were replaced by those of another step.
@@ -147,10 +158,12 @@ def decode_value(data: bytes, device: torch.device) -> Any:
     """Undo :func:`encode_value`. The tensors that were on a device are placed on ``device``."""
     value, placement, *dtype = loads(data)
     if dtype:
+        # A tensor without dimensions is stored as a number.
         value = torch.tensor(value, dtype=getattr(torch, dtype[0]), device="cpu")
     return place(value, placement, device)
 
 
 def _shrink(encoded: Mapping[str, bytes]) -> dict[str, bytes]:
+    """Return the entries without their large values."""
     large = {key: Entry.decode(data) for key, data in encoded.items() if len(data) > SMALL_BYTES}
     return {**encoded, **{key: entry._replace(value=b"").encode() for key, entry in large.items()}}
