@@ -93,7 +93,7 @@ class AdapterRun(Run):
         assert self.step == 0 < batch and not (step and step._is_inner_loop_pending)
         cursor = self._schedule.skip_to(0 if step is None else 1, batch, epoch, index)
         if step is not None:
-            step._progress = (cursor, *step._progress[1:])
+            step._progress = step._progress._replace(cursor=cursor)
 
     def record_stop(self) -> None:
         """End training after this step, and save that decision. Unlike with :meth:`stop`, every rank must call this."""

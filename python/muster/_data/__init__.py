@@ -2,7 +2,8 @@
 
 - ``phases``: the calls of ``Run.steps``, and the run's position in them. Each phase has one source.
 - ``sources``, ``sequential`` and ``stream_source``: one class for each kind of data, with a common interface.
-- ``samples`` and ``loader``: the sample order of a dataset and of a ``DataLoader``.
+- ``samples`` and ``loader``: the sample order of a dataset and of a ``DataLoader``. ``sampler_replay`` reproduces
+  that of a sampler that keeps state.
 - ``stream``: a position in sequential data. A ``reader`` reaches it through an ``opener``, which seeks if it can, or by
   ``skipping``. ``libraries`` has their own ways to seek, and ``rehearsal`` tries a takeover at the start,
   in ``isolation``.

@@ -49,19 +49,16 @@ class Bypass:
     def __init__(self, loader: object, base: DataLoader[Any]) -> None:
         self.base = base
         self._loader = loader
-        is_measured = has_own_iteration(loader) and not libraries.only_counts(loader)
-        self._layers = layers_of(loader) if is_measured else []
+        self._layers = layers_of(loader) if _needs_measuring(loader) else []
         self._settings = self._current_settings()
 
     @staticmethod
     def of(loader: object) -> "Bypass | None":
         """Return the bypass of a loader, or None if its batches may differ from those of a plain ``DataLoader``."""
         bases = bases_of(loader)
-        if not has_own_iteration(loader) or libraries.only_counts(loader):
-            return Bypass(loader, bases[0])
-        if len(bases) == 1 and _passes_on(loader, bases[0], _NUM_READ):
-            return Bypass(loader, bases[0])
-        return None
+        if _needs_measuring(loader) and not (len(bases) == 1 and _passes_on(loader, bases[0], _NUM_READ)):
+            return None
+        return Bypass(loader, bases[0])
 
     def check_settings(self) -> None:
         """Measure again if the program has changed a setting of the loader."""
@@ -88,14 +85,19 @@ class Bypass:
         ]
 
 
+def _needs_measuring(loader: object) -> bool:
+    return has_own_iteration(loader) and not libraries.only_counts(loader)
+
+
 def _passes_on(loader: Any, base: DataLoader[Any], num_read: int) -> bool:
+    """Return whether a loader yields just the batches of ``base``. The first ``num_read`` of them are really read."""
     # A forked process would take the batches of this one's workers.
     if LoaderState(loader).has_iterator():
         return False
     try:
-        own = call_in_process(lambda: _Trace(loader, base, num_read).of(lambda: loader))
+        own = call_in_process(lambda: _Trace(loader, base, num_read).digest(lambda: loader))
         plain = partial(pytorch.LOADER_ITERATOR.current(), base)
-        return bool(own and own == call_in_process(lambda: _Trace(loader, base, num_read).of(plain)))
+        return bool(own and own == call_in_process(lambda: _Trace(loader, base, num_read).digest(plain)))
     except RuntimeError:
         # The iteration may need a GPU, which a forked process cannot use. Training repeats any other error.
         return False
@@ -122,13 +124,15 @@ class _Trace:
         self._num_unread = num_read
         self._length = length_of(base) or _ASSUMED_LENGTH
         self._stand_ins: deque[_Fetched] = deque(maxlen=_NUM_READ)
+        # The batches that the `DataLoader` has produced, but the iteration has not yet yielded.
         self._pending: deque[_Fetched] = deque()
+        # Whether the iteration has used a tensor of a batch.
         self._is_examined = False
         self._digest = hashlib.sha256()
         # Dropping the last reference to the iterator of persistent workers would stop them.
         self._original_attributes = dict(vars(base))
 
-    def of(self, iterate: Callable[[], Iterable[Batch]]) -> bytes | None:
+    def digest(self, iterate: Callable[[], Iterable[Batch]]) -> bytes | None:
         """Return a digest of all that the iteration reads and draws, or None if it does more than pass on batches."""
         base = self._base
         if base.num_workers:
@@ -145,6 +149,7 @@ class _Trace:
         return None if state.has_new_values() else self._digest.digest()
 
     def _follow(self, iterate: Callable[[], Iterable[Batch]], epoch: int) -> bool:
+        """Add an epoch to the digest. Returns whether the iteration has only passed on its batches."""
         seed_for(0, epoch)
         pytorch.forget_workers(self._base)
         for layer in layers_of(self._loader):

@@ -32,6 +32,7 @@ class GeneratorSearch:
     """A search through attributes, containers, closures, and the global variables of the program's own code."""
 
     def __init__(self, owners: tuple[Any, ...]) -> None:
+        # The generators, by the path that has first reached them.
         self.generators: dict[str, Any] = {}
         # The depth and the attributes of each object.
         self.objects: list[tuple[int, dict[str, Any]]] = []

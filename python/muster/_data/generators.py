@@ -37,6 +37,7 @@ class OwnedGenerators:
         # Generators that start alike stay alike, because they may transform an image and its mask.
         first: dict[bytes, str] = {}
         self._seed_names = {path: first.setdefault(state, path) for path, state in self.states().items()}
+        # The paths of the generators that reading has drawn from in this process and epoch.
         self._drawn: set[str] = set()
         self._process_and_epoch = (os.getpid(), 0)
         # Whether a sample has drawn from `random` or NumPy, and whether one has done so without a seed of its own.
@@ -87,18 +88,19 @@ class OwnedGenerators:
         if len(positions) >= _MIN_LAZY_SAMPLES and not (self._draws_outside_torch or self._drawn):
             # Drawing a number shows a generator's position faster than reading its state does.
             self.seed(seed, *positions[0])
-            unused = [_draw_outside_torch(), _draw_outside_torch()]
+            first_draw = _draw_outside_torch()
+            second_draw = _draw_outside_torch()
             self.seed(seed, *positions[0])
             yield positions[0]
             rest = positions[1:]
-            self._draws_outside_torch = _draw_outside_torch() != unused[0]
+            self._draws_outside_torch = _draw_outside_torch() != first_draw
             if not self._draws_outside_torch:
                 for position in positions[1:-1]:
                     seed_torch(hash_keys((seed, *position)))
                     yield position
                 # The code that follows may draw from the last sample's generators.
                 rest = positions[-1:]
-                self._draws_outside_torch = self._has_missed_seed = _draw_outside_torch() != unused[1]
+                self._draws_outside_torch = self._has_missed_seed = _draw_outside_torch() != second_draw
         for position in rest:
             self.seed(seed, *position)
             yield position
@@ -132,7 +134,8 @@ class OwnedGenerators:
     def _search(self) -> None:
         search = GeneratorSearch(self._owners)
         self._generators = search.generators
-        self._watched = [fields for _, fields in sorted(search.objects, key=operator.itemgetter(0))[:_NUM_WATCHED]]
+        nearest_first = sorted(search.objects, key=operator.itemgetter(0))
+        self._watched = [fields for _, fields in nearest_first[:_NUM_WATCHED]]
         self._members = self._current_members()
 
     def _search_if_changed(self) -> None:

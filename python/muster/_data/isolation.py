@@ -13,10 +13,11 @@ from typing import Any
 import torch
 
 _WRITING = os.O_WRONLY | os.O_RDWR
+_STDERR = 2
 
 
 class Isolation:
-    """Create this before the fork, and call :meth:`enter` in the child."""
+    """The restrictions on a forked process. Create this before the fork, and call :meth:`enter` in the child."""
 
     def __init__(self) -> None:
         # The first access that was refused. The stream may have caught that error.
@@ -45,17 +46,18 @@ class Isolation:
         descriptors = list(_open_descriptors())
         nothing = os.open(os.devnull, os.O_RDWR)
         for descriptor, mode in descriptors:
-            if descriptor in self._positions and descriptor > 2:
+            if descriptor in self._positions and descriptor > _STDERR:
                 own = os.open(f"/proc/self/fd/{descriptor}", os.O_RDONLY)
                 os.lseek(own, self._positions[descriptor], os.SEEK_SET)
                 os.dup2(own, descriptor)
                 os.close(own)
-            elif descriptor != keep and (descriptor <= 2 or not (stat.S_ISCHR(mode) or stat.S_ISDIR(mode))):
+            elif descriptor != keep and (descriptor <= _STDERR or not (stat.S_ISCHR(mode) or stat.S_ISDIR(mode))):
                 os.dup2(nothing, descriptor)
 
     def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
         if event not in ("open", "os.remove", "os.rename") or isinstance(arguments[0], int):
             return
+        # These events start with a path. The arguments of `open` are a path, a mode and flags.
         path = os.fsdecode(arguments[0])
         flags = arguments[2] if event == "open" else _WRITING
         if flags & os.O_EXCL and not os.path.exists(path):

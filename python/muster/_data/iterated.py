@@ -4,7 +4,7 @@ import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from torch.utils.data import DataLoader, IterableDataset
 
@@ -25,11 +25,21 @@ from muster._types import Batch, SourceCursor
 from muster._warnings import warn
 
 
+class _Cursor(NamedTuple):
+    """The cursor of an :class:`IteratedSource`, which is stored as a plain tuple."""
+
+    epoch: int
+    # The step's index in the epoch.
+    step: int
+    # The reader's `Position`, as a plain tuple.
+    position: tuple[Any, ...]
+    origin: Origin
+
+
 class IteratedSource(Source):
     """A loader whose batches differ from those of a plain ``DataLoader``.
 
-    Its cursor is the epoch, the step's index in it, the reader's position and the loader's ``Origin``. It also
-    continues from the cursor of a source that has read the loader without its own iteration.
+    It also continues from the cursor of a source that has read the loader without its own iteration.
     """
 
     def __init__(self, loader: Any, accumulate: int, seed: int, limit: int | None) -> None:
@@ -64,9 +74,9 @@ class IteratedSource(Source):
         self._reader = self._create_reader()
 
     def has_read(self, epochs: float, number: int, cursor: SourceCursor) -> bool:
-        epoch, index, _, _ = self._parse(number, cursor)
+        at = self._parse(number, cursor)
         whole, fraction = divmod(epochs, 1)
-        return (epoch, index) >= (whole, fraction * (self._steps_per_epoch or 0))
+        return (at.epoch, at.step) >= (whole, fraction * (self._steps_per_epoch or 0))
 
     def can_continue(self, description: str | None, cursor: SourceCursor) -> bool:
         if description == self.description:
@@ -86,7 +96,7 @@ class IteratedSource(Source):
         )
 
     def cursor_at(self, number: int, epoch: int, index: int) -> SourceCursor:
-        return epoch, index, tuple(Position(index)), (epoch, {})
+        return tuple(_Cursor(epoch, index, tuple(Position(index)), origin=(epoch, {})))
 
     def seek(self, number: int, cursor: SourceCursor) -> BatchPosition:
         self._epoch, self._index, position, self._origin = self._parse(number, cursor)
@@ -96,7 +106,7 @@ class IteratedSource(Source):
         # The position comes from another source or from a trainer's checkpoint, whose epochs may have been longer.
         if self._index and self._position.digest is None and not self._read_step().elements:
             return self.seek(number, self.cursor_at(number, self._epoch + 1, index=0))
-        return _Position(self._epoch, self._index, self)
+        return _LazyBatchPosition(self._epoch, self._index, self)
 
     def batches(self) -> list[Batch]:
         """Return the batches of the selected step."""
@@ -133,8 +143,8 @@ class IteratedSource(Source):
                 f" {position.epoch + 1}; it must yield the same batches in every process, so give its generators a"
                 " seed, and draw random numbers in only one of its threads"
             )
-        cursor = reports[0][1]
-        return cursor, cursor[0] > position.epoch
+        _, cursor = reports[0]
+        return cursor, _Cursor(*cursor).epoch > position.epoch
 
     def watched_objects(self) -> list[object]:
         bases = [base for base in bases_of(self._loader) if not isinstance(base.dataset, IterableDataset)]
@@ -166,20 +176,21 @@ class IteratedSource(Source):
                 self._steps_per_epoch, "pass a plain DataLoader, or a muster.Stream that can seek"
             )
         # All ranks adopt the first shard's cursor.
-        report = digest, None if shard else self._next_cursor()
+        report = digest, None if shard else tuple(self._next_cursor())
         return ShardData(micro_batches, digest_of([digest, shard]), report)
 
-    def _next_cursor(self) -> SourceCursor:
+    def _next_cursor(self) -> _Cursor:
         if not self.ends_epoch():
-            return self._epoch, self._index + 1, tuple(self._read_step().following), self._iteration.origin
+            return _Cursor(self._epoch, self._index + 1, tuple(self._read_step().following), self._iteration.origin)
         assert self._iteration.following is not None
         epoch, origin = self._iteration.following
-        if origin[0] < epoch:
+        origin_epoch, _ = origin
+        if origin_epoch < epoch:
             self._warn_once(
                 f"{self._name} keeps an iterator or a large value from one epoch to the next, so a restarted process"
                 " has to read the earlier epochs again"
             )
-        return epoch, 0, tuple(START), origin
+        return _Cursor(epoch, 0, tuple(START), origin)
 
     def _read_step(self) -> Portion:
         if self._step is None:
@@ -195,16 +206,21 @@ class IteratedSource(Source):
     def _open(self) -> Iterator[Batch]:
         return self._iteration.read(self._epoch, self._origin)
 
-    def _parse(self, number: int, cursor: SourceCursor) -> tuple[int, int, tuple[Any, ...], Origin]:
+    def _parse(self, number: int, cursor: SourceCursor) -> _Cursor:
         """Return the cursor in the form of this source."""
         if cursor is None or isinstance(cursor, bytes):
             # The earliest cursors of a `LoaderSource` have only a digest.
             epoch, index = divmod(number, self._steps_per_epoch or number + 1)
-        elif not isinstance(cursor[-1], tuple):
-            epoch, index = cursor[1:] if isinstance(cursor[0], bytes) else cursor[:2]
+        elif isinstance(cursor[-1], tuple):
+            # Only this source's cursor ends with a tuple.
+            return _Cursor(*cursor)
+        elif isinstance(cursor[0], bytes):
+            # The cursor of a `LoaderSource`.
+            _, epoch, index = cursor
         else:
-            return cursor
-        return self.cursor_at(number, epoch, index)
+            # The cursor of an `IterableSource`.
+            epoch, index, *_ = cursor
+        return _Cursor(*self.cursor_at(number, epoch, index))
 
     def _bypassing_source(self) -> Source:
         base: DataLoader[Any] = self._base
@@ -227,7 +243,7 @@ class IteratedSource(Source):
             warn(message, kind="speed")
 
 
-class _Position(BatchPosition):
+class _LazyBatchPosition(BatchPosition):
     """A position that reads its step on demand, so that the loader sees what the program sets before the inner loop."""
 
     def __init__(self, epoch: int, index: int, source: IteratedSource) -> None:

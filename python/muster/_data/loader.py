@@ -25,6 +25,7 @@ from muster._data.samples import (
 )
 from muster._internals import pytorch
 from muster._random import seed_for
+from muster._types import Batch
 
 
 class Epoch:
@@ -65,8 +66,8 @@ class Batches:
         self.seed = seed
         self._reads_all = reads_all
         self._owned = OwnedGenerators(loader.dataset, loader.collate_fn)
-        # Returns a function that undoes later reads. Only a dataset with a cursor needs that.
-        self.save_dataset: Callable[[], Callable[[], None]] = lambda: lambda: None
+        # Set for a dataset with a cursor. It returns a function that undoes the reads since the call.
+        self.save_dataset: Callable[[], Callable[[], None]] | None = None
         self._is_batched = loader.batch_sampler is not None
         self._sampler: Any = index_sampler(loader)
         self._samplers = unwrap_all(self._sampler)
@@ -102,25 +103,27 @@ class Batches:
             self._epochs[number] = self._sample_epoch(number)
         return self._epochs[number]
 
-    def read(self, batch: int) -> Any:
+    def read(self, batch: int) -> Batch:
         """Return a whole batch of the first epoch."""
         starts = self.epoch(0).starts
         return self.read_at([(0, offset) for offset in range(starts[batch], starts[batch + 1])])
 
-    def read_at(self, positions: list[tuple[int, int]]) -> Any:
+    def read_at(self, positions: list[tuple[int, int]]) -> Batch:
         """Collate the samples at ``(epoch, offset)`` pairs of one epoch, identically in every process."""
-        restore_dataset = self.save_dataset()
+        epoch, _ = positions[0]
+        restore_dataset = self.save_dataset() if self.save_dataset else None
 
-        def read() -> Any:
+        def read() -> Batch:
             # This function may be called twice.
-            restore_dataset()
-            return self._read_at(positions)
+            if restore_dataset:
+                restore_dataset()
+            return self._read_at(epoch, positions)
 
-        return self._owned.read(positions[0][0], read)
+        return self._owned.read(epoch, read)
 
-    def _read_at(self, positions: list[tuple[int, int]]) -> Any:
+    def _read_at(self, epoch: int, positions: list[tuple[int, int]]) -> Batch:
         dataset = self.loader.dataset
-        indices = self.epoch(positions[0][0]).indices
+        indices = self.epoch(epoch).indices
         with single_threaded():
             if self._is_batched and (fetch := pytorch.replaced_fetcher(self.loader)):
                 self._owned.seed(self.seed, *positions[0])
@@ -189,7 +192,9 @@ class LoaderPlan:
         self.steps_per_epoch = math.ceil(batches.max_batches / accumulate)
         self.read_at = batches.read_at
         self._epoch: int | None = None
-        self._order_digest: tuple[Epoch | None, bytes] = None, b""
+        # The last result of `order_digest`, and its epoch.
+        self._order_digest = b""
+        self._digested_epoch: Epoch | None = None
 
     def batch_position(self, step: int) -> BatchPosition:
         """Return the position of a step in its epoch."""
@@ -212,20 +217,22 @@ class LoaderPlan:
     def order_digest(self, step: int) -> bytes:
         """Return a digest of the samples of each step in a step's epoch, however they are divided into batches."""
         epoch = self._epoch_of(step)
-        if self._order_digest[0] is not epoch:
+        if self._digested_epoch is not epoch:
             starts = epoch.starts[:: self._accumulate]
             # With `drop_last`, the samples of an incomplete step depend on the batch size.
             if starts[-1] != epoch.starts[-1] and not getattr(self.batches.loader.batch_sampler, "drop_last", False):
                 starts.append(epoch.starts[-1])
-            self._order_digest = epoch, epoch.digest_with(starts)
-        return self._order_digest[1]
+            self._order_digest = epoch.digest_with(starts)
+            self._digested_epoch = epoch
+        return self._order_digest
 
     def batch_digests(self, step: int) -> list[bytes]:
         """Return the values of ``Epoch.digest`` for all batch sizes that give the same steps."""
         epoch = self._epoch_of(step)
         length = len(epoch.indices)
         step_size = self._accumulate * epoch.starts[1]
-        if list(epoch.starts[: -1 : self._accumulate]) != list(range(0, length, step_size)):
+        has_equal_steps = list(epoch.starts[: -1 : self._accumulate]) == list(range(0, length, step_size))
+        if not has_equal_steps:
             return [epoch.digest]
         return [epoch.digest, *(epoch.digest_with([*range(0, length, size), length]) for size in _divisors(step_size))]
 

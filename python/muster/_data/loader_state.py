@@ -25,6 +25,7 @@ from muster._scan.generators import GENERATORS, GLOBAL_GENERATORS, generator_sta
 from muster._scan.graph import MISSING
 from muster._serialize import dumps, loads
 
+# Cursors hold these three types, so they are plain tuples.
 # The number of an object among those of a loader, and the name of its attribute.
 Key = tuple[int, str]
 # Whether the iteration assigns an attribute rather than changing it in place, and the serialized value. That is empty
@@ -35,7 +36,8 @@ Origin = tuple[int, dict[Key, Record]]
 
 _CONTAINERS = (list, dict, set, deque)
 _ARRAYS = (Tensor, numpy.ndarray)
-_VALUES = (type(None), int, float, str, bytes, tuple, numpy.generic, *_CONTAINERS, *_ARRAYS, *GENERATORS)
+_MUTABLE = (*_CONTAINERS, *_ARRAYS, *GENERATORS)
+_VALUES = (type(None), int, float, str, bytes, tuple, numpy.generic, *_MUTABLE)
 
 # Every step saves the records.
 _MAX_BYTES = 16 << 10
@@ -52,6 +54,7 @@ class LoaderState:
         samplers = [part for base in bases for part in unwrap_all(index_sampler(base))]
         held = [value for layer in layers for value in instance_dict(layer).values() if _is_helper(value)]
         self._parts = list({id(part): part for part in (*layers, *datasets, *samplers, *held)}.values())
+        # These sets have the `id` of each member.
         self._layers = set(map(id, layers))
         self._datasets = set(map(id, datasets))
         self._samplers = set(map(id, samplers)) - self._datasets
@@ -59,20 +62,29 @@ class LoaderState:
         self._initial = self._copies()
         # The values at the start of the current pass.
         self._start = self._initial
-        self.origin: Origin = (0, {})
+        self._origin_epoch = 0
+        self._records: dict[Key, Record] = {}
+
+    @property
+    def origin(self) -> Origin:
+        """The value from which another process can start the current epoch."""
+        return self._origin_epoch, dict(self._records)
 
     def restore(self, origin: Origin) -> None:
         """Give the attributes the values with which the epoch of ``origin`` began."""
         epoch, records = origin
-        later: dict[Key, Record] = {key: (is_assigned, None) for key, (is_assigned, _) in self.origin[1].items()}
+        # The attributes that only later epochs have changed return to their initial values.
+        later: dict[Key, Record] = {key: (is_assigned, None) for key, (is_assigned, _) in self._records.items()}
         for key, record in {**later, **records}.items():
             self._load(key, record)
             self._exempt(key)
-        self.origin = epoch, dict(records)
+        self._origin_epoch = epoch
+        self._records = dict(records)
 
     def begin_pass(self, origin: Origin) -> None:
         """Start to look for changes. The attributes must be those that follow from ``origin``."""
-        self.origin = origin[0], dict(origin[1])
+        self._origin_epoch, records = origin
+        self._records = dict(records)
         self._start = self._copies()
 
     @contextmanager
@@ -85,19 +97,19 @@ class LoaderState:
             value = after.get(key, MISSING)
             if before.get(key, MISSING) is not value:
                 self._record(key, is_assigned=True)
-            elif key not in self.origin[1] and _is_small(value) and self._has_changed_in_place(key, value):
+            elif key not in self._records and _is_small(value) and self._has_changed_in_place(key, value):
                 self._record(key, is_assigned=False)
 
     def end_pass(self, epoch: int, has_spent_iterators: bool) -> Origin:
         """Return the origin of the epoch after ``epoch``. It is an earlier one if some attribute cannot be saved."""
         attributes = self._attributes()
         for key, value in attributes.items():
-            if key not in self.origin[1] and self._has_changed_in_place(key, value):
+            if key not in self._records and self._has_changed_in_place(key, value):
                 self._record(key, is_assigned=False)
         if self.has_iterator() and not has_spent_iterators:
             return self.origin
         records: dict[Key, Record] = {}
-        for key, (is_assigned, _) in self.origin[1].items():
+        for key, (is_assigned, _) in self._records.items():
             # Any other object, such as a thread or a queue, belongs to a single pass.
             if (value := attributes.get(key, MISSING)) is MISSING or isinstance(value, _VALUES):
                 if (data := self._serialize(key, value)) is None:
@@ -108,7 +120,7 @@ class LoaderState:
 
     def has_iterator(self) -> bool:
         """Return whether a layer holds an iterator, whose position may outlast an epoch."""
-        values = [value for key, value in self._attributes().items() if id(self._parts[key[0]]) in self._layers]
+        values = [value for key, value in self._attributes().items() if self._owner_id(key) in self._layers]
         values += [item for value in values if type(value) in (list, tuple) and _is_small(value) for item in value]
         values += [item for value in values if type(value) is dict and _is_small(value) for item in value.values()]
         iterators = [value for value in values if isinstance(value, Iterator) and not isinstance(value, io.IOBase)]
@@ -119,8 +131,12 @@ class LoaderState:
         return any(
             isinstance(value, _VALUES) and not is_unchanged(self._start.get(key, MISSING), value)
             for key, value in self._attributes().items()
-            if id(self._parts[key[0]]) not in self._samplers
+            if self._owner_id(key) not in self._samplers
         )
+
+    def _owner_id(self, key: Key) -> int:
+        number, _ = key
+        return id(self._parts[number])
 
     def _attributes(self) -> dict[Key, Any]:
         found = {}
@@ -144,7 +160,7 @@ class LoaderState:
 
     def _copy(self, key: Key, value: Any) -> Any:
         """Copy a value that the iteration might change in place, unless it may be as large as the data."""
-        part = id(self._parts[key[0]])
+        part = self._owner_id(key)
         if part in self._samplers or isinstance(value, GENERATORS):
             return copy_attribute(value)
         # The program may change the containers of the other objects at any time.
@@ -155,22 +171,21 @@ class LoaderState:
         return copy_attribute(value) if isinstance(value, _ARRAYS) and value.ndim == 1 else value
 
     def _has_changed_in_place(self, key: Key, value: object) -> bool:
-        return isinstance(value, (*_CONTAINERS, *_ARRAYS, *GENERATORS)) and not is_unchanged(
-            self._start.get(key, value), value
-        )
+        return isinstance(value, _MUTABLE) and not is_unchanged(self._start.get(key, value), value)
 
     def _record(self, key: Key, is_assigned: bool) -> None:
-        records = self.origin[1]
-        if key in records:
-            records[key] = is_assigned, records[key][1]
+        if key in self._records:
+            _, data = self._records[key]
+            self._records[key] = is_assigned, data
             return
-        records[key] = is_assigned, self._serialize(key, self._start.get(key, MISSING))
+        self._records[key] = is_assigned, self._serialize(key, self._start.get(key, MISSING))
         self._exempt(key)
 
     def _exempt(self, key: Key) -> None:
         """Keep the checks for unsaved attributes from naming one that this class restores."""
+        number, name = key
         with suppress(AttributeError):
-            declare_local(self._parts[key[0]], key[1], LOCAL_DECLARATION)
+            declare_local(self._parts[number], name, LOCAL_DECLARATION)
 
     def _serialize(self, key: Key, value: Any) -> bytes | None:
         if value is MISSING:
@@ -188,8 +203,8 @@ class LoaderState:
 
     def _load(self, key: Key, record: Record) -> None:
         is_assigned, data = record
-        attributes: dict[str, Any] = instance_dict(self._parts[key[0]])
-        name = key[1]
+        number, name = key
+        attributes: dict[str, Any] = instance_dict(self._parts[number])
         value = self._copy(key, self._initial.get(key, MISSING))
         if data is not None and isinstance(value, GENERATORS):
             set_generator_state(value, loads(data))

@@ -92,7 +92,7 @@ class Opener:
         needs_start = parameter is not None and (start > 0 or parameter.default is parameter.empty)
         self.stream = self._open_stream(start=start) if needs_start else self._open_stream()
         if self.stream is not previous:
-            self._inspect()
+            self._find_way_to_seek()
         if self._stateful is not previous_stateful:
             self._initial_state = self.state(verify=True) if self.has_state else None
         if not libraries.sets_own_epoch(self.stream):
@@ -145,7 +145,7 @@ class Opener:
         if epoch:
             self._generators.seed_only(self._drawn, *self.keys, epoch)
 
-    def _inspect(self) -> None:
+    def _find_way_to_seek(self) -> None:
         stream = self.stream
         self._stateful = stream if _has_state_dict(stream) else None
         self._counted = (stream, 1) if libraries.is_counted(stream) else None

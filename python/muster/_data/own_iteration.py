@@ -52,8 +52,7 @@ class OwnIteration:
     @property
     def origin(self) -> Origin:
         """The value from which another process can start the current epoch."""
-        epoch, records = self._state.origin
-        return epoch, dict(records)
+        return self._state.origin
 
     def select(self, epoch: int) -> None:
         """Prepare the datasets for an epoch."""
@@ -69,9 +68,11 @@ class OwnIteration:
         if self.following != (epoch, origin):
             self.close()
             self._state.restore(origin)
-            if origin[1] and self._selected is not None:
+            origin_epoch, records = origin
+            if records and self._selected is not None:
+                # Restoring the attributes may have undone `select`, so it must run again.
                 self._selected = -1
-            for earlier in range(origin[0], epoch):
+            for earlier in range(origin_epoch, epoch):
                 for _ in self._iterate(earlier, origin):
                     pass
                 assert self.following is not None
@@ -112,9 +113,10 @@ class OwnIteration:
         finally:
             with reading():
                 batches.close()
-        following = self._state.end_pass(epoch, gate.has_spent_iterators())
-        self.following = epoch + 1, following
-        if following[0] > epoch:
+        next_origin = self._state.end_pass(epoch, gate.has_spent_iterators())
+        self.following = epoch + 1, next_origin
+        origin_epoch, _ = next_origin
+        if origin_epoch > epoch:
             self._remove_gate()
 
     def _own_batches(self) -> Generator[Batch, None, None]:
@@ -156,6 +158,7 @@ class _Gate:
         self._condition = threading.Condition()
         self._is_open = self._is_removed = False
         self._keys: tuple[int, ...] = ()
+        # The numbers of iterators that this pass has created, and of all iterators that have not ended.
         self._num_created = self._num_unspent = 0
         _Gate._all.append(self)
 

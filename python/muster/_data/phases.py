@@ -3,7 +3,7 @@
 import struct
 from collections.abc import Callable, Generator, Iterator, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, NamedTuple, TypeVar
 
 from torch.utils.data import IterableDataset
 
@@ -109,12 +109,22 @@ class Phase:
 
     def can_continue(self, description: str, cursor: SourceCursor) -> bool:
         """Return whether this phase can continue from the cursor of a phase with this description."""
-        has_rounds = description.endswith(self._suffix)
-        return has_rounds and self.source.can_continue(description.removesuffix(self._suffix), cursor)
+        has_same_rounds = description.endswith(self._suffix)
+        return has_same_rounds and self.source.can_continue(description.removesuffix(self._suffix), cursor)
 
     @property
     def _suffix(self) -> str:
         return f", {len(self.rounds)} rounds" if len(self.rounds) > 1 else ""
+
+
+class StepProgress(NamedTuple):
+    """The effect of a step on the position in the data. It is known once all shards have been read."""
+
+    # The cursor after the step's batch.
+    cursor: SourceCursor = None
+    num_samples: int = 0
+    ends_epoch: bool = False
+    is_last_round: bool = False
 
 
 class PhaseSchedule:
@@ -192,6 +202,7 @@ class PhaseSchedule:
         saved = self._position.get("source")
         is_plain = isinstance(phase.source, DatasetSource) and len(phase.rounds) == 1
         is_same = saved == phase.description or (saved is not None and phase.can_continue(saved, self._cursor))
+        # A run on a plain dataset saves no description.
         if step > self._start and not is_same and not (saved is None and is_plain):
             if isinstance(phase.source, LoaderSource):
                 # The description is stored in checkpoints, and does not name the batch size.
@@ -241,17 +252,17 @@ class PhaseSchedule:
         batch, round_number = divmod(step - self._start, len(phase.rounds))
         return phase, phase.source.seek(batch, self._cursor), round_number
 
-    def record_step(self, cursor: SourceCursor, num_samples: int, ends_epoch: bool, is_last_round: bool) -> None:
+    def record_step(self, progress: StepProgress) -> None:
         """Move the position past the selected step."""
         if self.plain_dataset:
             return
         self._position["source"] = self.phases[self.number].description
-        if is_last_round:
-            samples = self._position.get("samples", 0) + num_samples
+        if progress.is_last_round:
+            samples = self._position.get("samples", 0) + progress.num_samples
             epochs = self._position.get("epochs", 0)
-            if ends_epoch:
+            if progress.ends_epoch:
                 epochs += 1
-            self._position.update(cursor=cursor, samples=samples, epochs=epochs)
+            self._position.update(cursor=progress.cursor, samples=samples, epochs=epochs)
 
     def trailer(self, seed: int) -> bytes:
         """Return the last bytes of the saved state, which ``muster ledger --verify`` reads to audit the samples."""

@@ -64,6 +64,7 @@ class _Reader:
         self._initialize = initialize
         self._arrivals = arrivals
         self._gpu = gpu
+        # The batches that were requested, but have not been collected.
         self.keys: deque[BatchKey] = deque()
         # Crashes since the last batch was received from this reader.
         self.num_crashes = 0
@@ -201,13 +202,12 @@ class Prefetcher:
     def read(self, step: int, shard: int) -> Any:
         """Return the batch for a shard of a step."""
         key = (step, shard)
-        keys = [key, *islice(self._predict_next(step, shard), _PREFETCH_DEPTH * len(self._readers))]
-        self._ready = {key: batch for key, batch in self._ready.items() if key in keys}
-        known = {*self._ready, *(key for reader in self._readers for key in reader.keys)}
-        for candidate in keys:
+        wanted = [key, *islice(self._predict_next(step, shard), _PREFETCH_DEPTH * len(self._readers))]
+        self._ready = {each: batch for each, batch in self._ready.items() if each in wanted}
+        known = {*self._ready, *(queued for reader in self._readers for queued in reader.keys)}
+        for candidate in wanted:
             reader = min(self._readers, key=lambda reader: len(reader.keys))
-            # Always queue the requested batch, even if every reader is busy with a wrong
-            # prediction.
+            # Always queue the requested batch, even if every reader is busy with a wrong prediction.
             if candidate not in known and (candidate == key or len(reader.keys) < _PREFETCH_DEPTH):
                 reader.request(candidate)
         while key not in self._ready or not self._arrivals.empty():

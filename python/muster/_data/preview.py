@@ -76,7 +76,9 @@ def call_in_process(
     function: Callable[[], Any], sockets: Sequence[socket] = (), initialize: Callable[[int, int], None] | None = None
 ) -> Any:
     """Call a function in a forked process, which closes ``sockets``. Its exceptions become a ``RuntimeError``."""
-    with closing(Prefetcher(SingleCall(function), 1, 1, 1, sockets, initialize)) as worker:
+    call = SingleCall(function)
+    worker = Prefetcher(call, num_readers=1, num_shards=1, total_steps=1, sockets=sockets, initialize=initialize)
+    with closing(worker):
         return worker.read(step=0, shard=0)
 
 

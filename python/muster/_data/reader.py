@@ -71,11 +71,15 @@ class Reader:
         self._is_repeatable = is_repeatable
         self._has_failed_to_seek = self._has_warned_of_cost = False
         self._elements: Iterator[Sample] = iter(())
-        self._has_workers = self._omits_buffer = self._lacks_state = False
+        # Whether other processes read the open stream ahead, and whether its state leaves out a shuffle buffer.
+        self._has_workers = self._omits_buffer = False
+        # Whether the stream's state could not be saved at the last chunk.
+        self._lacks_state = False
         # The epoch of `_elements`, or None if they cannot be used.
         self._epoch: int | None = None
         self._opened_at = START
-        self._num_read = 0
+        # The number of the chunk that `_elements` yields next.
+        self._next_chunk = 0
         # The chunks from the last position on, by number.
         self._chunks: dict[int, _Chunk] = {}
         # The epoch and digest of the first chunk that this process has read from the start of an epoch.
@@ -123,7 +127,7 @@ class Reader:
         self._open(0, position)
         return self._next_elements(keep=True)
 
-    def sample(self, keys: tuple[int, ...]) -> list[Sample]:
+    def read_with_seeds(self, keys: tuple[int, ...]) -> list[Sample]:
         """Return the first chunk that the stream yields with other seeds. The next read opens it again."""
         own_keys = self.opener.keys
         self.opener.keys = keys
@@ -136,9 +140,9 @@ class Reader:
 
     def insert(self, number: int, elements: list[Sample]) -> None:
         """Add elements to the stream, before a chunk that has been read."""
-        later = [self._chunks.pop(each).elements for each in range(number, self._num_read)]
+        later = [self._chunks.pop(each).elements for each in range(number, self._next_chunk)]
         self._elements = chain(elements, *later, self._elements)
-        self._num_read = number
+        self._next_chunk = number
 
     def stop_seeking(self) -> None:
         """Reach positions by skipping from now on, because the stream's way to seek has yielded other data."""
@@ -153,7 +157,7 @@ class Reader:
     def warn_of_cost(self, num_steps: int | None, advice: str) -> None:
         """Say once what a failure after that many steps will cost, if the stream can only be skipped."""
         num_steps = num_steps or _ASSUMED_STEPS
-        if not (self._has_warned_of_cost or self.seeks) and (cost := self._skip_cost.of(num_steps)):
+        if not (self._has_warned_of_cost or self.seeks) and (cost := self._skip_cost.describe(num_steps)):
             self._has_warned_of_cost = True
             warn(
                 f"{self.opener.name} cannot seek, so after a failure the job waits while its used data is read again:"
@@ -171,7 +175,7 @@ class Reader:
         number = position.chunk
         is_open = epoch == self._epoch
         if not (is_open and number in self._chunks):
-            if not is_open or number < self._num_read or (number > self._num_read and self.seeks):
+            if not is_open or number < self._next_chunk or (number > self._next_chunk and self.seeks):
                 self._reopen(epoch, position)
             self._skip_to(number)
         if position.digest is None or self._chunk(number).position.digest == position.digest:
@@ -191,11 +195,11 @@ class Reader:
         first = self._chunk(0)
         self._chunks = {number: _Chunk(first.position._replace(chunk=number), first.elements)}
         self._elements = iter(())
-        self._num_read = number + 1
+        self._next_chunk = number + 1
 
     def _reopen(self, epoch: int, position: Position) -> None:
         """Open the stream at a position if it can seek there, and otherwise at its start."""
-        if position.chunk and self._may_seek and (position.state is not None or self.seeks or not self._num_read):
+        if position.chunk and self._may_seek and (position.state is not None or self.seeks or not self._next_chunk):
             if self._try_to_seek(epoch, position):
                 return
             if self._may_seek:
@@ -207,7 +211,7 @@ class Reader:
         """Open the stream. Returns whether it is at the position, or at its start because it has no way to seek."""
         try:
             self._open(epoch, position)
-            if not self._num_read:
+            if not self._next_chunk:
                 return True
             is_expected = position.digest in (None, self._chunk(position.chunk).position.digest)
         except Exception as error:
@@ -217,10 +221,12 @@ class Reader:
         return self._may_seek and (is_expected or not self.is_exact)
 
     def _skip_to(self, number: int) -> None:
-        for chunk in showing_progress(range(self._num_read, number), self.opener.name):
-            if not (self._next_elements(keep=False) if chunk else self._chunk(0).elements):
+        for chunk in showing_progress(range(self._next_chunk, number), self.opener.name):
+            # The first chunk is kept, because `_check_repeatable` needs its digest.
+            elements = self._chunk(0).elements if chunk == 0 else self._next_elements(keep=False)
+            if not elements:
                 break
-        self._num_read = max(self._num_read, number)
+        self._next_chunk = max(self._next_chunk, number)
 
     def _collect(self, position: Position, count: int) -> Portion:
         elements: list[Sample] = []
@@ -275,7 +281,7 @@ class Reader:
             self._read_seeded(epoch, chunk=0, count=num_early, keep=False)
             reached += num_early
         self._epoch = epoch
-        self._num_read = reached // self.chunk_size
+        self._next_chunk = reached // self.chunk_size
         self._opened_at = position if reached else START
         self._chunks = {}
         self._omits_buffer = libraries.omits_buffer(self.opener.stream)
@@ -284,7 +290,7 @@ class Reader:
     def _chunk(self, number: int) -> _Chunk:
         """Return a chunk that is kept, or read the next one."""
         if number not in self._chunks:
-            assert number == self._num_read and self._epoch is not None
+            assert number == self._next_chunk and self._epoch is not None
             state = None
             if number == self._opened_at.chunk:
                 # A stream may not apply a loaded state until its next element is read.
@@ -296,7 +302,7 @@ class Reader:
             began = time.monotonic()
             elements = self._next_elements(keep=True)
             self._skip_cost.record(began, is_read_ahead=self._has_workers)
-            digest = digest_of(elements)[:8] if elements else b""
+            digest = chunk_digest(elements) if elements else b""
             self._chunks[number] = _Chunk(Position(number, digest, state), elements)
             if not number and self._first_chunk is None:
                 self._first_chunk = self._epoch, digest
@@ -306,9 +312,9 @@ class Reader:
         assert self._epoch is not None
         size = self.chunk_size
         if self._limit is not None:
-            size = max(0, min(size, self._limit - self._num_read * size))
-        self._num_read += 1
-        elements = self._read_seeded(self._epoch, self._num_read - 1, size, keep)
+            size = max(0, min(size, self._limit - self._next_chunk * size))
+        self._next_chunk += 1
+        elements = self._read_seeded(self._epoch, self._next_chunk - 1, size, keep)
         return elements[: len(elements) - len(elements) % self._multiple]
 
     def _read_seeded(self, epoch: int, chunk: int, count: int, keep: bool) -> list[Sample]:
@@ -328,6 +334,11 @@ class Reader:
             ) from error
         warn(f"{problem}; opening it again in {delay_s:g} s", kind="speed")
         time.sleep(delay_s)
+
+
+def chunk_digest(elements: list[Sample]) -> bytes:
+    """Return the digest that a ``Position`` has for a chunk with elements."""
+    return digest_of(elements)[:8]
 
 
 def _is_transient(error: BaseException | None) -> bool:

@@ -19,7 +19,7 @@ from muster._data import libraries
 from muster._data.contents import digest_of
 from muster._data.isolation import Isolation
 from muster._data.prefetch import exit_with_parent
-from muster._data.reader import Reader
+from muster._data.reader import Reader, chunk_digest
 from muster._data.samples import count_samples, unwrap_all
 from muster._data.stream import START, Position
 from muster._types import Sample
@@ -50,7 +50,7 @@ def rehearse(reader: Reader, are_elements_batches: bool) -> bool:
         try:
             if _seeks_exactly(reader, fork, first.following):
                 return False
-            _compare(reader, fork, first.elements)
+            _diagnose(reader, fork, first.elements)
         except _UnreadableError as error:
             if was_exact and not _loads_state_exactly(reader, first.following):
                 warn(
@@ -67,16 +67,16 @@ def _seeks_exactly(reader: Reader, fork: "_Fork", second: Position) -> bool:
     if not reader.seeks:
         return False
     with suppress(_UnreadableError):
-        return digest_of(fork.read(second))[:8] == second.digest
+        return chunk_digest(fork.read(second)) == second.digest
     return False
 
 
 def _loads_state_exactly(reader: Reader, second: Position) -> bool:
     """Rehearse in this process, as a loader that pins its memory needs once CUDA is in use."""
-    return reader.opener.has_state and reader.seeks and digest_of(reader.read_chunk_anew(second))[:8] == second.digest
+    return reader.opener.has_state and reader.seeks and chunk_digest(reader.read_chunk_anew(second)) == second.digest
 
 
-def _compare(reader: Reader, fork: "_Fork", first: list[Sample]) -> None:
+def _diagnose(reader: Reader, fork: "_Fork", first: list[Sample]) -> None:
     """Find out why seeking has not led to the second chunk: the stream is not exact, or it cannot seek."""
     starts_over = digest_of(first) in map(digest_of, fork.chunks)
     if reader.is_exact:
@@ -115,7 +115,10 @@ def _hand_back(reader: Reader, chunks: list[list[Sample]], are_elements_batches:
 def _sample_digests(elements: list[Sample], are_batches: bool) -> Iterator[bytes]:
     for element in elements:
         size = count_samples(element) if are_batches else None
-        yield from (digest_of(_row(element, row, size)) for row in range(size)) if size else [digest_of(element)]
+        if size:
+            yield from (digest_of(_row(element, row, size)) for row in range(size))
+        else:
+            yield digest_of(element)
 
 
 def _row(batch: Any, row: int, size: int) -> object:
@@ -155,6 +158,7 @@ class _Fork:
             chunk = pickle.loads(self._connection.recv_bytes())
         except (EOFError, OSError):
             raise _UnreadableError("it did not answer") from None
+        # A string describes an error.
         if isinstance(chunk, str) or not (chunk or position.chunk):
             raise _UnreadableError(chunk or "it got no batch")
         self.chunks.append(chunk)

@@ -73,9 +73,10 @@ class SamplerReplay:
     def _assign(self, state: _State) -> None:
         for sampler, values in zip(self._samplers, state, strict=True):
             for key, value in values.items():
-                vars(sampler)[key] = value
                 if value is MISSING:
-                    del vars(sampler)[key]
+                    vars(sampler).pop(key, None)
+                else:
+                    vars(sampler)[key] = value
 
 
 def name_of(samplers: Sequence[object], dataset: object) -> str:

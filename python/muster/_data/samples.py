@@ -49,18 +49,20 @@ class IndexedDataset:
         self._seed = seed
         self._generators = OwnedGenerators(dataset)
 
-    def read_at(self, positions: list[tuple[int, int]]) -> Any:
+    def read_at(self, positions: list[tuple[int, int]]) -> Batch:
         """Collate the samples at ``(epoch, index)`` pairs as a ``DataLoader`` would, identically in every process."""
         dataset: Any = self.dataset
+        # The indices in the dataset that the subsets wrap.
         inner = [index for _, index in positions]
         while type(dataset) is Subset:
             inner = [dataset.indices[index] for index in inner]
             dataset = dataset.dataset
         if type(dataset) is TensorDataset:
             return [tensor[inner] for tensor in dataset.tensors]
-        return self._generators.read(positions[0][0], lambda: self._read(dataset, inner, positions))
+        first_epoch, _ = positions[0]
+        return self._generators.read(first_epoch, lambda: self._read(dataset, inner, positions))
 
-    def _read(self, dataset: Any, inner: list[int], positions: list[tuple[int, int]]) -> Any:
+    def _read(self, dataset: Any, inner: list[int], positions: list[tuple[int, int]]) -> Batch:
         with single_threaded():
             # A sample's randomness depends only on the run's seed, the epoch and the index.
             seeded = self._generators.seed_each(self._seed, positions)
@@ -112,7 +114,7 @@ class Samples(IndexedDataset):
             self._orders[epoch] = torch.randperm(self.length, generator=generator).tolist()
         return self._orders[epoch]
 
-    def read(self, step: int, shard: int, num_shards: int) -> Any:
+    def read(self, step: int, shard: int, num_shards: int) -> Batch:
         """Return the batch for a shard of a step."""
         return self.read_at(self.positions(step, shard, num_shards))
 

@@ -45,9 +45,14 @@ class Cursor(NamedTuple):
     # The serialized state at which each stream's epoch has started, after `Run.start_at`.
     origins: Sequence[bytes | None] | None = None
 
+    @staticmethod
+    def parse(stored: SourceCursor) -> "Cursor":
+        """Undo :meth:`stored`. None stands for the start of a phase."""
+        return Cursor(*stored) if stored else Cursor()
+
     def stored(self) -> tuple[Any, ...]:
         """Return the plain tuple. It omits the last two fields if they are unused, which keeps a state's hash."""
-        return tuple(self)[: -2 if self.counts is None and self.origins is None else None]
+        return self[:-2] if self.counts is None and self.origins is None else tuple(self)
 
 
 class SequentialSource(Source):
@@ -75,7 +80,7 @@ class SequentialSource(Source):
         self._readers.clear()
 
     def has_read(self, epochs: float, number: int, cursor: SourceCursor) -> bool:
-        return Cursor(*cursor or ()).epoch >= epochs
+        return Cursor.parse(cursor).epoch >= epochs
 
     def has_stream_of(self, other: Source) -> bool:
         return isinstance(other, SequentialSource) and other._data is self._data
@@ -90,7 +95,7 @@ class SequentialSource(Source):
         self._earlier = [*earlier._earlier, earlier]
 
     def continued(self, cursor: SourceCursor) -> SourceCursor:
-        last = Cursor(*cursor or ())
+        last = Cursor.parse(cursor)
         return Cursor(
             positions=last.positions,
             num_earlier=last.num_earlier + 1,
@@ -99,7 +104,7 @@ class SequentialSource(Source):
         ).stored()
 
     def seek(self, number: int, cursor: SourceCursor) -> BatchPosition:
-        self._cursor = Cursor(*cursor or ())
+        self._cursor = Cursor.parse(cursor)
         return BatchPosition(self._cursor.epoch, self._cursor.batch, ends_epoch=None, batch_size=None)
 
     def first_samples(self) -> list[Sample]:
@@ -157,6 +162,7 @@ class SequentialSource(Source):
     def _advance(
         self, reported: Sequence[tuple[Any, ...]], next_counts: dict[str, Any] | None = None
     ) -> tuple[SourceCursor, bool]:
+        """Return the result of :meth:`advance`, given the result of :meth:`_report_position` for each stream."""
         cursor = self._cursor
         positions = [Position(*each) for each in reported]
         ends_epoch = all(position.is_end for position in positions)
@@ -164,9 +170,8 @@ class SequentialSource(Source):
         start = Position(is_exact=positions[0].is_exact, may_seek=positions[0].may_seek)
         if ends_epoch:
             starts = None if start == START else [tuple(start)] * len(positions)
-            return cursor._replace(
-                epoch=cursor.epoch + 1, batch=0, positions=starts, counts=None, origins=None
-            ).stored(), True
+            following = cursor._replace(epoch=cursor.epoch + 1, batch=0, positions=starts, counts=None, origins=None)
+            return following.stored(), True
         if start != START:
             reported = [tuple(each._replace(is_exact=start.is_exact, may_seek=start.may_seek)) for each in positions]
         return cursor._replace(batch=cursor.batch + 1, positions=list(reported), counts=next_counts).stored(), False
@@ -248,7 +253,8 @@ class IterableSource(SequentialSource):
                 f" {position.index + 1} of epoch {position.epoch + 1}; it must yield the same samples in every process,"
                 " or use muster.Stream to give each shard its own"
             )
-        return self._advance([reports[0][1]])
+        _, following = reports[0]
+        return self._advance([following])
 
     def cursor_at(self, number: int, epoch: int, index: int) -> SourceCursor:
         return Cursor(epoch, index, [tuple(Position(index))]).stored()
@@ -290,7 +296,8 @@ class IterableSource(SequentialSource):
         with single_threaded():
             return self._generators.read(self._cursor.epoch, collate)
 
-    def _report(self, shard: int) -> Any:
+    def _report(self, shard: int) -> tuple[bytes, tuple[Any, ...] | None]:
+        """Return the digest of the selected batch, and for the first shard the position after it."""
         if shard:
             return self._digest, None
         self._reader(0).warn_of_cost(

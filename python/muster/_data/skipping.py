@@ -36,8 +36,8 @@ class SkipCost:
                 self._seconds_per_chunk = statistics.median(self._durations)
         self._last_end = now
 
-    def of(self, num_chunks: int) -> str | None:
-        """Return the time for that many chunks, once it is known, and if it is long."""
+    def describe(self, num_chunks: int) -> str | None:
+        """Describe the time for that many chunks, once it is known, and if it is long."""
         seconds = self._seconds_per_chunk * num_chunks
         return _duration(seconds) if seconds >= _MIN_COST_S else None
 

@@ -50,6 +50,7 @@ class Source:
         self.is_per_shard = False
         # The loader that this source reads without its own iteration, if there is one.
         self.bypass: Bypass | None = None
+        # The number of the selected batch.
         self._number = 0
 
     def num_batches(self, epochs: float) -> int | None:
@@ -350,13 +351,15 @@ class LoaderSource(IndexedSource):
     def _describe(self, num_samples: int, num_steps: int) -> str:
         return f"a DataLoader with {num_samples} samples in {num_steps} steps, seed={self._loader_plan.batches.seed}"
 
-    def _step_at(self, cursor: tuple[Any, ...]) -> int:
+    def _step_at(self, cursor: tuple[bytes, int, int]) -> int:
         _, epoch, index = cursor
         return epoch * self._loader_plan.steps_per_epoch + index
 
     def _has_order(self, cursor: SourceCursor) -> bool:
+        """Return whether the selected epoch has the sample order that a cursor records."""
         if isinstance(cursor, tuple):
-            return cursor[0] == self._loader_plan.order_digest(self._number)
+            order_digest, _, _ = cursor
+            return order_digest == self._loader_plan.order_digest(self._number)
         return cursor in self._loader_plan.batch_digests(self._number)
 
     def _worker_batch_range(self) -> range:

@@ -73,7 +73,7 @@ class StreamSource(SequentialSource):
 
     def position_of(self, cursor: SourceCursor, shard: int) -> Any:
         """Return the result of ``Run.stream_position`` at a cursor."""
-        at = Cursor(*cursor or ())
+        at = Cursor.parse(cursor)
         position = self._position_in_epoch(at, shard)
         epoch = at.epoch + at.first_epoch
         return {_EPOCH_KEY: epoch, "batch": at.batch, "position": position} if epoch else position
@@ -115,9 +115,8 @@ class StreamSource(SequentialSource):
         counts = self._count(batches) if self._cursor.counts is None else {}
         next_counts = {}
         if self._stream.counts:
-            next_counts = self._count(
-                self._reader(shard).peek(self._stream_epoch, following, self._accumulate).elements
-            )
+            next_batches = self._reader(shard).peek(self._stream_epoch, following, self._accumulate).elements
+            next_counts = self._count(next_batches)
         report = _Report(bool(batches), self._report_position(following, self.num_shards), counts, next_counts)
         return ShardData(micro_batches, digest_of(batches), tuple(report))
 
@@ -132,7 +131,7 @@ class StreamSource(SequentialSource):
         if not (self._stream.exact and self._position(0).is_exact):
             # Such a stream differs anyway, and reading it again may lose samples.
             return False
-        first, second = (digest_of(self._reader(number).sample((self._seed, 0))) for number in range(2))
+        first, second = (digest_of(self._reader(number).read_with_seeds((self._seed, 0))) for number in range(2))
         return first != second
 
     def advance(self, reports: Sequence[Any], position: BatchPosition) -> tuple[SourceCursor, bool]:

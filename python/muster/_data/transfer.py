@@ -38,6 +38,7 @@ class Message(pickle.Pickler):
         super().__init__(output, protocol=4)
         # The bytes of each tensor or array, or their range in the file, and whether they may be pinned.
         self._buffers: list[tuple[bytes | slice, bool]] = []
+        # The descriptor of the file, once a buffer needs it.
         self._files: list[int] = []
         self._file_bytes = 0
         try:

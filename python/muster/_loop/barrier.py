@@ -39,7 +39,10 @@ _MAX_BROADCAST_BYTES = 1 << 20
 
 
 class _Position(NamedTuple):
+    """The point that a program has reached. The file of rank 0 holds these fields as a ``_RECORD``."""
+
     step: int
+    # An index into `_STAGES`.
     stage: int
     # The number of barriers that the program has reached in this stage.
     num_calls: int = 0
@@ -48,8 +51,14 @@ class _Position(NamedTuple):
     # The number of the all-gather in which the program waits for the other ranks, or 0.
     gather: int = 0
 
+    @property
+    def step_and_stage(self) -> tuple[int, int]:
+        return self.step, self.stage
+
     def has_passed(self, other: "_Position") -> bool:
-        return self[:2] >= other[:2] if self.is_idle else self[:3] >= other[:3]
+        if self.step_and_stage == other.step_and_stage:
+            return self.is_idle or self.num_calls >= other.num_calls
+        return self.step_and_stage > other.step_and_stage
 
 
 class Barrier:
@@ -194,8 +203,8 @@ class Barrier:
         """Return False if the wait times out. A timeout is not repeated, or reported again, until rank 0 moves on."""
         own = self._position
         last_active = time.monotonic()
-        is_before = own.step == _BEFORE_LOOP
-        is_after = _STAGES[own.stage] == FINISH
+        is_before_loop = own.step == _BEFORE_LOOP
+        is_after_loop = _STAGES[own.stage] == FINISH
         joined_gather = 0
         pauses = backing_off(_POLL_INTERVAL_S)
         next_training_poll = last_active
@@ -203,21 +212,21 @@ class Barrier:
             first, is_alive = self._read()
             if first and first.has_passed(own):
                 return True
-            if first is None and is_before and time.monotonic() >= next_training_poll:
+            if first is None and is_before_loop and time.monotonic() >= next_training_poll:
                 # This rank cannot see rank 0, which must have passed the barrier before the job could train.
                 if startup.has_job_trained():
                     return True
                 next_training_poll = time.monotonic() + _TRAINING_POLL_INTERVAL_S
-            if first and is_alive and first.gather > joined_gather and first[:2] == own[:2]:
+            if first and is_alive and first.gather > joined_gather and first.step_and_stage == own.step_and_stage:
                 joined_gather = first.gather
                 self.join_gather()
                 # Rank 0 waits for this rank in each all-gather, and another may follow at once.
                 pauses = backing_off(_POLL_INTERVAL_S)
-            if first and is_alive and not first.is_idle and (is_before or first.step != _BEFORE_LOOP):
+            if first and is_alive and not first.is_idle and (is_before_loop or first.step != _BEFORE_LOOP):
                 last_active = time.monotonic()
-            elif first in self._abandoned and not is_after:
+            elif first in self._abandoned and not is_after_loop:
                 return True
-            patience_s = _LONG_PATIENCE_S if is_before or (is_after and is_alive) else _PATIENCE_S
+            patience_s = _LONG_PATIENCE_S if is_before_loop or (is_after_loop and is_alive) else _PATIENCE_S
             if time.monotonic() - last_active > patience_s:
                 self._abandoned.add(first)
                 return False

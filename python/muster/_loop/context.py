@@ -20,9 +20,9 @@ if TYPE_CHECKING:
     from muster._probe.recorder import Recorder
 
 # Values in place of a shard number, which seed the code outside the inner loop.
-BEFORE_INNER_LOOP = -1
-BETWEEN_PHASES = -2
-_AFTER_EVALUATION = -3
+BEFORE_INNER_LOOP_SEED = -1
+BETWEEN_PHASES_SEED = -2
+_AFTER_EVALUATION_SEED = -3
 
 
 @dataclass(frozen=True)
@@ -115,7 +115,7 @@ class RunContext:
         # After a failure, the ranks that have already finished an evaluation repeat it with those that have not.
         if self.evaluation.every == ON_REQUEST and position.get("evaluated") != self.step:
             position["evaluated"] = self.step
-            self.seed(_AFTER_EVALUATION)
+            self.seed(_AFTER_EVALUATION_SEED)
             self.evaluation.evaluator.finish(metrics)
         position.pop("evaluate", None)
         self.state.save()

@@ -23,9 +23,12 @@ from muster._serialize import dumps, loads
 from muster._state.large_buffers import copy_buffer, restore_buffer
 from muster._tensors import traversal
 from muster._tensors.dtensor import whole
+from muster._types import Batch
 
 Measure = Callable[[Any], Mapping[str, Any]]
 ComputeMetrics = Callable[[dict[str, Any]], Mapping[str, float | torch.Tensor]]
+# The weight of some samples, and the outputs of `measure` for them. It is serialized, so it is a plain tuple.
+_Measured = tuple[int, dict[str, Any]]
 
 # Special evaluation intervals. With `ON_REQUEST`, evaluation runs only when the program requests it. With `AT_END`, it
 # also runs after the last step.
@@ -73,7 +76,7 @@ class DatasetEvaluator:
         self.num_chunks = len(self._starts) - 1
         self.num_samples = self._starts[-1]
 
-    def compute(self, chunk: int) -> tuple[int, dict[str, Any]]:
+    def compute(self, chunk: int) -> _Measured:
         if isinstance(self._samples, OwnIteration):
             return self._compute_in_sequence(self._samples)
         positions = [(0, sample) for sample in range(self._starts[chunk], self._starts[chunk + 1])]
@@ -81,7 +84,7 @@ class DatasetEvaluator:
         is_batched = not isinstance(self._samples, Batches) or self._samples.loader.batch_sampler is not None
         return self._compute_batch(batch, len(positions) if is_batched else (count_samples(batch) or 1))
 
-    def _compute_in_sequence(self, iteration: OwnIteration) -> tuple[int, dict[str, Any]]:
+    def _compute_in_sequence(self, iteration: OwnIteration) -> _Measured:
         with closing(iteration):
             values = [self._compute_batch(batch, count_samples(batch) or 1) for batch in iteration.read()]
         if not values:
@@ -89,7 +92,7 @@ class DatasetEvaluator:
         outputs = self.combine(values) if self.compute_metrics is None else concatenate(each for _, each in values)
         return sum(weight for weight, _ in values), outputs
 
-    def _compute_batch(self, batch: Any, weight: int) -> tuple[int, dict[str, Any]]:
+    def _compute_batch(self, batch: Batch, weight: int) -> _Measured:
         outputs = self._measure(batch)
         if self.compute_metrics is not None:
             return weight, {name: to_transferable(name, value, allow_list=True) for name, value in outputs.items()}
@@ -101,7 +104,7 @@ class DatasetEvaluator:
                 )
         return weight, {name: float(whole(value)) for name, value in outputs.items()}
 
-    def combine(self, values: list[Any]) -> dict[str, float]:
+    def combine(self, values: list[_Measured]) -> dict[str, float]:
         if self.compute_metrics is None:
             return means([Results(weight, metrics) for weight, metrics in values])
         metrics = self.compute_metrics(concatenate(outputs for _, outputs in values))

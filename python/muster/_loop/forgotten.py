@@ -45,11 +45,12 @@ class ForgottenState:
         # The first step in which each variable was traced, and the numbers of its changes since then.
         self._traced_since: dict[str, int] = {}
         self._num_changes: Counter[str] = Counter()
-        # The variables that cannot be saved, and that two updates have changed. A table may be built only once.
+        # The variables that cannot be saved, and that one or two updates have changed. A table may be built only once.
         self._changed_once: set[str] = set()
-        self._updated: dict[str, Variable] = {}
+        self._changed_twice: dict[str, Variable] = {}
         # The variables that the code before the inner loop has changed.
-        self._prepared: set[str] = set()
+        self._changed_early: set[str] = set()
+        # The variables that the inner loop changes, and that influence the gradients of later micro-batches.
         self._carried: set[str] = set()
         # By optimizer, the parameters that are not the run's, with the versions of their gradients before the inner
         # loop. Those that get a gradient there then have their own versions recorded.
@@ -59,7 +60,7 @@ class ForgottenState:
         self._aliases: set[str] = set()
 
     def before_inner_loop(self, changed: list[str]) -> None:
-        self._prepared.update(changed)
+        self._changed_early.update(changed)
         if not self._state.scans.is_full:
             return
         saved = {*map(id, self._state.optimizers), *(id(parameter) for _, parameter in self._state.parameters)}
@@ -72,29 +73,26 @@ class ForgottenState:
     def tracing(self, step: int, num_shards: int) -> Iterator[None]:
         """Enclose a micro-batch, and refuse a variable that influences its gradient, but would be lost."""
         inner = [each for name, each in self._changes.inner.items() if self._is_due(name, step)]
-        updated = [each for name, each in self._updated.items() if name not in self._prepared]
+        updated = [each for name, each in self._changed_twice.items() if name not in self._changed_early]
         updated = [each for each in updated if self._is_due(each.name, step)]
         if not (inner or updated):
             yield
             return
-        places = {place.name: variable.name for variable in updated if (place := _place_in(variable))}
+        places = {place.name: variable.name for variable in updated if (place := _traced_place(variable))}
         trace = Trace()
-        with trace.following([*inner, *filter(None, map(_place_in, updated))], self._variables):
+        with trace.following([*inner, *filter(None, map(_traced_place, updated))], self._variables):
             yield
         if name := next((name for place, name in places.items() if place in trace.used), None):
             problem = f"{name} changes after the inner loop and influences the gradient, but is too large to be saved"
-            self._warnings.refuse(
-                "unsaved-variable", with_restart(f"{problem}, so a restart would reset it; {_PASS_IT}")
-            )
+            self._refuse(f"{problem}, so a restart would reset it; {_PASS_IT}")
         for name in sorted(trace.carried - places.keys()):
             if num_shards > 1:
-                message = (
+                self._refuse(
                     f"the inner loop changes {name}, which influences later gradients, so results would depend on the"
                     " shards that each rank computes, and on failures; make it a buffer of a module that you pass to"
                     " muster.Run, or update it after the inner loop, from step.sums or step.gathered. If it is a batch"
                     " that was read ahead, pass the data to run.steps instead"
                 )
-                self._warnings.refuse("unsaved-variable", with_restart(message))
             self._carried.add(name)
             self._changes.saved_inner.add(name)
 
@@ -113,32 +111,35 @@ class ForgottenState:
         self._trained = {}
         for name, versions in trained.items():
             if any(pytorch.tensor_version(parameter) != version for parameter, version in versions):
-                message = (
+                self._refuse(
                     f"{name} trains parameters that were not passed to muster.Run, so they are neither saved nor"
                     " shared between ranks; pass their module and that optimizer"
                 )
-                self._warnings.refuse("unsaved-variable", with_restart(message))
         for name in changed:
             if self._is_lost(name, entries[name]):
-                self._num_changes.update({name} & self._traced_since.keys())
-                if name not in self._changed_once and self._is_in_part(variables[name].get()):
+                if name in self._traced_since:
+                    self._num_changes[name] += 1
+                if name in self._changed_once:
+                    self._changed_twice[name] = variables[name]
+                elif self._is_in_part(variables[name].get()):
                     self._aliases.add(name)
-                elif name in self._changed_once:
-                    self._updated[name] = variables[name]
                 self._changed_once.add(name)
         for name in self._averages.end_step(self._possible_averages(step)):
             if self._is_in_part(variables[name].get()):
                 continue
             problem = f"{name} is a moving average of the weights, but is not saved, so a restart would reset it"
-            self._warnings.refuse("unsaved-variable", with_restart(f"{problem}; {_PASS_IT}"))
-        for name in self._carried - self._prepared:
+            self._refuse(f"{problem}; {_PASS_IT}")
+        for name in self._carried - self._changed_early:
             entry = entries.get(name)
             if entry and not entry.value:
                 problem = f"the inner loop changes {name}, which influences later gradients, but cannot be saved"
-                advice = "make it a buffer of a module that you pass to muster.Run"
-                self._warnings.refuse("unsaved-variable", with_restart(f"{problem}; {advice}"))
+                self._refuse(f"{problem}; make it a buffer of a module that you pass to muster.Run")
+
+    def _refuse(self, message: str) -> None:
+        self._warnings.refuse("unsaved-variable", with_restart(message))
 
     def _is_due(self, name: str, step: int) -> bool:
+        """Return whether to trace a variable in this step."""
         if "unsaved-variable" in self._warnings.topics or name in self._carried:
             return False
         is_recent = step < self._traced_since.setdefault(name, step) + _MAX_TRACED_STEPS
@@ -158,6 +159,7 @@ class ForgottenState:
         return any(id(each) in wanted for _, each in found)
 
     def _possible_averages(self, step: int) -> Iterator[tuple[str, Any, bool]]:
+        """Yield the name and the value of each unsaved variable, and whether this step may have changed it."""
         entries = self._changes.entries
         variables = self._changes.watch.variables
         for name, entry in entries.items():
@@ -187,7 +189,7 @@ def _gradient_version(parameter: Tensor) -> object:
     return None if gradient is None else (id(gradient), pytorch.tensor_version(gradient))
 
 
-def _place_in(variable: Variable) -> Variable | None:
+def _traced_place(variable: Variable) -> Variable | None:
     """Return the place of the value to follow. That of a module is its last parameter."""
     value = variable.get()
     if not issubclass(type(value), nn.Module):

@@ -9,7 +9,7 @@ from muster._host import startup
 from muster._host.console import claim_progress_display, has_progress_bar
 from muster._loop.actions import Action, Finish, Seek
 from muster._loop.backend import Backend
-from muster._loop.context import BEFORE_INNER_LOOP, BETWEEN_PHASES, RunContext
+from muster._loop.context import BEFORE_INNER_LOOP_SEED, BETWEEN_PHASES_SEED, RunContext
 from muster._loop.evaluation import ON_REQUEST, Evaluation, Evaluator
 from muster._loop.repetition import check_inputs, check_rerun, refuse_outdated_file
 from muster._loop.step import Step
@@ -60,8 +60,9 @@ class OuterLoop:
     def cursor(self) -> SourceCursor:
         """The position in the current phase's data after the last completed inner loop."""
         step = self.current
-        is_in_update = step is not None and not self.is_counted and not step._is_inner_loop_pending
-        return step._progress[0] if step and is_in_update else self._schedule._cursor
+        if step is None or self.is_counted or step._is_inner_loop_pending:
+            return self._schedule._cursor
+        return step._progress.cursor
 
     def set_evaluator(self, evaluator: Evaluator, *, every: int = ON_REQUEST, every_epoch: bool = False) -> None:
         """Schedule an evaluation at an interval of ``every`` steps, and optionally after each epoch."""
@@ -247,7 +248,7 @@ class OuterLoop:
         elif self._has_unreported_update:
             # If the program exits instead of entering the next loop, the host keeps this step.
             self.backend.leave_loop("after_update")
-        self._context.seed(BETWEEN_PHASES)
+        self._context.seed(BETWEEN_PHASES_SEED)
         PROFILER.enter(UPDATING)
 
     def _leave_variables(self) -> None:
@@ -303,7 +304,7 @@ class OuterLoop:
         if context.variables:
             context.variables.begin_step(context.step)
         # Random numbers drawn before the inner loop must also be the same on every rank.
-        context.seed(BEFORE_INNER_LOOP)
+        context.seed(BEFORE_INNER_LOOP_SEED)
 
     def _complete_step(self, step: Step) -> None:
         """Save the state after an update."""
@@ -321,7 +322,7 @@ class OuterLoop:
             )
         # A loop that is resumed after `break` completes its step a second time.
         if not self.is_counted:
-            self._schedule.record_step(*step._progress)
+            self._schedule.record_step(step._progress)
             if self._evaluates_every_epoch and step.ends_epoch:
                 self._state.position["evaluate"] = True
             if context.is_stopping and self._schedule.may_begin_next_phase(context.step + 1):

@@ -5,7 +5,7 @@ from collections.abc import Callable, Generator, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial, reduce
 from itertools import chain
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -13,6 +13,7 @@ from torch import Tensor
 from muster._checks.duplicates import DuplicateCheck
 from muster._checks.monitor import LoopMonitor
 from muster._checks.unsaved import UnsavedState
+from muster._data.phases import StepProgress
 from muster._data.samples import BatchPosition, describe_batch
 from muster._data.stream_source import StreamSource
 from muster._host.console import print_line
@@ -41,6 +42,14 @@ _MAX_NAME_BYTES = 255
 
 # The type of `Backend.next_action`.
 NextAction = Callable[[ShardResult | None], Action]
+
+
+class _Versions(NamedTuple):
+    """The values that the inner loop must not change."""
+
+    num_optimizer_steps: int
+    # The result of `State.versions`, which starts with one value for each parameter.
+    of_state: list[object]
 
 
 class Step:
@@ -75,8 +84,7 @@ class Step:
         self._batch_position = BatchPosition(epoch=0, index=0, ends_epoch=False, batch_size=None)
         self._round_number = 0
         self._phase = context.schedule.phases[0]
-        # The arguments of `PhaseSchedule.record_step`, once all shards have been read.
-        self._progress: tuple[Any, int, bool, bool] = (None, 0, False, False)
+        self._progress = StepProgress()
         self._results: Results | None = None
         self._sums: dict[str, Any] = {}
         self._gathered: dict[str, Any] = {}
@@ -309,11 +317,11 @@ class Step:
             take_changes(state.buffers, before, area.buffer_views, results, context.reads)
             all_results.append(results)
         checksum: dict[str, float] = {}
-        if purpose := (plan or {}).get("audit"):
+        if audit := (plan or {}).get("audit"):
             sparse = sparse_checksum(chain.from_iterable(all_results[-1].sparse_gradients.values()))
             total = self._exchange.shard_checksum() ^ sparse
             checksum["checksum_high"], checksum["checksum_low"] = divmod(total, 1 << 32)
-        if purpose == "recompute":
+        if audit == "recompute":
             self._exchange.discard_shard()
             return ShardResult(shard, metrics=checksum)
         all_results[-1].report = data.report
@@ -359,6 +367,7 @@ class Step:
         def add_to(name: str, numbers: list[float]) -> None:
             metrics[name] += numbers[0]
 
+        # The limits are those of a rank, and only a run on a rank has an identity.
         is_limited = self._context.identity is not None
         for name, value in values.items():
             if is_limited and len(name.encode()) > _MAX_NAME_BYTES:
@@ -404,7 +413,7 @@ class Step:
         PROFILER.enter(DATA)
         cursor, ends_epoch = self._phase.source.advance([shard[-1].report for shard in shards], self._batch_position)
         PROFILER.enter(MUSTER)
-        self._progress = cursor, num_samples, ends_epoch, self._is_last_round()
+        self._progress = StepProgress(cursor, num_samples, ends_epoch, self._is_last_round())
         self._has_diverged = len({result.checksum for result in results}) > 1
         if self._has_diverged:
             raise RuntimeError(
@@ -535,17 +544,17 @@ class Step:
     def _is_last_round(self) -> bool:
         return self._round_number + 1 == len(self._phase.rounds)
 
-    def _versions(self) -> list[object]:
-        return [self._gradients.num_optimizer_steps, *self._context.state.versions()]
+    def _versions(self) -> _Versions:
+        return _Versions(self._gradients.num_optimizer_steps, self._context.state.versions())
 
-    def _require_unchanged(self, versions: list[object]) -> None:
+    def _require_unchanged(self, versions: _Versions) -> None:
         current = self._versions()
         if current == versions:
             return
         context = self._context
-        has_stepped = current[0] != versions[0]
-        pairs = zip(context.state.parameters, versions[1:], current[1:], strict=False)
-        changed = next((named for named, old, new in pairs if old != new), None)
+        has_stepped = current.num_optimizer_steps != versions.num_optimizer_steps
+        compared = zip(context.state.parameters, versions.of_state, current.of_state, strict=False)
+        changed = next((named for named, old, new in compared if old != new), None)
         problem = "the inner loop changed a parameter, a scheduler or run.state"
         advice = (
             "only compute gradients there, and call optimizer.step() and scheduler.step() after it, in the outer loop"

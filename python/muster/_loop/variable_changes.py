@@ -21,13 +21,15 @@ from muster._state.variables import (
     SOME_OBJECT,
     UNASSIGNED,
     Entry,
+    Kind,
     SavedVariables,
     encode_value,
     is_flat,
     key_of,
 )
+from muster._tensors.memory import num_bytes
 
-_SCALAR_KINDS = {int: "integer", float: "real", bool: "label", str: "label", type(None): "label"}
+_SCALAR_KINDS: dict[type, Kind] = {int: "integer", float: "real", bool: "label", str: "label", type(None): "label"}
 _CONTAINERS = (list, tuple, dict, deque, set)
 
 
@@ -96,13 +98,15 @@ class VariableChanges:
         namespace = variable.namespace
         initial = self._initial.get(name, UNASSIGNED)
         previous = self.entries.get(name)
-        is_new = namespace.results is not None and (initial == UNASSIGNED or name in self._temporaries)
-        if is_new:
+        is_created_by_loop = namespace.results is not None and (initial == UNASSIGNED or name in self._temporaries)
+        if is_created_by_loop:
             self._temporaries.add(name)
         # A running total may be assigned for the first time before the inner loop, at the start of an epoch.
-        is_of_batch = is_new and not (previous and is_number(value))
-        if is_inner and namespace.role is Role.SCRIPT and (previous or not is_new):
+        is_of_batch = is_created_by_loop and not (previous and is_number(value))
+        if is_inner and namespace.role is Role.SCRIPT and (previous or not is_created_by_loop):
             self.inner[name] = variable
+
+        # Leave out what no later process needs.
         if is_inner and (is_of_batch or namespace.role is not Role.SCRIPT):
             return None
         # A loop may reuse the name of a file that it opens. No later process could use that object.
@@ -110,24 +114,31 @@ class VariableChanges:
             return None
         if namespace.role is Role.STATE and not is_number(value):
             return None
-        if previous is None and not is_new and clock_of(value, since=self._recorded_at):
+        if previous is None and not is_created_by_loop and clock_of(value, since=self._recorded_at):
             return None
-        gap = now // NUM_PARTS - previous.time // NUM_PARTS if previous else 0
+
+        # Choose the kind, and encode the value.
+        step = now // NUM_PARTS
+        steps_since_change = step - previous.time // NUM_PARTS if previous else 0
         is_per_rank = is_inner or (previous is not None and previous.is_per_rank)
-        if is_new and not variable.may_be_result:
+        has_initial_object = is_in_place and (previous is None or previous.is_in_place)
+        kind: Kind
+        if is_created_by_loop and not variable.may_be_result:
             kind = "temporary"
-            is_cheap = type(value) in _SCALAR_KINDS or previous is None or gap > 1 or is_in_place or is_per_rank
-            if not (is_cheap and (data := self._encode(value, SMALL_BYTES)[1])):
+            is_replaced_every_step = previous is not None and steps_since_change <= 1 and not is_in_place
+            if is_replaced_every_step and type(value) not in _SCALAR_KINDS and not is_per_rank:
                 return None
-        elif is_in_place and not is_new and issubclass(type(value), GENERATORS):
+            _, data = self._encode(value, SMALL_BYTES)
+            if not data:
+                return None
+        elif is_in_place and not is_created_by_loop and issubclass(type(value), GENERATORS):
             # Only its state is saved, so the variable must still hold the generator that the script has created.
-            can_restore = previous is None or previous.is_in_place
             kind = "generator"
-            data = encode_value(generator_state(value)) if can_restore else b""
+            data = encode_value(generator_state(value)) if has_initial_object else b""
         elif is_per_rank and not self._saves_inner(name, value):
             kind = "object"
             data = b""
-        elif is_in_place and (previous is None or previous.is_in_place) and (data := self._encode_module(value)):
+        elif has_initial_object and (data := self._encode_module(value)):
             kind = "module"
         else:
             kind, data = self._encode(value, MAX_BYTES)
@@ -139,19 +150,21 @@ class VariableChanges:
             kind = "collection"
         if namespace.role is Role.UNSAVED:
             data = b""
+
+        # Add this step to the variable's history.
         history = 0
         streak = 1
         if previous:
             history = previous.history
-            streak = previous.streak + gap if previous.streak and gap <= 1 else 0
-            is_in_place = is_in_place and previous.is_in_place
-        if previous is None or gap:
-            history = hash((history, now // NUM_PARTS))
+            streak = previous.streak + steps_since_change if previous.streak and steps_since_change <= 1 else 0
+        if previous is None or steps_since_change:
+            history = hash((history, step))
         return Entry(
-            namespace.prefix, variable.key, kind, initial, data, now, history, streak, is_in_place, is_per_rank
+            namespace.prefix, variable.key, kind, initial, data, now, history, streak, has_initial_object, is_per_rank
         )
 
     def _saves_inner(self, name: str, value: Any) -> bool:
+        """Return whether to save the value of a variable that the inner loop changes."""
         if is_number(value) or type(value) in _SCALAR_KINDS:
             return True
         return self.has_one_shard and (type(value) in (Tensor, np.ndarray, tuple) or name in self.saved_inner)
@@ -161,9 +174,10 @@ class VariableChanges:
         if not issubclass(type(value), nn.Module):
             return b""
         tensors = self.weights.separate_tensors(value)
-        if sum(each.numel() * each.element_size() for each in tensors.values()) > MAX_BYTES:
+        if sum(map(num_bytes, tensors.values())) > MAX_BYTES:
             return b""
-        return self._encode({key: tensor.detach() for key, tensor in tensors.items()}, MAX_BYTES)[1]
+        _, data = self._encode({key: tensor.detach() for key, tensor in tensors.items()}, MAX_BYTES)
+        return data
 
     def _has_initial_items(self, name: str, container: Any) -> bool:
         """Return whether a container still holds the tensors or arrays that it had before the loop."""
@@ -172,10 +186,9 @@ class VariableChanges:
         items = _array_items(container)
         return len(items) == len(initial) and all(map(operator.is_, items, initial))
 
-    def _encode(self, value: Any, max_bytes: int) -> tuple[str, bytes]:
+    def _encode(self, value: Any, max_bytes: int) -> tuple[Kind, bytes]:
         """Return the kind of a value, and its saved form if it has one."""
-        cls = type(value)
-        kind = _SCALAR_KINDS.get(cls)
+        kind = _SCALAR_KINDS.get(type(value))
         if kind is None:
             kind, can_save = self._classify(value, max_bytes)
             if not can_save:
@@ -187,7 +200,7 @@ class VariableChanges:
             return kind, b""
         return kind, data if len(data) <= max_bytes else b""
 
-    def _classify(self, value: Any, max_bytes: int) -> tuple[str, bool]:
+    def _classify(self, value: Any, max_bytes: int) -> tuple[Kind, bool]:
         """Return the kind of a value that is not a scalar of Python, and whether to try to save it."""
         if is_number(value):
             is_real = value.is_floating_point() if type(value) is Tensor else isinstance(value, np.floating)

@@ -197,6 +197,8 @@ class LoopVariables:
         return {(id(namespaces[entry.prefix].owner), str(entry.key)) for entry in saved}
 
     def _watch(self, namespaces: list[Namespace], phase: int, parts: set[int], source: Source | None = None) -> None:
+        """Watch these namespaces instead of the previous ones. ``parts`` has the ``id`` of each saved object."""
+
         @cache
         def managed_generators() -> list[object]:
             """Return the generators that the run seeds, or advances by reading the data again."""
@@ -261,6 +263,7 @@ class LoopVariables:
         changes.watch.accept()
 
     def _restore(self, entries: Mapping[str, Entry]) -> None:
+        """Assign the saved values that :func:`plan_recovery` allows, and report the others as lost."""
         if not entries:
             return
         changes = self._changes
@@ -306,7 +309,7 @@ class LoopVariables:
         for name, entry in entries.items():
             is_batch = entry.is_per_rank and not entry.value
             is_own = self._changes.watch.namespaces[entry.prefix].role is Role.SCRIPT
-            has_changed = entry.kind != "temporary" and entry.value != (entry.initial or None)
+            has_changed = entry.kind != "temporary" and (entry.initial == UNASSIGNED or entry.value != entry.initial)
             if is_own and has_changed and not is_batch and name not in self._reported:
                 names.append(name)
             if is_own and has_changed and self._may_be_result(entry) and name not in self.lost_results:
@@ -328,18 +331,19 @@ class LoopVariables:
         if variable.namespace.role is Role.STATE:
             return
         value = decode_value(entry.value, self._state.device)
-        if entry.kind == "generator":
-            if isinstance(variable.get(), GENERATORS):
-                set_generator_state(variable.get(), value)
-            return
         target = variable.get()
+        if entry.kind == "generator":
+            if isinstance(target, GENERATORS):
+                set_generator_state(target, value)
+            return
         if entry.kind == "module":
             if isinstance(target, nn.Module):
                 for name, tensor in self._weights.separate_tensors(target).items():
                     _copy_into(tensor.detach(), value.get(name))
             return
         if entry.kind == "items" and type(target) is type(value) and len(target) == len(value):
-            for key in value if isinstance(value, dict) else range(len(value)):
+            keys = value if isinstance(value, dict) else range(len(value))
+            for key in keys:
                 if (isinstance(target, list) or key in target) and _copy_into(target[key], value[key]):
                     value[key] = target[key]
         if not (entry.is_in_place and _copy_into(target, value)):

@@ -94,7 +94,7 @@ class ScriptRun(AdapterRun):
 
     def progress(self) -> Position:
         """Return the position, counting a step as soon as its gradient is complete."""
-        cursor = self._current_step._progress[0] if self.is_in_update else self._schedule._cursor
+        cursor = self._current_step._progress.cursor if self.is_in_update else self._schedule._cursor
         epoch, index, *_ = (value for value in cursor or (0, 0) if isinstance(value, int))
         step = self.step + 1 if self.is_in_update else self.step
         return Position(step + self._schedule.num_skipped, epoch, index, self.position.get("first_epoch", 0))
