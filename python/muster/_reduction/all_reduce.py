@@ -84,19 +84,23 @@ class Term:
     factor: float = 1.0
     addends: list[GradientArea] = field(default_factory=list)
 
-    def read(self, bucket: Bucket, reducer: Reducer, scratch: Views) -> Views:
-        """Return the values of a bucket. If they must be computed, they are written to ``scratch``."""
-        device = scratch.whole.device
-        if isinstance(self.vector, GradientArea) and self.vector.device == device:
+    def read(self, bucket: Bucket, reducer: Reducer, scratch: Views | None = None) -> Views:
+        """Return the values of a bucket. If they must be computed, that is done in ``scratch``, or in the reducer's."""
+        is_scaled = bucket.has_gradients and self.factor != 1
+        values = None
+        if isinstance(self.vector, GradientArea) and self.vector.device == reducer.device:
             values = reducer.views(self.vector, bucket.start, bucket.end)
-        else:
+            if not (is_scaled or self.addends):
+                return values
+        scratch = scratch or reducer.scratch(bucket.end - bucket.start, torch.float32)
+        if values is None:
             self.vector.copy_to(scratch.whole, bucket.start)
             values = scratch
-        if bucket.has_gradients and self.factor != 1:
+        if is_scaled:
             torch.mul(values.whole, self.factor, out=scratch.whole)
             values = scratch
         for addend in self.addends:
-            if addend.device == device:
+            if addend.device == reducer.device:
                 torch.add(values.whole, reducer.views(addend, bucket.start, bucket.end).whole, out=scratch.whole)
             else:
                 add_values(scratch.whole.copy_(values.whole), addend.flat[bucket.start : bucket.end])
@@ -156,9 +160,9 @@ class AllReduce:
         buckets = [it for it in self.buckets if it.has_gradients and self._reducer.can_send_ahead(it.end - it.start)]
         if not buckets:
             return
-        if self._reducer.num_uses % _VOTE_INTERVAL == 0:
+        if self._reducer.num_chances_to_send_ahead % _VOTE_INTERVAL == 0:
             self._worker.submit(partial(self._vote, is_in_favor))
-        self._reducer.num_uses += 1
+        self._reducer.num_chances_to_send_ahead += 1
         self._worker.submit(partial(self._send_ahead, buckets, self.result))
 
     def start_next(self) -> None:
@@ -215,17 +219,9 @@ class AllReduce:
         if not self._reducer.sends_ahead:
             return
         for bucket in buckets:
-            first_sum = self._read_first_sum(bucket) if len(self._terms) > 1 else None
+            first_sum = self._terms[0].read(bucket, self._reducer) if len(self._terms) > 1 else None
             self._reducer.send_ahead(first_sum, storage=self._reducer.views(result, bucket.start, bucket.end).whole)
         self._sent_ahead.update(buckets)
-
-    def _read_first_sum(self, bucket: Bucket) -> Views:
-        """Return a bucket of the first term, without writing to the result or allocating a needless scratch."""
-        first = self._terms[0]
-        is_complete = first.factor == 1 and not first.addends
-        if is_complete and isinstance(first.vector, GradientArea) and first.vector.device == self.result.device:
-            return self._reducer.views(first.vector, bucket.start, bucket.end)
-        return first.read(bucket, self._reducer, self._reducer.scratch(bucket.end - bucket.start, torch.float32))
 
     def _reduce(self, bucket: Bucket, terms: Sequence[Term]) -> None:
         start, end, has_gradients = bucket

@@ -33,6 +33,7 @@ def take_changes(
     on_devices: dict[torch.device, list[tuple[int, Tensor, Tensor]]] = defaultdict(list)
 
     def record(changes: Sequence[tuple[int, Tensor]], counts: Sequence[float]) -> None:
+        # `counts` has the two results of `_write_change` for each change.
         for (index, new), num_changed, num_summed in zip(changes, counts[::2], counts[1::2], strict=True):
             if num_changed and num_summed == new.numel():
                 results.changed_buffers.append(index)
@@ -136,20 +137,22 @@ def _apply_mean(buffer: Tensor, mean: Tensor, num_summed: int, entries: Sequence
 def _apply_entries(buffer: Tensor, entries: Sequence[Entries]) -> bool:
     """Set elements to the mean of their entries, which is exact if those are equal. Returns whether any has several."""
     if all(len(part) > 1 for part in entries):
-        positions, inverse = torch.cat([part[1] for part in entries]).unique(return_inverse=True)
-        places: Sequence[Tensor | slice] = inverse.split([len(part[1]) for part in entries])
+        by_shard = [own_positions for _, own_positions in entries]
+        positions, inverse = torch.cat(by_shard).unique(return_inverse=True)
+        places: Sequence[Tensor | slice] = inverse.split(list(map(len, by_shard)))
     else:
         positions = torch.arange(buffer.numel(), device="cpu")
         places = [_positions(part) for part in entries]
-    result = entries[0][0].new_empty(len(positions))
-    for place, (values, *_) in zip(places, entries, strict=True):
+    all_values = [values for values, *_ in entries]
+    result = all_values[0].new_empty(len(positions))
+    for place, values in zip(places, all_values, strict=True):
         result[place] = values
-    is_mixed = sum(len(values) for values, *_ in entries) > len(positions)
+    is_mixed = sum(map(len, all_values)) > len(positions)
     if is_mixed:
         wide = result.double() if result.is_floating_point() else result.long()
         offsets = torch.zeros_like(wide, dtype=torch.float64)
         counts = torch.zeros_like(wide, dtype=torch.int32)
-        for place, (values, *_) in zip(places, entries, strict=True):
+        for place, values in zip(places, all_values, strict=True):
             offsets[place] += (values.to(wide) - wide[place]).masked_fill_(values == result[place], 0)
             counts[place] += 1
         offsets /= counts

@@ -50,8 +50,8 @@ class EarlyBuckets:
         return flag.copy_((before != after).any() * self._ready.flag)
 
     def _checksum(self, number: int) -> Tensor:
-        start, end, _ = self._all_reduce.buckets[number]
-        return checksum(self._term.vector.pieces(start, end))
+        bucket = self._all_reduce.buckets[number]
+        return checksum(self._term.vector.pieces(bucket.start, bucket.end))
 
 
 class Overlap:
@@ -99,7 +99,7 @@ class Overlap:
 
 
 class AccumulatingOverlap(Overlap):
-    """The same if the area has the sum of earlier micro-batches, which must stay intact in case of a late change.
+    """An overlap for an area that has the sum of earlier micro-batches, which a late change needs intact.
 
     Each gradient is added to a copy of that sum in the all-reduce's result, where the mean then replaces it.
     """

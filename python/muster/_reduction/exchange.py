@@ -4,7 +4,7 @@ import math
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import torch
 from torch import Tensor
@@ -31,6 +31,8 @@ from muster._tensors.timestamps import ShardTimer
 
 # Serializes the results of a shard, once they have been read from the device.
 Encode = Callable[[], bytes]
+# The tree nodes of each rank, as a command has them: each is a list of its start and its end.
+_JsonHoldings = Sequence[Sequence[Sequence[int]]]
 
 
 class Exchange(Protocol):
@@ -124,7 +126,7 @@ class HostExchange:
 
 
 class LazyHostExchange(HostExchange):
-    """The same for a job without master weights. Only the host's memory has float32 gradients."""
+    """The host exchange of a job without master weights. Only the host's memory has float32 gradients."""
 
     def __init__(self, state: State, memory: Tensor, reads: HostReads, warnings: Warnings, send: SendPart) -> None:
         super().__init__(state, memory, reads, warnings, send)
@@ -159,6 +161,13 @@ class LazyHostExchange(HostExchange):
         self._leaf = None
 
 
+class _Leaf(NamedTuple):
+    """A shard and its gradient, which is a leaf of the tree."""
+
+    shard: int
+    area: Area
+
+
 class GroupExchange:
     """Sums this process's shards on its device, and all-reduces the sums over a process group.
 
@@ -183,13 +192,13 @@ class GroupExchange:
         self._sums: dict[Node, Area] = {}
         self._encoders: dict[int, Encode] = {}
         # The newest shard, until it has been added to the sums.
-        self._leaf: tuple[int, Area] | None = None
+        self._leaf: _Leaf | None = None
         # Whether an overlap of that shard would leave the memory of the result to sums that are sent ahead.
         self._may_send_ahead = True
         self._running: AllReduce | None = None
         self._overlap: Overlap | None = None
         # The tree nodes of each rank, if the all-reduce may start during the current shard.
-        self._planned_holdings: Sequence[Sequence[Sequence[int]]] | None = None
+        self._planned_holdings: _JsonHoldings | None = None
         self._backoff = Backoff(warnings)
         self._lacks_memory = False
         self._traffic = Traffic(gradient_bytes=0, late_bytes=0, obstacle=None)
@@ -214,7 +223,7 @@ class GroupExchange:
         sums = {node: convert(area) for node, area in self._sums.items()}
         self._sums.update(sums)
         area = self._pool.take_for_shard(is_one_micro_batch)
-        self._leaf = shard, area
+        self._leaf = _Leaf(shard, area)
         has_peers = self.group is not None and self.group.size > 1
         # A rank without shards joins the all-reduce only once all others have reported theirs.
         is_planned = plan["overlap"] and all(plan["overlap"]) and has_peers and not plan.get("audit")
@@ -228,7 +237,7 @@ class GroupExchange:
 
     def overlapping(self, is_first: bool, current_factor: Callable[[], float]) -> AbstractContextManager[None]:
         assert self._leaf is not None
-        _, area = self._leaf
+        area = self._leaf.area
         may_overlap = HAS_GRADIENT_HOOK and self._used and not self._is_offloading() and not self._backoff.is_active
         if not self._planned_holdings or not may_overlap:
             return nullcontext()
@@ -253,14 +262,13 @@ class GroupExchange:
         shard, area = self._leaf
         self._used.update(area.used)
         converted = self._pool.to_float32(area)
-        self._leaf = shard, converted
+        self._leaf = _Leaf(shard, converted)
         return _audit_checksum(converted)
 
     def discard_shard(self) -> None:
         assert self._leaf is not None
-        _, area = self._leaf
+        self._pool.release(self._leaf.area)
         self._leaf = None
-        self._pool.release(area)
         self.timer.stop()
 
     def end_shard(self, encode: Encode) -> bytes:
@@ -280,7 +288,7 @@ class GroupExchange:
             self._running.start_remaining()
         return b""
 
-    def reduce(self, holdings: Sequence[Sequence[Sequence[int]]]) -> list[bytes]:
+    def reduce(self, holdings: _JsonHoldings) -> list[bytes]:
         """Compute the mean, given each rank's tree nodes. Returns the results of this rank's shards, in order."""
         assert self.group is not None
         try:
@@ -292,8 +300,7 @@ class GroupExchange:
             self.cancel()
             raise
         if self._leaf is not None and self._norm is not None and not math.isfinite(self._norm):
-            _, area = self._leaf
-            area.settle()
+            self._leaf.area.settle()
         self._backoff.count_step()
         return [self._encoders[shard]() for start, end in holdings[self.group.rank] for shard in range(start, end)]
 
@@ -328,7 +335,7 @@ class GroupExchange:
         self._pool.clear()
         self._worker.reducer = None
 
-    def _all_reduce(self, holdings: Sequence[Sequence[Sequence[int]]], terms: dict[Node, Term]) -> AllReduce:
+    def _all_reduce(self, holdings: _JsonHoldings, terms: dict[Node, Term]) -> AllReduce:
         """Prepare an all-reduce of ``terms`` and of this rank's other sums."""
         assert self.group is not None
         nodes = [[(start, end) for start, end in pairs] for pairs in holdings]
@@ -405,8 +412,7 @@ class GroupExchange:
         for area in self._sums.values():
             self._pool.release(area)
         if self._leaf is not None:
-            _, area = self._leaf
-            self._pool.release(area)
+            self._pool.release(self._leaf.area)
         self._sums = {}
         self._encoders = {}
         self._leaf = None

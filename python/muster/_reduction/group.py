@@ -32,7 +32,7 @@ _NO_TIMEOUT = timedelta(days=365)
 _STORE_TIMEOUT = timedelta(seconds=30)
 _CONNECT_TIMEOUT = nccl.CONNECT_TIMEOUT
 
-# Programs whose messages differ must not form a group. Versions up to 0.5.0 have no such key.
+# Programs whose messages differ must not form a group, so each counts itself under the key of its protocol.
 _PROTOCOL_KEY = "protocol/3"
 # For shorter messages, waiting in turns would only add latency.
 _MIN_ELEMENTS_IN_TURNS = 1 << 13

@@ -33,10 +33,10 @@ class Reducer:
         """Each rank's slice of a bucket starts at a multiple of ``alignment``."""
         self.group = group
         self.holdings = holdings
-        # The ranks' last vote on `send_ahead`, and the number of all-reduces that could have used it.
+        self.device = device
+        # The result of the ranks' last vote on using `send_ahead`.
         self.sends_ahead = False
-        self.num_uses = 0
-        self._device = device
+        self.num_chances_to_send_ahead = 0
         self._alignment = alignment
         self._stages = plan_stages(holdings, group.machines, group.rank)
         # Buckets of all lengths share one tensor for each purpose and dtype.
@@ -121,7 +121,7 @@ class Reducer:
             self._scratch.clear()
             del self._memory[key]
         if key not in self._memory:
-            self._memory[key] = torch.empty(length, dtype=dtype, device=self._device)
+            self._memory[key] = torch.empty(length, dtype=dtype, device=self.device)
         return self._memory[key][:length]
 
     def _slicing(self, length: int) -> "_Slicing":
@@ -168,6 +168,7 @@ class _StageBuffer:
         self._sends_ahead = self._nodes_ahead.pop(group.rank, None) is not None
         self._additions = [(matrix[left], matrix[right]) for left, right in plan_additions(nodes, stage.results)]
         self.results = [rows[start] for start, _ in stage.results]
+        # Both rows, if the stage only adds this rank's sum to one other.
         self._pair: list[Tensor] | None = None
         own_row = self._rounds[0][group.rank]
         is_pair = len(nodes) == 2 and len(stage.results) == 1 and stage.num_rounds == 1
