@@ -99,7 +99,9 @@ async fn find_job(
     let reader = caller.clone();
     let found = driver.read(consistency, move |coordinator, _| {
         reader.resolve_job_in(coordinator, &text).map(|name| {
-            let key = coordinator.job_key(&convert::job_name(&name).ok()?)?;
+            let key = coordinator
+                .replicated()
+                .job_key(&convert::job_name(&name).ok()?)?;
             Some((reader.job_view(coordinator, &name)?, key))
         })
     });
@@ -233,8 +235,10 @@ impl Clients for ClientsService {
         let reply = self
             .driver
             .read_local(move |coordinator, _| {
-                let jobs = coordinator.jobs_on(&worker);
-                let views = jobs.iter().filter_map(|job| coordinator.job_view(job));
+                let jobs = coordinator.view().jobs_on(&worker);
+                let views = jobs
+                    .iter()
+                    .filter_map(|job| coordinator.view().job_view(job));
                 let views: Vec<v1::JobView> = views.collect();
                 v1::DrainReply {
                     message: replies::drain_reply(&drain.worker, is_draining, &views),
@@ -285,7 +289,7 @@ impl Clients for ClientsService {
             } else {
                 Arguments::Masked
             };
-            coordinator.ledger(key.name.as_str(), arguments)
+            coordinator.view().ledger(key.name.as_str(), arguments)
         });
         let ledger = ledger.await?;
         let ledger = ledger.ok_or_else(|| Status::internal("the job has no ledger"))?;
@@ -329,11 +333,11 @@ impl Clients for ClientsService {
         let mut reply = self
             .driver
             .read(Consistency::of(&request), move |coordinator, now| {
-                let mut nodes = coordinator.node_views(now);
+                let mut nodes = coordinator.view().node_views(now);
                 let draining = nodes.iter_mut().filter(|node| node.draining);
                 for node in draining.filter(|node| node.drain_reason.is_empty()) {
                     let jobs = node.jobs.iter();
-                    let views = jobs.filter_map(|job| coordinator.job_view(job));
+                    let views = jobs.filter_map(|job| coordinator.view().job_view(job));
                     let views: Vec<v1::JobView> = views.collect();
                     node.drains = replies::drain_reply(&node.worker, true, &views);
                 }
@@ -342,12 +346,14 @@ impl Clients for ClientsService {
                 }
                 lists::qualify_jobs(&mut nodes, coordinator, &caller);
                 let all_jobs = (!sees_all_jobs).then(|| lists::count_jobs(coordinator));
-                let cluster_id = (!coordinator.is_id_pending()).then(|| coordinator.cluster_id());
+                let cluster_id =
+                    (!coordinator.is_id_pending()).then(|| coordinator.replicated().cluster_id());
                 v1::ListNodesReply {
                     nodes,
                     all_jobs,
                     cluster_id: cluster_id.map(Vec::from).unwrap_or_default(),
                     checkpoint_bucket: coordinator
+                        .replicated()
                         .checkpoint_bucket()
                         .unwrap_or_default()
                         .to_owned(),
@@ -355,6 +361,7 @@ impl Clients for ClientsService {
                     uptime_ms: now.monotonic_ms,
                     // The report names other users' jobs.
                     pools: coordinator
+                        .view()
                         .pools_report()
                         .filter(|_| sees_all_jobs)
                         .cloned(),

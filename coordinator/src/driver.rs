@@ -265,8 +265,8 @@ impl Driver {
         let has_work =
             !self.sessions.is_empty() || self.components.coordinator.has_uncommitted_observations();
         let in_grace_period = has_work && elapsed < WORKER_SHUTDOWN_GRACE;
-        let has_leaving_workers =
-            self.components.coordinator.has_leaving_workers() && elapsed < WORKER_SHUTDOWN_TIMEOUT;
+        let has_leaving_workers = self.components.coordinator.view().has_leaving_workers()
+            && elapsed < WORKER_SHUTDOWN_TIMEOUT;
         self.components.coordinator.is_leader() && (in_grace_period || has_leaving_workers)
     }
 

@@ -154,10 +154,11 @@ pub(crate) async fn watch(
                 .iter()
                 .filter(|peer| peer.is_active && voters.contains(&peer.id));
             (
-                coordinator.node_views(now),
+                coordinator.view().node_views(now),
                 (reachable.count() + 1, voters.len()),
-                coordinator.checkpoint_failures(),
+                coordinator.view().checkpoint_failures(),
                 coordinator
+                    .view()
                     .pools_report()
                     .map(|it| it.kept_machines.clone()),
             )

@@ -5,7 +5,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use muster_coordinator_core::Coordinator;
 use muster_history::{Error, MetricsStore, SAMPLE_INTERVAL_S};
 use muster_proto::v1;
 use muster_proto::v1::clients_client::ClientsClient;
@@ -65,7 +64,7 @@ async fn sample_once(
     let driver = &members.driver;
     let leadership = driver.leadership().borrow().clone();
     let samples = if leadership.is_leader {
-        let nodes = driver.read_local(Coordinator::node_views);
+        let nodes = driver.read_local(|it, now| it.view().node_views(now));
         let samples = recent_samples(nodes.await?, crate::system::wall_ms());
         for address in members.addresses(Reach::Active).await {
             if let Ok(mut member) = members.connect(&address).await {

@@ -88,13 +88,19 @@ pub fn read_stored_job(
             return Err(broken(reason));
         }
     }
-    let mut catalog = Catalog::new(&coordinator.snapshot(), &checkpoints, resolve_job);
+    let mut catalog = Catalog::new(
+        &coordinator.replicated().snapshot(),
+        &checkpoints,
+        resolve_job,
+    );
     Ok(coordinator.job(name).and_then(|job| {
         Some(StoredJob {
             spec: job.spec.clone(),
             revisions: job.revisions.clone(),
-            view: coordinator.job_view(name.as_str())?,
-            ledger: coordinator.ledger(name.as_str(), Arguments::Masked)?,
+            view: coordinator.view().job_view(name.as_str())?,
+            ledger: coordinator
+                .view()
+                .ledger(name.as_str(), Arguments::Masked)?,
             files: catalog.jobs.remove(name),
         })
     }))

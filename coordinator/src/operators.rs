@@ -150,8 +150,8 @@ async fn group_reply(driver: &Handle, storage: &Storage) -> Result<v1::GroupRepl
         let options = coordinator.options();
         let status = coordinator.status();
         let members = coordinator.members().clone();
-        let stranded = coordinator.stranded_workers();
-        let ids = (coordinator.cluster_id(), options.cluster_id);
+        let stranded = coordinator.view().stranded_workers();
+        let ids = (coordinator.replicated().cluster_id(), options.cluster_id);
         (ids, options.id, status, members, stranded)
     });
     let ((cluster_id, group_id), id, status, members, stranded_workers) = state.await?;

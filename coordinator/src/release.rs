@@ -61,7 +61,7 @@ pub(crate) async fn remove_worker(
 ) -> Result<(), Status> {
     let id = convert::request_id(&request.request_id).map_err(invalid)?;
     let worker = WorkerName::new(&request.worker).map_err(invalid)?;
-    let online = driver.read_linearizable(|it, _| it.online_workers());
+    let online = driver.read_linearizable(|it, _| it.view().online_workers());
     if online.await?.contains(worker.as_str()) {
         let message = format!("worker {worker} is online; stop it before you remove it");
         return Err(Status::failed_precondition(message));
@@ -109,17 +109,23 @@ pub(crate) async fn report_pools(
 /// Returns the id of the login of a pool's machine. A copy of its disk could otherwise join. A login
 /// from after the worker went offline belongs to the next machine with that name.
 fn login_of_destroyed_machine(coordinator: &Coordinator, worker: &WorkerName) -> Option<String> {
-    pools::pool_of(worker.as_str(), &coordinator.cluster_tag())?;
+    pools::pool_of(worker.as_str(), &coordinator.replicated().cluster_tag())?;
     let state = coordinator.state();
     let actor = Actor::new(Role::Worker, worker.as_str());
     let credential = state.access.valid_credential(&actor)?;
-    let is_new = coordinator.age_ms(credential.created_ms) < coordinator.silence_ms(worker);
+    let is_new =
+        coordinator.view().age_ms(credential.created_ms) < coordinator.view().silence_ms(worker);
     (!is_new).then(|| short_id(&credential.key))
 }
 
 /// Returns the jobs that list a worker among the holders of a file.
 async fn jobs_held_by(driver: &Handle, worker: String) -> Result<Vec<JobName>, Status> {
-    let read = driver.read_local(|it, _| (it.snapshot(), Arc::clone(&it.options().resolve_job)));
+    let read = driver.read_local(|it, _| {
+        (
+            it.replicated().snapshot(),
+            Arc::clone(&it.options().resolve_job),
+        )
+    });
     let (snapshot, resolve_job) = read.await?;
     let search = crate::task::spawn_blocking(move || {
         let is_held = |file: &FileRef| file.holders.contains(&worker);

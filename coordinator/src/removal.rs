@@ -21,7 +21,7 @@ pub(crate) async fn catalog(driver: &Handle) -> Result<Catalog, Status> {
         let options = coordinator.options();
         let parent = options.checkpoints.clone();
         let resolve_job = Arc::clone(&options.resolve_job);
-        let snapshot = coordinator.snapshot();
+        let snapshot = coordinator.replicated().snapshot();
         move || Catalog::new(&snapshot, &parent, &resolve_job)
     });
     let listing = crate::task::spawn_blocking(read.await?);

@@ -103,7 +103,7 @@ impl Enforcer {
             (
                 state.policy.retention,
                 workers,
-                coordinator.online_workers(),
+                coordinator.view().online_workers(),
             )
         });
         let (limits, workers, online) = read.await?;
@@ -147,7 +147,10 @@ impl Enforcer {
         removals: &[Removal],
         catalog: &Catalog,
     ) -> Result<(), Status> {
-        let online = self.driver.read_local(|it, _| it.online_workers()).await?;
+        let online = self
+            .driver
+            .read_local(|it, _| it.view().online_workers())
+            .await?;
         let names = Vec::from_iter(removals.iter().map(|it| it.job.key.name.clone()));
         removal::commit(
             &self.driver,
@@ -181,7 +184,7 @@ impl Enforcer {
             self.driver.apply(None, self.actor(), command).await?;
             let removed = move |coordinator: &Coordinator, _| {
                 batch.retain(|(Removal { job, .. }, _)| {
-                    coordinator.job_key(&job.key.name).as_ref() != Some(&job.key)
+                    coordinator.replicated().job_key(&job.key.name).as_ref() != Some(&job.key)
                 });
                 batch
             };

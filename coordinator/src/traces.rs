@@ -19,10 +19,10 @@ pub(crate) fn export(coordinator: &Coordinator, event: &Event) {
     {
         return;
     }
-    let Some(job) = coordinator.job_view(&event.job) else {
+    let Some(job) = coordinator.view().job_view(&event.job) else {
         return;
     };
-    if let Some(trace) = Trace::from_id(&coordinator.job_trace_id(&job)) {
+    if let Some(trace) = Trace::from_id(&coordinator.replicated().job_trace_id(&job)) {
         for span in spans(event, &job) {
             trace.export(span);
         }

@@ -4,92 +4,59 @@
 //! Decisions are derived from the current state, not from the last event. After every input, the
 //! leader compares the replicated state with what it observes and sends the workers any missing
 //! directives. A new leader or a reconnected worker therefore needs no special handling.
+//!
+//! [`Coordinator`] owns the parts and routes inputs between them. Each part is given only the state
+//! that it needs.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use muster_cluster::Timeouts;
-use muster_cluster::ids::{JobName, WorkerName};
-use muster_cluster::state::{ClusterState, Job, World};
+use muster_cluster::ids::JobName;
+use muster_cluster::state::{ClusterState, Job};
 use muster_consensus::{Recovered, Replica, ReplicaId};
-use muster_planner::queue::JobDemand;
-use muster_proto::event::RankTime;
 use muster_proto::v1;
+use v1::observation::Kind as ObservationKind;
 
-use crate::archive::{Archive, JobAndProgress};
-use crate::goodput::LiveStatus;
-use crate::job_changes::JobChanges;
-use crate::job_progress::JobProgress;
-use crate::members::Members;
+use crate::leader::LeaderState;
+use crate::leader::idle_gpus::IdleGpuCheck;
+use crate::leader::planner_input::restart_timeouts;
+use crate::replicated::Replicated;
+use crate::reports::{FollowUp, Reports};
 use crate::snapshot::Snapshot;
 use crate::steady_clock::SteadyClock;
-
-mod activity;
-mod admission;
-mod checkpoints;
-mod clock;
-mod compaction;
-mod decisions;
-mod demand;
-mod entries;
-mod group;
-mod idle_gpus;
-mod io;
-mod job_events;
-mod job_list;
-mod leader_state;
-mod moves;
-mod names;
-mod options;
-mod output_counts;
-mod pacing;
-mod pending;
-mod pools;
-mod process_role;
-mod proposals;
-mod rank_failures;
-mod rank_reports;
-mod reconciler;
-mod records;
-mod recovery;
-mod removals;
-mod reports;
-mod send_budget;
-mod settings_requests;
-mod snapshots;
-mod stalls;
-mod submissions;
-mod worker_health;
-
-pub use admission::AdmissionError;
+use crate::view::View;
 use compaction::Snapshots;
-pub use compaction::Thresholds;
-pub use io::{Input, Now, Output, Reply, ReplyTo};
-pub use job_list::{JobQuery, JobSelection};
-use leader_state::LeaderState;
-pub use moves::{DueOutputs, Reach};
-pub use options::{GENESIS_INDEX, Options};
+use membership::Announcements;
 use pacing::Pacing;
-use pending::{PendingReply, ProposalKind};
+use reconciler::{find_moves, send_missing_directives};
 use send_budget::SendBudget;
 
-/// The tick interval in milliseconds.
-pub const TICK_MS: u64 = 25;
+mod admission;
+mod compaction;
+mod decisions;
+mod entries;
+mod group;
+mod membership;
+mod options;
+mod pacing;
+mod proposals;
+mod reconciler;
+mod send_budget;
+mod snapshots;
+
+pub use crate::io::{Input, Now, Output, Reply, ReplyTo, TICK_MS};
+pub use admission::AdmissionError;
+pub use compaction::Thresholds;
+pub use options::{GENESIS_INDEX, Options};
 
 /// The state machine of one coordinator.
 #[derive(Debug)]
 pub struct Coordinator {
-    // Replicated state, derived from the log. Ended jobs are stored only in the archive.
-    state: ClusterState,
-    archive: Archive,
-    progress: BTreeMap<JobName, Arc<JobProgress>>,
-    members: Members,
-    /// The address and disk ID that each member announced when it last connected.
-    announcements: BTreeMap<ReplicaId, v1::Member>,
-    changes: JobChanges,
+    replicated: Replicated,
     // Consensus state.
     options: Options,
     replica: Replica,
+    announcements: Announcements,
     snapshots: Snapshots,
     leader_id: Option<ReplicaId>,
     is_leader: bool,
@@ -98,21 +65,15 @@ pub struct Coordinator {
     pacing: Pacing,
     clock: SteadyClock,
     /// The state that is discarded when this member becomes the leader or steps down.
-    pub(crate) leader: LeaderState,
+    leader: LeaderState,
     // Used only by the leader, but kept when leadership changes.
     timeouts: Timeouts,
     last_tick_ms: Option<u64>,
     /// The time of the last input.
-    pub(crate) now: Now,
-    /// The workers that get no jobs because those of several users have failed there.
-    failing_workers: BTreeSet<WorkerName>,
+    now: Now,
     /// The remaining budget for large messages in the current tick.
     send_budget: SendBudget,
-    /// The demands of all open jobs, if a view has needed them since the last change.
-    demands: OnceLock<BTreeMap<JobName, JobDemand>>,
-    next_gpu_check_ms: u64,
-    /// Whether a decision is waiting for earlier observations to reach the log.
-    is_deferred: bool,
+    idle_gpu_check: IdleGpuCheck,
     next_proposal: u64,
     num_stale_reports: u64,
 }
@@ -146,15 +107,13 @@ impl Coordinator {
         let mut replica_outputs = Vec::new();
         let replica = Replica::new(options.consensus_options(), recovered, &mut replica_outputs)
             .map_err(|error| error.to_string())?;
+        let snapshots = Snapshots::new(start, snapshot.num_bytes);
+        let resolve_job = Arc::clone(&options.resolve_job);
         let mut coordinator = Self {
-            state: snapshot.state,
-            archive: snapshot.archive,
-            changes: JobChanges::default(),
-            progress: snapshot.progress,
-            members: snapshot.members,
-            announcements: options.initial_announcements(),
+            replicated: Replicated::new(snapshot, options.checkpoints.clone(), resolve_job),
+            announcements: Announcements(options.initial_announcements()),
             replica,
-            snapshots: Snapshots::new(start.clone(), snapshot.num_bytes),
+            snapshots,
             leader_id: None,
             leader: LeaderState::default(),
             is_leader: false,
@@ -164,11 +123,8 @@ impl Coordinator {
             timeouts: Timeouts::default(),
             last_tick_ms: None,
             now: Now::default(),
-            failing_workers: BTreeSet::new(),
             send_budget: SendBudget::default(),
-            demands: OnceLock::new(),
-            next_gpu_check_ms: 0,
-            is_deferred: false,
+            idle_gpu_check: IdleGpuCheck::default(),
             next_proposal: 1,
             num_stale_reports: 0,
             options,
@@ -188,33 +144,32 @@ impl Coordinator {
     /// Returns the state applied so far, excluding ended jobs.
     #[must_use]
     pub fn state(&self) -> &ClusterState {
-        &self.state
+        &self.replicated.state
     }
 
     /// Returns the job with this name, whether it is open or has ended.
     #[must_use]
     pub fn job(&self, name: &JobName) -> Option<Arc<Job>> {
-        self.job_and_progress(name).map(|(job, _)| job)
+        self.replicated.job(name)
     }
 
-    pub(crate) fn job_and_progress(&self, name: &JobName) -> Option<JobAndProgress> {
-        match self.state.jobs.get(name) {
-            Some(job) => {
-                let progress = self.progress.get(name).cloned();
-                Some((Arc::clone(job), progress.unwrap_or_default()))
-            }
-            // An undecodable job is fatal only when a log entry refers to it.
-            None => {
-                let job = self.archive.get(name, &self.options.resolve_job);
-                job.ok().flatten()
-            }
-        }
-    }
-
-    /// Returns the names of all jobs, sorted.
+    /// Returns everything that is derived from the log.
     #[must_use]
-    pub fn job_names(&self) -> BTreeSet<&JobName> {
-        self.state.jobs.keys().chain(self.archive.names()).collect()
+    pub fn replicated(&self) -> &Replicated {
+        &self.replicated
+    }
+
+    /// Returns the queries that also need the leader's observations, or the time.
+    #[must_use]
+    pub fn view(&self) -> View<'_> {
+        View {
+            replicated: &self.replicated,
+            state: &self.replicated.state,
+            leader: &self.leader,
+            clock: &self.clock,
+            timeouts: self.timeouts,
+            now: self.now,
+        }
     }
 
     /// Returns true if this coordinator is the leader and has applied every acknowledged entry.
@@ -224,40 +179,43 @@ impl Coordinator {
         self.is_leader
     }
 
-    pub(crate) fn detect_ms(&self) -> u64 {
-        self.timeouts.detect_ms
-    }
-
-    /// Returns the progress of an open job.
-    pub(crate) fn job_progress(&self, job: &JobName) -> Option<&JobProgress> {
-        self.progress.get(job).map(Arc::as_ref)
-    }
-
-    /// Returns how a job's ranks have spent their time so far.
-    pub(crate) fn rank_time(&self, name: &JobName, job: &Job, progress: &JobProgress) -> RankTime {
-        let now_s = ms_to_seconds(self.wall_ms(self.now));
-        let tracker = self.leader.worlds.get(name).map(|world| &world.observed);
-        let closed_ms = tracker
-            .filter(|tracker| tracker.generation == job.generation)
-            .and_then(|tracker| tracker.closing_since_ms);
-        let elapsed_ms = closed_ms.map(|since| self.now.monotonic_ms.saturating_sub(since));
-        progress.goodput.rank_time(LiveStatus {
-            now_s,
-            min_ranks: job.spec.workers.min,
-            closed_s: elapsed_ms.map(|ms| now_s - ms_to_seconds(ms)),
-        })
-    }
-
-    /// Whether any worker is shutting down and still waiting for its ranks to leave.
+    /// Returns the current log timestamp, by which durations are measured.
     #[must_use]
-    pub fn has_leaving_workers(&self) -> bool {
-        self.leader.links.iter().any(|(_, link)| link.is_leaving)
+    pub fn stamp_ms(&self, now: Now) -> u64 {
+        self.clock.stamp_ms(now)
+    }
+
+    /// Returns the cluster's wall-clock time, by which tokens expire.
+    #[must_use]
+    pub fn wall_ms(&self, now: Now) -> u64 {
+        self.clock.wall_ms(&self.replicated.state.wall_clock, now)
     }
 
     /// Returns the number of reports received from ranks of earlier worlds.
     #[must_use]
     pub fn num_stale_reports(&self) -> u64 {
         self.num_stale_reports
+    }
+
+    /// Returns the number of planning passes that this coordinator has run.
+    #[must_use]
+    pub fn num_planning_passes(&self) -> u64 {
+        self.pacing.num_passes
+    }
+
+    /// Returns the number of ticks that the IO layer may deliver together, at the time of the last.
+    /// A stable leader has nothing to do between its heartbeats.
+    #[must_use]
+    pub fn ticks_until_due(&self) -> u32 {
+        let num_ticks = self.replica.ticks_until_heartbeat();
+        // A longer pause would look like a stall of this process.
+        let is_short = u64::from(num_ticks) * TICK_MS <= self.timeouts.heartbeat_ms();
+        let is_stable = self.pacing.is_stable() && !self.send_budget.has_backlog;
+        if self.is_leader && is_stable && is_short {
+            num_ticks
+        } else {
+            1
+        }
     }
 
     /// Handles one input.
@@ -288,20 +246,31 @@ impl Coordinator {
         self.flush_proposals(outputs);
         must_decide |= std::mem::take(&mut self.needs_decision);
         if self.is_leader {
-            let is_due = self.is_decision_due();
+            let stamp_ms = self.stamp_ms(now);
+            let state = &self.replicated.state;
+            let is_due =
+                (self.pacing).is_decision_due(state, &self.leader, self.timeouts, now, stamp_ms);
             // Messages that exceeded the previous tick's budget are sent on this tick.
             let mut must_send = is_tick && self.send_budget.has_backlog;
             if must_decide || is_due {
                 let closing = self.leader.closing.clone();
                 let unresponsive = self.leader.unresponsive.clone();
-                self.decide(now, outputs);
+                self.decide(outputs);
                 // A periodic decision triggers directives only if its result changed.
                 must_send |= must_decide
                     || closing != self.leader.closing
                     || unresponsive != self.leader.unresponsive;
             }
             if must_send {
-                self.send_missing_directives(outputs);
+                let moves = find_moves(&self.view(), &self.replicated.state);
+                send_missing_directives(
+                    &mut self.leader,
+                    &mut self.send_budget,
+                    &self.replicated,
+                    &moves,
+                    self.timeouts,
+                    outputs,
+                );
             }
             self.propose_observations(outputs);
             self.flush_proposals(outputs);
@@ -314,7 +283,12 @@ impl Coordinator {
         let now = self.now;
         match input {
             Input::Tick => {
-                self.reset_timeouts_after_stall(now);
+                let last_ms = self.last_tick_ms.replace(now.monotonic_ms);
+                let elapsed_ms = last_ms.map_or(0, |ms| now.monotonic_ms.saturating_sub(ms));
+                // A late tick means that this process was stalled.
+                if elapsed_ms > self.timeouts.detect_ms / 2 {
+                    restart_timeouts(&mut self.leader, now);
+                }
                 self.send_budget.refill();
                 self.step_replica(muster_consensus::Input::Tick, outputs);
             }
@@ -343,16 +317,35 @@ impl Coordinator {
                 address,
             } => self.handle_change(reply_to, change, address, outputs),
             Input::Hello { session, hello } if self.is_leader => {
-                self.handle_hello(session, hello, now, outputs);
+                let timeouts = self.timeouts;
+                let is_id_pending = self.is_id_pending();
+                (self.reports()).handle_hello(session, hello, timeouts, is_id_pending, outputs);
                 return true;
             }
             Input::FromWorker { session, message } if self.is_leader => {
-                return self.handle_worker_message(session, message, now, outputs);
+                match (self.reports()).handle_worker_message(session, message, outputs) {
+                    FollowUp::Nothing => {}
+                    FollowUp::CheckIdleGpus => {
+                        let state = &self.replicated.state;
+                        let proposals = self.idle_gpu_check.run(&mut self.leader, state, now);
+                        self.propose_once(proposals, outputs);
+                    }
+                    FollowUp::Decide => return true,
+                }
             }
             Input::WorkerGone { session } => return self.leader.links.remove(session).is_some(),
-            Input::WorkerCalled { worker, member } => self.on_worker_call(worker, member),
-            Input::Record(record) if self.is_leader => self.handle_record(record, outputs),
-            Input::Printed(count) if self.is_leader => self.leader.queue_output_count(count),
+            Input::WorkerCalled { worker, member } if member == self.options.id => {
+                self.leader.stranded.record_arrival(&worker);
+            }
+            Input::WorkerCalled { worker, member } if self.is_leader => {
+                (self.leader.stranded).record_redirect(worker, member, now.monotonic_ms);
+            }
+            Input::Record(record) if self.is_leader => {
+                self.reports().handle_record(record, outputs);
+            }
+            Input::Printed(count) if self.is_leader => {
+                (self.leader.observations).push(ObservationKind::Output(count));
+            }
             Input::Pools(report) if self.is_leader => {
                 self.leader.pools = Some((report, now.monotonic_ms));
                 return true;
@@ -360,6 +353,7 @@ impl Coordinator {
             Input::Hello { .. }
             | Input::Pools(_)
             | Input::FromWorker { .. }
+            | Input::WorkerCalled { .. }
             | Input::Record(_)
             | Input::Printed(_) => {}
             Input::Peer {
@@ -367,7 +361,11 @@ impl Coordinator {
                 bytes,
                 snapshot,
             } => self.receive_from_peer(from, bytes, snapshot, outputs),
-            Input::PeerHello(member) => self.on_peer_hello(member, outputs),
+            Input::PeerHello(member) => {
+                if self.announcements.record(member) {
+                    self.output_members(outputs);
+                }
+            }
             Input::Unreachable(peer) => {
                 self.step_replica(muster_consensus::Input::Unreachable { peer }, outputs);
             }
@@ -386,28 +384,16 @@ impl Coordinator {
         false
     }
 
-    /// Starts tracking a job's new world. Observations of the previous world are kept if they are
-    /// still valid.
-    fn track_next_world(&mut self, job: &JobName, previous: Option<&World>, world: &World) {
-        let now_ms = self.last_tick_ms.unwrap_or_default();
-        let tracker = self.leader.worlds.remove(job).unwrap_or_default();
-        self.leader
-            .worlds
-            .insert(job.clone(), tracker.for_next_world(previous, world, now_ms));
+    fn reports(&mut self) -> Reports<'_> {
+        Reports {
+            replicated: &self.replicated,
+            links: &mut self.leader.links,
+            worlds: &mut self.leader.worlds,
+            observations: &mut self.leader.observations,
+            num_stale: &mut self.num_stale_reports,
+            now: self.now,
+        }
     }
-}
-
-/// Returns the wall-clock time in seconds since the epoch.
-fn wall_seconds(now: Now) -> f64 {
-    ms_to_seconds(now.wall_ms)
-}
-
-#[expect(
-    clippy::cast_precision_loss,
-    reason = "milliseconds since the epoch fit in 53 bits"
-)]
-fn ms_to_seconds(ms: u64) -> f64 {
-    ms as f64 / 1000.0
 }
 
 #[cfg(test)]

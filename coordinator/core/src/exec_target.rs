@@ -2,7 +2,7 @@
 
 use muster_cluster::ids::JobName;
 
-use crate::coordinator::Coordinator;
+use super::View;
 use crate::links::Session;
 
 /// A rank's process on a connected worker.
@@ -20,14 +20,14 @@ pub struct ExecTarget {
     pub is_program: bool,
 }
 
-impl Coordinator {
+impl View<'_> {
     /// Returns the process that is `rank` in a job's current world.
     ///
     /// # Errors
     /// Returns a message for the user if there is no such process, or its worker is offline.
     pub fn exec_target(&self, name: &str, rank: u32) -> Result<ExecTarget, String> {
         let job = JobName::new(name).ok();
-        let job = job.and_then(|name| self.state().jobs.get(&name));
+        let job = job.and_then(|name| self.state.jobs.get(&name));
         let (job, world) = job
             .and_then(|job| Some((job, job.world.as_ref()?)))
             .ok_or_else(|| format!("job {name} is not running; see `muster show {name}`"))?;

@@ -94,6 +94,14 @@ impl JobProgress {
         latest
     }
 
+    /// Returns the number of steps that a job is known to have applied.
+    pub(crate) fn applied_steps(&self, job: &Job) -> u64 {
+        match job.outcome() {
+            Some(outcome) => outcome.step.0,
+            None => self.latest_kept_step(job).step.max(job.committed_step().0),
+        }
+    }
+
     /// Returns the seconds elapsed since the submission.
     pub(crate) fn wall_s(&self, now_s: f64) -> f64 {
         (now_s - self.submitted_s).max(0.0)

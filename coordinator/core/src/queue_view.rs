@@ -6,34 +6,35 @@ use muster_cluster::ids::JobName;
 use muster_cluster::policy::DEFAULT_TEAM;
 use muster_cluster::state::Job;
 use muster_cluster::text::format_count;
-use muster_proto::event::RankTime;
 use muster_proto::v1;
 
-use crate::coordinator::{Coordinator, Now};
+use super::View;
+use crate::io::Now;
+use crate::replicated::job_events::goodput_s;
 
 /// The user of the rows that merge the users whom a submitter may not see.
 const OTHER_USERS: &str = "(other users)";
 
-impl Coordinator {
+impl View<'_> {
     pub(crate) fn queue_view(&self, name: &JobName, job: &Job) -> v1::QueueView {
-        let status = self.leader.queue_status(name).filter(|_| !job.has_ended());
+        let status = self.leader.queue.get(name).filter(|_| !job.has_ended());
         let waiting = status.filter(|_| !job.has_world());
         let limit = status.and_then(|status| status.limit.clone());
         let spec = &job.spec.queue;
-        let now_ms = self.stamp_ms(self.now);
+        let now_ms = self.clock.stamp_ms(self.now);
         let start_ms = waiting.and_then(|status| status.estimated_start_ms);
         v1::QueueView {
             priority: spec.priority,
             resources: muster_proto::convert::resources_to_proto(&spec.resources),
-            team: self.state().policy.team_of(&job.spec).to_owned(),
+            team: self.state.policy.team_of(&job.spec).to_owned(),
             position: waiting.and_then(|status| status.position),
-            estimated_start_ms: start_ms.map(|ms| self.state().wall_clock.to_wall_ms(ms)),
+            estimated_start_ms: start_ms.map(|ms| self.state.wall_clock.to_wall_ms(ms)),
             held: job.queue.is_held && !job.has_ended(),
             time_limit_ms: spec.time_limit_ms,
             run_ms: job.queue.run_ms(job.queue.ended_ms.unwrap_or(now_ms)),
             resumed_run_ms: job.queue.resumed_run_ms,
             array: (spec.array.as_ref().map(ToString::to_string)).unwrap_or_default(),
-            removed_failure: self.removed_failure(job).unwrap_or_default(),
+            removed_failure: self.replicated.removed_failure(job).unwrap_or_default(),
             rank_limit: limit.as_ref().map(|(limit, _)| *limit),
             limit_reason: limit.map(|(_, reason)| reason).unwrap_or_default(),
         }
@@ -42,11 +43,11 @@ impl Coordinator {
     /// Returns the usage by user and team. Users for whom `is_visible` is false are merged.
     #[must_use]
     pub fn usage_view(&self, now: Now, is_visible: impl Fn(&str) -> bool) -> v1::UsageReply {
-        let state = self.state();
+        let state = self.state;
         let mut accounts = state.usage.accounts.clone();
         for (name, job) in state.open_jobs().filter(|(_, job)| job.generation.0 > 0) {
             let account = accounts.get_mut(&state.account_of(job));
-            if let (Some(account), Some(progress)) = (account, self.job_progress(name)) {
+            if let (Some(account), Some(progress)) = (account, self.replicated.job_progress(name)) {
                 let (useful_s, measured_s) = goodput_s(job, self.rank_time(name, job, progress));
                 account.useful_s += useful_s;
                 account.measured_s += measured_s;
@@ -54,7 +55,7 @@ impl Coordinator {
         }
         let mut rows: BTreeMap<(&str, &str), v1::UsageRow> = BTreeMap::new();
         for ((user, team), account) in &accounts {
-            let account = account.at(self.stamp_ms(now), state.policy.half_life_ms);
+            let account = account.at(self.clock.stamp_ms(now), state.policy.half_life_ms);
             let user = if is_visible(user) { user } else { OTHER_USERS };
             let row = rows.entry((user, team)).or_default();
             row.user = user.to_owned();
@@ -78,7 +79,7 @@ impl Coordinator {
     /// Describes the ways in which the current jobs and workers conflict with the policy.
     #[must_use]
     pub fn policy_notes(&self) -> Vec<String> {
-        let state = self.state();
+        let state = self.state;
         let mut in_use: BTreeMap<&str, u64> = BTreeMap::new();
         for ((_, team), account) in &state.usage.accounts {
             *in_use.entry(team).or_default() += account.num_devices;
@@ -121,13 +122,4 @@ impl Coordinator {
         }
         notes
     }
-}
-
-/// Returns a job's useful rank-seconds, and all of its rank-seconds outside the queue. Both are 0
-/// for a torchrun-style script, which reports no steps.
-pub(crate) fn goodput_s(job: &Job, time: RankTime) -> (f64, f64) {
-    if job.spec.is_script() {
-        return (0.0, 0.0);
-    }
-    (time.useful_s, time.total_s() - time.queued_s)
 }

@@ -16,7 +16,8 @@ use muster_planner::{CloseReport, ObservedWorld, Standby};
 use muster_proto::convert::{self, BadMessage};
 use muster_proto::v1;
 
-use crate::stall::BusyReports;
+use crate::job_progress::JobProgress;
+use crate::stall::{self, BusyReports};
 use crate::timings::TimingTracker;
 
 /// Two failures on one machine are considered unrelated if at least this many steps separate them.
@@ -216,6 +217,21 @@ impl WorldTracker {
             None if self.pids.contains_key(&process) => "starting",
             None => "assigned",
         }
+    }
+
+    /// Explains why a job with running ranks is stalled. Returns `None` if the job is not stalled.
+    pub(crate) fn stall_reason(
+        &self,
+        job: &Job,
+        progress: &JobProgress,
+        now_ms: u64,
+    ) -> Option<String> {
+        if let Some((hang, received_ms)) = &self.script_hang {
+            return stall::explain_hang(hang, now_ms.saturating_sub(*received_ms));
+        }
+        let step = progress.applied_steps(job);
+        let now = (step, self.observed.speed.step_us, now_ms);
+        stall::explain(job.world.as_ref()?, &self.busy_reports, now)
     }
 
     /// Returns the addresses of a world's ranks in rank order, or `None` until all are listening.

@@ -3,7 +3,7 @@
 
 use muster_cluster::state::{ClockStep, WallClock};
 
-use crate::coordinator::Now;
+use crate::io::Now;
 
 /// The longest time that a leader lets pass between two timestamps in the log.
 pub(crate) const STAMP_INTERVAL_MS: u64 = 10_000;

@@ -4,28 +4,60 @@
 //! A job's view describes its current world (process group, numbered by its generation) and its
 //! standbys. The messages in `muster_proto::v1` document the individual fields.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use muster_cluster::device::Gpu;
+use muster_cluster::Timeouts;
 use muster_cluster::ids::{JobName, ProcessId, RankId, WorkerName};
 use muster_cluster::job::variables::mask_reason;
-use muster_cluster::state::{Job, LedgerEntry, Phase, STORING_OUTPUTS};
+use muster_cluster::state::{ClusterState, Job, LedgerEntry, Phase, STORING_OUTPUTS};
+use muster_proto::event::RankTime;
 use muster_proto::{convert, v1};
 
-use crate::coordinator::{Coordinator, Now};
+use crate::goodput::LiveStatus;
 use crate::group_view::with_group;
+use crate::io::{Now, ms_to_seconds};
 use crate::job_progress::JobProgress;
-use crate::links::{Link, Session};
-use crate::ranks::WorldTracker;
+use crate::leader::LeaderState;
+use crate::leader::idle_gpus::job_gpu_use;
+use crate::replicated::Replicated;
 use crate::revision_view::{self, Arguments};
 use crate::stall;
+use crate::steady_clock::SteadyClock;
 
-impl Coordinator {
+#[path = "coordinator/activity.rs"]
+mod activity;
+#[path = "coordinator/demand.rs"]
+mod demand;
+#[path = "exec_target.rs"]
+mod exec_target;
+#[path = "coordinator/moves.rs"]
+mod moves;
+#[path = "queue_view.rs"]
+mod queue;
+mod workers;
+
+pub use exec_target::ExecTarget;
+pub use moves::{DueOutputs, Reach};
+
+/// Read-only access to what a coordinator knows. Only the leader has observations.
+#[derive(Clone, Copy, Debug)]
+pub struct View<'a> {
+    pub(crate) replicated: &'a Replicated,
+    /// The cluster state in `replicated`.
+    pub(crate) state: &'a ClusterState,
+    pub(crate) leader: &'a LeaderState,
+    pub(crate) clock: &'a SteadyClock,
+    pub(crate) timeouts: Timeouts,
+    /// The time of the last input.
+    pub(crate) now: Now,
+}
+
+impl View<'_> {
     /// Returns the view of the job with this name, if any.
     #[must_use]
     pub fn job_view(&self, name: &str) -> Option<v1::JobView> {
         let name = JobName::new(name).ok()?;
-        let (job, progress) = self.job_and_progress(&name)?;
+        let (job, progress) = self.replicated.job_and_progress(&name)?;
         Some(self.build_job_view(&name, &job, &progress))
     }
 
@@ -33,7 +65,7 @@ impl Coordinator {
     #[must_use]
     pub fn job_view_with_settings(&self, name: &str) -> Option<v1::JobView> {
         let name = JobName::new(name).ok()?;
-        let (job, progress) = self.job_and_progress(&name)?;
+        let (job, progress) = self.replicated.job_and_progress(&name)?;
         let settings = job.spec.table().settings().with_masked_secrets();
         let entries = settings.iter();
         let settings = entries.map(|(key, entry)| (key.to_owned(), entry.text.clone()));
@@ -46,9 +78,9 @@ impl Coordinator {
     /// Returns the jobs whose checkpoints are failing.
     #[must_use]
     pub fn checkpoint_failures(&self) -> Vec<(String, v1::CheckpointFailureView)> {
-        let jobs = self.state().open_jobs();
+        let jobs = self.state.open_jobs();
         jobs.filter_map(|(name, job)| {
-            let health = &self.job_progress(name)?.checkpoints;
+            let health = &self.replicated.job_progress(name)?.checkpoints;
             Some((
                 name.to_string(),
                 health.failure_view(job, self.now.wall_ms)?,
@@ -62,7 +94,7 @@ impl Coordinator {
     #[must_use]
     pub fn ledger(&self, name: &str, arguments: Arguments) -> Option<v1::LedgerReply> {
         let name = JobName::new(name).ok()?;
-        let (job, progress) = self.job_and_progress(&name)?;
+        let (job, progress) = self.replicated.job_and_progress(&name)?;
         let outcome = match &job.phase {
             Phase::Ended(outcome) => Some(convert::finish(&name, job.generation, outcome)),
             _ => None,
@@ -101,14 +133,14 @@ impl Coordinator {
         });
         Some(v1::LedgerReply {
             worlds,
-            manifests: self.current_manifests(&job),
+            manifests: self.replicated.current_manifests(&job),
             job_spec: Some(convert::job_to_proto(&spec)),
             identity: job.spec.work.identity.clone(),
             history: job.history.0,
-            step: applied_steps(&job, &progress),
+            step: progress.applied_steps(&job),
             outcome,
             committed: committed.collect(),
-            branches: self.current_branches(&job),
+            branches: self.replicated.current_branches(&job),
             revisions: revision_view::masked(&job, arguments),
             // A client of 0.6.0 requires these two flags.
             accepts_branches: true,
@@ -116,134 +148,23 @@ impl Coordinator {
         })
     }
 
-    /// Returns every worker that ever registered, sorted by name. The human-readable `drains` field
-    /// is left empty.
-    #[must_use]
-    pub fn node_views(&self, now: Now) -> Vec<v1::NodeView> {
-        let nodes = self.state().nodes.iter();
-        let busy = self.state().busy_slots();
-        let busy_gpus = self.state().busy_gpus();
-        let mut jobs = self.jobs_by_worker();
-        let allocated = self.state().allocated();
-        let temporary = self.temporary_workers();
-        nodes
-            .map(|(worker, node)| {
-                let link: Option<&Link> = self.leader.worker_link(worker);
-                let last_seen_ms = link
-                    .map(|link| link.last_seen_ms)
-                    .or_else(|| self.leader.silent_since_ms(worker));
-                v1::NodeView {
-                    unknown_files: BTreeMap::new(),
-                    worker: worker.to_string(),
-                    connected: link.is_some() && self.leader.silent_since_ms(worker).is_none(),
-                    num_devices: node.num_devices,
-                    capacity: node.capacity.map(Into::into),
-                    allocated: allocated.get(worker).copied().map(Into::into),
-                    num_busy: busy.get(worker).copied().unwrap_or_default(),
-                    host: node.host.clone(),
-                    class: Some((&node.class).into()),
-                    incarnation: node.incarnation.0,
-                    last_seen_ms_ago: last_seen_ms
-                        .map_or(0, |seen| now.monotonic_ms.saturating_sub(seen)),
-                    draining: self.state().draining.contains(worker),
-                    jobs: jobs.remove(worker).unwrap_or_default(),
-                    drains: String::new(),
-                    drain_reason: self.drain_reason(worker),
-                    operator_reason: self.operator_reason(worker),
-                    health: link.and_then(|link| link.health.clone()),
-                    gpus: node
-                        .gpus
-                        .iter()
-                        .map(|gpu| gpu_view(gpu, busy_gpus.get(&(worker, gpu.index)).copied()))
-                        .collect(),
-                    machine: link.and_then(|link| link.machine.clone()),
-                    version: link.and_then(|link| link.version.clone()),
-                    labels: node.labels.clone(),
-                    is_temporary: temporary.contains(worker.as_str()),
-                }
-            })
-            .collect()
-    }
-
-    /// Returns the streams of the workers that run a job's ranks. Also returns a reply that lists
-    /// which ranks are reachable and which are on unresponsive workers. Returns `None` if the job
-    /// does not exist or has no ranks.
-    #[must_use]
-    pub fn reachable_ranks(&self, name: &str) -> Option<(BTreeSet<Session>, v1::DumpStacksReply)> {
-        let name = JobName::new(name).ok()?;
-        let world = self.state().jobs.get(&name)?.world.as_ref()?;
-        let mut sessions = BTreeSet::new();
-        let mut reply = v1::DumpStacksReply::default();
-        for (rank, placement) in (0u32..).zip(&world.ranks) {
-            match self.leader.worker_session(&placement.location.worker) {
-                Some(session) => {
-                    sessions.insert(session);
-                    reply.ranks.push(rank);
-                }
-                None => reply.silent.push(rank),
-            }
-        }
-        Some((sessions, reply))
-    }
-
-    /// Returns the sorted names of the jobs that have a process on a worker.
-    #[must_use]
-    pub fn jobs_on(&self, worker: &WorkerName) -> Vec<String> {
-        self.jobs_by_worker().remove(worker).unwrap_or_default()
-    }
-
-    /// Returns the names of the workers that are connected and sending heartbeats.
-    #[must_use]
-    pub fn online_workers(&self) -> BTreeSet<String> {
-        let online = self.state().nodes.keys().filter(|it| self.is_online(it));
-        online.map(ToString::to_string).collect()
-    }
-
-    /// Whether a worker is connected and sending heartbeats.
-    #[must_use]
-    pub fn is_online(&self, worker: &WorkerName) -> bool {
-        self.leader.worker_session(worker).is_some()
-    }
-
-    /// Whether a worker runs a process of a job, or has run one of its ranks.
-    #[must_use]
-    pub fn was_placed_on(&self, job: &str, worker: &str) -> bool {
-        let job = JobName::new(job).ok().and_then(|name| self.job(&name));
-        job.is_some_and(|job| {
-            let ranks = job.ledger.iter().rev().flat_map(|world| &world.ranks);
-            let mut locations = job
-                .standbys
-                .values()
-                .chain(ranks.map(|rank| &rank.location));
-            locations.any(|location| location.worker.as_str() == worker)
-        })
-    }
-
-    fn jobs_by_worker(&self) -> BTreeMap<&WorkerName, Vec<String>> {
-        let mut jobs: BTreeMap<&WorkerName, Vec<String>> = BTreeMap::new();
-        for (name, job) in self.state().open_jobs() {
-            let workers: BTreeSet<&WorkerName> =
-                job.occupied_devices().map(|(worker, _)| worker).collect();
-            for worker in workers {
-                jobs.entry(worker).or_default().push(name.to_string());
-            }
-        }
-        jobs
-    }
-
     fn build_job_view(&self, name: &JobName, job: &Job, progress: &JobProgress) -> v1::JobView {
         let latest = progress.latest_kept_step(job);
+        let tracker = self.leader.current_tracker(name, job);
+        let num_lost_ranks = (self.leader).num_lost_ranks(name, job, self.now, self.timeouts);
         let reason = match &job.phase {
             Phase::Ended(outcome) => outcome.reason.clone(),
             Phase::Storing(outcome) if outcome.reason.is_empty() => STORING_OUTPUTS.to_owned(),
             Phase::Storing(outcome) => format!("{}; {STORING_OUTPUTS}", outcome.reason),
             _ => {
-                let stall = || self.stall_reason(name, job, progress);
+                let stall = || tracker?.stall_reason(job, progress, self.now.monotonic_ms);
                 let eviction = job.queue.eviction.iter();
                 let reasons = eviction.map(|eviction| eviction.reason.clone());
-                let waiting = self.leader.wait_reason(name);
+                let waiting = self.leader.waits.get(name).map(|wait| wait.reason.clone());
                 let health = waiting.as_ref().and_then(|_| self.leader.health_note());
-                let failing = waiting.as_ref().and_then(|_| self.failing_worker_note());
+                let failing = waiting
+                    .as_ref()
+                    .and_then(|_| self.leader.failing_worker_note());
                 let pool = waiting.as_ref().and_then(|_| self.pool_note(name));
                 let cause = waiting.or_else(|| self.pulling_note(name, job));
                 let cause = cause.or_else(|| self.move_note(name, job));
@@ -264,11 +185,11 @@ impl Coordinator {
             job: name.to_string(),
             state: job.phase.as_str().to_owned(),
             inactive_status: self.inactive_status(name, job).to_owned(),
-            num_lost_ranks: saturating_u32(self.num_lost_ranks(name, job)),
+            num_lost_ranks: saturating_u32(num_lost_ranks),
             reason,
             history: job.history.0,
             generation: job.generation.0,
-            step: applied_steps(job, progress),
+            step: progress.applied_steps(job),
             total_steps: latest.total_steps,
             world_size: job
                 .world
@@ -276,11 +197,11 @@ impl Coordinator {
                 .map_or(0, |world| saturating_u32(world.ranks.len())),
             workers_min: job.spec.workers.min,
             workers_max: job.spec.workers.max,
-            submitted_ms: self.state().wall_clock.past_wall_ms(job.submitted_ms),
+            submitted_ms: self.state.wall_clock.past_wall_ms(job.submitted_ms),
             loss: latest.loss,
             num_shards: job.spec.num_shards,
             identity: job.spec.work.identity.clone(),
-            ranks: self.rank_views(name, job, applied_steps(job, progress)),
+            ranks: self.rank_views(name, job, progress.applied_steps(job)),
             manifests: job.manifests.iter().map(Into::into).collect(),
             ledger: job.ledger.iter().map(ledger_view).collect(),
             outcome,
@@ -294,64 +215,56 @@ impl Coordinator {
             queue: Some(self.queue_view(name, job)),
             demand: self.demand_view(name),
             image: (job.spec.table().get("program.image")).map_or_else(String::new, str::to_owned),
-            gpu_use: self.gpu_use(name, job),
+            gpu_use: job_gpu_use(self.leader, name, job, self.now),
             last_checkpoint: progress.checkpoints.last_checkpoint(job),
             spikes: progress.spikes.0.clone(),
             source: revision_view::source(job),
-            revisions: revision_view::views(job, applied_steps(job, progress)),
-            untrained_changes: revision_view::untrained_changes(job, applied_steps(job, progress)),
+            revisions: revision_view::views(job, progress.applied_steps(job)),
+            untrained_changes: revision_view::untrained_changes(job, progress.applied_steps(job)),
             checkpoint_folder: (job.spec.checkpoint.folder.as_ref())
                 .map_or_else(String::new, |folder| folder.display().to_string()),
             is_storing_outputs: job.is_storing_outputs(),
             discarded_generation: job.outputs.discarded_generation.0,
-            outputs: self.current_outputs(job),
-            program_folders: self.program_folders(job),
-            temporary_holders: self.temporary_holders(job),
+            outputs: self.replicated.current_outputs(job),
+            program_folders: self.replicated.program_folders(job),
+            temporary_holders: self.replicated.temporary_holders(job),
             num_events: progress.num_events,
             num_output_lines: progress.num_output_lines,
             checkpoint_failure: progress.checkpoints.failure_view(job, self.now.wall_ms),
-            step_us: self
-                .current_tracker(name, job)
-                .map_or(0, |tracker| tracker.observed.speed.step_us),
-            mean_step_us: self
-                .current_tracker(name, job)
-                .map_or(0, |tracker| tracker.timings.mean_step_us()),
+            step_us: tracker.map_or(0, |tracker| tracker.observed.speed.step_us),
+            mean_step_us: tracker.map_or(0, |tracker| tracker.timings.mean_step_us()),
             scale_limit: job.spec.max_ranks(),
             removal_round: progress.removal_round,
             settings: BTreeMap::new(),
         }
     }
 
-    /// Returns the leader's observations of a job's current world.
-    fn current_tracker(&self, name: &JobName, job: &Job) -> Option<&WorldTracker> {
-        self.leader
-            .world_tracker(name)
-            .filter(|tracker| tracker.observed.generation == job.generation)
+    /// Returns the time since a log timestamp.
+    #[must_use]
+    pub fn age_ms(&self, stamp_ms: u64) -> u64 {
+        self.clock.stamp_ms(self.now).saturating_sub(stamp_ms)
+    }
+
+    /// Returns how a job's ranks have spent their time so far.
+    fn rank_time(&self, name: &JobName, job: &Job, progress: &JobProgress) -> RankTime {
+        let now_s = ms_to_seconds(self.clock.wall_ms(&self.state.wall_clock, self.now));
+        let tracker = self.leader.current_tracker(name, job);
+        let closed_ms = tracker.and_then(|tracker| tracker.observed.closing_since_ms);
+        let elapsed_ms = closed_ms.map(|since| self.now.monotonic_ms.saturating_sub(since));
+        progress.goodput.rank_time(LiveStatus {
+            now_s,
+            min_ranks: job.spec.workers.min,
+            closed_s: elapsed_ms.map(|ms| now_s - ms_to_seconds(ms)),
+        })
     }
 
     /// Returns the parallel layout of a job whose model is partitioned.
     fn arrangement(&self, name: &JobName, job: &Job) -> Option<&v1::Arrangement> {
-        self.current_tracker(name, job)?.arrangement.as_ref()
-    }
-
-    /// Explains why a job with running ranks is stalled. Returns `None` if the job is not stalled.
-    pub(crate) fn stall_reason(
-        &self,
-        name: &JobName,
-        job: &Job,
-        progress: &JobProgress,
-    ) -> Option<String> {
-        let tracker = self.current_tracker(name, job)?;
-        if let Some((hang, received_ms)) = &tracker.script_hang {
-            return stall::explain_hang(hang, self.now.monotonic_ms.saturating_sub(*received_ms));
-        }
-        let step = applied_steps(job, progress);
-        let now = (step, tracker.observed.speed.step_us, self.now.monotonic_ms);
-        stall::explain(job.world.as_ref()?, &tracker.busy_reports, now)
+        self.leader.current_tracker(name, job)?.arrangement.as_ref()
     }
 
     fn standby_views(&self, name: &JobName, job: &Job) -> Vec<v1::StandbyView> {
-        let tracker = self.current_tracker(name, job);
+        let tracker = self.leader.current_tracker(name, job);
         let standbys = job.standbys.iter().map(|(process, location)| {
             let following = tracker.and_then(|tracker| tracker.standby_progress.get(process));
             let following = following.cloned().unwrap_or_default();
@@ -375,7 +288,7 @@ impl Coordinator {
     }
 
     fn rank_views(&self, name: &JobName, job: &Job, step: u64) -> Vec<v1::RankView> {
-        let tracker = self.current_tracker(name, job);
+        let tracker = self.leader.current_tracker(name, job);
         let timing = |process| {
             let timing = tracker.and_then(|tracker| tracker.observed.speed.timings.get(&process));
             timing.copied().unwrap_or_default()
@@ -427,24 +340,6 @@ impl Coordinator {
             })
             .map(|view| with_group(view, job, tracker))
             .collect()
-    }
-}
-
-fn gpu_view(gpu: &Gpu, job: Option<&JobName>) -> v1::GpuView {
-    v1::GpuView {
-        gpu: Some(gpu.into()),
-        job: job.map(JobName::to_string).unwrap_or_default(),
-    }
-}
-
-/// Returns the number of steps that a job is known to have applied.
-fn applied_steps(job: &Job, progress: &JobProgress) -> u64 {
-    match job.outcome() {
-        Some(outcome) => outcome.step.0,
-        None => progress
-            .latest_kept_step(job)
-            .step
-            .max(job.committed_step().0),
     }
 }
 

@@ -83,7 +83,7 @@ impl Principal {
             return Ok(text.to_owned());
         };
         self.check_reference(&name)?;
-        let stored = coordinator.resolve_name(self.identity(), name);
+        let stored = coordinator.replicated().resolve_name(self.identity(), name);
         Ok(stored.map_err(Status::invalid_argument)?.to_string())
     }
 
@@ -96,7 +96,7 @@ impl Principal {
 
     /// Returns the view of a job, with a name that the caller can use in other requests.
     pub(crate) fn job_view(&self, coordinator: &Coordinator, stored: &str) -> Option<v1::JobView> {
-        self.renamed(coordinator, coordinator.job_view(stored)?)
+        self.renamed(coordinator, coordinator.view().job_view(stored)?)
     }
 
     /// Replaces the stored name in a view with one that the caller can use in other requests.
@@ -106,7 +106,9 @@ impl Principal {
         mut view: v1::JobView,
     ) -> Option<v1::JobView> {
         let stored = JobName::new(&view.job).ok()?;
-        let name = coordinator.name_for(self.identity(), stored, &view.owner);
+        let name = coordinator
+            .replicated()
+            .name_for(self.identity(), stored, &view.owner);
         view.job = name.to_string();
         Some(view)
     }

@@ -242,7 +242,9 @@ async fn check_autoscaler_token(
              7 days; ask an admin for any other",
         ));
     }
-    let online = gate.driver.read_linearizable(|it, _| it.online_workers());
+    let online = gate
+        .driver
+        .read_linearizable(|it, _| it.view().online_workers());
     if online.await?.contains(&actor.name) {
         return Err(Status::failed_precondition(format!(
             "{actor} is online; stop it before you replace it, or choose another name"

@@ -35,7 +35,7 @@ impl ClientsService {
                 ("", worker) => {
                     let name = worker.to_owned();
                     let is_known = self.driver.read(consistency, move |coordinator, now| {
-                        let nodes = coordinator.node_views(now);
+                        let nodes = coordinator.view().node_views(now);
                         nodes.iter().any(|node| node.worker == name)
                     });
                     if !is_known.await? {

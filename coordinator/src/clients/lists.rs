@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use muster_cluster::ids::JobName;
 use muster_cluster::state::Phase;
-use muster_coordinator_core::{Coordinator, JobQuery, JobSelection};
+use muster_coordinator_core::{Coordinator, JobQuery, JobSelection, View};
 use muster_proto::v1;
 use prost::Message as _;
 use tonic::Status;
@@ -89,8 +89,8 @@ impl JobList<'_> {
             // The previous page may have added the owner to its last name.
             let stored = JobName::new(&request.behind)
                 .ok()
-                .and_then(|name| coordinator.job_of_user(name.user()?, &name));
-            let selection = coordinator.select_jobs(&JobQuery {
+                .and_then(|name| coordinator.replicated().job_of_user(name.user()?, &name));
+            let selection = coordinator.replicated().select_jobs(&JobQuery {
                 caller: caller.identity(),
                 filter: &request.filter.unwrap_or_default(),
                 since,
@@ -100,7 +100,7 @@ impl JobList<'_> {
                     limit => limit as usize,
                 },
             });
-            let count = || coordinator.count_ended_jobs(caller.identity());
+            let count = || coordinator.replicated().count_ended_jobs(caller.identity());
             (
                 selection,
                 request.counts_ended.then(count).unwrap_or_default(),
@@ -117,13 +117,15 @@ impl JobList<'_> {
     ) -> Result<Vec<v1::JobView>, Status> {
         let names = names.to_vec();
         let caller = caller.clone();
-        let view = if with_settings {
-            Coordinator::job_view_with_settings
-        } else {
-            Coordinator::job_view
-        };
         let views = move |coordinator: &Coordinator, _| {
-            let views = names.iter().filter_map(|name| view(coordinator, name));
+            let view = if with_settings {
+                View::job_view_with_settings
+            } else {
+                View::job_view
+            };
+            let views = names
+                .iter()
+                .filter_map(|name| view(&coordinator.view(), name));
             // A name may have passed to another user since it was selected.
             let views = views.filter(|view| caller.can_access_job_of(&view.owner));
             (views.filter_map(|view| caller.renamed(coordinator, view))).collect()
@@ -165,6 +167,7 @@ pub(super) fn qualify_jobs(
                 && let Some(job) = coordinator.state().jobs.get(&name)
             {
                 *text = coordinator
+                    .replicated()
                     .name_for(caller.identity(), name, &job.spec.owner)
                     .to_string();
             }

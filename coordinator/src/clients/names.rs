@@ -141,8 +141,11 @@ impl ClientsService {
         let is_met = self.driver.read_linearizable(move |coordinator, _| {
             let is_retry = request.is_some_and(|it| coordinator.state().response_to(it).is_some());
             let history = coordinator.job(&new.name).map_or(0, |job| job.history.0);
-            let has_clash =
-                array.is_some_and(|it| coordinator.has_name_clash(&it, &new, owner.as_deref()));
+            let has_clash = array.is_some_and(|it| {
+                coordinator
+                    .replicated()
+                    .has_name_clash(&it, &new, owner.as_deref())
+            });
             is_retry || history == precondition.history && !has_clash
         });
         if is_met.await? {
@@ -193,7 +196,7 @@ impl ClientsService {
 }
 
 fn find_use(coordinator: &Coordinator, actor: &Actor, name: JobName) -> NameUse {
-    if let Some(stored) = coordinator.job_of_user(&actor.name, &name) {
+    if let Some(stored) = coordinator.replicated().job_of_user(&actor.name, &name) {
         return NameUse::Own(stored);
     }
     match coordinator.job(&name) {
@@ -223,7 +226,9 @@ fn resolve_dependencies(
         let listed = name
             .with_user(name.user().unwrap_or(&spec.owner))
             .filter(was_listed);
-        let stored = coordinator.resolve_name(caller, listed.unwrap_or_else(|| name.clone()))?;
+        let stored = coordinator
+            .replicated()
+            .resolve_name(caller, listed.unwrap_or_else(|| name.clone()))?;
         if after
             .insert(stored, *condition)
             .is_some_and(|other| other != *condition)

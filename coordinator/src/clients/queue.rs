@@ -48,7 +48,7 @@ impl ClientsService {
         self.check_own_login(&caller, &policy)?;
         let command = Command::Queue(QueueCommand::SetPolicy(Arc::new(policy)));
         self.apply(&caller, &request.request_id, command).await?;
-        let notes = (self.driver).read_local(|coordinator, _| coordinator.policy_notes());
+        let notes = (self.driver).read_local(|coordinator, _| coordinator.view().policy_notes());
         let notes = notes.await?;
         Ok(v1::SetPolicyReply { notes })
     }
@@ -86,7 +86,9 @@ impl ClientsService {
         let usage = self
             .driver
             .read(Consistency::of(&request), move |coordinator, now| {
-                coordinator.usage_view(now, |user| caller.can_access_job_of(user))
+                coordinator
+                    .view()
+                    .usage_view(now, |user| caller.can_access_job_of(user))
             });
         usage.await
     }

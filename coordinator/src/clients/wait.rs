@@ -184,10 +184,10 @@ fn log_status(coordinator: &Coordinator, key: &JobKey, workers: &BTreeSet<String
     let ranks = job.ledger.last().into_iter().flat_map(|world| &world.ranks);
     let last: BTreeSet<&str> = ranks.map(|rank| rank.location.worker.as_str()).collect();
     let is_online =
-        |name: &String| WorkerName::new(name).is_ok_and(|it| coordinator.is_online(&it));
+        |name: &String| WorkerName::new(name).is_ok_and(|it| coordinator.view().is_online(&it));
     let incomplete = workers.iter().filter(|it| last.contains(it.as_str()));
     LogStatus {
-        num_lines: coordinator.num_output_lines(key),
+        num_lines: coordinator.replicated().num_output_lines(key),
         can_grow: workers.iter().any(is_online),
         incomplete: incomplete.cloned().collect(),
     }

@@ -119,7 +119,7 @@ impl Driver {
                 Consistency::Linearizable => self.waiting_reads.push(read),
             },
             Call::DumpStacks { job, responder } => {
-                let reachable = self.components.coordinator.reachable_ranks(&job);
+                let reachable = self.components.coordinator.view().reachable_ranks(&job);
                 let reply = reachable.map(|(sessions, reply)| {
                     for session in sessions {
                         let directive = v1::DumpStacks { job: job.clone() };
@@ -136,7 +136,11 @@ impl Driver {
                 target,
                 responder,
             } => {
-                let current = self.components.coordinator.exec_target(&order.job, rank);
+                let current = self
+                    .components
+                    .coordinator
+                    .view()
+                    .exec_target(&order.job, rank);
                 let is_current = current.as_ref() == Ok(&target);
                 if is_current {
                     self.send_directive(target.session, v1::to_worker::Message::OpenExec(order));

@@ -22,7 +22,10 @@ pub(super) async fn authorize(
     let found = driver.read_linearizable(move |coordinator, _| {
         let job_name = JobName::new(&name).ok()?;
         let job = coordinator.job(&job_name)?;
-        Some((job.spec.owner.clone(), coordinator.exec_target(&name, rank)))
+        Some((
+            job.spec.owner.clone(),
+            coordinator.view().exec_target(&name, rank),
+        ))
     });
     let job = &request.job;
     let (owner, target) = found.await?.ok_or_else(|| {

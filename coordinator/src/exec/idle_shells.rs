@@ -49,6 +49,7 @@ pub(super) async fn run(driver: Handle, tickets: Tickets) {
 fn ready_shells(coordinator: &Coordinator) -> Vec<JobName> {
     let is_ready = |name: &&JobName| {
         let ranks = coordinator
+            .view()
             .job_view(name.as_str())
             .unwrap_or_default()
             .ranks;

@@ -160,7 +160,7 @@ impl Deletions {
         let read = self.driver.read_local(|coordinator, _| {
             let deletions = &coordinator.state().deletions;
             (coordinator.is_leader() && !deletions.is_empty())
-                .then(|| (Arc::clone(deletions), coordinator.online_workers()))
+                .then(|| (Arc::clone(deletions), coordinator.view().online_workers()))
         });
         let (deletions, online) = read.await.ok()?.unwrap_or_default();
         let mut failures = self.failures();
@@ -293,7 +293,7 @@ impl Deletions {
             self.mirror.delete_on(member.to_owned(), keys).await?;
             return Ok(vec![v1::JobFilesResult::default(); jobs.len()]);
         }
-        let read = (self.driver).read_local(|it, _| (open_inputs(it), it.online_workers()));
+        let read = (self.driver).read_local(|it, _| (open_inputs(it), it.view().online_workers()));
         let (used, online) = read.await?;
         let (worker, action) = match machine {
             JobFiles::SHARED_STORAGE => (

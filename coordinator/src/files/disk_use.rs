@@ -38,8 +38,12 @@ impl DiskUse {
         request: v1::DiskUseRequest,
     ) -> Result<v1::DiskUseReply, Status> {
         let driver = &self.deletions.driver;
-        let read = driver
-            .read_linearizable(|it, _| (Arc::clone(&it.state().deletions), it.online_workers()));
+        let read = driver.read_linearizable(|it, _| {
+            (
+                Arc::clone(&it.state().deletions),
+                it.view().online_workers(),
+            )
+        });
         let (deletions, online) = read.await?;
         let mut pending = Vec::from_iter(deletions.values().cloned());
         pending.retain(|files| caller.can_access_job_of(&files.owner));
@@ -190,8 +194,12 @@ impl DiskUse {
         request: v1::RemoveJobsRequest,
     ) -> Result<(), Status> {
         let driver = &self.deletions.driver;
-        let read = driver
-            .read_linearizable(|it, _| (Arc::clone(&it.state().deletions), it.online_workers()));
+        let read = driver.read_linearizable(|it, _| {
+            (
+                Arc::clone(&it.state().deletions),
+                it.view().online_workers(),
+            )
+        });
         let (deletions, online) = read.await?;
         let accessible = |mut keys: Vec<String>| {
             keys.retain(|key| {

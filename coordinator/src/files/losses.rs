@@ -91,7 +91,11 @@ async fn search(
     let read = driver.read_linearizable(|it, _| {
         let registered = it.state().nodes.keys().map(ToString::to_string);
         let resolve_job = Arc::clone(&it.options().resolve_job);
-        (BTreeSet::from_iter(registered), it.snapshot(), resolve_job)
+        (
+            BTreeSet::from_iter(registered),
+            it.replicated().snapshot(),
+            resolve_job,
+        )
     });
     let (registered, snapshot, resolve_job) = read.await?;
     let search = Search {

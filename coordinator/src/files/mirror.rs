@@ -372,8 +372,10 @@ fn unneeded_checkpoint_files(
     let store_folder = StoreFolder {
         job: &job,
         id,
-        is_current: id == coordinator.storage_ids(&job).folder,
-        commits: &coordinator.commits(&job.spec.name, &steps.collect()),
+        is_current: id == coordinator.replicated().storage_ids(&job).folder,
+        commits: &coordinator
+            .replicated()
+            .commits(&job.spec.name, &steps.collect()),
     };
     // These files share a disk with the log, so they are never newer than it.
     let mut removals = store_folder.clean_up(files, files).removals;

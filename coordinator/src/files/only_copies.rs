@@ -91,9 +91,9 @@ pub(super) async fn list(
             drained = outputs::drained_workers(coordinator);
             workers.extend(drained.iter().filter_map(|it| WorkerName::new(it).ok()));
         }
-        let mut survivors = coordinator.online_workers();
+        let mut survivors = coordinator.view().online_workers();
         let presences = workers.into_iter().map(|worker| {
-            let silence = Duration::from_millis(coordinator.silence_ms(&worker));
+            let silence = Duration::from_millis(coordinator.view().silence_ms(&worker));
             let presence = if survivors.remove(worker.as_str()) {
                 Presence::Online
             } else if request.is_drain && silence < outputs::RECONNECT_TIMEOUT {
@@ -109,10 +109,10 @@ pub(super) async fn list(
             workers,
             survivors,
             drained,
-            coordinator.snapshot(),
+            coordinator.replicated().snapshot(),
             resolve_job,
             (
-                coordinator.temporary_workers(),
+                coordinator.replicated().temporary_workers(),
                 unlisted::removed_folders(coordinator),
             ),
         )

@@ -81,7 +81,9 @@ impl Records {
         }
         let steps: BTreeSet<_> = all.keys().map(|(_, record, _)| record.step).collect();
         let job = job.clone();
-        let read = move |it: &muster_coordinator_core::Coordinator, _| it.commits(&job, &steps);
+        let read = move |it: &muster_coordinator_core::Coordinator, _| {
+            it.replicated().commits(&job, &steps)
+        };
         let commits = self.driver.read_linearizable(read).await?;
         let mut newest = BTreeMap::new();
         for ((folder, name, file), workers) in all {
@@ -157,7 +159,7 @@ impl Records {
         let name = job.name.clone();
         let command = self.driver.read_linearizable(move |coordinator, _| {
             let job = coordinator.job(&name);
-            let has_lost = job.is_some_and(|job| coordinator.has_lost(&job, &found));
+            let has_lost = job.is_some_and(|job| coordinator.replicated().has_lost(&job, &found));
             has_lost.then(|| RecoveryCommand::AdoptCheckpoints {
                 job: name,
                 found: Box::new(found),
@@ -263,8 +265,8 @@ impl Records {
                 .state()
                 .nodes
                 .get(&WorkerName::new(&worker).ok()?)?;
-            let is_lost =
-                node.accepts_jobs_of(&job.spec.owner) && coordinator.has_lost(&job, &found);
+            let is_lost = node.accepts_jobs_of(&job.spec.owner)
+                && coordinator.replicated().has_lost(&job, &found);
             is_lost.then_some(found)
         });
         read.await

@@ -64,9 +64,9 @@ impl Cluster {
         let find = |(name, steps): (String, BTreeSet<Step>)| {
             let job = coordinator.job(&JobName::new(&name).ok()?)?;
             let known = KnownJob {
-                folder: names::job_folder(&name, coordinator.storage_ids(&job).folder),
-                commits: coordinator.commits(&job.spec.name, &steps),
-                record: coordinator.checkpoint_record(&job),
+                folder: names::job_folder(&name, coordinator.replicated().storage_ids(&job).folder),
+                commits: coordinator.replicated().commits(&job.spec.name, &steps),
+                record: coordinator.replicated().checkpoint_record(&job),
                 job,
             };
             Some((name, known))
@@ -84,7 +84,7 @@ impl Cluster {
             removed: removed.map(|it| names::manifest_folder(it)).collect(),
             jobs: jobs.into_iter().filter_map(find).collect(),
             available: available.collect(),
-            temporary: coordinator.temporary_workers(),
+            temporary: coordinator.replicated().temporary_workers(),
         }
     }
 
@@ -150,7 +150,12 @@ impl Repair {
             self.online.clear();
             return Ok(());
         }
-        let read = |it: &Coordinator, _| (it.online_workers(), super::outputs::drained_workers(it));
+        let read = |it: &Coordinator, _| {
+            (
+                it.view().online_workers(),
+                super::outputs::drained_workers(it),
+            )
+        };
         let (heartbeats, drained) = self.driver.read_local(read).await?;
         self.update_workers(&heartbeats, drained);
         // This is read first, so that the pass also sees the archives that have been recorded.

@@ -65,11 +65,15 @@ impl RetentionPlanner {
             let clock = &coordinator.state().wall_clock;
             let notified_ms = notified_ms.map_or(u64::MAX, |ms| clock.to_stamp_ms(ms));
             let times = (coordinator.stamp_ms(now), notified_ms);
-            let storing: BTreeSet<_> = coordinator.jobs_storing_outputs().cloned().collect();
+            let storing: BTreeSet<_> = coordinator
+                .replicated()
+                .jobs_storing_outputs()
+                .cloned()
+                .collect();
             (
-                coordinator.finished_jobs(),
+                coordinator.replicated().finished_jobs(),
                 storing,
-                coordinator.online_workers(),
+                coordinator.view().online_workers(),
                 times,
             )
         });

@@ -163,7 +163,9 @@ impl Task {
         let deadline = Instant::now() + RECONNECT_TIMEOUT;
         loop {
             let name = worker.clone();
-            let read = move |it: &Coordinator, _| (it.is_online(&name), it.silence_ms(&name));
+            let read = move |it: &Coordinator, _| {
+                (it.view().is_online(&name), it.view().silence_ms(&name))
+            };
             let (is_online, silence_ms) = self.driver.read_local(read).await?;
             let (is_leaving, may_return) = {
                 let state = self.directory.lock();
@@ -250,12 +252,16 @@ impl Task {
 
     async fn until_offline(&self, worker: &WorkerName) {
         let name = worker.clone();
-        let silence_ms = self.driver.read_local(move |it, _| it.silence_ms(&name));
+        let silence_ms = self
+            .driver
+            .read_local(move |it, _| it.view().silence_ms(&name));
         let silence = Duration::from_millis(silence_ms.await.unwrap_or_default());
         let mut deadline = Instant::now() + RECONNECT_TIMEOUT.saturating_sub(silence);
         loop {
             let name = worker.clone();
-            let is_online = self.driver.read_local(move |it, _| it.is_online(&name));
+            let is_online = self
+                .driver
+                .read_local(move |it, _| it.view().is_online(&name));
             let is_online = is_online.await.unwrap_or_default();
             // A worker that is shutting down sends no heartbeats.
             if (self.directory.lock().workers.get(worker.as_str()))
@@ -281,7 +287,7 @@ impl Task {
             let available = available_workers(it, &job.spec.owner);
             (
                 available,
-                it.temporary_workers(),
+                it.replicated().temporary_workers(),
                 stored_parts(it, &job, &folder),
             )
         };
@@ -389,7 +395,7 @@ fn prefix(worker: &str, generation: Generation) -> String {
 /// Returns the online workers that may be given a user's files, sorted by name.
 fn available_workers(coordinator: &Coordinator, owner: &str) -> Vec<String> {
     let state = coordinator.state();
-    let online = coordinator.online_workers();
+    let online = coordinator.view().online_workers();
     let nodes = state.nodes.iter().filter(|(name, node)| {
         online.contains(name.as_str())
             && node.accepts_jobs_of(owner)
@@ -402,7 +408,7 @@ fn available_workers(coordinator: &Coordinator, owner: &str) -> Vec<String> {
 fn stored_parts(coordinator: &Coordinator, job: &Job, folder: &str) -> Vec<v1::FileRef> {
     let entries = job.outputs.stored.iter().filter(|it| it.folder == folder);
     let parts = entries.flat_map(|it| &it.parts);
-    let parts = parts.filter(|it| coordinator.reach(it) == Reach::Now);
+    let parts = parts.filter(|it| coordinator.view().reach(it) == Reach::Now);
     let sizes = BTreeMap::from_iter(parts.map(|it| (&it.name, it.bytes)));
     let parts = sizes.into_iter().map(|(name, bytes)| v1::FileRef {
         name: name.clone(),

@@ -163,8 +163,8 @@ impl Logs {
             let uncounted = members.driver.read_local(move |state, _| {
                 lines.retain(|job, seq| {
                     JobKey::parse(job).is_some_and(|key| {
-                        state.job_key(&key.name).as_ref() == Some(&key)
-                            && state.num_output_lines(&key) < *seq
+                        state.replicated().job_key(&key.name).as_ref() == Some(&key)
+                            && state.replicated().num_output_lines(&key) < *seq
                     })
                 });
                 lines
@@ -227,7 +227,8 @@ async fn committed_count(members: &OtherMembers, job: &str) -> u64 {
     let Some(key) = JobKey::parse(job) else {
         return 0;
     };
-    let count = (members.driver).read_local(move |state, _| state.num_output_lines(&key));
+    let count =
+        (members.driver).read_local(move |state, _| state.replicated().num_output_lines(&key));
     // The read fails only while the coordinator shuts down.
     count.await.unwrap_or_default()
 }

@@ -41,8 +41,8 @@ impl AllowedJobs {
         }
         let name = job.clone();
         let worker = worker.clone();
-        let is_placed =
-            driver.read_local(move |coordinator, _| coordinator.was_placed_on(&name, &worker));
+        let is_placed = driver
+            .read_local(move |coordinator, _| coordinator.view().was_placed_on(&name, &worker));
         matches!(is_placed.await, Ok(true)) && self.confirmed.insert(job.clone())
     }
 }

@@ -80,8 +80,8 @@ pub(super) async fn find_name_conflict(
     worker: &v1::RegisterWorker,
 ) -> Option<NameConflict> {
     let worker = worker.clone();
-    let conflict =
-        driver.read_local(move |coordinator, now| coordinator.find_name_conflict(&worker, now));
+    let conflict = driver
+        .read_local(move |coordinator, now| coordinator.view().find_name_conflict(&worker, now));
     conflict.await.ok().flatten()
 }
 

@@ -366,8 +366,8 @@ impl Sim {
         if self.env.oracle.violation().is_some() {
             log.push(self.control.describe());
             if let Some(process) = self.control.leader() {
-                for name in process.state_machine.job_names() {
-                    let view = process.state_machine.job_view(name.as_str());
+                for name in process.state_machine.replicated().job_names() {
+                    let view = process.state_machine.view().job_view(name.as_str());
                     log.push(format!("{view:?}"));
                     let job = process.state_machine.job(name);
                     let world = job

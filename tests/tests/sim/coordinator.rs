@@ -433,7 +433,7 @@ impl CoordinatorProcess {
         ));
         env.oracle.counts.restores += 1;
         env.hit_failpoint(Failpoint::Restored, self.node());
-        let num_bytes = peers::num_event_bytes(&self.state_machine.snapshot());
+        let num_bytes = peers::num_event_bytes(&self.state_machine.replicated().snapshot());
         if let Err(reason) = self.disk.install(snapshot_meta.index, num_bytes) {
             let id = self.id;
             env.oracle.add_violation(format!(

@@ -218,7 +218,7 @@ impl Sim {
 
     fn record_failed_ranks(&self, audit: &mut Audit, leader: &CoordinatorProcess) {
         let state = leader.state_machine.state();
-        let online = leader.state_machine.online_workers();
+        let online = leader.state_machine.view().online_workers();
         let has_failed = |job: &Job, rank: &Placement| {
             let name = job.spec.name.as_str();
             let location = &rank.location;
@@ -305,7 +305,7 @@ impl Sim {
             && self.workers.len() == hosts().len()
             && leader.is_some_and(|leader| {
                 !net.is_paused(leader.node())
-                    && leader.state_machine.online_workers().len() == hosts().len()
+                    && leader.state_machine.view().online_workers().len() == hosts().len()
             })
     }
 

@@ -68,7 +68,7 @@ impl World {
             rng: SplitMix64::new(seed),
             now_ms: 0,
             autoscaler: scaling::start(&leader),
-            backup: (leader.core.snapshot(), 0),
+            backup: (leader.core.replicated().snapshot(), 0),
             leader,
             to_examine: BTreeSet::new(),
             expired_until_ms: 0,
@@ -86,7 +86,7 @@ impl World {
             self.leader.submit(&format!("j{}", self.now_ms));
         }
         if self.occurs("backup", 300) {
-            self.backup = (self.leader.core.snapshot(), self.now_ms);
+            self.backup = (self.leader.core.replicated().snapshot(), self.now_ms);
         }
         if self.occurs("restore", 500) {
             self.restore();

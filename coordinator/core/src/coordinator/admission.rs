@@ -4,7 +4,8 @@ use muster_cluster::command::SUBMISSION_RULES_VERSION;
 use muster_consensus::ReplicaId;
 use muster_proto::v1;
 
-use super::{Coordinator, Options};
+use super::options::Options;
+use crate::members::Members;
 
 /// The reason that a peer is refused as a member of the group.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -64,33 +65,32 @@ pub enum AdmissionError {
     NotAMember(u64),
 }
 
-impl Coordinator {
+impl Options {
     /// Returns the first message to send on a connection to another member.
-    #[must_use]
-    pub fn hello_to(&self, to: ReplicaId) -> v1::PeerHello {
-        let store_id = self.members.get(to).and_then(|member| member.store_id);
+    pub(super) fn hello_to(&self, members: &Members, to: ReplicaId) -> v1::PeerHello {
+        let store_id = members.get(to).and_then(|member| member.store_id);
         v1::PeerHello {
-            cluster_id: self.options.cluster_id.to_vec(),
-            from: Some(self.options.member()),
+            cluster_id: self.cluster_id.to_vec(),
+            from: Some(self.member()),
             to: to.0,
             to_store_id: store_id.map(Vec::from).unwrap_or_default(),
             rules: SUBMISSION_RULES_VERSION,
         }
     }
 
-    /// Validates a peer's first message and returns the member ID, address and disk ID that the
-    /// peer announced. Pass the result to [`Input::PeerHello`](super::Input::PeerHello).
-    ///
-    /// # Errors
-    /// Returns an error if the peer must be refused.
-    pub fn admit(&self, hello: v1::PeerHello) -> Result<v1::Member, AdmissionError> {
+    /// Validates a peer's first message, and returns what the peer announced.
+    pub(super) fn admit(
+        &self,
+        members: &Members,
+        hello: v1::PeerHello,
+    ) -> Result<v1::Member, AdmissionError> {
         let from = hello.from.unwrap_or_default();
         let Options {
             id,
             store_id,
             cluster_id,
             ..
-        } = &self.options;
+        } = self;
         if hello.cluster_id != cluster_id {
             return Err(AdmissionError::ClusterMismatch {
                 from: from.id,
@@ -113,9 +113,9 @@ impl Coordinator {
         if !hello.to_store_id.is_empty() && hello.to_store_id != store_id {
             return Err(AdmissionError::DiskMismatch { id: id.0 });
         }
-        let member = self.members.get(ReplicaId(from.id));
+        let member = members.get(ReplicaId(from.id));
         // A coordinator that is joining a group does not know any members yet.
-        let has_no_members = self.members.iter().next().is_none();
+        let has_no_members = members.iter().next().is_none();
         match member {
             Some(member) => match member.store_id {
                 Some(recorded_id) if from.store_id != recorded_id => {
@@ -125,7 +125,7 @@ impl Coordinator {
             },
             None if has_no_members => Ok(from),
             // The log entry that adds the peer may not have arrived yet.
-            None if from.id > self.members.highest_id() => Ok(from),
+            None if from.id > members.highest_id() => Ok(from),
             None => Err(AdmissionError::NotAMember(from.id)),
         }
     }

@@ -7,20 +7,21 @@ use muster_cluster::ids::{History, JobName, Step, StorageIds, WorkerName};
 use muster_cluster::job::is_url;
 use muster_cluster::retirement::Commits;
 use muster_cluster::state::{FoundCheckpoints, Job, Manifest, Provenance};
+use muster_cluster::{copies, pools};
 use muster_proto::{convert, v1};
 
-use super::Coordinator;
+use super::Replicated;
 use crate::job_progress::JobProgress;
 
 /// The number of commits in a directive. The files of an older commit stay if no rank could delete
 /// them in time.
 const MAX_COMMITS: usize = 32;
 
-impl Coordinator {
+impl Replicated {
     /// Returns the checkpoint folder of jobs that specify none, if it is a URL.
     #[must_use]
     pub fn checkpoint_bucket(&self) -> Option<&str> {
-        Some(self.options.checkpoints.as_str()).filter(|folder| is_url(folder))
+        Some(self.default_checkpoints.as_str()).filter(|folder| is_url(folder))
     }
 
     /// Iterates over the jobs whose program has ended, and whose outputs are not recorded yet.
@@ -30,23 +31,10 @@ impl Coordinator {
         open.chain(&self.archive.storing_outputs)
     }
 
-    /// Returns the time for which this leader has missed a worker's heartbeats; 0 if it is online.
-    #[must_use]
-    pub fn silence_ms(&self, worker: &WorkerName) -> u64 {
-        let since_ms = self.leader.silent_since_ms(worker);
-        since_ms.map_or(0, |since_ms| self.now.monotonic_ms.saturating_sub(since_ms))
-    }
-
-    /// Returns the time since a log timestamp.
-    #[must_use]
-    pub fn age_ms(&self, stamp_ms: u64) -> u64 {
-        self.stamp_ms(self.now).saturating_sub(stamp_ms)
-    }
-
     /// Returns the folder that a job's new outputs belong to, which is that of its checkpoints.
     #[must_use]
     pub fn outputs_folder(&self, job: &Job) -> String {
-        checkpoint_folder(job, self.storage_ids(job), &self.options.checkpoints)
+        checkpoint_folder(job, self.storage_ids(job), &self.default_checkpoints)
     }
 
     /// Returns a job's stored outputs, without those of a run that has been replaced.
@@ -75,7 +63,7 @@ impl Coordinator {
     }
 
     fn with_current_folders(&self, job: &Job, manifests: &[Manifest]) -> Vec<v1::Manifest> {
-        let folder = checkpoint_folder(job, self.storage_ids(job), &self.options.checkpoints);
+        let folder = checkpoint_folder(job, self.storage_ids(job), &self.default_checkpoints);
         manifests
             .iter()
             .map(|manifest| v1::Manifest {
@@ -108,6 +96,38 @@ impl Coordinator {
             .collect()
     }
 
+    /// Whether `found` has newer checkpoints of this job, whose commits the log has lost.
+    #[must_use]
+    pub fn has_lost(&self, job: &Job, found: &FoundCheckpoints) -> bool {
+        let job = Job {
+            ids: Some(self.storage_ids(job)),
+            ..job.clone()
+        };
+        job.is_behind(found) && !self.has_committed(&job.spec.name, found)
+    }
+
+    /// Whether a job has committed or adopted the newest of these checkpoints, even if it has
+    /// rejected it since.
+    pub(crate) fn has_committed(&self, name: &JobName, found: &FoundCheckpoints) -> bool {
+        found.manifests.last().is_some_and(|newest| {
+            let commits = self.commits(name, &BTreeSet::from([newest.step]));
+            commits.has_seen(newest.step, &newest.hash())
+        })
+    }
+
+    /// Returns the temporary workers among the holders of a job's files.
+    pub(crate) fn temporary_holders(&self, job: &Job) -> Vec<String> {
+        let holders = copies::checkpoint_files(job).flat_map(|file| &file.holders);
+        let is_temporary = |holder: &&String| {
+            let node = WorkerName::new(holder)
+                .ok()
+                .and_then(|it| self.state.nodes.get(&it));
+            node.is_some_and(|node| pools::is_temporary(holder, node, &self.cluster_tag()))
+        };
+        let holders = BTreeSet::from_iter(holders).into_iter();
+        holders.filter(is_temporary).cloned().collect()
+    }
+
     /// Returns a job's checkpoints in the form in which another log can adopt them.
     #[must_use]
     pub fn checkpoint_record(&self, job: &Job) -> FoundCheckpoints {
@@ -135,7 +155,7 @@ impl Coordinator {
 }
 
 /// Returns a job's checkpoint folder. `default` is the parent folder of jobs that specify none.
-pub(super) fn checkpoint_folder(job: &Job, ids: StorageIds, default: &str) -> String {
+pub(crate) fn checkpoint_folder(job: &Job, ids: StorageIds, default: &str) -> String {
     let folder = job.spec.checkpoint.folder.as_ref();
     let folder = folder.map(|folder| folder.display().to_string());
     let folder = folder.as_deref().unwrap_or(default);
@@ -149,7 +169,7 @@ pub(super) fn checkpoint_folder(job: &Job, ids: StorageIds, default: &str) -> St
 
 /// Returns the folder that has a checkpoint if the job's files were moved to `current`. The
 /// checkpoints from before a rewind or a fork are in a folder beside that one.
-pub(super) fn folder_now(job: &Job, manifest: &Manifest, current: &str) -> String {
+pub(crate) fn folder_now(job: &Job, manifest: &Manifest, current: &str) -> String {
     match current
         .rsplit_once('/')
         .zip(manifest.folder.rsplit_once('/'))
@@ -160,7 +180,7 @@ pub(super) fn folder_now(job: &Job, manifest: &Manifest, current: &str) -> Strin
 }
 
 /// Builds the directive that notifies a rank of a committed checkpoint and lists the files to keep.
-pub(super) fn committed_directive(job: &Job, manifest: &Manifest) -> v1::CheckpointCommitted {
+pub(crate) fn committed_directive(job: &Job, manifest: &Manifest) -> v1::CheckpointCommitted {
     let files = job.manifests.iter().flat_map(|manifest| &manifest.files);
     v1::CheckpointCommitted {
         step: manifest.step.0,
@@ -171,7 +191,7 @@ pub(super) fn committed_directive(job: &Job, manifest: &Manifest) -> v1::Checkpo
 
 /// Adds what one rank needs to describe the newest checkpoint and to delete the retired ones. The
 /// description does not depend on when this function is called.
-pub(super) fn with_metadata(
+pub(crate) fn with_metadata(
     committed: v1::CheckpointCommitted,
     job: &Job,
     ids: StorageIds,

@@ -1,11 +1,20 @@
 //! Raft log compaction: the thresholds that trigger a snapshot, and the bookkeeping for the latest
-//! snapshot. The `snapshots` module uses both to decide when to take one.
+//! snapshot.
 
 use std::collections::BTreeSet;
 
 use muster_consensus::{ReplicaId, SnapshotMeta};
 
 use crate::snapshot::Snapshot;
+
+/// A conservative estimate of the cost of replaying one log entry, expressed as bytes of snapshot
+/// read in the same time. It keeps log replay to at most half of the startup time, however large
+/// the state is.
+const BYTES_PER_ENTRY: u64 = 4096;
+
+/// The mean write rate of the snapshots that follow the removal of jobs. It spaces out the
+/// snapshots of a large cluster, where some job expires all the time.
+const REMOVAL_BYTES_PER_MS: u64 = 256;
 
 /// Limits on how large the log may grow before a snapshot replaces it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,6 +85,38 @@ impl Snapshots {
 
     pub(super) fn record_applied(&mut self, num_bytes: usize) {
         self.log_bytes += num_bytes as u64;
+    }
+
+    /// Starts a snapshot at `index` if the log has grown enough, jobs were removed, or a member
+    /// needs one. Returns whether it did.
+    pub(super) fn start_if_due(&mut self, index: u64, is_requested: bool, now_ms: u64) -> bool {
+        let num_entries = index.saturating_sub(self.snapshot_meta.index);
+        let thresholds = self.thresholds;
+        let max_entries = self.num_bytes / BYTES_PER_ENTRY;
+        let elapsed_ms = now_ms.saturating_sub(self.taken_ms);
+        let frees_files = self.has_removals && elapsed_ms >= self.num_bytes / REMOVAL_BYTES_PER_MS;
+        let max_bytes = thresholds.min_log_bytes.max(self.num_bytes);
+        let is_due = self.log_bytes >= max_bytes
+            || num_entries >= thresholds.max_log_entries.max(max_entries)
+            || (is_requested || frees_files) && num_entries > 0;
+        if !is_due || self.is_writing {
+            return false;
+        }
+        self.is_writing = true;
+        let num_fitting = max_bytes.saturating_mul(num_entries) / self.log_bytes.max(1);
+        self.num_kept = thresholds.num_kept.min(num_fitting);
+        self.log_bytes = 0;
+        self.has_removals = false;
+        self.taken_ms = now_ms;
+        true
+    }
+
+    /// Records that a received snapshot has replaced the log.
+    pub(super) fn record_restored(&mut self, snapshot_meta: SnapshotMeta, num_bytes: u64) {
+        self.snapshot_meta = snapshot_meta;
+        self.num_bytes = num_bytes;
+        self.log_bytes = 0;
+        self.has_removals = false;
     }
 
     /// Drops a received snapshot that the consensus replica did not accept.

@@ -6,20 +6,20 @@ use muster_cluster::state::Job;
 use muster_planner::queue::{self, JobDemand, WaitingFor};
 use muster_proto::{convert, v1};
 
-use super::Coordinator;
+use super::View;
 
-impl Coordinator {
+impl View<'_> {
     /// Returns `None` for a job that has ended.
     pub(crate) fn demand_view(&self, name: &JobName) -> Option<v1::Demand> {
         let job = self.state.jobs.get(name).filter(|job| !job.has_ended())?;
         let clock = (self.timeouts, self.now.monotonic_ms);
         if !queue::shares_a_limit(&self.state.policy, job) {
-            let demands = queue::demands(&self.state, &self.leader.observed, &[(name, job)], clock);
+            let demands = queue::demands(self.state, &self.leader.observed, &[(name, job)], clock);
             return Some(view(job, demands.get(name)?));
         }
-        let demands = self.demands.get_or_init(|| {
+        let demands = self.leader.demands.get_or_init(|| {
             let jobs: Vec<_> = self.state.open_jobs().collect();
-            queue::demands(&self.state, &self.leader.observed, &jobs, clock)
+            queue::demands(self.state, &self.leader.observed, &jobs, clock)
         });
         Some(view(job, demands.get(name)?))
     }

@@ -1,16 +1,18 @@
-//! Applies committed Raft log entries to the cluster state. The result is identical on every
-//! replica.
-//!
-//! The leader also updates its observations when an entry starts a new world.
-
-use std::sync::Arc;
+//! Routes each committed log entry to the replicated state, and its result to the leader's state
+//! and the waiting client.
 
 use muster_cluster::apply::{CommandResult, Effect};
-use muster_cluster::command::{Command, QueueCommand, RecoveryCommand, StampedCommand};
-use muster_cluster::ids::JobName;
-use muster_proto::convert::{BadMessage, LogEntry};
+use muster_cluster::command::{Command, StampedCommand};
+use muster_proto::convert::LogEntry;
+use muster_proto::v1;
+use v1::observation::Kind as ObservationKind;
 
-use super::{Coordinator, Output, PendingReply, Reply, ReplyTo};
+use super::Coordinator;
+use super::pacing::has_long_queue;
+use crate::io::{Output, Reply, ReplyTo};
+use crate::leader::applied::{Before, update_job, update_workers};
+use crate::leader::pending::PendingReply;
+use crate::replicated::submissions::resolve_submission;
 
 impl Coordinator {
     pub(super) fn apply(
@@ -31,14 +33,13 @@ impl Coordinator {
                 }
             }
             Ok(LogEntry::Records(records)) if records.observed.is_empty() => {
-                self.apply_stamp(records.stamp_ms, request);
+                self.leader.end_flight(request);
+                self.replicated.apply_stamp(records.stamp_ms);
             }
             Ok(LogEntry::Records(records)) => self.apply_records(records, request, outputs),
             Ok(LogEntry::MemberAnnounced(member)) => {
-                self.leader
-                    .in_flight
-                    .retain(|_, proposal| Some(*proposal) != request);
-                self.members.apply_announcement(member);
+                self.leader.end_flight(request);
+                self.replicated.members.apply_announcement(member);
                 self.output_members(outputs);
             }
             Err(error) => {
@@ -47,6 +48,27 @@ impl Coordinator {
                 outputs.push(Output::Broken { reason });
             }
         }
+    }
+
+    fn apply_records(
+        &mut self,
+        records: v1::Records,
+        request: Option<u64>,
+        outputs: &mut Vec<Output>,
+    ) {
+        if let Some(proposal) = request {
+            self.leader.observations.mark_applied(proposal);
+            // Decisions that were waiting for these observations can proceed.
+            let is_routine = |observation: &v1::Observation| {
+                matches!(
+                    observation.kind,
+                    Some(ObservationKind::Record(_) | ObservationKind::Output(_))
+                )
+            };
+            self.needs_decision |=
+                !records.observed.iter().all(is_routine) || self.leader.is_deferred;
+        }
+        (self.replicated).apply_records(records, self.is_leader, outputs);
     }
 
     fn apply_command(
@@ -60,175 +82,41 @@ impl Coordinator {
         {
             // The first release logged only the job file's text, so parse it here. An invalid job
             // is refused when the command is applied.
-            *spec = self.resolve_submission(submission, None).ok();
+            *spec = resolve_submission(&self.replicated, submission, None).ok();
         }
         if let Some(id) = stamped.request
-            && self.state.response_to(id).is_some()
+            && self.replicated.state.response_to(id).is_some()
         {
             // The client retried before its first entry was applied. The duplicate changes nothing
             // and publishes no event.
-            let response = self.state.apply(stamped);
+            let response = self.replicated.state.apply(stamped);
             return self.finish_proposal(request, response, outputs);
         }
-        let names = stamped.command.required_jobs();
-        for name in &names {
-            if let Err(error) = self.unarchive(name) {
-                let reason = format!("job {name} was written by an incompatible version: {error}");
-                outputs.push(Output::Broken { reason });
-                return;
-            }
-        }
-        let compares_ids = match &stamped.command {
-            Command::Submit { submission, .. } => submission.new_id.is_some(),
-            command => matches!(command, Command::Recovery(_)),
+        let names = match self.replicated.prepare(&stamped.command) {
+            Ok(names) => names,
+            Err(reason) => return outputs.push(Output::Broken { reason }),
         };
-        if let Some(name) = stamped.command.job().filter(|_| compares_ids) {
-            self.pin_ids(&name);
-        }
-        self.change_state(stamped, request, outputs);
-        for name in names {
-            self.archive_if_ended(name);
-        }
-    }
-
-    /// Moves a job that a command refers to from the archive back into the state.
-    fn unarchive(&mut self, name: &JobName) -> Result<(), BadMessage> {
-        if let Some((job, progress)) = self.archive.remove(name, &self.options.resolve_job)? {
-            self.changes.record(name, &job.spec.owner);
-            self.state
-                .restore_job(name.clone(), Arc::unwrap_or_clone(job));
-            self.progress.insert(name.clone(), progress);
-        }
-        Ok(())
-    }
-
-    /// Moves a job from the state to the archive if it has ended.
-    fn archive_if_ended(&mut self, name: JobName) {
-        if let Some(job) = self.state.remove_ended(&name) {
-            let progress = self.progress.remove(&name).unwrap_or_default();
-            self.changes.record(&name, &job.spec.owner);
-            self.archive.insert(name, &job, &progress);
-        }
-    }
-
-    fn change_state(
-        &mut self,
-        stamped: StampedCommand,
-        request: Option<u64>,
-        outputs: &mut Vec<Output>,
-    ) {
         self.pacing.note_change();
         // A job added to a long queue waits for the leader's next decision.
         let is_submission = matches!(stamped.command, Command::Submit { .. });
-        self.needs_decision |= !is_submission || !self.has_long_queue();
-        // A submission's events are built from the result alone, so skip cloning the command.
-        let command = (!is_submission).then(|| stamped.command.clone());
-        let last_world = match &command {
-            Some(Command::StartWorld { job, .. } | Command::ConfigureProgram { job, .. })
-                if self.is_leader =>
-            {
-                self.state.jobs.get(job).and_then(|job| job.world.clone())
-            }
-            _ => None,
-        };
-        let ending_job = match &command {
-            Some(Command::Finish { job, .. }) if self.is_leader => {
-                self.state.jobs.get(job).cloned()
-            }
-            _ => None,
-        };
-        if let Some(Command::SetClock(step)) = command {
-            self.shift_progress(step);
+        self.needs_decision |= !is_submission || !has_long_queue(&self.replicated.state);
+        let before =
+            (self.is_leader).then(|| Before::new(&self.replicated.state, &stamped.command));
+        self.leader.demands.take();
+        let applied = self.replicated.apply(stamped, outputs);
+        self.snapshots.has_removals |= applied.has_removals;
+        if let Some(before) = before {
+            let leader = &mut self.leader;
+            let replicated = &self.replicated;
+            let tick_ms = self.last_tick_ms.unwrap_or_default();
+            update_job(leader, replicated, before, &applied, tick_ms, self.now);
+            update_workers(leader, replicated, &applied, self.timeouts, outputs);
         }
-        let merges_steps = matches!(&stamped.command, Command::Submit { submission, .. } if submission.rules_version >= 4);
-        let has_no_processes = matches!(&stamped.command, Command::Submit { submission, .. } if submission.has_no_processes);
-        let removed_jobs = self.jobs_to_remove(command.as_ref());
-        self.demands.take();
-        let response = self.state.apply(stamped);
-        match (&command, &response) {
-            (_, Ok(Effect::Queued { job, .. })) => {
-                self.assign_removal_round(job);
-                self.changes.record(job, &self.state.jobs[job].spec.owner);
-                (self.archive.removed_failures).on_submitted(&self.state.jobs[job].spec);
-            }
-            // Some of the previous run's workers may never return to report the loss of their ranks.
-            (_, Ok(Effect::AlreadyRunning { job })) if has_no_processes && self.is_leader => {
-                let reason = "the previous run was killed".to_owned();
-                self.tracker_mut(job).observed.unrecoverable_reason = Some(reason);
-            }
-            // The views of ended jobs have their teams and times.
-            (Some(Command::Queue(QueueCommand::SetPolicy(_)) | Command::SetClock(_)), Ok(_)) => {
-                self.changes.record_all();
-            }
-            (Some(Command::Queue(QueueCommand::Forget { jobs })), Ok(_)) => self.remove_jobs(jobs),
-            (Some(Command::Queue(QueueCommand::Remove(removal))), Ok(_)) => {
-                self.on_removal(removal, &removed_jobs, outputs);
-            }
-            (Some(Command::Recovery(RecoveryCommand::AdoptCheckpoints { job, .. })), Ok(_)) => {
-                self.publish_adopted_checkpoints(job, outputs);
-            }
-            _ => {}
+        self.replicated.publish(&applied, outputs);
+        self.finish_proposal(request, applied.response, outputs);
+        for name in names {
+            self.replicated.archive_if_ended(name);
         }
-        let new_world = match &response {
-            Ok(Effect::WorldStarted { job }) if self.is_leader => {
-                let world = self.state.jobs.get(job).and_then(|job| job.world.clone());
-                world.map(|world| (job.clone(), world))
-            }
-            _ => None,
-        };
-        if let Some((job, world)) = &new_world {
-            self.track_next_world(job, last_world.as_ref(), world);
-        }
-        if self.is_leader && response.is_ok() {
-            match &command {
-                Some(Command::Recovery(RecoveryCommand::IdentifyCluster(_))) => {
-                    outputs.extend(
-                        self.leader
-                            .links
-                            .iter()
-                            .map(|(session, _)| self.welcome(session)),
-                    );
-                }
-                Some(Command::EndStandby { job, process, .. }) => {
-                    if let Some(world) = self.leader.worlds.get_mut(job) {
-                        world.remove_process(*process);
-                    }
-                }
-                Some(Command::Drain {
-                    worker,
-                    is_draining: false,
-                    ..
-                }) => {
-                    self.leader.start_failures.reset(worker);
-                    self.leader.clear_gpu_faults(worker, outputs);
-                }
-                Some(Command::AutoDrain {
-                    worker,
-                    drain: None,
-                }) => self.leader.start_failures.reset(worker),
-                Some(Command::Finish { job, outcome, .. }) => {
-                    if let Some(ending_job) = ending_job {
-                        self.record_job_end(job, &ending_job, outcome);
-                    }
-                }
-                Some(Command::Queue(QueueCommand::SetPolicy(_))) => {
-                    self.leader.restart_idle_times();
-                    let sessions = self.leader.links.iter().map(|(session, _)| session);
-                    outputs.extend(sessions.map(|session| self.log_retention_message(session)));
-                }
-                _ => {}
-            }
-        }
-        self.publish_events(command.as_ref(), &response, outputs);
-        if let Ok(Effect::Queued { job, .. }) = &response
-            && let Some(progress) = self.progress.get_mut(job)
-        {
-            Arc::make_mut(progress).goodput.merges_steps = merges_steps;
-        }
-        if let Some((job, world)) = &new_world {
-            self.queue_rank_events(job, world);
-        }
-        self.finish_proposal(request, response, outputs);
     }
 
     /// Delivers the result of an applied proposal to the client or leader task that made it.
@@ -254,19 +142,17 @@ impl Coordinator {
         response: CommandResult,
         outputs: &mut Vec<Output>,
     ) {
-        let first_event = match &response {
+        let job = match &response {
             Ok(
                 Effect::Queued { job, .. }
                 | Effect::AlreadyRunning { job }
                 | Effect::AlreadyFinished { job, .. },
-            ) => self
-                .job_and_progress(job)
-                .map_or(0, |(_, progress)| progress.first_event),
-            _ => 0,
+            ) => self.replicated.job_and_progress(job),
+            _ => None,
         };
         let reply = Reply::Applied {
             response,
-            first_event,
+            first_event: job.map_or(0, |(_, progress)| progress.first_event),
         };
         outputs.push(Output::Reply { reply_to, reply });
     }

@@ -1,22 +1,21 @@
 //! The coordinator's role in its Raft group: handling replica outputs, leader changes and
 //! membership changes.
 //!
-//! The `admission` module decides which peers are accepted, and the `snapshots` module handles
-//! snapshots.
+//! The decisions are those of `admission`, `membership` and `compaction`.
 
 use muster_consensus::{Change, Membership, ReplicaId, Status};
-use muster_proto::convert::LogEntry;
-use muster_proto::{convert, v1};
+use muster_proto::convert::{self, LogEntry};
+use muster_proto::v1;
 
-use super::{
-    Coordinator, LeaderState, Options, Output, PendingReply, ProposalKind, Reply, ReplyTo,
-};
-use crate::members::{Members, is_wildcard_address};
+use super::Coordinator;
+use super::admission::AdmissionError;
+use super::membership::{caught_up_learner, reply_to_add_member, successors, with_member_id};
+use super::options::Options;
+use crate::io::{Output, Reply, ReplyTo};
+use crate::leader::LeaderState;
+use crate::leader::pending::{PendingReply, ProposalKind};
+use crate::members::Members;
 use crate::snapshot::Snapshot;
-
-/// The maximum gap between the highest member ID so far and a new one. IDs only increase, so a
-/// mistyped large ID could exhaust the IDs available to later members.
-const MAX_MEMBER_ID_GAP: u64 = 1000;
 
 impl Coordinator {
     /// Returns the status of the consensus replica.
@@ -34,7 +33,7 @@ impl Coordinator {
     /// Returns the group's members as of the last applied entry.
     #[must_use]
     pub fn members(&self) -> &Members {
-        &self.members
+        &self.replicated.members
     }
 
     /// Returns the latest term that this coordinator has seen.
@@ -49,41 +48,30 @@ impl Coordinator {
         self.leader_id
     }
 
-    /// Records the address and disk ID that a member announces when it connects. Replies go to the
-    /// announced address, because the log entry that adds the member may not have arrived yet.
-    pub(super) fn on_peer_hello(&mut self, announcement: v1::Member, outputs: &mut Vec<Output>) {
-        let id = ReplicaId(announcement.id);
-        let previous = self
-            .announcements
-            .get(&id)
-            .map(|previous| &previous.address);
-        let is_new = previous != Some(&announcement.address);
-        self.announcements.insert(id, announcement);
-        if is_new {
-            self.output_members(outputs);
-        }
+    /// Returns the first message to send on a connection to another member.
+    #[must_use]
+    pub fn hello_to(&self, to: ReplicaId) -> v1::PeerHello {
+        self.options.hello_to(&self.replicated.members, to)
     }
 
-    /// Sends the member list to the IO layer. An address that a member announced overrides the
-    /// address in the log.
+    /// Validates a peer's first message and returns the member ID, address and disk ID that the
+    /// peer announced. Pass the result to [`Input::PeerHello`](super::Input::PeerHello).
+    ///
+    /// # Errors
+    /// Returns an error if the peer must be refused.
+    pub fn admit(&self, hello: v1::PeerHello) -> Result<v1::Member, AdmissionError> {
+        self.options.admit(&self.replicated.members, hello)
+    }
+
+    /// Sends the member list to the IO layer.
     pub(super) fn output_members(&mut self, outputs: &mut Vec<Output>) {
-        let mut members = self.members.clone();
-        // A removed member stays removed, even if it announces itself again.
-        let local_id = self.options.id;
-        self.announcements.retain(|id, _| {
-            *id == local_id || members.get(*id).is_some() || id.0 > members.highest_id()
-        });
-        for (id, announcement) in &self.announcements {
-            members.set_address(*id, announcement.address.clone());
-        }
+        let members = self.replicated.members.clone();
+        let members = self.announcements.apply_to(members, self.options.id);
         outputs.push(Output::Members(members));
     }
 
     pub(super) fn handle_read(&mut self, reply_to: ReplyTo, outputs: &mut Vec<Output>) {
-        let request = self.next_proposal();
-        self.leader
-            .pending_replies
-            .insert(request, PendingReply::Read(reply_to));
+        let request = self.await_reply(PendingReply::Read(reply_to));
         self.step_replica(muster_consensus::Input::Read { request }, outputs);
     }
 
@@ -94,71 +82,17 @@ impl Coordinator {
         address: String,
         outputs: &mut Vec<Output>,
     ) {
-        let change = match change {
-            // A repeated request, for example after a lost reply, gets the same ID.
-            Change::AddLearner(ReplicaId(0)) => {
-                let mut members = self.members.iter();
-                let existing = members.find(|(_, member)| member.address == address);
-                let next = || ReplicaId(self.members.highest_id().saturating_add(1));
-                Change::AddLearner(existing.map_or_else(next, |(id, _)| id))
-            }
-            change => change,
-        };
+        let members = &self.replicated.members;
+        let membership = &self.replica.snapshot_meta().membership;
+        let change = with_member_id(change, members, &address);
         if let Change::AddLearner(id) = change
-            && let Some(reply) = self.reply_to_add_member(id, &address)
+            && let Some(reply) = reply_to_add_member(members, membership, id, &address)
         {
             outputs.push(Output::Reply { reply_to, reply });
             return;
         }
-        let request = self.next_proposal();
-        self.leader
-            .pending_replies
-            .insert(request, PendingReply::Change(reply_to));
+        let request = self.await_reply(PendingReply::Change(reply_to));
         self.propose_change(request, change, address, outputs);
-    }
-
-    /// Returns the reply to a request to add a member, or `None` if a membership change must be
-    /// proposed first.
-    fn reply_to_add_member(&self, id: ReplicaId, address: &str) -> Option<Reply> {
-        let highest_id = self.members.highest_id();
-        if let Some(member) = self.members.get(id)
-            && member.address == address
-        {
-            // The member was already added, but the reply was lost.
-            return Some(Reply::Changed(
-                self.replica.snapshot_meta().membership.clone(),
-            ));
-        }
-        if id.0 <= highest_id || id.0 > highest_id.saturating_add(MAX_MEMBER_ID_GAP) {
-            let id = id.0;
-            let problem = if id > highest_id {
-                format!("ID {id} is far above the existing member IDs")
-            } else {
-                format!("ID {id} was already assigned to a member, and IDs are not used twice")
-            };
-            return Some(Reply::Refused(format!(
-                "{problem}; the next free ID is {}",
-                highest_id.saturating_add(1)
-            )));
-        }
-        if is_wildcard_address(address) {
-            return Some(Reply::Refused(format!(
-                "{address} is a wildcard listen address that other members cannot connect \
-                 to; specify the address of the member's host"
-            )));
-        }
-        let unreachable_member = self
-            .members
-            .iter()
-            .find(|(_, member)| is_wildcard_address(&member.address));
-        unreachable_member.map(|(ReplicaId(other), member)| {
-            let address = &member.address;
-            Reply::Refused(format!(
-                "member {other} is registered as {address}, which other members cannot \
-                 connect to; first restart it with --id {other} --peers {other}=HOST:PORT \
-                 --moved"
-            ))
-        })
     }
 
     fn propose_change(
@@ -185,52 +119,36 @@ impl Coordinator {
     /// Proposes membership updates. A member's address and disk ID are recorded if the log is out
     /// of date, and a caught-up learner is promoted to voter.
     pub(super) fn maintain_group(&mut self, outputs: &mut Vec<Output>) {
-        let is_new = |announcement: &&v1::Member| {
-            let member = self.members.get(ReplicaId(announcement.id));
-            member.is_some_and(|member| {
-                let is_unknown = member.store_id.is_none() && announcement.store_id.len() == 16;
-                is_unknown || member.address != announcement.address
-            })
-        };
-        let updates: Vec<v1::Member> = self
-            .announcements
-            .values()
-            .filter(is_new)
-            .cloned()
-            .collect();
-        for announcement in updates {
+        for announcement in self.announcements.unrecorded(&self.replicated.members) {
             let kind = ProposalKind::RecordMember(ReplicaId(announcement.id));
-            if !self.leader.in_flight.contains_key(&kind) {
-                let proposal = self.next_proposal();
-                self.leader.in_flight.insert(kind, proposal);
-                self.propose_entry(proposal, LogEntry::MemberAnnounced(announcement), outputs);
-            }
+            self.propose_entry_once(kind, LogEntry::MemberAnnounced(announcement), outputs);
         }
         if self.replica.snapshot_meta().membership.learners.is_empty()
             || self.leader.in_flight.contains_key(&ProposalKind::Promote)
         {
             return;
         }
-        let status = self.replica.status();
-        let caught_up = status.peers.iter().find(|peer| {
-            status.membership.learners.contains(&peer.id)
-                && peer.is_active
-                && peer.matched >= status.committed
-        });
-        if let Some(peer) = caught_up.map(|peer| peer.id) {
+        if let Some(peer) = caught_up_learner(&self.replica.status()) {
             let request = self.next_proposal();
             self.leader.in_flight.insert(ProposalKind::Promote, request);
             self.propose_change(request, Change::Promote(peer), String::new(), outputs);
         }
     }
 
+    /// Transfers leadership if more workers reach another member than this one.
+    pub(super) fn yield_to_reachable_member(&mut self, outputs: &mut Vec<Output>) {
+        let connected = &self.leader.observed.connected;
+        let now_ms = self.now.monotonic_ms;
+        (self.leader.stranded).expire(|worker| connected.contains_key(worker), now_ms);
+        let can_lead = |member| successors(&self.replica.status()).any(|peer| peer.id == member);
+        if let Some(to) = (self.leader.stranded).choose_leader(connected.len(), can_lead, now_ms) {
+            self.transfer_leadership(Some(to), outputs);
+        }
+    }
+
     pub(super) fn transfer_leadership(&mut self, to: Option<ReplicaId>, outputs: &mut Vec<Output>) {
         let status = self.replica.status();
-        let candidates = status
-            .peers
-            .iter()
-            .filter(|peer| peer.is_active && status.membership.voters.contains(&peer.id));
-        let most_up_to_date = candidates
+        let most_up_to_date = successors(&status)
             .max_by_key(|peer| peer.matched)
             .map(|peer| peer.id);
         if let Some(to) = to.or(most_up_to_date) {
@@ -343,25 +261,21 @@ impl Coordinator {
         let member = convert::decode_member(data).unwrap_or_default();
         if let Change::AddLearner(id) = change
             && membership.has(id)
-            && self.members.get(id).is_none()
+            && self.replicated.members.get(id).is_none()
         {
-            self.members.add(id, member.address);
+            self.replicated.members.add(id, member.address);
         }
-        self.members.retain(&membership);
+        self.replicated.members.retain(&membership);
         self.pacing.note_change();
         self.output_members(outputs);
         if !membership.has(self.options.id) {
             outputs.push(Output::Removed);
         }
-        if let Some(request) = request {
-            self.leader
-                .in_flight
-                .retain(|_, proposal| *proposal != request);
-            if let Some(pending) = self.leader.pending_replies.remove(&request) {
-                let reply_to = pending.reply_to();
-                let reply = Reply::Changed(membership);
-                outputs.push(Output::Reply { reply_to, reply });
-            }
+        self.leader.end_flight(request);
+        if let Some(pending) = request.and_then(|it| self.leader.pending_replies.remove(&it)) {
+            let reply_to = pending.reply_to();
+            let reply = Reply::Changed(membership);
+            outputs.push(Output::Reply { reply_to, reply });
         }
     }
 
@@ -380,7 +294,7 @@ impl Coordinator {
         self.is_leader = is_ready_leader;
         self.needs_decision = true;
         let next = if is_ready_leader {
-            LeaderState::take_over(&self.state)
+            LeaderState::take_over(&self.replicated.state)
         } else {
             LeaderState::default()
         };

@@ -13,6 +13,9 @@ use crate::links::Session;
 use crate::members::Members;
 use crate::snapshot::{Snapshot, SnapshotWithMeta};
 
+/// The tick interval in milliseconds.
+pub const TICK_MS: u64 = 25;
+
 /// The time of an input, read from the IO layer's clocks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Now {
@@ -22,6 +25,13 @@ pub struct Now {
     pub wall_ms: u64,
 }
 
+impl Now {
+    /// Returns the wall-clock time in seconds since the epoch.
+    pub(crate) fn wall_s(self) -> f64 {
+        ms_to_seconds(self.wall_ms)
+    }
+}
+
 /// The ID that the IO layer assigns to a client request in order to route the reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ReplyTo(pub u64);
@@ -29,7 +39,7 @@ pub struct ReplyTo(pub u64);
 /// An input to the coordinator state machine.
 #[derive(Debug)]
 pub enum Input {
-    /// A timer tick, sent every [`TICK_MS`](super::TICK_MS) milliseconds.
+    /// A timer tick, sent every [`TICK_MS`] milliseconds.
     Tick,
     /// A client requests a command.
     Request {
@@ -244,10 +254,10 @@ pub enum Reply {
     Unavailable(String),
 }
 
-/// Builds the message that closes a worker's stream with a reason.
-pub(super) fn refusal_message(reason: String) -> v1::to_worker::Message {
-    v1::to_worker::Message::Refused(v1::Refused {
-        reason,
-        ..v1::Refused::default()
-    })
+#[expect(
+    clippy::cast_precision_loss,
+    reason = "milliseconds since the epoch fit in 53 bits"
+)]
+pub(crate) fn ms_to_seconds(ms: u64) -> f64 {
+    ms as f64 / 1000.0
 }

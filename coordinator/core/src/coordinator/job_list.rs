@@ -9,7 +9,7 @@ use muster_cluster::job::source;
 use muster_cluster::state::Job;
 use muster_proto::{JobState, v1};
 
-use super::Coordinator;
+use super::Replicated;
 use crate::archive::Listed;
 
 /// A request for one page of the job list.
@@ -76,7 +76,7 @@ impl JobQuery<'_> {
     }
 }
 
-impl Coordinator {
+impl Replicated {
     /// Returns the jobs on one page of a list.
     #[must_use]
     pub fn select_jobs(&self, query: &JobQuery<'_>) -> JobSelection {

@@ -1,19 +1,45 @@
 //! [`LeaderState`]: everything that a leader knows only for as long as it leads.
+//!
+//! `planner_input` prepares a planning pass, and `plans` adopts its result. `outcomes` and
+//! `idle_gpus` derive the other commands that the leader proposes. `applied` follows the log.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::OnceLock;
 
+use muster_cluster::Timeouts;
 use muster_cluster::apply::CommandResult;
+use muster_cluster::command::Command;
 use muster_cluster::ids::{Generation, JobName, ProcessId, RankId, WorkerName};
 use muster_cluster::job::JobSpec;
 use muster_cluster::state::{ClusterState, Job, Placement};
+use muster_planner::queue::JobDemand;
 use muster_planner::{CloseDirective, Observed, QueueStatus, StartFailures, Wait};
 use muster_proto::v1;
 
-use super::io::{Output, Reply, refusal_message};
-use super::pending::{CommandBatches, PendingObservations, PendingReply, ProposalKind};
+use crate::io::{Now, Output, Reply};
 use crate::links::{Link, Links, Session};
+use crate::messages::refusal_message;
 use crate::ranks::WorldTracker;
 use crate::stranded::StrandedWorkers;
+use observations::PendingObservations;
+use pending::{CommandBatches, PendingReply, ProposalKind};
+
+#[path = "../leader/applied.rs"]
+pub(crate) mod applied;
+#[path = "idle_gpus.rs"]
+pub(crate) mod idle_gpus;
+#[path = "../leader/observations.rs"]
+pub(crate) mod observations;
+#[path = "../leader/outcomes.rs"]
+pub(crate) mod outcomes;
+#[path = "pending.rs"]
+pub(crate) mod pending;
+#[path = "../leader/planner_input.rs"]
+pub(crate) mod planner_input;
+#[path = "../leader/plans.rs"]
+pub(crate) mod plans;
+#[path = "settings_requests.rs"]
+mod settings_requests;
 
 /// The leader's observations, its latest plan, and its work that is waiting for the Raft log.
 ///
@@ -22,39 +48,45 @@ use crate::stranded::StrandedWorkers;
 #[derive(Debug, Default)]
 pub(crate) struct LeaderState {
     // Observations of workers and ranks.
-    pub(super) links: Links,
-    pub(super) stranded: StrandedWorkers,
-    pub(super) start_failures: StartFailures,
-    pub(super) worlds: BTreeMap<JobName, WorldTracker>,
+    pub(crate) links: Links,
+    pub(crate) stranded: StrandedWorkers,
+    pub(crate) start_failures: StartFailures,
+    pub(crate) worlds: BTreeMap<JobName, WorldTracker>,
     /// An autoscaler's latest report, and its arrival time on the monotonic clock.
-    pub(super) pools: Option<(v1::PoolsReport, u64)>,
+    pub(crate) pools: Option<(v1::PoolsReport, u64)>,
     /// The planner's input, which each decision derives from the fields above.
-    pub(super) observed: Observed,
+    pub(crate) observed: Observed,
     // The results of the latest plan.
-    pub(super) waits: BTreeMap<JobName, Wait>,
-    pub(super) queue: BTreeMap<JobName, QueueStatus>,
+    pub(crate) waits: BTreeMap<JobName, Wait>,
+    pub(crate) queue: BTreeMap<JobName, QueueStatus>,
     /// For each job, the generation of the world whose ranks must stop training, and whether they
     /// stop immediately or after the current step.
-    pub(super) closing: BTreeMap<JobName, (Generation, CloseDirective)>,
+    pub(crate) closing: BTreeMap<JobName, (Generation, CloseDirective)>,
     /// Unresponsive processes that must be killed.
-    pub(super) unresponsive: BTreeMap<JobName, BTreeSet<ProcessId>>,
+    pub(crate) unresponsive: BTreeMap<JobName, BTreeSet<ProcessId>>,
+    /// The workers that get no jobs because those of several users have failed there.
+    pub(crate) failing_workers: BTreeSet<WorkerName>,
+    /// The demands of all open jobs, if a view has needed them since the last change.
+    pub(crate) demands: OnceLock<BTreeMap<JobName, JobDemand>>,
     // Work that is waiting for the log.
-    pub(super) observations: PendingObservations,
+    /// Whether a decision is waiting for earlier observations to reach the log.
+    pub(crate) is_deferred: bool,
+    pub(crate) observations: PendingObservations,
     /// The proposal IDs of the leader's own proposals that have not been applied yet.
-    pub(super) in_flight: BTreeMap<ProposalKind, u64>,
-    pub(super) batches: CommandBatches,
+    pub(crate) in_flight: BTreeMap<ProposalKind, u64>,
+    pub(crate) batches: CommandBatches,
     /// Clients waiting for a reply, keyed by proposal or read ID.
-    pub(super) pending_replies: BTreeMap<u64, PendingReply>,
+    pub(crate) pending_replies: BTreeMap<u64, PendingReply>,
     /// The proposal ID of the latest drain that a client has requested.
-    pub(super) last_drain: Option<u64>,
+    pub(crate) last_drain: Option<u64>,
     /// The proposal ID and the owner of each new job that may not have been applied yet.
-    pub(super) proposed_jobs: BTreeMap<JobName, (u64, String)>,
+    pub(crate) proposed_jobs: BTreeMap<JobName, (u64, String)>,
 }
 
 impl LeaderState {
     /// Creates the state of a new leader. It knows nothing about the ranks of running jobs, so it
     /// starts to track them.
-    pub(super) fn take_over(state: &ClusterState) -> Self {
+    pub(crate) fn take_over(state: &ClusterState) -> Self {
         let running = state.open_jobs().filter(|(_, job)| job.has_world());
         let worlds = running.map(|(name, job)| (name.clone(), WorldTracker::new(job.generation)));
         Self {
@@ -77,15 +109,46 @@ impl LeaderState {
         self.silent_since_ms(worker).is_none().then_some(session)
     }
 
+    /// Whether a worker has been silent for longer than a reconnection to a new leader takes.
+    pub(crate) fn is_lost(&self, worker: &WorkerName, now: Now, timeouts: Timeouts) -> bool {
+        self.silent_since_ms(worker)
+            .is_some_and(|since_ms| now.monotonic_ms.saturating_sub(since_ms) > timeouts.detect_ms)
+    }
+
+    /// Returns the number of a job's ranks that have exited, or whose workers are offline.
+    pub(crate) fn num_lost_ranks(
+        &self,
+        name: &JobName,
+        job: &Job,
+        now: Now,
+        timeouts: Timeouts,
+    ) -> usize {
+        let world = self.current_tracker(name, job).map(|it| &it.observed);
+        let is_lost = |(rank, placement): &(RankId, &Placement)| {
+            job.queue.idle_since_ms.is_some()
+                || world.is_some_and(|world| world.exits.contains_key(rank))
+                || self.is_lost(&placement.location.worker, now, timeouts)
+        };
+        let ranks = (0..).map(RankId).zip(placements(job));
+        ranks.filter(is_lost).count()
+    }
+
+    /// Returns an autoscaler's latest report, unless it has expired.
+    pub(crate) fn pools_report(&self, now: Now) -> Option<&v1::PoolsReport> {
+        let (report, received_ms) = self.pools.as_ref()?;
+        let age_ms = now.monotonic_ms.saturating_sub(*received_ms);
+        (age_ms <= report.lifetime_ms).then_some(report)
+    }
+
     /// Closes a stream with a reason.
-    pub(super) fn refuse(&mut self, session: Session, reason: String, outputs: &mut Vec<Output>) {
+    fn refuse(&mut self, session: Session, reason: String, outputs: &mut Vec<Output>) {
         if self.links.remove(session).is_some() {
             let message = refusal_message(reason);
             outputs.push(Output::ToWorker { session, message });
         }
     }
 
-    pub(super) fn forget_worker(&mut self, worker: &WorkerName, outputs: &mut Vec<Output>) {
+    pub(crate) fn forget_worker(&mut self, worker: &WorkerName, outputs: &mut Vec<Output>) {
         self.start_failures.reset(worker);
         self.observed.silent_since_ms.remove(worker);
         // The stream of a destroyed machine stays open for a while, and would register it again.
@@ -102,26 +165,12 @@ impl LeaderState {
     }
 
     /// Asks a worker to return its faulty GPUs to service, if it has any.
-    pub(super) fn clear_gpu_faults(&self, worker: &WorkerName, outputs: &mut Vec<Output>) {
+    pub(crate) fn clear_gpu_faults(&self, worker: &WorkerName, outputs: &mut Vec<Output>) {
         if let Some((session, link)) = self.links.get_by_worker(worker)
             && link.node.gpus.iter().any(|gpu| gpu.fault.is_some())
         {
             let message = v1::to_worker::Message::ClearGpuFaults(v1::ClearGpuFaults {});
             outputs.push(Output::ToWorker { session, message });
-        }
-    }
-
-    /// Passes the results of the workers' health checks to the planner.
-    pub(super) fn observe_health(&mut self) {
-        self.observed.unhealthy.clear();
-        self.observed.checking.clear();
-        for (_, link) in self.links.iter() {
-            let workers = match &link.health {
-                Some(health) if !health.failure.is_empty() => &mut self.observed.unhealthy,
-                Some(health) if health.is_checking => &mut self.observed.checking,
-                _ => continue,
-            };
-            workers.insert(link.worker.clone());
         }
     }
 
@@ -142,71 +191,82 @@ impl LeaderState {
         ))
     }
 
-    pub(crate) fn world_tracker(&self, job: &JobName) -> Option<&WorldTracker> {
-        self.worlds.get(job)
+    /// Returns a clause about a worker that a waiting job cannot use because other jobs fail there.
+    pub(crate) fn failing_worker_note(&self) -> Option<String> {
+        let worker = self.failing_workers.first()?;
+        Some(format!(
+            "{worker} gets no jobs for a few minutes, because those of several users failed there"
+        ))
     }
 
-    pub(crate) fn wait_reason(&self, job: &JobName) -> Option<String> {
-        self.waits.get(job).map(|wait| wait.reason.clone())
+    /// Returns the observations of a job's current world.
+    pub(crate) fn current_tracker(&self, name: &JobName, job: &Job) -> Option<&WorldTracker> {
+        (self.worlds.get(name)).filter(|tracker| tracker.observed.generation == job.generation)
     }
 
-    pub(crate) fn queue_status(&self, job: &JobName) -> Option<&QueueStatus> {
-        self.queue.get(job)
-    }
-
-    pub(super) fn has_live_rank(&self, name: &JobName, job: &Job) -> bool {
+    pub(crate) fn has_live_rank(&self, name: &JobName, job: &Job) -> bool {
         let Some(tracker) = self.worlds.get(name) else {
             return false;
         };
-        let mut ranks = (0..)
-            .map(RankId)
-            .zip(job.world.iter().flat_map(|world| &world.ranks));
-        ranks.any(
-            |(
-                rank,
-                Placement {
-                    location, process, ..
-                },
-            )| {
-                self.observed.connected.get(&location.worker) == Some(&location.incarnation)
-                    && tracker.pids.contains_key(process)
-                    && !tracker.observed.exits.contains_key(&rank)
-            },
-        )
+        let mut ranks = (0..).map(RankId).zip(placements(job));
+        ranks.any(|(rank, placement)| {
+            let location = &placement.location;
+            self.observed.connected.get(&location.worker) == Some(&location.incarnation)
+                && tracker.pids.contains_key(&placement.process)
+                && !tracker.observed.exits.contains_key(&rank)
+        })
     }
 
     /// Restarts the idle time of all jobs, because a new policy may define it differently.
-    pub(super) fn restart_idle_times(&mut self) {
+    pub(crate) fn restart_idle_times(&mut self) {
         for tracker in self.worlds.values_mut() {
             tracker.ready_since_ms = None;
         }
     }
 
-    pub(super) fn queue_output_count(&mut self, count: v1::OutputCount) {
-        self.observations.push(v1::observation::Kind::Output(count));
-    }
-
     /// Returns the jobs with observed but unpublished events, ignoring step records.
-    pub(super) fn jobs_with_pending_events(&self) -> BTreeSet<JobName> {
+    pub(crate) fn jobs_with_pending_events(&self) -> BTreeSet<JobName> {
         let jobs = self.observations.jobs(false).into_iter();
         jobs.filter_map(|job| JobName::new(job).ok()).collect()
     }
 
     /// Whether a job has any observation that is not in the log yet, including step records. Such
     /// an observation would be lost if the job ended or rolled back first.
-    pub(super) fn has_pending_observations(&self, job: &JobName) -> bool {
+    pub(crate) fn has_pending_observations(&self, job: &JobName) -> bool {
         self.observations.jobs(true).contains(job.as_str())
     }
 
-    /// Whether a drain has yet to be applied. A plan would follow it in the log without knowing of
-    /// it, and could place a rank on a machine that is about to be destroyed.
-    pub(super) fn is_drain_in_flight(&self) -> bool {
-        self.last_drain
-            .is_some_and(|id| self.pending_replies.contains_key(&id))
+    /// Whether a command that the next plan must know of has yet to be applied. A plan that missed
+    /// a drain, for example, could place a rank on a machine that is about to be destroyed.
+    pub(crate) fn is_plan_in_flight(&self) -> bool {
+        use ProposalKind::{Finish, Plan, Recover};
+        (self.in_flight.keys()).any(|kind| matches!(kind, Plan(_) | Finish(_) | Recover(_)))
+            || (self.last_drain).is_some_and(|id| self.pending_replies.contains_key(&id))
+    }
+
+    /// Allows the leader to propose again for the purpose that this proposal had.
+    pub(crate) fn end_flight(&mut self, proposal: Option<u64>) {
+        self.in_flight.retain(|_, id| Some(*id) != proposal);
+    }
+
+    /// Remembers a proposal that adds a job to the queue, until it is applied or dropped.
+    pub(crate) fn track_submission(
+        &mut self,
+        state: &ClusterState,
+        proposal: u64,
+        command: &Command,
+    ) {
+        if let Command::Submit { spec, .. } = command
+            && let Some(spec) = spec
+            && state.jobs.get(&spec.name).is_none_or(|job| job.has_ended())
+        {
+            let job = (proposal, spec.owner.clone());
+            self.proposed_jobs.insert(spec.name.clone(), job);
+        }
     }
 
     /// Returns the number of other jobs that the owner of `spec` is about to have.
-    pub(super) fn num_proposed_jobs(&mut self, spec: &JobSpec) -> u64 {
+    pub(crate) fn num_proposed_jobs(&mut self, spec: &JobSpec) -> u64 {
         (self.proposed_jobs).retain(|_, (proposal, _)| self.pending_replies.contains_key(proposal));
         let jobs = self.proposed_jobs.iter();
         let others = jobs.filter(|(name, (_, owner))| **name != spec.name && *owner == spec.owner);
@@ -215,17 +275,14 @@ impl LeaderState {
 
     /// Marks one of the leader's own proposals as applied, so that the command can be proposed
     /// again if needed.
-    pub(super) fn complete_leader_proposal(
+    pub(crate) fn complete_leader_proposal(
         &mut self,
         proposal: u64,
         response: &CommandResult,
         outputs: &mut Vec<Output>,
     ) {
-        let kind = self
-            .in_flight
-            .iter()
-            .find(|(_, id)| **id == proposal)
-            .map(|(kind, _)| kind.clone());
+        let mut in_flight = self.in_flight.iter();
+        let kind = in_flight.find_map(|(kind, id)| (*id == proposal).then(|| kind.clone()));
         let Some(kind) = kind else { return };
         self.in_flight.remove(&kind);
         let Err(refusal) = response else { return };
@@ -246,13 +303,13 @@ impl LeaderState {
         }
     }
 
-    pub(super) fn on_proposal_dropped(
+    pub(crate) fn on_proposal_dropped(
         &mut self,
         request: u64,
         reason: String,
         outputs: &mut Vec<Output>,
     ) {
-        self.in_flight.retain(|_, proposal| *proposal != request);
+        self.end_flight(Some(request));
         self.observations.requeue(request);
         if let Some(pending) = self.pending_replies.remove(&request) {
             let reply_to = pending.reply_to();
@@ -264,4 +321,23 @@ impl LeaderState {
             outputs.push(Output::Reply { reply_to, reply });
         }
     }
+}
+
+/// Returns the observations of a job's latest world. A new leader starts with none.
+pub(crate) fn tracker_mut<'a>(
+    worlds: &'a mut BTreeMap<JobName, WorldTracker>,
+    job: &JobName,
+    generation: Generation,
+) -> &'a mut WorldTracker {
+    let tracker = worlds
+        .entry(job.clone())
+        .or_insert_with(|| WorldTracker::new(generation));
+    if tracker.observed.generation != generation {
+        *tracker = WorldTracker::new(generation);
+    }
+    tracker
+}
+
+pub(crate) fn placements(job: &Job) -> impl Iterator<Item = &Placement> {
+    job.world.iter().flat_map(|world| &world.ranks)
 }

@@ -10,7 +10,7 @@ use muster_cluster::pools;
 use muster_cluster::quantity::format_duration_ms;
 use muster_cluster::state::{FileRef, Job, Move, Phase, StoredOutputs};
 
-use super::Coordinator;
+use super::View;
 
 /// The time for which a script waits for an offline worker with the only copy of its stored files.
 const HOLDER_WAIT_MS: u64 = 600_000;
@@ -38,7 +38,7 @@ pub enum Reach<'a> {
     Now,
 }
 
-impl Coordinator {
+impl View<'_> {
     /// Returns the outputs that are due. A program's are due when it has ended or has left a `drained`
     /// worker, and a script's when it has left any worker. `leaving` are the workers that are shutting
     /// down, and whose processes have exited.
@@ -48,7 +48,10 @@ impl Coordinator {
         drained: &BTreeSet<String>,
         leaving: &BTreeSet<String>,
     ) -> Vec<DueOutputs> {
-        let ended = self.jobs_storing_outputs().filter_map(|it| self.job(it));
+        let ended = self
+            .replicated
+            .jobs_storing_outputs()
+            .filter_map(|it| self.replicated.job(it));
         let mut due = Vec::from_iter(ended.map(|job| {
             let workers = job.workers_with_due_outputs().into_iter();
             let workers = workers.map(|it| (it.clone(), job.generation)).collect();
@@ -60,7 +63,9 @@ impl Coordinator {
                 continue;
             }
             let workers = self.due_while_open(name, job, drained, leaving);
-            let job = (!workers.is_empty()).then(|| self.job(name)).flatten();
+            let job = (!workers.is_empty())
+                .then(|| self.replicated.job(name))
+                .flatten();
             due.extend(job.map(|job| DueOutputs { job, workers }));
         }
         due
@@ -75,7 +80,7 @@ impl Coordinator {
                 .filter_map(|it| WorkerName::new(&it.worker).ok());
             let workers = workers.filter(|it| self.is_online(it));
             let workers = BTreeMap::from_iter(workers.map(|it| (it, job.generation)));
-            let job = (!workers.is_empty()).then(|| self.job(name))??;
+            let job = (!workers.is_empty()).then(|| self.replicated.job(name))??;
             Some(DueOutputs { job, workers })
         });
         jobs.collect()
@@ -96,11 +101,10 @@ impl Coordinator {
         let Some(world) = job.world.as_ref().filter(|_| is_script) else {
             return due;
         };
-        let observed = self.leader.worlds.get(name).map(|it| &it.observed);
-        let observed = observed.filter(|it| it.generation == job.generation);
+        let tracker = self.leader.current_tracker(name, job);
         let mut have_exited = BTreeMap::new();
         for (rank, placement) in (0..).map(RankId).zip(&world.ranks) {
-            let has_exited = observed.is_some_and(|it| it.exits.contains_key(&rank));
+            let has_exited = tracker.is_some_and(|it| it.observed.exits.contains_key(&rank));
             *have_exited
                 .entry(&placement.location.worker)
                 .or_insert(true) &= has_exited;
@@ -129,7 +133,7 @@ impl Coordinator {
             if self.is_online(&worker) {
                 return Some(Reach::Now);
             }
-            let limit_ms = if pools::is_temporary(holder, node, &self.cluster_tag()) {
+            let limit_ms = if pools::is_temporary(holder, node, &self.replicated.cluster_tag()) {
                 TEMPORARY_HOLDER_WAIT_MS
             } else {
                 HOLDER_WAIT_MS
@@ -176,7 +180,7 @@ impl Coordinator {
         if self.leader.worlds.get(name)?.peers(world).is_some() {
             return None;
         }
-        match self.move_of(job, self.storage_ids(job).folder)? {
+        match self.move_of(job, self.replicated.storage_ids(job).folder)? {
             Ok(found) if found.needed_archives().is_empty() => None,
             Ok(_) => Some("restoring the script's files".to_owned()),
             Err(reason) => Some(reason),

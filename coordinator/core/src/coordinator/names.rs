@@ -4,12 +4,12 @@ use muster_cluster::access::{Actor, Role};
 use muster_cluster::ids::JobName;
 use muster_cluster::job::JobSpec;
 
-use super::Coordinator;
+use super::Replicated;
 
 /// The number of jobs that the error for an ambiguous name lists.
 const MAX_CHOICES: usize = 20;
 
-impl Coordinator {
+impl Replicated {
     /// Returns the stored name of the job that `user` has submitted as `name`.
     #[must_use]
     pub fn job_of_user(&self, user: &str, name: &JobName) -> Option<JobName> {

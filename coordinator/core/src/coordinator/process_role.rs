@@ -1,10 +1,10 @@
 //! Identifies the process that a worker's message refers to, as a rank or a standby of its job.
 
 use muster_cluster::ids::{JobName, ProcessId, RankId, WorkerName};
+use muster_cluster::state::ClusterState;
 use muster_proto::{convert, v1};
 
-use super::Coordinator;
-use crate::links::Session;
+use crate::links::{Links, Session};
 
 /// The role of a process in its job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -15,42 +15,27 @@ pub(super) enum ProcessRole {
     Standby,
 }
 
-impl Coordinator {
-    /// Returns the job, worker and role of the process that a message refers to. Counts a stale
-    /// report and returns `None` if the process is not part of the job, or if the stream belongs to
-    /// another worker.
-    pub(super) fn resolve_role(
-        &mut self,
-        session: Session,
-        key: &v1::RankKey,
-    ) -> Option<(JobName, WorkerName, ProcessRole)> {
-        let role = self.find_role(session, key);
-        if role.is_none() {
-            self.num_stale_reports += 1;
-        }
-        role
-    }
-
-    fn find_role(
-        &self,
-        session: Session,
-        key: &v1::RankKey,
-    ) -> Option<(JobName, WorkerName, ProcessRole)> {
-        let name = convert::job_name(&key.job).ok()?;
-        let job = self.state.jobs.get(&name)?;
-        let world = job.world.as_ref()?;
-        let link = self.leader.links.get(session)?;
-        let process = ProcessId(key.process);
-        let ranks = (0u32..).map(RankId).zip(&world.ranks);
-        let mut ranks = ranks.filter(|(_, placement)| placement.process == process);
-        let (role, location) = match (ranks.next(), job.standbys.get(&process)) {
-            (Some((rank, placement)), _) => (ProcessRole::Rank(rank), &placement.location),
-            (None, Some(location)) => (ProcessRole::Standby, location),
-            (None, None) => return None,
-        };
-        let is_from_assigned_worker =
-            location.worker == link.worker && location.incarnation == link.node.incarnation;
-        (is_from_assigned_worker && key.history == job.history.0)
-            .then(|| (name, link.worker.clone(), role))
-    }
+/// Returns the job, worker and role of a process, if the stream is that of its worker.
+pub(super) fn find_role(
+    state: &ClusterState,
+    links: &Links,
+    session: Session,
+    key: &v1::RankKey,
+) -> Option<(JobName, WorkerName, ProcessRole)> {
+    let name = convert::job_name(&key.job).ok()?;
+    let job = state.jobs.get(&name)?;
+    let world = job.world.as_ref()?;
+    let link = links.get(session)?;
+    let process = ProcessId(key.process);
+    let ranks = (0u32..).map(RankId).zip(&world.ranks);
+    let mut ranks = ranks.filter(|(_, placement)| placement.process == process);
+    let (role, location) = match (ranks.next(), job.standbys.get(&process)) {
+        (Some((rank, placement)), _) => (ProcessRole::Rank(rank), &placement.location),
+        (None, Some(location)) => (ProcessRole::Standby, location),
+        (None, None) => return None,
+    };
+    let is_from_assigned_worker =
+        location.worker == link.worker && location.incarnation == link.node.incarnation;
+    (is_from_assigned_worker && key.history == job.history.0)
+        .then(|| (name, link.worker.clone(), role))
 }

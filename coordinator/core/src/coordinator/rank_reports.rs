@@ -1,52 +1,39 @@
 //! The leader's handling of the reports that workers forward from ranks and standbys.
 
-use muster_cluster::ids::{Generation, History, JobName, ProcessId, Step};
-use muster_cluster::state::ProgramFailure;
+use muster_cluster::ids::{Generation, History, ProcessId, Step, WorkerName};
+use muster_cluster::state::{FoundCheckpoints, ProgramFailure};
 use muster_planner::{ClosingNotice, SuspectSamples};
 use muster_proto::v1;
 use v1::rank_report::Report;
 
 use super::process_role::ProcessRole;
-use super::reports::with_worker;
-use super::{Coordinator, Now, Output};
+use super::world::{WorldReports, with_worker};
+use crate::io::Output;
 use crate::links::Session;
 use crate::ranks::RankFailure;
 
-impl Coordinator {
-    pub(super) fn on_process_report(
+impl WorldReports<'_> {
+    pub(super) fn on_report(
         &mut self,
         session: Session,
-        report: v1::RankReport,
-        now: Now,
+        worker: WorkerName,
+        role: ProcessRole,
+        key: v1::RankKey,
+        report: Report,
         outputs: &mut Vec<Output>,
     ) {
-        let (Some(key), Some(report)) = (report.key, report.report) else {
-            return;
-        };
-        let Some((job, worker, role)) = self.resolve_role(session, &key) else {
-            return;
-        };
-        if let (ProcessRole::Rank(rank), Report::CheckpointWriteFailed(write_failure)) =
-            (role, &report)
-        {
-            let key = v1::RankKey {
-                rank: rank.0,
-                ..key
-            };
-            return self.queue_write_failure_event(key, worker.to_string(), write_failure.clone());
-        }
         let process = ProcessId(key.process);
-        let is_current = Generation(key.generation) == self.state.jobs[&job].generation;
+        let is_current = Generation(key.generation) == self.job.generation;
         if let Report::HostUnusable(failure) = report {
             if failure.is_disk_full {
-                return self.on_disk_full(&job, &worker, role, key, failure.reason);
+                return self.on_disk_full(&worker, role, key, failure.reason);
             }
-            return self.on_host_failure(&job, &worker, role, key, failure.reason, now);
+            return self.on_host_failure(&worker, role, key, failure.reason);
         }
         let ProcessRole::Rank(rank) = role else {
-            return self.on_standby_report(&job, process, report, now);
+            return self.on_standby_report(process, report);
         };
-        let tracker = self.tracker_mut(&job);
+        let tracker = &mut *self.tracker;
         match report {
             Report::Ready(ready) => tracker.record_ready(process, ready, false),
             // A checkpoint file stays valid even if an earlier world wrote it.
@@ -57,7 +44,7 @@ impl Coordinator {
             }
             // A fatal error fails the job even if an earlier world reported it.
             Report::Failed(failed) => {
-                let workers = self.describe_workers(&job, &failed.ranks);
+                let workers = self.describe_workers(&failed.ranks);
                 let program_failure = ProgramFailure::new(rank, failed.program_exit_code);
                 let failure = RankFailure {
                     key,
@@ -67,10 +54,10 @@ impl Coordinator {
                     is_final: true,
                     program_failure: program_failure.map(|it| it.in_step(failed.step.map(Step))),
                 };
-                self.on_rank_failed(&job, failure);
+                self.on_rank_failed(failure);
             }
-            Report::Exiting(exiting) => self.on_rank_lost(&job, &worker, rank, key, exiting.reason),
-            _ if !is_current => self.num_stale_reports += 1,
+            Report::Exiting(exiting) => self.on_rank_lost(&worker, rank, key, exiting.reason),
+            _ if !is_current => *self.num_stale += 1,
             Report::SuspectSamples(samples) => {
                 let shards = samples.shards.into_iter();
                 tracker.observed.suspect_samples = Some(SuspectSamples {
@@ -88,12 +75,12 @@ impl Coordinator {
                     program_failure: None,
                 });
                 if tracker
-                    .record_closed(rank, &worker, closed, now.monotonic_ms)
+                    .record_closed(rank, &worker, closed, self.now.monotonic_ms)
                     .is_err()
                 {
-                    self.num_stale_reports += 1;
+                    *self.num_stale += 1;
                 } else if let Some(failure) = failure {
-                    self.on_rank_failed(&job, failure);
+                    self.on_rank_failed(failure);
                 }
             }
             Report::CheckpointDamaged(damaged) => {
@@ -115,19 +102,20 @@ impl Coordinator {
             }
             Report::Arrangement(arrangement) => {
                 if tracker.record_arrangement(&arrangement) {
-                    self.queue_arrangement_event(key, arrangement);
+                    self.observations
+                        .queue_arrangement_event(self.now, key, arrangement);
                 }
             }
             Report::ActiveGroups(active) => {
                 tracker.observed.active_groups = active.groups.into_iter().collect();
                 tracker.observed.excluded_groups = active.excluded.into_iter().collect();
-                tracker.observed.groups_reported_ms = now.monotonic_ms;
+                tracker.observed.groups_reported_ms = self.now.monotonic_ms;
             }
-            Report::NewerCheckpoints(found) => self.on_newer_checkpoints(&job, found.into()),
-            Report::ScriptHang(hang) => self.on_script_hang(&job, key, hang),
+            Report::NewerCheckpoints(found) => self.on_newer_checkpoints(found.into()),
+            Report::ScriptHang(hang) => self.on_script_hang(key, hang),
             Report::Closing(closing) => {
                 let notice = ClosingNotice {
-                    received_ms: now.monotonic_ms,
+                    received_ms: self.now.monotonic_ms,
                     is_stuck: closing.is_stuck,
                 };
                 tracker.observed.closing_notices.insert(rank, notice);
@@ -135,28 +123,28 @@ impl Coordinator {
             Report::LinkUsage(usage) => {
                 tracker.link_usage.insert(rank, usage);
             }
-            Report::Busy(busy) => self.on_busy(session, &job, key, busy, outputs),
+            Report::Busy(busy) => self.on_busy(session, key, busy, outputs),
             // The process sent this before it learned that it had become a rank.
             Report::Following(_) | Report::CheckpointWriteFailed(_) | Report::HostUnusable(_) => {
-                self.num_stale_reports += 1;
+                *self.num_stale += 1;
             }
         }
     }
 
-    fn on_standby_report(&mut self, job: &JobName, process: ProcessId, report: Report, now: Now) {
-        let tracker = self.tracker_mut(job);
+    fn on_standby_report(&mut self, process: ProcessId, report: Report) {
+        let tracker = &mut *self.tracker;
         match report {
             Report::Ready(ready) => tracker.record_ready(process, ready, true),
             Report::Following(following) => tracker.record_following(process, following),
-            Report::Failed(failed) => self.on_standby_lost(job, process, failed.message, now),
-            _ => self.num_stale_reports += 1,
+            Report::Failed(failed) => self.on_standby_lost(process, failed.message),
+            _ => *self.num_stale += 1,
         }
     }
 
     /// Formats the workers of the given ranks as a parenthesized message suffix. Returns an empty
     /// string if there are no ranks.
-    fn describe_workers(&self, job: &JobName, ranks: &[u32]) -> String {
-        let world = self.state.jobs.get(job).and_then(|job| job.world.as_ref());
+    fn describe_workers(&self, ranks: &[u32]) -> String {
+        let world = self.job.world.as_ref();
         let location = |rank: &u32| {
             let placement = world?.ranks.get(*rank as usize)?;
             Some(format!("rank {rank} on {}", placement.location.worker))
@@ -166,5 +154,13 @@ impl Coordinator {
             return String::new();
         }
         format!(" ({})", locations.join(", "))
+    }
+
+    /// Handles the checkpoints that a starting rank has found in its job's folder.
+    fn on_newer_checkpoints(&mut self, found: FoundCheckpoints) {
+        if self.replicated.has_lost(self.job, &found) {
+            self.tracker.lost_checkpoints = Some(Box::new(found));
+            self.tracker.is_outdated = true;
+        }
     }
 }

@@ -8,191 +8,175 @@
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
+use muster_cluster::Timeouts;
 use muster_cluster::ids::{Generation, JobName, ProcessId, RankId, Step, StorageIds};
-use muster_cluster::state::{Job, Move, Phase, Placement, World};
+use muster_cluster::state::{ClusterState, Job, Move, Phase, Placement, World};
 use muster_cluster::tree::IndexRange;
 use muster_planner::CloseDirective;
 use muster_proto::{convert, v1};
 use v1::rank_directive::Directive;
 use v1::to_worker::Message;
 
-use super::checkpoints::{checkpoint_folder, committed_directive, folder_now, with_metadata};
-use super::recovery::storage_ids;
-use super::{Coordinator, Output, ProposalKind, SendBudget};
+use super::send_budget::SendBudget;
+use crate::io::Output;
 use crate::job_progress::JobProgress;
-use crate::links::{SentDirectives, Session};
+use crate::leader::LeaderState;
+use crate::leader::pending::ProposalKind;
+use crate::links::{Links, SentDirectives, Session};
+use crate::messages::{directive_message, rank_key, terminate_directive};
 use crate::ranks::WorldTracker;
+use crate::replicated::checkpoints::{
+    checkpoint_folder, committed_directive, folder_now, with_metadata,
+};
+use crate::replicated::{Replicated, storage_ids};
+use crate::tokens::{derive_token, trace_id};
+use crate::view::View;
 
-impl Coordinator {
-    /// Sends every required directive that has not been sent yet. Messages that grow with the world
-    /// size are limited by the send budget, so a large world receives them over several ticks.
-    pub(super) fn send_missing_directives(&mut self, outputs: &mut Vec<Output>) {
-        let cluster_id = self.cluster_id();
-        let mut moves = BTreeMap::new();
-        for (name, job) in self.state.open_jobs() {
-            // A world in which every rank is ready has its files.
-            let tracker = self.leader.worlds.get(name);
-            let is_starting = |world| !tracker.is_some_and(|it| it.is_prepared(world));
-            if job.spec.is_script() && job.world.as_ref().is_some_and(is_starting) {
-                let found = self.move_of(job, self.storage_ids(job).folder);
-                moves.extend(found.map(|it| (name, it)));
-            }
+/// The files of each script that is starting again, or the reason why it waits for them.
+type Moves<'a> = BTreeMap<&'a JobName, Result<Move<'a>, String>>;
+
+/// Finds the moves of the scripts in `state`, which is the state that `view` shows.
+pub(super) fn find_moves<'a>(view: &View<'_>, state: &'a ClusterState) -> Moves<'a> {
+    let mut moves = BTreeMap::new();
+    for (name, job) in state.open_jobs() {
+        // A world in which every rank is ready has its files.
+        let tracker = view.leader.worlds.get(name);
+        let is_starting = |world| !tracker.is_some_and(|it| it.is_prepared(world));
+        if job.spec.is_script() && job.world.as_ref().is_some_and(is_starting) {
+            let found = view.move_of(job, view.replicated.storage_ids(job).folder);
+            moves.extend(found.map(|it| (name, it)));
         }
-        let send_budget = &mut self.send_budget;
-        // The wait for an offline holder ends without any event.
-        send_budget.has_backlog = moves.values().any(Result::is_err);
-        for (name, job) in self.state.open_jobs() {
-            let Some(world) = &job.world else { continue };
-            let tracker = self
-                .leader
-                .worlds
-                .get(name)
-                .filter(|tracker| tracker.observed.generation == world.generation);
-            let is_ending =
-                (self.leader.in_flight).contains_key(&ProposalKind::Finish(name.clone()));
-            // If the proposal is dropped, the next tick sends the addresses that were withheld.
-            send_budget.has_backlog |= is_ending;
-            let progress = self.progress.get(name).map(Arc::as_ref);
-            let removal_round = progress.map_or(0, |it| it.removal_round);
-            let reconciler = Reconciler {
-                name,
-                job,
-                world,
-                tracker,
-                is_ending,
-                current_move: moves.get(name),
-                peers: OnceCell::new(),
-                assignment: OnceCell::new(),
-                closing: self
-                    .leader
-                    .closing
-                    .get(name)
-                    .filter(|(generation, _)| *generation == world.generation)
-                    .map(|(_, closing)| closing),
-                unresponsive: self
-                    .leader
-                    .unresponsive
-                    .get(name)
-                    .cloned()
-                    .unwrap_or_default(),
-                exited_ranks: tracker
-                    .map(|tracker| tracker.observed.exits.keys().copied().collect())
-                    .unwrap_or_default(),
-                cluster_id: &cluster_id,
-                ids: storage_ids(job, &cluster_id, removal_round),
-                progress,
-                checkpoints: &self.options.checkpoints,
-                collective_timeout_ms: self.timeouts.collective_timeout_ms(
-                    tracker.map_or(0, |tracker| tracker.observed.speed.step_us),
-                ),
-                detect_ms: self.timeouts.detect_ms,
-            };
-            for (rank, placement) in (0u32..).zip(&world.ranks) {
-                let location = &placement.location;
-                let link = self
-                    .leader
-                    .links
-                    .get_for_incarnation(&location.worker, location.incarnation);
-                if let Some((session, link)) = link {
-                    let sent = link.sent_directives(name, placement.process);
-                    let mut messages = Vec::new();
-                    reconciler.directives_to_rank(
-                        rank,
-                        placement,
-                        sent,
-                        send_budget,
-                        &mut messages,
-                    );
-                    send(session, messages, outputs);
-                }
-            }
-            for (process, location) in &job.standbys {
-                let link = self
-                    .leader
-                    .links
-                    .get_for_incarnation(&location.worker, location.incarnation);
-                if let Some((session, link)) = link {
-                    let sent = link.sent_directives(name, *process);
-                    let follow =
-                        tracker.and_then(|tracker| tracker.follow_targets(*process, job, world));
-                    let mut messages = Vec::new();
-                    reconciler.directives_to_standby(*process, follow, sent, &mut messages);
-                    send(session, messages, outputs);
-                }
-            }
-        }
-        self.terminate_processes(outputs);
     }
+    moves
+}
 
-    /// Instructs ranks that have finished their job to exit, and terminates processes that belong
-    /// to no job. Neither receives any further directives.
-    fn terminate_processes(&mut self, outputs: &mut Vec<Output>) {
-        let mut processes = BTreeMap::new();
-        // Caches the rank keys of finished processes, by job. Most of these jobs are archived, and
-        // the cache avoids decoding a job twice.
-        let mut finished_keys: BTreeMap<JobName, BTreeMap<ProcessId, v1::RankKey>> =
-            BTreeMap::new();
-        for (session, link) in self.leader.links.iter_mut() {
-            link.sent.retain(|(name, process), _| {
-                let job = self.state.jobs.get(name);
-                if !processes.contains_key(name) {
-                    processes.insert(name.clone(), job.map(|job| job_processes(job)));
-                }
-                let live_processes = processes.get(name).and_then(Option::as_ref);
-                if live_processes.is_some_and(|live_processes| live_processes.contains(process)) {
-                    return true;
-                }
-                let is_done = self
-                    .leader
-                    .worlds
-                    .get(name)
-                    .is_some_and(|tracker| tracker.final_reports.contains_key(process));
-                if is_done && !finished_keys.contains_key(name) {
-                    let archived_job = || {
-                        let archived_job = self.archive.get(name, &self.options.resolve_job);
-                        archived_job.ok().flatten().map(|(job, _)| job)
-                    };
-                    let job = job.cloned().or_else(archived_job);
-                    let keys = job
-                        .map(|job| last_rank_keys(name, &job))
-                        .unwrap_or_default();
-                    finished_keys.insert(name.clone(), keys);
-                }
-                let keys = finished_keys.get(name).filter(|_| is_done);
-                let message = match keys.and_then(|keys| keys.get(process)) {
-                    Some(key) => directive_message(key, Directive::Exit(v1::Exit {})),
-                    None => terminate_directive(name, *process, false),
-                };
-                send(session, vec![message], outputs);
-                false
-            });
-        }
-        self.prune_world_trackers();
-    }
-
-    /// Drops the observations of an ended job once no worker needs further directives for that job.
-    fn prune_world_trackers(&mut self) {
-        let is_open = |name: &JobName| {
-            self.state
-                .jobs
+/// Sends every required directive that has not been sent yet. Messages that grow with the world
+/// size are limited by the send budget, so a large world receives them over several ticks.
+pub(super) fn send_missing_directives(
+    leader: &mut LeaderState,
+    send_budget: &mut SendBudget,
+    replicated: &Replicated,
+    moves: &Moves<'_>,
+    timeouts: Timeouts,
+    outputs: &mut Vec<Output>,
+) {
+    let cluster_id = replicated.cluster_id();
+    // The wait for an offline holder ends without any event.
+    send_budget.has_backlog = moves.values().any(Result::is_err);
+    for (name, job) in replicated.state.open_jobs() {
+        let Some(world) = &job.world else { continue };
+        let tracker = leader.worlds.get(name);
+        let tracker = tracker.filter(|tracker| tracker.observed.generation == world.generation);
+        let is_ending = (leader.in_flight).contains_key(&ProposalKind::Finish(name.clone()));
+        // If the proposal is dropped, the next tick sends the addresses that were withheld.
+        send_budget.has_backlog |= is_ending;
+        let progress = replicated.job_progress(name);
+        let removal_round = progress.map_or(0, |it| it.removal_round);
+        let reconciler = Reconciler {
+            name,
+            job,
+            world,
+            tracker,
+            is_ending,
+            current_move: moves.get(name),
+            peers: OnceCell::new(),
+            assignment: OnceCell::new(),
+            closing: leader
+                .closing
                 .get(name)
-                .is_some_and(|job| !job.has_ended())
+                .filter(|(generation, _)| *generation == world.generation)
+                .map(|(_, closing)| closing),
+            unresponsive: leader.unresponsive.get(name).cloned().unwrap_or_default(),
+            exited_ranks: tracker.map_or_default(|it| it.observed.exits.keys().copied().collect()),
+            cluster_id: &cluster_id,
+            ids: storage_ids(job, &cluster_id, removal_round),
+            progress,
+            checkpoints: &replicated.default_checkpoints,
+            collective_timeout_ms: timeouts
+                .collective_timeout_ms(tracker.map_or(0, |tracker| tracker.observed.speed.step_us)),
+            detect_ms: timeouts.detect_ms,
         };
-        if self.leader.worlds.keys().all(is_open) {
-            return;
+        for (rank, placement) in (0u32..).zip(&world.ranks) {
+            let location = &placement.location;
+            let link = (leader.links).get_for_incarnation(&location.worker, location.incarnation);
+            if let Some((session, link)) = link {
+                let sent = link.sent_directives(name, placement.process);
+                let mut messages = Vec::new();
+                reconciler.directives_to_rank(rank, placement, sent, send_budget, &mut messages);
+                send(session, messages, outputs);
+            }
         }
-        let sent = self
-            .leader
-            .links
-            .iter()
-            .flat_map(|(_, link)| link.sent.keys());
-        let with_directives: BTreeSet<&JobName> = sent.map(|(job, _)| job).collect();
-        self.leader
-            .worlds
-            .retain(|name, _| with_directives.contains(name) || is_open(name));
+        for (process, location) in &job.standbys {
+            let link = (leader.links).get_for_incarnation(&location.worker, location.incarnation);
+            if let Some((session, link)) = link {
+                let sent = link.sent_directives(name, *process);
+                let follow =
+                    tracker.and_then(|tracker| tracker.follow_targets(*process, job, world));
+                let mut messages = Vec::new();
+                reconciler.directives_to_standby(*process, follow, sent, &mut messages);
+                send(session, messages, outputs);
+            }
+        }
     }
+    terminate_processes(&mut leader.links, &leader.worlds, replicated, outputs);
+    prune_world_trackers(&mut leader.worlds, &leader.links, &replicated.state);
+}
+
+/// Instructs ranks that have finished their job to exit, and terminates processes that belong
+/// to no job. Neither receives any further directives.
+fn terminate_processes(
+    links: &mut Links,
+    worlds: &BTreeMap<JobName, WorldTracker>,
+    replicated: &Replicated,
+    outputs: &mut Vec<Output>,
+) {
+    let mut processes = BTreeMap::new();
+    // Caches the rank keys of finished processes, by job. Most of these jobs are archived, and
+    // the cache avoids decoding a job twice.
+    let mut finished_keys: BTreeMap<JobName, BTreeMap<ProcessId, v1::RankKey>> = BTreeMap::new();
+    for (session, link) in links.iter_mut() {
+        link.sent.retain(|(name, process), _| {
+            let job = replicated.state.jobs.get(name);
+            if !processes.contains_key(name) {
+                processes.insert(name.clone(), job.map(|job| job_processes(job)));
+            }
+            let live_processes = processes.get(name).and_then(Option::as_ref);
+            if live_processes.is_some_and(|live_processes| live_processes.contains(process)) {
+                return true;
+            }
+            let is_done = worlds
+                .get(name)
+                .is_some_and(|tracker| tracker.final_reports.contains_key(process));
+            if is_done && !finished_keys.contains_key(name) {
+                let job = replicated.job(name);
+                let keys = job.map_or_default(|job| last_rank_keys(name, &job));
+                finished_keys.insert(name.clone(), keys);
+            }
+            let keys = finished_keys.get(name).filter(|_| is_done);
+            let message = match keys.and_then(|keys| keys.get(process)) {
+                Some(key) => directive_message(key, Directive::Exit(v1::Exit {})),
+                None => terminate_directive(name, *process, false),
+            };
+            send(session, vec![message], outputs);
+            false
+        });
+    }
+}
+
+/// Drops the observations of an ended job once no worker needs further directives for that job.
+fn prune_world_trackers(
+    worlds: &mut BTreeMap<JobName, WorldTracker>,
+    links: &Links,
+    state: &ClusterState,
+) {
+    let is_open = |name: &JobName| state.jobs.get(name).is_some_and(|job| !job.has_ended());
+    if worlds.keys().all(is_open) {
+        return;
+    }
+    let sent = links.iter().flat_map(|(_, link)| link.sent.keys());
+    let with_directives: BTreeSet<&JobName> = sent.map(|(job, _)| job).collect();
+    worlds.retain(|name, _| with_directives.contains(name) || is_open(name));
 }
 
 /// Returns the processes of a job's ranks and standbys.
@@ -484,60 +468,4 @@ impl Reconciler<'_> {
                 .map(Into::into),
         }
     }
-}
-
-/// Returns the key that identifies a rank of a world in messages. Its history id increases at each
-/// rollback or resubmission.
-pub(super) fn rank_key(job: &JobName, world: &World, rank: u32, process: ProcessId) -> v1::RankKey {
-    v1::RankKey {
-        job: job.to_string(),
-        history: world.history.0,
-        generation: world.generation.0,
-        rank,
-        process: process.0,
-    }
-}
-
-pub(super) fn directive_message(key: &v1::RankKey, directive: Directive) -> Message {
-    Message::Directive(v1::RankDirective {
-        key: Some(key.clone()),
-        directive: Some(directive),
-    })
-}
-
-/// Builds the directive to terminate a process. `is_awaited` is true for an unresponsive rank,
-/// whose exit report the leader waits for.
-pub(super) fn terminate_directive(job: &JobName, process: ProcessId, is_awaited: bool) -> Message {
-    Message::End(v1::EndProcess {
-        job: job.to_string(),
-        process: process.0,
-        is_awaited,
-    })
-}
-
-/// Returns the OpenTelemetry trace ID of one submission of a job.
-fn trace_id(cluster_id: &[u8; 16], job: &str, submitted_ms: u64) -> Vec<u8> {
-    derive_token(cluster_id, &submitted_ms.to_le_bytes(), job)
-}
-
-impl Coordinator {
-    /// Returns the trace ID of a job's latest submission, which is also sent to its ranks.
-    #[must_use]
-    pub fn job_trace_id(&self, job: &v1::JobView) -> Vec<u8> {
-        // The view has the wall-clock time of the submission, not its timestamp.
-        let stored = JobName::new(&job.job).ok().and_then(|name| self.job(&name));
-        let submitted_ms = stored.map_or(job.submitted_ms, |job| job.submitted_ms);
-        trace_id(&self.cluster_id(), &job.job, submitted_ms)
-    }
-}
-
-/// Derives a token that a job's processes use to authenticate each other. Each `purpose` gives a
-/// different token. `key` is the job's random key. A job that an older build accepted has none, and
-/// uses the cluster ID, which is not secret.
-fn derive_token(key: &[u8], purpose: &[u8], job: &str) -> Vec<u8> {
-    let mut hasher = blake3::Hasher::new();
-    hasher.update(key);
-    hasher.update(purpose);
-    hasher.update(job.as_bytes());
-    hasher.finalize().as_bytes()[..16].to_vec()
 }

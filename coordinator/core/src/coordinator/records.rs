@@ -1,208 +1,49 @@
-//! Turns the leader's observations into job events. An observation is a fact about a rank, such as
-//! its start, its failure or a completed step.
-//!
-//! Observations go through the Raft log, so that every replica publishes the same events at the
-//! same positions. Only one batch of observations is in flight at a time. This preserves their
-//! order even if a batch is dropped and proposed again. Observations that arrive in the meantime
-//! join the next batch.
-//!
-//! Each observation carries the generation number of the world that it comes from.
+//! Turns the observations in the log into job events. An observation is a fact about a rank, such
+//! as its start, its failure or a completed step. It carries the generation of the rank's world.
 
 use std::sync::Arc;
 
-use muster_cluster::ids::{JobName, RankId, Step};
-use muster_cluster::state::World;
-use muster_proto::convert::LogEntry;
+use muster_cluster::ids::{JobName, Step};
 use muster_proto::event::{Event, EventKind};
 use muster_proto::{convert, v1};
 use v1::observation::Kind as ObservationKind;
 
-use super::reconciler::rank_key;
-use super::{Coordinator, Output, wall_seconds};
+use super::Replicated;
+use super::job_events::publish;
+use crate::io::Output;
+use crate::job_key::JobKey;
 use crate::spikes;
 
-/// The cause of a rank's end.
-pub(super) enum Loss {
-    /// The rank has left in good order, because its worker was shut down.
-    Shutdown,
-    Failure(String),
-}
-
-impl Loss {
-    pub(super) fn reason(&self) -> &str {
-        match self {
-            Self::Shutdown => "its worker was shut down",
-            Self::Failure(reason) => reason,
-        }
-    }
-}
-
-impl Coordinator {
-    /// Proposes the next batch of observations, unless a batch is still in flight.
-    pub(super) fn propose_observations(&mut self, outputs: &mut Vec<Output>) {
-        if self.leader.observations.proposed.is_none() && !self.leader.observations.queue.is_empty()
-        {
-            let batch = self.leader.observations.take_batch();
-            let proposal = self.next_proposal();
-            self.leader.observations.proposed = Some((proposal, batch.clone()));
-            let records = v1::Records {
-                stamp_ms: self.stamp_ms(self.now),
-                observed: batch,
-            };
-            self.propose_entry(proposal, LogEntry::Records(records), outputs);
-        }
-    }
-
-    /// Whether observations are waiting for the batch in flight to be committed.
-    #[must_use]
-    pub fn has_queued_observations(&self) -> bool {
-        !self.leader.observations.queue.is_empty()
-    }
-
-    /// Whether any observation has yet to be committed.
-    #[must_use]
-    pub fn has_uncommitted_observations(&self) -> bool {
-        self.has_queued_observations() || self.leader.observations.proposed.is_some()
-    }
-
-    /// Records that a process has become a rank.
-    pub(super) fn queue_rank_event(&mut self, key: v1::RankKey, worker: String, pid: u32) {
-        let running = v1::RankRunning {
-            time: wall_seconds(self.now),
-            key: Some(key),
-            worker,
-            pid,
-        };
-        self.leader
-            .observations
-            .push(ObservationKind::Running(running));
-    }
-
-    pub(super) fn queue_loss_event(&mut self, key: v1::RankKey, worker: String, loss: &Loss) {
-        let lost = v1::RankLost {
-            time: wall_seconds(self.now),
-            key: Some(key),
-            worker,
-            reason: loss.reason().to_owned(),
-            is_planned: matches!(loss, Loss::Shutdown),
-        };
-        self.leader.observations.push(ObservationKind::Lost(lost));
-    }
-
-    /// Records the parallel layout that the ranks of a partitioned model chose.
-    pub(super) fn queue_arrangement_event(
-        &mut self,
-        key: v1::RankKey,
-        arrangement: v1::Arrangement,
-    ) {
-        self.leader
-            .observations
-            .push(ObservationKind::Arrangement(v1::ArrangementChosen {
-                time: wall_seconds(self.now),
-                key: Some(key),
-                arrangement: Some(arrangement),
-            }));
-    }
-
-    pub(super) fn queue_write_failure_event(
-        &mut self,
-        key: v1::RankKey,
-        worker: String,
-        write_failure: v1::CheckpointWriteFailed,
-    ) {
-        let write_failure = v1::CheckpointWriteFailure {
-            time: wall_seconds(self.now),
-            key: Some(key),
-            worker,
-            step: write_failure.step,
-            reason: write_failure.reason,
-            out_of_space: write_failure.out_of_space,
-        };
-        self.leader
-            .observations
-            .push(ObservationKind::WriteFailure(write_failure));
-    }
-
-    /// Records the ranks of a new world whose processes are already running. This happens when the
-    /// new world reuses processes from the previous one.
-    pub(super) fn queue_rank_events(&mut self, job: &JobName, world: &World) {
-        let pids = self
-            .leader
-            .worlds
-            .get(job)
-            .map(|tracker| tracker.pids.clone());
-        let pids = pids.unwrap_or_default();
-        for (rank, placement) in (0u32..).zip(&world.ranks) {
-            if let Some(pid) = pids.get(&placement.process) {
-                let key = rank_key(job, world, rank, placement.process);
-                self.queue_rank_event(key, placement.location.worker.to_string(), *pid);
-            }
-        }
-    }
-
-    /// Records a `Lost` event for each current rank that is missing from the `next` world, unless
-    /// the rank already has one. Call this before `next` starts, because a later exit of such a
-    /// process produces no event.
-    pub(super) fn queue_missing_rank_events(&mut self, job: &JobName, next: &World) {
-        let world = self.state.jobs.get(job).and_then(|job| job.world.clone());
-        let observed = self.leader.worlds.get(job).map(|world| &world.observed);
-        let (Some(previous), Some(observed)) = (world, observed) else {
-            return;
-        };
-        let progress = self.job_progress(job);
-        if observed.generation != previous.generation
-            || self.leader.jobs_with_pending_events().contains(job)
-        {
-            return;
-        }
-        let ranks = (0u32..).zip(&previous.ranks);
-        let missing = ranks.filter(|(rank, placement)| {
-            !next.has(placement.process)
-                && !observed.close_reports.contains_key(&RankId(*rank))
-                && !progress.is_some_and(|progress| progress.has_published_loss(*rank))
-        });
-        let missing: Vec<_> = missing
-            .map(|(rank, placement)| {
-                let reason = observed.exits.get(&RankId(rank)).cloned();
-                let reason = reason.unwrap_or_else(|| "it stopped responding".to_owned());
-                let key = rank_key(job, &previous, rank, placement.process);
-                (key, placement.location.worker.to_string(), reason)
-            })
-            .collect();
-        for (key, worker, reason) in missing {
-            self.queue_loss_event(key, worker, &Loss::Failure(reason));
-        }
+impl Replicated {
+    /// Applies an entry without observations, which only carries a timestamp.
+    pub(crate) fn apply_stamp(&mut self, stamp_ms: u64) {
+        self.state.advance_clock(stamp_ms);
+        self.state.wall_clock.has_regular_stamps = true;
     }
 
     /// Applies a log entry of observations, publishing an event for each one that matches its job's
-    /// current state.
-    pub(super) fn apply_records(
+    /// current state. Only the leader has the streams for acknowledgements.
+    pub(crate) fn apply_records(
         &mut self,
         records: v1::Records,
-        request: Option<u64>,
+        is_leader: bool,
         outputs: &mut Vec<Output>,
     ) {
         self.state.advance_clock(records.stamp_ms);
-        if let Some(proposal) = request {
-            self.leader.observations.mark_applied(proposal);
-            // Decisions that were waiting for these observations can proceed.
-            let is_routine = |observation: &v1::Observation| {
-                matches!(
-                    observation.kind,
-                    Some(ObservationKind::Record(_) | ObservationKind::Output(_))
-                )
-            };
-            self.needs_decision |= !records.observed.iter().all(is_routine) || self.is_deferred;
-        }
         for observation in records.observed {
             match observation.kind {
-                Some(ObservationKind::Record(record)) => self.apply_record(&record, outputs),
+                Some(ObservationKind::Record(record)) => {
+                    self.apply_record(&record, outputs);
+                    if is_leader {
+                        outputs.extend(record_ack(&record).map(Output::Ack));
+                    }
+                }
                 Some(ObservationKind::Output(count)) => self.apply_output_count(count, outputs),
                 Some(kind) => {
                     if let Some((key, event)) = observation_event(kind)
                         && self.is_current(&key, &event.what)
                     {
-                        self.publish(event, outputs);
+                        publish(&mut self.progress, event, outputs);
                     }
                 }
                 None => {}
@@ -226,33 +67,6 @@ impl Coordinator {
         })
     }
 
-    /// Handles a step or evaluation record from rank 0. The rank keeps each record until it is
-    /// acknowledged, so duplicates and outdated records are acknowledged immediately.
-    pub(super) fn handle_record(&mut self, mut record: v1::StepRecord, outputs: &mut Vec<Output>) {
-        let Some((job, event)) = self.record_to_event(&record) else {
-            outputs.extend(record_ack(&record).map(Output::Ack));
-            return;
-        };
-        if let (Some(key), Some(body)) = (record.key.clone(), &record.record) {
-            self.tracker_mut(&job);
-            self.observe_record(&job, &key, body);
-        }
-        if self
-            .job_progress(&job)
-            .is_some_and(|progress| progress.has_published(&event))
-        {
-            outputs.extend(record_ack(&record).map(Output::Ack));
-            return;
-        }
-        // Per-rank timings are used only by the leader and are not stored in the log.
-        if let Some(v1::step_record::Record::Applied(applied)) = &mut record.record {
-            applied.rank_timings.clear();
-        }
-        self.leader
-            .observations
-            .push(ObservationKind::Record(record));
-    }
-
     fn apply_record(&mut self, record: &v1::StepRecord, outputs: &mut Vec<Output>) {
         if let Some((name, event)) = self.record_to_event(record) {
             if let EventKind::Step { step, .. } = event.what
@@ -261,21 +75,18 @@ impl Coordinator {
             {
                 Arc::make_mut(job).record_step(Step(step));
             }
-            self.publish(event, outputs);
+            publish(&mut self.progress, event, outputs);
             if let (Some(key), Some(spike)) = (&record.key, spikes::event(record)) {
-                self.publish(rank_event(key, record.time, spike), outputs);
+                let event = rank_event(key, record.time, spike);
+                publish(&mut self.progress, event, outputs);
             }
-        }
-        // Acknowledgements go over the worker streams, which only the leader has.
-        if self.is_leader {
-            outputs.extend(record_ack(record).map(Output::Ack));
         }
     }
 
     /// Converts a record to an event, and returns the job name and the event. Returns `None` if the
     /// record is not from the job's current history (an ID that increases at each rollback or
     /// resubmission).
-    fn record_to_event(&self, record: &v1::StepRecord) -> Option<(JobName, Event)> {
+    pub(crate) fn record_to_event(&self, record: &v1::StepRecord) -> Option<(JobName, Event)> {
         let key = record.key.as_ref()?;
         let name = convert::job_name(&key.job).ok()?;
         let job = self.state.jobs.get(&name)?;
@@ -294,9 +105,36 @@ impl Coordinator {
         };
         Some((name, rank_event(key, record.time, payload)))
     }
+
+    /// Whether a process belongs to a removed job that had the name of this open job.
+    fn is_process_of_removed_job(&self, name: &JobName, process: u64) -> bool {
+        self.job_progress(name)
+            .is_some_and(|progress| (1..=progress.removal_round).contains(&process))
+    }
+
+    /// Counts the lines of a job's output. The lines themselves are kept in files outside the log,
+    /// and the count tells a member whether its files lack any.
+    fn apply_output_count(&mut self, count: v1::OutputCount, outputs: &mut Vec<Output>) {
+        let key = JobKey::parse(&count.job);
+        let Some(key) = key.filter(|key| self.job_key(&key.name).as_ref() == Some(key)) else {
+            return;
+        };
+        let num_lines = self.num_output_lines(&key).max(count.num_lines);
+        if let Some(progress) = self.progress.get_mut(&key.name) {
+            Arc::make_mut(progress).num_output_lines = num_lines;
+        } else if let Ok(Some((job, mut progress))) =
+            self.archive.remove(&key.name, &self.resolve_job)
+        {
+            // A job's last lines usually arrive after its end.
+            Arc::make_mut(&mut progress).num_output_lines = num_lines;
+            self.changes.record(&key.name, &job.spec.owner);
+            self.archive.insert(key.name, &job, &progress);
+        }
+        outputs.push(Output::Printed(count));
+    }
 }
 
-fn record_ack(record: &v1::StepRecord) -> Option<v1::RecordAck> {
+pub(crate) fn record_ack(record: &v1::StepRecord) -> Option<v1::RecordAck> {
     let key = record.key.as_ref()?;
     let (step, evaluated) = match record.record.as_ref()? {
         v1::step_record::Record::Applied(applied) => (applied.step, false),

@@ -1,40 +1,73 @@
-//! The leader's handling of worker messages. The reports that workers forward from ranks and
-//! standbys are handled in `rank_reports`.
+//! The leader's handling of worker messages. Those about a rank or a standby are passed on to
+//! `world`, which can change only that job's observations.
 //!
 //! A report is counted as stale and ignored if it comes from the wrong worker. Reports from an
 //! earlier world (process group, numbered by its generation) are also ignored. A few kinds of
 //! report, such as a durable checkpoint file, are exceptions and stay valid until the next
 //! rollback.
 
+use std::collections::{BTreeMap, BTreeSet};
+
+use muster_cluster::Timeouts;
 use muster_cluster::apply::Refusal;
-use muster_cluster::ids::{Generation, JobName, ProcessId, RankId, Step, WorkerName};
+use muster_cluster::ids::{Generation, JobName, ProcessId, WorkerName};
 use muster_cluster::policy::Retention;
-use muster_cluster::state::ProgramFailure;
 use muster_proto::{convert, v1};
 use v1::from_worker::Message as FromWorker;
+use v1::observation::Kind as ObservationKind;
+use v1::rank_report::Report;
 use v1::to_worker::Message as ToWorker;
 
-use super::io::refusal_message;
-use super::process_role::ProcessRole;
-use super::reconciler::terminate_directive;
-use super::records::Loss;
-use super::{Coordinator, Now, Output};
-use crate::links::{Link, Session};
+use crate::io::{Now, Output};
+use crate::leader::observations::PendingObservations;
+use crate::leader::tracker_mut;
+use crate::links::{Link, Links, Session};
+use crate::messages::{log_retention_message, refusal_message, terminate_directive, welcome};
+use crate::name_conflict::NameConflict;
 use crate::ranks::WorldTracker;
+use crate::replicated::Replicated;
+use crate::replicated::records::record_ack;
+use process_role::{ProcessRole, find_role};
+use world::WorldReports;
 
-/// The maximum length of a stored exit reason. The reason ends with a line of the rank's log, which
-/// may be long.
-const MAX_REASON_BYTES: usize = 4 << 10;
+#[path = "process_role.rs"]
+mod process_role;
+#[path = "rank_failures.rs"]
+mod rank_failures;
+#[path = "rank_reports.rs"]
+mod rank_reports;
+#[path = "stalls.rs"]
+mod stalls;
+#[path = "../reports/world.rs"]
+mod world;
 
-impl Coordinator {
+/// The parts of the leader's state that workers' messages change.
+pub(crate) struct Reports<'a> {
+    pub(crate) replicated: &'a Replicated,
+    pub(crate) links: &'a mut Links,
+    pub(crate) worlds: &'a mut BTreeMap<JobName, WorldTracker>,
+    pub(crate) observations: &'a mut PendingObservations,
+    pub(crate) num_stale: &'a mut u64,
+    pub(crate) now: Now,
+}
+
+/// The leader's next action after a worker's message.
+pub(crate) enum FollowUp {
+    Nothing,
+    CheckIdleGpus,
+    Decide,
+}
+
+impl Reports<'_> {
     /// Handles the first message on a worker's stream, which identifies the worker and its ranks.
     /// The worker is refused if a newer incarnation (run of the daemon) has registered the same
     /// name.
-    pub(super) fn handle_hello(
+    pub(crate) fn handle_hello(
         &mut self,
         session: Session,
         hello: v1::WorkerHello,
-        now: Now,
+        timeouts: Timeouts,
+        is_id_pending: bool,
         outputs: &mut Vec<Output>,
     ) {
         let parsed = hello
@@ -54,15 +87,18 @@ impl Coordinator {
                 return;
             }
         };
-        if let Some(conflict) = self.concurrent_name_conflict(&worker, &node, now) {
+        if let Some(conflict) =
+            NameConflict::concurrent(self.links, &worker, &node, timeouts, self.now)
+        {
             let message = refusal_message(conflict.error_message(worker.as_str()));
             outputs.push(Output::ToWorker { session, message });
             return;
         }
-        let previous_stream = self.leader.links.get_by_worker(&worker);
+        let previous_stream = self.links.get_by_worker(&worker);
         let connected_incarnation = previous_stream.map(|(_, link)| link.node.incarnation);
         let previous_stream = previous_stream.map(|(session, _)| session);
-        let registered = self.state.nodes.get(&worker).map(|node| node.incarnation);
+        let state = &self.replicated.state;
+        let registered = state.nodes.get(&worker).map(|node| node.incarnation);
         let newest_incarnation = connected_incarnation.max(registered);
         if let Some(newest_incarnation) =
             newest_incarnation.filter(|newest_incarnation| *newest_incarnation > node.incarnation)
@@ -85,7 +121,7 @@ impl Coordinator {
             return;
         }
         if let Some(previous_stream) = previous_stream {
-            self.leader.links.remove(previous_stream);
+            self.links.remove(previous_stream);
             // The hellos of two streams can arrive in either order, so the stream closed here may
             // be the newer one.
             let message = ToWorker::Refused(v1::Refused {
@@ -99,69 +135,58 @@ impl Coordinator {
             });
         }
         if registered.is_none_or(|registered| registered < node.incarnation) {
-            for world in self.leader.worlds.values_mut() {
+            for world in self.worlds.values_mut() {
                 world.clear_host_failures(&node.host);
             }
         }
-        let mut link = Link::new(worker, node, hello.version, now.monotonic_ms);
+        let mut link = Link::new(worker, node, hello.version, self.now.monotonic_ms);
         link.health = hello.health;
-        self.leader.links.insert(session, link);
+        self.links.insert(session, link);
         // The worker stores the cluster's ID, so its welcome waits until that ID is committed.
-        if !self.is_id_pending() {
-            outputs.push(self.welcome(session));
+        if !is_id_pending {
+            outputs.push(welcome(self.replicated, timeouts, session));
         }
-        if self.state.policy.retention != Retention::default() {
-            outputs.push(self.log_retention_message(session));
+        let retention = &state.policy.retention;
+        if *retention != Retention::default() {
+            outputs.push(log_retention_message(retention, session));
         }
         for running in hello.ranks {
             self.on_process_running(session, running);
         }
     }
 
-    /// Returns the message that tells a worker which cluster it has joined.
-    pub(super) fn welcome(&self, session: Session) -> Output {
-        let message = ToWorker::Welcome(v1::Welcome {
-            cluster_id: self.cluster_id().to_vec(),
-            heartbeat_ms: self.timeouts.heartbeat_ms(),
-            // A worker of 0.6.0 relies on this flag.
-            reads_health: true,
-            coordinators: (self.members.iter().map(|(_, it)| it.address.clone())).collect(),
-        });
-        Output::ToWorker { session, message }
-    }
-
-    /// Handles a worker's message. Returns whether it requires a new leader decision.
-    pub(super) fn handle_worker_message(
+    /// Handles a worker's message.
+    pub(crate) fn handle_worker_message(
         &mut self,
         session: Session,
         message: FromWorker,
-        now: Now,
         outputs: &mut Vec<Output>,
-    ) -> bool {
-        let Some(link) = self.leader.links.get_mut(session) else {
-            return false;
+    ) -> FollowUp {
+        let Some(link) = self.links.get_mut(session) else {
+            return FollowUp::Nothing;
         };
-        link.last_seen_ms = now.monotonic_ms;
+        link.last_seen_ms = self.now.monotonic_ms;
         match message {
             // A hello is valid only as the first message on a stream. The IO layer tracks the logs.
-            FromWorker::Hello(_) | FromWorker::LogOpened(_) => return false,
+            FromWorker::Hello(_) | FromWorker::LogOpened(_) => return FollowUp::Nothing,
             FromWorker::Heartbeat(heartbeat) => {
                 if let Some(machine) = heartbeat.machine {
-                    let limit = self.state.policy.idle_gpus;
+                    let limit = self.replicated.state.policy.idle_gpus;
                     let max_idle = limit.map_or(0.0, |limit| limit.max_utilization);
-                    link.gpus.record(&machine.gpus, max_idle, now.monotonic_ms);
-                    let heard_ms = now.wall_ms;
+                    link.gpus
+                        .record(&machine.gpus, max_idle, self.now.monotonic_ms);
+                    let heard_ms = self.now.wall_ms;
                     link.machine = Some(v1::MachineUse {
                         heard_ms,
                         ..machine
                     });
-                    self.check_idle_gpus(outputs);
+                    return FollowUp::CheckIdleGpus;
                 }
-                return false;
+                return FollowUp::Nothing;
             }
             FromWorker::ShuttingDown(_) => {
                 link.is_leaving = true;
-                return false;
+                return FollowUp::Nothing;
             }
             FromWorker::GpuFaults(report) => link.set_gpu_faults(report),
             FromWorker::Health(health) => link.health = Some(health),
@@ -173,10 +198,52 @@ impl Coordinator {
                 };
                 self.on_process_running(session, running);
             }
-            FromWorker::Report(report) => self.on_process_report(session, report, now, outputs),
-            FromWorker::Exited(exited) => self.on_process_exited(session, exited, now, outputs),
+            FromWorker::Report(report) => self.on_process_report(session, report, outputs),
+            FromWorker::Exited(exited) => self.on_process_exited(session, exited, outputs),
         }
-        true
+        FollowUp::Decide
+    }
+
+    /// Handles a step or evaluation record from rank 0. The rank keeps each record until it is
+    /// acknowledged, so duplicates and outdated records are acknowledged immediately.
+    pub(crate) fn handle_record(&mut self, mut record: v1::StepRecord, outputs: &mut Vec<Output>) {
+        let Some((job, event)) = self.replicated.record_to_event(&record) else {
+            outputs.extend(record_ack(&record).map(Output::Ack));
+            return;
+        };
+        if let (Some(key), Some(body)) = (&record.key, &record.record) {
+            self.world(&job).observe_record(key, body);
+        }
+        let progress = self.replicated.job_progress(&job);
+        if progress.is_some_and(|progress| progress.has_published(&event)) {
+            outputs.extend(record_ack(&record).map(Output::Ack));
+            return;
+        }
+        // Per-rank timings are used only by the leader and are not stored in the log.
+        if let Some(v1::step_record::Record::Applied(applied)) = &mut record.record {
+            applied.rank_timings.clear();
+        }
+        self.observations.push(ObservationKind::Record(record));
+    }
+
+    /// Handles the failures whose health checks have ended. Returns the jobs that still wait for one.
+    pub(crate) fn review_rank_failures(&mut self) -> BTreeSet<JobName> {
+        let mut failures = Vec::new();
+        for (job, tracker) in &mut *self.worlds {
+            let unchecked = tracker.unchecked_failures.drain(..);
+            failures.extend(unchecked.map(|failure| (job.clone(), failure)));
+        }
+        let mut waiting = BTreeSet::new();
+        for (job, failure) in failures {
+            if (self.replicated.state.jobs.get(&job)).is_some_and(|job| job.has_world()) {
+                let mut world = self.world(&job);
+                world.on_rank_failed(failure);
+                if !world.tracker.unchecked_failures.is_empty() {
+                    waiting.insert(job);
+                }
+            }
+        }
+        waiting
     }
 
     fn on_process_running(&mut self, session: Session, running: v1::RunningRank) {
@@ -185,180 +252,64 @@ impl Coordinator {
             return;
         };
         let process = ProcessId(key.process);
-        if let Some(link) = self.leader.links.get_mut(session) {
+        if let Some(link) = self.links.get_mut(session) {
             link.sent_directives(&job, process).assigned = Some(Generation(key.generation));
         }
         let Some((job, worker, role)) = self.resolve_role(session, &key) else {
             return;
         };
-        let tracker = self.tracker_mut(&job);
-        tracker.pids.insert(process, running.pid);
-        if !running.address.is_empty() {
-            let ready = v1::Ready {
-                address: running.address,
-                replication_address: running.replication_address,
-                generation: running.ready_generation,
-            };
-            tracker.record_ready(process, ready, role == ProcessRole::Standby);
-        }
-        if let ProcessRole::Rank(rank) = role {
-            self.check_for_lost_orders(&job, rank, &key, running.pid);
+        let ready = v1::Ready {
+            address: running.address,
+            replication_address: running.replication_address,
+            generation: running.ready_generation,
+        };
+        self.world(&job)
+            .on_running(&worker, role, key, running.pid, ready);
+    }
+
+    fn on_process_report(
+        &mut self,
+        session: Session,
+        report: v1::RankReport,
+        outputs: &mut Vec<Output>,
+    ) {
+        let (Some(key), Some(report)) = (report.key, report.report) else {
+            return;
+        };
+        let Some((job, worker, role)) = self.resolve_role(session, &key) else {
+            return;
+        };
+        if let (ProcessRole::Rank(rank), Report::CheckpointWriteFailed(write_failure)) =
+            (role, &report)
+        {
             let key = v1::RankKey {
                 rank: rank.0,
                 ..key
             };
-            self.queue_rank_event(key, worker.to_string(), running.pid);
+            let worker = worker.to_string();
+            let failure = write_failure.clone();
+            return (self.observations).queue_write_failure_event(self.now, key, worker, failure);
         }
-    }
-
-    /// Marks a process as gone because its machine cannot run any process of this job.
-    pub(super) fn on_host_failure(
-        &mut self,
-        job: &JobName,
-        worker: &WorkerName,
-        role: ProcessRole,
-        key: v1::RankKey,
-        reason: String,
-        now: Now,
-    ) {
-        let node = self.state.nodes.get(worker);
-        if let Some((host, incarnation)) = node.map(|node| (node.host.clone(), node.incarnation)) {
-            let process = ProcessId(key.process);
-            let tracker = self.tracker_mut(job);
-            let last_failure = tracker.observed.failures.get(worker);
-            let last_failure =
-                last_failure.filter(|last_failure| last_failure.incarnation == incarnation);
-            let is_standby = role == ProcessRole::Standby;
-            let is_repeat = is_standby
-                && last_failure.is_some_and(|last_failure| last_failure.process < process);
-            tracker.record_host_failure(&host, with_worker(&reason, worker), is_repeat);
-        }
-        match role {
-            ProcessRole::Rank(rank) => self.on_rank_lost(job, worker, rank, key, reason),
-            ProcessRole::Standby => self.on_standby_lost(job, ProcessId(key.process), reason, now),
-        }
-    }
-
-    /// Marks a process as gone because its worker had no room for its files.
-    pub(super) fn on_disk_full(
-        &mut self,
-        job: &JobName,
-        worker: &WorkerName,
-        role: ProcessRole,
-        key: v1::RankKey,
-        reason: String,
-    ) {
-        let now = self.now;
-        let ProcessRole::Rank(rank) = role else {
-            return self.on_standby_lost(job, ProcessId(key.process), reason, now);
-        };
-        let observed = &mut self.tracker_mut(job).observed;
-        observed
-            .full_disks
-            .record(worker, observed.generation, now.monotonic_ms);
-        self.on_rank_lost(job, worker, rank, key, reason);
+        self.world(&job)
+            .on_report(session, worker, role, key, report, outputs);
     }
 
     fn on_process_exited(
         &mut self,
         session: Session,
-        exited: v1::RankExited,
-        now: Now,
+        mut exited: v1::RankExited,
         outputs: &mut Vec<Output>,
     ) {
-        let Some(key) = exited.key else { return };
+        let Some(key) = exited.key.take() else { return };
         let Some((job, worker, role)) = self.resolve_role(session, &key) else {
             return self.terminate_unknown_process(session, &key, outputs);
         };
-        let last_line = exited
-            .log_tail
-            .lines()
-            .rev()
-            .find(|line| !line.trim().is_empty());
-        let is_leaving = (self.leader.links.get(session)).is_some_and(|link| link.is_leaving);
-        let is_planned = is_leaving && exited.exit_code == 0 && exited.signal == 0;
-        let reason = match last_line.filter(|_| exited.signal == 0) {
-            Some(line) => format!("{}; last log line: {line}", exited.reason),
-            None => exited.reason,
-        };
-        let reason = reason[..reason.floor_char_boundary(MAX_REASON_BYTES)].to_owned();
-        if exited.is_disk_full {
-            return self.on_disk_full(&job, &worker, role, key, reason);
-        }
-        if !exited.permanent_failure_reason.is_empty() {
-            return self.on_host_failure(
-                &job,
-                &worker,
-                role,
-                key,
-                exited.permanent_failure_reason,
-                now,
-            );
-        }
-        if !exited.log_tail.trim().is_empty() {
-            self.tracker_mut(&job).observed.log_tail = exited.log_tail;
-        }
-        match role {
-            ProcessRole::Rank(rank) => {
-                // Codes up to 128 mean that the rank itself failed, not the user's program.
-                let exit_code = Some(exited.exit_code).filter(|code| *code > 128);
-                let observed = &mut self.tracker_mut(&job).observed;
-                if observed.exits.is_empty() {
-                    // A lost rank is a more likely root cause than the programs that failed after
-                    // losing it.
-                    observed.program_failure = ProgramFailure::new(rank, exit_code.unwrap_or(0));
-                }
-                let loss = if is_planned {
-                    Loss::Shutdown
-                } else {
-                    Loss::Failure(reason)
-                };
-                self.on_rank_ended(&job, &worker, rank, key, &loss);
-            }
-            ProcessRole::Standby => self.on_standby_lost(&job, ProcessId(key.process), reason, now),
-        }
-    }
-
-    /// Records that a rank of a job's latest world has failed.
-    pub(super) fn on_rank_lost(
-        &mut self,
-        job: &JobName,
-        worker: &WorkerName,
-        rank: RankId,
-        key: v1::RankKey,
-        reason: String,
-    ) {
-        self.on_rank_ended(job, worker, rank, key, &Loss::Failure(reason));
-    }
-
-    fn on_rank_ended(
-        &mut self,
-        job: &JobName,
-        worker: &WorkerName,
-        rank: RankId,
-        key: v1::RankKey,
-        loss: &Loss,
-    ) {
-        let observed = &mut self.tracker_mut(job).observed;
-        // Any gradients that the rank reported were lost when it exited.
-        observed.close_reports.remove(&rank);
-        let is_new = observed
-            .exits
-            .insert(rank, loss.reason().to_owned())
-            .is_none();
-        if is_new && let Some(job) = self.state.jobs.get(job) {
-            let key = v1::RankKey {
-                rank: rank.0,
-                generation: job.generation.0,
-                ..key
-            };
-            self.queue_loss_event(key, worker.to_string(), loss);
-        }
+        (self.world(&job)).on_exited(session, &worker, role, key, exited);
     }
 
     /// Instructs a worker to forget a process that does not belong to any job.
     fn terminate_unknown_process(
-        &mut self,
+        &self,
         session: Session,
         key: &v1::RankKey,
         outputs: &mut Vec<Output>,
@@ -366,80 +317,40 @@ impl Coordinator {
         let Ok(name) = convert::job_name(&key.job) else {
             return;
         };
-        let job = self.state.jobs.get(&name);
+        let job = self.replicated.state.jobs.get(&name);
         if job.is_none_or(|job| !job.has_process(ProcessId(key.process))) {
             let message = terminate_directive(&name, ProcessId(key.process), false);
             outputs.push(Output::ToWorker { session, message });
         }
     }
 
-    /// Records that one of a job's standbys is gone.
-    pub(super) fn on_standby_lost(
+    /// Returns the job, worker and role of the process that a message refers to. Counts a stale
+    /// report and returns `None` if the process is not part of the job, or if the stream belongs to
+    /// another worker.
+    fn resolve_role(
         &mut self,
-        job: &JobName,
-        process: ProcessId,
-        reason: String,
-        now: Now,
-    ) {
-        let locations = self.state.jobs.get(job).map(|job| &job.standbys);
-        if let Some(location) = locations
-            .and_then(|locations| locations.get(&process))
-            .cloned()
-        {
-            let observed = &mut self.tracker_mut(job).observed;
-            observed.record_standby_exit(process, &location, reason, now.monotonic_ms);
-        }
-    }
-
-    /// Updates the latest world's progress and speed from a step or evaluation record.
-    pub(super) fn observe_record(
-        &mut self,
-        job: &JobName,
+        session: Session,
         key: &v1::RankKey,
-        record: &v1::step_record::Record,
-    ) {
-        let world = self.state.jobs.get(job).and_then(|job| job.world.as_ref());
-        let (
-            Some(world),
-            Some(WorldTracker {
-                observed, timings, ..
-            }),
-        ) = (world, self.leader.worlds.get_mut(job))
-        else {
-            return;
-        };
-        let is_latest_generation = observed.generation.0 == key.generation;
-        observed.progressed |= is_latest_generation;
-        if let v1::step_record::Record::Applied(applied) = record {
-            observed.applied_steps = observed.applied_steps.max(Some(Step(applied.step)));
-            observed.total_steps = applied.total_steps;
-            if is_latest_generation {
-                timings.record(world, applied, &mut observed.speed);
-            }
+    ) -> Option<(JobName, WorkerName, ProcessRole)> {
+        let role = find_role(&self.replicated.state, self.links, session, key);
+        if role.is_none() {
+            *self.num_stale += 1;
         }
+        role
     }
 
-    /// Returns the observations of a job's latest world. A new leader starts with none.
-    pub(super) fn tracker_mut(&mut self, job: &JobName) -> &mut WorldTracker {
-        let generation = self
-            .state
-            .jobs
-            .get(job)
-            .map(|job| job.generation)
-            .unwrap_or_default();
-        let tracker = self
-            .leader
-            .worlds
-            .entry(job.clone())
-            .or_insert_with(|| WorldTracker::new(generation));
-        if tracker.observed.generation != generation {
-            *tracker = WorldTracker::new(generation);
+    /// Returns the handler for the reports of a job that is in the state.
+    fn world<'a>(&'a mut self, name: &'a JobName) -> WorldReports<'a> {
+        let job = &self.replicated.state.jobs[name];
+        WorldReports {
+            name,
+            job,
+            replicated: self.replicated,
+            links: self.links,
+            tracker: tracker_mut(self.worlds, name, job.generation),
+            observations: self.observations,
+            num_stale: self.num_stale,
+            now: self.now,
         }
-        tracker
     }
-}
-
-/// Adds a worker's name to a reason that may concern only its machine, such as a missing file.
-pub(super) fn with_worker(reason: &str, worker: &WorkerName) -> String {
-    format!("{reason} (worker {worker})")
 }

@@ -6,7 +6,7 @@ use muster_cluster::job::ProgramSettings;
 use muster_cluster::job::program_settings::NO_TRAINING_REASON;
 use muster_cluster::state::{Job, Phase, World};
 
-use super::ProposalKind;
+use super::pending::{Proposal, ProposalKind};
 use crate::job_progress::JobProgress;
 use crate::ranks::WorldTracker;
 
@@ -21,7 +21,7 @@ enum Started {
 
 /// Returns the proposal that corrects the job's kind. One rank's report is enough, because the others
 /// may be waiting for that rank.
-pub(super) fn correct_kind(job: &Job, tracker: &WorldTracker) -> Option<(ProposalKind, Command)> {
+pub(crate) fn correct_kind(job: &Job, tracker: &WorldTracker) -> Option<Proposal> {
     let reason = tracker.wrong_kind_reason.clone()?;
     if job.phase != Phase::Running || !job.can_correct_kind() {
         return None;
@@ -36,12 +36,12 @@ pub(super) fn correct_kind(job: &Job, tracker: &WorldTracker) -> Option<(Proposa
 }
 
 /// Returns the proposal that answers the requests of a world, once all of its programs have started.
-pub(super) fn answer(
+pub(crate) fn answer(
     job: &Job,
     tracker: &WorldTracker,
     world: &World,
     progress: Option<&JobProgress>,
-) -> Option<(ProposalKind, Command)> {
+) -> Option<Proposal> {
     if tracker.settings_requests.is_empty()
         || tracker.failure_reason.is_some()
         || job.phase != Phase::Running

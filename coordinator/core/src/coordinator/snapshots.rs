@@ -3,17 +3,10 @@
 
 use muster_consensus::{ReplicaId, SnapshotMeta};
 
-use super::{Coordinator, Output, Thresholds};
-use crate::snapshot::{Snapshot, SnapshotWithMeta};
-
-/// A conservative estimate of the cost of replaying one log entry, expressed as bytes of snapshot
-/// read in the same time. It keeps log replay to at most half of the startup time, however large
-/// the state is.
-const BYTES_PER_ENTRY: u64 = 4096;
-
-/// The mean write rate of the snapshots that follow the removal of jobs. It spaces out the
-/// snapshots of a large cluster, where some job expires all the time.
-const REMOVAL_BYTES_PER_MS: u64 = 256;
+use super::Coordinator;
+use super::compaction::Thresholds;
+use crate::io::Output;
+use crate::snapshot::SnapshotWithMeta;
 
 impl Coordinator {
     /// Overrides the log size limits, which default to [`Thresholds::default`].
@@ -51,53 +44,20 @@ impl Coordinator {
             let input = muster_consensus::Input::SnapshotSent { to, delivered };
             self.step_replica(input, outputs);
         }
-        let snapshot_meta = self.replica.snapshot_meta();
-        let snapshots = &mut self.snapshots;
-        let num_entries = snapshot_meta
-            .index
-            .saturating_sub(snapshots.snapshot_meta.index);
-        let thresholds = snapshots.thresholds;
-        let max_entries = snapshots.num_bytes / BYTES_PER_ENTRY;
-        let elapsed_ms = self.now.monotonic_ms.saturating_sub(snapshots.taken_ms);
-        let frees_files =
-            snapshots.has_removals && elapsed_ms >= snapshots.num_bytes / REMOVAL_BYTES_PER_MS;
-        let max_bytes = thresholds.min_log_bytes.max(snapshots.num_bytes);
-        let is_due = snapshots.log_bytes >= max_bytes
-            || num_entries >= thresholds.max_log_entries.max(max_entries)
-            || (is_requested || frees_files) && num_entries > 0;
-        if !is_due || snapshots.is_writing {
-            return;
+        let index = self.replica.snapshot_meta().index;
+        if (self.snapshots).start_if_due(index, is_requested, self.now.monotonic_ms) {
+            outputs.push(Output::Snapshot(Box::new(self.snapshot_with_meta())));
         }
-        snapshots.is_writing = true;
-        let num_fitting = max_bytes.saturating_mul(num_entries) / snapshots.log_bytes.max(1);
-        snapshots.num_kept = thresholds.num_kept.min(num_fitting);
-        snapshots.log_bytes = 0;
-        snapshots.has_removals = false;
-        snapshots.taken_ms = self.now.monotonic_ms;
-        outputs.push(Output::Snapshot(Box::new(self.snapshot_with_meta())));
     }
 
     /// Returns a snapshot of the state applied so far, with the last entry that it covers.
     #[must_use]
     pub fn snapshot_with_meta(&self) -> SnapshotWithMeta {
         let snapshot_meta = self.replica.snapshot_meta().clone();
-        let snapshot = self.snapshot();
+        let snapshot = self.replicated.snapshot();
         SnapshotWithMeta {
             snapshot_meta,
             snapshot,
-        }
-    }
-
-    /// Returns a snapshot of the state applied so far.
-    #[must_use]
-    pub fn snapshot(&self) -> Snapshot {
-        Snapshot {
-            cluster_id: self.options.cluster_id,
-            members: self.members.clone(),
-            state: self.state.clone(),
-            archive: self.archive.clone(),
-            progress: self.progress.clone(),
-            num_bytes: 0,
         }
     }
 
@@ -129,27 +89,12 @@ impl Coordinator {
             outputs.push(Output::Broken { reason });
             return;
         };
-        let Snapshot {
-            cluster_id: _,
-            members,
-            state,
-            archive,
-            progress,
-            num_bytes,
-        } = *snapshot;
-        self.state = state;
-        self.demands.take();
-        self.archive = archive;
-        self.changes.record_all();
-        self.progress = progress;
-        self.members = members;
-        self.snapshots.snapshot_meta = snapshot_meta.clone();
-        self.snapshots.num_bytes = num_bytes;
-        self.snapshots.log_bytes = 0;
-        self.snapshots.has_removals = false;
+        (self.snapshots).record_restored(snapshot_meta.clone(), snapshot.num_bytes);
+        self.replicated.restore(*snapshot);
+        self.leader.demands.take();
         outputs.push(Output::Restored {
             snapshot_meta,
-            snapshot: Box::new(self.snapshot()),
+            snapshot: Box::new(self.replicated.snapshot()),
         });
         self.output_members(outputs);
     }

@@ -3,15 +3,16 @@
 //! A stalled step is published as an event, and the stack traces of the blocking rank go to the
 //! job's log. A slow step looks the same as a hang, so no process is killed.
 
-use muster_cluster::ids::{JobName, ProcessId};
+use muster_cluster::ids::ProcessId;
 use muster_proto::v1;
 use v1::observation::Kind as ObservationKind;
 use v1::rank_directive::Directive;
 use v1::to_worker::Message as ToWorker;
 
-use super::reconciler::{directive_message, rank_key};
-use super::{Coordinator, Output, wall_seconds};
+use super::world::WorldReports;
+use crate::io::Output;
 use crate::links::Session;
+use crate::messages::{directive_message, rank_key};
 
 /// A stall is published only if it is this many times as long as the last published stall of the
 /// same world. A hang is thus reported at growing intervals, but a recurring slow evaluation is
@@ -28,55 +29,48 @@ const MIN_SKIPPING_MS: u64 = 10_000;
 /// All ranks of a world may be skipping at once, but each needs only one notice per hang limit.
 const KEEP_WAITING_INTERVAL_MS: u64 = 5000;
 
-impl Coordinator {
+impl WorldReports<'_> {
     /// Handles the watchdog's diagnosis of a torchrun script. The ranks restart it themselves.
-    pub(super) fn on_script_hang(
-        &mut self,
-        name: &JobName,
-        key: v1::RankKey,
-        hang: v1::ScriptHang,
-    ) {
+    pub(super) fn on_script_hang(&mut self, key: v1::RankKey, hang: v1::ScriptHang) {
         if hang.should_publish {
-            self.leader
-                .observations
+            self.observations
                 .push(ObservationKind::Stalled(v1::StepStalled {
                     key: Some(key),
-                    time: wall_seconds(self.now),
+                    time: self.now.wall_s(),
                     step: 0,
                     duration_ms: hang.duration_ms,
                     reason: hang.reason.clone(),
                 }));
         }
-        self.tracker_mut(name).script_hang = Some((hang, self.now.monotonic_ms));
+        self.tracker.script_hang = Some((hang, self.now.monotonic_ms));
     }
 
     /// Handles a report from a rank of the job's current world.
     pub(super) fn on_busy(
         &mut self,
         session: Session,
-        name: &JobName,
         key: v1::RankKey,
         busy: v1::Busy,
         outputs: &mut Vec<Output>,
     ) {
         let now_ms = self.now.monotonic_ms;
         if busy.is_pulling {
-            let pulling_ms = &mut self.tracker_mut(name).pulling_ms;
+            let pulling_ms = &mut self.tracker.pulling_ms;
             pulling_ms.insert(ProcessId(key.process), now_ms);
             return;
         }
         let is_skipping = busy.is_skipping;
         if is_skipping {
-            self.extend_timeouts(name, outputs);
+            self.extend_timeouts(outputs);
             if busy.duration_ms < MIN_SKIPPING_MS {
                 return;
             }
         }
-        let is_script = self.state.jobs[name].spec.is_script();
+        let is_script = self.job.spec.is_script();
         let step = busy.step.saturating_add(1);
         let duration_ms = busy.duration_ms;
         let is_waiting = busy.is_waiting;
-        let tracker = self.tracker_mut(name);
+        let tracker = &mut *self.tracker;
         tracker
             .busy_reports
             .insert(ProcessId(key.process), (busy, now_ms));
@@ -93,46 +87,44 @@ impl Coordinator {
         if is_script || !is_due {
             return;
         }
-        let job = &self.state.jobs[name];
-        let progress = self.job_progress(name);
-        let Some(reason) = progress.and_then(|progress| self.stall_reason(name, job, progress))
-        else {
+        let progress = self.replicated.job_progress(self.name);
+        let explain = |progress| self.tracker.stall_reason(self.job, progress, now_ms);
+        let Some(reason) = progress.and_then(explain) else {
             return;
         };
-        self.tracker_mut(name).published_stall_ms = duration_ms;
-        self.leader
-            .observations
+        self.tracker.published_stall_ms = duration_ms;
+        self.observations
             .push(ObservationKind::Stalled(v1::StepStalled {
                 key: Some(key),
-                time: wall_seconds(self.now),
+                time: self.now.wall_s(),
                 step,
                 duration_ms,
                 reason,
             }));
         if !is_waiting && !is_skipping {
-            let job = name.to_string();
+            let job = self.name.to_string();
             let message = ToWorker::Stacks(v1::DumpStacks { job });
             outputs.push(Output::ToWorker { session, message });
         }
     }
 
     /// Tells all ranks of a job that one of them is making progress.
-    fn extend_timeouts(&mut self, name: &JobName, outputs: &mut Vec<Output>) {
+    fn extend_timeouts(&mut self, outputs: &mut Vec<Output>) {
         let now_ms = self.now.monotonic_ms;
-        let last_ms = &mut self.tracker_mut(name).keep_waiting_ms;
+        let last_ms = &mut self.tracker.keep_waiting_ms;
         if last_ms.is_some_and(|last_ms| now_ms < last_ms + KEEP_WAITING_INTERVAL_MS) {
             return;
         }
         *last_ms = Some(now_ms);
-        let Some(world) = &self.state.jobs[name].world else {
+        let Some(world) = &self.job.world else {
             return;
         };
         for (rank, placement) in (0u32..).zip(&world.ranks) {
             let location = &placement.location;
-            let links = &mut self.leader.links;
-            let link = links.get_for_incarnation(&location.worker, location.incarnation);
-            if let Some((session, _)) = link {
-                let key = rank_key(name, world, rank, placement.process);
+            if let Some((session, link)) = self.links.get_by_worker(&location.worker)
+                && link.node.incarnation == location.incarnation
+            {
+                let key = rank_key(self.name, world, rank, placement.process);
                 let message = directive_message(&key, Directive::KeepWaiting(v1::KeepWaiting {}));
                 outputs.push(Output::ToWorker { session, message });
             }

@@ -34,8 +34,10 @@ mod worker_names;
 use muster_cluster::access::Actor;
 use muster_cluster::apply::Effect;
 use muster_cluster::command::{Command, StampedCommand, StopReason};
+use muster_cluster::ids::WorkerName;
 use muster_proto::convert::{self, LogEntry};
 use muster_proto::event::EventKind;
+use muster_proto::v1;
 use v1::from_worker::Message as FromWorker;
 use v1::rank_directive::Directive;
 use v1::rank_report::Report;
@@ -171,7 +173,7 @@ fn job_runs_from_submission_until_its_ranks_exit() {
         "finished",
     ];
     assert_eq!(harness.event_kinds(), kinds);
-    let view = harness.coordinator.job_view(JOB).unwrap();
+    let view = harness.coordinator.view().job_view(JOB).unwrap();
     assert_eq!(
         (view.state.as_str(), view.step, view.total_steps),
         ("completed", 2, 1000)
@@ -208,7 +210,7 @@ fn failed_rank_is_replaced_in_the_same_history() {
         [Directive::Follow(expected)]
     );
     harness.report(*a, rank_a, closed_report(Some(1), &[], "rank 1 is gone"));
-    let reason = harness.coordinator.job_view(JOB).unwrap().reason;
+    let reason = harness.coordinator.view().job_view(JOB).unwrap().reason;
     assert!(
         reason.contains("1 of 2 required ranks are available"),
         "{reason}"
@@ -379,7 +381,7 @@ fn ranks_that_disagree_on_their_state_fail_the_job() {
         );
         harness.report(*session, key, Report::CheckpointPart(part));
     }
-    let view = harness.coordinator.job_view(JOB).unwrap();
+    let view = harness.coordinator.view().job_view(JOB).unwrap();
     assert_eq!(view.state, "failed");
     assert!(view.reason.contains("disagree"), "{}", view.reason);
     assert!(has_terminate_directive(&harness.take_sent(ranks[0].0)));
@@ -405,7 +407,7 @@ fn stopped_job_resumes_when_resubmitted() {
         harness.report(*session, key, done_report(5, true));
     }
     assert_eq!(
-        harness.coordinator.job_view(JOB).unwrap().state,
+        harness.coordinator.view().job_view(JOB).unwrap().state,
         "interrupted"
     );
     let reply = harness.request(3, submit());

@@ -148,7 +148,7 @@ impl Replicas {
     }
 
     pub(crate) fn compare(&mut self, state_machine: &Coordinator, index: u64) {
-        let state = hash(&state_machine.snapshot().encode());
+        let state = hash(&state_machine.replicated().snapshot().encode());
         let first = *self.states.entry(index).or_insert(state);
         if first != state {
             let id = state_machine.options().id.0;

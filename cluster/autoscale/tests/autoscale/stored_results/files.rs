@@ -17,7 +17,7 @@ use crate::testing;
 impl World {
     pub(super) fn store_outputs(&mut self) {
         let none = BTreeSet::new();
-        for DueOutputs { job, workers } in self.leader.core.due_outputs(&none, &none) {
+        for DueOutputs { job, workers } in self.leader.core.view().due_outputs(&none, &none) {
             let mut records = Vec::new();
             for (worker, generation) in workers {
                 let stored = self.store(&job, &worker).unwrap_or_else(|| StoredOutputs {
@@ -47,7 +47,7 @@ impl World {
         self.online(worker.as_str())?;
         let mut stored = StoredOutputs {
             worker: worker.to_string(),
-            folder: self.leader.core.outputs_folder(job),
+            folder: self.leader.core.replicated().outputs_folder(job),
             ..StoredOutputs::default()
         };
         if self.occurs("large outputs", 25) {
@@ -81,7 +81,8 @@ impl World {
 
     /// Carries out one step of the plan of one job in ten.
     pub(super) fn repair(&mut self) {
-        let names = Vec::from_iter(self.leader.core.job_names().into_iter().cloned());
+        let names = self.leader.core.replicated().job_names();
+        let names = Vec::from_iter(names.into_iter().cloned());
         for name in names {
             if self.rng.below(10) == 0 {
                 self.repair_job(&self.leader.core.job(&name).unwrap());
@@ -99,7 +100,7 @@ impl World {
         }
         let plan = copies::plan(
             job,
-            self.leader.core.storage_ids(job).folder,
+            self.leader.core.replicated().storage_ids(job).folder,
             &self.holders(),
         );
         for (file, holder) in plan.copies {
@@ -133,7 +134,7 @@ impl World {
             .files
             .iter()
             .filter(|file| !staying().any(|it| it.files.contains(*file)));
-        let jobs = self.leader.core.job_names().into_iter();
+        let jobs = self.leader.core.replicated().job_names().into_iter();
         let jobs = Vec::from_iter(jobs.filter_map(|name| self.leader.core.job(name)));
         let is_listed = |name: &&String| {
             jobs.iter()
@@ -152,7 +153,7 @@ impl World {
     /// Returns the coordinators and the online workers, sorted by name.
     fn holders(&self) -> Vec<Holder> {
         let core = &self.leader.core;
-        let temporary = core.temporary_workers();
+        let temporary = core.replicated().temporary_workers();
         let holder = |name: &str, files: &BTreeSet<String>| {
             let is_leaving =
                 name != COORDINATORS && core.state().draining.contains(&testing::worker(name));

@@ -120,7 +120,7 @@ impl Leader {
     /// Drops the records of finished jobs, and leaves their files.
     pub(super) fn apply_retention(&mut self) {
         let policy = Arc::new(Policy::parse("retention.max_age = '1s'", "policy.toml").unwrap());
-        let jobs = self.core.finished_jobs();
+        let jobs = self.core.replicated().finished_jobs();
         let removals = retention::plan(policy.retention, jobs, self.now.wall_ms, u64::MAX);
         assert!(self.apply(Command::Queue(QueueCommand::SetPolicy(policy))));
         if !removals.is_empty() {

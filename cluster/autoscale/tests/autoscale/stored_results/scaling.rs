@@ -18,7 +18,7 @@ pub(super) fn start(leader: &Leader) -> Autoscaler {
     let pool = Pool::parse_all(POOLS, "pools.toml").unwrap().remove(0);
     Autoscaler::new(
         vec![(pool, Spending::default())],
-        &leader.core.cluster_tag(),
+        &leader.core.replicated().cluster_tag(),
     )
 }
 
@@ -49,6 +49,7 @@ impl World {
         let kept = self
             .leader
             .core
+            .view()
             .pools_report()
             .unwrap()
             .kept_machines
@@ -72,9 +73,9 @@ impl World {
             id: id.to_string(),
             age_ms: self.now_ms - machine.created_ms,
         });
-        let nodes = core.node_views(self.leader.now).into_iter();
+        let nodes = core.view().node_views(self.leader.now).into_iter();
         let demands = core.state().open_jobs().filter_map(|(name, _)| {
-            let view = core.job_view(name.as_str())?.demand?;
+            let view = core.view().job_view(name.as_str())?.demand?;
             Some(Demand {
                 placed_ranks: view.placed_ranks,
                 ..demand(name.as_str(), view.min_ranks..=view.wanted_ranks)

@@ -18,7 +18,7 @@ fn mismatch_report(suspect: u32, held_shards: &[v1::Shards]) -> Report {
 }
 
 fn excluded_workers(harness: &Harness) -> Vec<(String, String)> {
-    let view = harness.coordinator.job_view(JOB).unwrap();
+    let view = harness.coordinator.view().job_view(JOB).unwrap();
     let views = view.distrusted.into_iter();
     views.map(|view| (view.worker, view.reason)).collect()
 }
@@ -39,7 +39,7 @@ fn faulty_worker_is_reported_once_and_stays_excluded_after_a_restart() {
     assert_eq!(excluded_workers(&harness), expected);
     let is_exclusion = |kind: &&String| *kind == "distrusted";
     assert_eq!(harness.event_kinds().iter().filter(is_exclusion).count(), 1);
-    let reason = harness.coordinator.job_view(JOB).unwrap().reason;
+    let reason = harness.coordinator.view().job_view(JOB).unwrap().reason;
     assert!(
         reason.contains("1 of 2 required ranks are available"),
         "{reason}"
@@ -67,7 +67,7 @@ fn faulty_worker_is_reported_once_and_stays_excluded_after_a_restart() {
     let a = harness.hello("a", 2, Vec::new());
     let b = harness.hello("b", 2, Vec::new());
     harness.advance(50, &[a, b]);
-    let state = harness.coordinator.job_view(JOB).unwrap().state;
+    let state = harness.coordinator.view().job_view(JOB).unwrap().state;
     assert_eq!(state, "cancelled", "both workers restarted");
     harness.request(3, submit());
     assert_eq!(excluded_workers(&harness), []);
@@ -86,7 +86,7 @@ fn unattributable_mismatch_fails_the_job_and_names_both_workers() {
         ranks: vec![0, 1, 7],
     };
     harness.report(a, &rank_a, Report::Failed(failed));
-    let view = harness.coordinator.job_view(JOB).unwrap();
+    let view = harness.coordinator.view().job_view(JOB).unwrap();
     assert_eq!(view.state, "failed");
     assert_eq!(
         view.reason,

@@ -13,8 +13,8 @@ fn fail(harness: &mut Harness, (session, key): &(Session, v1::RankKey), step: u6
 }
 
 fn message(harness: &Harness) -> Option<String> {
-    let view = harness.coordinator.job_view(JOB).unwrap();
-    let listed = harness.coordinator.checkpoint_failures().pop();
+    let view = harness.coordinator.view().job_view(JOB).unwrap();
+    let listed = harness.coordinator.view().checkpoint_failures().pop();
     assert_eq!(listed.map(|(_, failure)| failure), view.checkpoint_failure);
     view.checkpoint_failure.map(|failure| failure.message)
 }
@@ -70,7 +70,12 @@ fn failure_survives_a_restart_and_a_snapshot() {
     fail(&mut harness, &ranks[0], 2);
     let progress = |harness: &Harness| {
         let name = JobName::new(JOB).unwrap();
-        harness.coordinator.job_progress(&name).unwrap().to_proto()
+        harness
+            .coordinator
+            .replicated
+            .job_progress(&name)
+            .unwrap()
+            .to_proto()
     };
     let before = progress(&harness);
     assert!(before.checkpoint_failure.is_some() && before.commit_times.len() == 1);

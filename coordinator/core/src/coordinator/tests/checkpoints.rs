@@ -57,7 +57,7 @@ fn job_with_its_only_checkpoint_damaged_fails_and_resumes_after_repair() {
     let third = sessions.map(|session| (session, harness.take_assignment(session).unwrap()));
     report_damaged(&mut harness, &third);
     harness.advance(3_000, &sessions);
-    let view = harness.coordinator.job_view(JOB).unwrap();
+    let view = harness.coordinator.view().job_view(JOB).unwrap();
     assert_eq!((view.state.as_str(), view.step), ("failed", 1));
     for word in [
         "only checkpoint (step 1)",
@@ -100,7 +100,7 @@ fn unreadable_checkpoint_eventually_fails_the_job_but_is_kept() {
         };
         harness.send(*session, FromWorker::Exited(exited));
     }
-    let view = harness.coordinator.job_view(JOB).unwrap();
+    let view = harness.coordinator.view().job_view(JOB).unwrap();
     assert_eq!((view.state.as_str(), view.step), ("failed", 1));
     for word in [
         "consecutive attempts",
@@ -132,7 +132,7 @@ fn unwritable_checkpoint_is_reported_and_the_job_continues() {
     };
     assert_eq!(event, Some(expected));
     harness.checkpoint(&ranks, 2);
-    let view = harness.coordinator.job_view(JOB).unwrap();
+    let view = harness.coordinator.view().job_view(JOB).unwrap();
     assert_eq!((view.state.as_str(), view.manifests.len()), ("running", 1));
 }
 

@@ -4,6 +4,7 @@ use muster_cluster::access::{AccessCommand, Role, Token};
 use muster_cluster::command::{JobUpdate, QueueCommand};
 
 use super::*;
+use crate::io::ms_to_seconds;
 
 const HOUR_MS: i64 = 3_600_000;
 const JUMPS_MS: [i64; 3] = [8 * HOUR_MS, -8 * HOUR_MS, 87_600 * HOUR_MS];
@@ -34,12 +35,12 @@ fn limited_job() -> (Harness, [Session; 2]) {
 }
 
 fn view(harness: &Harness) -> v1::JobView {
-    harness.coordinator.job_view(JOB).unwrap()
+    harness.coordinator.view().job_view(JOB).unwrap()
 }
 
 /// Returns the age of the only finished job, as retention computes it.
 fn age_ms(harness: &Harness) -> u64 {
-    let ended_ms = harness.coordinator.finished_jobs()[0].ended_ms;
+    let ended_ms = harness.coordinator.replicated().finished_jobs()[0].ended_ms;
     harness.coordinator.stamp_ms(harness.now) - ended_ms
 }
 
@@ -58,7 +59,13 @@ fn create_token(harness: &mut Harness, id: u8) {
 }
 
 fn is_valid(harness: &Harness, id: u8) -> bool {
-    let token = harness.coordinator.state.access.token(&[id; 32]).unwrap();
+    let token = harness
+        .coordinator
+        .replicated
+        .state
+        .access
+        .token(&[id; 32])
+        .unwrap();
     token
         .check(harness.coordinator.wall_ms(harness.now))
         .is_ok()
@@ -82,7 +89,7 @@ fn time_limit_and_usage_count_elapsed_time_during_and_after_a_jump() {
         let after = view(&harness);
         assert_eq!(after.state, "running", "{by_ms}");
         assert!(!is_corrected || after.submitted_ms == before.submitted_ms);
-        let usage = harness.coordinator.usage_view(harness.now, |_| true);
+        let usage = harness.coordinator.view().usage_view(harness.now, |_| true);
         assert_eq!(usage.rows[0].device_s, 2.0 * 59.0);
         // The sum of wall-clock times has rounding errors.
         assert!((usage.rows[0].measured_s - 2.0 * 59.0).abs() < 0.01);
@@ -140,11 +147,11 @@ fn finished_job_keeps_its_age_and_shows_the_right_time_after_a_correction() {
         harness.request(2, cancel());
         harness.advance(1_000, &[]);
         assert_eq!(age_ms(&harness), 1_000);
-        let bytes = harness.coordinator.snapshot().encode();
+        let bytes = harness.coordinator.replicated().snapshot().encode();
         let decoded = Snapshot::decode(&bytes, &harness::options().resolve_job).unwrap();
         assert_eq!(
             decoded.state.wall_clock,
-            harness.coordinator.state.wall_clock
+            harness.coordinator.replicated.state.wall_clock
         );
         let mut harness = restart_with_jump(harness, -by_ms);
         assert_eq!(age_ms(&harness), 1_000);

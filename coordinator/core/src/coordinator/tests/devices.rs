@@ -53,7 +53,7 @@ fn assignment_contains_the_gpu_and_its_numerics_class() {
     );
     assert_eq!(harness.take_assignment(cpu_worker), None);
 
-    let nodes = harness.coordinator.node_views(harness.now);
+    let nodes = harness.coordinator.view().node_views(harness.now);
     assert_eq!(
         (nodes[1].num_busy, nodes[1].num_devices),
         (0, 1),
@@ -62,7 +62,7 @@ fn assignment_contains_the_gpu_and_its_numerics_class() {
     let jobs: Vec<&str> = nodes[1].gpus.iter().map(|gpu| gpu.job.as_str()).collect();
     assert_eq!(jobs, [JOB, JOB]);
     assert_eq!(nodes[1].jobs, [JOB]);
-    let job = harness.coordinator.job_view(JOB).unwrap();
+    let job = harness.coordinator.view().job_view(JOB).unwrap();
     let devices: Vec<&str> = job.ranks.iter().map(|rank| rank.device.as_str()).collect();
     assert_eq!(devices, ["cuda:0", "cuda:1"]);
 }
@@ -73,7 +73,7 @@ fn gpu_job_waits_with_a_reason_until_a_worker_offers_gpus() {
     let cpu_worker = harness.hello("a", 1, Vec::new());
     harness.request(1, submit_gpu_job());
     harness.advance(3_000, &[cpu_worker]);
-    let job = harness.coordinator.job_view(JOB).unwrap();
+    let job = harness.coordinator.view().job_view(JOB).unwrap();
     assert_eq!(
         (job.state.as_str(), job.reason.as_str()),
         (
@@ -92,7 +92,7 @@ fn snapshot_preserves_gpus_and_their_allocation() {
     let session = harness.hello_with_gpus("b", 1, gpus());
     harness.request(1, submit_gpu_job());
     harness.advance(3_000, &[session]);
-    let bytes = harness.coordinator.snapshot().encode();
+    let bytes = harness.coordinator.replicated().snapshot().encode();
     let decoded = crate::Snapshot::decode(&bytes, &harness::options().resolve_job).unwrap();
     let state = harness.coordinator.state();
     assert_eq!(

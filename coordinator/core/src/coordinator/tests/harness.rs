@@ -1,6 +1,7 @@
 //! The test harness: a coordinator with an in-memory log, whose worker messages are scripted by the
 //! tests.
 
+use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::path::PathBuf;
 
@@ -13,6 +14,7 @@ use muster_cluster::segments::NUM_SEGMENTS;
 use muster_consensus::{Entry, HardState};
 use muster_proto::convert::LogEntry;
 use muster_proto::event::Event;
+use muster_proto::v1;
 
 use super::super::*;
 use crate::links::Session;

@@ -29,7 +29,7 @@ fn oom_exit(key: &v1::RankKey) -> FromWorker {
 }
 
 fn state(harness: &Harness) -> (String, String) {
-    let view = harness.coordinator.job_view(JOB).unwrap();
+    let view = harness.coordinator.view().job_view(JOB).unwrap();
     (view.state, view.reason)
 }
 
@@ -68,7 +68,7 @@ fn rank_with_the_state_survives_when_no_replacement_fits_in_memory() {
         _ => None,
     });
     assert_eq!(reason.as_deref(), Some(OOM_REASON));
-    let view = harness.coordinator.job_view(JOB).unwrap();
+    let view = harness.coordinator.view().job_view(JOB).unwrap();
     // No process is started on the machine where the rank was killed.
     assert!(view.standbys.is_empty(), "{:?}", view.standbys);
     assert_eq!(view.state, "running", "{}", view.reason);
@@ -88,7 +88,7 @@ fn machine_is_retried_after_its_worker_restarts() {
     );
     harness.report(*a, rank_a, closed_report(Some(0), &[1], "rank 1 is lost"));
     harness.advance(3_000, &[*a, *b]);
-    let standbys = |harness: &Harness| harness.coordinator.job_view(JOB).unwrap().standbys;
+    let standbys = |harness: &Harness| harness.coordinator.view().job_view(JOB).unwrap().standbys;
     assert!(standbys(&harness).is_empty());
     // The user mounts the folder.
     let b = harness.hello("b", 2, Vec::new());

@@ -48,7 +48,7 @@ fn idle(harness: &mut Harness, session: Session, num_samples: u32) -> v1::JobVie
         harness.send(session, FromWorker::Heartbeat(v1::Heartbeat { machine }));
         harness.advance(5_000, &[session]);
     }
-    harness.coordinator.job_view(JOB).unwrap()
+    harness.coordinator.view().job_view(JOB).unwrap()
 }
 
 #[test]

@@ -6,7 +6,7 @@ use super::*;
 use crate::{JobQuery, JobSelection};
 
 fn select(harness: &Harness, filter: &v1::JobFilter, since: Option<u64>) -> JobSelection {
-    harness.coordinator.select_jobs(&JobQuery {
+    harness.coordinator.replicated().select_jobs(&JobQuery {
         caller: None,
         filter,
         since,
@@ -44,13 +44,24 @@ fn ended_job_is_listed_once_after_each_change() {
 #[test]
 fn filters_apply_to_ended_jobs_from_any_snapshot() {
     let mut harness = cancelled_job();
-    let stored = harness.coordinator.archive.to_proto().next().unwrap();
+    let stored = harness
+        .coordinator
+        .replicated
+        .archive
+        .to_proto()
+        .next()
+        .unwrap();
     for summary in [stored.summary.clone(), None] {
         let job = v1::EndedJob {
             summary,
             ..stored.clone()
         };
-        harness.coordinator.archive.insert_encoded(job).unwrap();
+        harness
+            .coordinator
+            .replicated
+            .archive
+            .insert_encoded(job)
+            .unwrap();
         let count = |edit: fn(&mut v1::JobFilter)| {
             let mut filter = v1::JobFilter::default();
             edit(&mut filter);
@@ -62,7 +73,7 @@ fn filters_apply_to_ended_jobs_from_any_snapshot() {
         assert_eq!(count(|it| it.owner = "nobody".to_owned()), 0);
         assert_eq!(count(|it| it.skips_open = true), 1);
         assert_eq!(count(|it| it.max_ended = Some(0)), 0);
-        let counts = harness.coordinator.count_ended_jobs(None);
+        let counts = harness.coordinator.replicated().count_ended_jobs(None);
         assert_eq!(counts, [("cancelled".to_owned(), 1)].into());
     }
 }
@@ -71,7 +82,7 @@ fn filters_apply_to_ended_jobs_from_any_snapshot() {
 fn submitter_learns_nothing_of_the_jobs_of_others() {
     let harness = cancelled_job();
     let caller = Actor::new(Role::Submitter, "nobody");
-    let selection = harness.coordinator.select_jobs(&JobQuery {
+    let selection = harness.coordinator.replicated().select_jobs(&JobQuery {
         caller: Some(&caller),
         filter: &v1::JobFilter::default(),
         since: Some(0),
@@ -82,6 +93,7 @@ fn submitter_learns_nothing_of_the_jobs_of_others() {
     assert!(
         harness
             .coordinator
+            .replicated()
             .count_ended_jobs(Some(&caller))
             .is_empty()
     );

@@ -1,13 +1,13 @@
 //! Tests in which a second coordinator joins a single-member Raft group. The new member starts with
 //! an empty log, so it needs the leader's address and a snapshot.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use muster_consensus::{Change, Recovered, ReplicaId};
 
 use super::super::*;
 use super::harness;
-use crate::SnapshotWithMeta;
+use crate::{Members, SnapshotWithMeta};
 
 const LEADER: ReplicaId = ReplicaId(1);
 const JOINER: ReplicaId = ReplicaId(2);
@@ -155,7 +155,7 @@ fn new_member_receives_the_state_from_the_leader_of_a_new_group() {
     assert!(status.membership.voters.contains(&JOINER), "{status:?}");
     assert_eq!(status.applied, pair.coordinators[&JOINER].status().applied);
     let [leader_state, joiner_state] =
-        [LEADER, JOINER].map(|id| pair.coordinators[&id].snapshot().encode());
+        [LEADER, JOINER].map(|id| pair.coordinators[&id].replicated().snapshot().encode());
     assert!(
         leader_state == joiner_state,
         "both members have the same state"

@@ -22,7 +22,7 @@ fn fatal_error_from_an_earlier_world_fails_the_job() {
         ..v1::Failed::default()
     };
     harness.report(a, &rank_a, Report::Failed(failed));
-    let view = harness.coordinator.job_view(JOB).unwrap();
+    let view = harness.coordinator.view().job_view(JOB).unwrap();
     assert_eq!(view.state, "failed");
     assert!(view.reason.contains("the data has changed"), "{view:?}");
 }
@@ -75,7 +75,7 @@ fn job_stops_immediately_if_its_ranks_are_not_ready() {
     let (mut harness, [(a, _), (b, _)]) = start_job_with_one_ready_rank();
     harness.request(2, cancel());
     assert_eq!(
-        harness.coordinator.job_view(JOB).unwrap().state,
+        harness.coordinator.view().job_view(JOB).unwrap().state,
         "cancelled"
     );
     assert!(

@@ -41,7 +41,10 @@ fn stable_cluster_is_not_planned_until_a_deadline() {
         0
     );
     harness.advance(200, &[a, b]);
-    assert_eq!(harness.coordinator.job_view(JOB).unwrap().state, "stopping");
+    assert_eq!(
+        harness.coordinator.view().job_view(JOB).unwrap().state,
+        "stopping"
+    );
 }
 
 #[test]

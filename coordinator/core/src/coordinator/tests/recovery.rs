@@ -11,10 +11,10 @@ fn lost_checkpoint(harness: &Harness, step: u64) -> Report {
         .coordinator
         .job(&JobName::new(JOB).unwrap())
         .unwrap();
-    let mut found = v1::Found::from(&harness.coordinator.checkpoint_record(&job));
+    let mut found = v1::Found::from(&harness.coordinator.replicated().checkpoint_record(&job));
     let folder = format!(
         "/checkpoints/{JOB}-{}",
-        harness.coordinator.storage_ids(&job).folder
+        harness.coordinator.replicated().storage_ids(&job).folder
     );
     found.manifests = vec![v1::Manifest {
         history: 7,
@@ -46,7 +46,7 @@ fn job_restarts_from_a_newer_checkpoint_that_a_rank_finds_but_only_once() {
     assert_eq!(harness.take_assignment(ranks[0].0), None);
     let replayed = harness.restart();
     assert_eq!(
-        replayed.coordinator.job_view(JOB).unwrap().manifests[0].step,
+        replayed.coordinator.view().job_view(JOB).unwrap().manifests[0].step,
         9
     );
 }

@@ -18,7 +18,7 @@ fn start_group() -> (Harness, [(Session, v1::RankKey); 2]) {
 fn group_is_starting_until_it_is_reported_as_active() {
     let (mut harness, [(session, key), _]) = start_group();
     let members = |harness: &Harness| -> Vec<(u32, u32, bool)> {
-        let ranks = harness.coordinator.job_view(JOB).unwrap().ranks;
+        let ranks = harness.coordinator.view().job_view(JOB).unwrap().ranks;
         let groups = ranks.iter().filter_map(|rank| rank.group);
         groups
             .map(|it| (it.index, it.position, it.is_training))
@@ -41,7 +41,7 @@ fn ranks_of_an_excluded_group_are_idle() {
         excluded: vec![0],
     };
     harness.report(session, &key, Report::ActiveGroups(active));
-    let ranks = harness.coordinator.job_view(JOB).unwrap().ranks;
+    let ranks = harness.coordinator.view().job_view(JOB).unwrap().ranks;
     let states: Vec<&str> = ranks.iter().map(|rank| rank.state.as_str()).collect();
     assert_eq!(states, ["idle", "idle"]);
 }
@@ -55,7 +55,7 @@ fn only_replica_groups_commit_a_checkpoint_without_hashes() {
             part.segment_digests.clear();
             harness.report(*session, key, Report::CheckpointPart(part));
         }
-        let view = harness.coordinator.job_view(JOB).unwrap();
+        let view = harness.coordinator.view().job_view(JOB).unwrap();
         assert_eq!(view.manifests.len(), expected);
     }
 }

@@ -5,6 +5,7 @@ use muster_cluster::job::queue::{Condition, QueueSpec};
 use muster_cluster::policy::Policy;
 
 use super::*;
+use crate::archive::Archive;
 use crate::retention::{self, MIN_AGE_MS};
 
 const POLICY: &str = "retention.max_age = '1s'";
@@ -23,8 +24,8 @@ fn decide(harness: &mut Harness, alive: &[Session]) -> Command {
     harness.request(100, set_policy(POLICY));
     harness.advance(MIN_AGE_MS, alive);
     let coordinator = &harness.coordinator;
-    let limits = coordinator.state.policy.retention;
-    let jobs = coordinator.finished_jobs();
+    let limits = coordinator.replicated.state.policy.retention;
+    let jobs = coordinator.replicated().finished_jobs();
     let removals = retention::plan(limits, jobs, harness.now.wall_ms, u64::MAX);
     assert_eq!(removals.len(), 1);
     retention::command(&removals)
@@ -57,20 +58,26 @@ fn decode(bytes: &[u8]) -> Snapshot {
 fn removal_keeps_usage_and_triggers_a_snapshot_without_the_job() {
     let (mut harness, ranks) = completed_job();
     let forget = decide(&mut harness, &[ranks[0].0, ranks[1].0]);
-    let usage = format!("{:?}", harness.coordinator.state.usage);
+    let usage = format!("{:?}", harness.coordinator.replicated.state.usage);
     assert!(harness.snapshots.is_empty());
-    let revision = harness.coordinator.changes.revision();
+    let revision = harness.coordinator.replicated.changes.revision();
     harness.request(101, forget);
-    assert!(harness.coordinator.job_names().is_empty());
-    let selection = harness.coordinator.select_jobs(&crate::JobQuery {
-        caller: None,
-        filter: &v1::JobFilter::default(),
-        since: Some(revision),
-        after: "",
-        limit: 1,
-    });
+    assert!(harness.coordinator.replicated().job_names().is_empty());
+    let selection = harness
+        .coordinator
+        .replicated()
+        .select_jobs(&crate::JobQuery {
+            caller: None,
+            filter: &v1::JobFilter::default(),
+            since: Some(revision),
+            after: "",
+            limit: 1,
+        });
     assert_eq!(selection.removed, Some(vec![JOB.to_owned()]));
-    assert_eq!(format!("{:?}", harness.coordinator.state.usage), usage);
+    assert_eq!(
+        format!("{:?}", harness.coordinator.replicated.state.usage),
+        usage
+    );
     let snapshot = decode(&harness.snapshots.pop().unwrap().encode());
     assert!(snapshot.removed_jobs().contains(JOB));
     assert_eq!(snapshot.event_bytes().count(), 0);
@@ -104,6 +111,7 @@ fn reused_name_shares_no_files_or_processes_with_the_removed_job() {
     let sessions = [old_ranks[0].0, old_ranks[1].0];
     let old_folder = harness
         .coordinator
+        .view()
         .ledger(JOB, crate::Arguments::Masked)
         .unwrap()
         .manifests[0]
@@ -131,9 +139,14 @@ fn reused_name_shares_no_files_or_processes_with_the_removed_job() {
     assert_eq!(harness.events.len(), num_events + 1);
 
     let harness = harness.restart();
-    let key = harness.coordinator.job_key(&name()).unwrap().to_string();
+    let key = harness
+        .coordinator
+        .replicated()
+        .job_key(&name())
+        .unwrap()
+        .to_string();
     assert_eq!(key, "digits-mlp+2");
-    let snapshot = decode(&harness.coordinator.snapshot().encode());
+    let snapshot = decode(&harness.coordinator.replicated().snapshot().encode());
     assert_eq!(snapshot.event_bytes().next().unwrap().0.to_string(), key);
     let removed = snapshot.removed_jobs();
     assert!(removed.contains(JOB) && !removed.contains(&key));
@@ -147,14 +160,20 @@ fn job_whose_checkpoint_has_holders_is_never_removed() {
     let job = name();
     harness.request(3, Command::RecordHolders { job, holders });
     harness.request(101, forget);
-    let snapshot = decode(&harness.coordinator.snapshot().encode());
+    let snapshot = decode(&harness.coordinator.replicated().snapshot().encode());
     assert!(snapshot.archive.finished_jobs().next().unwrap().has_copies);
 }
 
 #[test]
 fn end_time_of_a_job_from_an_earlier_build_is_derived_from_its_progress() {
     let (harness, _) = completed_job();
-    let mut stored = harness.coordinator.archive.to_proto().next().unwrap();
+    let mut stored = harness
+        .coordinator
+        .replicated
+        .archive
+        .to_proto()
+        .next()
+        .unwrap();
     let expected = std::mem::take(&mut stored.ended_ms);
     let mut state = convert::decode_job_state(&stored.state).unwrap();
     assert!(expected > state.submitted_ms);
@@ -199,7 +218,7 @@ fn array_is_kept_if_it_gains_a_job_after_the_decision() {
     let forget = decide(&mut harness, &[]);
     submit_and_cancel(&mut harness, 3, "x-1", &queue);
     harness.request(101, forget);
-    let snapshot = decode(&harness.coordinator.snapshot().encode());
+    let snapshot = decode(&harness.coordinator.replicated().snapshot().encode());
     let arrays: Vec<_> = snapshot
         .archive
         .finished_jobs()

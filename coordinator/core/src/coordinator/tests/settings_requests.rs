@@ -81,9 +81,15 @@ fn job_completes_only_if_every_program_exits_without_training() {
     for (other, expected) in [(exited(), "completed"), (request(4, 0), "failed")] {
         let (mut harness, [(a, first), (b, second)]) = start_program();
         harness.report(a, &first, exited());
-        assert_eq!(harness.coordinator.job_view(JOB).unwrap().outcome, None);
+        assert_eq!(
+            harness.coordinator.view().job_view(JOB).unwrap().outcome,
+            None
+        );
         harness.report(b, &second, other);
-        assert_eq!(harness.coordinator.job_view(JOB).unwrap().state, expected);
+        assert_eq!(
+            harness.coordinator.view().job_view(JOB).unwrap().state,
+            expected
+        );
     }
 }
 

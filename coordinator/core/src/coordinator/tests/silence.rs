@@ -3,6 +3,8 @@
 //!
 //! A failure replaces the job's world, which increases its generation number.
 
+use std::collections::BTreeSet;
+
 use super::*;
 
 #[test]
@@ -12,13 +14,13 @@ fn silent_worker_is_dropped_only_after_a_peer_closes_the_world() {
     harness.advance(20_000, &[a]);
     assert!(!harness.event_kinds().contains(&"finished".to_owned()));
     assert_eq!(
-        harness.coordinator.job_view(JOB).unwrap().generation,
+        harness.coordinator.view().job_view(JOB).unwrap().generation,
         1,
         "silence alone does not end the world"
     );
     let reason = "lost rank 1: timed out";
     harness.report(a, &rank_a, closed_report(Some(4), &[1], reason));
-    let wait = harness.coordinator.job_view(JOB).unwrap().reason;
+    let wait = harness.coordinator.view().job_view(JOB).unwrap().reason;
     assert!(
         wait.contains("1 of 2 required ranks are available"),
         "{wait}"
@@ -53,7 +55,7 @@ fn stalled_coordinator_does_not_time_out_workers() {
     harness.input(Input::Tick);
     harness.report(a, &rank_a, closed_report(Some(4), &[1], "lost rank 1"));
     harness.advance(500, &[a]);
-    let view = harness.coordinator.job_view(JOB).unwrap();
+    let view = harness.coordinator.view().job_view(JOB).unwrap();
     assert!(
         view.reason
             .contains("waiting for rank 1 on b to report its state"),
@@ -78,7 +80,7 @@ fn stable_leader_plans_rarely_but_notices_a_silent_worker_within_a_tick() {
     assert!(decision_times.len() <= 6, "{decision_times:?}");
 
     harness.advance(Timeouts::default().detect_ms - TICK_MS, &sessions[..1]);
-    assert_eq!(harness.coordinator.online_workers().len(), 2);
+    assert_eq!(harness.coordinator.view().online_workers().len(), 2);
     harness.advance(2 * TICK_MS, &sessions[..1]);
-    assert_eq!(harness.coordinator.online_workers().len(), 1);
+    assert_eq!(harness.coordinator.view().online_workers().len(), 1);
 }

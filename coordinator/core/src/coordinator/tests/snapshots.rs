@@ -7,6 +7,7 @@ use muster_cluster::policy::Policy;
 
 use super::*;
 use crate::Snapshot;
+use crate::archive::JobAndProgress;
 
 /// Builds a cluster with steps, checkpoints, rank failures, a drain, a refused request and an ended
 /// job.
@@ -66,7 +67,7 @@ fn worker(name: &str) -> WorkerName {
 #[test]
 fn snapshot_round_trips() {
     let harness = populated_cluster();
-    let bytes = harness.coordinator.snapshot().encode();
+    let bytes = harness.coordinator.replicated().snapshot().encode();
     let decoded = decode(&bytes);
     assert_eq!(decoded.encode(), bytes);
     assert_eq!(
@@ -78,7 +79,11 @@ fn snapshot_round_trips() {
         format!("{:?}", archived_job(&decoded, &ended_job)),
         format!(
             "{:?}",
-            harness.coordinator.job_and_progress(&ended_job).unwrap()
+            harness
+                .coordinator
+                .replicated
+                .job_and_progress(&ended_job)
+                .unwrap()
         )
     );
     let refused = decoded.state.response_to([8; 16]).unwrap().unwrap_err();
@@ -106,7 +111,7 @@ fn snapshot_restores_the_policy_the_usage_and_the_queue() {
             update,
         }),
     );
-    let decoded = decode(&harness.coordinator.snapshot().encode());
+    let decoded = decode(&harness.coordinator.replicated().snapshot().encode());
     let expected = harness.coordinator.state().clone();
     assert!(expected.jobs[&job].queue.is_held);
     assert_eq!(
@@ -168,18 +173,19 @@ fn archived_job_can_be_viewed_and_resubmitted() {
     harness.request(2, cancel(JOB));
     let name = JobName::new(JOB).unwrap();
     assert!(harness.coordinator.state().jobs.is_empty());
-    let view = harness.coordinator.job_view(JOB).unwrap();
+    let view = harness.coordinator.view().job_view(JOB).unwrap();
     assert_eq!((view.state.as_str(), view.history), ("cancelled", 1));
-    assert_eq!(harness.coordinator.job_names(), [&name].into());
+    assert_eq!(harness.coordinator.replicated().job_names(), [&name].into());
     assert_eq!(
         harness
             .coordinator
+            .view()
             .ledger(JOB, crate::Arguments::Masked)
             .unwrap()
             .history,
         1
     );
-    let snapshot = decode(&harness.coordinator.snapshot().encode());
+    let snapshot = decode(&harness.coordinator.replicated().snapshot().encode());
     assert_eq!(snapshot.event_bytes().count(), 1);
 
     let Reply::Applied {
@@ -208,7 +214,7 @@ fn archived_job_can_be_viewed_and_resubmitted() {
 #[test]
 fn restoring_a_snapshot_matches_replaying_the_log() {
     let harness = populated_cluster();
-    let view = harness.coordinator.job_view(JOB).unwrap();
+    let view = harness.coordinator.view().job_view(JOB).unwrap();
     let snapshot_with_meta = harness.coordinator.snapshot_with_meta();
     let recovered = Recovered {
         hard_state: muster_consensus::HardState {
@@ -223,7 +229,7 @@ fn restoring_a_snapshot_matches_replaying_the_log() {
     let options = harness.coordinator.options().clone();
     let coordinator =
         Coordinator::new(options, recovered, Some(snapshot), &mut Vec::new()).unwrap();
-    let restored = coordinator.job_view(JOB).unwrap();
+    let restored = coordinator.view().job_view(JOB).unwrap();
     let replicated = |view: v1::JobView| {
         (
             view.state,

@@ -49,7 +49,7 @@ fn standby_joins_once_it_has_caught_up_and_can_reach_every_rank() {
     assert_eq!(directive.ranks[1].address, fake_replication_address(2));
     harness.report_ready(c, &standby);
     harness.report(c, &standby, following_report(None, &[1], Some(2)));
-    let view = harness.coordinator.job_view(JOB).unwrap().standbys;
+    let view = harness.coordinator.view().job_view(JOB).unwrap().standbys;
     let status = (view[0].state.as_str(), view[0].reason.as_str());
     assert_eq!(status, ("takes the state", "cannot reach b: no response"));
     assert_eq!((view[0].bytes_taken, view[0].bytes_total), (12, 48));
@@ -74,7 +74,7 @@ fn standby_joins_once_it_has_caught_up_and_can_reach_every_rank() {
         panic!("expected a directive to pause after the current step")
     };
     assert_eq!(pause.reason, "c is ready to join");
-    let view = harness.coordinator.job_view(JOB).unwrap().standbys;
+    let view = harness.coordinator.view().job_view(JOB).unwrap().standbys;
     assert_eq!(
         (view[0].state.as_str(), view[0].reason.as_str()),
         ("follows", "")

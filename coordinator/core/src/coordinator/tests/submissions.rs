@@ -57,7 +57,7 @@ fn invalid_submission_is_refused_with_a_reason() {
         refusal.to_string().contains("the submitted job"),
         "{refusal}"
     );
-    assert!(harness.coordinator.job_names().is_empty());
+    assert!(harness.coordinator.replicated().job_names().is_empty());
 }
 
 #[test]
@@ -123,7 +123,7 @@ fn entry_without_a_spec_produces_the_same_state() {
         };
         let harness = Harness::with_log(vec![command(submission), command(last)]);
         assert!(harness.coordinator.job(&name()).is_some());
-        harness.coordinator.snapshot().encode()
+        harness.coordinator.replicated().snapshot().encode()
     };
     let unknown = Command::Stop {
         job: JobName::new("unknown").unwrap(),

@@ -37,6 +37,7 @@ fn name_is_released_after_the_reconnect_window() {
         let other = worker_a_on(2, host);
         harness
             .coordinator
+            .view()
             .find_name_conflict(&other, harness.now)
             .is_some()
     };
