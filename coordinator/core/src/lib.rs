@@ -42,12 +42,10 @@ pub mod coordinator;
 mod goodput;
 mod gpu_use;
 mod group_view;
-#[path = "coordinator/io.rs"]
 mod io;
 mod job_changes;
 mod job_key;
 mod job_progress;
-#[path = "coordinator/leader_state.rs"]
 mod leader;
 pub mod links;
 pub mod members;
@@ -56,7 +54,6 @@ mod name_conflict;
 pub mod ranks;
 mod removed_failures;
 mod replicated;
-#[path = "coordinator/reports.rs"]
 mod reports;
 pub mod retention;
 mod revision_view;

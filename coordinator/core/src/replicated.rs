@@ -21,20 +21,13 @@ use crate::members::Members;
 use crate::snapshot::Snapshot;
 use crate::tokens::trace_id;
 
-#[path = "coordinator/checkpoints.rs"]
 pub(crate) mod checkpoints;
 pub(crate) mod commands;
-#[path = "coordinator/job_events.rs"]
 pub(crate) mod job_events;
-#[path = "coordinator/job_list.rs"]
 mod job_list;
-#[path = "coordinator/names.rs"]
 mod names;
-#[path = "coordinator/records.rs"]
 pub(crate) mod records;
-#[path = "coordinator/removals.rs"]
 mod removals;
-#[path = "coordinator/submissions.rs"]
 pub(crate) mod submissions;
 
 pub use job_list::{JobQuery, JobSelection};

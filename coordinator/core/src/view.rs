@@ -24,15 +24,10 @@ use crate::revision_view::{self, Arguments};
 use crate::stall;
 use crate::steady_clock::SteadyClock;
 
-#[path = "coordinator/activity.rs"]
 mod activity;
-#[path = "coordinator/demand.rs"]
 mod demand;
-#[path = "exec_target.rs"]
 mod exec_target;
-#[path = "coordinator/moves.rs"]
 mod moves;
-#[path = "queue_view.rs"]
 mod queue;
 mod workers;
 

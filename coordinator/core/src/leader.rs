@@ -24,21 +24,13 @@ use crate::stranded::StrandedWorkers;
 use observations::PendingObservations;
 use pending::{CommandBatches, PendingReply, ProposalKind};
 
-#[path = "../leader/applied.rs"]
 pub(crate) mod applied;
-#[path = "idle_gpus.rs"]
 pub(crate) mod idle_gpus;
-#[path = "../leader/observations.rs"]
 pub(crate) mod observations;
-#[path = "../leader/outcomes.rs"]
 pub(crate) mod outcomes;
-#[path = "pending.rs"]
 pub(crate) mod pending;
-#[path = "../leader/planner_input.rs"]
 pub(crate) mod planner_input;
-#[path = "../leader/plans.rs"]
 pub(crate) mod plans;
-#[path = "settings_requests.rs"]
 mod settings_requests;
 
 /// The leader's observations, its latest plan, and its work that is waiting for the Raft log.

@@ -30,15 +30,10 @@ use crate::replicated::records::record_ack;
 use process_role::{ProcessRole, find_role};
 use world::WorldReports;
 
-#[path = "process_role.rs"]
 mod process_role;
-#[path = "rank_failures.rs"]
 mod rank_failures;
-#[path = "rank_reports.rs"]
 mod rank_reports;
-#[path = "stalls.rs"]
 mod stalls;
-#[path = "../reports/world.rs"]
 mod world;
 
 /// The parts of the leader's state that workers' messages change.
