@@ -4,7 +4,8 @@
 //! A file imports another if its non-test code refers to an item that the other file defines.
 //! Re-exports are resolved to the defining file, and `mod` declarations do not count. In a crate
 //! with a registry, the re-exporting file counts too. Otherwise shared code could import an item
-//! from one of the registry's members, and tie everything that they use into one cycle.
+//! from one of the registry's members, and tie everything that they use into one cycle. The same
+//! holds for the crates in [`STRICT_ROOTS`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -17,6 +18,9 @@ const MAX_CYCLE_FILES: usize = 3;
 
 /// Registry files. A registry and its implementations import each other, which is allowed.
 const REGISTRIES: [&str; 1] = ["ml/data/src/formats.rs"];
+
+/// The roots of the other crates in which the re-exporting file counts too.
+const STRICT_ROOTS: [&str; 2] = ["cli/src/main.rs", "coordinator/core/src/lib.rs"];
 
 /// A path such as `crate::plan::Wait`, or a module's position in its crate.
 type Segments = Vec<String>;
@@ -221,7 +225,8 @@ fn import_cycles_are_small() {
     let mut large = Vec::new();
     for target in targets.filter(|target| target.is_lib() || target.is_bin()) {
         let modules = Crate::read(target.src_path.as_std_path());
-        let reexports = if REGISTRIES.iter().any(|registry| modules.has_file(registry)) {
+        let mut markers = REGISTRIES.iter().chain(&STRICT_ROOTS);
+        let reexports = if markers.any(|file| modules.has_file(file)) {
             Reexports::Counted
         } else {
             Reexports::Skipped
