@@ -38,7 +38,7 @@ Pair = tuple[int, int]
 
 
 def pieces(text: str) -> Iterator[bytes]:
-    return (piece.encode(errors="surrogateescape") for piece in PIECE.findall(text))
+    return (piece.encode() for piece in PIECE.findall(text))
 
 
 def train(text: str, vocabulary: int) -> list[Pair]:
@@ -138,8 +138,8 @@ class Tokenizer:
         return b"".join(chunks).decode(errors="replace")
 
 
-def read_text(path: str) -> str:
-    """Read a text file that may be compressed, in UTF-8, UTF-16 or Windows-1252."""
+def read_text(path: str, encoding: str) -> str:
+    """Read a text file that may be compressed. A byte-order mark overrides `encoding`."""
     try:
         with open(path, "rb") as file:
             data = file.read()
@@ -154,32 +154,18 @@ def read_text(path: str) -> str:
         sys.exit(f"{path}: {error}")
     if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         encoding = "utf-16"
-    elif data[1:200:2].count(0) > len(data[1:200:2]) // 2:
-        encoding = "utf-16-le"
-    else:
+    elif data.startswith(codecs.BOM_UTF8):
         encoding = "utf-8-sig"
+    remedies = "save the file as UTF-8, or name its encoding, as in --encoding"
     try:
-        return data.decode(encoding)
+        text = data.decode(encoding)
+    except LookupError:
+        sys.exit(f"unknown encoding {encoding!r}; expected a name such as windows-1252 or shift_jis")
     except UnicodeDecodeError as error:
-        if encoding != "utf-8-sig" or sum(byte < 32 and byte not in b"\t\n\v\f\r\x1b" for byte in data[:65536]) > 9:
-            sys.exit(
-                f"{path}: byte {error.start} is not valid {encoding}, and the file does not look like text;"
-                " expected UTF-8 text"
-            )
-        offset = error.start
-    # Invalid UTF-8 bytes decode to surrogates, which the tokenizer turns back into the same bytes.
-    text = data.decode(encoding, errors="surrogateescape")
-    if len(re.findall("[^\x00-\x7f\udc80-\udcff]", text)) > len(re.findall("[\udc80-\udcff]", text)):
-        print(f"{path}: byte {offset} is invalid in this otherwise UTF-8 text; keeping it unchanged", file=sys.stderr)
-        return text
-    try:
-        text = data.decode("cp1252")
-    except UnicodeDecodeError as error:
-        sys.exit(f"{path}: byte {error.start} is neither UTF-8 nor Windows-1252; save the file as UTF-8")
-    print(
-        f"{path}: not valid UTF-8, reading it as Windows-1252; save it as UTF-8 if characters look wrong",
-        file=sys.stderr,
-    )
+        line = 1 + error.object[: error.start].decode(encoding, errors="replace").count("\n")
+        sys.exit(f"{path}:{line}: this line is not valid {encoding}; {remedies} windows-1252")
+    if "\0" in text[:200]:
+        sys.exit(f"{path}: the file is binary, or UTF-16 without a byte-order mark; {remedies} utf-16le")
     return text
 
 
@@ -190,6 +176,7 @@ def main() -> None:
     parser.add_argument("--vocabulary", type=int, default=4096, help="257 to 65536")
     parser.add_argument("--tokenizer", default="tokenizer.json")
     parser.add_argument("--out", default="train.tokens")
+    parser.add_argument("--encoding", default="utf-8", help="the encoding of a text without a byte-order mark")
     parser.add_argument("--documents", action="store_true", help="treat blank lines as document separators")
     options = parser.parse_args()
     if not 257 <= options.vocabulary <= 65536:
@@ -202,7 +189,7 @@ def main() -> None:
             tokens.byteswap()
         sys.stdout.write(Tokenizer.load(options.tokenizer).decode(tokens))
         return
-    text = read_text(options.source)
+    text = read_text(options.source, options.encoding)
     if options.action == "train":
         tokenizer = Tokenizer(train(text, options.vocabulary), options.vocabulary)
         tokenizer.save(options.tokenizer)
@@ -218,7 +205,7 @@ def main() -> None:
         tokens.byteswap()
     with open(options.out, "wb") as file:
         tokens.tofile(file)
-    size = len(text.encode(errors="surrogateescape"))
+    size = len(text.encode())
     print(
         f"{options.out}: {number} tokens from {size} bytes, {size / max(number, 1):.2f} bytes per token, "
         f"highest id {highest_id}; set vocabulary = {tokenizer.vocabulary} in the job"

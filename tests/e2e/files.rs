@@ -111,7 +111,8 @@ fn text_and_tokens_give_identical_results_in_every_encoding() {
         reference
     );
     let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
-    assert_eq!(train_and_hash(GPT_JOB, "c.txt", &utf16, &[]), reference);
+    let named = ["data.encoding=utf-16le"];
+    assert_eq!(train_and_hash(GPT_JOB, "c.txt", &utf16, &named), reference);
 
     let tokens = ["data.format=tokens", "data.vocabulary=256"];
     let u32_tokens: Vec<u8> = text
@@ -182,6 +183,14 @@ fn detected_data_format_is_printed_before_training() {
 fn unusable_data_file_is_rejected_without_side_effects() {
     for (bytes, expected) in [
         (&b"PAR1\x15\x04"[..], "rows.csv: the file is damaged ("),
+        (
+            b"1,2,a\n2,1,\xe9\n",
+            "rows.csv:2: this line is not valid UTF-8; save the file",
+        ),
+        (
+            b"1\0,\x002\0\n\0",
+            "rows.csv:1: the file looks like UTF-16 without a byte-order mark",
+        ),
         (
             b"1,2,0\n,2,1\n3,4,0\n5,1,1\n",
             "rows.csv:2: field 1 is empty; fill it in",

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod best;
+mod encodings;
 mod ids;
 mod parser_default;
 mod rare_classes;

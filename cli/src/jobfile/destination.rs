@@ -30,7 +30,7 @@ impl Destination {
         }
     }
 
-    /// Prepares a job that continues a run with an earlier parser. Returns `None` for any other.
+    /// Prepares a job that needs the data settings of its earlier run. Returns `None` for any other.
     pub(super) fn resume(&self, earlier: &EarlierRun<'_>) -> Result<Option<PreparedJob>, Failure> {
         let found = block_on_thread(async {
             let client = (self.connect)(&self.cluster)?;

@@ -1,15 +1,13 @@
-//! Text input: encoding detection, decoding, and splitting into numbered lines.
+//! Text input: decoding, and splitting into numbered lines. An encoding is never guessed. It comes
+//! from a byte-order mark, or else from `data.encoding`, and is otherwise UTF-8.
 
-use std::collections::HashSet;
 use std::io::Read;
 use std::path::Path;
 
-use chardetng::{EncodingDetector, Iso2022JpDetection, Utf8Detection};
-use encoding_rs::{
-    BIG5, Decoder, DecoderResult, EUC_JP, EUC_KR, Encoding, GBK, SHIFT_JIS, UTF_8, UTF_16BE,
-    UTF_16LE,
-};
+use encoding_rs::{Decoder, DecoderResult, Encoding, ISO_2022_JP, UTF_8, UTF_16BE, UTF_16LE};
+use muster_cluster::job::{JobDraft, Key, Kind};
 
+use crate::binary_table::BinaryTable;
 use crate::decompress::{self, read_up_to};
 use crate::error::{DataError, quoted};
 use crate::source::Source;
@@ -17,153 +15,39 @@ use crate::source::Source;
 /// The number of bytes decoded at a time.
 const CHUNK_BYTES: usize = 1 << 16;
 
-/// Detects a file's encoding. Checks for a byte-order mark, for the zero bytes of UTF-16, and for
-/// valid UTF-8. If none applies, picks the most likely code page. Reads the whole file unless it is
-/// UTF-16.
+/// The key `data.encoding`, which tables and text share.
+pub(crate) const KEY: Key = Key::of("encoding", Kind::Text, "\"windows-1252\"").about(
+    "The encoding of a text file without a byte-order mark, as a WHATWG label such as \
+     \"windows-1252\" or \"shift_jis\"; default: UTF-8.",
+);
+
+/// Reads the label in `data.encoding`.
 ///
 /// # Errors
-/// Returns an error if the file is unreadable, is not text, or is UTF-8 except for a few bytes. In
-/// the last case no code page fits the whole file, and the error gives the line of the first
-/// invalid byte.
-pub(crate) fn detect_encoding<'a>(
-    source: impl Into<Source<'a>>,
-) -> Result<&'static Encoding, DataError> {
-    let source: Source<'_> = source.into();
-    let path = source.path;
-    match detect_encoding_lossy(source)? {
-        (encoding, None) => Ok(encoding),
-        (_, Some(line)) => {
-            let problem = "this line has an invalid byte in an otherwise UTF-8 file; retype the character \
-                 and save the file as UTF-8";
-            Err(DataError::row(path, line, problem))
-        }
-    }
+/// Returns an error if the label is unknown.
+pub(crate) fn parse_hint(draft: &JobDraft) -> Result<Option<String>, String> {
+    let label = draft.text("data.encoding");
+    label.map(for_label).transpose()?;
+    Ok(label.map(str::to_owned))
 }
 
-/// Like [`detect_encoding`], but accepts a file that is mostly UTF-8, and also returns the number
-/// of its first invalid line.
-///
-/// # Errors
-/// Returns an error if the file is unreadable, is not text, or has several plausible encodings.
-pub(crate) fn detect_encoding_lossy<'a>(
-    source: impl Into<Source<'a>>,
-) -> Result<(&'static Encoding, Option<u64>), DataError> {
-    let source: Source<'_> = source.into();
-    let path = source.path;
-    let mut bytes = decompress::open(source)?.bytes;
-    let io_error = |error| DataError::io(path, error);
-    let mut chunk = vec![0; CHUNK_BYTES];
-    let length = read_up_to(&mut *bytes, &mut chunk).map_err(io_error)?;
-    let head = &chunk[..length];
-    let bom_encoding = Encoding::for_bom(head).map(|(encoding, _)| encoding);
-    if let Some(encoding) = bom_encoding.filter(|encoding| *encoding != UTF_8) {
-        return Ok((encoding, None));
-    }
-    if let Some(encoding) = detect_utf16_without_bom(head) {
-        return Ok((encoding, None));
-    }
-    let num_controls = head.iter().filter(|byte| is_control(**byte)).count();
-    if num_controls * 100 > head.len() {
-        let problem =
-            "this is not a text file; expected text, or token ids with data.format = \"tokens\"";
-        return Err(DataError::unsuitable(path, problem));
-    }
-    let mut counter = Utf8Counter::default();
-    let mut detector = EncodingDetector::new(Iso2022JpDetection::Deny);
-    let mut length = length;
-    let mut sample = Vec::new();
-    while length > 0 {
-        if sample.len() < MAX_SAMPLE_BYTES && !chunk[..length].is_ascii() {
-            sample.extend_from_slice(&chunk[..length]);
-        }
-        counter.feed(&chunk[..length]);
-        detector.feed(&chunk[..length], false);
-        length = read_up_to(&mut *bytes, &mut chunk).map_err(io_error)?;
-    }
-    counter.finish();
-    detector.feed(&[], true);
-    let Some(line) = counter.first_invalid_line else {
-        return Ok((UTF_8, None));
-    };
-    if counter.num_valid > counter.num_invalid || bom_encoding.is_some() {
-        return Ok((UTF_8, Some(line)));
-    }
-    let guess = detector.guess(None, Utf8Detection::Deny);
-    if let Some(other) = find_ambiguous_code_page(&sample, guess) {
-        let problem = format!(
-            "the file is not UTF-8 and has too few non-ASCII characters to distinguish {} \
-             from {}; save the file as UTF-8",
-            guess.name(),
-            other.name()
-        );
-        return Err(DataError::row(path, line, problem));
-    }
-    Ok((guess, None))
-}
-
-/// The size, in bytes, of the sample used to compare code pages.
-const MAX_SAMPLE_BYTES: usize = 1 << 20;
-
-/// Text with fewer distinct non-ASCII characters may be valid in several East Asian code pages.
-const MIN_DISTINCT_CHARS: usize = 60;
-
-/// Returns another East Asian code page that decodes the sample as well as `guess` does. These code
-/// pages map the same bytes to different characters, so only character frequencies distinguish
-/// them.
-fn find_ambiguous_code_page(sample: &[u8], guess: &'static Encoding) -> Option<&'static Encoding> {
-    let code_pages = [GBK, BIG5, EUC_KR, SHIFT_JIS, EUC_JP];
-    if !code_pages.contains(&guess) {
-        return None;
-    }
-    let (text, _) = guess.decode_without_bom_handling(sample);
-    let distinct_chars: HashSet<char> = text.chars().filter(|letter| !letter.is_ascii()).collect();
-    // The sample may end in the middle of a character.
-    let can_decode = |page: &&'static Encoding| {
-        **page != *guess
-            && page
-                .decode_without_bom_handling_and_without_replacement(sample)
-                .is_some()
-    };
-    (distinct_chars.len() < MIN_DISTINCT_CHARS)
-        .then(|| code_pages.into_iter().find(|page| can_decode(page)))?
-}
-
-/// Decodes a file saved by any text editor, such as a job file. Converts classic Mac line endings
-/// to newlines.
-///
-/// # Errors
-/// Returns an error with the location of the problem if the text is neither UTF-8 nor UTF-16.
-pub fn decode_text(bytes: &[u8]) -> Result<String, String> {
-    let encoding = Encoding::for_bom(bytes).map(|(encoding, _)| encoding);
-    let encoding = encoding
-        .or_else(|| detect_utf16_without_bom(bytes))
-        .unwrap_or(UTF_8);
-    let text = match encoding.decode_with_bom_removal(bytes) {
-        (text, false) => text.into_owned(),
-        (_, true) if encoding == UTF_8 => {
-            let valid_len =
-                std::str::from_utf8(bytes).map_or_else(|error| error.valid_up_to(), str::len);
-            let line = 1 + bytes[..valid_len]
-                .iter()
-                .filter(|byte| **byte == b'\n')
-                .count();
-            return Err(format!(
-                "line {line} is not valid UTF-8; save the file as UTF-8"
-            ));
-        }
-        (_, true) => {
-            return Err(format!(
-                "the file is not valid {}; save the file as UTF-8",
-                encoding.name()
-            ));
-        }
-    };
-    let is_old_mac = text.contains('\r') && !text.contains('\n');
-    Ok(if is_old_mac {
-        text.replace('\r', "\n")
-    } else {
-        text
+fn for_label(label: &str) -> Result<&'static Encoding, String> {
+    Encoding::for_label_no_replacement(label.as_bytes()).ok_or_else(|| {
+        format!(
+            "unknown encoding {}; expected a WHATWG label such as \"utf-8\", \"windows-1252\" or \
+             \"shift_jis\"",
+            quoted(label)
+        )
     })
+}
+
+/// Returns the encoding that a user has named for the file at `path`, or else UTF-8.
+///
+/// # Errors
+/// Returns an error if the label is unknown.
+pub(crate) fn named(path: &Path, label: Option<&str>) -> Result<&'static Encoding, DataError> {
+    let encoding = label.map_or(Ok(UTF_8), for_label);
+    encoding.map_err(|problem| DataError::unsuitable(path, problem))
 }
 
 /// Looks up an encoding by the name recorded in a job's parse settings (`data.reading`).
@@ -179,92 +63,174 @@ pub(crate) fn lookup(path: &Path, name: &str) -> Result<&'static Encoding, DataE
     })
 }
 
+/// Returns the label of the encoding in a job's `data.reading`, if it records one.
+#[must_use]
+pub fn stored_encoding(parse_settings: &str) -> Option<String> {
+    let settings: serde_json::Value = serde_json::from_str(parse_settings).ok()?;
+    settings.get("encoding")?.as_str().map(str::to_owned)
+}
+
+/// Returns the encoding of a file's byte-order mark, or else the one that `label` names, or else
+/// UTF-8. Reads only the start of the file.
+///
+/// # Errors
+/// Returns an error if the label is unknown, or the file is unreadable or is not text.
+pub(crate) fn select(
+    source: Source<'_>,
+    label: Option<&str>,
+) -> Result<&'static Encoding, DataError> {
+    let path = source.path;
+    let named = named(path, label)?;
+    let mut head = vec![0; CHUNK_BYTES];
+    let length = read_up_to(&mut *decompress::open(source)?.bytes, &mut head);
+    head.truncate(length.map_err(|error| DataError::io(path, error))?);
+    let encoding = match Encoding::for_bom(&head) {
+        Some((encoding, _)) => encoding,
+        // Such a table has been converted to text.
+        None if BinaryTable::detect(path).is_some() => UTF_8,
+        None => named,
+    };
+    if encoding == UTF_16LE || encoding == UTF_16BE {
+        return Ok(encoding);
+    }
+    if let Some(label) = utf16_label(&head) {
+        let problem = format!(
+            "the file looks like UTF-16 without a byte-order mark; {}",
+            remedies(label)
+        );
+        return Err(DataError::row(path, 1, problem));
+    }
+    if head.iter().filter(|byte| is_control(**byte)).count() * 100 > head.len() {
+        let problem = "this is not a text file; expected text, or token ids with data.format = \
+                       \"tokens\"; if it is UTF-16 without a byte-order mark, save it as UTF-8";
+        return Err(DataError::unsuitable(path, problem));
+    }
+    Ok(encoding)
+}
+
+/// Like [`select`], but also checks that the whole file is valid in that encoding.
+///
+/// # Errors
+/// Returns the errors of [`select`], or one with the first invalid line.
+pub(crate) fn validate(
+    source: Source<'_>,
+    label: Option<&str>,
+) -> Result<&'static Encoding, DataError> {
+    let encoding = select(source, label)?;
+    match first_invalid_line(source, encoding)? {
+        None => Ok(encoding),
+        Some(line) => Err(DataError::row(source.path, line, invalid_line(encoding))),
+    }
+}
+
+/// Returns the number of the first line that is not valid in this encoding.
+pub(crate) fn first_invalid_line(
+    source: Source<'_>,
+    encoding: &'static Encoding,
+) -> Result<Option<u64>, DataError> {
+    let mut text = TextDecoder::new(decompress::open(source)?.bytes, encoding);
+    let mut chunk = Vec::new();
+    // Lines end in LF, CRLF or CR, so the more frequent byte counts them.
+    let mut num_line_feeds = 0;
+    let mut num_returns = 0;
+    loop {
+        chunk.clear();
+        let result = text.read_more(&mut chunk);
+        num_line_feeds += memchr::memchr_iter(b'\n', &chunk).count() as u64;
+        num_returns += memchr::memchr_iter(b'\r', &chunk).count() as u64;
+        match result {
+            Ok(()) if chunk.is_empty() => return Ok(None),
+            Ok(()) => {}
+            Err(TextError::Io(error)) => return Err(DataError::io(source.path, error)),
+            Err(TextError::Malformed(_)) => return Ok(Some(1 + num_line_feeds.max(num_returns))),
+        }
+    }
+}
+
+/// Returns the message for a line that is not valid in this encoding.
+pub(crate) fn invalid_line(encoding: &'static Encoding) -> String {
+    let name = encoding.name();
+    format!(
+        "this line is not valid {name}; {}",
+        remedies("windows-1252")
+    )
+}
+
+fn remedies(label: &str) -> String {
+    format!(
+        "save the file as UTF-8, or name its encoding, as in --set data.encoding={label} \
+         (--encoding with init, predict and evaluate)"
+    )
+}
+
+/// Returns `trained`, the encoding of a model's training data, if it applies to the new data at
+/// `path`. It does not apply to a UTF-8 file, which a code page would garble without an error.
+#[must_use]
+pub fn inherited_encoding<'a>(path: &Path, trained: Option<&'a str>) -> Option<&'a str> {
+    let encoding = for_label(trained?).ok()?;
+    let applies = if BinaryTable::detect(path).is_some() {
+        false
+    } else if encoding.is_ascii_compatible() {
+        validate(path.into(), None).is_err()
+    } else if encoding == ISO_2022_JP {
+        // Its bytes are all ASCII, and so are valid UTF-8 too.
+        validate(path.into(), trained).is_ok()
+    } else {
+        // Almost any bytes are valid UTF-16, including those of a code page.
+        select(path.into(), None).is_err()
+    };
+    trained.filter(|_| applies)
+}
+
+/// Decodes a file that is UTF-8 or has a byte-order mark, such as a job file. Converts classic Mac
+/// line endings to newlines.
+///
+/// # Errors
+/// Returns an error with the location of the problem for any other file.
+pub fn decode_text(bytes: &[u8]) -> Result<String, String> {
+    let (text, encoding, is_invalid) = UTF_8.decode(bytes);
+    if encoding == UTF_8 && utf16_label(bytes).is_some() {
+        let problem = "the file looks like UTF-16 without a byte-order mark; save it as UTF-8";
+        return Err(problem.to_owned());
+    }
+    let text = if text.contains('\n') {
+        text.into_owned()
+    } else {
+        text.replace('\r', "\n")
+    };
+    if is_invalid {
+        let valid = text.split(char::REPLACEMENT_CHARACTER).next();
+        let line = 1 + valid.unwrap_or_default().matches('\n').count();
+        let name = encoding.name();
+        return Err(format!(
+            "line {line} is not valid {name}; save the file as UTF-8"
+        ));
+    }
+    Ok(text)
+}
+
 /// Whether a byte indicates binary data: a control character other than white space or the escape
 /// character of terminal colours.
 fn is_control(byte: u8) -> bool {
     byte < 0x20 && !b"\t\n\x0b\x0c\r\x1b".contains(&byte)
 }
 
-/// Detects UTF-16 by its zero bytes. Most Western characters contain a zero byte, which is always
-/// first or always second, depending on the byte order.
-fn detect_utf16_without_bom(head: &[u8]) -> Option<&'static Encoding> {
+/// Returns the label that an error suggests for text with the zero bytes of UTF-16. Most Western
+/// characters have one, which is always first or always second.
+fn utf16_label(head: &[u8]) -> Option<&'static str> {
     let pairs = head.as_chunks::<2>().0;
     let zeros = |side: usize| pairs.iter().filter(|pair| pair[side] == 0).count();
-    let first = zeros(0);
-    let second = zeros(1);
-    let is_majority = |count: usize| count * 2 > pairs.len();
-    match (is_majority(first), is_majority(second)) {
-        (false, true) if first == 0 => Some(UTF_16LE),
-        (true, false) if second == 0 => Some(UTF_16BE),
+    match (zeros(0), zeros(1)) {
+        (0, second) if second * 2 > pairs.len() => Some("utf-16le"),
+        (first, 0) if first * 2 > pairs.len() => Some("utf-16be"),
         _ => None,
     }
 }
 
-/// Counts valid non-ASCII UTF-8 characters and invalid bytes.
-#[derive(Default)]
-struct Utf8Counter {
-    num_valid: u64,
-    num_invalid: u64,
-    num_lines: u64,
-    first_invalid_line: Option<u64>,
-    /// Trailing bytes that may start a character which the next chunk completes.
-    incomplete: Vec<u8>,
-}
-
-impl Utf8Counter {
-    fn feed(&mut self, bytes: &[u8]) {
-        let joined;
-        let mut bytes = if self.incomplete.is_empty() {
-            bytes
-        } else {
-            joined = [&self.incomplete[..], bytes].concat();
-            self.incomplete.clear();
-            &joined[..]
-        };
-        loop {
-            let (valid, problem) = match std::str::from_utf8(bytes) {
-                Ok(text) => (text, None),
-                Err(error) => {
-                    let (valid, _) = bytes.split_at(error.valid_up_to());
-                    let text = std::str::from_utf8(valid).expect("the prefix was validated");
-                    (text, Some(error.error_len()))
-                }
-            };
-            self.num_lines += valid.bytes().filter(|byte| *byte == b'\n').count() as u64;
-            if !valid.is_ascii() {
-                self.num_valid += valid.chars().filter(|c| !c.is_ascii()).count() as u64;
-            }
-            match problem {
-                None => return,
-                Some(None) => {
-                    self.incomplete = bytes[valid.len()..].to_vec();
-                    return;
-                }
-                Some(Some(length)) => {
-                    self.record_invalid();
-                    bytes = &bytes[valid.len() + length..];
-                }
-            }
-        }
-    }
-
-    fn record_invalid(&mut self) {
-        self.num_invalid += 1;
-        self.first_invalid_line.get_or_insert(self.num_lines + 1);
-    }
-
-    fn finish(&mut self) {
-        if !self.incomplete.is_empty() {
-            self.record_invalid();
-        }
-    }
-}
-
-/// A stream that decodes any encoding to UTF-8 and strips the byte-order mark.
+/// A stream that decodes to UTF-8. A byte-order mark overrides the encoding, and is stripped.
 pub(crate) struct TextDecoder {
     bytes: Box<dyn Read>,
     decoder: Decoder,
-    encoding: &'static Encoding,
     raw: Vec<u8>,
     /// The undecoded part of `raw`.
     pending: std::ops::Range<usize>,
@@ -285,15 +251,15 @@ impl TextDecoder {
     pub(crate) fn new(bytes: Box<dyn Read>, encoding: &'static Encoding) -> Self {
         Self {
             bytes,
-            decoder: encoding.new_decoder_with_bom_removal(),
-            encoding,
+            decoder: encoding.new_decoder(),
             raw: vec![0; CHUNK_BYTES],
             pending: 0..0,
             is_eof: false,
         }
     }
 
-    /// Appends the next decoded chunk to `out`. Appends nothing at the end of the input.
+    /// Appends the next decoded chunk to `out`. Appends nothing at the end of the input. Before
+    /// it reports invalid bytes, it appends the text that precedes them.
     pub(crate) fn read_more(&mut self, out: &mut Vec<u8>) -> Result<(), TextError> {
         let start = out.len();
         while out.len() == start && !(self.is_eof && self.pending.is_empty()) {
@@ -316,7 +282,9 @@ impl TextDecoder {
             self.pending.start += read;
             match result {
                 DecoderResult::InputEmpty | DecoderResult::OutputFull => {}
-                DecoderResult::Malformed(..) => return Err(TextError::Malformed(self.encoding)),
+                DecoderResult::Malformed(..) => {
+                    return Err(TextError::Malformed(self.decoder.encoding()));
+                }
             }
             if self.is_eof && result == DecoderResult::InputEmpty {
                 break;
@@ -392,6 +360,39 @@ impl Lines {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn job_file_is_utf8_or_has_a_byte_order_mark() {
+        let utf16 = |text: &str| Vec::from_iter(text.encode_utf16().flat_map(u16::to_le_bytes));
+        for bytes in ["a\né".into(), "\u{feff}a\ré".into(), utf16("\u{feff}a\né")] {
+            assert_eq!(decode_text(&bytes).as_deref(), Ok("a\né"));
+        }
+        for (bytes, expected) in [
+            (b"a\n\xe9\n".to_vec(), "line 2 is not valid UTF-8; save"),
+            (utf16("a = 1"), "UTF-16 without a byte-order mark"),
+        ] {
+            let problem = decode_text(&bytes).expect_err(expected);
+            assert!(problem.contains(expected), "{problem}");
+        }
+    }
+
+    #[test]
+    fn trained_encoding_applies_only_to_files_that_need_it() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for (trained, bytes, applies) in [
+            ("windows-1252", &b"caf\xe9\n"[..], true),
+            ("windows-1252", "café\n".as_bytes(), false),
+            ("windows-1252", b"\xff\xfe\xe9\0", false),
+            ("utf-16le", b"a\0\xe9\0", true),
+            ("utf-16le", b"caf\xe9", false),
+            ("iso-2022-jp", b"\x1b$B$\"\x1b(B", true),
+            ("iso-2022-jp", "あ".as_bytes(), false),
+        ] {
+            std::fs::write(&file, bytes).unwrap();
+            let inherited = inherited_encoding(file.path(), Some(trained));
+            assert_eq!(inherited.is_some(), applies, "{trained} {bytes:?}");
+        }
+    }
 
     #[test]
     fn endless_line_is_rejected() {

@@ -146,6 +146,9 @@ pub struct DataHints {
     /// Whether a table that looks like a time series is read as one, if `window` is unset.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub detects_series: bool,
+    /// The label of a text file's encoding.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub encoding: Option<String>,
     /// The label column.
     pub label: Option<Label>,
     /// The feature columns, by name or number. Empty means all except the label.
@@ -189,6 +192,7 @@ impl DataHints {
             series_columns: None,
             season: None,
             detects_series: false,
+            encoding: None,
             label: None,
             columns: Vec::new(),
             missing: None,

@@ -11,7 +11,7 @@ use std::path::Path;
 use crate::binary_table::{BinaryTable, declarations};
 use crate::cache::Cache;
 use crate::digest::digest_file;
-use crate::encoding::detect_encoding;
+use crate::encoding;
 use crate::error::DataError;
 use crate::formats::{DataHints, FORMATS, Format, csv, images};
 use crate::head::{FileHead, read_head};
@@ -21,20 +21,23 @@ pub use crate::findings::{Column, Inspection, Role};
 
 /// A version string that is hashed into cache entry names. Change it whenever the inspection
 /// results change, so that results from an older build are not reused.
-const CACHE_VERSION: &str = "muster 15: data file inspection";
+const CACHE_VERSION: &str = "muster 16: data file inspection";
 
-/// Detects the format of a file for which the user specified none.
+/// Detects the format of a file for which the user specified none. `label` names the encoding of
+/// a text file.
 ///
 /// # Errors
-/// Returns an error if the file cannot be read.
-pub fn format_of(path: &Path) -> Result<&'static Format, DataError> {
+/// Returns an error if the file cannot be read or decoded.
+pub fn format_of(path: &Path, label: Option<&str>) -> Result<&'static Format, DataError> {
+    // An unknown label must not make the file count as binary.
+    encoding::named(path, label)?;
     if BinaryTable::detect(path).is_some() {
         return Ok(&csv::FORMAT);
     }
     if path.is_dir() {
         return Ok(&images::FORMAT);
     }
-    let encoding = match detect_encoding(path) {
+    let encoding = match encoding::validate(path.into(), label) {
         Ok(encoding) => Some(encoding),
         Err(DataError::Unsuitable { .. }) => None,
         Err(error) => return Err(error),

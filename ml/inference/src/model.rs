@@ -35,6 +35,8 @@ pub struct Model {
     /// The model's layers and loss function, without parameter values.
     learner: Box<dyn Learner>,
     parameters: Parameters,
+    /// The encoding of new data that the user asked for.
+    pub(crate) requested_encoding: Option<String>,
 }
 
 impl fmt::Debug for Model {
@@ -73,7 +75,7 @@ impl Model {
                 Some(format!(
                     "{}={}",
                     key.name,
-                    table.get(&format!("model.{}", key.name))?
+                    table.get(format!("model.{}", key.name))?
                 ))
             })
             .collect();
@@ -131,6 +133,7 @@ impl Model {
             target_deviations,
             learner,
             parameters,
+            requested_encoding: None,
         })
     }
 
@@ -208,6 +211,15 @@ impl Model {
         let inputs = inputs.ok_or_else(|| Error::Unsuitable(problem.to_owned()))?;
         inputs.requested_sheet = Some(name.to_owned());
         Ok(())
+    }
+
+    /// Names the encoding of new data that is text. An unknown label is reported when that data is
+    /// opened.
+    pub fn select_encoding(&mut self, label: &str) {
+        self.requested_encoding = Some(label.to_owned());
+        if let Some(inputs) = &mut self.card.inputs {
+            inputs.requested_encoding = Some(label.to_owned());
+        }
     }
 
     /// Opens data whose samples are read as inputs to this model.

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use muster_data::formats::csv::count_dropped_rows;
-use muster_data::{DataError, DataHints, DataSpec, Row, SampleReader, digest_data, inspection};
+use muster_data::{
+    DataError, DataHints, DataSpec, Row, SampleReader, digest_data, inherited_encoding, inspection,
+};
 use muster_trainer::{Dataset, LearnerError};
 
 use crate::chunks::{self, Chunk};
@@ -145,7 +147,10 @@ fn data_spec(model: &Model, samples: Samples<'_>) -> Result<DataSpec, Error> {
             path.display()
         ))),
         Samples::All(_) => {
+            let trained = card.encoding();
+            let inherited = || inherited_encoding(path, trained.as_deref()).map(str::to_owned);
             let hints = DataHints {
+                encoding: model.requested_encoding.clone().or_else(inherited),
                 num_classes: card.vocabulary,
                 ..DataHints::for_format(spec.format)
             };

@@ -87,7 +87,8 @@ pub(crate) fn format(draft: &JobDraft, source: &Path) -> Option<Override> {
         input_kind(draft) == InputKind::Tokens && draft.value("data.format").is_none();
     draft.text("data.source").filter(|_| should_detect)?;
     // An unreadable file is reported later.
-    let name = format_of(source).map_or("text", |format| format.name);
+    let format = format_of(source, draft.text("data.encoding"));
+    let name = format.map_or("text", |format| format.name);
     (name != "csv").then(|| Override::inferred("data.format", name))
 }
 

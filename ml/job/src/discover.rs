@@ -1,8 +1,8 @@
 //! Finds checkpoints by scanning a job's checkpoint directory, without using the coordinator's log.
 //! This lets a job resume on a new machine, or after its state directory is lost.
 
-use std::cell::Cell;
-use std::collections::BTreeMap;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use muster_cluster::ids::JobName;
@@ -62,18 +62,19 @@ pub(crate) fn resumable_checkpoints(
     }))
 }
 
-/// Whether `folder` has a checkpoint that [`resumable_checkpoints`] would consider, whatever its
-/// settings are.
-pub(crate) fn has_checkpoints(
+/// Returns the `data.reading` of each checkpoint in `folder` that [`resumable_checkpoints`] would
+/// consider, whatever its other settings are.
+pub(crate) fn stored_readings(
     spec: &JobSpec,
     folder: &Path,
     project: &Path,
     owner: &str,
-) -> Result<bool, CheckpointError> {
-    let exists = Cell::new(false);
+) -> Result<BTreeSet<String>, CheckpointError> {
+    let readings = RefCell::new(BTreeSet::new());
     // Accepting a damaged checkpoint of another job would be an error.
-    let notice = |_: &Description| {
-        exists.set(true);
+    let notice = |description: &Description| {
+        let reading = description.settings.get("data.reading").unwrap_or_default();
+        readings.borrow_mut().insert(reading.to_owned());
         false
     };
     if may_be_renamed(spec, folder, project) {
@@ -83,7 +84,7 @@ pub(crate) fn has_checkpoints(
             checkpoint::newest(folder, Some(&name), notice)?;
         }
     }
-    Ok(exists.get())
+    Ok(readings.into_inner())
 }
 
 /// Whether a job is named after its project, and has its checkpoints there.

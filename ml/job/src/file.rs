@@ -83,7 +83,7 @@ impl JobFile {
     }
 }
 
-/// Reads the text of a job file, in any encoding that data files may have.
+/// Reads the text of a job file, which is UTF-8 or has a byte-order mark.
 ///
 /// # Errors
 /// Returns an error if the file cannot be read, is too large, or is not text.

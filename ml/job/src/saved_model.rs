@@ -169,7 +169,7 @@ fn inherit_settings(
         .or(draft.value("data.targets"))
         .is_some();
     // A label that unsupervised learning left out is still the label.
-    if !selects_label && has_label(source, card) {
+    if !selects_label && has_label(draft, source, card) {
         keys.push("data.label".to_owned());
         keys.extend(keeps_objective.then(|| "data.targets".to_owned()));
     }
@@ -190,10 +190,10 @@ fn keeps_objective(draft: &JobDraft, saved: Objective) -> bool {
 }
 
 /// Whether the job's table has the saved model's columns, including its label column.
-fn has_label(source: &Path, card: &ModelCard) -> bool {
-    let rows = card
-        .inputs
-        .as_ref()
-        .and_then(|inputs| InferenceRows::open(source, inputs, &[]).ok());
-    rows.is_some_and(|rows| rows.has_label_columns())
+fn has_label(draft: &JobDraft, source: &Path, card: &ModelCard) -> bool {
+    let Some(mut inputs) = card.inputs.clone() else {
+        return false;
+    };
+    inputs.requested_encoding = draft.text("data.encoding").map(str::to_owned);
+    InferenceRows::open(source, &inputs, &[]).is_ok_and(|rows| rows.has_label_columns())
 }

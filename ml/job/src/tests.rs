@@ -65,6 +65,15 @@ fn quantity_selects_regression_unless_the_job_pins_its_classes() {
 }
 
 #[test]
+fn naming_utf8_keeps_the_identity() {
+    let identity = |settings: &[&str]| {
+        let job = prepare("mlp", &amounts(), settings).unwrap();
+        job.spec.work.identity
+    };
+    assert_eq!(identity(&["data.encoding=utf-8"]), identity(&[]));
+}
+
+#[test]
 fn recurrent_family_detects_a_series() {
     let rows = (0..60).map(|row| format!("{},{}.5\n", 1700 + row, row % 11));
     let series = "YEAR,SUNACTIVITY\n".to_owned() + &rows.collect::<String>();
@@ -142,6 +151,11 @@ fn conflicting_keys_are_rejected_by_name() {
             "mlp",
             &["data.targets=age", "data.label=dose"],
             "both data.label and data.targets",
+        ),
+        (
+            "mlp",
+            &["data.encoding=ansi"],
+            "unknown encoding \"ansi\"; expected",
         ),
         (
             "mlp",

@@ -47,6 +47,10 @@ pub(crate) struct Evaluate {
     /// with the model's columns]
     #[arg(long, value_name = "NAME", requires = "data", conflicts_with_all = ["held_out", "workers"])]
     sheet: Option<String>,
+    /// The encoding of a text file, such as windows-1252 [default: UTF-8, or else that of the
+    /// training data]
+    #[arg(long, value_name = "LABEL", requires = "data")]
+    encoding: Option<String>,
     /// Treat DATA as the training file and evaluate only its validation split
     #[arg(long = "validation")]
     held_out: bool,
@@ -75,6 +79,9 @@ impl Evaluate {
         let mut model = self.model.open()?;
         if let Some(sheet) = &self.sheet {
             model.select_sheet(sheet)?;
+        }
+        if let Some(label) = &self.encoding {
+            model.select_encoding(label);
         }
         let location = match (&self.data, model.card().settings.get("data.source")) {
             (Some(location), _) => location.as_path(),
@@ -168,6 +175,7 @@ impl Evaluate {
             .arg("evaluate")
             .args([file, data]);
         command.args(matches!(samples, Samples::HeldOut(_)).then_some("--validation"));
+        command.args(self.encoding.iter().map(|it| format!("--encoding={it}")));
         command.args([
             format!("--nproc={num_ranks}"),
             format!("--worst={}", self.worst),

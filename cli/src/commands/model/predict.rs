@@ -27,6 +27,10 @@ pub(crate) struct Predict {
     /// with the model's columns]
     #[arg(long, value_name = "NAME")]
     sheet: Option<String>,
+    /// The encoding of a text file, such as windows-1252 [default: UTF-8, or else that of the
+    /// training data]
+    #[arg(long, value_name = "LABEL")]
+    encoding: Option<String>,
     /// Also print the probability of every class
     #[arg(long)]
     probabilities: bool,
@@ -47,6 +51,9 @@ impl Predict {
         let mut model = self.model.open()?;
         if let Some(sheet) = &self.sheet {
             model.select_sheet(sheet)?;
+        }
+        if let Some(label) = &self.encoding {
+            model.select_encoding(label);
         }
         let mut out = ModelOutput::new();
         let data = muster_job::local_data(&self.data)?;

@@ -41,18 +41,19 @@ pub(crate) struct Data {
 impl Data {
     pub(crate) fn run(self) -> Outcome {
         let file = muster_job::local_data(&self.file)?;
-        let format = match &self.format {
-            Some(name) => name.as_str(),
-            None => detect_format(&file, None)?.name,
-        };
-        let mut set = vec![Override::inferred("data.format", format)];
-        for text in &self.set {
-            set.push(Override::parse(text)?);
+        let set = self.set.iter().map(|text| Override::parse(text));
+        let set = set.collect::<Result<Vec<_>, _>>()?;
+        let mut draft = JobDraft::parse(muster_models::schema(), "", "--set", "data", &set)?;
+        if draft.value("data.format").is_none() {
+            let format = match &self.format {
+                Some(name) => name.as_str(),
+                None => detect_format(&file, None, draft.text("data.encoding"))?.name,
+            };
+            let setting = Override::inferred("data.format", format);
+            draft.merge(muster_models::schema(), &[setting])?;
         }
-        let draft = JobDraft::parse(muster_models::schema(), "", "--set", "data", &set)?;
         let mut hints = muster_data::spec::hints(&draft)?;
         configure_detection(&mut hints, draft.text("model.family"));
-        // --set can override the format.
         let format = hints.format;
         let report = inspection::find(&file, &hints)?;
         if format.is_images() {
@@ -76,13 +77,14 @@ impl Data {
 pub(crate) fn detect_format(
     file: &Path,
     family: Option<&str>,
+    encoding: Option<&str>,
 ) -> Result<&'static Format, DataError> {
-    let format = inspection::format_of(file)?;
+    let format = inspection::format_of(file, encoding)?;
     let wants_tokens = (FAMILIES.iter())
         .any(|other| Some(other.name()) == family && other.takes() == InputKind::Tokens);
     let is_table = format.is_tokens()
         && !wants_tokens
-        && (csv::is_single_column(file) || csv::is_grouped_table(file));
+        && (csv::is_single_column(file, encoding) || csv::is_grouped_table(file, encoding));
     Ok(if is_table { &csv::FORMAT } else { format })
 }
 
@@ -164,8 +166,8 @@ fn section(file: &Path, format: &Format, set: &[String], report: &Inspection) ->
         lines.push("linear_path = true".to_owned());
     }
     for (key, value) in overrides {
-        // The name of a sheet is often a year.
-        let is_name = key == "sheet" && !value.starts_with('"');
+        // The name of a sheet is often a year, and "866" is an encoding.
+        let is_name = matches!(key, "sheet" | "encoding") && !value.starts_with('"');
         let value = if is_name {
             text(value)
         } else {

@@ -91,7 +91,8 @@ impl Init {
             family: self.family.as_deref(),
             reading: &self.reading,
         };
-        let format = detect_format(&data, self.family.as_deref())?;
+        let encoding = self.reading.encoding.as_deref();
+        let format = detect_format(&data, self.family.as_deref(), encoding)?;
         self.reading.check_format(format)?;
         let (text, warnings, usage) = match format {
             format if format.is_tokens() => (

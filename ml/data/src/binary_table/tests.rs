@@ -39,7 +39,7 @@ fn latest_hints() -> DataHints {
 
 fn open_samples(name: &str, hints: &DataHints) -> Samples {
     let source = test_file(name);
-    assert_eq!(format_of(&source).expect(name), &csv::FORMAT);
+    assert_eq!(format_of(&source, None).expect(name), &csv::FORMAT);
     let inspection = find(&source, hints).expect(name);
     let spec = DataSpec {
         digest: digest_file(&source).expect(name),

@@ -40,6 +40,7 @@ use muster_cluster::job::{JobDraft, Key, Kind};
 
 use self::options::{Options, RegressionRule};
 use super::{DataHints, Format, KeyError, hint};
+use crate::encoding;
 use crate::error::DataError;
 use crate::objective::{MAX_TARGETS, Objective};
 use crate::series::MAX_WINDOW;
@@ -67,7 +68,7 @@ pub static FORMAT: Format = Format {
     write: write::write,
 };
 
-const KEYS: [Key; 20] = [
+const KEYS: [Key; 21] = [
     Key::integers("shape", 3, 1 << 24, "[1, 8, 8]").about(
         "The shape of one sample, [channels, height, width] or [features]; default: the \
          file's feature count, arranged as a square for images.",
@@ -137,6 +138,7 @@ const KEYS: [Key; 20] = [
         "Columns to read as a \"category\" or a \"number\"; default: as the file declares, or \
          else as the values suggest. A category with over 1,000 values gets an embedding.",
     ),
+    hint(encoding::KEY),
     hint(Key::of("sheet", Kind::Text, "\"Sales\""))
         .about("The sheet of a workbook; default: the first one with the label."),
     hint(Key::integer("header_line", 0, 1000, "3"))
@@ -186,6 +188,7 @@ fn table_options(hints: &DataHints) -> Options<'_> {
         series_columns: hints.series_columns.as_deref(),
         season: hints.season,
         detects_series: hints.detects_series,
+        encoding: hints.encoding.as_deref(),
         label: hints.label.as_ref(),
         columns: &hints.columns,
         missing: hints.missing,
@@ -243,6 +246,10 @@ fn parse_hints(draft: &JobDraft, hints: &mut DataHints) -> Vec<KeyError> {
         Some(Value::Integer(6)) => Some(ParserVersion::V6),
         _ => None,
     };
+    match encoding::parse_hint(draft) {
+        Ok(label) => hints.encoding = label,
+        Err(problem) => key_errors.push(("encoding", problem)),
+    }
     match TableHints::parse(draft) {
         Ok(table) => hints.table = table,
         Err(error) => key_errors.push(error),

@@ -4,13 +4,14 @@ use std::fs::File;
 use std::io::{self, BufWriter, Write as _};
 use std::path::Path;
 
-use muster_cluster::job::Key;
+use encoding_rs::UTF_8;
+use muster_cluster::job::{JobDraft, Key};
 use serde::{Deserialize, Serialize};
 
-use super::{DataHints, Format};
+use super::{DataHints, Format, KeyError, hint};
 use crate::conversion::{Conversion, Metadata};
 use crate::decompress::{self, read_up_to};
-use crate::encoding::{self, TextDecoder, TextError, detect_encoding_lossy};
+use crate::encoding::{self, TextDecoder, TextError};
 use crate::error::{DataError, MapWriteError};
 use crate::file_type::{describe_binary_format, describe_container, describe_idx_file};
 use crate::findings::Inspection;
@@ -24,14 +25,17 @@ pub static FORMAT: Format = Format {
     keys: &KEYS,
     has_tokens: true,
     could_match: |_, encoding| encoding.is_some(),
-    hints: |_, _| Vec::new(),
+    hints: parse_hints,
     inspect,
     write,
 };
 
-const KEYS: [Key; 1] = [Key::integer("vocabulary", 256, 1 << 20, "256")
-    .default_to_example()
-    .about("The vocabulary size; token ids range from 0 to this value minus 1.")];
+const KEYS: [Key; 2] = [
+    Key::integer("vocabulary", 256, 1 << 20, "256")
+        .default_to_example()
+        .about("The vocabulary size; token ids range from 0 to this value minus 1."),
+    hint(encoding::KEY),
+];
 
 /// The parse settings of a text file. The default is UTF-8, with the file's bytes as tokens. The
 /// job stores the settings as a string in `data.reading`, and cannot resume if that string changes.
@@ -44,6 +48,14 @@ struct ParseSettings {
     encoding: Option<String>,
 }
 
+fn parse_hints(draft: &JobDraft, hints: &mut DataHints) -> Vec<KeyError> {
+    match encoding::parse_hint(draft) {
+        Ok(label) => hints.encoding = label,
+        Err(problem) => return vec![("encoding", problem)],
+    }
+    Vec::new()
+}
+
 /// Describes an unsupported file type from the file's first bytes. Returns `None` if the file could
 /// be text.
 fn describe_unsupported(head: &[u8]) -> Option<String> {
@@ -53,29 +65,37 @@ fn describe_unsupported(head: &[u8]) -> Option<String> {
 }
 
 /// Inspects a text file.
-fn inspect(head: &FileHead<'_>, _: &DataHints) -> Result<Inspection, DataError> {
+fn inspect(head: &FileHead<'_>, hints: &DataHints) -> Result<Inspection, DataError> {
     let path = head.path;
     if let Some(problem) = describe_unsupported(head.bytes) {
         return Err(DataError::unsuitable(path, problem));
     }
-    let (encoding, invalid_byte) = detect_encoding_lossy(path)?;
+    let label = hints.encoding.as_deref();
+    let encoding = encoding::select(path.into(), label)?;
+    let invalid_line = encoding::first_invalid_line(path.into(), encoding)?;
+    // Tokens are bytes, so a job may accept UTF-8 that is damaged or cut off mid-character.
+    let keeps_invalid_bytes =
+        encoding == UTF_8 && label.is_some() && encoding::named(path, label)? == UTF_8;
+    if let Some(line) = invalid_line.filter(|_| !keeps_invalid_bytes) {
+        let mut problem = encoding::invalid_line(encoding);
+        if encoding == UTF_8 {
+            problem += "; name utf-8 to keep invalid bytes as tokens";
+        }
+        return Err(DataError::row(path, line, problem));
+    }
     let has_bom = head.bytes.starts_with(b"\xef\xbb\xbf");
     let num_bytes = decompressed_len(path)?;
-    let is_plain_utf8 = encoding == encoding_rs::UTF_8 && !has_bom;
+    let is_plain_utf8 = encoding == UTF_8 && !has_bom;
     let name = encoding.name().to_lowercase();
     let settings = ParseSettings {
         encoding: (!is_plain_utf8).then_some(name),
     };
     let mut notes: Vec<String> = head.compression.map(str::to_owned).into_iter().collect();
-    if encoding != encoding_rs::UTF_8 {
+    if encoding != UTF_8 {
         notes.push(encoding.name().to_owned());
     }
-    // Tokens are bytes, so invalid UTF-8 is harmless. Text is often truncated mid-character.
-    let invalid_byte = invalid_byte.map(|line| {
-        format!(
-            "line {line} has an invalid byte in an otherwise UTF-8 file; the byte is used unchanged"
-        )
-    });
+    let warning = invalid_line
+        .map(|line| format!("line {line} is not valid UTF-8; its bytes are used unchanged"));
     Ok(Inspection {
         parse_settings: crate::settings::serialize(&settings),
         num_classes: 256,
@@ -84,7 +104,7 @@ fn inspect(head: &FileHead<'_>, _: &DataHints) -> Result<Inspection, DataError> 
             format_count(num_bytes, "byte"),
             notes_suffix(&notes)
         ),
-        warnings: invalid_byte.into_iter().collect(),
+        warnings: warning.into_iter().collect(),
         count: num_bytes,
         ..Inspection::default()
     })

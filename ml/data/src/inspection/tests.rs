@@ -12,7 +12,7 @@ fn first_matching_format_is_detected() {
         (&[7, 0, 1, 0, 3, 4, 5, 6, 9, 1], "tokens"),
     ] {
         std::fs::write(&path, bytes).expect("writable");
-        let format = format_of(&path).expect("readable");
+        let format = format_of(&path, None).expect("readable");
         assert_eq!(format.name, expected);
     }
 }

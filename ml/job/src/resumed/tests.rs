@@ -110,6 +110,33 @@ fn job_resumes_after_its_guessed_label_is_confirmed() {
 }
 
 #[test]
+fn resumed_job_takes_its_encoding_from_the_stored_reading() {
+    let project = Project::new("");
+    let write = |table: String| {
+        let bytes = table.bytes().map(|it| if it == b'?' { 0xe9 } else { it });
+        std::fs::write(project.0.path().join("rows.csv"), Vec::from_iter(bytes)).unwrap();
+    };
+    write(with_years().replace(",b", ",caf?"));
+    for (first, second) in [
+        (&[][..], &[][..]),
+        (&["data.parser_version=5"], &["data.parser_version=5"]),
+        (&["data.parser_version=6"], &[]),
+    ] {
+        let mut stored = project.stored(&[first, &["data.encoding=latin1"][..]].concat());
+        stored.remove("data.encoding");
+        let job = project.check(second);
+        assert!(job.clone().prepare().is_err());
+        assert_eq!(
+            stored.changed(job.resume_job(&stored).unwrap().spec.table()),
+            []
+        );
+    }
+    let stored = project.stored(&["data.encoding=latin1"]);
+    write(with_years().replace(",b", ",th?"));
+    assert!(project.check(&[]).resume_job(&stored).is_none());
+}
+
+#[test]
 fn stored_settings_never_hide_a_change() {
     let project = Project::new(&with_years());
     let stored = project.stored(&["data.standardize=true"]);

@@ -53,20 +53,27 @@ impl DraftOptions<'_> {
                 format.name
             )));
         }
-        let report = inspection::find(self.data, &DataHints::for_format(format))?;
+        let hints = DataHints {
+            encoding: self.reading.encoding.clone(),
+            ..DataHints::for_format(format)
+        };
+        let report = inspection::find(self.data, &hints)?;
         let family = self.family.unwrap_or("gpt");
         let context = (report.count / 64).clamp(1, 64);
         let model = with_comment(
             "A language model small enough for a CPU. It attends to the last `context` tokens.",
             &format!("family = {family:?}\nlayers = 2\nheads = 4\nwidth = 96\ncontext = {context}"),
         );
-        let data = with_comment(
+        let mut data = with_comment(
             &format!("{}: {}.", format.name, format.about),
             &format!(
                 "format = {:?}\nvocabulary = {}",
                 format.name, report.num_classes
             ),
         );
+        for (key, value) in self.reading.settings() {
+            data += &format!("{key} = {value}\n");
+        }
         Ok(self.render(&report, &model, &data))
     }
 

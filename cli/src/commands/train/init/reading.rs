@@ -2,7 +2,6 @@
 
 use clap::Args;
 use muster_cluster::job::{JobDraft, Override};
-use muster_data::formats::csv;
 use muster_data::{DataHints, Format};
 use serde_json::json;
 
@@ -12,6 +11,9 @@ use crate::failure::Failure;
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Reading a table")]
 pub(super) struct ReadingFlags {
+    /// The encoding of a table or text, such as windows-1252 or shift_jis [default: UTF-8]
+    #[arg(long, value_name = "LABEL")]
+    pub(super) encoding: Option<String>,
     /// The sheet of a workbook [default: the first one with the label]
     #[arg(long, value_name = "NAME")]
     sheet: Option<String>,
@@ -40,6 +42,10 @@ impl ReadingFlags {
     pub(super) fn settings(&self) -> impl Iterator<Item = (&'static str, String)> {
         let list = |items: &[String]| (!items.is_empty()).then(|| json!(items).to_string());
         let settings = [
+            (
+                "encoding",
+                self.encoding.as_ref().map(|label| json!(label).to_string()),
+            ),
             (
                 "sheet",
                 self.sheet.as_ref().map(|name| json!(name).to_string()),
@@ -73,14 +79,15 @@ impl ReadingFlags {
         Ok(muster_data::spec::hints(&draft)?)
     }
 
-    /// Rejects the options for data that is not a table.
+    /// Rejects the options that the data's format lacks.
     pub(super) fn check_format(&self, format: &Format) -> Result<(), Failure> {
-        match self.settings().next() {
-            Some((key, _)) if *format != csv::FORMAT => Err(Failure::bad_input(format!(
+        let is_known = |name: &str| format.keys.iter().any(|key| key.name == name);
+        match self.settings().find(|(key, _)| !is_known(key)) {
+            Some((key, _)) => Err(Failure::bad_input(format!(
                 "data.{key} applies to tables, but the data is read as {}; remove its option",
                 format.name
             ))),
-            _ => Ok(()),
+            None => Ok(()),
         }
     }
 }

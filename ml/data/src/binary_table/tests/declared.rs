@@ -104,5 +104,5 @@ fn parquet_folder_is_one_table_with_its_partitions_in_order() {
             .contains("\"k=z/part-0\": its columns are")
     );
     fs::write(root.join("cat.png"), "").unwrap();
-    assert!(format_of(root).unwrap().is_images());
+    assert!(format_of(root, None).unwrap().is_images());
 }

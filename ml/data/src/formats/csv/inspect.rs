@@ -42,7 +42,7 @@ use super::repeated_names;
 use super::settings::ParseSettings;
 use super::survey::{Finding, survey};
 use crate::binary_table::{BinaryTable, declarations, sheet_layouts};
-use crate::encoding::detect_encoding;
+use crate::encoding;
 use crate::error::DataError;
 use crate::findings::Inspection;
 use crate::head::FileHead;
@@ -52,16 +52,16 @@ use crate::source::{Layout, Source};
 /// Whether a file is a single column of numbers. Format detection reports such a file as text, but
 /// it can also be read as a time series.
 #[must_use]
-pub fn is_single_column(path: &Path) -> bool {
-    detect_encoding(path)
+pub fn is_single_column(path: &Path, encoding_label: Option<&str>) -> bool {
+    encoding::select(path.into(), encoding_label)
         .is_ok_and(|encoding| dialect::single_column(path.into(), encoding).is_some())
 }
 
 /// Whether a file is a table whose numbers have thousands separators, and which format detection
 /// therefore reports as text.
 #[must_use]
-pub fn is_grouped_table(path: &Path) -> bool {
-    let dialect = detect_encoding(path)
+pub fn is_grouped_table(path: &Path, encoding_label: Option<&str>) -> bool {
+    let dialect = encoding::select(path.into(), encoding_label)
         .and_then(|encoding| dialect::detect(path.into(), encoding, MAX_COLUMNS));
     dialect.is_ok_and(|dialect| dialect.resembles_prose)
 }
@@ -133,7 +133,7 @@ pub(super) fn inspect(head: &FileHead<'_>, options: &Options<'_>) -> Result<Insp
     }
     let source = Source::new(path, head.layout);
     let declared = &declarations(source)?;
-    let encoding = detect_encoding(source)?;
+    let encoding = encoding::validate(source, options.encoding)?;
     let dialect = &detect_dialect(source, encoding, options)?;
     check_has_rows(path, dialect, options)?;
     let mut settings = ParseSettings {

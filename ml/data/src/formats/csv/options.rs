@@ -17,6 +17,7 @@ pub(super) struct Options<'a> {
     pub(super) series_columns: Option<&'a [String]>,
     pub(super) season: Option<u32>,
     pub(super) detects_series: bool,
+    pub(super) encoding: Option<&'a str>,
     pub(super) label: Option<&'a Label>,
     pub(super) columns: &'a [String],
     pub(super) missing: Option<MissingValues>,

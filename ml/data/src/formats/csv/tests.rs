@@ -465,32 +465,41 @@ fn json_lines_are_read_as_a_table() {
 }
 
 #[test]
-fn code_page_is_detected_from_the_content() {
-    let text: String = (0..30)
-        .map(|row| {
-            format!(
-                "{},{},{}\n",
-                row * 3 % 7,
-                row * 5 % 11,
-                ["Buche", "Eiche", "Weißdorn-Gebüsch"][row % 3]
-            )
-        })
-        .collect();
-    let latin = encoding_rs::WINDOWS_1252.encode(&text).0.into_owned();
-    let inspection = inspect_bytes("rows.csv", &latin, &hints()).expect("a table");
-    assert_eq!(settings(&inspection).classes[2], "Weißdorn-Gebüsch");
-    // A single code-page byte in a UTF-8 file is an error, not evidence of that code page.
-    let mut bytes = text.into_bytes();
-    let position = bytes
-        .windows(2)
-        .position(|pair| pair == "ß".as_bytes())
-        .expect("a sharp s");
-    bytes.splice(position..position + 2, [0xdf]);
-    let problem = inspect_bytes("rows.csv", &bytes, &hints()).expect_err("an invalid byte");
-    assert!(
-        problem.starts_with("rows.csv:3: this line has an invalid byte in an otherwise UTF-8 file"),
-        "{problem}"
-    );
+fn code_page_is_refused_unless_the_job_names_it() {
+    for (encoding, name) in [
+        (encoding_rs::WINDOWS_1252, "Weißdorn"),
+        (encoding_rs::SHIFT_JIS, "さくら"),
+    ] {
+        let text = table("", |row| {
+            let class = ["Buche", "Eiche", name][row % 3];
+            format!("{},{},{class}", row * 3 % 7, row * 5 % 11)
+        });
+        let bytes = encoding.encode(&text).0;
+        assert_eq!(
+            inspect_bytes("rows.csv", &bytes, &hints()).expect_err("a code page"),
+            "rows.csv:3: this line is not valid UTF-8; save the file as UTF-8, or name its \
+             encoding, as in --set data.encoding=windows-1252 (--encoding with init, predict and \
+             evaluate)"
+        );
+        let named = DataHints {
+            encoding: Some(encoding.name().to_owned()),
+            ..hints()
+        };
+        let inspection = inspect_bytes("rows.csv", &bytes, &named).expect("a table");
+        assert_eq!(settings(&inspection).classes[2], name);
+        let marked = inspect_with(&format!("\u{feff}{text}"), &named);
+        assert_eq!(settings(&marked).classes[2], name);
+    }
+}
+
+#[test]
+fn invalid_line_is_counted_across_chunks() {
+    for ending in ["\n", "\r\n", "\r"] {
+        let rows = format!("1,2,é{ending}").repeat(20_000);
+        let bytes = [rows.as_bytes(), b"1,2,\xe9,"].concat();
+        let problem = inspect_bytes("rows.csv", &bytes, &hints()).expect_err("an invalid byte");
+        assert!(problem.starts_with("rows.csv:20001: "), "{problem}");
+    }
 }
 
 #[test]

@@ -96,7 +96,7 @@ fn features_of(levels: &[u8]) -> Vec<f32> {
 #[test]
 fn samples_are_sorted_by_path_and_labelled_by_subfolder() {
     let folder = folder_of(&["b/1.png", "a b/22.png", "a/deep/1.PNG", "a/1", "loose.png"]);
-    assert_eq!(format_of(folder.path()).expect("readable"), &FORMAT);
+    assert_eq!(format_of(folder.path(), None).expect("readable"), &FORMAT);
     let found = samples(folder.path(), Objective::Classification).expect("valid");
     assert_eq!(found, (features_of(&[3, 12, 10, 7]), vec![0, 0, 1, 2]));
     let inspection = inspect(folder.path(), Objective::Classification).expect("valid");
